@@ -68,8 +68,8 @@ class BlockingClient(BaseClient):
     InUse. After a fork, or when copied (`copy`, `deepcopy`, `pickle`), it becomes a new client with the same settings
     and the addresses that it has discovered.
 
-    Leaving `with client:` closes it. If the client was in use before the block, whatever it had open then stays open,
-    and so do the locks and leases of unfinished `with` statements and of other threads.
+    Leaving `with client:` closes it. If the client was in use before the block, only the idle connections are closed
+    and only what the block has acquired is released; other threads are not disturbed.
     """
 
     _own = ("_process_state",)

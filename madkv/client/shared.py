@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import _thread
 import sys
-from collections.abc import Callable, Container
+from collections.abc import Callable
 from functools import partial
 from types import FrameType
 from weakref import proxy, ref
@@ -25,9 +25,6 @@ from madkv.client.io.system import Finalised, is_in_signal_handler, process_mark
 from madkv.client.io.trimmer import Trimmer
 from madkv.errors import Abandoned
 from madkv.limits import CLOSE_SECONDS_MAX, POOL_IDLE_MIN
-
-Scope = tuple[int | None, Container[FastPath]]
-"""The arguments of `SharedState._close`."""
 
 
 class SharedState(Finalised):
@@ -49,9 +46,10 @@ class SharedState(Finalised):
         self._backgrounds: dict[None, Background] = {}  # empty, or the head of a chain of `Background.successor`
         self._children: dict[object, SharedState] = {}
         self._is_used = False
-        self._blocks: dict[object, tuple[int, Scope]] = {}  # The thread id and scope of each open `with client:` block.
-        # The scope that each running `exit_block` call closes, or None if it must close nothing.
-        self._exiting: dict[FrameType, Scope | None] = {}
+        # The thread id and serial number of each open `with client:` block. A block that owns the client has no number.
+        self._blocks: dict[object, tuple[int, int | None]] = {}
+        # For each running `exit_block` call, whether its block is the last one, and that block's serial number.
+        self._exiting: dict[FrameType, tuple[bool, int | None]] = {}
 
     def in_this_process(self) -> SharedState:
         """Return this object, or its replacement if the process has forked. All threads get the same replacement."""
@@ -112,48 +110,48 @@ class SharedState(Finalised):
         A block that is the client's first use owns the client. Any other block may be nested inside other uses, for
         example in a helper function, so it must not close the resources that those depend on.
         """
-        scope = (next_serial(), self.pool.in_use()) if self._is_used else (None, ())
+        since = next_serial() if self._is_used else None
         self._is_used = True
-        self._blocks[object()] = _thread.get_ident(), scope
+        self._blocks[object()] = _thread.get_ident(), since
 
     def exit_block(self, close_client: Callable[[], object]) -> None:
         """Exit a `with client:` block by calling the client's `close`, which a subclass may have overridden.
 
-        Within that call, `close` is limited to the block's scope, and does nothing if another block is still open.
+        Within that call, `close` is limited to what the block owns, and does nothing if another block is still open.
         """
         blocks, thread = self._blocks.copy(), _thread.get_ident()
         # Fall back to another thread's block, since a generator may have moved between threads. There may be no block
         # at all if it was entered before a fork.
         own = [key for key in blocks if blocks[key][0] == thread] or [None, *blocks]
-        _, scope = self._blocks.pop(own[-1], (thread, (next_serial(), ())))
+        _, since = self._blocks.pop(own[-1], (thread, next_serial()))
         try:
-            self._exiting[sys._getframe()] = None if self._blocks else scope
+            self._exiting[sys._getframe()] = not self._blocks, since
             close_client()
         finally:
             self._exiting.pop(sys._getframe(), None)
 
     def close(self) -> None:
-        """Close everything or, when called through `exit_block`, only that block's scope."""
-        scopes = [scope for frame, scope in self._exiting.copy().items() if is_caller(frame)]
-        if (scope := scopes[-1] if scopes else (None, ())) is not None:
-            self._close(*scope)
-
-    def _close(self, since: int | None, running: Container[FastPath]) -> None:
         """Close everything. Raises InUse if called from a signal handler that has interrupted a call.
 
-        If `since` is given, keep anything that was opened before that serial number, the calls on the `running`
-        FastPaths, and the locks and leases that belong to unfinished `with` statements or to other threads.
+        A block that does not own the client closes only the idle connections and its own locks, leases and live copies.
         """
+        blocks = [block for frame, block in self._exiting.copy().items() if is_caller(frame)]
+        is_last, since = blocks[-1] if blocks else (True, None)
+        if not is_last:
+            return
         self.pool.check_not_interrupted()
         self._topology = Topology(self._topology.addresses)
-        for pool in self._watches.copy().values():
-            if since is None or pool.serial >= since:
+        if since is None:
+            for pool in self._watches.copy().values():
                 if pool.reader != _thread.get_ident() or is_in_signal_handler():
                     pool.stopped_reader = pool.reader
                 pool.close(0.0)
         if (background := self._background_slot().get(None)) is not None:
             background.close_since(since)
-        self.pool.close(CLOSE_SECONDS_MAX, running)
+        if since is None:
+            self.pool.close(CLOSE_SECONDS_MAX)
+        else:
+            self.pool.close_idle()
         if (trimmer := self._trimmer.get(None)) is not None:
             trimmer.finish()
 

@@ -33,6 +33,21 @@ lock.set_value(b'main'); store.close(); assert store.lock_holder(lock.name) is N
 threads = gevent.get_hub().threadpool
 threads.apply(store.transact, [lambda _: store.transact(lambda _: store.get(b'shared.none'))])
 {LOCK}""",
+    "connections that move between native threads": f"""{PATCH}
+def work():
+    for _ in range(10):
+        store.put(b'shared.moves', b''), gevent.sleep(0.001)  # lets another thread take the connection
+store.get(b'shared.moves')
+threads = gevent.get_hub().threadpool
+[job.get() for job in [threads.spawn(work) for _ in range(3)]]
+lock = threads.apply(store.lock(b'shared.gevent', 600).acquire)
+threads.kill(); work(); store.close()""",
+    "a block beside a greenlet of the same thread": """import gevent.monkey; gevent.monkey.patch_all(thread=False)
+lock, acquired = store.lock(b'shared.gevent', 600), gevent.event.Event()
+with store:
+    gevent.spawn(lambda: (lock.acquire(), acquired.set(), gevent.sleep(600)))
+    acquired.wait()
+assert lock.is_held""",
     "fork": f"""{PATCH}{BURST}{LOCK}
 if not os.fork():
     while not lock._background._is_stopped:

@@ -22,6 +22,7 @@ from madkv.client.core.inflight import CallsInFlight
 from madkv.client.io.background import Background
 from madkv.client.io.fast_path import FastPath
 from madkv.client.io.pool import WatchPool
+from madkv.client.io.threads import Opener
 from madkv.errors import Abandoned, InUse, InvalidArgument, MadKVError, TimedOut
 from madkv.limits import RELEASE_SECONDS_MAX
 from madkv.wire.codec import Pair
@@ -214,7 +215,7 @@ class BlockingLease(Lease):
     """A lease as a context manager. The client's background thread acquires and renews it."""
 
     __exit__ = _Exit()
-    _opener: threading.Thread
+    _opener: Opener
     _is_block: bool
 
     def __init__(self, new_background: "Callable[[], Background]", *options: Any) -> None:
@@ -248,7 +249,7 @@ class BlockingLease(Lease):
     def _open_in(self, background: Background, is_block: bool) -> bool:
         """Acquire the lease on this background thread. Return False if the thread was closed before the attempt."""
         own = weakref.proxy(self)  # a reference cycle would keep a dropped lock alive
-        opener = threading.current_thread()
+        opener = Opener()
         entering = SingleFlight(background.calls.driver, lambda: own._enter(background, entering, opener, is_block))
         thread, leaving_of = self._leaving
         if thread == _thread.get_ident() and (leaving := leaving_of()) is not None:
@@ -269,9 +270,7 @@ class BlockingLease(Lease):
             raise
         return True
 
-    async def _enter(
-        self, background: Background, entering: SingleFlight, opener: threading.Thread, is_block: bool
-    ) -> None:
+    async def _enter(self, background: Background, entering: SingleFlight, opener: Opener, is_block: bool) -> None:
         self._check_free()  # two threads may try to enter simultaneously
         background.add(self)
         self._background, self._entering, self._opener, self._is_block = background, entering, opener, is_block
@@ -326,7 +325,7 @@ class BlockingLease(Lease):
         Any later write to the key detaches it. Raises LeaseLost or LockLost if the lease or lock is no longer held.
         """
         self.check()
-        self._background.run(self._put(key, value))
+        self._background.run_write(self._put(key, value))
 
     async def number_for(self, key: bytes) -> int:
         """Run `Lease.number_for` from a transaction's thread."""
@@ -345,7 +344,7 @@ class BlockingLock(BlockingLease, Lock):
     def set_value(self, value: bytes) -> None:
         """Change the value that `lock_holder` reports, keeping the token. Raises LockLost if the lock is not held."""
         self.check()
-        self._background.run(self._set_value(value))
+        self._background.run_write(self._set_value(value))
 
 
 class BlockingSemaphore(BlockingLock, Semaphore):
@@ -355,7 +354,7 @@ class BlockingSemaphore(BlockingLock, Semaphore):
 class BlockingLiveCopy(LiveCopy):
     """A live copy as a context manager. The client's background thread applies the changes."""
 
-    _opener: threading.Thread
+    _opener: Opener
     _is_block = False
 
     def __init__(self, new_background: "Callable[[], Background]", watched: WatchedRange[Any]) -> None:
@@ -373,20 +372,31 @@ class BlockingLiveCopy(LiveCopy):
 
     def start(self) -> Self:
         """Load the range and start following it without a `with` block. Return this object; call `close` when done."""
-        self._background = background = self._new_background()
-        self._opener = threading.current_thread()
-        try:
-            background.run(self._start_in(background), background.calls.wait_timeout)
-        except InUse:
-            raise
-        except BaseException:
-            self.close()
-            raise
+        self._opener = Opener()
+        while not self._start_in(self._new_background()):
+            pass
         return self
 
-    async def _start_in(self, background: Background) -> None:
-        background.add(self)
-        await self._start()
+    def _start_in(self, background: Background) -> bool:
+        """Start the copy on this background thread. Return False if the thread was closed before the attempt."""
+        self._background, is_added = background, False
+
+        async def start() -> None:
+            nonlocal is_added
+            background.add(self)
+            is_added = True
+            await self._start()
+
+        try:
+            background.run(start(), background.calls.wait_timeout)
+        except InUse:
+            raise
+        except BaseException as error:
+            if isinstance(error, Abandoned) and background.is_closed and not is_added:
+                return False
+            self.close()
+            raise
+        return True
 
     def _close(self, why: Exception | None = None) -> None:
         self._background.users.pop(self, None)

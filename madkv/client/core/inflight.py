@@ -163,7 +163,7 @@ class CallsInFlight(Groups):
         """Abandon a write whose caller has stopped waiting. Set `partial_effect` if it may have been executed."""
         if write.sent_in is not None and write.writer is not None:
             self.partial_effect = MAY_STILL_APPLY
-            write.writer.note_abandoned()
+            write.writer.note_abandoned(write)
         write.give_up()
 
     def route(self, write: Write) -> None:

@@ -99,6 +99,7 @@ class WriteQueue:
         self.is_due = False
         """Whether a flush is scheduled for the next event loop iteration."""
         self._pauses = 0  # batches that are backing off
+        self._last_abandoned = 0  # the highest sequence number of an abandoned write
 
     def add(self, write: Write) -> None:
         """Queue a write for the batch that is sent in the next event loop iteration."""
@@ -134,8 +135,9 @@ class WriteQueue:
         if self.queue:
             self._schedule_flush()
 
-    def note_abandoned(self) -> None:
+    def note_abandoned(self, write: Write) -> None:
         """Record that this session has an abandoned write that may still take effect."""
+        self._last_abandoned = max(self._last_abandoned, write.sequence)
         if self._groups.abandoned_sessions is not None and self.session.index is not None:
             self._groups.abandoned_sessions[self._group, self.session.index] = self.session.boot
 

@@ -157,7 +157,7 @@ class Writer(WriteQueue):
             except OutcomeUnknown as unknown:
                 return unknown
         if isinstance(error, TimedOut) and write.sent_in is not None:
-            self.note_abandoned()
+            self.note_abandoned(write)
             return WriteTimedOut(f"{error}; {MAY_STILL_APPLY}")
         return self._groups.final_error(error)
 
@@ -237,9 +237,8 @@ class Writer(WriteQueue):
             elif not isinstance(outcome, Exception):
                 session.answered(write)
                 self.finish(write)
-                if self._groups.abandoned_sessions:
-                    # The floor has passed all earlier writes, so no abandoned write in this session can take effect any
-                    # more.
+                if self._groups.abandoned_sessions and floor > self._last_abandoned:
+                    # The floor has passed this session's abandoned writes, so they can no longer take effect.
                     self._groups.abandoned_sessions.pop((self._group, index), None)
                 if write.kind == GRANT:
                     write.undo = partial(self._revoke, write.key, outcome)

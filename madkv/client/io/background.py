@@ -15,12 +15,20 @@ from typing import Any, Protocol, TypeVar
 from weakref import WeakKeyDictionary
 
 from madkv.client.core.groups import CLOSED, ignore_result
-from madkv.client.io.event_loop import ABANDON_POLL_SECONDS, READ_BYTES, Loop, Waiter, is_from_system
+from madkv.client.io.event_loop import (
+    ABANDON_POLL_SECONDS,
+    READ_BYTES,
+    Loop,
+    Task,
+    Waiter,
+    is_from_system,
+    socket_class,
+)
 from madkv.client.io.fast_path import FastPath
 from madkv.client.io.inherited import close_in_children
 from madkv.client.io.pool import is_caller, next_serial
 from madkv.client.io.system import READABLE, process_mark, raise_if_out_of_files
-from madkv.client.io.threads import block_signals, join, start_daemon
+from madkv.client.io.threads import Opener, block_signals, join, start_daemon
 from madkv.errors import Abandoned, InUse, TimedOut
 from madkv.limits import RELEASE_SECONDS_MAX
 
@@ -38,8 +46,8 @@ _exit_hooks: set[object] = set()
 class User(Protocol):
     """A lock, lease or live copy that depends on the background thread."""
 
-    _opener: threading.Thread
-    """The thread that acquired the lock or lease, or started the live copy."""
+    _opener: Opener
+    """The thread or greenlet that acquired the lock or lease, or started the live copy."""
     _is_block: bool
     """Whether this is a lock or lease that was acquired by a `with` statement."""
 
@@ -76,7 +84,12 @@ class Background:
         """Return whether the caller is running on the background thread, as `notice` does and finalisers may."""
         return (frame := self._claim.get(None)) is not None and is_caller(frame)
 
-    def run(self, work: Coroutine[Any, Any, T], seconds: float | None = None) -> T:
+    def run(
+        self,
+        work: Coroutine[Any, Any, T],
+        seconds: float | None = None,
+        on_start: Callable[[Task], object] = lambda task: None,
+    ) -> T:
         """Run a coroutine on the background thread, and return its result.
 
         After `seconds`, raises TimedOut but leaves the coroutine running. Raises Abandoned if the thread has stopped or
@@ -97,7 +110,7 @@ class Background:
         deadline = None if seconds is None else time.monotonic() + seconds
         self._waiting[finished] = True
         try:
-            self.soon(partial(self._loop.start, work, on_done))
+            self.soon(lambda: on_start(self._loop.start(work, on_done)))
             while not (outcome or self._is_gone()):
                 left = ABANDON_POLL_SECONDS if deadline is None else deadline - time.monotonic()
                 if left <= 0:
@@ -117,6 +130,23 @@ class Background:
             raise error
         finally:
             del error  # its traceback references this frame
+
+    def run_write(self, work: Coroutine[Any, Any, None]) -> None:
+        """Like `run`, but cancel the coroutine if the caller is interrupted.
+
+        Cancellation marks the write's session as abandoned, so the client's next write closes that session first.
+        """
+        started: list[Task] = []
+
+        async def cancel() -> None:
+            for task in started:
+                task.cancel()
+
+        try:
+            self.run(work, on_start=started.append)
+        except BaseException:
+            self.finish(cancel(), RELEASE_SECONDS_MAX)
+            raise
 
     def finish(self, work: Coroutine[Any, Any, None], seconds: float) -> None:
         """Run a cleanup coroutine, and wait up to `seconds` for it. The background thread itself does not wait."""
@@ -175,11 +205,13 @@ class Background:
     def close_since(self, since: int | None) -> None:
         """Close the users opened from serial number `since` onwards, or all users if it is None.
 
-        With `since`, users that belong to a `with` block or to another thread stay open.
+        With `since`, users that belong to a `with` block or to another running thread or greenlet stay open.
         """
-        others = _other_threads()
+        own = Opener()
         self.close(
-            lambda serial, user: since is not None and (serial < since or user._is_block or user._opener in others)
+            lambda serial, user: (
+                since is not None and (serial < since or user._is_block or user._opener.runs_beside(own))
+            )
         )
 
     def _can_join(self) -> bool:
@@ -246,10 +278,12 @@ class Waker:
     def __init__(self, loop: Loop) -> None:
         self._loop = loop
         try:
-            self.socket, self._wake_socket = socket.socketpair()
+            pair = socket.socketpair()
         except OSError as error:
             raise_if_out_of_files(error)
             raise
+        kind = socket_class()
+        self.socket, self._wake_socket = [each if type(each) is kind else kind(fileno=each.detach()) for each in pair]
         for sock in (self.socket, self._wake_socket):
             close_in_children(sock)
             sock.setblocking(False)
@@ -284,7 +318,8 @@ def close_all() -> None:
     """
     others = _other_threads()
     for background in list(_running):
-        background.close(lambda _, user: user._is_block and user._opener in others)
+        if background.calls.at_close:  # otherwise there is nothing to release, and no reason to wait for the store
+            background.close(lambda _, user: user._is_block and user._opener.thread in others)
 
 
 def _other_threads() -> list[threading.Thread]:

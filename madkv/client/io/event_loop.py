@@ -12,6 +12,7 @@ from __future__ import annotations
 import errno
 import os
 import socket
+import sys
 import time
 from _weakref import ref  # `weakref` would add a millisecond to the line client's start-up
 from collections import deque
@@ -64,6 +65,16 @@ class Unreachable(Exception):
 
 class Cancelled(BaseException):
     """Raised in a coroutine whose result is no longer needed."""
+
+
+def socket_class() -> type[socket.socket]:
+    """Return the original socket class, bypassing gevent's monkey-patching.
+
+    A gevent socket belongs to the hub of its creator's thread, and cannot be closed once that thread has exited. The
+    client waits only in `poll`, so other greenlets still run.
+    """
+    monkey = sys.modules.get("gevent.monkey")
+    return socket.socket if monkey is None else monkey.get_original("socket", "socket")
 
 
 def is_from_system(error: OSError) -> bool:
@@ -375,7 +386,7 @@ class Loop(Driver):
         """Connect to one `getaddrinfo` result."""
         family, kind, protocol, _, address = resolved
         try:
-            sock = socket.socket(family, kind, protocol)
+            sock = socket_class()(family, kind, protocol)
         except OSError as error:
             raise _unreachable(error) from None
         try:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from _weakref import ref  # `weakref` would add a millisecond to the line client's start-up
 
-from madkv.client.io.system import is_from_signal_handler, process_mark
+from madkv.client.io.system import is_from_signal_handler, polls_with_gevent, process_mark
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -36,14 +36,14 @@ def close_inherited() -> None:
             fd = sock.detach()
             try:
                 if _identity(fd) == identity:
-                    (_replace_with_null if hasattr(sock, "hub") else os.close)(fd)
+                    (_replace_with_null if polls_with_gevent() else os.close)(fd)
             except OSError as error:  # the program has closed it
                 if is_from_signal_handler(error):
                     raise
 
 
 def _replace_with_null(fd: int) -> None:
-    """Close a gevent socket, but keep its descriptor valid. The hub may be polling it, and would abort the process."""
+    """Close a socket, but keep its descriptor valid. gevent's hub may be polling it, and would abort the process."""
     with open(os.devnull, "rb", buffering=0) as null:
         os.dup2(null.fileno(), fd, inheritable=False)
 

@@ -9,7 +9,7 @@ import _thread  # not `from _thread import`: gevent replaces the module's attrib
 import sys
 import time
 from collections import deque
-from collections.abc import Callable, Container
+from collections.abc import Callable
 from itertools import count
 from types import FrameType
 from typing import Any, TypeVar
@@ -23,7 +23,7 @@ from madkv.limits import POOL_IDLE_MIN
 POLL_SECONDS = 0.01
 """The interval at which `close` polls for other threads' calls to finish."""
 next_serial = count().__next__
-"""Returns increasing serial numbers, which show whether a lock or watch was opened before a `with client:` block."""
+"""Returns increasing serial numbers, which show whether a lock was acquired before a `with client:` block."""
 
 
 T = TypeVar("T")
@@ -100,10 +100,6 @@ class Pool:
         if (entry := self.taken.get(thread)) is not None and is_caller(entry[0]):
             raise InUse("a signal handler has interrupted a call on this client, and cannot make another one")
 
-    def in_use(self) -> list[FastPath]:
-        """Return the FastPaths of the running calls."""
-        return [path for _, path in self.taken.copy().values()]
-
     def trim(self) -> bool:
         """Close the FastPaths that have not been used since the last `trim`, down to POOL_IDLE_MIN. Does not block.
 
@@ -119,27 +115,26 @@ class Pool:
             path.is_unused = True
         return len(self.idle) + len(self.taken) > POOL_IDLE_MIN
 
-    def close(self, grace_seconds: float, keep: Container[FastPath] = ()) -> None:
-        """Close all FastPaths except `keep`. Running calls raise Abandoned unless they finish in `grace_seconds`."""
+    def close(self, grace_seconds: float) -> None:
+        """Close all FastPaths. Running calls raise Abandoned unless they finish in `grace_seconds`."""
         # Order matters: the running calls return their FastPaths to the old deque, so no later call can get an
         # abandoned one.
         running = self.taken.copy()
         idle, self.idle = self.idle, deque()
         deadline = time.monotonic() + grace_seconds
         for user, (frame, path) in running.items():
-            if path not in keep:
-                while _is_running(frame) and not is_caller(frame) and time.monotonic() < deadline:
-                    time.sleep(POLL_SECONDS)  # The fast path does not signal the end of a call.
-                if _is_running(frame):
-                    path.loop.abandon()
-                self._reclaim(user)
-        began = time.monotonic()
-        while True:
-            try:
-                path = idle.pop()
-            except IndexError:
-                return
-            path.close(time.monotonic() - began)
+            while _is_running(frame) and not is_caller(frame) and time.monotonic() < deadline:
+                time.sleep(POLL_SECONDS)  # The fast path does not signal the end of a call.
+            if _is_running(frame):
+                path.loop.abandon()
+            self._reclaim(user)
+        _close_paths(idle)
+
+    def close_idle(self) -> None:
+        """Close the FastPaths that no call is using."""
+        for user in list(self.taken):
+            self._reclaim(user)
+        _close_paths(self.idle)
 
 
 class WatchPool(Pool):
@@ -147,7 +142,6 @@ class WatchPool(Pool):
 
     def __init__(self, new_path: Callable[[], FastPath]) -> None:
         super().__init__(new_path)
-        self.serial = next_serial()
         self.reader: int | None = None
         """The thread that last read from the watch."""
         self.stopped_reader: int | None = None
@@ -157,6 +151,16 @@ class WatchPool(Pool):
         """Raise Abandoned if the current thread is the `stopped_reader`."""
         if self.stopped_reader is not None and self.stopped_reader == _thread.get_ident():
             raise Abandoned(CLOSED)
+
+
+def _close_paths(idle: deque[FastPath]) -> None:
+    began = time.monotonic()
+    for _ in range(len(idle)):  # bounded, because other threads may keep adding FastPaths
+        try:
+            path = idle.pop()
+        except IndexError:
+            return
+        path.close(time.monotonic() - began)
 
 
 def _is_running(frame: FrameType) -> bool:

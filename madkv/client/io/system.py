@@ -46,9 +46,27 @@ class SelectPoll:
         seconds = None if milliseconds is None else milliseconds / 1000
         readable, writable, _ = select.select(readers, writers, [], seconds)
         found = dict.fromkeys(writable, WRITABLE)
-        for fd in readable:
+        for fd in self._events.keys() & readable:  # eventlet may report a file of an earlier call
             found[fd] = found.get(fd, 0) | (READABLE if self._events[fd] else GONE)
         return list(found.items())
+
+
+class GreenPoll:
+    """A substitute for gevent's poll object, which crashes if a thread other than its creator uses it."""
+
+    def __init__(self) -> None:
+        self._events: dict[int, int] = {}
+
+    def register(self, fd: int, events: int) -> None:
+        """Register interest in events on a file."""
+        self._events[fd] = events
+
+    def poll(self, milliseconds: float | None = None) -> list[tuple[int, int]]:
+        """Return the ready files, each with its events."""
+        poll = select.poll()
+        for fd, events in self._events.items():
+            poll.register(fd, events)
+        return poll.poll(milliseconds)
 
 
 TYPE_CHECKING = False
@@ -56,12 +74,19 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from types import FrameType
 
-    Poll = select.poll | SelectPoll
+    Poll = select.poll | SelectPoll | GreenPoll
 
 
 def new_poll() -> "Poll":
-    """Return a `select.poll`, or a SelectPoll where that is missing: on some macOS builds, and under eventlet."""
-    return select.poll() if hasattr(select, "poll") else SelectPoll()
+    """Return a poll object that any thread may use."""
+    if not hasattr(select, "poll"):  # on some macOS builds, and under eventlet
+        return SelectPoll()
+    return GreenPoll() if polls_with_gevent() else select.poll()
+
+
+def polls_with_gevent() -> bool:
+    """Return whether gevent has replaced the function `select.poll` with its class."""
+    return isinstance(getattr(select, "poll", None), type)
 
 
 def reports_reader_loss(fd: int) -> bool:

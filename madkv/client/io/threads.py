@@ -6,6 +6,24 @@ import sys
 import threading
 from collections.abc import Callable, Iterable
 from typing import Any
+from weakref import ref
+
+
+class Opener:
+    """The thread that creates this object, and its current greenlet, which `threading` may not know about."""
+
+    def __init__(self) -> None:
+        self.thread = threading.current_thread()
+        module = sys.modules.get("greenlet")
+        # A weak reference, because a greenlet's result may be the lock that it has acquired.
+        self._greenlet: Callable[[], object] = (lambda: None) if module is None else ref(module.getcurrent())
+
+    def runs_beside(self, other: "Opener") -> bool:
+        """Return whether this thread or greenlet is still running, and is not `other`."""
+        if self.thread is not other.thread:
+            return self.thread in threading.enumerate()
+        greenlet = self._greenlet()
+        return greenlet is not other._greenlet() and bool(greenlet)  # a finished greenlet is false
 
 
 def native(name: str) -> Any:

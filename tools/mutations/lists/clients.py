@@ -23,12 +23,12 @@ MUTATIONS: list[Mutation] = [
     (
         "a watch survives close",
         "shared.py",
-        [("            if since is None or pool.serial >= since:\n", "            if False:\n")],
+        [("for pool in self._watches.copy().values():", "for pool in ():")],
     ),
     (
         "an inner with block releases locks",
         "shared.py",
-        [("self.pool.in_use()) if self._is_used else", "self.pool.in_use()) if False else")],
+        [("background.close_since(since)", "background.close_since(None)")],
     ),
     (
         "a TLS socket cannot be shut down",

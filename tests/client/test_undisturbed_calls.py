@@ -1,0 +1,123 @@
+"""What continues when a blocking client's block, caller or process stops, and what must not."""
+
+import select
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+from madkv.client import shared
+from madkv.client.blocking import BlockingClient
+from madkv.client.core.write_queue import Write
+from madkv.client.io import background
+from madkv.client.io.system import READABLE, SelectPoll
+from madkv.wire.writes import PUT
+from tests.client.proxy import Proxy, always_pass
+from tests.client.test_blocking_use import hold_writes
+from tests.client.test_exactly_once import late_duplicates
+from tests.client.test_shared_client import other, pool, store
+from tests.processes import ServerProcess
+
+__all__ = ["other", "pool", "store"]
+
+
+def test_leaving_a_block_spares_what_another_thread_began_during_it(
+    store: BlockingClient, pool: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(shared, "CLOSE_SECONDS_MAX", 0)
+    started, left = threading.Event(), threading.Event()
+
+    def function(txn: Any) -> None:
+        started.set()
+        assert left.wait(30)
+        txn.put(b"shared.spared", b"1")
+
+    store.get(b"shared.used")
+    with store:
+        watch = store.watch(prefix=b"shared.spared")
+        assert pool.submit(next, watch).result(30).is_start
+        reading, call = pool.submit(next, watch), pool.submit(store.transact, function)
+        lock = pool.submit(store.lock(b"shared.lock", 600).acquire).result(30)
+        assert started.wait(30)
+    left.set()
+    call.result(30)
+    assert reading.result(30) == (b"shared.spared", b"1")
+    assert lock.is_held
+
+
+def test_a_live_copy_starts_although_a_block_has_just_stopped_the_background_thread(store: BlockingClient) -> None:
+    with store:
+        stopped = store._in_background()
+    live = store.live_copy(prefix=b"shared.none")
+    live._new_background = [store._in_background(), stopped].pop
+    with live:
+        assert live.pairs == {}
+
+
+def interrupt_the_next_wait(monkeypatch: pytest.MonkeyPatch, proxy: Proxy) -> None:
+    """Interrupt the next caller of `Background.run` once the proxy is holding its write."""
+
+    def interrupt(_: object) -> None:
+        monkeypatch.undo()
+        assert proxy.holds.wait(30)
+        raise KeyboardInterrupt
+
+    proxy.decide = hold_writes
+    monkeypatch.setattr(background.Background, "_is_gone", interrupt)
+
+
+def test_an_interrupted_lease_put_has_no_effect_after_the_next_write(
+    server: ServerProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with Proxy(server.host, server.port) as proxy, BlockingClient(proxy.address) as client, client.lease(600) as lease:
+        lease.put(b"shared.late", b"0")
+        interrupt_the_next_wait(monkeypatch, proxy)
+        with pytest.raises(KeyboardInterrupt):
+            lease.put(b"shared.late", b"interrupted")
+        interrupted, proxy.decide = proxy.requests[-1], always_pass
+        assert client.swap(b"shared.late", b"later") == b"0"
+        assert late_duplicates(server, [interrupted]) == [b"UNKNOWN_SESSION"]
+        assert client.delete(b"shared.late")
+
+
+def test_an_interrupted_set_value_is_not_retried(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
+    with Proxy(server.host, server.port) as proxy, BlockingClient(proxy.address) as client:
+        lock = client.lock(b"shared.value", 1000).acquire()
+        interrupt_the_next_wait(monkeypatch, proxy)
+        with pytest.raises(KeyboardInterrupt):
+            lock.set_value(b"interrupted")
+        assert not lock._background.calls.for_locks.writer(0).has_writes
+    with BlockingClient(server.address) as client:
+        assert client.delete(lock.name)  # the release was held behind the write
+
+
+def test_the_response_to_an_earlier_write_leaves_the_session_abandoned(store: BlockingClient) -> None:
+    """Threads that call `lease.put` share the background thread's session."""
+    store.put(b"shared.floor", b"")
+    calls = store._process_state.pool.idle[0].calls
+    writer, (earlier, later) = calls.writer(0), [Write(PUT, b"shared.floor", b"") for _ in range(2)]
+    assert writer.session.index is not None
+    for write in (earlier, later):
+        write.waiter = calls.driver.waiter()
+        writer.session.next_fast_sequence()
+        writer.adopt(write)
+    calls.give_up(later)
+    writer._dispatch_outcomes(writer.session.index, earlier.sequence, [earlier], [True])
+    assert calls.abandoned_sessions
+
+
+def test_an_exit_sends_nothing_for_a_released_lock(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
+    with Proxy(server.host, server.port) as proxy, BlockingClient(proxy.address) as client:
+        client.lock(b"shared.released", 600).acquire().release()
+        monkeypatch.setattr(background, "_running", {client._in_background()})
+        before = len(proxy.requests)
+        background.close_all()
+        assert proxy.requests[before:] == []
+
+
+def test_a_poll_ignores_a_file_that_it_did_not_ask_about(monkeypatch: pytest.MonkeyPatch) -> None:
+    poll = SelectPoll()
+    poll.register(3, READABLE)
+    monkeypatch.setattr(select, "select", lambda *_: ([3, 5], [], []))
+    assert poll.poll(0) == [(3, READABLE)]
