@@ -152,10 +152,14 @@ def check_operator(names: frozenset[str] | None, command: str) -> None:
 
 
 def check_joining(names: frozenset[str] | None, manager: str) -> None:
-    """Raise Rejected unless a machine may join with this certificate, which must belong to an operator or to the
-    machine's own `manager`.
+    """Raise Rejected unless a machine may join as `manager` with this certificate.
+
+    It must name that manager, or an operator. An operator's certificate that is tied to another manager's number does
+    not count, because the machine could not start with it.
     """
-    if names is not None and OPERATOR not in roles_of(names) and name_of(manager) not in names:
+    if names is None or name_of(manager) in names:
+        return
+    if OPERATOR not in roles_of(names) or (MANAGER in roles_of(names) and name_of("m") not in names):
         raise Rejected(
             f"this machine would have the nodes {manager}, s0{manager[1:]} and so on, but its certificate belongs to "
             f"{holder(names)}; see docs/tls.md"

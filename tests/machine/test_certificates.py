@@ -10,11 +10,12 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from madkv import local_addresses
 from madkv.alternative_names import alternative_names
+from madkv.errors import Rejected
 from madkv.pki.authority import authority_certificate, write
 from madkv.pki.machine_certificates import FOREVER, MachineCertificates, derive_authority, hosts_of, make_authority
 from madkv.rpc.tls import Credentials
 from madkv.rpc.tls_context import ExpectedPeer
-from madkv.tls import NODES
+from madkv.tls import NODES, check_joining, name_of
 
 
 def chain_of(own: MachineCertificates) -> list[x509.Certificate]:
@@ -66,3 +67,11 @@ def test_machines_derive_the_same_ca_from_the_same_secret_only(tmp_path: Path) -
     derive_authority.cache_clear()
     assert chain_of(MachineCertificates(tmp_path))[1] == derive_authority("one")[0]
     assert derive_authority("two")[0].public_key() != derive_authority("one")[0].public_key()
+
+
+@pytest.mark.parametrize("nodes", [[], ["m"], ["m", "m.2"], ["m.1", "s0.1"]])
+def test_an_operators_certificate_admits_a_machine_unless_it_names_another_number(nodes: list[str]) -> None:
+    operator = frozenset({"madkv://operator/kv"})
+    check_joining(operator.union(map(name_of, nodes)), "m.1")
+    with pytest.raises(Rejected, match=r"would have the nodes m\.1"):
+        check_joining(operator.union(map(name_of, ["m.2", "s0.2"])), "m.1")
