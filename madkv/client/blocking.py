@@ -33,6 +33,7 @@ from madkv.client.coordination.blocking import (
 from madkv.client.coordination.locks import lock_holder
 from madkv.client.coordination.operations import add, compare_and_swap, delete_range, put_for
 from madkv.client.coordination.store_ops import StoreOps
+from madkv.client.coordination.transactions import execute
 from madkv.client.coordination.watches import BatchedChanges, Change, SingleChanges
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.core.pairs import Pages, PairsIterator
@@ -44,6 +45,7 @@ from madkv.client.io.system import process_mark
 from madkv.client.shared import SharedState
 from madkv.errors import InUse, InvalidArgument
 from madkv.tls import TLSFiles
+from madkv.wire import transactions
 from madkv.wire.codec import Pair
 from madkv.wire.writes import DELETE, PUT, SWAP
 
@@ -127,6 +129,9 @@ class BlockingClient(BaseClient):
     def __run_ops(self, work: Callable[[StoreOps], Coroutine[Any, Any, Result]]) -> Result:
         """Run the coroutine `work(ops)` as one call, and return its result."""
         return self.__run(lambda calls: work(StoreOps(calls)))
+
+    def __write(self, change: transactions.Change) -> transactions.Verdict:
+        return self.__run_ops(lambda ops: execute(ops, transactions.Checks(), [change]))
 
     # --- Operations ---------------------------------------------------------------------------------------------------
 
@@ -308,7 +313,7 @@ class BlockingClient(BaseClient):
         `lock.token` is a fencing token, which increases with each new holder. A resource that rejects lower tokens is
         safe from a holder that has lost the lock without noticing.
         """
-        return BlockingLock(self._in_background, name, seconds, value, wait, on_lost)
+        return BlockingLock(self._in_background, self.__write, name, seconds, value, wait, on_lost)
 
     def semaphore(
         self,
@@ -324,7 +329,7 @@ class BlockingClient(BaseClient):
         Waiting clients are served in FIFO order. Each holder and waiter owns a key under `name/`. The other arguments,
         and the permit's methods, are the same as for `lock`.
         """
-        return BlockingSemaphore(self._in_background, name, count, seconds, value, wait, on_lost)
+        return BlockingSemaphore(self._in_background, self.__write, name, count, seconds, value, wait, on_lost)
 
     def lock_holder(self, name: bytes) -> tuple[int, bytes] | None:
         """Return the fencing token and the value of a lock's current holder, or None if the lock is free."""
@@ -336,7 +341,7 @@ class BlockingClient(BaseClient):
         The lease is revoked when the block exits. It expires if no renewal reaches the store for `seconds`, because the
         process or its network has failed. See `lock` for `on_lost`.
         """
-        return BlockingLease(self._in_background, seconds, on_lost)
+        return BlockingLease(self._in_background, self.__write, seconds, on_lost)
 
     def _watch_pool(self, key: object) -> WatchPool:
         return self.__state().watch_pool(key)

@@ -171,12 +171,9 @@ def test_looking_for_a_signal_handler_keeps_the_variables_of_a_traced_frame() ->
         variable = 1
         return variable + 0
 
-    before = sys.gettrace()
-    sys.settrace(trace)
-    try:
-        assert traced() == 1
-    finally:
-        sys.settrace(before)
+    with ThreadPoolExecutor(1) as thread:  # replacing the main thread's trace function would disturb coverage
+        thread.submit(sys.settrace, trace).result()
+        assert thread.submit(traced).result() == 1
 
 
 def test_a_finaliser_closes_a_watching_client_at_exit(server: ServerProcess) -> None:

@@ -11,6 +11,7 @@ from madkv.client import shared
 from madkv.client.blocking import BlockingClient
 from madkv.client.core.write_queue import Write
 from madkv.client.io import background
+from madkv.client.io.event_loop import Loop
 from madkv.client.io.system import READABLE, SelectPoll
 from madkv.wire.writes import PUT
 from tests.client.proxy import Proxy, always_pass
@@ -70,30 +71,61 @@ def interrupt_the_next_wait(monkeypatch: pytest.MonkeyPatch, proxy: Proxy) -> No
 def test_an_interrupted_lease_put_has_no_effect_after_the_next_write(
     server: ServerProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    def interrupt(*_: object) -> None:
+        monkeypatch.undo()
+        raise KeyboardInterrupt
+
+    def interrupt_once_sent(loop: Loop, *arguments: Any) -> Any:
+        if threading.current_thread() is threading.main_thread() and proxy.holds.is_set():
+            interrupt()
+        return poll(loop, *arguments)
+
+    poll = Loop._poll
     with Proxy(server.host, server.port) as proxy, BlockingClient(proxy.address) as client, client.lease(600) as lease:
         lease.put(b"shared.late", b"0")
-        interrupt_the_next_wait(monkeypatch, proxy)
+        shared_session = lease._background.calls.writer(0).session.index
+        proxy.decide = hold_writes
+        monkeypatch.setattr(Loop, "_poll", interrupt_once_sent)
         with pytest.raises(KeyboardInterrupt):
             lease.put(b"shared.late", b"interrupted")
         interrupted, proxy.decide = proxy.requests[-1], always_pass
+        # Closing the background thread's session would fail the writes of other threads.
+        assert (0, shared_session) not in client._process_state._abandoned_sessions
         assert client.swap(b"shared.late", b"later") == b"0"
         assert late_duplicates(server, [interrupted]) == [b"UNKNOWN_SESSION"]
         assert client.delete(b"shared.late")
 
 
-def test_an_interrupted_set_value_is_not_retried(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_interrupted_set_value_completes_before_the_next(
+    server: ServerProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with Proxy(server.host, server.port) as proxy, BlockingClient(proxy.address) as client:
         lock = client.lock(b"shared.value", 1000).acquire()
         interrupt_the_next_wait(monkeypatch, proxy)
         with pytest.raises(KeyboardInterrupt):
             lock.set_value(b"interrupted")
-        assert not lock._background.calls.for_locks.writer(0).has_writes
+        assert lock._background.calls.for_locks.writer(0).has_writes  # otherwise `entry` could become stale
+        proxy.decide = always_pass
+        lock.set_value(b"later")
+        assert client.get(lock.name) == lock.entry and lock.entry.endswith(b"later")
+
+
+def test_leaving_a_block_spares_another_threads_release(server: ServerProcess, pool: ThreadPoolExecutor) -> None:
+    with Proxy(server.host, server.port) as proxy, BlockingClient(proxy.address) as client:
+        lock = pool.submit(client.lock(b"shared.releasing", 600).acquire).result(30)
+        thread = lock._background
+        proxy.decide = hold_writes
+        release = pool.submit(thread.run, lock._shut_down())  # `release`, without its time limit
+        assert proxy.holds.wait(30)
+        thread.close_since(0)
+        assert not thread.is_closed
+        proxy.decide = always_pass
+        release.result(30)
     with BlockingClient(server.address) as client:
-        assert client.delete(lock.name)  # the release was held behind the write
+        client.delete(lock.name)
 
 
 def test_the_response_to_an_earlier_write_leaves_the_session_abandoned(store: BlockingClient) -> None:
-    """Threads that call `lease.put` share the background thread's session."""
     store.put(b"shared.floor", b"")
     calls = store._process_state.pool.idle[0].calls
     writer, (earlier, later) = calls.writer(0), [Write(PUT, b"shared.floor", b"") for _ in range(2)]

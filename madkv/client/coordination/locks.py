@@ -159,8 +159,12 @@ class Lease:
         check_value(value)
         grant, ops = await self._grant_for(key)
         if not (await execute(ops.ordinary, Checks(), [Change(key, value, grant.number)])).is_done:
-            self._lose(grant)
-            self.check()
+            await self._fail(grant)
+
+    async def _fail(self, grant: Grant) -> None:
+        """Raise LeaseLost or LockLost for a grant that the store has rejected."""
+        self._lose(grant)
+        self.check()
 
     async def number_for(self, key: bytes) -> int:
         """Return this lease's number in the group that owns `key`. Raises LeaseLost or LockLost."""
@@ -342,7 +346,8 @@ class Lock(Lease):
         """The fencing token, which is greater than that of every earlier holder of this lock."""
         self.entry = b""
         """The value stored under `name` while this client holds the lock: the token, then the lock's value."""
-        self._entry_token = 0  # the token of the transaction that wrote `entry`
+        self._is_setting = False  # whether a `set_value` is running
+        self._setters = Waiters()  # the calls that wait for it
         self._value = value
         self._wait = None if wait == math.inf else wait
         self._watched = name, name + b"\0"  # a change in this range may free the lock
@@ -355,7 +360,7 @@ class Lock(Lease):
 
     async def _acquire(self, ops: StoreOps) -> None:
         """Wait for the lock. Raises LockTaken after `wait` seconds."""
-        self._holder = None
+        self._holder, self._is_setting = None, False  # still True in a process that was forked during `set_value`
         if self._wait is None:
             await self._wait_until_acquired(ops, None)
         else:
@@ -397,7 +402,7 @@ class Lock(Lease):
             checks.value_check(self.name, None)
             verdict = await execute(ops, checks, [Change(self.name, self._value, grant.number, is_stamped=True)])
             if verdict.is_done:
-                self.token = self._entry_token = verdict.token
+                self.token = verdict.token
                 self.entry = encode_number(self.token) + self._value
                 if await self._ensure_valid(grant, ops):
                     return True
@@ -420,7 +425,21 @@ class Lock(Lease):
         return await super()._grant_for(key)
 
     async def _set_value(self, value: bytes) -> None:
+        """Calls run one at a time, in order, so that one whose caller has stopped waiting cannot overtake the next."""
         check_value(value)
+        self.check()
+        ops = self._ops
+        assert ops is not None
+        while self._is_setting:
+            await self._setters.wait(ops.driver)
+        self._is_setting = True
+        try:
+            await self._write_entry(value)
+        finally:
+            self._is_setting = False
+            self._setters.wake_all(ops.driver)
+
+    async def _write_entry(self, value: bytes) -> None:
         self.check()
         ops, grant = self._ops, self._grants[0]
         assert ops is not None
@@ -430,13 +449,12 @@ class Lock(Lease):
             checks.value_check(self.name, expected)
             verdict = await execute(ops, checks, [Change(self.name, entry, grant.number)])
             if verdict.is_done:
-                if verdict.token > self._entry_token:  # otherwise a later call has completed first
-                    self.entry, self._entry_token = entry, verdict.token
+                if self._is_own(entry):  # otherwise the lock was released and acquired again meanwhile
+                    self.entry = entry
                 return
             found = await ops.get(self.name)
             if verdict.conflict is None or found is None or not self._is_own(found):
-                self._lose(grant)
-                self.check()
+                await self._fail(grant)
             assert found is not None
             expected = found
 

@@ -88,7 +88,7 @@ class Semaphore(Lock):
         self._grants.append(grant)
         self.name = self._semaphore + SUFFIX % grant.number
         change = Change(self.name, self._value, grant.number, is_stamped=True)
-        self.token = self._entry_token = (await execute(ops, Checks(), [change])).token
+        self.token = (await execute(ops, Checks(), [change])).token
         self.entry = encode_number(self.token) + self._value
         self._renew(grant)  # even while waiting
 

@@ -15,15 +15,7 @@ from typing import Any, Protocol, TypeVar
 from weakref import WeakKeyDictionary
 
 from madkv.client.core.groups import CLOSED, ignore_result
-from madkv.client.io.event_loop import (
-    ABANDON_POLL_SECONDS,
-    READ_BYTES,
-    Loop,
-    Task,
-    Waiter,
-    is_from_system,
-    socket_class,
-)
+from madkv.client.io.event_loop import ABANDON_POLL_SECONDS, READ_BYTES, Loop, Waiter, is_from_system, socket_class
 from madkv.client.io.fast_path import FastPath
 from madkv.client.io.inherited import close_in_children
 from madkv.client.io.pool import is_caller, next_serial
@@ -84,12 +76,7 @@ class Background:
         """Return whether the caller is running on the background thread, as `notice` does and finalisers may."""
         return (frame := self._claim.get(None)) is not None and is_caller(frame)
 
-    def run(
-        self,
-        work: Coroutine[Any, Any, T],
-        seconds: float | None = None,
-        on_start: Callable[[Task], object] = lambda task: None,
-    ) -> T:
+    def run(self, work: Coroutine[Any, Any, T], seconds: float | None = None) -> T:
         """Run a coroutine on the background thread, and return its result.
 
         After `seconds`, raises TimedOut but leaves the coroutine running. Raises Abandoned if the thread has stopped or
@@ -110,7 +97,7 @@ class Background:
         deadline = None if seconds is None else time.monotonic() + seconds
         self._waiting[finished] = True
         try:
-            self.soon(lambda: on_start(self._loop.start(work, on_done)))
+            self.soon(partial(self._loop.start, work, on_done))
             while not (outcome or self._is_gone()):
                 left = ABANDON_POLL_SECONDS if deadline is None else deadline - time.monotonic()
                 if left <= 0:
@@ -130,23 +117,6 @@ class Background:
             raise error
         finally:
             del error  # its traceback references this frame
-
-    def run_write(self, work: Coroutine[Any, Any, None]) -> None:
-        """Like `run`, but cancel the coroutine if the caller is interrupted.
-
-        Cancellation marks the write's session as abandoned, so the client's next write closes that session first.
-        """
-        started: list[Task] = []
-
-        async def cancel() -> None:
-            for task in started:
-                task.cancel()
-
-        try:
-            self.run(work, on_start=started.append)
-        except BaseException:
-            self.finish(cancel(), RELEASE_SECONDS_MAX)
-            raise
 
     def finish(self, work: Coroutine[Any, Any, None], seconds: float) -> None:
         """Run a cleanup coroutine, and wait up to `seconds` for it. The background thread itself does not wait."""
@@ -195,10 +165,10 @@ class Background:
 
     # --- Closing ------------------------------------------------------------------------------------------------------
 
-    def close(self, is_kept: IsKept) -> None:
-        """Close all users except those that `is_kept` selects. Stop the thread if none remain."""
+    def close(self, is_kept: IsKept, may_stop: bool = True) -> None:
+        """Close all users except those that `is_kept` selects. Stop the thread if none remain, and `may_stop`."""
         deadline = time.monotonic() + RELEASE_SECONDS_MAX
-        self.finish(self._close(is_kept), RELEASE_SECONDS_MAX)
+        self.finish(self._close(is_kept, may_stop), RELEASE_SECONDS_MAX)
         if self.is_closed and self._thread is not None and self._can_join():
             join(self._thread, max(0.0, deadline - time.monotonic()))
 
@@ -211,7 +181,8 @@ class Background:
         self.close(
             lambda serial, user: (
                 since is not None and (serial < since or user._is_block or user._opener.runs_beside(own))
-            )
+            ),
+            may_stop=since is None or not self._waiting,  # another thread may be waiting for a release
         )
 
     def _can_join(self) -> bool:
@@ -222,12 +193,12 @@ class Background:
         """Close everything without waiting."""
         self.soon(lambda: self._loop.start(self._close(lambda *_: False), ignore_result))
 
-    async def _close(self, is_kept: IsKept) -> None:
+    async def _close(self, is_kept: IsKept, may_stop: bool = True) -> None:
         if self.is_closed:
             return
         users = list(self.users.items())
         closing = [user for user, serial in users if not is_kept(serial, user)]
-        if len(closing) < len(users):
+        if len(closing) < len(users) or not may_stop:
             await self._loop.gather([user._shut_down() for user in closing])
             return
         self.is_closed = True
