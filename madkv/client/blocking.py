@@ -33,7 +33,6 @@ from madkv.client.coordination.blocking import (
 from madkv.client.coordination.locks import lock_holder
 from madkv.client.coordination.operations import add, compare_and_swap, delete_range, put_for
 from madkv.client.coordination.store_ops import StoreOps
-from madkv.client.coordination.transactions import execute
 from madkv.client.coordination.watches import BatchedChanges, Change, SingleChanges
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.core.pairs import Pages, PairsIterator
@@ -45,7 +44,6 @@ from madkv.client.io.system import process_mark
 from madkv.client.shared import SharedState
 from madkv.errors import InUse, InvalidArgument
 from madkv.tls import TLSFiles
-from madkv.wire import transactions
 from madkv.wire.codec import Pair
 from madkv.wire.writes import DELETE, PUT, SWAP
 
@@ -130,8 +128,9 @@ class BlockingClient(BaseClient):
         """Run the coroutine `work(ops)` as one call, and return its result."""
         return self.__run(lambda calls: work(StoreOps(calls)))
 
-    def __write(self, change: transactions.Change) -> transactions.Verdict:
-        return self.__run_ops(lambda ops: execute(ops, transactions.Checks(), [change]))
+    def __after_lease_puts(self, key: bytes | None = None) -> None:
+        """Wait for an interrupted `lease.put` of this key, or of any key, so that it cannot overtake the next write."""
+        self.__state().unawaited.wait(key, self._timeout)
 
     # --- Operations ---------------------------------------------------------------------------------------------------
 
@@ -158,6 +157,8 @@ class BlockingClient(BaseClient):
         * Abandoned: the client was closed before the response arrived.
         * TimedOut: the client's `timeout` elapsed; WriteTimedOut if the write had already been sent.
         """
+        if self._process_state.unawaited:  # saves a call on the fast path
+            self.__after_lease_puts(key)
         if seconds is not None:
             return self.__run(partial(put_for, key=key, value=value, seconds=seconds))
         check_key(key)
@@ -171,12 +172,14 @@ class BlockingClient(BaseClient):
         """
         check_key(key)
         check_value(value)
+        self.__after_lease_puts(key)
         old: bytes | None = self._call(FastPath.write, SWAP, key, value)
         return old
 
     def delete(self, key: bytes) -> bool:
         """Delete a key, and return whether it existed. Raises the same errors as `put`."""
         check_key(key)
+        self.__after_lease_puts(key)
         return bool(self._call(FastPath.write, DELETE, key, b""))
 
     def add(self, key: bytes, number: int = 1, seconds: float | None = None) -> int:
@@ -188,6 +191,7 @@ class BlockingClient(BaseClient):
         and changes nothing if the key holds any other value, or if the result would overflow a signed 64-bit integer.
         Otherwise raises the same errors as `put`.
         """
+        self.__after_lease_puts(key)
         return self.__run(lambda calls: add(calls, key, number, seconds))
 
     def compare_and_swap(self, key: bytes, expected: bytes | None, value: bytes | None) -> bool:
@@ -196,6 +200,7 @@ class BlockingClient(BaseClient):
         None stands for a missing key: `expected=None` creates the key, and `value=None` deletes it. Raises the same
         errors as `put`.
         """
+        self.__after_lease_puts(key)
         return self.__run_ops(lambda ops: compare_and_swap(ops, key, expected, value))
 
     def get_many(self, keys: Iterable[bytes]) -> dict[bytes, bytes | None]:
@@ -270,6 +275,7 @@ class BlockingClient(BaseClient):
         This is not atomic: pairs are deleted in batches of up to 1,000, and other clients can observe the intermediate
         states. At least one argument is required; `prefix=b""` deletes everything. Raises the same errors as `put`.
         """
+        self.__after_lease_puts()
         return self.__run_ops(lambda ops: delete_range(ops, start, end, prefix))
 
     def transact(self, function: Callable[[BlockingTransaction], Result]) -> Result:
@@ -280,6 +286,7 @@ class BlockingClient(BaseClient):
         function has read, the function is called again, so it must have no side effects. If it raises an exception,
         nothing is written, and the exception propagates.
         """
+        self.__after_lease_puts()
         # The transaction counts as a separate pool user, because the function may make other calls on this client.
         answer: tuple[Result, Exception | None] = self._call(transact_blocking, function, user=object())
         result, error = answer
@@ -313,7 +320,7 @@ class BlockingClient(BaseClient):
         `lock.token` is a fencing token, which increases with each new holder. A resource that rejects lower tokens is
         safe from a holder that has lost the lock without noticing.
         """
-        return BlockingLock(self._in_background, self.__write, name, seconds, value, wait, on_lost)
+        return BlockingLock(self._in_background, name, seconds, value, wait, on_lost)
 
     def semaphore(
         self,
@@ -329,7 +336,7 @@ class BlockingClient(BaseClient):
         Waiting clients are served in FIFO order. Each holder and waiter owns a key under `name/`. The other arguments,
         and the permit's methods, are the same as for `lock`.
         """
-        return BlockingSemaphore(self._in_background, self.__write, name, count, seconds, value, wait, on_lost)
+        return BlockingSemaphore(self._in_background, name, count, seconds, value, wait, on_lost)
 
     def lock_holder(self, name: bytes) -> tuple[int, bytes] | None:
         """Return the fencing token and the value of a lock's current holder, or None if the lock is free."""
@@ -341,7 +348,7 @@ class BlockingClient(BaseClient):
         The lease is revoked when the block exits. It expires if no renewal reaches the store for `seconds`, because the
         process or its network has failed. See `lock` for `on_lost`.
         """
-        return BlockingLease(self._in_background, self.__write, seconds, on_lost)
+        return BlockingLease(self._in_background, seconds, on_lost)
 
     def _watch_pool(self, key: object) -> WatchPool:
         return self.__state().watch_pool(key)

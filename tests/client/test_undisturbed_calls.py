@@ -1,6 +1,7 @@
 """What continues when a blocking client's block, caller or process stops, and what must not."""
 
 import select
+import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -11,12 +12,11 @@ from madkv.client import shared
 from madkv.client.blocking import BlockingClient
 from madkv.client.core.write_queue import Write
 from madkv.client.io import background
-from madkv.client.io.event_loop import Loop
 from madkv.client.io.system import READABLE, SelectPoll
+from madkv.errors import LockLost
 from madkv.wire.writes import PUT
 from tests.client.proxy import Proxy, always_pass
 from tests.client.test_blocking_use import hold_writes
-from tests.client.test_exactly_once import late_duplicates
 from tests.client.test_shared_client import other, pool, store
 from tests.processes import ServerProcess
 
@@ -68,32 +68,38 @@ def interrupt_the_next_wait(monkeypatch: pytest.MonkeyPatch, proxy: Proxy) -> No
     monkeypatch.setattr(background.Background, "_is_gone", interrupt)
 
 
+@pytest.mark.parametrize("method", ["put", "swap", "transact"])
 def test_an_interrupted_lease_put_has_no_effect_after_the_next_write(
-    server: ServerProcess, monkeypatch: pytest.MonkeyPatch
+    server: ServerProcess, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:
-    def interrupt(*_: object) -> None:
-        monkeypatch.undo()
-        raise KeyboardInterrupt
-
-    def interrupt_once_sent(loop: Loop, *arguments: Any) -> Any:
-        if threading.current_thread() is threading.main_thread() and proxy.holds.is_set():
-            interrupt()
-        return poll(loop, *arguments)
-
-    poll = Loop._poll
     with Proxy(server.host, server.port) as proxy, BlockingClient(proxy.address) as client, client.lease(600) as lease:
         lease.put(b"shared.late", b"0")
-        shared_session = lease._background.calls.writer(0).session.index
-        proxy.decide = hold_writes
-        monkeypatch.setattr(Loop, "_poll", interrupt_once_sent)
+        interrupt_the_next_wait(monkeypatch, proxy)
         with pytest.raises(KeyboardInterrupt):
             lease.put(b"shared.late", b"interrupted")
-        interrupted, proxy.decide = proxy.requests[-1], always_pass
-        # Closing the background thread's session would fail the writes of other threads.
-        assert (0, shared_session) not in client._process_state._abandoned_sessions
-        assert client.swap(b"shared.late", b"later") == b"0"
-        assert late_duplicates(server, [interrupted]) == [b"UNKNOWN_SESSION"]
-        assert client.delete(b"shared.late")
+        proxy.decide = always_pass
+        assert not client._process_state._abandoned_sessions  # closing the session would fail other threads' puts
+        if method == "transact":
+            client.transact(lambda txn: txn.put(b"shared.late", b"later"))
+        else:
+            getattr(client, method)(b"shared.late", b"later")
+        assert not lease._background.calls.writer(0).has_writes
+        assert client.get(b"shared.late") == b"later" and client.delete(b"shared.late")
+
+
+def test_a_signal_handler_may_raise_an_error_of_the_client(store: BlockingClient) -> None:
+    def handler(*_: object) -> None:
+        raise LockLost("raised by a watchdog")
+
+    store.get(b"shared.watchdog")
+    (path,) = store._process_state.pool.idle
+    before = signal.signal(signal.SIGUSR1, handler)
+    try:
+        with pytest.raises(LockLost):
+            store._call(lambda _: signal.raise_signal(signal.SIGUSR1))
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+    assert path not in store._process_state.pool.idle  # a response might still arrive on its connection
 
 
 def test_an_interrupted_set_value_completes_before_the_next(

@@ -11,7 +11,6 @@ from collections.abc import Callable, Coroutine, Mapping
 from functools import partial
 from typing import Any, Generic, Self
 
-from madkv.arguments import check_key, check_value
 from madkv.client.coordination.live_copy import LiveCopy
 from madkv.client.coordination.locks import Lease, Lock
 from madkv.client.coordination.semaphores import Semaphore
@@ -26,7 +25,6 @@ from madkv.client.io.pool import WatchPool
 from madkv.client.io.threads import Opener
 from madkv.errors import Abandoned, InUse, InvalidArgument, MadKVError, TimedOut
 from madkv.limits import RELEASE_SECONDS_MAX
-from madkv.wire import transactions
 from madkv.wire.codec import Pair
 
 
@@ -213,10 +211,6 @@ def _leave(lease: "BlockingLease", *_: object) -> None:
     lease.release()
 
 
-Writing = Callable[[transactions.Change], transactions.Verdict]
-"""Applies a change on the calling thread."""
-
-
 class BlockingLease(Lease):
     """A lease as a context manager. The client's background thread acquires and renews it."""
 
@@ -224,11 +218,11 @@ class BlockingLease(Lease):
     _opener: Opener
     _is_block: bool
 
-    def __init__(self, new_background: "Callable[[], Background]", write: Writing, *options: Any) -> None:
+    def __init__(self, new_background: "Callable[[], Background]", *options: Any) -> None:
         """See Lease and Lock for the options. `new_background` returns the client's background thread."""
         super().__init__(*options)
         self._callback = self._on_lost
-        self._new_background, self._write = new_background, write
+        self._new_background = new_background
         self._background: Background
         self._entering: SingleFlight | None = None
         # The thread id and `__exit__` object of the most recent `with` statement.
@@ -331,17 +325,7 @@ class BlockingLease(Lease):
         Any later write to the key detaches it. Raises LeaseLost or LockLost if the lease or lock is no longer held.
         """
         self.check()
-        check_key(key)
-        check_value(value)
-        grant, _ = self._background.run(self._grant_for(key))
-        # The calling thread writes in its own session, so that an interrupt orders this write like any other.
-        try:
-            verdict = self._write(transactions.Change(key, value, grant.number))
-        except InUse:  # this is a signal handler that has interrupted another call
-            self._background.run(self._put(key, value))
-        else:
-            if not verdict.is_done:
-                self._background.run(self._fail(grant))
+        self._background.run_write(key, partial(self._put, key, value))
 
     async def number_for(self, key: bytes) -> int:
         """Run `Lease.number_for` from a transaction's thread."""

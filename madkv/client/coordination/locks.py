@@ -159,12 +159,8 @@ class Lease:
         check_value(value)
         grant, ops = await self._grant_for(key)
         if not (await execute(ops.ordinary, Checks(), [Change(key, value, grant.number)])).is_done:
-            await self._fail(grant)
-
-    async def _fail(self, grant: Grant) -> None:
-        """Raise LeaseLost or LockLost for a grant that the store has rejected."""
-        self._lose(grant)
-        self.check()
+            self._lose(grant)
+            self.check()
 
     async def number_for(self, key: bytes) -> int:
         """Return this lease's number in the group that owns `key`. Raises LeaseLost or LockLost."""
@@ -346,8 +342,7 @@ class Lock(Lease):
         """The fencing token, which is greater than that of every earlier holder of this lock."""
         self.entry = b""
         """The value stored under `name` while this client holds the lock: the token, then the lock's value."""
-        self._is_setting = False  # whether a `set_value` is running
-        self._setters = Waiters()  # the calls that wait for it
+        self._setters: list[Waiters] = []  # the running `set_value` call, followed by those that wait for it
         self._value = value
         self._wait = None if wait == math.inf else wait
         self._watched = name, name + b"\0"  # a change in this range may free the lock
@@ -360,7 +355,7 @@ class Lock(Lease):
 
     async def _acquire(self, ops: StoreOps) -> None:
         """Wait for the lock. Raises LockTaken after `wait` seconds."""
-        self._holder, self._is_setting = None, False  # still True in a process that was forked during `set_value`
+        self._holder, self._setters = None, []  # a forked process may have inherited a running call
         if self._wait is None:
             await self._wait_until_acquired(ops, None)
         else:
@@ -430,14 +425,16 @@ class Lock(Lease):
         self.check()
         ops = self._ops
         assert ops is not None
-        while self._is_setting:
-            await self._setters.wait(ops.driver)
-        self._is_setting = True
+        queue, own = self._setters, Waiters()
+        queue.append(own)
         try:
+            while queue[0] is not own:
+                await own.wait(ops.driver)
             await self._write_entry(value)
         finally:
-            self._is_setting = False
-            self._setters.wake_all(ops.driver)
+            queue.remove(own)
+            if queue:
+                queue[0].wake_all(ops.driver)
 
     async def _write_entry(self, value: bytes) -> None:
         self.check()
@@ -454,7 +451,8 @@ class Lock(Lease):
                 return
             found = await ops.get(self.name)
             if verdict.conflict is None or found is None or not self._is_own(found):
-                await self._fail(grant)
+                self._lose(grant)
+                self.check()
             assert found is not None
             expected = found
 

@@ -9,6 +9,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable
+from contextlib import suppress
 from functools import partial
 from types import FrameType
 from typing import Any, Protocol, TypeVar
@@ -47,10 +48,38 @@ class User(Protocol):
         """Release the lock or lease, or stop the live copy."""
 
 
+class BackgroundWrite:
+    """A write that runs on the background thread. Only that thread changes its state."""
+
+    def __init__(self, background: "Background", key: bytes) -> None:
+        self.background, self.key = background, key
+        self.is_running = self.is_done = False
+        self.waiters: list[Waiter] = []
+
+
+class UnawaitedWrites(dict[BackgroundWrite, None]):
+    """The background writes that may still be running, although their callers have been interrupted."""
+
+    def wait(self, key: bytes | None, seconds: float | None) -> None:
+        """Wait for the writes to `key`, or for all if it is None. Raises TimedOut."""
+        for write in list(self):
+            if key in (None, write.key):
+                with suppress(Abandoned, InUse):  # the thread has stopped, or is the caller
+                    write.background.run(self._until_done(write), seconds)
+                self.pop(write, None)
+
+    async def _until_done(self, write: BackgroundWrite) -> None:
+        # The thread starts its work in order, so a write that is not running has finished, or was never submitted.
+        if write.is_running:
+            write.waiters.append(waiter := Waiter())
+            await waiter
+
+
 class Background:
     """The background thread and its event loop. Unless noted otherwise, the methods may be called from any thread."""
 
-    def __init__(self, new_path: Callable[[Notice], FastPath], notice: Notice) -> None:
+    def __init__(self, new_path: Callable[[Notice], FastPath], notice: Notice, unawaited: "UnawaitedWrites") -> None:
+        self._unawaited = unawaited
         self._path = new_path(partial(self.call_user, notice))
         self.calls, self._loop = self._path.calls, self._path.loop
         self.users: WeakKeyDictionary[User, int] = WeakKeyDictionary()
@@ -117,6 +146,28 @@ class Background:
             raise error
         finally:
             del error  # its traceback references this frame
+
+    def run_write(self, key: bytes, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Like `run`. If the caller is interrupted, the write continues, and later writes to `key` wait for it."""
+        write = BackgroundWrite(self, key)
+
+        async def run() -> None:
+            write.is_running = True
+            try:
+                await work()
+            finally:
+                write.is_running, write.is_done = False, True
+                self._unawaited.pop(write, None)
+                for waiter in write.waiters:
+                    self._loop.succeed(waiter, None)
+
+        self._unawaited.wait(key, None)
+        try:
+            self.run(run())
+        except BaseException:
+            if not write.is_done:
+                self._unawaited[write] = None
+            raise
 
     def finish(self, work: Coroutine[Any, Any, None], seconds: float) -> None:
         """Run a cleanup coroutine, and wait up to `seconds` for it. The background thread itself does not wait."""

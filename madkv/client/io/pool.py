@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 from madkv.client.core.groups import CLOSED
 from madkv.client.io.event_loop import clear_own_frames
 from madkv.client.io.fast_path import FastPath
+from madkv.client.io.system import is_from_signal_handler
 from madkv.errors import Abandoned, InUse, MadKVError
 from madkv.limits import POOL_IDLE_MIN
 
@@ -66,8 +67,8 @@ class Pool:
             path.loop.deadline = None if timeout is None else time.monotonic() + timeout
             result = operation(path, *arguments)
         except BaseException as error:
-            # Anything other than a MadKVError came from a signal handler, and may have left the FastPath inconsistent.
-            if not isinstance(error, MadKVError) or path.loop.is_abandoned:
+            # A signal handler's exception may have left the FastPath inconsistent. Our own errors are all MadKVErrors.
+            if not isinstance(error, MadKVError) or path.loop.is_abandoned or is_from_signal_handler(error):
                 path.discard()
                 taken.pop(user, None)
                 if not isinstance(error, MadKVError):
