@@ -129,8 +129,8 @@ class BlockingClient(BaseClient):
         return self.__run(lambda calls: work(StoreOps(calls)))
 
     def __after_lease_puts(self, key: bytes | None = None) -> None:
-        """Wait for an interrupted `lease.put` of this key, or of any key, so that it cannot overtake the next write."""
-        self.__state().unawaited.wait(key, self._timeout)
+        """Wait for a `lease.put` of this key, or for all interrupted ones, so that none overtakes the next write."""
+        self.__state().lease_puts.wait(key, self._timeout)
 
     # --- Operations ---------------------------------------------------------------------------------------------------
 
@@ -157,7 +157,7 @@ class BlockingClient(BaseClient):
         * Abandoned: the client was closed before the response arrived.
         * TimedOut: the client's `timeout` elapsed; WriteTimedOut if the write had already been sent.
         """
-        if self._process_state.unawaited:  # saves a call on the fast path
+        if self._process_state.lease_puts:  # saves a call on the fast path
             self.__after_lease_puts(key)
         if seconds is not None:
             return self.__run(partial(put_for, key=key, value=value, seconds=seconds))
@@ -286,9 +286,14 @@ class BlockingClient(BaseClient):
         function has read, the function is called again, so it must have no side effects. If it raises an exception,
         nothing is written, and the exception propagates.
         """
-        self.__after_lease_puts()
+
+        def attempt(txn: BlockingTransaction) -> Result:
+            result = function(txn)
+            self.__after_lease_puts()
+            return result
+
         # The transaction counts as a separate pool user, because the function may make other calls on this client.
-        answer: tuple[Result, Exception | None] = self._call(transact_blocking, function, user=object())
+        answer: tuple[Result, Exception | None] = self._call(transact_blocking, attempt, user=object())
         result, error = answer
         try:
             if error is not None:

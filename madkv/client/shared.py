@@ -16,7 +16,7 @@ from weakref import proxy, ref
 
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.core.topology import KnownAddresses, Topology
-from madkv.client.io.background import Background, UnawaitedWrites
+from madkv.client.io.background import Background, BackgroundWrites
 from madkv.client.io.event_loop import Loop
 from madkv.client.io.fast_path import FastPath
 from madkv.client.io.inherited import close_inherited
@@ -41,7 +41,7 @@ class SharedState(Finalised):
         # A reference cycle would keep an unreferenced client's sockets open.
         self._new_path = partial(SharedState._open_path, proxy(self))
         self.pool = Pool(self._new_path)
-        self.unawaited = UnawaitedWrites()
+        self.lease_puts = BackgroundWrites()
         self._trimmer: dict[None, Trimmer] = {}  # empty until the first burst
         self._watches: dict[ref[object], WatchPool] = {}
         self._backgrounds: dict[None, Background] = {}  # empty, or the head of a chain of `Background.successor`
@@ -89,7 +89,7 @@ class SharedState(Finalised):
         slot = self._background_slot()
         if (background := slot.get(None)) is None:
             self._finalise = partial(_close_soon, slot)
-            new = Background(self._path, self._notice, self.unawaited)
+            new = Background(self._path, self._notice, self.lease_puts)
             if (background := slot.setdefault(None, new)) is new:
                 new.start_thread()
             else:

@@ -4,6 +4,7 @@ import select
 import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -13,7 +14,7 @@ from madkv.client.blocking import BlockingClient
 from madkv.client.core.write_queue import Write
 from madkv.client.io import background
 from madkv.client.io.system import READABLE, SelectPoll
-from madkv.errors import LockLost
+from madkv.errors import InvalidArgument, LockLost
 from madkv.wire.writes import PUT
 from tests.client.proxy import Proxy, always_pass
 from tests.client.test_blocking_use import hold_writes
@@ -85,6 +86,37 @@ def test_an_interrupted_lease_put_has_no_effect_after_the_next_write(
             getattr(client, method)(b"shared.late", b"later")
         assert not lease._background.calls.writer(0).has_writes
         assert client.get(b"shared.late") == b"later" and client.delete(b"shared.late")
+
+
+def test_a_write_waits_for_a_running_lease_put_of_its_key(server: ServerProcess, pool: ThreadPoolExecutor) -> None:
+    """A signal handler may write the key before it interrupts the `lease.put`."""
+    with Proxy(server.host, server.port) as proxy, BlockingClient(proxy.address) as client, client.lease(600) as lease:
+        lease.put(b"shared.running", b"0")
+        proxy.decide = hold_writes
+        putting = pool.submit(lease.put, b"shared.running", b"alive")
+        assert proxy.holds.wait(30)
+        proxy.decide = always_pass
+        assert client.swap(b"shared.running", b"stopped") == b"alive"
+        putting.result(30)
+        assert client.delete(b"shared.running")
+
+
+def test_an_error_does_not_format_the_signal_handlers(store: BlockingClient) -> None:
+    class Service:
+        def __repr__(self) -> str:
+            raise AssertionError("formatted")
+
+        def stop(self, *_: object) -> None:
+            pass
+
+    store.put(b"shared.text", b"text")
+    before = signal.signal(signal.SIGUSR1, Service().stop)
+    try:
+        with pytest.raises(InvalidArgument):
+            store.add(b"shared.text")
+    finally:
+        with suppress(AssertionError):  # `signal.signal` formats the handler that it has replaced
+            signal.signal(signal.SIGUSR1, before)
 
 
 def test_a_signal_handler_may_raise_an_error_of_the_client(store: BlockingClient) -> None:

@@ -22,6 +22,7 @@ from madkv.client.core.inflight import CallsInFlight
 from madkv.client.io.background import Background
 from madkv.client.io.fast_path import FastPath
 from madkv.client.io.pool import WatchPool
+from madkv.client.io.system import is_from_signal_handler
 from madkv.client.io.threads import Opener
 from madkv.errors import Abandoned, InUse, InvalidArgument, MadKVError, TimedOut
 from madkv.limits import RELEASE_SECONDS_MAX
@@ -263,10 +264,9 @@ class BlockingLease(Lease):
             if background.is_closed or background.calls.is_forked():
                 raise
             raise self.lost(f"{self.shown} was released by another thread") from None
-        except MadKVError:
-            raise
-        except BaseException:  # raised by a signal handler; `self._block` covers only `with` statements
-            background.start(self._give_up(entering))
+        except BaseException as error:
+            if not isinstance(error, MadKVError) or is_from_signal_handler(error):
+                background.start(self._give_up(entering))  # `self._block` covers only `with` statements
             raise
         return True
 

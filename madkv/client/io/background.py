@@ -49,24 +49,28 @@ class User(Protocol):
 
 
 class BackgroundWrite:
-    """A write that runs on the background thread. Only that thread changes its state."""
+    """A write that runs on the background thread."""
 
     def __init__(self, background: "Background", key: bytes) -> None:
         self.background, self.key = background, key
-        self.is_running = self.is_done = False
+        self.is_running = self.is_interrupted = False
         self.waiters: list[Waiter] = []
 
 
-class UnawaitedWrites(dict[BackgroundWrite, None]):
-    """The background writes that may still be running, although their callers have been interrupted."""
+class BackgroundWrites(dict[BackgroundWrite, None]):
+    """The background writes that may still be running."""
 
     def wait(self, key: bytes | None, seconds: float | None) -> None:
-        """Wait for the writes to `key`, or for all if it is None. Raises TimedOut."""
+        """Wait for the writes to `key`, or for all interrupted ones if it is None. Raises TimedOut and Abandoned."""
         for write in list(self):
-            if key in (None, write.key):
+            if write.is_interrupted if key is None else write.key == key:
+                was_closed = write.background.is_closed
                 with suppress(Abandoned, InUse):  # the thread has stopped, or is the caller
                     write.background.run(self._until_done(write), seconds)
-                self.pop(write, None)
+                if write.is_interrupted and not write.is_running:
+                    self.pop(write, None)  # it may never have been submitted
+                if write.background.is_closed and not was_closed:
+                    raise Abandoned(CLOSED)
 
     async def _until_done(self, write: BackgroundWrite) -> None:
         # The thread starts its work in order, so a write that is not running has finished, or was never submitted.
@@ -78,8 +82,8 @@ class UnawaitedWrites(dict[BackgroundWrite, None]):
 class Background:
     """The background thread and its event loop. Unless noted otherwise, the methods may be called from any thread."""
 
-    def __init__(self, new_path: Callable[[Notice], FastPath], notice: Notice, unawaited: "UnawaitedWrites") -> None:
-        self._unawaited = unawaited
+    def __init__(self, new_path: Callable[[Notice], FastPath], notice: Notice, writes: BackgroundWrites) -> None:
+        self._writes = writes
         self._path = new_path(partial(self.call_user, notice))
         self.calls, self._loop = self._path.calls, self._path.loop
         self.users: WeakKeyDictionary[User, int] = WeakKeyDictionary()
@@ -148,7 +152,7 @@ class Background:
             del error  # its traceback references this frame
 
     def run_write(self, key: bytes, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Like `run`. If the caller is interrupted, the write continues, and later writes to `key` wait for it."""
+        """Like `run`. Later writes to `key` wait for this one, which continues if the caller is interrupted."""
         write = BackgroundWrite(self, key)
 
         async def run() -> None:
@@ -156,17 +160,17 @@ class Background:
             try:
                 await work()
             finally:
-                write.is_running, write.is_done = False, True
-                self._unawaited.pop(write, None)
+                write.is_running = False
+                self._writes.pop(write, None)
                 for waiter in write.waiters:
                     self._loop.succeed(waiter, None)
 
-        self._unawaited.wait(key, None)
+        self._writes.wait(key, None)
         try:
+            self._writes[write] = None
             self.run(run())
         except BaseException:
-            if not write.is_done:
-                self._unawaited[write] = None
+            write.is_interrupted = True
             raise
 
     def finish(self, work: Coroutine[Any, Any, None], seconds: float) -> None:

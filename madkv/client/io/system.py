@@ -150,7 +150,7 @@ def is_in_signal_handler() -> bool:
 
 
 def _runs_installed_handler(frames: "list[FrameType]") -> bool:
-    signal = sys.modules.get("signal")  # the line client installs no handler, and does not import it
+    signal = sys.modules.get("_signal")  # `signal.getsignal` would call `repr` on each handler
     if signal is None or not frames or sys.is_finalizing():
         return False
     handlers = [signal.getsignal(number) for number in signal.valid_signals()]
