@@ -44,6 +44,7 @@ lock = threads.apply(store.lock(b'shared.gevent', 600).acquire)
 threads.kill(); work(); store.close()""",
     "a block beside a greenlet of the same thread": """import gevent.monkey; gevent.monkey.patch_all(thread=False)
 lock, acquired = store.lock(b'shared.gevent', 600), gevent.event.Event()
+store.get(b'shared.none')  # otherwise the block would own the client
 with store:
     gevent.spawn(lambda: (lock.acquire(), acquired.set(), gevent.sleep(600)))
     acquired.wait()
