@@ -298,10 +298,13 @@ class Registrar:
         if await self._probe(address) != place or (not is_local and await self._probe(before) == place):
             return
         if state.addresses.get(place) == before:  # otherwise it was removed or moved in the meantime
-            swap = {before: address, address: before}
-            move = Move(tuple((*node, swap[at]) for node, at in sorted(state.addresses.items()) if at in swap))
-            with suppress(Rejected):  # A concurrent change conflicts. The machine will register again.
-                await self._propose(move)
+            await self._swap_addresses(before, address)
+
+    async def _swap_addresses(self, one: Address, other: Address) -> None:
+        swap = {one: other, other: one}
+        move = Move(tuple((*node, swap[at]) for node, at in sorted(self._fsm.addresses.items()) if at in swap))
+        with suppress(Rejected):  # A concurrent change conflicts. The machine will try again.
+            await self._propose(move)
 
     def _found_now(self) -> dict[Place, Address]:
         return {place: address for (epoch, place), address in self._found.items() if epoch == self._fsm.epoch}
@@ -385,7 +388,9 @@ class Registrar:
                     f"other machines cannot find {state.name_of(*place)} at {show_address(address)}: start it there "
                     "with the address of its machine first, such as `madkv start kv0:3777`"
                 )
-        if replaces and state.number_of(join.disk) is None:
+        if (known := state.number_of(join.disk)) is not None:
+            await self._resume_join_at(known, join.address, check)
+        elif replaces:
             await self._retire_disks_at(join, check)
         number = state.number_for(join)
         check(f"m.{number}")
@@ -405,6 +410,21 @@ class Registrar:
             partitions=state.settings.partitions,
             first=state.first_configurations[MANAGERS],
         )
+
+    async def _resume_join_at(self, number: int, address: Address, check: Callable[[str], None]) -> None:
+        """Let a machine whose join was interrupted take an address at which another machine is still published.
+
+        Otherwise two such machines that have swapped addresses would wait for each other.
+        """
+        state, place = self._fsm, (MANAGERS, number)
+        before = state.addresses.get(place)
+        is_taken = address != before and address in state.addresses.values()
+        if before is None or not is_taken or state.slots[place].is_vacant:
+            return
+        check(f"m.{number}")
+        has_moved = await self._probe(address) == SLOW and await self._probe(before) != place
+        if has_moved and state.addresses.get(place) == before:
+            await self._swap_addresses(before, address)
 
     async def _retire_disks_at(self, join: Join, check: Callable[[str], None]) -> None:
         """Retire the disks that are registered at a joining machine's address, if they are lost. Raises Busy.

@@ -72,3 +72,22 @@ def test_a_disk_is_kept_until_its_move_is_published(
         first.start()
     store.run(3)
     assert not any(slot.is_vacant for slot in others[0].hosts[1].fsm.slots.values())
+
+
+def test_two_machines_whose_joins_were_interrupted_may_swap_addresses(tmp_path: Path) -> None:
+    store = Store(tmp_path, 1)
+    registrar, disks, ips = (
+        store.machines[0].nodes[1]._service.registrar,
+        [b"a" * 16, b"b" * 16],
+        ["10.9.0.1", "10.9.0.2"],
+    )
+    for ip in ips:
+        waiting = Reactor(store.internet, ip, LocalClock(store.world, lambda: None), lambda: None)
+        waiting.listenTCP(PORT, Factory.forProtocol(Protocol))
+    responses: list[Any] = []
+    for disk, ip in (*zip(disks, ips, strict=True), *zip(disks, reversed(ips), strict=True)):
+        responses.clear()
+        Deferred.fromCoroutine(registrar.join(Join(disk, (ip, PORT)), lambda name: None)).addBoth(responses.append)
+        store.until(lambda: bool(responses))
+        assert isinstance(responses[0], bytes), responses
+    assert [registrar.addresses()[0, number][0] for number in (1, 2)] == ips[::-1]

@@ -16,7 +16,7 @@ MUTATIONS: list[Mutation] = [
     (
         "a machine cannot take a published address",
         "manager/registrar.py",
-        [("swap = {before: address, address: before}", "swap = {before: address}")],
+        [("swap = {one: other, other: one}", "swap = {one: other}")],
     ),
     ("the seeds are not probed", "node/discovery.py", [("*setup.seeds, ", "")]),
     (
