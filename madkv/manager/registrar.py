@@ -411,17 +411,17 @@ class Registrar:
             first=state.first_configurations[MANAGERS],
         )
 
-    async def _resume_join_at(self, number: int, address: Address, check: Callable[[str], None]) -> None:
+    async def _resume_join_at(self, known: int, address: Address, check: Callable[[str], None]) -> None:
         """Let a machine whose join was interrupted take an address at which another machine is still published.
 
         Otherwise two such machines that have swapped addresses would wait for each other.
         """
-        state, place = self._fsm, (MANAGERS, number)
+        state, place = self._fsm, (MANAGERS, known)
         before = state.addresses.get(place)
         is_taken = address != before and address in state.addresses.values()
         if before is None or not is_taken or state.slots[place].is_vacant:
             return
-        check(f"m.{number}")
+        check(f"m.{known}")
         has_moved = await self._probe(address) == SLOW and await self._probe(before) != place
         if has_moved and state.addresses.get(place) == before:
             await self._swap_addresses(before, address)
