@@ -424,8 +424,10 @@ def _why_not_resume(request: Request, local: Local, answers: Answers) -> str:
     """Return why a founder must still wait for its --peers; empty if none of them has newer data. Raises Rejected."""
     assert local.record is not None
     others = {address: answers[address] for address in request.peers if address != request.advertised}
+    known = local.record.peers.values()
     for address, answer in others.items():
-        if answer.cluster == local.record.cluster and answer.machines > 1 + len(local.record.peers):
+        # A known peer is no evidence: it may have applied an admission just before the founder crashed recording it.
+        if answer.cluster == local.record.cluster and address not in known and answer.machines > 1 + len(known):
             raise Rejected(
                 f"{local.root} is an outdated copy: {show_address(address)} knows of machines that joined after it was "
                 "made. Start this machine on an empty directory"

@@ -273,6 +273,7 @@ class Manager(Node):
 
     def _reconcile_soon(self) -> None:
         """Reconcile soon, even on a sole manager that has stopped reconciling."""
+        self.observe_state(self._fsm)  # A new machine is recorded before it learns of its admission.
         if self._next_reconcile is not None and self._next_reconcile.active():
             self._next_reconcile.cancel()
         self._next_reconcile = self.reactor.callLater(0, self._reconcile)

@@ -264,6 +264,8 @@ def test_a_founder_that_may_be_the_sole_voter_first_asks_its_peers(known: dict[i
         assert action_of(answer) is Action.RESUME
     with pytest.raises(Rejected, match="is an outdated copy"):
         action_of(Answer(Peer.NODE, cluster="ours", machines=3))
+    # The founder crashed while it recorded the third machine, whose admission the second one had already applied.
+    assert action_of(Answer(Peer.NODE, cluster="ours", machines=3), {1: STRANGER}) is Action.RESUME
 
 
 @pytest.mark.parametrize("answer", [Answer(Peer.SILENT, is_starting=True), Answer(Peer.EMPTY, peers=(PEER, STRANGER))])
