@@ -101,7 +101,7 @@ class Run:
             self._send_next(number)
         for number in self._answers():
             if self.pause_seconds:
-                time.sleep(self.pause_seconds)
+                time.sleep(self.pause_seconds)  # throttles the load
             self._send_next(number)
             if not len(self.history) % 100:
                 of = f" of {self._calls_expected}" if self._calls_expected else ""
