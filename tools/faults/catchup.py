@@ -16,6 +16,7 @@ from tools.faults.nemesis import Nemesis
 
 WRITES = LOG_ENTRIES_KEPT + 50_000
 """More than the log retains; otherwise the leader would send entries instead of a snapshot."""
+PASSES_MAX = 3
 BASELINE_SECONDS = 10.0
 """Duration of the latency baseline, taken before the follower restarts."""
 CATCH_UP_SECONDS_MAX = 600.0
@@ -62,12 +63,17 @@ class CatchUp(Case):
         cluster.kill(follower)
         writes, size = self.options.writes, self.options.value_bytes
         nemesis.report(f"killed {follower}; sending {writes:,} writes of {size} bytes")
-        started = time.monotonic()
-        nemesis.run_program("tools.faults.filling", cluster.address, str(writes), str(size))
-        nemesis.report(f"written, {writes / (time.monotonic() - started):,.0f} per second")
-        if nemesis.leader("s0") != leader:
-            raise ClusterError("the leader changed, so the run would not measure snapshot catch-up")
-        if _status(nemesis, leader)["first"] <= last + 1:
+        # The leader retains the log for a silent follower while it is smaller than the data. After one pass they are
+        # about equal; a further pass overwrites the same keys, so only the log grows.
+        for _ in range(PASSES_MAX):
+            started = time.monotonic()
+            nemesis.run_program("tools.faults.filling", cluster.address, str(writes), str(size))
+            nemesis.report(f"written, {writes / (time.monotonic() - started):,.0f} per second")
+            if nemesis.leader("s0") != leader:
+                raise ClusterError("the leader changed, so the run would not measure snapshot catch-up")
+            if _status(nemesis, leader)["first"] > last + 1:
+                break
+        else:
             raise ClusterError("the follower can still catch up from the log; increase writes or value-bytes")
         self._baseline_ns = time.monotonic_ns()
         nemesis.wait(BASELINE_SECONDS)
