@@ -6,6 +6,7 @@ import io
 import json
 import os
 import socket
+import tempfile
 import threading
 from functools import cache
 from typing import Any
@@ -253,8 +254,7 @@ def lines(data: bytes) -> None:
     before = {name: getattr(line, name) for name in names}
     with contextlib.ExitStack() as stack:
         for name in ("STDIN", "STDOUT", "STDERR"):
-            names[name] = os.memfd_create(name)
-            stack.callback(os.close, names[name])
+            names[name] = stack.enter_context(tempfile.TemporaryFile()).fileno()
         os.write(names["STDIN"], data)
         os.lseek(names["STDIN"], 0, os.SEEK_SET)
         vars(line).update(names)
