@@ -1,9 +1,7 @@
 """Run simulations, or replay one and print its trace: `python -m tools.sim run N`, `... replay SEED`."""
 
-import gc
 import multiprocessing
 import random
-import signal
 import statistics
 import time
 from collections import Counter
@@ -17,7 +15,7 @@ from tools.common.transcript import Progress
 from tools.sim.adversaries import VICTIMS
 from tools.sim.group_simulation import Outcome
 from tools.sim.machine_simulation import MUST_HAPPEN as MUST_HAPPEN_TO_MACHINES
-from tools.sim.seeds import CLUSTER_EVERY, MACHINES_FIRST, attempt, checks_liveness, silence_logs
+from tools.sim.seeds import CLUSTER_EVERY, MACHINES_FIRST, attempt_all, checks_liveness, init_worker
 from tools.sim.trace.output import add_options, replay_seed
 
 SEEDS_PER_TASK = 5
@@ -73,19 +71,6 @@ MUST_HAPPEN = (
 """Events that a long run must exercise at least once. Otherwise it has tested less than it claims."""
 RARE = ("answer lost",)
 """Further events that a very long run must exercise."""
-
-
-def init_worker() -> None:
-    """Initialise a pool worker. It ignores Ctrl-C, because the main process kills it."""
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
-    silence_logs()
-    gc.freeze()  # keeps the program's own objects out of the collection after each seed
-
-
-def attempt_all(seeds: Sequence[int]) -> list[Outcome | tuple[int, str]]:
-    """Run several seeds sequentially."""
-    return [attempt(seed) for seed in seeds]
 
 
 def run(first: int, count: int) -> int:
