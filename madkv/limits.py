@@ -303,8 +303,12 @@ SETTLE_STEPS_MAX = 1000
 """The maximum number of steps in one Settle, the request that resolves cross-partition transactions."""
 LEASE_SECONDS_MIN = 1
 LEASE_SECONDS_MAX = 86_400
-EXPIRY_SECONDS_MAX = 31 * 86_400
-"""The longest TTL of a key. The shortest is LEASE_SECONDS_MIN."""
+EXPIRY_SECONDS_MAX = 3653 * 86_400
+"""The longest TTL of a key: ten years. The shortest is LEASE_SECONDS_MIN, but an encoded write may have as little as
+1 ms, so that a restored key keeps its remaining time.
+"""
+LEVEL_4_EXPIRY_SECONDS_MAX = 31 * 86_400
+"""The longest TTL in a group at format level 4."""
 TOKEN_MAX = 2**62
 """The highest value to which a client may raise the fencing token counter. It leaves enough headroom that the counter
 can never overflow.

@@ -115,7 +115,7 @@ class RPCServerProtocol(BoxProtocol):
         fields = codec.integer(b"version", version) + field(b"node", service.node) + field(b"boot", service.boot)
         fields += field(b"role", service.role) + field(b"cluster", service.cluster) + service.hello_fields()
         if service.takes_writes:
-            fields += codec.integer(b"writes", codec.ADD_VERSION)
+            fields += codec.integer(b"writes", codec.TTL_VERSION)
         self._respond(tag, codec.answer(tag, fields))
 
     def _status(self, tag: bytes, box: Box) -> None:

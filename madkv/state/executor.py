@@ -202,7 +202,7 @@ class Executor:
         """Apply a transaction's write set. Return its fencing token, or 0 if it attached no key to a lease."""
         leases, changed = self.leases, entry.changed
         token = leases.next_token() if any(change.attaches for change in changes) else 0
-        for position, (key, value, lease, is_stamped) in enumerate(changes):
+        for position, (key, value, lease, is_stamped, _) in enumerate(changes):
             if lease != KEPT:
                 leases.detach(key)
             if value is not None:

@@ -32,9 +32,10 @@ if TYPE_CHECKING:
     T = TypeVar("T")
 
 PROTOCOL_VERSION = 1
-WRITES_VERSION, TURN_VERSION, ADD_VERSION = 3, 4, 5
-"""Values of the `writes` field in the Hello response. WRITES_VERSION adds Write and Read, TURN_VERSION adds Turn, and
-ADD_VERSION adds counters and keys with a TTL. Servers of the first release omit the field, and support none of these.
+WRITES_VERSION, TURN_VERSION, ADD_VERSION, TTL_VERSION = 3, 4, 5, 6
+"""Values of the `writes` field in the Hello response. WRITES_VERSION adds Write and Read, TURN_VERSION adds Turn,
+ADD_VERSION adds counters and keys with a TTL, and TTL_VERSION adds TimeLeft, `ttls`, the writes of format level 5, and
+PUT_FOR with a value of the maximum size. Servers of the first release omit the field, and support none of these.
 """
 
 HELLO = b"Hello"
@@ -46,6 +47,9 @@ GET = b"Get"
 DELETE = b"Delete"
 ADD = b"Add"
 PUT_FOR = b"PutFor"
+COMPARE_AND_SWAP = b"CompareAndSwap"
+EXPIRE = b"Expire"
+TIME_LEFT = b"TimeLeft"
 READ = b"Read"
 TURN = b"Turn"
 WRITE = b"Write"
@@ -70,7 +74,7 @@ INTRODUCE = b"Introduce"
 RAFT = b"Raft"
 NEWS = b"News"
 """An unsolicited message that a server pushes to its clients."""
-WRITES = (PUT, SWAP, DELETE, ADD, PUT_FOR, WRITE)
+WRITES = (PUT, SWAP, DELETE, ADD, PUT_FOR, COMPARE_AND_SWAP, EXPIRE, WRITE)
 _SINGLE = {writes.PUT: PUT, writes.SWAP: SWAP, writes.DELETE: DELETE}
 
 UNHANDLED = b"UNHANDLED"

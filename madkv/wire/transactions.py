@@ -12,6 +12,7 @@ They are ordinary writes (`madkv.wire.writes`), so sessions, retries and routing
 | RAISE_TOKEN | any key of the group | fencing token | True |
 | ADD | the key of a counter | `encode_addition` | the new value of the key |
 | PUT_FOR | a key with a TTL | `encode_expiring` | whether the key existed |
+| EXPIRE | any key | TTL in ms; 0 removes the TTL | whether the key exists |
 
 Numbers are 8 bytes, big-endian (`encode_number`). Counter values are text (`decode_integer`). A lease and its attached
 keys belong to one group.
@@ -33,11 +34,11 @@ RANGE_READ_BYTES = 4096
 be read in the same time.
 """
 DIGEST_BYTES = 16
-_VALUE, _RANGE = 1, 2  # kinds of checks
-_PUT, _DELETE, _STAMPED_PUT = 1, 2, 3  # kinds of changes
+_VALUE, _RANGE, _DEADLINE = 1, 2, 3  # kinds of checks
+_PUT, _DELETE, _STAMPED_PUT, _EXPIRING_PUT = 1, 2, 3, 4  # kinds of changes
 _HEAD = struct.Struct(">II")  # check count, change count
 _CHECK = struct.Struct(f">BHHII{DIGEST_BYTES}s")  # kind, lengths of key and `before`, pairs, bytes, digest
-_CHANGE = struct.Struct(">BHIQ")  # kind, lengths of key and value, lease
+_CHANGE = struct.Struct(">BHIQ")  # kind, lengths of key and value, lease or TTL
 _PAIR = struct.Struct(">HI")  # lengths of key and value, in the digest of a range
 _NUMBER = struct.Struct(">Q")
 _COUNT = struct.Struct(">I")
@@ -49,7 +50,7 @@ INTEGER_DIGITS_MAX = len(str(-(2**63)))
 
 
 class Check(NamedTuple):
-    """One item of a transaction's read set: the digest of a key's value, or of all pairs in a range.
+    """One item of a transaction's read set: the digest of a value or of all pairs in a range, or a key's deadline.
 
     It also records the number and size of the pairs. A replica stops reading once either is exceeded, so validation
     never reads much more than the transaction did.
@@ -65,6 +66,12 @@ class Check(NamedTuple):
     size_bytes: int
     """The size of all keys and values in the range. For a key, the size of its value."""
     digest: bytes
+    is_deadline: bool = False
+    """Whether `digest` holds the key's deadline instead, and its value does not matter. Since format level 5."""
+
+    def holds_for_deadline(self, deadline: int) -> bool:
+        """Return whether a key still has the deadline that was read."""
+        return int.from_bytes(self.digest) == deadline
 
     def holds_for(self, value: bytes | None) -> bool:
         """Return whether a key still has the value that was read."""
@@ -87,6 +94,10 @@ class Checks(list[Check]):
             self.append(Check(False, key, b"", 0, 0, bytes(DIGEST_BYTES)))
         else:
             self.append(Check(False, key, b"", 1, len(value), _digest(value)))
+
+    def deadline_check(self, key: bytes, deadline: int) -> None:
+        """Add the deadline that TimeLeft returned for a key: a group time in ms, `ttls.NO_TTL` or `ttls.LEASED`."""
+        self.append(Check(False, key, b"", 1, 0, deadline.to_bytes(DIGEST_BYTES), is_deadline=True))
 
     def range_check(self, start: bytes, before: bytes | None, pairs: Iterable[Pair]) -> None:
         """Add the pairs that were read with start <= key < before. If `before` is None, the range is unbounded."""
@@ -144,6 +155,8 @@ class Change(NamedTuple):
     """The lease to attach the key to; 0 for none, or KEPT."""
     is_stamped: bool = False
     """Whether to prefix the value with the transaction's fencing token (8 bytes). This requires a lease."""
+    ttl_ms: int = 0
+    """The TTL of the new value; 0 for none. This excludes a lease. Since format level 5."""
 
     @property
     def attaches(self) -> bool:
@@ -154,15 +167,17 @@ class Change(NamedTuple):
 def encode_transaction(checks: Checks, changes: Sequence[Change]) -> bytes:
     """Encode the value of a TRANSACT. Its changes are applied in order if all checks hold, and otherwise not at all."""
     parts = [_HEAD.pack(len(checks), len(changes))]
-    for is_range, key, before, pairs, size_bytes, digest in checks:
-        parts.append(_CHECK.pack(_RANGE if is_range else _VALUE, len(key), len(before), pairs, size_bytes, digest))
-    for key, value, lease, is_stamped in changes:
-        kind = _DELETE if value is None else _STAMPED_PUT if is_stamped else _PUT
-        parts.append(_CHANGE.pack(kind, len(key), len(value or b""), lease))
+    for is_range, key, before, pairs, size_bytes, digest, is_deadline in checks:
+        kind = _RANGE if is_range else _DEADLINE if is_deadline else _VALUE
+        parts.append(_CHECK.pack(kind, len(key), len(before), pairs, size_bytes, digest))
+    for key, value, lease, is_stamped, ttl_ms in changes:
+        assert not ttl_ms or (value is not None and not lease)
+        kind = _DELETE if value is None else _STAMPED_PUT if is_stamped else _EXPIRING_PUT if ttl_ms else _PUT
+        parts.append(_CHANGE.pack(kind, len(key), len(value or b""), lease or ttl_ms))
     for check in checks:
         parts += (check.key, check.before)
-    for key, value, _, _ in changes:
-        parts += (key, value or b"")
+    for change in changes:
+        parts += (change.key, change.value or b"")
     return b"".join(parts)
 
 
@@ -178,18 +193,21 @@ def decode_transaction(data: bytes) -> tuple[Checks, list[Change]]:
         ):
             before_at = at + key_bytes
             end = before_at + before_bytes
-            if kind not in (_VALUE, _RANGE):
+            if kind not in (_VALUE, _RANGE, _DEADLINE):
                 raise ValueError(f"a check of kind {kind}")
-            checks.append(Check(kind == _RANGE, data[at:before_at], data[before_at:end], pairs, size_bytes, digest))
+            key, before = data[at:before_at], data[before_at:end]
+            checks.append(Check(kind == _RANGE, key, before, pairs, size_bytes, digest, kind == _DEADLINE))
             at = end
         table_end = changes_at + change_count * _CHANGE.size
         for kind, key_bytes, value_bytes, lease in _CHANGE.iter_unpack(data[changes_at:table_end]):
             value_at = at + key_bytes
             end = value_at + value_bytes
-            if not (kind == _PUT or (kind == _STAMPED_PUT and lease) or (kind == _DELETE and not value_bytes + lease)):
+            is_put = kind == _PUT or (kind in (_STAMPED_PUT, _EXPIRING_PUT) and lease)
+            if not (is_put or (kind == _DELETE and not value_bytes + lease)):
                 raise ValueError(f"a change of kind {kind}, with {value_bytes} bytes and lease {lease}")
             value = None if kind == _DELETE else data[value_at:end]
-            changes.append(Change(data[at:value_at], value, lease, kind == _STAMPED_PUT))
+            lease, ttl_ms = (0, lease) if kind == _EXPIRING_PUT else (lease, 0)
+            changes.append(Change(data[at:value_at], value, lease, kind == _STAMPED_PUT, ttl_ms))
             at = end
     except struct.error:
         raise ValueError("a transaction is truncated") from None
@@ -239,7 +257,7 @@ def decode_verdict(data: bytes) -> Verdict:
 
 
 def encode_number(number: int) -> bytes:
-    """Encode a lease's TTL, a lease number or a fencing token."""
+    """Encode a TTL, a lease number or a fencing token."""
     return _NUMBER.pack(number)
 
 

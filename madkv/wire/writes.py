@@ -13,13 +13,13 @@ from madkv.wire.boxes import field
 
 PUT, SWAP, DELETE = 1, 2, 3
 TRANSACT, GRANT, RENEW, REVOKE, DELETE_RANGE, RAISE_TOKEN = range(4, 10)
-PREPARE, COMMIT, ADD, PUT_FOR = range(10, 14)
+PREPARE, COMMIT, ADD, PUT_FOR, EXPIRE = range(10, 15)
 """Kinds of writes. The numbers are part of the encoding and never change.
 
-TRANSACT to RAISE_TOKEN were introduced in format level 3, and PREPARE to PUT_FOR in level 4. `madkv.wire.two_phase`
-describes PREPARE and COMMIT, and `madkv.wire.transactions` the others.
+TRANSACT to RAISE_TOKEN were introduced in format level 3, PREPARE to PUT_FOR in level 4, and EXPIRE in level 5.
+`madkv.wire.two_phase` describes PREPARE and COMMIT, and `madkv.wire.transactions` the others.
 """
-_NAMES = "put swap delete transact grant renew revoke delete_range raise_token prepare commit add put_for"
+_NAMES = "put swap delete transact grant renew revoke delete_range raise_token prepare commit add put_for expire"
 KINDS = dict(enumerate(_NAMES.split(), PUT))
 """The labels under which servers count writes."""
 
@@ -81,8 +81,8 @@ def encode_write(session: int, kind: int, sequence: int, key: bytes, value: byte
 
 
 def level_of(kind: int) -> int:
-    """Return the lowest format level that supports this kind of write."""
-    return 1 if kind <= DELETE else 3 if kind <= RAISE_TOKEN else 4
+    """Return the lowest format level that supports this kind of write. See also `validation.level_needed`."""
+    return 1 if kind <= DELETE else 3 if kind <= RAISE_TOKEN else 4 if kind <= PUT_FOR else 5
 
 
 def turns_field(turns: list[tuple[int, int]]) -> bytes:
@@ -139,7 +139,7 @@ def take_writes(data: bytes) -> Writes:
         if (
             sequence < floor
             or not 0 < len(key) <= KEY_BYTES_MAX
-            or len(value) > VALUE_BYTES_MAX
+            or (len(value) > VALUE_BYTES_MAX and (kind != PUT_FOR or len(value) > VALUE_BYTES_MAX + 8))  # 8: the TTL
             or (kind == DELETE and value)
         ):
             raise InvalidArgument(

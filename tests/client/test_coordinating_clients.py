@@ -282,7 +282,7 @@ async def test_a_key_that_expires(face: str) -> None:
         for seconds in (0, 0.9, 31 * 86_400 + 1, "1", float("nan")):
             error = await failure_of(store.put(b"a", b"1", seconds))
             assert isinstance(error, InvalidArgument)
-            assert "seconds must be 1 to 2,678,400" in str(error)
+            assert "seconds must be 1 to 315,619,200" in str(error)
         error = await failure_of(store.put(b"a", bytes(1 << 20), 1))
         assert "a value with a TTL has at most 1,048,568 bytes; it has 1,048,576" in str(error)
         assert await store.put(b"a", bytes((1 << 20) - 8), 1) is False
@@ -292,7 +292,7 @@ async def test_a_key_that_expires(face: str) -> None:
 @pytest_twisted.ensureDeferred
 async def test_a_server_without_counters_gets_the_other_writes(face: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The server would reject a whole batch that contained one unknown kind of write."""
-    monkeypatch.setattr(codec, "ADD_VERSION", codec.TURN_VERSION)
+    monkeypatch.setattr(codec, "TTL_VERSION", codec.TURN_VERSION)
     async with Cluster(*ONE, replicas=3) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         await store.get(b"a")  # the handshake reveals what the server supports
         monkeypatch.undo()

@@ -224,10 +224,9 @@ def test_valid_values_are_accepted() -> None:
         (ADD, b"%d" % 2**63, "'9223372036854775808' is not an integer from"),
         (ADD, b"%d" % (-(2**63) - 1), "is not an integer from"),
         (ADD, b"1" * 10_000, "is not an integer from"),
-        (ADD, b"1 -1000", "a key expires after 1 to 2,678,400 s"),
-        (ADD, encode_addition(1, 999), "a key expires after"),
+        (ADD, b"1 -1000", "a key expires after 1 ms to 315,619,200 s, not -1,000 ms"),
         (PUT_FOR, encode_expiring(b"v", 0), "a key expires after"),
-        (PUT_FOR, encode_expiring(b"v", 31 * 86_400_000 + 1), "a key expires after"),
+        (PUT_FOR, encode_expiring(b"v", 3653 * 86_400_000 + 1), "a key expires after"),
         (PUT_FOR, b"v", "a number of 1 bytes"),
     ],
 )

@@ -38,6 +38,7 @@ from madkv.wire.writes import (
     COMMIT,
     DELETE,
     DELETE_RANGE,
+    EXPIRE,
     GRANT,
     PREPARE,
     PUT,
@@ -194,6 +195,8 @@ def _write_text(kind: int, sequence: int, key: bytes, value: bytes) -> str:
         return f"issue only fencing tokens above {decode_number(value)}"
     if kind == DELETE_RANGE:
         return f"DELETE all from {shown(key)} on"
+    if kind == EXPIRE:
+        return f"EXPIRE {shown(key)} " + (f"in {ms / 1000:g} s" if (ms := decode_number(value)) else "never")
     ttl_ms = 0
     if kind == ADD:
         number, ttl_ms = decode_addition(value)
@@ -207,7 +210,7 @@ def _write_text(kind: int, sequence: int, key: bytes, value: bytes) -> str:
 def _transaction_text(checks: Checks, changes: Sequence[Change]) -> str:
     """Describe a transaction's write set and read set."""
     parts = []
-    for key, value, lease, _ in changes:
+    for key, value, lease, *_ in changes:
         text = f"DELETE {shown(key)}" if value is None else f"PUT {shown(key)} {shown(value)}"
         parts.append(text + (" with its current lease" if lease == KEPT else f" with lease {lease}" if lease else ""))
     text = " and ".join(parts) or "nothing"

@@ -1,0 +1,55 @@
+"""The encoding of the TTLs that reads return: the response to TimeLeft, and the field `ttls` of pages.
+
+`ttls` has one number per pair or change of its response, in the same order: 8 bytes, big-endian. It is the key's
+remaining time in ms, which is at least 1, or NO_TTL, or LEASED.
+"""
+
+import struct
+from collections.abc import Sequence
+
+from madkv.errors import ProtocolError
+from madkv.wire import codec
+from madkv.wire.boxes import Box, blob, field
+
+NO_TTL = 0
+"""The deadline and the remaining time of a key that is permanent or missing."""
+LEASED = 2**63 - 1
+"""The deadline and the remaining time of a key that is attached to a lease."""
+WITH_TTLS = field(b"ttls", b"True")
+"""The argument with which Page, Scan, Watch and Backup also return `ttls`."""
+
+
+def left_ms(deadline: int, now_ms: int) -> int:
+    """Return the remaining time of a key that exists. It may exist for a moment after its deadline."""
+    return deadline if deadline in (NO_TTL, LEASED) else max(1, deadline - now_ms)
+
+
+def ttls_field(deadlines: Sequence[int], now_ms: int) -> bytes:
+    """Encode the field `ttls` for keys with these deadlines. All times are group times."""
+    return blob(b"ttls", struct.pack(f">{len(deadlines)}Q", *[left_ms(each, now_ms) for each in deadlines]))
+
+
+def take_ttls(answer: Box, count: int) -> list[int] | None:
+    """Return the `ttls` of a response with `count` pairs or changes; None from an older server. Raises
+    ProtocolError.
+    """
+    if b"ttls" not in answer:
+        return None
+    data = codec.take_answer_blob(answer, b"ttls")
+    if len(data) != 8 * count:
+        raise ProtocolError(f"an answer has {len(data):,} bytes of TTLs for {count:,} keys")
+    return list(struct.unpack(f">{count}Q", data))
+
+
+def answer_time_left(tag: bytes, found: bool, deadline: int, now_ms: int) -> bytes:
+    """Encode the response to TimeLeft."""
+    left = None if deadline in (NO_TTL, LEASED) else left_ms(deadline, now_ms)
+    return codec.answer(tag, codec.fields(found=found, left_ms=left, deadline=deadline))
+
+
+def take_time_left(answer: Box) -> tuple[float | None, int]:
+    """Return a key's remaining seconds (None without a TTL), and its deadline for `Checks.deadline_check`. Raises
+    ProtocolError.
+    """
+    seconds = codec.take_answer_integer(answer, b"left_ms") / 1000 if b"left_ms" in answer else None
+    return seconds, codec.take_answer_integer(answer, b"deadline")
