@@ -9,6 +9,9 @@ Address = tuple[str, int]
 """Host name or IP address, and TCP port."""
 WILDCARDS = ("0.0.0.0", "::")
 """Wildcard hosts, which bind all interfaces."""
+DEFAULT_ADDRESS = "127.0.0.1:3777"
+ADDRESS_VARIABLE = "MADKV_ADDRESS"
+"""The environment variable with the store's address, or several separated by commas. Empty counts as unset."""
 
 
 def parse_address(text: str, *, port_min: int = 1) -> Address:

@@ -1,15 +1,39 @@
-"""Validates keys, values and range bounds, on clients and servers alike. All checks raise InvalidArgument. No I/O."""
+"""Validates keys, values, durations and range bounds, on clients and servers alike. No I/O.
+
+Each check raises InvalidArgument, or returns its argument in the form that the rest of the code expects: text as UTF-8
+bytes, and a `timedelta` as seconds.
+"""
+
+from __future__ import annotations
 
 from madkv.errors import InvalidArgument
 from madkv.limits import KEY_BYTES_MAX, KEY_BYTES_MIN, VALUE_BYTES_MAX
 
+TYPE_CHECKING = False
+if TYPE_CHECKING:  # avoids imports during the line client's start-up
+    from datetime import timedelta
+    from typing import Any
 
-def check_key(key: bytes) -> None:
-    """Check that a key is 1 to 511 bytes long."""
+
+def _encode(text: object, what: str) -> bytes:
+    """Return an argument that is not `bytes` as UTF-8."""
+    if not isinstance(text, str):
+        raise InvalidArgument(f"keys and values are bytes or str; this {what} is of type {type(text).__name__}")
+    try:
+        return text.encode()
+    except UnicodeEncodeError as error:
+        raise InvalidArgument(
+            f"this {what} has a surrogate at index {error.start:,}, which UTF-8 cannot encode; pass bytes instead"
+        ) from None
+
+
+def check_key(key: bytes | str) -> bytes:
+    """Return a key, which must be 1 to 511 bytes long."""
     if not isinstance(key, bytes):
-        raise InvalidArgument(f"keys and values are bytes; this key is of type {type(key).__name__}")
+        key = _encode(key, "key")
     if not KEY_BYTES_MIN <= len(key) <= KEY_BYTES_MAX:
         raise InvalidArgument(f"a key has {KEY_BYTES_MIN} to {KEY_BYTES_MAX} bytes; this one has {len(key):,}")
+    return key
 
 
 def check_keys(keys: object) -> None:
@@ -18,41 +42,98 @@ def check_keys(keys: object) -> None:
         raise InvalidArgument(f"get_many takes a list of keys, not {type(keys).__name__}")
 
 
-def check_value(value: bytes) -> None:
-    """Check that a value is at most 1 MiB long."""
+def check_value(value: bytes | str) -> bytes:
+    """Return a value, which must be at most 1 MiB long."""
     if not isinstance(value, bytes):
-        raise InvalidArgument(f"keys and values are bytes; this value is of type {type(value).__name__}")
+        value = _encode(value, "value")
     if len(value) > VALUE_BYTES_MAX:
         raise InvalidArgument(f"a value has at most {VALUE_BYTES_MAX:,} bytes; this one has {len(value):,}")
+    return value
 
 
-def check_seconds(name: str, seconds: float, least: float, most: float) -> None:
-    """Check that the duration passed as argument `name` is within bounds."""
+def check_pairs(pairs: Any) -> dict[bytes, bytes]:
+    """Return a copy of the argument of `put_many`, a mapping or an iterable of pairs. A key's last value wins."""
+    if isinstance(pairs, (bytes, str)) or not hasattr(pairs, "__iter__"):
+        raise InvalidArgument(f"put_many takes a mapping or a list of pairs, not {type(pairs).__name__}")
+    checked = {}
+    for index, pair in enumerate(pairs.items() if hasattr(pairs, "items") else pairs):
+        match pair:  # unlike unpacking, this does not split a string of two characters
+            case key, value:
+                try:
+                    checked[check_key(key)] = check_value(value)
+                except InvalidArgument as error:
+                    raise InvalidArgument(f"the pair at index {index:,}: {error}") from None
+            case _:
+                raise InvalidArgument(f"put_many takes (key, value) pairs; the item at index {index:,} is not one")
+    return checked
+
+
+def as_seconds(duration: float | timedelta) -> float:
+    """Return a `timedelta` as seconds, and anything else unchanged."""
+    return duration.total_seconds() if hasattr(duration, "total_seconds") else duration
+
+
+def check_seconds(name: str, duration: float | timedelta, least: float, most: float) -> float:
+    """Return the duration passed as argument `name`, which must be within bounds."""
+    seconds = as_seconds(duration)
     if isinstance(seconds, (int, float)) and least <= seconds <= most:
-        return
+        return seconds
     bounds = f"{least:g} or more" if most == float("inf") else f"{least:,} to {most:,}"
     raise InvalidArgument(f"{name} must be {bounds}; it is {seconds!r}")
 
 
-def check_scan(start: bytes, end: bytes, what: str = "scan") -> None:
-    """Check that the bounds of a scan do not exceed the key size limit. Unlike keys, they may be empty."""
-    if not (isinstance(start, bytes) and isinstance(end, bytes)):
-        raise InvalidArgument(f"the bounds of a {what} are bytes")
-    longest = max(len(start), len(end))
-    if longest > KEY_BYTES_MAX:
-        raise InvalidArgument(f"the bounds of a {what} have at most {KEY_BYTES_MAX} bytes; one has {longest:,}")
+def _check_bound(bound: bytes | str, what: str) -> bytes:
+    """Return a bound of a range. Unlike a key, it may be empty."""
+    if not isinstance(bound, bytes):
+        bound = _encode(bound, "bound")
+    if len(bound) > KEY_BYTES_MAX:
+        raise InvalidArgument(f"the bounds of a {what} have at most {KEY_BYTES_MAX} bytes; one has {len(bound):,}")
+    return bound
 
 
-def range_of(start: bytes | None, end: bytes | None, prefix: bytes | None) -> tuple[bytes, bytes | None]:
+def _check_prefix(start: object, end: object, prefix: bytes | str, what: str) -> bytes:
+    if start is not None or end is not None:
+        raise InvalidArgument("give either a prefix, or a start and an end")
+    return _check_bound(prefix, what)
+
+
+def check_scan(
+    start: bytes | str | None, end: bytes | str | None, prefix: bytes | str | None = None
+) -> tuple[bytes, bytes]:
+    """Return the inclusive bounds of a scan. Without arguments, it covers all keys."""
+    if prefix is not None:
+        prefix = _check_prefix(start, end, prefix, "scan")
+        return prefix, prefix.ljust(KEY_BYTES_MAX, b"\xff")
+    first = b"" if start is None else _check_bound(start, "scan")
+    return first, b"\xff" * KEY_BYTES_MAX if end is None else _check_bound(end, "scan")
+
+
+def range_of(
+    start: bytes | str | None, end: bytes | str | None, prefix: bytes | str | None
+) -> tuple[bytes, bytes | None]:
     """Convert the range arguments of a client method to an inclusive start and an exclusive end (None if unbounded).
 
     The argument `end` is inclusive. Without arguments, the range covers all keys.
     """
     if prefix is None:
-        check_scan(b"" if start is None else start, b"" if end is None else end, "range")
-        return start or b"", None if end is None else end + b"\0"
-    if start is not None or end is not None:
-        raise InvalidArgument("give either a prefix, or a start and an end")
-    check_scan(prefix, b"", "range")
+        first = b"" if start is None else _check_bound(start, "range")
+        return first, None if end is None else _check_bound(end, "range") + b"\0"
+    prefix = _check_prefix(start, end, prefix, "range")
     shorter = prefix.rstrip(b"\xff")
     return prefix, shorter[:-1] + bytes([shorter[-1] + 1]) if shorter else None
+
+
+class ValuesByKey(dict[bytes, "Any"]):
+    """A result whose keys are bytes, but can also be looked up as text."""
+
+    __slots__ = ()
+
+    def __getitem__(self, key: bytes | str) -> Any:
+        return super().__getitem__(_encode(key, "key") if isinstance(key, str) else key)
+
+    def __contains__(self, key: object) -> bool:
+        return super().__contains__(_encode(key, "key") if isinstance(key, str) else key)
+
+    def get(self, key: bytes | str, default: Any = None) -> Any:
+        """Return the value of a key, or `default` if there is no such key."""
+        return super().get(_encode(key, "key") if isinstance(key, str) else key, default)

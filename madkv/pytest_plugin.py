@@ -41,6 +41,16 @@ def _without_tls() -> Iterator[None]:
         yield
 
 
+@contextmanager
+def _as_default(address: str) -> Iterator[None]:
+    """Direct clients that are given no address to this server, and not to a real store that the environment names."""
+    from madkv.addresses import ADDRESS_VARIABLE
+
+    with _without_tls(), pytest.MonkeyPatch.context() as patch:
+        patch.setenv(ADDRESS_VARIABLE, address)
+        yield
+
+
 @pytest.fixture(scope="session")
 def _madkv_server() -> Iterator[str]:
     from madkv.client.blocking import BlockingClient
@@ -65,7 +75,7 @@ def madkv_store(_madkv_server: str) -> "Iterator[BlockingClient]":
     """A client of an empty MadKV store. All tests share one in-memory server."""
     from madkv.client.blocking import BlockingClient
 
-    with _without_tls(), BlockingClient(_madkv_server) as store:
+    with _as_default(_madkv_server), BlockingClient(_madkv_server) as store:
         store.delete_range(prefix=b"")
         yield store
 
@@ -79,5 +89,5 @@ def madkv_address(madkv_store: "BlockingClient", _madkv_server: str) -> str:
 @pytest.fixture(scope="session")
 def madkv_session_address(_madkv_server: str) -> Iterator[str]:
     """The same address as `madkv_address`, for fixtures of any scope. It does not empty the store."""
-    with _without_tls():
+    with _as_default(_madkv_server):
         yield _madkv_server

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from madkv.arguments import range_of
+from madkv.arguments import check_scan, range_of
 from madkv.errors import InvalidArgument
 
 keys = st.lists(st.sampled_from([0, 97, 98, 254, 255]), max_size=4).map(bytes)
@@ -15,12 +15,17 @@ def test_keys_in_a_range(key: bytes, start: bytes | None, end: bytes | None) -> 
     first, before = range_of(start, end, None)
     is_in = first <= key and (before is None or key < before)
     assert is_in == ((start or b"") <= key and (end is None or key <= end))
+    first, last = check_scan(start, end)
+    assert (first <= key <= last) == is_in
 
 
 @given(keys, keys)
 def test_keys_under_a_prefix(key: bytes, prefix: bytes) -> None:
     first, before = range_of(None, None, prefix)
     assert (first <= key and (before is None or key < before)) == key.startswith(prefix)
+    first, last = check_scan(None, None, prefix)
+    for each in key, key.ljust(511, b"\xff"):
+        assert (first <= each <= last) == each.startswith(prefix)
 
 
 @pytest.mark.parametrize(
@@ -28,8 +33,8 @@ def test_keys_under_a_prefix(key: bytes, prefix: bytes) -> None:
     [
         ((b"a", None, b"a"), "either a prefix"),
         ((None, b"a", b""), "either a prefix"),
-        (("a", None, None), "are bytes"),
-        ((None, None, "a"), "are bytes"),
+        ((1, None, None), "are bytes or str"),
+        ((None, None, bytearray(b"a")), "are bytes or str"),
         ((None, b"a" * 512, None), "at most 511 bytes"),
         ((None, None, b"a" * 512), "at most 511 bytes"),
     ],
@@ -37,3 +42,5 @@ def test_keys_under_a_prefix(key: bytes, prefix: bytes) -> None:
 def test_invalid_arguments_are_refused(arguments: tuple[bytes, bytes, bytes], words: str) -> None:
     with pytest.raises(InvalidArgument, match=words):
         range_of(*arguments)
+    with pytest.raises(InvalidArgument, match=words):
+        check_scan(*arguments)

@@ -42,6 +42,12 @@ def test_another_client(madkv_store, madkv_address):
     assert asyncio.run(get()) == b"value"
 
 
+def test_a_client_without_an_address(madkv_store):
+    with BlockingClient() as store:
+        store.put("key", "value")
+    assert madkv_store.get("key") == b"value"
+
+
 def test_a_forked_pool(madkv_store):
     assert madkv_store.add(b"jobs", POOL.submit(abs, -2).result()) == 2
 
@@ -85,7 +91,7 @@ def test_the_fixtures_work_with_exported_certificates_a_forked_pool_and_warnings
     environment = os.environ | dict.fromkeys((DIRECTORY_VARIABLE, *VARIABLES), "missing")
     command = pytest_command(tmp_path, PROGRAM)
     done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=120, check=False)
-    assert done.returncode == 0 and "25 passed" in done.stdout, done.stdout + done.stderr
+    assert done.returncode == 0 and "26 passed" in done.stdout, done.stdout + done.stderr
     shown = subprocess.run([*command, "--fixtures"], cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
     assert "A client of an empty MadKV store." in shown.stdout
 

@@ -10,8 +10,9 @@ effect in any order; if the order matters, await each call before making the nex
 import asyncio
 import logging
 import os
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import suppress
+from datetime import timedelta
 from functools import partial
 from typing import Any, Literal, Self, TypeVar
 
@@ -20,7 +21,7 @@ from madkv.client.base import InFlightClient
 from madkv.client.certificates import default_tls_files
 from madkv.client.coordination.aio import AsyncioLease, AsyncioLock, AsyncioSemaphore
 from madkv.client.coordination.locks import lock_holder
-from madkv.client.coordination.operations import add, compare_and_swap, delete_range, put_for
+from madkv.client.coordination.operations import Key, add, compare_and_swap, delete_range, put_for, put_many
 from madkv.client.coordination.transactions import AsyncTransaction, transact
 from madkv.client.core.driver import Driver
 from madkv.client.core.groups import call_back
@@ -48,7 +49,11 @@ class AsyncClient(InFlightClient):
     Each call is retried until it completes, and takes effect exactly once. Calls to different partitions do not block
     each other. Up to 1,024 writes per partition are in flight; further writes are queued.
 
-    * `server`: the `HOST:PORT` of a server, or comma-separated addresses of any machines of a store.
+    Keys and values are `bytes` or `str`, which is encoded as UTF-8. Results are always `bytes`. Durations are seconds
+    or a `timedelta`.
+
+    * `server`: the `HOST:PORT` of a server, or comma-separated addresses of any machines of a store. By default,
+      the value of the environment variable MADKV_ADDRESS.
     * `managers`: instead of `server`, the addresses of a cluster's managers, as a list or a comma-separated string.
     * `notice`: called with one line when calls start waiting for a server. By default the line goes to the `madkv`
       logger.
@@ -109,7 +114,7 @@ class AsyncClient(InFlightClient):
 
     # --- Operations ---------------------------------------------------------------------------------------------------
 
-    async def get(self, key: bytes) -> bytes | None:
+    async def get(self, key: bytes | str) -> bytes | None:
         """Return the value of a key, or None if it does not exist. The read is linearizable."""
         calls = self._current_calls()
         queued = calls.try_get(key)
@@ -123,7 +128,7 @@ class AsyncClient(InFlightClient):
             failure = why.with_traceback(None)  # the traceback would form a cycle through this frame
         return await calls.retry_get(key, target, failure)
 
-    async def put(self, key: bytes, value: bytes, seconds: float | None = None) -> bool:
+    async def put(self, key: bytes | str, value: bytes | str, seconds: float | timedelta | None = None) -> bool:
         """Set the value of a key, and return whether the key already existed.
 
         `seconds` is a TTL, from 1 second to 31 days. Any later write to the key, except `add`, clears or replaces it.
@@ -133,12 +138,23 @@ class AsyncClient(InFlightClient):
             return await put_for(self._current_calls(), key, value, seconds)
         return bool(await self._current_calls().execute_write(PUT, key, value))
 
-    async def swap(self, key: bytes, value: bytes) -> bytes | None:
+    async def put_many(
+        self,
+        pairs: Mapping[Key, bytes | str] | Iterable[tuple[bytes | str, bytes | str]],
+        seconds: float | timedelta | None = None,
+    ) -> None:
+        """Set the values of many keys, given as a mapping or as (key, value) pairs. `seconds` is their TTL.
+
+        The pairs are sent in batches. This is not atomic: if it fails, any of them may have been written.
+        """
+        await put_many(self._current_calls(), pairs, seconds)
+
+    async def swap(self, key: bytes | str, value: bytes | str) -> bytes | None:
         """Set the value of a key, and return its previous value, or None if it did not exist."""
         old: bytes | None = await self._current_calls().execute_write(SWAP, key, value)
         return old
 
-    async def delete(self, key: bytes) -> bool:
+    async def delete(self, key: bytes | str) -> bool:
         """Delete a key, and return whether it existed."""
         return bool(await self._current_calls().execute_write(DELETE, key))
 
@@ -146,7 +162,7 @@ class AsyncClient(InFlightClient):
         """Issue a write of any kind. See `madkv.wire.transactions` for the kinds that have no public method."""
         return self._current_calls().execute_write(kind, key, value)
 
-    async def add(self, key: bytes, number: int = 1, seconds: float | None = None) -> int:
+    async def add(self, key: bytes | str, number: int = 1, seconds: float | timedelta | None = None) -> int:
         """Atomically add `number` to the integer in a key, and return the new value. A missing key counts as 0.
 
         If this call creates the key, `seconds` is its TTL. Raises InvalidArgument unless both the key's value and the
@@ -154,26 +170,28 @@ class AsyncClient(InFlightClient):
         """
         return await add(self._current_calls(), key, number, seconds)
 
-    async def compare_and_swap(self, key: bytes, expected: bytes | None, value: bytes | None) -> bool:
+    async def compare_and_swap(self, key: bytes | str, expected: bytes | str | None, value: bytes | str | None) -> bool:
         """Atomically set a key to `value` if its current value is `expected`, and return whether it was.
 
         None stands for a missing key: `expected=None` creates the key, and `value=None` deletes it.
         """
         return await compare_and_swap(self._ops(), key, expected, value)
 
-    async def get_many(self, keys: Iterable[bytes]) -> dict[bytes, bytes | None]:
+    async def get_many(self, keys: Iterable[bytes | str]) -> dict[bytes, bytes | None]:
         """Return a dict of the values of `keys`, all as of one point in time. Missing keys map to None."""
         return await self._current_calls().get_many(keys)
 
-    async def scan(self, start: bytes, end: bytes) -> list[tuple[bytes, bytes]]:
-        """Return a list of all pairs with start <= key <= end in key order, all as of one point in time.
+    async def scan(
+        self, start: bytes | str | None = None, end: bytes | str | None = None, *, prefix: bytes | str | None = None
+    ) -> list[tuple[bytes, bytes]]:
+        """Return a list of the pairs with start <= key <= end, or whose keys start with `prefix`, in key order.
 
-        The whole result is held in memory; use `pairs` to iterate over a large range.
+        They are all as of one point in time, and held in memory; use `pairs` to iterate over a large range.
         """
-        return await self._current_calls().scan(start, end)
+        return await self._current_calls().scan(start, end, prefix)
 
     async def delete_range(
-        self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
+        self, start: bytes | str | None = None, end: bytes | str | None = None, *, prefix: bytes | str | None = None
     ) -> int:
         """Delete the pairs with start <= key <= end, or whose keys start with `prefix`, and return their number.
 
@@ -191,10 +209,10 @@ class AsyncClient(InFlightClient):
 
     def lock(
         self,
-        name: bytes,
-        seconds: float = 10,
-        value: bytes = b"",
-        wait: float | None = None,
+        name: bytes | str,
+        seconds: float | timedelta = 10,
+        value: bytes | str = b"",
+        wait: float | timedelta | None = None,
         on_lost: "Callable[[], object] | Literal['cancel'] | None" = None,
     ) -> "AsyncioLock":
         """Return a distributed lock, for use as `async with store.lock(b"name") as lock:`.
@@ -207,11 +225,11 @@ class AsyncClient(InFlightClient):
 
     def semaphore(
         self,
-        name: bytes,
+        name: bytes | str,
         count: int,
-        seconds: float = 10,
-        value: bytes = b"",
-        wait: float | None = None,
+        seconds: float | timedelta = 10,
+        value: bytes | str = b"",
+        wait: float | timedelta | None = None,
         on_lost: "Callable[[], object] | Literal['cancel'] | None" = None,
     ) -> "AsyncioSemaphore":
         """Return a permit, for use as `async with store.semaphore(b"name", 3):`.
@@ -221,12 +239,12 @@ class AsyncClient(InFlightClient):
         """
         return AsyncioSemaphore(self._lock_ops, name, count, seconds, value, wait, on_lost)
 
-    async def lock_holder(self, name: bytes) -> tuple[int, bytes] | None:
+    async def lock_holder(self, name: bytes | str) -> tuple[int, bytes] | None:
         """Return the fencing token and the value of a lock's current holder, or None if the lock is free."""
         return await lock_holder(self._ops(), name)
 
     def lease(
-        self, seconds: float = 10, on_lost: "Callable[[], object] | Literal['cancel'] | None" = None
+        self, seconds: float | timedelta = 10, on_lost: "Callable[[], object] | Literal['cancel'] | None" = None
     ) -> "AsyncioLease":
         """Return a lease, for use as `async with store.lease(10) as lease:`.
 

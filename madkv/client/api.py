@@ -8,7 +8,8 @@ await each call before making the next.
 """
 
 import os
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+from datetime import timedelta
 from functools import partial
 from typing import Any, TypeVar
 
@@ -21,7 +22,7 @@ from madkv.addresses import Address
 from madkv.client.base import InFlightClient
 from madkv.client.certificates import default_tls_files
 from madkv.client.coordination.locks import lock_holder
-from madkv.client.coordination.operations import add, compare_and_swap, delete_range, put_for
+from madkv.client.coordination.operations import Key, add, compare_and_swap, delete_range, put_for, put_many
 from madkv.client.coordination.transactions import TransactionAdapter, transact
 from madkv.client.core.driver import Driver
 from madkv.client.core.groups import FORKED, call_back
@@ -48,8 +49,12 @@ class TwistedClient(InFlightClient):
     with it. Each call is retried until it completes, and takes effect exactly once. Calls to different partitions do
     not block each other.
 
+    Keys and values are `bytes` or `str`, which is encoded as UTF-8. Results are always `bytes`. Durations are seconds
+    or a `timedelta`.
+
     * `reactor`: any reactor that provides TCP and timers.
-    * `server`: the `HOST:PORT` of a server, or comma-separated addresses of any machines of a store.
+    * `server`: the `HOST:PORT` of a server, or comma-separated addresses of any machines of a store. By default,
+      the value of the environment variable MADKV_ADDRESS.
     * `managers`: instead of `server`, the addresses of a cluster's managers, as a list or a comma-separated string.
     * `notice`: called with one line when calls start waiting for a server. By default the line is logged.
     * `tls`: the TLS files for all connections. By default they come from the environment variables, if set.
@@ -96,7 +101,7 @@ class TwistedClient(InFlightClient):
 
     # --- Operations ---------------------------------------------------------------------------------------------------
 
-    def get(self, key: bytes) -> Deferred[bytes | None]:
+    def get(self, key: bytes | str) -> Deferred[bytes | None]:
         """Return the value of a key, or None if it does not exist. The read is linearizable."""
         try:
             calls = self._current_calls()
@@ -110,20 +115,20 @@ class TwistedClient(InFlightClient):
         value: Deferred[bytes | None] = waiter.addErrback(self._retry_get, calls, key, target)
         return value
 
-    def _retry_get(self, failure: Failure, calls: CallsInFlight, key: bytes, target: ReplicaRef) -> Any:
+    def _retry_get(self, failure: Failure, calls: CallsInFlight, key: bytes | str, target: ReplicaRef) -> Any:
         """Retry a `get` that failed on `target`, if the error is retryable."""
         if not isinstance(failure.value, calls.retryable):
             return failure
         return self._deferred(calls.retry_get(key, target, failure.value))
 
-    def _written(self, kind: int, key: bytes, value: bytes = b"") -> Deferred[Any]:
+    def _written(self, kind: int, key: bytes | str, value: bytes | str = b"") -> Deferred[Any]:
         try:
             waiter: Deferred[Any] = self._current_calls().write(kind, key, value).waiter
         except InvalidArgument as error:
             return fail(error)
         return waiter.addBoth(self._keep_alive)
 
-    def put(self, key: bytes, value: bytes, seconds: float | None = None) -> Deferred[bool]:
+    def put(self, key: bytes | str, value: bytes | str, seconds: float | timedelta | None = None) -> Deferred[bool]:
         """Set the value of a key, and return whether the key already existed.
 
         `seconds` is a TTL, from 1 second to 31 days. Any later write to the key, except `add`, clears or replaces it.
@@ -133,15 +138,26 @@ class TwistedClient(InFlightClient):
             return self._deferred(put_for(self._current_calls(), key, value, seconds))
         return self._written(PUT, key, value)
 
-    def swap(self, key: bytes, value: bytes) -> Deferred[bytes | None]:
+    def put_many(
+        self,
+        pairs: Mapping[Key, bytes | str] | Iterable[tuple[bytes | str, bytes | str]],
+        seconds: float | timedelta | None = None,
+    ) -> Deferred[None]:
+        """Set the values of many keys, given as a mapping or as (key, value) pairs. `seconds` is their TTL.
+
+        The pairs are sent in batches. This is not atomic: if it fails, any of them may have been written.
+        """
+        return self._deferred(put_many(self._current_calls(), pairs, seconds))
+
+    def swap(self, key: bytes | str, value: bytes | str) -> Deferred[bytes | None]:
         """Set the value of a key, and return its previous value, or None if it did not exist."""
         return self._written(SWAP, key, value)
 
-    def delete(self, key: bytes) -> Deferred[bool]:
+    def delete(self, key: bytes | str) -> Deferred[bool]:
         """Delete a key, and return whether it existed."""
         return self._written(DELETE, key)
 
-    def add(self, key: bytes, number: int = 1, seconds: float | None = None) -> Deferred[int]:
+    def add(self, key: bytes | str, number: int = 1, seconds: float | timedelta | None = None) -> Deferred[int]:
         """Atomically add `number` to the integer in a key, and return the new value. A missing key counts as 0.
 
         If this call creates the key, `seconds` is its TTL. Raises InvalidArgument unless both the key's value and the
@@ -149,26 +165,30 @@ class TwistedClient(InFlightClient):
         """
         return self._deferred(add(self._current_calls(), key, number, seconds))
 
-    def compare_and_swap(self, key: bytes, expected: bytes | None, value: bytes | None) -> Deferred[bool]:
+    def compare_and_swap(
+        self, key: bytes | str, expected: bytes | str | None, value: bytes | str | None
+    ) -> Deferred[bool]:
         """Atomically set a key to `value` if its current value is `expected`, and return whether it was.
 
         None stands for a missing key: `expected=None` creates the key, and `value=None` deletes it.
         """
         return self._deferred(compare_and_swap(self._ops(), key, expected, value))
 
-    def get_many(self, keys: Iterable[bytes]) -> Deferred[dict[bytes, bytes | None]]:
+    def get_many(self, keys: Iterable[bytes | str]) -> Deferred[dict[bytes, bytes | None]]:
         """Return a dict of the values of `keys`, all as of one point in time. Missing keys map to None."""
         return self._deferred(self._current_calls().get_many(keys))
 
-    def scan(self, start: bytes, end: bytes) -> Deferred[list[tuple[bytes, bytes]]]:
-        """Return a list of all pairs with start <= key <= end in key order, all as of one point in time.
+    def scan(
+        self, start: bytes | str | None = None, end: bytes | str | None = None, *, prefix: bytes | str | None = None
+    ) -> Deferred[list[tuple[bytes, bytes]]]:
+        """Return a list of the pairs with start <= key <= end, or whose keys start with `prefix`, in key order.
 
-        The whole result is held in memory; use `pairs` to iterate over a large range.
+        They are all as of one point in time, and held in memory; use `pairs` to iterate over a large range.
         """
-        return self._deferred(self._current_calls().scan(start, end))
+        return self._deferred(self._current_calls().scan(start, end, prefix))
 
     def delete_range(
-        self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
+        self, start: bytes | str | None = None, end: bytes | str | None = None, *, prefix: bytes | str | None = None
     ) -> Deferred[int]:
         """Delete the pairs with start <= key <= end, or whose keys start with `prefix`, and return their number.
 
@@ -184,7 +204,7 @@ class TwistedClient(InFlightClient):
         """
         return self._deferred(transact(self._ops(), lambda transaction: function(DeferredTransaction(transaction))))
 
-    def lock_holder(self, name: bytes) -> Deferred[tuple[int, bytes] | None]:
+    def lock_holder(self, name: bytes | str) -> Deferred[tuple[int, bytes] | None]:
         """Return the fencing token and the value of a lock's current holder, or None if the lock is free."""
         return self._deferred(lock_holder(self._ops(), name))
 
@@ -199,13 +219,15 @@ class TwistedClient(InFlightClient):
 class DeferredTransaction(TransactionAdapter):
     """The Twisted client's `txn`: a wrapper around `AsyncTransaction` whose reads return Deferreds."""
 
-    def get(self, key: bytes) -> Deferred[bytes | None]:
+    def get(self, key: bytes | str) -> Deferred[bytes | None]:
         """Return the value of a key, or None if it does not exist."""
         return Deferred.fromCoroutine(self._transaction.get(key))
 
-    def scan(self, start: bytes, end: bytes) -> Deferred[list[tuple[bytes, bytes]]]:
-        """Return all pairs with start <= key <= end in key order."""
-        return Deferred.fromCoroutine(self._transaction.scan(start, end))
+    def scan(
+        self, start: bytes | str | None = None, end: bytes | str | None = None, *, prefix: bytes | str | None = None
+    ) -> Deferred[list[tuple[bytes, bytes]]]:
+        """Return all pairs with start <= key <= end, or whose keys start with `prefix`, in key order."""
+        return Deferred.fromCoroutine(self._transaction.scan(start, end, prefix=prefix))
 
 
 def _log(line: str) -> None:

@@ -1,4 +1,4 @@
-"""The client base classes: settings, copying, and the methods common to the asyncio and Twisted clients. No I/O.
+"""The client base classes: settings, copying, and the methods common to the asyncio and Twisted clients.
 
 Each client defines its public methods as plain functions with their own docstrings, because editors, type checkers and
 `mock.create_autospec` do not follow descriptors or inherited docstrings.
@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import encodings.idna  # `socket` and `ssl` would import these codecs on first use, which is unsafe next to a fork
 import encodings.punycode  # noqa: F401
+import os
 from collections.abc import Callable, Iterable
 from copy import copy
+from datetime import timedelta
 from typing import Any, Self
 
-from madkv.addresses import Address
+from madkv.addresses import ADDRESS_VARIABLE, Address, parse_addresses
 from madkv.client.coordination.live_copy import AsyncLiveCopy
 from madkv.client.coordination.locks import AsyncLease, AsyncLock
 from madkv.client.coordination.semaphores import AsyncSemaphore
@@ -21,6 +23,19 @@ from madkv.client.coordination.watches import BatchedChanges, Change, SingleChan
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.core.pairs import AsyncPairs, Pages
 from madkv.client.core.topology import KnownAddresses
+from madkv.errors import InvalidArgument
+
+
+def _address_from_environment() -> str:
+    """Return the store's address for a client that was given none. Raises InvalidArgument."""
+    address = os.environ.get(ADDRESS_VARIABLE)
+    if not address:
+        raise InvalidArgument(f"give the client either a server or the managers, or set {ADDRESS_VARIABLE}")
+    try:
+        parse_addresses(address)
+    except InvalidArgument as error:
+        raise InvalidArgument(f"{ADDRESS_VARIABLE}: {error}") from None
+    return address
 
 
 class BaseClient:
@@ -38,7 +53,7 @@ class BaseClient:
         managers: str | Iterable[str | Address] | None,
         notice: Callable[[str], object],
     ) -> None:
-        self._server = server
+        self._server = server = _address_from_environment() if server is None and managers is None else server
         self._managers = managers if managers is None or isinstance(managers, str) else list(managers)
         self._notice = notice
         self._known_addresses = KnownAddresses(server, self._managers)
@@ -75,10 +90,10 @@ class InFlightClient(BaseClient):
 
     def pairs(
         self,
-        start: bytes | None = None,
-        end: bytes | None = None,
+        start: bytes | str | None = None,
+        end: bytes | str | None = None,
         *,
-        prefix: bytes | None = None,
+        prefix: bytes | str | None = None,
         limit: int | None = None,
         reverse: bool = False,
     ) -> AsyncPairs:
@@ -90,7 +105,7 @@ class InFlightClient(BaseClient):
         return AsyncPairs(Pages(start, end, prefix, limit, reverse), self._current_calls)
 
     def watch(
-        self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
+        self, start: bytes | str | None = None, end: bytes | str | None = None, *, prefix: bytes | str | None = None
     ) -> Watch[Change]:
         """Return an endless asynchronous iterator that yields the current pairs of a range, and then each change.
 
@@ -101,7 +116,7 @@ class InFlightClient(BaseClient):
         return Watch(self._current_calls, SingleChanges(start, end, prefix))
 
     def live_copy(
-        self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
+        self, start: bytes | str | None = None, end: bytes | str | None = None, *, prefix: bytes | str | None = None
     ) -> AsyncLiveCopy:
         """Return an asynchronous context manager that keeps an in-memory copy of a range up to date.
 
@@ -112,10 +127,10 @@ class InFlightClient(BaseClient):
 
     def lock(
         self,
-        name: bytes,
-        seconds: float = 10,
-        value: bytes = b"",
-        wait: float | None = None,
+        name: bytes | str,
+        seconds: float | timedelta = 10,
+        value: bytes | str = b"",
+        wait: float | timedelta | None = None,
         on_lost: Callable[[], object] | None = None,
     ) -> AsyncLock:
         """Return a distributed lock, for use as `async with store.lock(b"name") as lock:`.
@@ -128,11 +143,11 @@ class InFlightClient(BaseClient):
 
     def semaphore(
         self,
-        name: bytes,
+        name: bytes | str,
         count: int,
-        seconds: float = 10,
-        value: bytes = b"",
-        wait: float | None = None,
+        seconds: float | timedelta = 10,
+        value: bytes | str = b"",
+        wait: float | timedelta | None = None,
         on_lost: Callable[[], object] | None = None,
     ) -> AsyncSemaphore:
         """Return a permit, for use as `async with store.semaphore(b"name", 3):`.
@@ -142,7 +157,7 @@ class InFlightClient(BaseClient):
         """
         return AsyncSemaphore(self._lock_ops, name, count, seconds, value, wait, on_lost)
 
-    def lease(self, seconds: float = 10, on_lost: Callable[[], object] | None = None) -> AsyncLease:
+    def lease(self, seconds: float | timedelta = 10, on_lost: Callable[[], object] | None = None) -> AsyncLease:
         """Return a lease, for use as `async with store.lease(10) as lease:`.
 
         Keys written by `lease.put` are deleted when the block exits, or if no renewal reaches the store for `seconds`.

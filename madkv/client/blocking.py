@@ -9,13 +9,14 @@ Its methods import nothing, because a child forked during another thread's impor
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable, Mapping
+from datetime import timedelta
 from functools import partial
 from types import CoroutineType
 from typing import Any, Self, TypeVar
 
 from madkv.addresses import Address
-from madkv.arguments import check_key, check_scan, check_value
+from madkv.arguments import as_seconds, check_key, check_pairs, check_scan, check_value
 from madkv.client.base import BaseClient
 from madkv.client.certificates import default_tls_files
 from madkv.client.connector import connector
@@ -31,7 +32,7 @@ from madkv.client.coordination.blocking import (
     transact_blocking,
 )
 from madkv.client.coordination.locks import lock_holder
-from madkv.client.coordination.operations import add, compare_and_swap, delete_range, put_for
+from madkv.client.coordination.operations import Key, add, compare_and_swap, delete_range, put_for, put_many
 from madkv.client.coordination.store_ops import StoreOps
 from madkv.client.coordination.watches import BatchedChanges, Change, SingleChanges
 from madkv.client.core.inflight import CallsInFlight
@@ -55,7 +56,11 @@ class BlockingClient(BaseClient):
 
     Each call is retried until it completes, and takes effect exactly once.
 
-    * `server`: the `HOST:PORT` of a server, or comma-separated addresses of any machines of a store.
+    Keys and values are `bytes` or `str`, which is encoded as UTF-8. Results are always `bytes`. Durations are seconds
+    or a `timedelta`.
+
+    * `server`: the `HOST:PORT` of a server, or comma-separated addresses of any machines of a store. By default,
+      the value of the environment variable MADKV_ADDRESS.
     * `managers`: instead of `server`, the addresses of a cluster's managers, as a list or a comma-separated string.
     * `notice`: called with one line when a call starts waiting for a server. By default the line is logged as a
       warning.
@@ -82,7 +87,7 @@ class BlockingClient(BaseClient):
         notice: Callable[[str], object] | None = None,
         abandon_fd: int | None = None,
         tls: TLSFiles | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> None:
         """Raises InvalidArgument for an invalid address or timeout, or unusable TLS files."""
         super().__init__(server, managers, notice or _log)
@@ -134,15 +139,14 @@ class BlockingClient(BaseClient):
 
     # --- Operations ---------------------------------------------------------------------------------------------------
 
-    def get(self, key: bytes) -> bytes | None:
+    def get(self, key: bytes | str) -> bytes | None:
         """Return the value of a key, or None if it does not exist.
 
         The read is linearizable. Raises the same errors as `put`, except OutcomeUnknown.
         """
-        check_key(key)
-        return self._call(FastPath.get, key)
+        return self._call(FastPath.get, check_key(key))
 
-    def put(self, key: bytes, value: bytes, seconds: float | None = None) -> bool:
+    def put(self, key: bytes | str, value: bytes | str, seconds: float | timedelta | None = None) -> bool:
         """Set the value of a key, and return whether the key already existed.
 
         `seconds` is a TTL, from 1 second to 31 days: the key is deleted once it has elapsed, at most two seconds late.
@@ -150,7 +154,7 @@ class BlockingClient(BaseClient):
 
         Raises:
 
-        * InvalidArgument: the key or value is too long or not `bytes`. Nothing was sent.
+        * InvalidArgument: the key or value is too long, or neither `bytes` nor `str`. Nothing was sent.
         * OutcomeUnknown: the response was lost, and the client stayed disconnected until its session expired.
         * Rejected, VersionMismatch: an address belongs to a node that this client cannot use.
         * OutOfFiles: the process has no file descriptor left for a connection.
@@ -158,31 +162,44 @@ class BlockingClient(BaseClient):
         * TimedOut: the client's `timeout` elapsed; WriteTimedOut if the write had already been sent.
         """
         if self._process_state.lease_puts:  # saves a call on the fast path
-            self.__after_lease_puts(key)
+            self.__after_lease_puts(check_key(key))
         if seconds is not None:
             return self.__run(partial(put_for, key=key, value=value, seconds=seconds))
-        check_key(key)
-        check_value(value)
-        return bool(self._call(FastPath.write, PUT, key, value))
+        return bool(self._call(FastPath.write, PUT, check_key(key), check_value(value)))
 
-    def swap(self, key: bytes, value: bytes) -> bytes | None:
+    def put_many(
+        self,
+        pairs: Mapping[Key, bytes | str] | Iterable[tuple[bytes | str, bytes | str]],
+        seconds: float | timedelta | None = None,
+    ) -> None:
+        """Set the values of many keys, given as a mapping or as (key, value) pairs. `seconds` is their TTL.
+
+        All pairs are read into memory and validated first; if a key occurs twice, its last value wins. They are then
+        sent in batches, which is much faster than a `put` for each. This is not atomic: other clients can observe the
+        intermediate states, and if it fails, any of the pairs may have been written. Raises the same errors as `put`.
+        The client's `timeout` covers the whole call.
+        """
+        checked = check_pairs(pairs)  # outside the call, because a generator may use this client
+        self.__after_lease_puts()
+        self.__run(lambda calls: put_many(calls, checked, seconds))
+
+    def swap(self, key: bytes | str, value: bytes | str) -> bytes | None:
         """Set the value of a key, and return its previous value, or None if it did not exist.
 
         Raises the same errors as `put`.
         """
-        check_key(key)
-        check_value(value)
+        key, value = check_key(key), check_value(value)
         self.__after_lease_puts(key)
         old: bytes | None = self._call(FastPath.write, SWAP, key, value)
         return old
 
-    def delete(self, key: bytes) -> bool:
+    def delete(self, key: bytes | str) -> bool:
         """Delete a key, and return whether it existed. Raises the same errors as `put`."""
-        check_key(key)
+        key = check_key(key)
         self.__after_lease_puts(key)
         return bool(self._call(FastPath.write, DELETE, key, b""))
 
-    def add(self, key: bytes, number: int = 1, seconds: float | None = None) -> int:
+    def add(self, key: bytes | str, number: int = 1, seconds: float | timedelta | None = None) -> int:
         """Atomically add `number` to the integer in a key, and return the new value. A missing key counts as 0.
 
         If this call creates the key, `seconds` is its TTL, as in `put`. Later calls leave the TTL unchanged.
@@ -191,39 +208,42 @@ class BlockingClient(BaseClient):
         and changes nothing if the key holds any other value, or if the result would overflow a signed 64-bit integer.
         Otherwise raises the same errors as `put`.
         """
-        self.__after_lease_puts(key)
+        self.__after_lease_puts(check_key(key))
         return self.__run(lambda calls: add(calls, key, number, seconds))
 
-    def compare_and_swap(self, key: bytes, expected: bytes | None, value: bytes | None) -> bool:
+    def compare_and_swap(self, key: bytes | str, expected: bytes | str | None, value: bytes | str | None) -> bool:
         """Atomically set a key to `value` if its current value is `expected`, and return whether it was.
 
         None stands for a missing key: `expected=None` creates the key, and `value=None` deletes it. Raises the same
         errors as `put`.
         """
-        self.__after_lease_puts(key)
+        self.__after_lease_puts(check_key(key))
         return self.__run_ops(lambda ops: compare_and_swap(ops, key, expected, value))
 
-    def get_many(self, keys: Iterable[bytes]) -> dict[bytes, bytes | None]:
+    def get_many(self, keys: Iterable[bytes | str]) -> dict[bytes, bytes | None]:
         """Return a dict of the values of `keys`, all as of one point in time. Missing keys map to None.
 
         Raises the same errors as `get`.
         """
         return self.__run(lambda calls: calls.get_many(keys))
 
-    def scan(self, start: bytes, end: bytes) -> list[Pair]:
-        """Return a list of all pairs with start <= key <= end in key order, all as of one point in time.
+    def scan(
+        self, start: bytes | str | None = None, end: bytes | str | None = None, *, prefix: bytes | str | None = None
+    ) -> list[Pair]:
+        """Return a list of the pairs with start <= key <= end, or whose keys start with `prefix`, in key order.
 
-        The whole result is held in memory; use `pairs` to iterate over a large range. Raises the same errors as `get`.
+        They are all as of one point in time, and held in memory; use `pairs` to iterate over a large range.
+        Raises the same errors as `get`.
         """
-        check_scan(start, end)
+        start, end = check_scan(start, end, prefix)
         return self._call(FastPath.scan, start, end) if start <= end else []
 
     def pairs(
         self,
-        start: bytes | None = None,
-        end: bytes | None = None,
+        start: bytes | str | None = None,
+        end: bytes | str | None = None,
         *,
-        prefix: bytes | None = None,
+        prefix: bytes | str | None = None,
         limit: int | None = None,
         reverse: bool = False,
     ) -> PairsIterator:
@@ -239,7 +259,7 @@ class BlockingClient(BaseClient):
         return PairsIterator(pages, lambda: self._call(FastPath.read_page, pages, user=pages))
 
     def watch(
-        self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
+        self, start: bytes | str | None = None, end: bytes | str | None = None, *, prefix: bytes | str | None = None
     ) -> BlockingWatch[Change]:
         """Return an endless iterator that yields the current pairs of a range, and then each change as it happens.
 
@@ -257,7 +277,7 @@ class BlockingClient(BaseClient):
         return BlockingWatch(SingleChanges(start, end, prefix), self._timeout, self._watch_pool)
 
     def live_copy(
-        self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None
+        self, start: bytes | str | None = None, end: bytes | str | None = None, *, prefix: bytes | str | None = None
     ) -> BlockingLiveCopy:
         """Return a context manager that keeps an in-memory copy of a range up to date.
 
@@ -269,7 +289,9 @@ class BlockingClient(BaseClient):
         """
         return BlockingLiveCopy(self._in_background, BatchedChanges(start, end, prefix))
 
-    def delete_range(self, start: bytes | None = None, end: bytes | None = None, *, prefix: bytes | None = None) -> int:
+    def delete_range(
+        self, start: bytes | str | None = None, end: bytes | str | None = None, *, prefix: bytes | str | None = None
+    ) -> int:
         """Delete the pairs with start <= key <= end, or whose keys start with `prefix`, and return their number.
 
         This is not atomic: pairs are deleted in batches of up to 1,000, and other clients can observe the intermediate
@@ -304,10 +326,10 @@ class BlockingClient(BaseClient):
 
     def lock(
         self,
-        name: bytes,
-        seconds: float = 10,
-        value: bytes = b"",
-        wait: float | None = None,
+        name: bytes | str,
+        seconds: float | timedelta = 10,
+        value: bytes | str = b"",
+        wait: float | timedelta | None = None,
         on_lost: Callable[[], object] | None = None,
     ) -> BlockingLock:
         """Return a distributed lock, for use as `with store.lock(b"name") as lock:`. Only one client can hold it.
@@ -329,11 +351,11 @@ class BlockingClient(BaseClient):
 
     def semaphore(
         self,
-        name: bytes,
+        name: bytes | str,
         count: int,
-        seconds: float = 10,
-        value: bytes = b"",
-        wait: float | None = None,
+        seconds: float | timedelta = 10,
+        value: bytes | str = b"",
+        wait: float | timedelta | None = None,
         on_lost: Callable[[], object] | None = None,
     ) -> BlockingSemaphore:
         """Return a permit, for use as `with store.semaphore(b"name", 3):`. At most `count` clients hold one at a time.
@@ -343,11 +365,11 @@ class BlockingClient(BaseClient):
         """
         return BlockingSemaphore(self._in_background, name, count, seconds, value, wait, on_lost)
 
-    def lock_holder(self, name: bytes) -> tuple[int, bytes] | None:
+    def lock_holder(self, name: bytes | str) -> tuple[int, bytes] | None:
         """Return the fencing token and the value of a lock's current holder, or None if the lock is free."""
         return self.__run_ops(lambda ops: lock_holder(ops, name))
 
-    def lease(self, seconds: float = 10, on_lost: Callable[[], object] | None = None) -> BlockingLease:
+    def lease(self, seconds: float | timedelta = 10, on_lost: Callable[[], object] | None = None) -> BlockingLease:
         """Return a lease, for use as `with store.lease(10) as lease:`. Keys written by `lease.put` are deleted with it.
 
         The lease is revoked when the block exits. It expires if no renewal reaches the store for `seconds`, because the
@@ -380,11 +402,11 @@ def _log(text: str) -> None:
     logging.getLogger("madkv").warning(text)
 
 
-def _seconds(timeout: float) -> float:
+def _seconds(timeout: float | timedelta) -> float:
     """Return a timeout as a float. Raises InvalidArgument if it is invalid."""
     try:
-        if timeout > 0:
-            return float(timeout)
+        if (seconds := as_seconds(timeout)) > 0:
+            return float(seconds)
     except (TypeError, ValueError, OverflowError):
         pass
     raise InvalidArgument(f"timeout must be a number of seconds above 0, or None for no limit; it is {timeout!r}")

@@ -8,7 +8,7 @@ without waiting for an election.
 import asyncio
 import os
 import threading
-from collections.abc import Callable, Coroutine, Hashable
+from collections.abc import Awaitable, Callable, Coroutine, Hashable
 from typing import Any
 
 import pytest
@@ -33,6 +33,7 @@ from madkv.server.txn.lock_waits import LockWaits
 from madkv.server.txn.turns import TurnQueue
 from madkv.server.watches import Watches
 from madkv.state.operations import CloseSession, OpenSession, Operation, Own, RaiseLevel
+from tests.client.coroutines import finished
 from tests.client.proxy import Proxy, always_pass
 from tools.fixtures.replicas import Alone
 
@@ -284,7 +285,7 @@ class Threaded:
 
     def __getattr__(self, name: str) -> Callable[..., Deferred[Any]]:
         method = getattr(self._client, name)
-        return lambda *arguments: deferToThread(method, *arguments)
+        return lambda *arguments, **options: deferToThread(method, *arguments, **options)
 
 
 class InLoop:
@@ -310,7 +311,7 @@ class InLoop:
 
     def __getattr__(self, name: str) -> Callable[..., Deferred[Any]]:
         method = getattr(self._client, name)
-        return lambda *arguments: self._run(method(*arguments))
+        return lambda *arguments, **options: self._run(method(*arguments, **options))
 
     def _run(self, work: Coroutine[Any, Any, Any]) -> Deferred[Any]:
         future = asyncio.run_coroutine_threadsafe(work, self._loop)
@@ -357,6 +358,25 @@ class ClientOf:
             await self._client.end()
         else:
             await self._client.close()
+
+
+async def run_program(store: Any, program: Callable[[Any], Coroutine[Any, Any, Any]]) -> Any:
+    """Run `program(client)` where the client of a ClientOf works. It must use `result_of` for the client's calls."""
+    if isinstance(store, Threaded):
+        return await deferToThread(lambda: finished(program(store._client)))
+    return await (store._run(program(store._client)) if isinstance(store, InLoop) else program(store))
+
+
+async def result_of(call: Any) -> Any:
+    """Return the result of a call to any client."""
+    return await call if isinstance(call, Awaitable) else call
+
+
+async def transact(client: Any, function: Callable[[Any], Coroutine[Any, Any, Any]]) -> Any:
+    """Run a transaction with any client, within `run_program`."""
+    if isinstance(client, BlockingClient):
+        return client.transact(lambda txn: finished(function(txn)))
+    return await client.transact(function)
 
 
 async def turn() -> None:

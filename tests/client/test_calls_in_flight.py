@@ -49,9 +49,9 @@ async def test_bounds_are_checked_before_anything_is_sent(face: str) -> None:
     long_key, long_value = b"k" * (KEY_BYTES_MAX + 1), b"v" * (VALUE_BYTES_MAX + 1)
     async with ClientOf(face, server=free_address()) as client:
         for call, *arguments in (
-            *((call, key) for call in (client.get, client.delete) for key in (b"", long_key, "text")),
+            *((call, key) for call in (client.get, client.delete) for key in (b"", long_key, 1)),
             *((call, key, b"") for call in (client.put, client.swap) for key in (b"", long_key)),
-            *((call, b"k", value) for call in (client.put, client.swap) for value in (long_value, "text")),
+            *((call, b"k", value) for call in (client.put, client.swap) for value in (long_value, 1)),
             *((client.scan, long_key, b"z"), (client.scan, b"a", long_key)),
         ):
             assert isinstance(await failure_of(call(*arguments)), InvalidArgument)

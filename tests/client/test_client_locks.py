@@ -392,7 +392,7 @@ def test_out_of_range_durations_are_rejected(steps: Played, seconds: Any) -> Non
             make()
 
 
-@pytest.mark.parametrize(("name", "value", "wait"), [(b"", b"", 0), ("name", b"", 0), (b"l", "", 0), (b"l", b"", -1)])
+@pytest.mark.parametrize(("name", "value", "wait"), [(b"", b"", 0), (1, b"", 0), (b"l", 1, 0), (b"l", b"", -1)])
 def test_other_wrong_arguments_are_refused(steps: Played, name: Any, value: Any, wait: float) -> None:
     with pytest.raises(InvalidArgument):
         AsyncLock(lambda: steps, name, 10, value, wait)
@@ -403,7 +403,7 @@ def test_a_key_that_is_not_a_lock_has_no_holder(steps: Played) -> None:
     with pytest.raises(InvalidArgument, match="the key k is not a lock"):
         finished(lock_holder(steps, b"k"))
     with pytest.raises(InvalidArgument, match="keys and values are bytes"):
-        finished(lock_holder(steps, "k"))
+        finished(lock_holder(steps, 1))
 
 
 def test_a_lock_outlives_a_broken_connection_but_not_the_only_server(steps: Played) -> None:

@@ -253,7 +253,7 @@ def test_an_old_value_is_not_returned(steps: Played) -> None:
     ("function", "message"),
     [
         (lambda txn: txn.put(b"", b""), "a key has 1 to 511 bytes"),
-        (lambda txn: txn.put(b"a", "text"), "keys and values are bytes"),
+        (lambda txn: txn.put(b"a", 1), "keys and values are bytes"),
         (lambda txn: [txn.put(key, bytes(VALUE_BYTES_MAX // 2)) for key in (b"a", b"b")], "at most 1,048,576 bytes"),
         (lambda txn: txn.scan(b"many", b"many9"), "may read 8,388,608 bytes; this one has read 10,00"),
         (lambda txn: [txn.get(b"many%d" % number) for number in range(20)], "this one has read 9,00"),

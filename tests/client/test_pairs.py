@@ -170,8 +170,8 @@ async def test_a_server_that_is_too_old(face: str) -> None:
         ({"limit": -1}, "it is -1"),
         ({"limit": 1.5}, "it is 1.5"),
         ({"limit": True}, "it is True"),
-        ({"start": "a"}, "bytes"),
-        ({"prefix": "a"}, "bytes"),
+        ({"start": 1}, "bytes"),
+        ({"prefix": 1}, "bytes"),
         ({"start": b"a" * 512}, "at most 511 bytes; one has 512"),
     ],
 )
@@ -289,7 +289,7 @@ async def test_a_range_delete_without_a_range_is_refused(face: str) -> None:
         for given, words in (
             ({}, "give a prefix, a start or an end"),
             ({"prefix": b"a", "end": b"b"}, "either a prefix, or a start and an end"),
-            ({"prefix": "a"}, "bytes"),
+            ({"prefix": 1}, "bytes"),
         ):
             with pytest.raises(InvalidArgument, match=words):
                 await delete_range(store, **given)

@@ -184,7 +184,7 @@ async def test_ranges_that_have_other_owners(face: str) -> None:
 async def test_invalid_and_unsupported_watches_fail(face: str) -> None:
     """This includes a server that does not support the Watch command."""
     async with Cluster([b""], [0]) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
-        for arguments, words in (((b"b", b"a"), "ends before it starts"), (("b",), "bytes"), ((b"x" * 512,), "511")):
+        for arguments, words in (((b"b", b"a"), "ends before it starts"), ((1,), "bytes"), ((b"x" * 512,), "511")):
             with pytest.raises(InvalidArgument, match=words):
                 Watcher(store, *arguments)
         with pytest.raises(InvalidArgument, match="either a prefix"):

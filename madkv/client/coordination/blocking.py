@@ -8,9 +8,11 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Coroutine, Mapping
+from datetime import timedelta
 from functools import partial
 from typing import Any, Generic, Self
 
+from madkv.arguments import as_seconds, check_key
 from madkv.client.coordination.live_copy import LiveCopy
 from madkv.client.coordination.locks import Lease, Lock
 from madkv.client.coordination.semaphores import Semaphore
@@ -94,14 +96,16 @@ class BlockingTransaction(TransactionAdapter):
         super().__init__(transaction)
         self._run = run
 
-    def get(self, key: bytes) -> bytes | None:
+    def get(self, key: bytes | str) -> bytes | None:
         """Return the value of a key, or None if it does not exist."""
         value: bytes | None = self._run(self._transaction.get(key))
         return value
 
-    def scan(self, start: bytes, end: bytes) -> list[Pair]:
-        """Return all pairs with start <= key <= end in key order."""
-        pairs: list[Pair] = self._run(self._transaction.scan(start, end))
+    def scan(
+        self, start: bytes | str | None = None, end: bytes | str | None = None, *, prefix: bytes | str | None = None
+    ) -> list[Pair]:
+        """Return all pairs with start <= key <= end, or whose keys start with `prefix`, in key order."""
+        pairs: list[Pair] = self._run(self._transaction.scan(start, end, prefix=prefix))
         return pairs
 
 
@@ -309,22 +313,24 @@ class BlockingLease(Lease):
         # Clear this last, so that the weakref callback releases the lease if a signal handler raises earlier.
         self._block = None
 
-    def wait_until_lost(self, timeout: float | None = None) -> bool:
+    def wait_until_lost(self, timeout: float | timedelta | None = None) -> bool:
         """Wait until the lock or lease is lost, or is released by another thread, and return True.
 
         Return False if `timeout` seconds elapse first.
         """
+        seconds = None if timeout is None else as_seconds(timeout)
         try:
-            return not self.is_held or self._background.run(self._until_lost(timeout))
+            return not self.is_held or self._background.run(self._until_lost(seconds))
         except Abandoned:  # the client was closed
             return True
 
-    def put(self, key: bytes, value: bytes) -> None:
+    def put(self, key: bytes | str, value: bytes | str) -> None:
         """Set the value of a key and attach it to this lease or lock, so that it is deleted on release or expiry.
 
         Any later write to the key detaches it. Raises LeaseLost or LockLost if the lease or lock is no longer held.
         """
         self.check()
+        key = check_key(key)  # later writes look this one up by its key
         self._background.run_write(key, partial(self._put, key, value))
 
     async def number_for(self, key: bytes) -> int:
@@ -341,7 +347,7 @@ class BlockingLease(Lease):
 class BlockingLock(BlockingLease, Lock):
     """A lock as a context manager."""
 
-    def set_value(self, value: bytes) -> None:
+    def set_value(self, value: bytes | str) -> None:
         """Change the value that `lock_holder` reports, keeping the token. Raises LockLost if the lock is not held."""
         self.check()
         self._background.run(self._set_value(value))
@@ -410,11 +416,13 @@ class BlockingLiveCopy(LiveCopy):
         if self._calls is not None and not self._calls.is_forked():
             self._background.finish(self._close_async(), RELEASE_SECONDS_MAX)
 
-    def newer_than(self, pairs: Mapping[bytes, bytes], timeout: float | None = None) -> Mapping[bytes, bytes]:
+    def newer_than(
+        self, pairs: Mapping[bytes, bytes], timeout: float | timedelta | None = None
+    ) -> Mapping[bytes, bytes]:
         """Wait until the copy differs from the snapshot `pairs`, and return the new snapshot.
 
         A change that arrives between reading `pairs` and this call is not missed. After `timeout` seconds, return
         `pairs` itself. Raises the same errors as the `pairs` property.
         """
-        newest = self.pairs
-        return self._background.run(self._newer(pairs, timeout)) if newest is pairs else newest
+        newest, seconds = self.pairs, None if timeout is None else as_seconds(timeout)
+        return self._background.run(self._newer(pairs, seconds)) if newest is pairs else newest

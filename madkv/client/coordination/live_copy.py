@@ -12,6 +12,7 @@ from types import MappingProxyType
 from typing import Any, Self
 from weakref import ref
 
+from madkv.arguments import ValuesByKey
 from madkv.client.coordination.waiters import Waiters
 from madkv.client.coordination.watches import Change, Watch, WatchedRange
 from madkv.client.core.inflight import CallsInFlight
@@ -36,7 +37,7 @@ class LiveCopy:
 
     @property
     def pairs(self) -> Pairs:
-        """The current pairs, as an immutable mapping that any thread may read.
+        """The current pairs, as an immutable mapping that any thread may read. Keys can also be looked up as `str`.
 
         It is a consistent snapshot of each partition that owns part of the range. Raises the error that stopped this
         copy: Abandoned after `close`, otherwise one of the errors of `get`.
@@ -74,7 +75,7 @@ class LiveCopy:
 
     def _publish(self, watch: Watch[list[Change]], pairs: dict[bytes, bytes]) -> None:
         if watch is self._watch and self._calls is not None:
-            self._pairs = MappingProxyType(pairs.copy())
+            self._pairs = MappingProxyType(ValuesByKey(pairs))
             self._waiters.wake_all(self._calls.driver)
 
     def _on_done(self, watch: Watch[list[Change]], error: BaseException | None) -> None:

@@ -15,6 +15,7 @@ when the client is closed.
 
 import math
 from collections.abc import Callable, Coroutine
+from datetime import timedelta
 from functools import partial
 from typing import Any, Self
 from weakref import WeakMethod, ref
@@ -73,9 +74,9 @@ class Lease:
     _new_ops: Callable[[], StoreOps]
     """A factory for the client's StoreOps, called on each acquisition."""
 
-    def __init__(self, seconds: float, on_lost: Callable[[], object] | None = None) -> None:
+    def __init__(self, seconds: float | timedelta, on_lost: Callable[[], object] | None = None) -> None:
         """`on_lost` is called once if `is_held` turns False before the release. Raises InvalidArgument."""
-        check_seconds("seconds", seconds, LEASE_SECONDS_MIN, LEASE_SECONDS_MAX)
+        seconds = check_seconds("seconds", seconds, LEASE_SECONDS_MIN, LEASE_SECONDS_MAX)
         if on_lost is not None and not callable(on_lost):
             raise InvalidArgument(f"on_lost must be a function or None; it is {on_lost!r}")
         self.seconds = seconds * (1 - CLOCK_ERROR)
@@ -154,9 +155,8 @@ class Lease:
     async def _acquire(self, ops: StoreOps) -> None:
         """Acquire whatever the owner needs before its block starts; nothing for a plain lease."""
 
-    async def _put(self, key: bytes, value: bytes) -> None:
-        check_key(key)
-        check_value(value)
+    async def _put(self, key: bytes | str, value: bytes | str) -> None:
+        key, value = check_key(key), check_value(value)
         grant, ops = await self._grant_for(key)
         if not (await execute(ops.ordinary, Checks(), [Change(key, value, grant.number)])).is_done:
             self._lose(grant)
@@ -325,18 +325,17 @@ class Lock(Lease):
 
     def __init__(
         self,
-        name: bytes,
-        seconds: float,
-        value: bytes,
-        wait: float | None,
+        name: bytes | str,
+        seconds: float | timedelta,
+        value: bytes | str,
+        wait: float | timedelta | None,
         on_lost: Callable[[], object] | None = None,
     ) -> None:
         """See `BlockingClient.lock`. Raises InvalidArgument."""
         super().__init__(seconds, on_lost)
-        check_key(name)
-        check_value(value)
+        name, value = check_key(name), check_value(value)
         if wait is not None:
-            check_seconds("wait", wait, 0, math.inf)
+            wait = check_seconds("wait", wait, 0, math.inf)
         self.name = name
         self.token = 0
         """The fencing token, which is greater than that of every earlier holder of this lock."""
@@ -419,9 +418,9 @@ class Lock(Lease):
             raise InvalidArgument(f"{shown(key)} is the lock's own name; `set_value` changes what it shows")
         return await super()._grant_for(key)
 
-    async def _set_value(self, value: bytes) -> None:
+    async def _set_value(self, value: bytes | str) -> None:
         """Calls run one at a time, in order, so that one whose caller has stopped waiting cannot overtake the next."""
-        check_value(value)
+        value = check_value(value)
         self.check()
         ops = self._ops
         assert ops is not None
@@ -488,7 +487,7 @@ class AsyncLease(Lease):
         """Wait until `is_held` is False, whether through loss or release."""
         await self._until_lost()
 
-    async def put(self, key: bytes, value: bytes) -> None:
+    async def put(self, key: bytes | str, value: bytes | str) -> None:
         """Set the value of a key and attach it to this lease or lock, so that it is deleted on release or expiry.
 
         Any later write to the key detaches it. Raises LeaseLost or LockLost if the lease or lock is no longer held.
@@ -499,7 +498,7 @@ class AsyncLease(Lease):
 class AsyncLock(AsyncLease, Lock):
     """A lock as an asynchronous context manager, for the asyncio and Twisted clients."""
 
-    async def set_value(self, value: bytes) -> None:
+    async def set_value(self, value: bytes | str) -> None:
         """Change the value that `lock_holder` reports, keeping the token. Raises LockLost if the lock is not held."""
         await self._set_value(value)
 
@@ -517,9 +516,9 @@ def _revoker_of_orphan(
     return None if lease is not None and grant in lease._grants else partial(ops.finish, [partial(_revoke, grant)])
 
 
-async def lock_holder(ops: StoreOps, name: bytes) -> tuple[int, bytes] | None:
+async def lock_holder(ops: StoreOps, name: bytes | str) -> tuple[int, bytes] | None:
     """Return the fencing token and the value of a lock's current holder, or None if the lock is free."""
-    check_key(name)
+    name = check_key(name)
     entry = await ops.get(name)
     if entry is None:
         return None

@@ -1,12 +1,16 @@
-"""Operations that need no transaction function: counters, TTLs, compare-and-swap and range deletes. No I/O."""
+"""Operations that need no transaction function: counters, TTLs, compare-and-swap and bulk writes. No I/O."""
 
 import math
+from collections.abc import Iterable, Mapping
+from datetime import timedelta
+from typing import TypeVar
 
-from madkv.arguments import check_key, check_seconds, check_value, range_of
+from madkv.arguments import check_key, check_pairs, check_seconds, check_value, range_of
 from madkv.client.coordination.store_ops import StoreOps
 from madkv.client.coordination.transactions import execute
 from madkv.client.core.inflight import CallsInFlight
-from madkv.errors import InvalidArgument
+from madkv.client.core.write_queue import Write
+from madkv.errors import InvalidArgument, MadKVError
 from madkv.limits import EXPIRY_SECONDS_MAX, LEASE_SECONDS_MIN, VALUE_BYTES_MAX
 from madkv.wire.transactions import (
     Change,
@@ -16,44 +20,95 @@ from madkv.wire.transactions import (
     encode_expiring,
     encode_range_delete,
 )
-from madkv.wire.writes import ADD, DELETE_RANGE, PUT_FOR
+from madkv.wire.writes import ADD, DELETE_RANGE, PUT, PUT_FOR
 
+Key = TypeVar("Key", bound=bytes | str)
+"""The key type of the mapping that `put_many` takes. A union would not do, because mappings are invariant in it."""
 FIRST_KEY = b"\0"
+PUT_MANY_PAIRS = 1000
+"""The number of pairs that `put_many` has in flight. They fit into one session."""
 
 
-async def add(calls: CallsInFlight, key: bytes, number: int, seconds: float | None) -> int:
+async def add(calls: CallsInFlight, key: bytes | str, number: int, seconds: float | timedelta | None) -> int:
     """Implement `BlockingClient.add`."""
     if not isinstance(number, int) or not -(2**63) <= number < 2**63:
         raise InvalidArgument("the number to add must be an integer from -2**63 to 2**63-1")
     return int(await calls.execute_write(ADD, key, encode_addition(number, 0 if seconds is None else _ttl_ms(seconds))))
 
 
-async def put_for(calls: CallsInFlight, key: bytes, value: bytes, seconds: float) -> bool:
+async def put_for(calls: CallsInFlight, key: bytes | str, value: bytes | str, seconds: float | timedelta) -> bool:
     """Implement `BlockingClient.put` for a key with a TTL."""
-    check_value(value)
-    expiring = encode_expiring(value, _ttl_ms(seconds))
-    if len(expiring) > VALUE_BYTES_MAX:
-        raise InvalidArgument(f"a value with a TTL has at most {VALUE_BYTES_MAX - 8:,} bytes; it has {len(value):,}")
-    return bool(await calls.execute_write(PUT_FOR, key, expiring))
+    value = check_value(value)
+    _check_expiring(len(value))
+    return bool(await calls.execute_write(PUT_FOR, key, encode_expiring(value, _ttl_ms(seconds))))
 
 
-def _ttl_ms(seconds: float) -> int:
-    check_seconds("seconds", seconds, LEASE_SECONDS_MIN, EXPIRY_SECONDS_MAX)
-    return math.ceil(1000 * seconds)
+async def put_many(
+    calls: CallsInFlight,
+    pairs: Mapping[Key, bytes | str] | Iterable[tuple[bytes | str, bytes | str]],
+    seconds: float | timedelta | None,
+) -> None:
+    """Implement `BlockingClient.put_many`.
+
+    It pipelines ordinary Puts, which the client batches into requests, and the leader into log entries.
+    """
+    checked = list(check_pairs(pairs).items())
+    kind, ttl_ms = (PUT, 0) if seconds is None else (PUT_FOR, _ttl_ms(seconds))
+    if ttl_ms:
+        _check_expiring(max([len(value) for _, value in checked], default=0))
+    for at in range(0, len(checked), PUT_MANY_PAIRS):
+        writes = [
+            calls.write(kind, key, encode_expiring(value, ttl_ms) if ttl_ms else value)
+            for key, value in checked[at : at + PUT_MANY_PAIRS]
+        ]
+        try:
+            await _all_finished(writes)
+        except calls.driver.cancelled:
+            if at or any(write.queue is None and write.writer is None for write in writes):  # some have finished
+                calls.partial_effect = "some of the pairs may have been written"
+            for write in writes:
+                calls.give_up(write)
+            raise
 
 
-async def compare_and_swap(ops: StoreOps, key: bytes, expected: bytes | None, value: bytes | None) -> bool:
+async def _all_finished(writes: list[Write]) -> None:
+    """Wait for all writes, even if some fail, so that none takes effect after the call. Raises the first error."""
+    errors: list[MadKVError] = []
+    try:
+        for write in writes:
+            try:
+                await write.waiter
+            except MadKVError as error:
+                errors.append(error)
+        if errors:
+            raise errors[0]
+    finally:
+        errors.clear()  # their tracebacks reference this frame
+
+
+def _check_expiring(value_bytes: int) -> None:
+    if value_bytes > VALUE_BYTES_MAX - 8:
+        raise InvalidArgument(f"a value with a TTL has at most {VALUE_BYTES_MAX - 8:,} bytes; it has {value_bytes:,}")
+
+
+def _ttl_ms(seconds: float | timedelta) -> int:
+    return math.ceil(1000 * check_seconds("seconds", seconds, LEASE_SECONDS_MIN, EXPIRY_SECONDS_MAX))
+
+
+async def compare_and_swap(
+    ops: StoreOps, key: bytes | str, expected: bytes | str | None, value: bytes | str | None
+) -> bool:
     """Implement `BlockingClient.compare_and_swap`."""
-    check_key(key)
-    for each in (expected, value):
-        if each is not None:
-            check_value(each)
+    key = check_key(key)
+    expected, value = (None if each is None else check_value(each) for each in (expected, value))
     checks = Checks()
     checks.value_check(key, expected)
     return (await execute(ops, checks, [Change(key, value)])).is_done
 
 
-async def delete_range(ops: StoreOps, start: bytes | None, end: bytes | None, prefix: bytes | None) -> int:
+async def delete_range(
+    ops: StoreOps, start: bytes | str | None, end: bytes | str | None, prefix: bytes | str | None
+) -> int:
     """Implement `BlockingClient.delete_range`.
 
     Raises InvalidArgument if no bound is given, because a forgotten argument must not delete everything.

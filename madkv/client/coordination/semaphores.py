@@ -27,13 +27,13 @@ SUFFIX_PATTERN = re.compile(rb"/([0-9a-f]{16})")
 class Semaphore(Lock):
     """A semaphore permit. Its `name` is the permit's own key."""
 
-    def __init__(self, name: bytes, count: int, *options: Any) -> None:
+    def __init__(self, name: bytes | str, count: int, *options: Any) -> None:
         """See `BlockingClient.semaphore`, and Lock for the other options. Raises InvalidArgument."""
         super().__init__(name, *options)
-        check_key(name + SUFFIX % 0)
+        check_key(self.name + SUFFIX % 0)
         if not isinstance(count, int) or count < 1:
             raise InvalidArgument(f"count must be an integer above 0; it is {count!r}")
-        self._semaphore = name
+        self._semaphore = self.name
         self._count = count
 
     @property

@@ -89,15 +89,17 @@ class Transaction(ABC):
     """
 
     @abstractmethod
-    def get(self, key: bytes) -> Any:
+    def get(self, key: bytes | str) -> Any:
         """Return the value of a key, or None if it does not exist."""
 
     @abstractmethod
-    def scan(self, start: bytes, end: bytes) -> Any:
-        """Return all pairs with start <= key <= end, in key order."""
+    def scan(
+        self, start: bytes | str | None = None, end: bytes | str | None = None, *, prefix: bytes | str | None = None
+    ) -> Any:
+        """Return all pairs with start <= key <= end, or whose keys start with `prefix`, in key order."""
 
     @abstractmethod
-    def put(self, key: bytes, value: bytes, lease: Lease | None = None, keep_lease: bool = False) -> None:
+    def put(self, key: bytes | str, value: bytes | str, lease: Lease | None = None, keep_lease: bool = False) -> None:
         """Set the value of a key when the transaction commits.
 
         With `lease` (a lease or a lock), the key is attached to it, and deleted on its release or expiry. With
@@ -106,7 +108,7 @@ class Transaction(ABC):
         """
 
     @abstractmethod
-    def delete(self, key: bytes) -> None:
+    def delete(self, key: bytes | str) -> None:
         """Delete a key when the transaction commits."""
 
 
@@ -143,9 +145,9 @@ class AsyncTransaction(Transaction):
         self.is_executed = False
         """Whether the store has validated the reads and applied the writes."""
 
-    async def get(self, key: bytes) -> bytes | None:
+    async def get(self, key: bytes | str) -> bytes | None:
         """Return the value of a key, or None if it does not exist."""
-        check_key(key)
+        key = check_key(key)
         self._use(key)
         if key in self._written:
             return self._written[key]
@@ -166,9 +168,11 @@ class AsyncTransaction(Transaction):
                     self._count_read(PAIR_READ_BYTES + len(value))
         return self._seen.get(key)
 
-    async def scan(self, start: bytes, end: bytes) -> list[Pair]:
-        """Return all pairs with start <= key <= end in key order."""
-        check_scan(start, end)
+    async def scan(
+        self, start: bytes | str | None = None, end: bytes | str | None = None, *, prefix: bytes | str | None = None
+    ) -> list[Pair]:
+        """Return all pairs with start <= key <= end, or whose keys start with `prefix`, in key order."""
+        start, end = check_scan(start, end, prefix)
         if start > end or not end:  # keys are never empty
             return []
         self._use(start)
@@ -214,9 +218,8 @@ class AsyncTransaction(Transaction):
                 f"a transaction may read {TRANSACTION_READ_BYTES_MAX:,} bytes; this one has read {self._read_bytes:,}"
             )
 
-    def put(self, key: bytes, value: bytes, lease: Lease | None = None, keep_lease: bool = False) -> None:
-        check_key(key)
-        check_value(value)
+    def put(self, key: bytes | str, value: bytes | str, lease: Lease | None = None, keep_lease: bool = False) -> None:
+        key, value = check_key(key), check_value(value)
         if lease is not None:
             if keep_lease or not isinstance(lease, Lease):
                 raise InvalidArgument(f"give a lease or a lock, or keep_lease=True; not {lease!r}, {keep_lease!r}")
@@ -228,8 +231,8 @@ class AsyncTransaction(Transaction):
         elif not keep_lease:
             self._leases.pop(key, None)
 
-    def delete(self, key: bytes) -> None:
-        check_key(key)
+    def delete(self, key: bytes | str) -> None:
+        key = check_key(key)
         self._write(key, None)
         self._leases.pop(key, None)
 
@@ -338,10 +341,10 @@ class TransactionAdapter(Transaction):
     def __init__(self, transaction: AsyncTransaction) -> None:
         self._transaction = transaction
 
-    def put(self, key: bytes, value: bytes, lease: Lease | None = None, keep_lease: bool = False) -> None:
+    def put(self, key: bytes | str, value: bytes | str, lease: Lease | None = None, keep_lease: bool = False) -> None:
         self._transaction.put(key, value, lease, keep_lease)
 
-    def delete(self, key: bytes) -> None:
+    def delete(self, key: bytes | str) -> None:
         self._transaction.delete(key)
 
 

@@ -159,7 +159,7 @@ class GroupWatch:
 class WatchedRange(Generic[Item]):
     """The state of one watch: its per-partition progress, and the items buffered for the reader."""
 
-    def __init__(self, start: bytes | None, end: bytes | None, prefix: bytes | None) -> None:
+    def __init__(self, start: bytes | str | None, end: bytes | str | None, prefix: bytes | str | None) -> None:
         """Raises InvalidArgument."""
         self._bounds = start, end, prefix
         self._start, self._before = range_of(start, end, prefix)

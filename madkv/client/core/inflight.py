@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from madkv.arguments import check_key, check_keys, check_scan, check_value
+from madkv.arguments import ValuesByKey, check_key, check_keys, check_scan, check_value
 from madkv.client.core.groups import Groups
 from madkv.client.core.retry import jitter_of
 from madkv.client.core.router import Router
@@ -132,14 +132,12 @@ class CallsInFlight(Groups):
 
     # --- Operations ---------------------------------------------------------------------------------------------------
 
-    def write(self, kind: int, key: bytes, value: bytes = b"", is_urgent: bool = False) -> Write:
+    def write(self, kind: int, key: bytes | str, value: bytes | str = b"", is_urgent: bool = False) -> Write:
         """Issue a write and return it. Await its `waiter`, or call its `give_up`. Raises InvalidArgument.
 
         Urgent writes jump the queue.
         """
-        check_key(key)
-        check_value(value)
-        write = Write(kind, key, value, is_urgent)
+        write = Write(kind, check_key(key), check_value(value), is_urgent)
         write.waiter = self.driver.waiter(write.give_up)
         if (self.closed and kind != REVOKE) or self._is_over():
             self.driver.fail(write.waiter, self._abandoned())
@@ -148,7 +146,7 @@ class CallsInFlight(Groups):
         return write
 
     async def execute_write(
-        self, kind: int, key: bytes, value: bytes = b"", turn: int = 0, is_urgent: bool = False
+        self, kind: int, key: bytes | str, value: bytes | str = b"", turn: int = 0, is_urgent: bool = False
     ) -> Any:
         """Issue a write and return its outcome. Cancelling this coroutine abandons the write."""
         write = self.write(kind, key, value, is_urgent)
@@ -189,14 +187,14 @@ class CallsInFlight(Groups):
         for write in unrouted:
             self.route(write)
 
-    def try_get(self, key: bytes) -> tuple[ReplicaRef, Any] | None:
+    def try_get(self, key: bytes | str) -> tuple[ReplicaRef, Any] | None:
         """Queue a batched get on an open connection. Raises InvalidArgument.
 
         Return the target replica and a waiter for the value. If the waiter fails with a `retryable` error, the caller
         should call `retry_get`. Return None if the client must first fetch the map or connect, in which case the caller
         should use `get`.
         """
-        check_key(key)
+        key = check_key(key)
         if self.router.map is None:
             return None
         group = self.router.group_of(key)
@@ -208,20 +206,21 @@ class CallsInFlight(Groups):
             gets = self._gets[group] = GetBatcher(self, caller)
         return (group, self.router.preferred(group)), gets.add(key)
 
-    async def retry_get(self, key: bytes, target: ReplicaRef, why: Exception) -> bytes | None:
+    async def retry_get(self, key: bytes | str, target: ReplicaRef, why: Exception) -> bytes | None:
         """Retry a get whose first attempt, on `target`, failed with `why`."""
+        key = check_key(key)
         group, replica = target
         is_moved = self.router.group_of(key) != group  # if so, the failure says nothing about the new owner
         failed = None if is_moved else (replica, why)
         return await self.read(codec.GET, key, field(b"key", key), codec.take_value, failed)
 
-    async def get(self, key: bytes) -> bytes | None:
+    async def get(self, key: bytes | str) -> bytes | None:
         """Return the value of a key."""
         return await self.query_key(key, codec.GET, codec.take_value)
 
-    async def query_key(self, key: bytes, command: bytes, parse: Callable[[Box], T]) -> T:
+    async def query_key(self, key: bytes | str, command: bytes, parse: Callable[[Box], T]) -> T:
         """Send a command whose only argument is a key, and return `parse(response)`."""
-        check_key(key)
+        key = check_key(key)
         self._check_open()
         return await self.read(command, key, field(b"key", key), parse)
 
@@ -247,9 +246,11 @@ class CallsInFlight(Groups):
         self._check_open()
         return await self.read(codec.PAGE, page_range.first_key, page_range.request(), page_range.take)
 
-    async def scan(self, start: bytes, end: bytes) -> list[codec.Pair]:
-        """Return all pairs with start <= key <= end, as of one point in time."""
-        check_scan(start, end)
+    async def scan(
+        self, start: bytes | str | None, end: bytes | str | None, prefix: bytes | str | None = None
+    ) -> list[codec.Pair]:
+        """Return all pairs with start <= key <= end, or under `prefix`, as of one point in time."""
+        start, end = check_scan(start, end, prefix)
         self._check_open()
         if start > end:
             return []
@@ -258,18 +259,17 @@ class CallsInFlight(Groups):
             reads: list[GroupRead] = [RangeRead(*read, end) for read in self.router.subranges(start, None, end)]
             return [pair for read in await read_atomically(self, reads) for pair in read.pairs]
 
-    async def get_many(self, keys: Iterable[bytes]) -> dict[bytes, bytes | None]:
+    async def get_many(self, keys: Iterable[bytes | str]) -> dict[bytes, bytes | None]:
         """Return the values of keys, as of one point in time."""
         check_keys(keys)
-        values: dict[bytes, bytes | None] = dict.fromkeys(keys)
-        for key in values:
-            check_key(key)
+        keys = list(keys)
+        values: dict[bytes, bytes | None] = dict.fromkeys(map(check_key, keys))
         self._check_open()
         with self.tasks:
             await self.ensure_map()
             for group_read in await read_atomically(self, keys_by_group(self.router, values)):
                 values.update(group_read.pairs)
-        return values
+        return ValuesByKey(values) if any(isinstance(key, str) for key in keys) else values
 
     @property
     def for_watches(self) -> CallsInFlight:

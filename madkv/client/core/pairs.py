@@ -28,7 +28,12 @@ class Pages:
     """
 
     def __init__(
-        self, start: bytes | None, end: bytes | None, prefix: bytes | None, limit: int | None, reverse: bool
+        self,
+        start: bytes | str | None,
+        end: bytes | str | None,
+        prefix: bytes | str | None,
+        limit: int | None,
+        reverse: bool,
     ) -> None:
         """Raises InvalidArgument."""
         if limit is not None and (type(limit) is not int or limit < 1):

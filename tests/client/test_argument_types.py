@@ -1,0 +1,198 @@
+"""Every public method of every client takes `str` for bytes and `timedelta` for seconds, and returns bytes."""
+
+import inspect
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from datetime import timedelta
+from typing import Any
+
+import pytest
+import pytest_twisted  # type: ignore[import-untyped]
+
+import madkv
+from madkv import AsyncClient, BlockingClient, InvalidArgument, LockTaken, TwistedClient
+from tests.client.cluster_in_process import FACES, THREE, ClientOf, Cluster, network, result_of, run_program, transact
+
+A, Z, NEW, OLD = "aé/1", "zé/1", "neu é", "alt é"
+"""Two keys in different partitions, and two values."""
+PAIRS = [(A.encode(), OLD.encode()), (Z.encode(), OLD.encode())]
+"""What the store holds before each case."""
+Text = Callable[[str], Any]
+Seconds = Callable[[float], Any]
+
+
+@asynccontextmanager
+async def entered(manager: Any) -> AsyncIterator[Any]:
+    if hasattr(manager, "__enter__"):
+        with manager:
+            yield manager
+    else:
+        async with manager:
+            yield manager
+
+
+async def first(count: int, items: Any) -> list[Any]:
+    return [next(items) if hasattr(items, "__next__") else await anext(items) for _ in range(count)]
+
+
+async def read_many(store: Any, t: Text, s: Seconds) -> Any:
+    values = await result_of(store.get_many([t(A), t("b"), A.encode()]))
+    return values, values[t(A)], values.get(t(A)), t("b") in values, t("c") in values, values.get(t("c"), 0)
+
+
+async def watch(store: Any, t: Text, s: Seconds) -> Any:
+    [changes] = await first(1, store.watch(t("b"), t(Z)).together())
+    return changes[1:], (await first(2, store.watch(prefix=t("aé"))))[1:]
+
+
+async def live_copy(store: Any, t: Text, s: Seconds) -> Any:
+    async with entered(store.live_copy(prefix=t("aé"))) as one, entered(store.live_copy(t(A), t(Z))) as both:
+        if isinstance(store, BlockingClient):
+            assert one.newer_than(one.pairs, s(0.001)) is one.pairs
+        return one.pairs[t(A)], one.pairs.get(t(A)), t(A) in one.pairs, t(Z) in one.pairs, sorted(both.pairs.items())
+
+
+async def transaction(store: Any, t: Text, s: Seconds) -> Any:
+    async def function(txn: Any) -> Any:
+        old = await result_of(txn.get(t(A)))
+        txn.put(t(A), t(NEW))
+        txn.delete(t(Z))
+        reads = txn.get(A.encode()), txn.scan(prefix=t("zé")), txn.scan(t("a"), t("b"))
+        return [old, *[await result_of(read) for read in reads]]
+
+    return await transact(store, function)
+
+
+async def lock(store: Any, t: Text, s: Seconds) -> Any:
+    async with entered(store.lock(t("lé"), s(30), t(OLD), s(30))) as held:
+        holders = [await result_of(store.lock_holder(t("lé")))]
+        await result_of(held.set_value(t(NEW)))
+        holders.append(await result_of(store.lock_holder(t("lé"))))
+        with pytest.raises(InvalidArgument, match="the lock's own name"):
+            await result_of(held.put(t("lé"), t(NEW)))
+        with pytest.raises(LockTaken):
+            await result_of(store.lock(t("lé"), wait=s(0)).acquire())
+        return held.name, [value for _, value in holders], round(held.seconds)
+
+
+async def semaphore(store: Any, t: Text, s: Seconds) -> Any:
+    async with entered(store.semaphore(t("sé"), 1, s(30), t(NEW), s(30))) as held:
+        return held.name[:4], (await result_of(store.lock_holder(held.name)))[1]
+
+
+async def lease(store: Any, t: Text, s: Seconds) -> Any:
+    async with entered(store.lease(s(30))) as held:
+        await result_of(held.put(t(A), t(NEW)))
+        if isinstance(store, BlockingClient):
+            assert not held.wait_until_lost(s(0.001))
+        return await result_of(store.get(A.encode()))
+
+
+(a, old), (z, _) = PAIRS
+new = NEW.encode()
+CASES: list[tuple[str, Callable[[Any, Text, Seconds], Any], Any, dict[bytes, bytes | None]]] = [
+    # The methods, a call, its result, and the keys that it changes
+    ("get", lambda store, t, s: store.get(t(A)), old, {}),
+    ("put", lambda store, t, s: store.put(t(A), t(NEW)), True, {a: new}),
+    ("put", lambda store, t, s: store.put(t(A), t(NEW), s(60)), True, {a: new}),
+    ("put_many", lambda store, t, s: store.put_many({t(A): t(NEW), t(Z): t("")}), None, {a: new, z: b""}),
+    ("put_many", lambda store, t, s: store.put_many([(a, b"1"), (t(A), t(NEW))], s(60)), None, {a: new}),
+    ("swap", lambda store, t, s: store.swap(t(A), t(NEW)), old, {a: new}),
+    ("delete", lambda store, t, s: store.delete(t(A)), True, {a: None}),
+    ("add", lambda store, t, s: store.add(t("n"), 2, s(60)), 2, {b"n": b"2"}),
+    ("compare_and_swap", lambda store, t, s: store.compare_and_swap(t(A), t(OLD), t(NEW)), True, {a: new}),
+    ("compare_and_swap", lambda store, t, s: store.compare_and_swap(t(A), t(NEW), None), False, {}),
+    ("get_many", read_many, ({a: old, b"b": None}, old, old, True, False, 0), {}),
+    ("scan", lambda store, t, s: store.scan(t(A), t(Z)), PAIRS, {}),
+    ("scan", lambda store, t, s: store.scan(t("b")), PAIRS[1:], {}),
+    ("scan", lambda store, t, s: store.scan(prefix=t("aé")), PAIRS[:1], {}),
+    ("pairs", lambda store, t, s: first(2, store.pairs(t(A), t(Z))), PAIRS, {}),
+    ("pairs", lambda store, t, s: first(1, store.pairs(prefix=t("zé"))), PAIRS[1:], {}),
+    ("delete_range", lambda store, t, s: store.delete_range(t(A), t(Z)), 2, {a: None, z: None}),
+    ("delete_range", lambda store, t, s: store.delete_range(prefix=t("aé")), 1, {a: None}),
+    ("watch", watch, (PAIRS[1:], PAIRS[:1]), {}),
+    ("live_copy", live_copy, (old, old, True, False, PAIRS), {}),
+    ("transact", transaction, [old, new, [], [(a, new)]], {a: new, z: None}),
+    ("lock lock_holder", lock, ("lé".encode(), [old, new], 30), {}),
+    ("semaphore", semaphore, ("sé/".encode(), new), {}),
+    ("lease", lease, new, {a: None}),
+]
+
+
+def test_the_cases_cover_every_method() -> None:
+    covered = {name for names, *_ in CASES for name in names.split()}
+    assert {name for name in dir(BlockingClient) if name[0] != "_"} - covered == {"close"}
+
+
+@FACES
+@pytest.mark.parametrize(
+    ("text", "seconds"), [(str.encode, float), (str, lambda seconds: timedelta(seconds=seconds))], ids=["bytes", "str"]
+)
+@pytest_twisted.ensureDeferred
+async def test_every_method(face: str, text: Text, seconds: Seconds) -> None:
+    async def program(store: Any) -> None:
+        for names, call, result, changes in CASES:
+            await result_of(store.delete_range(prefix=b""))
+            await result_of(store.put_many(PAIRS))
+            assert await result_of(call(store, text, seconds)) == result, names
+            expected = {key: value for key, value in (dict(PAIRS) | changes).items() if value is not None}
+            assert dict(await result_of(store.scan())) == expected, names
+
+    async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
+        await run_program(store, program)
+
+
+def test_the_annotations_admit_str_and_timedelta() -> None:
+    classes = [each for name in madkv.__all__ if not issubclass(each := getattr(madkv, name), Exception)]
+    narrow = [
+        (owner.__name__, name, parameter.name)
+        for owner in classes
+        for name, method in inspect.getmembers(owner, inspect.isfunction)
+        if name[0] != "_"
+        and name not in ("newer_than", "number_for", "range_of")  # these take results, or are internal
+        for parameter in inspect.signature(method).parameters.values()
+        for base, also in (("bytes", "str"), ("float", "timedelta"))
+        if base in str(parameter.annotation) and also not in str(parameter.annotation)
+    ]
+    assert narrow == []
+
+
+@FACES
+@pytest_twisted.ensureDeferred
+async def test_a_get_with_a_str_key_is_retried_at_a_new_leader(face: str) -> None:
+    async with Cluster(*THREE, replicas=3) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
+        await store.put(A, NEW)
+        await cluster.groups[0].move_lead(1)
+        assert await store.get(A) == new
+
+
+@pytest.mark.parametrize(
+    ("key", "words"),
+    [("é" * 256, "this one has 512"), ("", "this one has 0"), ("a\udcff", "surrogate at index 1"), (1, "of type int")],
+)
+def test_limits_apply_to_the_encoded_key(key: Any, words: str) -> None:
+    with pytest.raises(InvalidArgument, match=words):
+        BlockingClient("127.0.0.1:1", timeout=timedelta(seconds=1)).put(key, "")
+
+
+# --- The address ------------------------------------------------------------------------------------------------------
+
+
+@FACES
+@pytest_twisted.ensureDeferred
+async def test_a_client_without_an_address_uses_the_variable(face: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Cluster(*THREE, managers=3) as cluster:
+        monkeypatch.setenv("MADKV_ADDRESS", cluster.managers_text)
+        async with ClientOf(face) as store:
+            assert await store.put(A, NEW) is False
+        monkeypatch.setenv("MADKV_ADDRESS", "an argument takes precedence")
+        async with ClientOf(face, managers=cluster.managers_text) as store:
+            assert await store.get(A) == new
+
+
+@pytest.mark.parametrize("client", [BlockingClient, AsyncClient, lambda: TwistedClient(network)])
+@pytest.mark.parametrize(("value", "words"), [("", "or set MADKV_ADDRESS"), ("kv0", "MADKV_ADDRESS: 'kv0' is not an")])
+def test_an_unusable_variable_is_named(client: Any, value: str, words: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("MADKV_ADDRESS", value)
+    with pytest.raises(InvalidArgument, match=words):
+        client()
