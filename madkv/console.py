@@ -1,5 +1,6 @@
 """Output and exit statuses of commands. A command completes its work even if its output cannot be written."""
 
+import atexit
 import os
 import sys
 import time
@@ -10,6 +11,8 @@ from madkv.errors import ClusterUnreachable, InvalidArgument, MadKVError
 from madkv.os_errors import explain
 
 PROGRESS_SECONDS = 3.0
+REDRAW_SECONDS = 0.5
+"""The interval at which the progress line is redrawn. A command that finishes sooner shows none."""
 
 
 def run(command: str, work: Callable[[], str], *others: type[MadKVError]) -> int:
@@ -61,12 +64,53 @@ class Progress:
         return is_due
 
 
+class _ProgressLine:
+    """The last line of the terminal, which is redrawn in place."""
+
+    def __init__(self) -> None:
+        self._drawn_at: float | None = None
+        self._width = 0
+
+    def show(self, text: str, done: int = 0, total: int = 0) -> None:
+        """Show a line on stderr if it is a terminal, with a percentage if `total` is given. Other output erases it."""
+        now = time.monotonic()
+        if self._drawn_at is None:
+            self._drawn_at = now
+        if now - self._drawn_at < REDRAW_SECONDS or sys.stderr is None or not sys.stderr.isatty():
+            return
+        self._drawn_at = now
+        try:
+            columns = os.get_terminal_size(sys.stderr.fileno()).columns or 80
+        except OSError:  # the terminal has hung up
+            return
+        line = (f"{text} ({100 * done // total}%)" if total else text).ljust(self._width)
+        line = line[: columns - 1]  # a line that wraps cannot be redrawn
+        self._width = len(line)
+        _write(f"\r{line}", sys.stderr)
+
+    def clear(self) -> None:
+        """Erase the line, if it is shown."""
+        if self._width:
+            _write(f"\r{' ' * self._width}\r", sys.stderr)
+            self._width = 0
+
+
+_line = _ProgressLine()
+show_progress, clear_progress = _line.show, _line.clear
+atexit.register(clear_progress)
+
+
 def _print(text: str, stream: TextIO | None) -> OSError | None:
+    clear_progress()
+    return _write(f"{text}\n", stream)
+
+
+def _write(text: str, stream: TextIO | None) -> OSError | None:
     if stream is None:  # the descriptor was already closed when the process started
         return None
     encoding = stream.encoding or "utf-8"
     try:  # file names may contain any bytes
-        print(text.encode(encoding, "backslashreplace").decode(encoding), file=stream, flush=True)
+        print(text.encode(encoding, "backslashreplace").decode(encoding), end="", file=stream, flush=True)
     except OSError as error:
         # Otherwise Python would flush again at exit, and print a traceback.
         null = os.open(os.devnull, os.O_WRONLY)

@@ -64,6 +64,10 @@ groups:
         expr: '{__name__=~"madkv_(colocated_)?transactions_oldest_seconds"} >= 10'
         annotations:
           summary: "{{ $labels.instance }} cannot resolve a transaction, because another partition is unavailable. Its keys may be locked."
+      - alert: MadKVExpiringKeysNearLimit
+        expr: max by (cluster, exported_cluster, group) (madkv_expiring_keys / madkv_expiring_keys_max * on (job, instance) group_left (cluster, exported_cluster, group) madkv_info or madkv_colocated_expiring_keys / madkv_colocated_expiring_keys_max * on (job, instance) group_left (cluster, exported_cluster) madkv_info) >= 0.8
+        annotations:
+          summary: "{{ $labels.group }} is at {{ $value | humanizePercentage }} of its limit of keys with a TTL. At the limit, no further key can get one."
       - alert: MadKVBug
         expr: increase({__name__=~"madkv_(colocated_)?call_errors_total", error="InternalError"}[1h]) > 0
         annotations:

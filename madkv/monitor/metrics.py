@@ -214,13 +214,16 @@ def _of_service(internals: NodeInternals) -> Iterator[Metric]:
 
 
 def _of_placement(status: Mapping[str, Any]) -> Iterator[Metric]:
-    """Yield the metrics derived from the node's status: partition map, leases, transactions, watches and disks."""
+    """Yield the metrics from the node's status: partition map, leases, TTLs, transactions, watches and disks."""
     if "epoch" in status:
         yield _gauge("partition_map_epoch", "Epoch of the partition map that this node uses.", status["epoch"])
     if "ranges" in status:
         yield _gauge("ranges_owned", "Key ranges that this group owns.", len(status["ranges"]))
     if "leases" in status:
         yield _gauge("leases", "Leases of this group.", status["leases"])
+    if "expiring_keys" in status:
+        yield _gauge("expiring_keys", "Keys of this group that have a TTL.", status["expiring_keys"])
+        yield _gauge("expiring_keys_max", "The limit on them at the group's format level.", status["expiring_keys_max"])
     if "transactions" in status:
         yield _gauge("transactions_open", "Unresolved cross-partition transactions.", status["transactions"])
         yield _gauge("transactions_oldest_seconds", "Age of the oldest of them.", status["transaction_seconds"])

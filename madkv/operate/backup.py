@@ -6,19 +6,19 @@ from pathlib import Path
 from typing import Any
 
 from madkv import __version__
-from madkv.console import Progress, fail, run, say, tell
+from madkv.console import fail, run, say, show_progress
 from madkv.errors import MadKVError
-from madkv.operate.backup_file import BackupWriter, NotABackup, Summary, verify
-from madkv.operate.consistent_read import MOVED, read_all
-from madkv.operate.groups import RESTORING_PREFIX, Groups, now
+from madkv.operate.backup_file import BackupPoint, BackupWriter, NotABackup, Record, Summary, verify
+from madkv.operate.consistent_read import read_all
+from madkv.operate.groups import Groups, now
 from madkv.status.health import size
-from madkv.wire.codec import Pair
 
 SOUND, DAMAGED, NOT_CHECKED = 0, 1, 2
-_RESTORING_END = RESTORING_PREFIX + b"\xff"
+TTLS_LEVEL = 5
+"""Below this format level, backups omit keys with a TTL, so that a cluster that is rolled back can restore them."""
 
 
-def backup(path: Path, managers: str, force: bool = False) -> int:
+def backup(path: Path, managers: str, force: bool = False, without_ttl_keys: bool = False) -> int:
     """Write a backup, and print its summary.
 
     Return the exit status, as `run` does. The file is created only on success.
@@ -26,37 +26,61 @@ def backup(path: Path, managers: str, force: bool = False) -> int:
 
     def work() -> str:
         with BackupWriter(path, force=force) as writer:
-            return "\n".join([*lines(_copy(writer, managers)), f"{path}: written"])
+            copy = _Copy(writer, Groups(managers), without_ttl_keys)
+            return "\n".join([*lines(copy.run()), *copy.notes(), f"{path}: written"])
 
     return run("backup", work)
 
 
-def _copy(writer: BackupWriter, managers: str) -> Summary:
-    groups, progress = Groups(managers), Progress()
+class _Copy:
+    """Copies a consistent read of a cluster into a backup file."""
 
-    def take(pairs: list[Pair]) -> None:
-        if pairs and pairs[0][0] < _RESTORING_END and any(key.startswith(RESTORING_PREFIX) for key, _ in pairs):
-            raise MadKVError("a restore into this cluster is not complete: `madkv restore --resume` completes it")
-        writer.page(pairs)
-        if progress.is_due():
-            tell(f"s{len(writer.summary.points)}: {writer.pairs:,} pairs, {size(writer.data_bytes)}")
+    def __init__(self, writer: BackupWriter, groups: Groups, without_ttl_keys: bool) -> None:
+        self._writer = writer
+        self._groups = groups
+        self._without_ttl_keys = without_ttl_keys
+        self._began = now()
+        self._points: list[BackupPoint] = []
+        self._omitted = 0
 
-    began = now()
-    read_all(groups, writer, lambda: writer.begin(groups.map.cluster, groups.map.epoch, began, __version__), take)
-    if writer.summary.gap is not None:
-        raise MadKVError(MOVED)
-    return writer.finish()
+    def run(self) -> Summary:
+        """Complete the file, and return its summary."""
+        read_all(self._groups, self._begin, self._take)
+        self._writer.end_group()
+        return self._writer.finish()
+
+    def notes(self) -> list[str]:
+        """Return a line about the keys with a TTL that the file lacks, if there may be any."""
+        advice = "" if self._without_ttl_keys else f": backups keep them from format level {TTLS_LEVEL} on"
+        if any(point.level is None for point in self._points):
+            return [f"note    any keys with a TTL were left out{advice}"]
+        return [f"note    {self._omitted:,} keys with a TTL were left out{advice}"] if self._omitted else []
+
+    def _begin(self) -> None:
+        self._points, self._omitted = [], 0
+        self._writer.begin(self._groups.map.cluster, self._groups.map.epoch, self._began, __version__)
+
+    def _take(self, point: BackupPoint, records: list[Record]) -> None:
+        writer = self._writer
+        if point not in self._points:
+            if self._points:
+                writer.end_group()
+            self._points.append(point)
+            writer.begin_group(point)
+        if self._without_ttl_keys or (point.level or 0) < TTLS_LEVEL:
+            permanent = [record for record in records if not record[2]]
+            self._omitted += len(records) - len(permanent)
+            records = permanent
+        writer.page(records)
+        show_progress(
+            f"partition {len(self._points)} of {len(self._groups.map.replicas)}: "
+            f"{writer.pairs:,} pairs, {size(writer.data_bytes)}"
+        )
 
 
 def byte_progress(what: str) -> Callable[[int, int], None]:
-    """Return a callback that reports progress through a file in bytes."""
-    progress = Progress()
-
-    def report(done: int, total: int) -> None:
-        if progress.is_due():
-            tell(f"{what}: {size(done)} of {size(total)}")
-
-    return report
+    """Return a callback that shows progress through a file in bytes."""
+    return lambda done, total: show_progress(f"{what} {size(done)} of {size(total)}", done, total)
 
 
 def check_backup(path: Path, as_json: bool = False) -> int:
@@ -83,7 +107,8 @@ def lines(summary: Summary) -> list[str]:
         )
     if len({point.time for point, _, _ in summary.points}) > 1:
         output.append("note    an earlier version took part: each partition is as of its own moment")
-    return [*output, f"pairs   {summary.pairs:,}, {size(summary.data_bytes)}", f"sha256  {summary.sha256}"]
+    expiring = f", {summary.expiring_keys:,} with a TTL" if summary.expiring_keys else ""
+    return [*output, f"pairs   {summary.pairs:,}, {size(summary.data_bytes)}{expiring}", f"sha256  {summary.sha256}"]
 
 
 def facts(path: Path, summary: Summary) -> dict[str, Any]:
@@ -98,6 +123,7 @@ def facts(path: Path, summary: Summary) -> dict[str, Any]:
             {**point.facts(), "pairs": pairs, "bytes": size_bytes} for point, pairs, size_bytes in summary.points
         ],
         "pairs": summary.pairs,
+        "expiring_keys": summary.expiring_keys,
         "bytes": summary.data_bytes,
         "sha256": summary.sha256,
         "sound": True,

@@ -6,11 +6,17 @@ bytes, big-endian), the body, and a CRC-32 of those three. Frames appear in this
     HEAD        JSON: `cluster`, `epoch`, `began`, `version`
     GROUP       for each group; JSON: `group`, `ranges`, `index`, `term`, `time`, and `token` unless it is 0. All groups
                 have the same time, except in files from older versions, which read each group separately
+    TTLS        before a PAGE that has keys with a TTL: for each pair, the milliseconds left at the group's `time`, or 0
+                if it has no TTL (8 bytes, big-endian)
     PAGE        any number; pairs in key order, as `madkv.wire.codec` encodes them
     GROUP_END   JSON: `pairs`, `bytes`
     END         JSON: `groups`, `pairs`, `sha256` of all bytes before this frame
 
 Keys in JSON are decoded as Latin-1, one character per byte. END is the last frame; a file without it is incomplete.
+
+A file has version 2 if it has a TTLS frame, and otherwise version 1. Releases that know only version 1 thus restore
+every file that they can restore correctly, and refuse the others. The version is known only when the file is complete,
+so `sha256` is always computed as if it were 1.
 """
 
 import codecs
@@ -35,16 +41,21 @@ from madkv.storage.files import sync
 from madkv.wire.codec import Pair, decode_pairs, encode_pairs
 
 MAGIC = b"MadKV backup 1\n"
+MAGIC_WITH_TTLS = b"MadKV backup 2\n"
 ANY_VERSION = b"MadKV backup "
-HEAD, GROUP, PAGE, GROUP_END, END = range(1, 6)
+HEAD, GROUP, PAGE, GROUP_END, END, TTLS = range(1, 7)
 _FRAME = struct.Struct(">BI")
 _CRC = struct.Struct(">I")
+_TTL = struct.Struct(">Q")
 JSON_BYTES_MAX = 16 * MIB
 _GZIP = b"\x1f\x8b"
 _DESCRIPTORS = "/proc/self/fd"
 """Where Linux exposes a path for an unnamed temporary file."""
 MODE = 0o600
 """Owner-only access, because a backup contains all the data."""
+
+Record = tuple[bytes, bytes, int]
+"""A key, its value, and its remaining TTL in milliseconds, which is 0 if it has none."""
 
 
 class NotABackup(MadKVError):
@@ -68,11 +79,14 @@ class BackupPoint:
     """The time of the snapshot, in ISO 8601."""
     token: int = 0
     """The highest fencing token that the group had issued; 0 if none."""
+    level: int | None = None
+    """The group's format level; None if its server is too old to return keys with a TTL. Files do not store it."""
 
     def facts(self) -> dict[str, Any]:
         """Return a JSON object. Keys are decoded as Latin-1, which is lossless."""
         ranges = [(each.start.decode("latin-1"), each.end and each.end.decode("latin-1")) for each in self.ranges]
         facts = {**attrs.asdict(self, recurse=False), "ranges": ranges}
+        del facts["level"]
         if not self.token:  # compatible with files from before format level 3
             del facts["token"]
         return facts
@@ -88,6 +102,8 @@ class Summary:
     version: str = ""
     points: list[tuple[BackupPoint, int, int]] = attrs.Factory(list)
     sha256: str = ""
+    expiring_keys: int = 0
+    """The number of pairs that have a TTL."""
 
     @property
     def pairs(self) -> int:
@@ -108,6 +124,11 @@ class Summary:
     def gap(self) -> bytes | None:
         """Return a key that is not owned by exactly one group; None if there is none."""
         return gap_in([each for point, _, _ in self.points for each in point.ranges])
+
+
+def records_of(pairs: Sequence[Pair], ttls: Sequence[int] | None) -> list[Record]:
+    """Join a page's pairs and their TTLs, if any. Raises ValueError if their numbers differ."""
+    return [(key, value, ttl_ms) for (key, value), ttl_ms in zip(pairs, ttls or [0] * len(pairs), strict=True)]
 
 
 def gap_in(ranges: Sequence[KeyRange]) -> bytes | None:
@@ -171,19 +192,22 @@ class BackupWriter:
         self._point, self.pairs, self.data_bytes, self._last_key = point, 0, 0, b""
         self._json(GROUP, point.facts())
 
-    def page(self, pairs: Sequence[Pair]) -> None:
-        """Append pairs in key order. Raises MadKVError if they are out of order."""
-        if not pairs:
+    def page(self, records: Sequence[Record]) -> None:
+        """Append records in key order. Raises MadKVError if they are out of order."""
+        if not records:
             return
-        keys = [key for key, _ in pairs]
+        keys, values, ttls = zip(*records, strict=True)
         if any(one >= other for one, other in zip([self._last_key, *keys], keys, strict=False)):
             raise MadKVError(
                 f"{self._point and self._point.group} returned keys that are not sorted, near {keys[0][:40]!r}"
             )
         self._last_key = keys[-1]
-        self.pairs += len(pairs)
-        self.data_bytes += sum([len(key) + len(value) for key, value in pairs])
-        self._frame(PAGE, encode_pairs(list(pairs)))
+        self.pairs += len(records)
+        self.data_bytes += sum(map(len, keys)) + sum(map(len, values))
+        if any(ttls):
+            self.summary.expiring_keys += len(ttls) - ttls.count(0)
+            self._frame(TTLS, b"".join(map(_TTL.pack, ttls)))
+        self._frame(PAGE, encode_pairs(list(zip(keys, values, strict=True))))
 
     def end_group(self) -> None:
         """Finish the current group."""
@@ -198,6 +222,9 @@ class BackupWriter:
         assert self._point is None
         summary.sha256 = self._digest.hexdigest()
         self._json(END, {"groups": len(summary.points), "pairs": summary.pairs, "sha256": summary.sha256})
+        if summary.expiring_keys:
+            self._file.seek(0)
+            self._file.write(MAGIC_WITH_TTLS)
         self._file.flush()
         sync(self._file.fileno())
         self._check_absent()  # another process may have created it in the meantime
@@ -281,8 +308,8 @@ class BackupReader:
         self.position = len(MAGIC)
         """Bytes read."""
 
-    def pages(self) -> Iterator[list[Pair]]:
-        """Yield all pairs, one page at a time. The file is verified only once the iterator is exhausted.
+    def pages(self) -> Iterator[list[Record]]:
+        """Yield all records, one page at a time. The file is verified only once the iterator is exhausted.
 
         Raises NotABackup, DamagedBackup and OSError.
         """
@@ -290,16 +317,18 @@ class BackupReader:
             raise NotABackup(f"{self._path} is not a file")
         with self._path.open("rb") as self._file:
             beginning = self._file.read(len(MAGIC))
-            if beginning != MAGIC:
+            if beginning not in (MAGIC, MAGIC_WITH_TTLS):
                 raise NotABackup(f"{self._path} {_other_kind(beginning)}")
             try:
                 yield from self._groups()
             except DamagedBackup:
                 raise
-            except (ValueError, KeyError, TypeError, MadKVError) as error:
+            except (ValueError, KeyError, TypeError, struct.error, MadKVError) as error:
                 raise self._damaged(str(error)) from None
+            if (beginning == MAGIC_WITH_TTLS) != bool(self.summary.expiring_keys):
+                raise self._damaged("its version does not match its content")
 
-    def _groups(self) -> Iterator[list[Pair]]:
+    def _groups(self) -> Iterator[list[Record]]:
         summary = self.summary
         kind, body = self._frame()
         if kind != HEAD:
@@ -325,7 +354,7 @@ class BackupReader:
         if summary.gap is not None:
             raise self._damaged(f"its groups do not own each key once, such as {summary.gap[:40]!r}")
 
-    def _group(self, named: dict[str, Any]) -> Iterator[list[Pair]]:
+    def _group(self, named: dict[str, Any]) -> Iterator[list[Record]]:
         ranges = tuple(
             KeyRange(start.encode("latin-1"), None if end is None else end.encode("latin-1"))
             for start, end in named["ranges"]
@@ -334,9 +363,9 @@ class BackupReader:
         point = BackupPoint(str(named["group"]), ranges, index, term, str(named["time"]), token)
         count = size = at = 0
         last_key = b""
-        while (frame := self._frame())[0] == PAGE:
-            pairs = decode_pairs(frame[1])
-            for key, value in pairs:
+        while (frame := self._frame())[0] in (TTLS, PAGE):
+            records = self._records(*frame)
+            for key, value, _ in records:
                 check_key(key)
                 check_value(value)
                 if key <= last_key:
@@ -347,8 +376,8 @@ class BackupReader:
                 if at == len(ranges):
                     raise self._damaged(f"{point.group} has the key {key[:40]!r}, but does not own it")
                 size += len(key) + len(value)
-            count += len(pairs)
-            yield pairs
+            count += len(records)
+            yield records
         kind, body = frame
         if kind != GROUP_END:
             raise self._damaged(f"{point.group} has no end")
@@ -356,6 +385,17 @@ class BackupReader:
         if (end["pairs"], end["bytes"]) != (count, size):
             raise self._damaged(f"{point.group} has {count:,} pairs, and should have {end['pairs']:,}")
         self.summary.points.append((point, count, size))
+
+    def _records(self, kind: int, body: bytes) -> list[Record]:
+        """Decode the page that starts with this frame."""
+        ttls: list[int] = []
+        if kind == TTLS:
+            ttls = [ttl_ms for (ttl_ms,) in _TTL.iter_unpack(body)]
+            self.summary.expiring_keys += len(ttls) - ttls.count(0)
+            kind, body = self._frame()
+            if kind != PAGE:
+                raise self._damaged("a page is missing")
+        return records_of(decode_pairs(body), ttls)
 
     def _frame(self) -> tuple[int, bytes]:
         head = self._exactly(_FRAME.size)
@@ -384,7 +424,9 @@ def _other_kind(beginning: bytes) -> str:
     if beginning.startswith(_GZIP):
         return "is compressed: decompress it first"
     text = beginning.removeprefix(codecs.BOM_UTF8).removeprefix(codecs.BOM_UTF16_LE).replace(b"\0", b"")
-    if beginning.startswith(MAGIC[:-1] + b"\r") or (text != beginning and text[:5] == MAGIC[:5]):
+    if (beginning.startswith(ANY_VERSION) and beginning.endswith(b"\r")) or (
+        text != beginning and text[:5] == MAGIC[:5]
+    ):
         return "was copied as text, which changed its bytes: copy the backup again, in binary mode"
     if beginning.startswith(ANY_VERSION):
         return f"is a backup of another version: {beginning!r}"

@@ -4,7 +4,6 @@ import json
 import multiprocessing
 import os
 import signal
-import sys
 import time
 from collections.abc import Callable
 from contextlib import closing
@@ -12,7 +11,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-from madkv.console import PROGRESS_SECONDS, Progress, fail, say, tell
+from madkv.console import PROGRESS_SECONDS, fail, say, show_progress
 from madkv.errors import MadKVError
 from madkv.node_id import NodeId, is_node, parse_node
 from madkv.operate.backup import check_backup
@@ -48,11 +47,10 @@ def check(directory: Path, as_json: bool = False) -> int:
     """
     if os.path.isfile(directory):  # Path.is_file raises for an invalid file name
         return check_backup(directory, as_json)
-    progress, is_shown = Progress(), sys.stderr.isatty()
 
     def show(table: str, done: int, total: int) -> None:
-        if table and is_shown and progress.is_due():
-            tell(f"{table}: {done:,} of {total:,}" if total else f"reading {table}")
+        if table:
+            show_progress(f"{table}: {done:,} of {total:,}" if total else f"reading {table}")
 
     try:
         nodes, own = nodes_in(directory)

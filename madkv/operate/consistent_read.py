@@ -1,4 +1,4 @@
-"""Reads a consistent snapshot of a whole cluster, for a backup.
+"""Reads a consistent snapshot of a cluster, for a backup or an export.
 
 Each group's leader opens a read view. Once all views are open, the client validates them as a scan does (see
 `madkv.client.core.scan`): it asks every group whether its data has changed, and any group that has changed opens a new
@@ -21,19 +21,22 @@ from madkv.client.io.event_loop import Unreachable
 from madkv.console import tell
 from madkv.errors import MadKVError, ProtocolError
 from madkv.limits import BACKUP_IDLE_SECONDS_MAX, KEY_BYTES_MAX
-from madkv.operate.backup_file import BackupPoint, BackupWriter
-from madkv.operate.groups import Groups, at_leader, now
-from madkv.ranges import Ownership
+from madkv.operate.backup_file import BackupPoint, Record, gap_in, records_of
+from madkv.operate.groups import RESTORING_PREFIX, Groups, at_leader, now
+from madkv.ranges import KeyRange, Ownership
 from madkv.wire import codec
 from madkv.wire.boxes import Box, field
-from madkv.wire.codec import Pair
 from madkv.wire.pending_calls import Caller
+from madkv.wire.ttls import WITH_TTLS, take_ttls
 
 ATTEMPTS_MAX = 5
 """The maximum number of attempts. The read restarts whenever a leader fails and its view is lost."""
 MOVED = "ranges of keys moved meanwhile: make the backup again"
 _AFTER_ALL_KEYS = b"\xff" * KEY_BYTES_MAX + b"\0"
 _WAITS = field(b"waits", b"True")
+_ALL_KEYS = KeyRange()
+
+Take = Callable[[BackupPoint, list[Record]], object]
 
 
 class ReadViewLost(MadKVError):
@@ -43,24 +46,26 @@ class ReadViewLost(MadKVError):
 class RemoteView(GroupRead):
     """The read view of one group, held open by its leader."""
 
-    __slots__ = ("_first_key", "answer", "holder", "point")
+    __slots__ = ("_first_key", "_keys", "answer", "holder", "point")
 
-    def __init__(self, group: int, first_key: bytes) -> None:
-        """`first_key` is the start of the group's first range."""
+    def __init__(self, group: int, first_key: bytes, keys: KeyRange) -> None:
+        """`first_key` is the start of the group's first range, and `keys` is the range to read."""
+        self._keys = keys
         self._first_key = first_key
         self.point: BackupPoint
         self.answer: Box
         """The latest response for this view."""
         self.holder: Caller
         """The connection to the server that holds the view."""
-        super().__init__(group, b"", _AFTER_ALL_KEYS)
+        super().__init__(group, keys.start, keys.end or _AFTER_ALL_KEYS)
 
     @property
     def begin(self) -> bytes:
         return self._first_key
 
     def _reading(self) -> tuple[bytes, bytes]:
-        return codec.BACKUP, _WAITS
+        fields = _WAITS + WITH_TTLS + field(b"start", self._keys.start)
+        return codec.BACKUP, fields if self._keys.end is None else fields + field(b"before", self._keys.end)
 
     def _take_values(self, answer: Box) -> bool:
         assert self.connection is not None
@@ -83,6 +88,14 @@ class RemoteView(GroupRead):
         self.connection = connection
         self.take(await connection.call(*self.request()))
 
+    def records(self) -> list[Record]:
+        """Return the latest page. Raises MadKVError if it shows that a restore is incomplete."""
+        pairs = codec.decode_pairs(codec.take_answer_blob(self.answer, b"pairs"))
+        if any(key.startswith(RESTORING_PREFIX) for key, _ in pairs):
+            raise MadKVError("a restore into this cluster is not complete: `madkv restore --resume` completes it")
+        records = records_of(pairs, take_ttls(self.answer, len(pairs)))
+        return [record for record in records if record[0] in self._keys]  # older servers ignore the range
+
     async def fetch(self, fields: bytes = b"") -> None:
         """Request the next page, or only keep the view alive if `fields` is _WAITS. Raises ReadViewLost."""
         try:
@@ -103,21 +116,21 @@ def _point_of(answer: Box) -> BackupPoint:
         codec.take_answer_integer(answer, b"term"),
         now(),
         codec.take_answer_integer(answer, b"token") if b"token" in answer else 0,
+        codec.take_answer_integer(answer, b"level") if b"level" in answer else None,
     )
 
 
-def read_all(
-    groups: Groups, writer: BackupWriter, begin: Callable[[], object], take: Callable[[list[Pair]], object]
-) -> None:
-    """Write all groups to a backup. `take` receives the pairs of each group in turn, page by page in key order.
+def read_all(groups: Groups, begin: Callable[[], object], take: Take, keys: KeyRange = _ALL_KEYS) -> None:
+    """Read a range of keys from the groups that own it, except keys attached to leases.
 
-    `begin` is called before each attempt, and must discard earlier output. Raises MadKVError if a group has no leader,
-    or if no attempt completes.
+    `take` receives each group's point and records, page by page in key order, and at least one page, which may be
+    empty. `begin` is called before each attempt, and must discard earlier output. Raises MadKVError if a group has no
+    leader, or if no attempt completes.
     """
     for attempt in range(1, ATTEMPTS_MAX + 1):
         begin()
         try:
-            groups.run(lambda calls: _read(calls, writer, take))
+            groups.run(lambda calls: _read(calls, take, keys))
             return
         except ReadViewLost as why:
             if attempt == ATTEMPTS_MAX:
@@ -125,10 +138,14 @@ def read_all(
             tell(f"beginning again: {why}")
 
 
-async def _read(calls: CallsInFlight, writer: BackupWriter, take: Callable[[list[Pair]], object]) -> None:
+async def _read(calls: CallsInFlight, take: Take, keys: KeyRange) -> None:
     assert calls.router.map is not None
     driver = calls.driver
-    views = [RemoteView(group, ranges[0][0]) for group, ranges in enumerate(calls.router.map.ranges())]
+    views = [
+        RemoteView(group, ranges[0][0], keys)
+        for group, ranges in enumerate(calls.router.map.ranges())
+        if any(start in keys or keys.start in KeyRange(start, end) for start, end in ranges)
+    ]
     for view in views:  # in a fixed order, so that concurrent backups cannot deadlock
         await at_leader(calls, view.group, view.open)
 
@@ -145,13 +162,16 @@ async def _read(calls: CallsInFlight, writer: BackupWriter, take: Callable[[list
     for number, view in enumerate(views, 1):
         if not is_consistent:
             await at_leader(calls, view.group, view.open)
-        writer.begin_group(attrs.evolve(view.point, time=moment) if is_consistent else view.point)
+        point = attrs.evolve(view.point, time=moment) if is_consistent else view.point
         while True:
-            take(codec.decode_pairs(codec.take_answer_blob(view.answer, b"pairs")))
+            take(point, view.records())
             if b"cursor" not in view.answer:
                 break
             if is_consistent and driver.now() - kept_alive_at > BACKUP_IDLE_SECONDS_MAX / 3:
                 await driver.gather([later.fetch(_WAITS) for later in views[number:]])
                 kept_alive_at = driver.now()
             await view.fetch()
-        writer.end_group()
+    unread = set(range(len(calls.router.map.replicas))) - {view.group for view in views}
+    others = [KeyRange(*each) for group in unread for each in calls.router.map.ranges()[group]]
+    if gap_in([*others, *(each for view in views for each in view.point.ranges)]) is not None:
+        raise MadKVError(MOVED)

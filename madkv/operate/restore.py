@@ -3,35 +3,40 @@
 The pairs are written as ordinary Puts, so they are routed by the target cluster's own ranges. Each run first writes a
 marker key that identifies the backup, and deletes the marker last. An interrupted restore can therefore be detected and
 resumed with the same backup. Repeating a Put is harmless unless a client has written the key in between, so before each
-page a run checks that no other run has superseded it.
+batch a run checks that no other run has superseded it.
+
+A key with a TTL gets the time that it had left, minus the backup's age at the moment when the key is written.
 """
 
 import asyncio
 import json
+import math
 import os
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
+from datetime import datetime
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
 import attrs
 
+from madkv.arguments import check_seconds
 from madkv.client.aio import AsyncClient
-from madkv.console import fail, say, tell
+from madkv.client.io.system import monotonic_seconds
+from madkv.console import fail, say, show_progress, tell
 from madkv.errors import MadKVError, OutcomeUnknown, Rejected
 from madkv.operate.backup import byte_progress
-from madkv.operate.backup_file import BackupReader, Summary, verify
+from madkv.operate.backup_file import BackupReader, Record, Summary, verify
+from madkv.operate.bulk_write import Count, Precheck, write_all
 from madkv.operate.groups import RESTORING_PREFIX, Groups, now
 from madkv.status.health import size
-from madkv.wire.codec import Pair
 from madkv.wire.transactions import encode_number, token_at
 from madkv.wire.writes import RAISE_TOKEN
 
 DONE, FAILED, NOT_STARTED = 0, 1, 2
-CONCURRENT_PAGES = 4
-"""The number of pages in flight, which amounts to a few thousand calls and a few MiB."""
-
+CLOCK_SKEW_SECONDS_MAX = 60
+"""If a backup's time is further in the future than this, one of the two clocks is wrong, and its age is unknown."""
 
 T = TypeVar("T")
 
@@ -44,28 +49,76 @@ class _Superseded(MadKVError):
     """Another run has superseded this one."""
 
 
-@attrs.define
-class _Count:
-    pairs: int = 0
-    found: int = 0
-    """The number of pairs whose key already existed."""
+class _Age:
+    """The age of a backup. The wall clock is read once, so a correction during the restore has no effect."""
+
+    def __init__(self, seconds: float) -> None:
+        check_seconds("--age", seconds, 0, math.inf)
+        self._taken_at = monotonic_seconds() - seconds
+
+    @property
+    def seconds(self) -> float:
+        """Return the current age."""
+        return monotonic_seconds() - self._taken_at
 
 
-def restore(path: Path, managers: str, resume: bool = False) -> int:
-    """Run the command, and print the number of pairs.
+def _age_by_clock(summary: Summary) -> float:
+    taken = max(point.time for point, _, _ in summary.points)
+    try:
+        age = time.time() - datetime.fromisoformat(taken).timestamp()
+    except ValueError:
+        raise NotStarted(f"the backup's time is invalid, {taken!r}: give its age with --age") from None
+    if age < -CLOCK_SKEW_SECONDS_MAX:
+        raise NotStarted(
+            f"the backup was taken at {taken}, and this machine's clock says {now()}: correct the clock, or give the "
+            "backup's age with --age"
+        )
+    return max(0, age)
+
+
+def _unexpired(reader: BackupReader, age: _Age) -> Iterator[Record]:
+    """Yield the records of a backup, each with the time that it has left when it is yielded."""
+    for page in reader.pages():
+        for key, value, ttl_ms in page:
+            if not ttl_ms:
+                yield key, value, 0
+            elif (left_ms := ttl_ms - 1000 * age.seconds) > 0:
+                yield key, value, math.ceil(left_ms)
+
+
+def _check_ttls(path: Path, managers: str, age: _Age) -> None:
+    """Raise MadKVError unless the cluster can take the keys with a TTL."""
+    reader, precheck = BackupReader(path), Precheck(managers, is_empty=True)
+    report, total = byte_progress("checked TTLs in"), path.stat().st_size
+    for number, record in enumerate(_unexpired(reader, age)):
+        precheck.add(*record)
+        if not number % 1000:
+            report(reader.position, total)
+
+
+def restore(path: Path, managers: str, resume: bool = False, age_seconds: float | None = None) -> int:
+    """Run the command, and print the number of pairs. `age_seconds` overrides the backup's age by the wall clock.
 
     Return DONE, FAILED (the cluster has some of the pairs, and `--resume` continues) or NOT_STARTED (nothing has
-    changed: the file is damaged, or the cluster is unreachable or not empty).
+    changed: the file is damaged, or the cluster is unreachable, not empty, or cannot take the keys with a TTL).
     """
     try:
+        age = None if age_seconds is None else _Age(age_seconds)
         summary = verify(path, byte_progress("verified"))
+        age = age or _Age(_age_by_clock(summary) if summary.expiring_keys else 0)
         groups = Groups(managers)
         existing = _first_key(groups)  # fails if a group has no leader, whereas a client would wait
+        if summary.expiring_keys:
+            _check_ttls(path, managers, age)
     except (MadKVError, OSError) as error:
         return fail("restore", error, NOT_STARTED)
     tell(f"{path} is sound: {summary.pairs:,} pairs of cluster {summary.cluster}")
+    if summary.expiring_keys:
+        tell(
+            f"{summary.expiring_keys:,} of them have a TTL, which is reduced by the backup's age: {age.seconds:,.0f} s"
+        )
     try:
-        count = asyncio.run(_restore(path, summary, managers, resume, groups, existing))
+        count = asyncio.run(_restore(path, summary, managers, resume, groups, existing, age))
     except NotStarted as error:
         return fail("restore", error, NOT_STARTED)
     except _Superseded:
@@ -74,24 +127,29 @@ def restore(path: Path, managers: str, resume: bool = False) -> int:
         return fail("restore", f"not complete: {error}; `--resume` continues it", FAILED)
     except KeyboardInterrupt:
         return fail("restore", "interrupted before it was complete; `--resume` continues it", 130)
-    say(f"restored {count.pairs:,} pairs, {size(summary.data_bytes)}, into cluster {groups.cluster_status.cluster}")
+    say(f"restored {count.pairs:,} pairs, {size(count.data_bytes)}, into cluster {groups.cluster_status.cluster}")
+    if expired := summary.pairs - count.pairs:
+        say(f"{expired:,} keys have expired since the backup, and were left out")
     if count.found and not resume:
         say(f"{count.found:,} of them replaced other values: a client is writing to this cluster")
     return DONE
 
 
-async def _restore(path: Path, summary: Summary, managers: str, resume: bool, groups: Groups, existing: str) -> _Count:
-    count = _Count()
+async def _restore(
+    path: Path, summary: Summary, managers: str, resume: bool, groups: Groups, existing: str, age: _Age
+) -> Count:
     async with AsyncClient(managers=managers, notice=tell) as client:
         try:
             run = await _begin(client, summary, resume, groups, existing)
         except asyncio.CancelledError:  # Ctrl-C
             raise NotStarted("interrupted") from None
         await _remove(client, run.before)
-        reader, report = BackupReader(path), byte_progress("restored")
-        pages, total = reader.pages(), path.stat().st_size
-        puts = (_put_pages(run, pages, count, lambda: report(reader.position, total)) for _ in range(CONCURRENT_PAGES))
-        await asyncio.gather(*puts)
+        reader, total = BackupReader(path), path.stat().st_size
+
+        def report(pairs: int) -> None:
+            show_progress(f"restored {pairs:,} pairs", reader.position, total)
+
+        count = await write_all(client, _unexpired(reader, age), report, guard=run.check)
         if reader.summary.sha256 != summary.sha256:
             raise MadKVError(f"{path} was changed meanwhile")
         await run.check()
@@ -142,14 +200,6 @@ class _Run:
         """Raise _Superseded if another run has superseded this one."""
         if await self.client.get(self.marker) is None:
             raise _Superseded
-
-    async def put(self, key: bytes, value: bytes) -> bool:
-        """Put a pair, retrying after an unknown outcome. Return whether the key existed."""
-        while True:
-            try:
-                return await self.client.put(key, value)
-            except OutcomeUnknown:  # the session has expired, so a long time has passed
-                await self.check()
 
 
 async def _remove(client: AsyncClient, markers: Iterable[bytes]) -> None:
@@ -241,16 +291,6 @@ def _first_key(groups: Groups) -> str:
     # Query every group, to verify that each has a leader.
     keys = [groups.first_key(group) for group in range(len(groups.map.replicas))]
     return next((f"s{group} holds {key[:40]!r}" for group, key in enumerate(keys) if key is not None), "")
-
-
-async def _put_pages(run: _Run, pages: Iterator[list[Pair]], count: _Count, report: Callable[[], None]) -> None:
-    """Write pages until the iterator is exhausted. Several concurrent tasks share the iterator."""
-    for page in pages:
-        await run.check()
-        for found in await asyncio.gather(*(run.put(key, value) for key, value in page)):
-            count.found += found
-        count.pairs += len(page)
-        report()
 
 
 async def _until_known(call: Callable[[], Awaitable[T]]) -> T:

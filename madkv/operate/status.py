@@ -13,7 +13,7 @@ from madkv.status.survey import ClusterStatus, survey_cluster
 HEALTHY, UNHEALTHY, UNREACHABLE = 0, 1, 2
 REPORTED = (
     *("role", "term", "commit", "applied", "data_bytes", "version", "level"),
-    *("transactions", "transaction_seconds", "transaction_waits"),
+    *("transactions", "transaction_seconds", "transaction_waits", "expiring_keys", "expiring_keys_max"),
 )
 """The status fields that --json copies for each node."""
 
@@ -33,6 +33,7 @@ def status(managers: str, as_json: bool = False) -> int:
         output = [
             *health.table(cluster.statuses),
             *health.owners(cluster.partition_map),
+            *health.expiring_lines(cluster.statuses),
             *health.level_lines(cluster.statuses),
         ]
         output += machines.survival(cluster.statuses)

@@ -3,6 +3,7 @@
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
+from madkv.levels import LATEST
 from madkv.limits import CERTIFICATE_DAYS_MIN, TRANSFER_LAG_ENTRIES_MAX
 from madkv.node_id import NodeId, is_node, parse_node
 from madkv.partitions import PartitionMap
@@ -13,6 +14,8 @@ LEADERLESS_SECONDS = 3
 """How long a node may be without a leader before that is reported. A normal election takes less time."""
 OPEN_SECONDS = 10
 """A cross-partition transaction stays open this long only if one of its partitions is unavailable."""
+EXPIRING_SHARE_WARNED = 0.8
+"""The share of its limit of keys with a TTL at which a partition gets a warning. The alert rules use the same."""
 COLUMNS = ("node", "role", "term", "leader", "commit", "applied", "lag", "size")
 AT_ADDRESSES_OF = "at_addresses_of"
 """A key that is added to a server's status if it responded at other nodes' addresses. Its value lists those nodes."""
@@ -77,6 +80,30 @@ def table(statuses: Statuses, pids: Mapping[NodeId, int | None] | None = None) -
 def group_of(statuses: Statuses, group: str) -> dict[NodeId, Status | None]:
     """Return the statuses of one group."""
     return {node: status for node, status in statuses.items() if node.group == group}
+
+
+def furthest_of(statuses: Statuses, group: str) -> Status:
+    """Return the status of the group's replica that has applied the most entries; empty if none is running."""
+    running = [status for status in group_of(statuses, group).values() if status and "applied" in status]
+    return max(running, key=lambda status: status["applied"], default={})
+
+
+def expiring_keys(statuses: Statuses) -> dict[str, tuple[int, int]]:
+    """Return the number of keys with a TTL and its limit, for each partition that has such keys."""
+    groups = {group: furthest_of(statuses, group) for group in dict.fromkeys(node.group for node in statuses)}
+    return {
+        group: (status["expiring_keys"], status["expiring_keys_max"])
+        for group, status in groups.items()
+        if status.get("expiring_keys") and status.get("expiring_keys_max")
+    }
+
+
+def expiring_lines(statuses: Statuses) -> list[str]:
+    """Return the lines about keys with a TTL for `madkv status`."""
+    return [
+        f"{group} has {count:,} key{'s' * (count != 1)} with a TTL, of at most {limit:,}"
+        for group, (count, limit) in expiring_keys(statuses).items()
+    ]
 
 
 def _row(node: NodeId, status: Status | None, group: dict[NodeId, Status | None]) -> dict[str, str]:
@@ -226,6 +253,17 @@ def warnings(statuses: Statuses) -> list[str]:
             found.append(
                 f"{node.group} has {count} open transaction{'s' * (count != 1)} across partitions, the oldest for "
                 f"{seconds} s, and {calls} waiting call{'s' * (calls != 1)}{why}"
+            )
+    for group, (count, limit) in expiring_keys(statuses).items():
+        if count >= EXPIRING_SHARE_WARNED * limit:
+            is_old = furthest_of(statuses, group).get("level", LATEST) < LATEST
+            found.append(
+                f"{group} is at {100 * count // limit}% of its limit of {limit:,} keys with a TTL, beyond which "
+                + (
+                    "their writes wait: `madkv finish-upgrade` raises it"
+                    if is_old
+                    else "their writes fail: shorten the TTLs"
+                )
             )
     return found
 

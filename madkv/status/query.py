@@ -30,7 +30,7 @@ _KINDS = {
     **dict.fromkeys(("node", "role", "version", "waiting", "cluster", "http", "transaction_groups"), str),
     **dict.fromkeys(("term", "commit", "applied", "first", "last", "data_bytes", "log_bytes", "forgotten"), int),
     **dict.fromkeys(("leaderless_seconds", "stalled_seconds", "certificate_days", "certificate_seconds"), int),
-    **dict.fromkeys(("level", "known_level", "connections", "in_flight"), int),
+    **dict.fromkeys(("level", "known_level", "connections", "in_flight", "expiring_keys", "expiring_keys_max"), int),
     **dict.fromkeys(("transactions", "transaction_seconds", "transaction_waits"), int),
     "uptime": float,
     "voters": list,

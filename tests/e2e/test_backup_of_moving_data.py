@@ -99,7 +99,7 @@ async def back_up_meanwhile(cluster: Cluster, directory: Path) -> tuple[list[Ope
 
 def read(path: Path) -> tuple[Summary, dict[bytes, bytes]]:
     reader = BackupReader(path)
-    pairs = {key: value for page in reader.pages() for key, value in page}
+    pairs = {key: value for page in reader.pages() for key, value, _ in page}
     return reader.summary, pairs
 
 

@@ -256,7 +256,7 @@ def test_tokens_after_a_restore_into_a_cluster_of_the_released_version(installed
     with BackupWriter(future, force=False) as writer:
         writer.begin("c", 1, "", "")
         writer.begin_group(BackupPoint("s0", EVERYTHING.ranges, 1, 1, "", token_at(time.time() + 3600)))
-        writer.page([(b"future", b"")])
+        writer.page([(b"future", b"", 0)])
         writer.end_group()
         writer.finish()
     with cluster, BlockingClient(managers=cluster.address) as store:

@@ -80,6 +80,47 @@ tests:
             exp_annotations:
               summary: "a:1 cannot resolve a transaction, because another partition is unavailable. Its keys may be locked."
 
+  - name: a partition nears its limit of keys with a TTL; one alert for all its replicas, and none below level 4
+    interval: 5s
+    input_series:
+      - series: madkv_info{job="madkv", instance="a:1", group="s0", cluster="aaaa"}
+        values: 1x3
+      - series: madkv_info{job="madkv", instance="a:2", group="s0", cluster="aaaa"}
+        values: 1x3
+      - series: madkv_info{job="madkv", instance="b:1", group="s0", cluster="bbbb"}
+        values: 1x3
+      - series: madkv_expiring_keys{job="madkv", instance="a:1"}
+        values: 799 800 0
+      - series: madkv_expiring_keys{job="madkv", instance="a:2"}
+        values: 799 800 0
+      - series: madkv_expiring_keys{job="madkv", instance="b:1"}
+        values: 0x3
+      - series: madkv_colocated_expiring_keys{job="madkv", instance="a:1", group="s1"}
+        values: 0 0 950
+      - series: madkv_expiring_keys_max{job="madkv", instance="a:1"}
+        values: 1000x3
+      - series: madkv_expiring_keys_max{job="madkv", instance="a:2"}
+        values: 1000x3
+      - series: madkv_expiring_keys_max{job="madkv", instance="b:1"}
+        values: 0x3
+      - series: madkv_colocated_expiring_keys_max{job="madkv", instance="a:1", group="s1"}
+        values: 1000x3
+    alert_rule_test:
+      - eval_time: 0s
+        alertname: MadKVExpiringKeysNearLimit
+      - eval_time: 5s
+        alertname: MadKVExpiringKeysNearLimit
+        exp_alerts:
+          - exp_labels: {cluster: aaaa, group: s0}
+            exp_annotations:
+              summary: "s0 is at 80% of its limit of keys with a TTL. At the limit, no further key can get one."
+      - eval_time: 10s
+        alertname: MadKVExpiringKeysNearLimit
+        exp_alerts:
+          - exp_labels: {cluster: aaaa, group: s1}
+            exp_annotations:
+              summary: "s1 is at 95% of its limit of keys with a TTL. At the limit, no further key can get one."
+
   - name: a standby has no vote by design, unlike a voter on a new disk or a node of an older version
     interval: 1m
     input_series:

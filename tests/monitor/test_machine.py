@@ -32,11 +32,9 @@ def test_metrics_status_and_notices_of_machines(tmp_path: Path) -> None:
         assert len(metrics["madkv_info"]) == 1, "alerts join with it by instance"
         assert (value(metrics, "madkv_raft_is_voter"), value(metrics, "madkv_raft_is_standby")) == (0, 1)
         assert value(metrics, "madkv_colocated_raft_is_standby", group="m") == 1
-        assert {f"madkv_colocated_{name}" for name in re.findall(r"colocated_(?:\)\?)?(\w+)", RULES.read_text())} - set(
-            metrics
-        ) == {"madkv_colocated_raft_peer_lag_entries", "madkv_colocated_transactions_oldest_seconds"}, (
-            "leaders, servers"
-        )
+        absent = {"raft_peer_lag_entries", "transactions_oldest_seconds", "expiring_keys", "expiring_keys_max"}
+        used = re.findall(r"colocated_(?:\)\?)?(\w+)", RULES.read_text())
+        assert {name for name in used if f"madkv_colocated_{name}" not in metrics} == absent, "leaders, servers"
         wait_until(lambda: get_json(url, "/readyz")[0] == 200)
 
         third = stack.enter_context(StoreProcess(tmp_path / "2", "--join", first.address))

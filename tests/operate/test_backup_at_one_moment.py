@@ -75,7 +75,7 @@ async def saved(cluster: Cluster, path: Path) -> tuple[Summary, dict[bytes, byte
     """Take a backup and read it back."""
     assert await deferToThread(backup, path, cluster.managers_text, force=True) == 0
     reader = BackupReader(path)
-    pairs = {key: value for page in reader.pages() for key, value in page}
+    pairs = {key: value for page in reader.pages() for key, value, _ in page}
     return reader.summary, pairs
 
 

@@ -18,23 +18,24 @@ from madkv.operate import backup_file
 from madkv.operate.backup import check_backup
 from madkv.operate.backup_file import (
     MAGIC,
+    MAGIC_WITH_TTLS,
     BackupPoint,
     BackupReader,
     BackupWriter,
     DamagedBackup,
     NotABackup,
+    Record,
     Summary,
     gap_in,
     verify,
 )
 from madkv.ranges import KeyRange
-from madkv.wire.codec import Pair
 
 LOW = BackupPoint("s0", (KeyRange(b"", b"k"),), 17, 3, "2026-01-02T03:04:05.678+00:00")
 HIGH = BackupPoint("s1", (KeyRange(b"k", b"\xff"), KeyRange(b"\xff", None)), 5, 1, "2026-01-02T03:04:06.000+00:00", 9)
-PAIRS: dict[str, list[list[Pair]]] = {
-    "s0": [[(b"a", b""), (b"b\0", b"value")], [(b"j", b"x" * 2000)]],
-    "s1": [[(b"k", b"1"), (b"\xff", b"2")]],
+PAIRS: dict[str, list[list[Record]]] = {
+    "s0": [[(b"a", b"", 0), (b"b\0", b"value", 0)], [(b"j", b"x" * 2000, 0)]],
+    "s1": [[(b"k", b"1", 0), (b"\xff", b"2", 2**38)]],
 }
 
 
@@ -66,6 +67,21 @@ def test_round_trip(path: Path) -> None:
     assert os.listdir(path.parent) == [path.name], "nothing else is left"
 
 
+@pytest.mark.parametrize(("ttl_ms", "magic", "other"), [(0, MAGIC, MAGIC_WITH_TTLS), (1, MAGIC_WITH_TTLS, MAGIC)])
+def test_only_a_file_with_ttls_has_version_2(path: Path, ttl_ms: int, magic: bytes, other: bytes) -> None:
+    with BackupWriter(path, force=False) as writer:
+        writer.begin("c0ffee", 4, "", "")
+        writer.begin_group(BackupPoint("s0", (KeyRange(),), 1, 1, ""))
+        writer.page([(b"a", b"1", 0), (b"b", b"2", ttl_ms)])
+        writer.end_group()
+        writer.finish()
+    assert path.read_bytes().startswith(magic)
+    assert verify(path).expiring_keys == ttl_ms
+    path.write_bytes(other + path.read_bytes().removeprefix(magic))
+    with pytest.raises(DamagedBackup, match="its version does not match its content"):
+        verify(path)
+
+
 def test_a_restarted_file_discards_earlier_data(path: Path, tmp_path: Path) -> None:
     """After a leader change, for example, the earlier attempt must leave no trace."""
     with BackupWriter(path, force=False) as writer:
@@ -73,7 +89,7 @@ def test_a_restarted_file_discards_earlier_data(path: Path, tmp_path: Path) -> N
             writer.begin("c0ffee", 4, "2026-01-02T03:04:05.000+00:00", "0.1.0")
             for point in (LOW, HIGH):
                 writer.begin_group(point)
-                for page in PAIRS[point.group] if has_all else [[(b"c", b"old" * 5000)], [(b"d", b"old")]]:
+                for page in PAIRS[point.group] if has_all else [[(b"c", b"old" * 5000, 7)], [(b"d", b"old", 0)]]:
                     writer.page(page)
                 if has_all or point is LOW:
                     writer.end_group()
@@ -135,7 +151,7 @@ def test_a_key_outside_its_groups_ranges_is_detected(path: Path) -> None:
     with BackupWriter(path, force=False) as writer:
         writer.begin("c0ffee", 4, "", "")
         writer.begin_group(LOW)
-        writer.page([(b"z", b"")])
+        writer.page([(b"z", b"", 0)])
         writer.end_group()
         writer.finish()
     with pytest.raises(DamagedBackup, match="s0 has the key b'z', but does not own it"):
@@ -155,10 +171,10 @@ def test_a_group_from_a_faulty_writer_is_detected(path: Path, wrong: dict[str, o
     with BackupWriter(path, force=False) as writer:
         writer.begin("c0ffee", 4, "", "")
         writer.begin_group(BackupPoint("s0", (KeyRange(),), 1, 1, ""))
-        writer.page([(b"a", b"1"), (b"j", b"2")])
+        writer.page([(b"a", b"1", 0), (b"j", b"2", 0)])
         for name, value in wrong.items():
             setattr(writer, name, value)
-        writer.page([(b"j" if "_last_key" in wrong else b"k", b"3"), (b"l", b"4")])
+        writer.page([(b"j" if "_last_key" in wrong else b"k", b"3", 0), (b"l", b"4", 0)])
         writer.end_group()
         writer.finish()
     with pytest.raises(DamagedBackup, match=why):
@@ -175,7 +191,7 @@ def test_the_file_is_synced_before_it_gets_its_name(path: Path, monkeypatch: pyt
 
 
 def test_unsorted_keys_are_rejected(path: Path) -> None:
-    for pages in ([[(b"b", b""), (b"a", b"")]], [[(b"b", b"")], [(b"b", b"")]]):
+    for pages in ([[(b"b", b"", 0), (b"a", b"", 0)]], [[(b"b", b"", 0)], [(b"b", b"", 0)]]):
         with (
             pytest.raises(MadKVError, match="s0 returned keys that are not sorted"),
             BackupWriter(path, force=False) as writer,
@@ -252,7 +268,7 @@ def test_file_systems_without_anonymous_files(path: Path, monkeypatch: pytest.Mo
         assert os.listdir(path.parent) == [path.name]
     with pytest.raises(MadKVError, match="not sorted"), BackupWriter(path, force=True) as writer:
         writer.begin_group(LOW)
-        writer.page([(b"b", b""), (b"a", b"")])
+        writer.page([(b"b", b"", 0), (b"a", b"", 0)])
     assert os.listdir(path.parent) == [path.name]
     assert verify(path) == written
 

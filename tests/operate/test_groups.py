@@ -176,21 +176,21 @@ def test_a_group_read_that_restarts_repeatedly(monkeypatch: pytest.MonkeyPatch) 
         return boxed(POINT + blob(b"pairs", encode_pairs([(b"k", b"v")])) + field(b"cursor", b"1"))
 
     nodes = Nodes(monkeypatch, answer)
-    writer: Any = Mock()
+    begin = Mock()
     with pytest.raises(MadKVError, match=r"^the partitions cannot be read to the end: s0: too late$"):
-        read_all(nodes.groups, writer, writer.begin, lambda pairs: nodes.sleep(LEADERLESS_SECONDS_MAX - 1))
-    assert (writer.begin.call_count, writer.end_group.call_count) == (ATTEMPTS_MAX, 0)
+        read_all(nodes.groups, begin, lambda point, records: nodes.sleep(LEADERLESS_SECONDS_MAX - 1))
+    assert begin.call_count == ATTEMPTS_MAX
 
 
 def test_a_consumer_error_does_not_restart_the_read(monkeypatch: pytest.MonkeyPatch) -> None:
     """The consumer may fail because of a full disk, for example."""
     nodes = Nodes(monkeypatch, lambda number, fields: boxed(POINT + blob(b"pairs", b"")))
 
-    def full(pairs: Any) -> None:
+    def full(point: Any, records: Any) -> None:
         raise OSError("No space left on device")
 
     with pytest.raises(OSError, match="No space left"):
-        read_all(nodes.groups, Mock(), lambda: None, full)
+        read_all(nodes.groups, lambda: None, full)
     assert nodes.asked == [0]
 
 

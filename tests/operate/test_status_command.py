@@ -1,13 +1,14 @@
 """How `madkv status` interprets node statuses. tests/monitor/test_daemons.py runs it on a real cluster."""
 
 import json
+from typing import Any
 
 import pytest
 
 from madkv.node_id import parse_node
 from madkv.operate.status import facts
 from madkv.partitions import PartitionMap
-from madkv.status.health import owners, warnings
+from madkv.status.health import expiring_lines, owners, warnings
 from madkv.status.query import read_status
 from madkv.status.survey import ClusterStatus
 from tests.processes import madkv
@@ -107,6 +108,24 @@ def test_remotely_reachable_nodes_without_tls_are_a_warning() -> None:
         "--bind"
     ]
     assert warnings({parse_node("m"): leads}) == []
+
+
+def test_keys_with_a_ttl_are_shown_with_a_warning_before_the_limit() -> None:
+    """A lagging replica's count is ignored, and an older server reports none."""
+
+    def statuses(count: int, level: int = 5) -> Any:
+        status = {"applied": 9, "level": level, "expiring_keys": count, "expiring_keys_max": 10_000}
+        lagging = status | {"applied": 1, "expiring_keys": 9999}
+        return {parse_node("s0.0"): lagging, parse_node("s0.1"): status, parse_node("s1.0"): {"applied": 9}}
+
+    assert expiring_lines(statuses(0)) == []
+    assert expiring_lines(statuses(7999)) == ["s0 has 7,999 keys with a TTL, of at most 10,000"]
+    assert warnings(statuses(7999)) == []
+    start = "s0 is at 80% of its limit of 10,000 keys with a TTL, beyond which their writes"
+    assert warnings(statuses(8000)) == [f"{start} fail: shorten the TTLs"]
+    assert warnings(statuses(8000, level=4)) == [f"{start} wait: `madkv finish-upgrade` raises it"]
+    nodes = facts(ClusterStatus(0.0, statuses(5), None, []))["nodes"]
+    assert [(each["expiring_keys"], each["expiring_keys_max"]) for each in nodes[1:]] == [(5, 10_000), (None, None)]
 
 
 def test_stuck_transactions_are_a_warning() -> None:

@@ -136,7 +136,7 @@ def run_auditor(managers: str, path: Path, is_running: Callable[[], bool]) -> di
             print(done.stderr, end="", file=sys.stderr)
             continue
         made += 1
-        pairs = {key: value for page in BackupReader(path).pages() for key, value in page}
+        pairs = {key: value for page in BackupReader(path).pages() for key, value, _ in page}
         found = total(pairs.items())
         assert found == FIRST_BALANCE * len(ACCOUNTS), f"the total balance is {found} in a backup"
         transfers = sum(int(value) for key, value in pairs.items() if key.startswith(b"bank/teller"))
