@@ -31,7 +31,8 @@ if TYPE_CHECKING:
     from madkv.client.coordination.live_copy import AsyncLiveCopy, LiveCopy
     from madkv.client.coordination.locks import AsyncLease, AsyncLock, Lease, Lock
     from madkv.client.coordination.semaphores import AsyncSemaphore, Semaphore
-    from madkv.client.coordination.transactions import AsyncTransaction, Transaction
+    from madkv.client.coordination.transaction_base import Transaction
+    from madkv.client.coordination.transactions import AsyncTransaction
     from madkv.client.coordination.watches import Change, Watch
     from madkv.client.core.pairs import AsyncPairs, PairsIterator
     from madkv.errors import (
@@ -118,7 +119,8 @@ _MODULES = {
     "client.coordination.live_copy": "AsyncLiveCopy LiveCopy",
     "client.coordination.locks": "AsyncLease AsyncLock Lease Lock",
     "client.coordination.semaphores": "AsyncSemaphore Semaphore",
-    "client.coordination.transactions": "AsyncTransaction Transaction",
+    "client.coordination.transaction_base": "Transaction",
+    "client.coordination.transactions": "AsyncTransaction",
     "client.coordination.watches": "Change Watch",
     "client.core.pairs": "AsyncPairs PairsIterator",
     "tls": "TLSFiles",

@@ -6,8 +6,10 @@ bytes, and a `timedelta` as seconds.
 
 from __future__ import annotations
 
+import math
+
 from madkv.errors import InvalidArgument
-from madkv.limits import KEY_BYTES_MAX, KEY_BYTES_MIN, VALUE_BYTES_MAX
+from madkv.limits import EXPIRY_SECONDS_MAX, KEY_BYTES_MAX, KEY_BYTES_MIN, LEASE_SECONDS_MIN, VALUE_BYTES_MAX
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:  # avoids imports during the line client's start-up
@@ -80,6 +82,13 @@ def check_seconds(name: str, duration: float | timedelta, least: float, most: fl
         return seconds
     bounds = f"{least:g} or more" if most == float("inf") else f"{least:,} to {most:,}"
     raise InvalidArgument(f"{name} must be {bounds}; it is {seconds!r}")
+
+
+def check_ttl(seconds: float | timedelta | None) -> int:
+    """Return the TTL of a key in ms; 0 for none."""
+    if seconds is None:
+        return 0
+    return math.ceil(1000 * check_seconds("seconds", seconds, LEASE_SECONDS_MIN, EXPIRY_SECONDS_MAX))
 
 
 def _check_bound(bound: bytes | str, what: str) -> bytes:

@@ -21,7 +21,16 @@ from madkv.client.base import InFlightClient
 from madkv.client.certificates import default_tls_files
 from madkv.client.coordination.aio import AsyncioLease, AsyncioLock, AsyncioSemaphore
 from madkv.client.coordination.locks import lock_holder
-from madkv.client.coordination.operations import Key, add, compare_and_swap, delete_range, put_for, put_many
+from madkv.client.coordination.operations import (
+    Key,
+    add,
+    compare_and_swap,
+    delete_range,
+    expire,
+    put_for,
+    put_many,
+    seconds_left,
+)
 from madkv.client.coordination.transactions import AsyncTransaction, transact
 from madkv.client.core.driver import Driver
 from madkv.client.core.groups import call_back
@@ -131,7 +140,7 @@ class AsyncClient(InFlightClient):
     async def put(self, key: bytes | str, value: bytes | str, seconds: float | timedelta | None = None) -> bool:
         """Set the value of a key, and return whether the key already existed.
 
-        `seconds` is a TTL, from 1 second to 31 days. Any later write to the key, except `add`, clears or replaces it.
+        `seconds` is a TTL, from 1 second to ten years. Any later write to the key but `add` clears or replaces it.
         See `BlockingClient.put` for the errors, which all writes share.
         """
         if seconds is not None:
@@ -170,12 +179,30 @@ class AsyncClient(InFlightClient):
         """
         return await add(self._current_calls(), key, number, seconds)
 
-    async def compare_and_swap(self, key: bytes | str, expected: bytes | str | None, value: bytes | str | None) -> bool:
+    async def compare_and_swap(
+        self,
+        key: bytes | str,
+        expected: bytes | str | None,
+        value: bytes | str | None,
+        seconds: float | timedelta | None = None,
+    ) -> bool:
         """Atomically set a key to `value` if its current value is `expected`, and return whether it was.
 
-        None stands for a missing key: `expected=None` creates the key, and `value=None` deletes it.
+        None stands for a missing key: `expected=None` creates the key, and `value=None` deletes it. `seconds` is the
+        TTL of the new value.
         """
-        return await compare_and_swap(self._ops(), key, expected, value)
+        return await compare_and_swap(self._ops(), key, expected, value, seconds)
+
+    async def expire(self, key: bytes | str, seconds: float | timedelta | None) -> bool:
+        """Give a key a new TTL, or make it permanent if `seconds` is None. Return whether the key exists.
+
+        Raises InvalidArgument and changes nothing if the key is attached to a lease, as a lock is.
+        """
+        return await expire(self._current_calls(), key, seconds)
+
+    async def seconds_left(self, key: bytes | str) -> float | None:
+        """Return the remaining seconds of a key's TTL, or None if the key does not exist or has no TTL."""
+        return await seconds_left(self._ops(), key)
 
     async def get_many(self, keys: Iterable[bytes | str]) -> dict[bytes, bytes | None]:
         """Return a dict of the values of `keys`, all as of one point in time. Missing keys map to None."""
@@ -202,8 +229,9 @@ class AsyncClient(InFlightClient):
     async def transact(self, function: "Callable[[AsyncTransaction], Awaitable[T]]") -> T:
         """Run `await function(txn)` as an atomic transaction, and return its result.
 
-        Await `txn.get` and `txn.scan`; `txn.put` and `txn.delete` are buffered until the commit. After a conflict the
-        function is called again, so it must have no side effects. If it raises an exception, nothing is written.
+        Await `txn.get`, `scan`, `seconds_left` and `expire`; `txn.put` and `delete` are buffered until the commit.
+        After a conflict the function is called again, so it must have no side effects. If it raises an exception,
+        nothing is written.
         """
         return await transact(self._ops(), function)
 

@@ -22,7 +22,16 @@ from madkv.addresses import Address
 from madkv.client.base import InFlightClient
 from madkv.client.certificates import default_tls_files
 from madkv.client.coordination.locks import lock_holder
-from madkv.client.coordination.operations import Key, add, compare_and_swap, delete_range, put_for, put_many
+from madkv.client.coordination.operations import (
+    Key,
+    add,
+    compare_and_swap,
+    delete_range,
+    expire,
+    put_for,
+    put_many,
+    seconds_left,
+)
 from madkv.client.coordination.transactions import TransactionAdapter, transact
 from madkv.client.core.driver import Driver
 from madkv.client.core.groups import FORKED, call_back
@@ -131,7 +140,7 @@ class TwistedClient(InFlightClient):
     def put(self, key: bytes | str, value: bytes | str, seconds: float | timedelta | None = None) -> Deferred[bool]:
         """Set the value of a key, and return whether the key already existed.
 
-        `seconds` is a TTL, from 1 second to 31 days. Any later write to the key, except `add`, clears or replaces it.
+        `seconds` is a TTL, from 1 second to ten years. Any later write to the key but `add` clears or replaces it.
         See `BlockingClient.put` for the errors, which all writes share.
         """
         if seconds is not None:
@@ -166,13 +175,29 @@ class TwistedClient(InFlightClient):
         return self._deferred(add(self._current_calls(), key, number, seconds))
 
     def compare_and_swap(
-        self, key: bytes | str, expected: bytes | str | None, value: bytes | str | None
+        self,
+        key: bytes | str,
+        expected: bytes | str | None,
+        value: bytes | str | None,
+        seconds: float | timedelta | None = None,
     ) -> Deferred[bool]:
         """Atomically set a key to `value` if its current value is `expected`, and return whether it was.
 
-        None stands for a missing key: `expected=None` creates the key, and `value=None` deletes it.
+        None stands for a missing key: `expected=None` creates the key, and `value=None` deletes it. `seconds` is the
+        TTL of the new value.
         """
-        return self._deferred(compare_and_swap(self._ops(), key, expected, value))
+        return self._deferred(compare_and_swap(self._ops(), key, expected, value, seconds))
+
+    def expire(self, key: bytes | str, seconds: float | timedelta | None) -> Deferred[bool]:
+        """Give a key a new TTL, or make it permanent if `seconds` is None. Return whether the key exists.
+
+        Raises InvalidArgument and changes nothing if the key is attached to a lease, as a lock is.
+        """
+        return self._deferred(expire(self._current_calls(), key, seconds))
+
+    def seconds_left(self, key: bytes | str) -> Deferred[float | None]:
+        """Return the remaining seconds of a key's TTL, or None if the key does not exist or has no TTL."""
+        return self._deferred(seconds_left(self._ops(), key))
 
     def get_many(self, keys: Iterable[bytes | str]) -> Deferred[dict[bytes, bytes | None]]:
         """Return a dict of the values of `keys`, all as of one point in time. Missing keys map to None."""
@@ -199,8 +224,9 @@ class TwistedClient(InFlightClient):
     def transact(self, function: "Callable[[DeferredTransaction], Awaitable[T]]") -> Deferred[T]:
         """Run `await function(txn)` as an atomic transaction, and return its result.
 
-        Await `txn.get` and `txn.scan`; `txn.put` and `txn.delete` are buffered until the commit. After a conflict the
-        function is called again, so it must have no side effects. If it raises an exception, nothing is written.
+        Await `txn.get`, `scan`, `seconds_left` and `expire`; `txn.put` and `delete` are buffered until the commit.
+        After a conflict the function is called again, so it must have no side effects. If it raises an exception,
+        nothing is written.
         """
         return self._deferred(transact(self._ops(), lambda transaction: function(DeferredTransaction(transaction))))
 
@@ -228,6 +254,14 @@ class DeferredTransaction(TransactionAdapter):
     ) -> Deferred[list[tuple[bytes, bytes]]]:
         """Return all pairs with start <= key <= end, or whose keys start with `prefix`, in key order."""
         return Deferred.fromCoroutine(self._transaction.scan(start, end, prefix=prefix))
+
+    def seconds_left(self, key: bytes | str) -> Deferred[float | None]:
+        """Return the remaining seconds of a key's TTL, or None if the key does not exist or has no TTL."""
+        return Deferred.fromCoroutine(self._transaction.seconds_left(key))
+
+    def expire(self, key: bytes | str, seconds: float | timedelta | None) -> Deferred[bool]:
+        """Give a key a new TTL at the commit, or none if `seconds` is None. Return whether the key exists."""
+        return Deferred.fromCoroutine(self._transaction.expire(key, seconds))
 
 
 def _log(line: str) -> None:

@@ -14,6 +14,7 @@ from copy import copy
 from datetime import timedelta
 from typing import Any, Self
 
+import madkv.wire.validation  # noqa: F401  (likewise; the writer needs it for older servers)
 from madkv.addresses import ADDRESS_VARIABLE, Address, parse_addresses
 from madkv.client.coordination.live_copy import AsyncLiveCopy
 from madkv.client.coordination.locks import AsyncLease, AsyncLock

@@ -32,7 +32,16 @@ from madkv.client.coordination.blocking import (
     transact_blocking,
 )
 from madkv.client.coordination.locks import lock_holder
-from madkv.client.coordination.operations import Key, add, compare_and_swap, delete_range, put_for, put_many
+from madkv.client.coordination.operations import (
+    Key,
+    add,
+    compare_and_swap,
+    delete_range,
+    expire,
+    put_for,
+    put_many,
+    seconds_left,
+)
 from madkv.client.coordination.store_ops import StoreOps
 from madkv.client.coordination.watches import BatchedChanges, Change, SingleChanges
 from madkv.client.core.inflight import CallsInFlight
@@ -149,14 +158,15 @@ class BlockingClient(BaseClient):
     def put(self, key: bytes | str, value: bytes | str, seconds: float | timedelta | None = None) -> bool:
         """Set the value of a key, and return whether the key already existed.
 
-        `seconds` is a TTL, from 1 second to 31 days: the key is deleted once it has elapsed, at most two seconds late.
+        `seconds` is a TTL, from 1 second to ten years: once it has elapsed, the key is gone, normally within 0.1 s.
         Any later write to the key, except `add`, clears or replaces the TTL.
 
         Raises:
 
-        * InvalidArgument: the key or value is too long, or neither `bytes` nor `str`. Nothing was sent.
+        * InvalidArgument: the key or value is too long, or neither `bytes` nor `str`; or the partition has reached its
+          limit of keys with a TTL. Nothing was written.
         * OutcomeUnknown: the response was lost, and the client stayed disconnected until its session expired.
-        * Rejected, VersionMismatch: an address belongs to a node that this client cannot use.
+        * Rejected, VersionMismatch: an address belongs to a node that this client cannot use, or the store is too old.
         * OutOfFiles: the process has no file descriptor left for a connection.
         * Abandoned: the client was closed before the response arrived.
         * TimedOut: the client's `timeout` elapsed; WriteTimedOut if the write had already been sent.
@@ -211,14 +221,36 @@ class BlockingClient(BaseClient):
         self.__after_lease_puts(check_key(key))
         return self.__run(lambda calls: add(calls, key, number, seconds))
 
-    def compare_and_swap(self, key: bytes | str, expected: bytes | str | None, value: bytes | str | None) -> bool:
+    def compare_and_swap(
+        self,
+        key: bytes | str,
+        expected: bytes | str | None,
+        value: bytes | str | None,
+        seconds: float | timedelta | None = None,
+    ) -> bool:
         """Atomically set a key to `value` if its current value is `expected`, and return whether it was.
 
-        None stands for a missing key: `expected=None` creates the key, and `value=None` deletes it. Raises the same
-        errors as `put`.
+        None stands for a missing key: `expected=None` creates the key, and `value=None` deletes it. `seconds` is the
+        TTL of the new value, as in `put`. Raises the same errors as `put`.
         """
         self.__after_lease_puts(check_key(key))
-        return self.__run_ops(lambda ops: compare_and_swap(ops, key, expected, value))
+        return self.__run_ops(lambda ops: compare_and_swap(ops, key, expected, value, seconds))
+
+    def expire(self, key: bytes | str, seconds: float | timedelta | None) -> bool:
+        """Give a key a new TTL, or make it permanent if `seconds` is None. Return whether the key exists.
+
+        Raises InvalidArgument and changes nothing if the key is attached to a lease, as a lock is. Otherwise raises the
+        same errors as `put`.
+        """
+        self.__after_lease_puts(check_key(key))
+        return self.__run(lambda calls: expire(calls, key, seconds))
+
+    def seconds_left(self, key: bytes | str) -> float | None:
+        """Return the remaining seconds of a key's TTL, or None if the key does not exist or has no TTL.
+
+        A key that is attached to a lease has no TTL. The read is linearizable. Raises the same errors as `get`.
+        """
+        return self.__run_ops(lambda ops: seconds_left(ops, key))
 
     def get_many(self, keys: Iterable[bytes | str]) -> dict[bytes, bytes | None]:
         """Return a dict of the values of `keys`, all as of one point in time. Missing keys map to None.
@@ -303,10 +335,10 @@ class BlockingClient(BaseClient):
     def transact(self, function: Callable[[BlockingTransaction], Result]) -> Result:
         """Run `function(txn)` as a transaction, and return its result. All its reads and writes take effect atomically.
 
-        `txn` has the methods `get`, `scan`, `put` and `delete`; `txn.put` can attach a key to a lease or lock. The keys
-        may belong to any partitions. Concurrency control is optimistic: if another client modifies something that the
-        function has read, the function is called again, so it must have no side effects. If it raises an exception,
-        nothing is written, and the exception propagates.
+        `txn` has the methods `get`, `scan`, `put`, `delete`, `expire` and `seconds_left`; `txn.put` can give a key a
+        TTL, or attach it to a lease or lock. The keys may belong to any partitions. Concurrency control is optimistic:
+        if another client modifies something that the function has read, the function is called again, so it must have
+        no side effects. If it raises an exception, nothing is written, and the exception propagates.
         """
 
         def attempt(txn: BlockingTransaction) -> Result:

@@ -545,7 +545,7 @@ def test_an_iterator_that_uses_the_transaction_late_fails(steps: Played) -> None
 
 def test_compare_and_swap(steps: Played) -> None:
     def swap(expected: bytes | None, value: bytes | None) -> bool:
-        return finished(compare_and_swap(steps, b"k", expected, value))
+        return finished(compare_and_swap(steps, b"k", expected, value, None))
 
     assert not swap(b"a", b"b")
     assert swap(None, b"a")

@@ -108,6 +108,15 @@ class BlockingTransaction(TransactionAdapter):
         pairs: list[Pair] = self._run(self._transaction.scan(start, end, prefix=prefix))
         return pairs
 
+    def seconds_left(self, key: bytes | str) -> float | None:
+        """Return the remaining seconds of a key's TTL, or None if the key does not exist or has no TTL."""
+        seconds: float | None = self._run(self._transaction.seconds_left(key))
+        return seconds
+
+    def expire(self, key: bytes | str, seconds: float | timedelta | None) -> bool:
+        """Give a key a new TTL at the commit, or none if `seconds` is None. Return whether the key exists."""
+        return bool(self._run(self._transaction.expire(key, seconds)))
+
 
 class _Stopped(Exception):
     """Wraps a transaction function's StopIteration, which coroutines would otherwise turn into RuntimeError."""

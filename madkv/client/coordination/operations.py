@@ -1,26 +1,25 @@
 """Operations that need no transaction function: counters, TTLs, compare-and-swap and bulk writes. No I/O."""
 
-import math
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from typing import TypeVar
 
-from madkv.arguments import check_key, check_pairs, check_seconds, check_value, range_of
+from madkv.arguments import check_key, check_pairs, check_ttl, check_value, range_of
 from madkv.client.coordination.store_ops import StoreOps
 from madkv.client.coordination.transactions import execute
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.core.write_queue import Write
 from madkv.errors import InvalidArgument, MadKVError
-from madkv.limits import EXPIRY_SECONDS_MAX, LEASE_SECONDS_MIN, VALUE_BYTES_MAX
 from madkv.wire.transactions import (
     Change,
     Checks,
     decode_deleted,
     encode_addition,
     encode_expiring,
+    encode_number,
     encode_range_delete,
 )
-from madkv.wire.writes import ADD, DELETE_RANGE, PUT, PUT_FOR
+from madkv.wire.writes import ADD, DELETE_RANGE, EXPIRE, PUT, PUT_FOR
 
 Key = TypeVar("Key", bound=bytes | str)
 """The key type of the mapping that `put_many` takes. A union would not do, because mappings are invariant in it."""
@@ -33,14 +32,12 @@ async def add(calls: CallsInFlight, key: bytes | str, number: int, seconds: floa
     """Implement `BlockingClient.add`."""
     if not isinstance(number, int) or not -(2**63) <= number < 2**63:
         raise InvalidArgument("the number to add must be an integer from -2**63 to 2**63-1")
-    return int(await calls.execute_write(ADD, key, encode_addition(number, 0 if seconds is None else _ttl_ms(seconds))))
+    return int(await calls.execute_write(ADD, key, encode_addition(number, check_ttl(seconds))))
 
 
 async def put_for(calls: CallsInFlight, key: bytes | str, value: bytes | str, seconds: float | timedelta) -> bool:
     """Implement `BlockingClient.put` for a key with a TTL."""
-    value = check_value(value)
-    _check_expiring(len(value))
-    return bool(await calls.execute_write(PUT_FOR, key, encode_expiring(value, _ttl_ms(seconds))))
+    return bool(await calls.execute_write(PUT_FOR, key, encode_expiring(check_value(value), check_ttl(seconds))))
 
 
 async def put_many(
@@ -52,13 +49,10 @@ async def put_many(
 
     It pipelines ordinary Puts, which the client batches into requests, and the leader into log entries.
     """
-    checked = list(check_pairs(pairs).items())
-    kind, ttl_ms = (PUT, 0) if seconds is None else (PUT_FOR, _ttl_ms(seconds))
-    if ttl_ms:
-        _check_expiring(max([len(value) for _, value in checked], default=0))
+    ttl_ms, checked = check_ttl(seconds), list(check_pairs(pairs).items())
     for at in range(0, len(checked), PUT_MANY_PAIRS):
         writes = [
-            calls.write(kind, key, encode_expiring(value, ttl_ms) if ttl_ms else value)
+            calls.write(PUT_FOR, key, encode_expiring(value, ttl_ms)) if ttl_ms else calls.write(PUT, key, value)
             for key, value in checked[at : at + PUT_MANY_PAIRS]
         ]
         try:
@@ -86,24 +80,29 @@ async def _all_finished(writes: list[Write]) -> None:
         errors.clear()  # their tracebacks reference this frame
 
 
-def _check_expiring(value_bytes: int) -> None:
-    if value_bytes > VALUE_BYTES_MAX - 8:
-        raise InvalidArgument(f"a value with a TTL has at most {VALUE_BYTES_MAX - 8:,} bytes; it has {value_bytes:,}")
+async def expire(calls: CallsInFlight, key: bytes | str, seconds: float | timedelta | None) -> bool:
+    """Implement `BlockingClient.expire`."""
+    return bool(await calls.execute_write(EXPIRE, key, encode_number(check_ttl(seconds))))
 
 
-def _ttl_ms(seconds: float | timedelta) -> int:
-    return math.ceil(1000 * check_seconds("seconds", seconds, LEASE_SECONDS_MIN, EXPIRY_SECONDS_MAX))
+async def seconds_left(ops: StoreOps, key: bytes | str) -> float | None:
+    """Implement `BlockingClient.seconds_left`."""
+    return (await ops.time_left(key))[0]
 
 
 async def compare_and_swap(
-    ops: StoreOps, key: bytes | str, expected: bytes | str | None, value: bytes | str | None
+    ops: StoreOps,
+    key: bytes | str,
+    expected: bytes | str | None,
+    value: bytes | str | None,
+    seconds: float | timedelta | None,
 ) -> bool:
     """Implement `BlockingClient.compare_and_swap`."""
-    key = check_key(key)
+    key, ttl_ms = check_key(key), check_ttl(seconds)
     expected, value = (None if each is None else check_value(each) for each in (expected, value))
     checks = Checks()
     checks.value_check(key, expected)
-    return (await execute(ops, checks, [Change(key, value)])).is_done
+    return (await execute(ops, checks, [Change(key, value, ttl_ms=0 if value is None else ttl_ms)])).is_done
 
 
 async def delete_range(

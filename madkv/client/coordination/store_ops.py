@@ -31,6 +31,7 @@ from madkv.wire import codec
 from madkv.wire.boxes import Box, field
 from madkv.wire.changes import WatchRange
 from madkv.wire.transactions import Verdict
+from madkv.wire.ttls import take_time_left
 from madkv.wire.turns import Footprint, Range, condensed, key_range
 from madkv.wire.writes import GRANT
 
@@ -107,6 +108,10 @@ class StoreOps:
                 pass
         self.end_turn()  # do not hold turns while waiting for a group that may be down
         return await calls.get(key)
+
+    async def time_left(self, key: bytes | str) -> tuple[float | None, int]:
+        """Return a key's remaining seconds and its deadline. See `take_time_left`."""
+        return await self._calls.query_key(key, codec.TIME_LEFT, take_time_left)
 
     async def write(self, kind: int, key: bytes, value: bytes) -> Any:
         """Execute a write. Cancelling this coroutine abandons it."""

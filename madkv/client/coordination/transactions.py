@@ -10,17 +10,19 @@ the client therefore validates the reads before propagating the exception.
 """
 
 import gc
-from abc import ABC, abstractmethod
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterator
+from datetime import timedelta
 from functools import partial
 from itertools import chain
 from types import BuiltinMethodType, CellType, FunctionType, MethodType
-from typing import Any, Protocol, TypeVar, runtime_checkable
+from typing import TypeVar
 
-from madkv.arguments import check_key, check_scan, check_value
+from madkv.arguments import check_key, check_scan, check_ttl, check_value
 from madkv.client.coordination.store_ops import Prefetched, StoreOps, Turn
+from madkv.client.coordination.transaction_base import Lease as Lease
+from madkv.client.coordination.transaction_base import Transaction as Transaction
 from madkv.client.coordination.two_phase import ReadWriteSet
 from madkv.client.io.system import is_from_signal_handler
 from madkv.errors import InvalidArgument, LeaseLost, Rejected, shown
@@ -44,6 +46,7 @@ from madkv.wire.transactions import (
     decode_verdict,
     encode_transaction,
 )
+from madkv.wire.ttls import LEASED, NO_TTL
 from madkv.wire.turns import Footprint, Range, key_range
 from madkv.wire.two_phase import PREPARE_BYTES, check_participant
 from madkv.wire.writes import TRANSACT
@@ -72,46 +75,6 @@ The attributes of other objects are not searched.
 """
 
 
-@runtime_checkable
-class Lease(Protocol):
-    """The interface of a lease or lock that transactions use; see `madkv.client.coordination.locks`."""
-
-    def check(self) -> None: ...
-    async def number_for(self, key: bytes) -> int: ...
-    async def confirm(self) -> None: ...
-
-
-class Transaction(ABC):
-    """The base class of the `txn` object: a transaction's view of the store, which includes its own writes.
-
-    Reads are repeatable: reading a key or range twice gives the same result. Like the client's own methods, they return
-    a value, a coroutine or a Deferred. Writes are buffered until the commit.
-    """
-
-    @abstractmethod
-    def get(self, key: bytes | str) -> Any:
-        """Return the value of a key, or None if it does not exist."""
-
-    @abstractmethod
-    def scan(
-        self, start: bytes | str | None = None, end: bytes | str | None = None, *, prefix: bytes | str | None = None
-    ) -> Any:
-        """Return all pairs with start <= key <= end, or whose keys start with `prefix`, in key order."""
-
-    @abstractmethod
-    def put(self, key: bytes | str, value: bytes | str, lease: Lease | None = None, keep_lease: bool = False) -> None:
-        """Set the value of a key when the transaction commits.
-
-        With `lease` (a lease or a lock), the key is attached to it, and deleted on its release or expiry. With
-        `keep_lease`, the key keeps its current lease or TTL; if the key no longer exists, the transaction raises
-        LeaseLost. With neither, the key is permanent.
-        """
-
-    @abstractmethod
-    def delete(self, key: bytes | str) -> None:
-        """Delete a key when the transaction commits."""
-
-
 class AsyncTransaction(Transaction):
     """The asyncio client's transaction. The other clients wrap it."""
 
@@ -131,10 +94,12 @@ class AsyncTransaction(Transaction):
         self._peeked: bytes | None = None  # the last key whose value may have been stale
         self._values: dict[bytes, bytes | None] = {}  # the read set of `get`
         self._ranges: dict[tuple[bytes, bytes], list[Pair]] = {}  # the read set of `scan`
+        self._deadlines: dict[bytes, tuple[float | None, int]] = {}  # the read set of `seconds_left`
         self._seen: dict[bytes, bytes | None] = {}  # each key's value when the function first read it
         self._written: dict[bytes, bytes | None] = {}
         # The lease of each written key. None means that the key keeps its current lease.
         self._leases: dict[bytes, Lease | None] = {}
+        self._ttls_ms: dict[bytes, int] = {}  # the new TTL of each written key; 0 or absent for none
         self._written_bytes = 0  # the size of `_written`
         self._read_bytes = 0  # the cost of validating the reads; see Checks.read_bytes
         self._is_finished = False
@@ -199,6 +164,39 @@ class AsyncTransaction(Transaction):
             read_bytes += sum([PAIR_READ_BYTES + len(key) + len(value) for key, value in page])
         return pairs, read_bytes
 
+    async def seconds_left(self, key: bytes | str) -> float | None:
+        """Return the remaining seconds of a key's TTL, or None if the key does not exist or has no TTL."""
+        return (await self._time_left(check_key(key)))[0]
+
+    async def expire(self, key: bytes | str, seconds: float | timedelta | None) -> bool:
+        """Give a key a new TTL at the commit, or none if `seconds` is None. Return whether the key exists."""
+        key = check_key(key)
+        check_ttl(seconds)
+        value = await self.get(key)
+        if value is not None and (await self._time_left(key))[1] == LEASED:
+            raise InvalidArgument(f"the key {shown(key)} is attached to a lease or lock, so it cannot have a TTL")
+        value = self._written.get(key, value)  # another task may have written it in the meantime
+        if value is not None:
+            self.put(key, value, seconds=seconds)
+        return value is not None
+
+    async def _time_left(self, key: bytes) -> tuple[float | None, int]:
+        """Like `StoreOps.time_left`, in the transaction's view. A buffered TTL has no deadline yet."""
+        self._use(key)
+        if self._leases.get(key) is not None:
+            return None, LEASED
+        if key in self._written and key not in self._leases:
+            return self._ttls_ms.get(key, 0) / 1000 or None, NO_TTL
+        if key not in self._deadlines:
+            if self._prefetched is None:
+                self._prefetched = await self._tracked(self._turn.expect(key_range(key)))
+            time_left = await self._tracked(self._ops.time_left(key))
+            self._moments.add(-1 - len(self._moments))
+            if key not in self._deadlines:  # another task may have read it in the meantime
+                self._deadlines[key] = time_left
+                self._count_read(PAIR_READ_BYTES)
+        return self._deadlines[key]
+
     async def _tracked(self, call: Awaitable[T]) -> T:
         """Await a request to the store, recording any error in `failures`."""
         self.reads += 1
@@ -218,8 +216,17 @@ class AsyncTransaction(Transaction):
                 f"a transaction may read {TRANSACTION_READ_BYTES_MAX:,} bytes; this one has read {self._read_bytes:,}"
             )
 
-    def put(self, key: bytes | str, value: bytes | str, lease: Lease | None = None, keep_lease: bool = False) -> None:
-        key, value = check_key(key), check_value(value)
+    def put(
+        self,
+        key: bytes | str,
+        value: bytes | str,
+        lease: Lease | None = None,
+        keep_lease: bool = False,
+        seconds: float | timedelta | None = None,
+    ) -> None:
+        key, value, ttl_ms = check_key(key), check_value(value), check_ttl(seconds)
+        if ttl_ms and (lease is not None or keep_lease):
+            raise InvalidArgument("give only one of seconds, lease and keep_lease")
         if lease is not None:
             if keep_lease or not isinstance(lease, Lease):
                 raise InvalidArgument(f"give a lease or a lock, or keep_lease=True; not {lease!r}, {keep_lease!r}")
@@ -230,11 +237,14 @@ class AsyncTransaction(Transaction):
             self._leases[key] = lease
         elif not keep_lease:
             self._leases.pop(key, None)
+        if not keep_lease:
+            self._ttls_ms[key] = ttl_ms
 
     def delete(self, key: bytes | str) -> None:
         key = check_key(key)
         self._write(key, None)
         self._leases.pop(key, None)
+        self._ttls_ms.pop(key, None)
 
     def _write(self, key: bytes, value: bytes | None) -> None:
         self._use(key)
@@ -304,13 +314,15 @@ class AsyncTransaction(Transaction):
         coordinator = rw_sets[group_of(self._first or b"")]
         for key, value in self._values.items():
             rw_sets[group_of(key)][0].value_check(key, value)
+        for key, (_, deadline) in self._deadlines.items():
+            rw_sets[group_of(key)][0].deadline_check(key, deadline)
         for (start, end), pairs in self._ranges.items():
             for group, begin, before in self._ops.subranges(start, end):
                 before = before or end + b"\0"
                 own = pairs[bisect_left(pairs, (begin,)) : bisect_left(pairs, (before,))]
                 rw_sets[group][0].range_check(begin, before, own)
         for key, value in written.items():
-            rw_sets[group_of(key)][1].append(Change(key, value, leases.get(key, 0)))
+            rw_sets[group_of(key)][1].append(Change(key, value, leases.get(key, 0), ttl_ms=self._ttls_ms.get(key, 0)))
         if not any(coordinator):  # the function failed, so there are only reads
             del rw_sets[next(iter(rw_sets))]
         ranges, group = max([(checks.ranges, group) for group, (checks, _) in rw_sets.items()], default=(0, 0))
@@ -324,7 +336,7 @@ class AsyncTransaction(Transaction):
 
     def footprint(self) -> Footprint:
         """Return the keys and ranges that the function has accessed. No range spans groups."""
-        read = [key_range(key) for key in self._values]
+        read = [key_range(key) for key in (*self._values, *self._deadlines)]
         for start, end in self._ranges:
             read += [(begin or b"\0", before or end + b"\0") for _, begin, before in self._ops.subranges(start, end)]
         return dict.fromkeys(read, False) | dict.fromkeys(map(key_range, self._written), True)
@@ -336,13 +348,20 @@ class AsyncTransaction(Transaction):
 
 
 class TransactionAdapter(Transaction):
-    """The base of the client-specific `txn` wrappers. Subclasses define `get` and `scan`."""
+    """The base of the client-specific `txn` wrappers. Subclasses define the methods that read."""
 
     def __init__(self, transaction: AsyncTransaction) -> None:
         self._transaction = transaction
 
-    def put(self, key: bytes | str, value: bytes | str, lease: Lease | None = None, keep_lease: bool = False) -> None:
-        self._transaction.put(key, value, lease, keep_lease)
+    def put(
+        self,
+        key: bytes | str,
+        value: bytes | str,
+        lease: Lease | None = None,
+        keep_lease: bool = False,
+        seconds: float | timedelta | None = None,
+    ) -> None:
+        self._transaction.put(key, value, lease, keep_lease, seconds)
 
     def delete(self, key: bytes | str) -> None:
         self._transaction.delete(key)
@@ -368,6 +387,9 @@ async def _execute_two_phase(ops: StoreOps, rw_sets: dict[int, ReadWriteSet], re
     try:
         return await ops.execute_two_phase(rw_sets, recovery_seconds)
     except Rejected as why:
+        for checks, changes in rw_sets.values():
+            if any(check.is_deadline for check in checks) or any(change.ttl_ms for change in changes):
+                raise  # these need a higher format level even within one partition
         owned = [f"s{group} owns {shown((checks or changes)[0].key)}" for group, (checks, changes) in rw_sets.items()]
         raise InvalidArgument(f"a transaction needs keys of one partition: {', and '.join(owned[:2])}; {why}") from None
 

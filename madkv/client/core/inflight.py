@@ -15,12 +15,12 @@ from madkv.client.core.scan import GroupRead, RangeRead, keys_by_group, read_ato
 from madkv.client.core.write_queue import Write
 from madkv.client.core.writer import MAY_STILL_APPLY, Writer
 from madkv.errors import MadKVError, WrongPartition
-from madkv.limits import CLOSE_SECONDS_MAX, READ_KEYS_MAX
+from madkv.limits import CLOSE_SECONDS_MAX, READ_KEYS_MAX, VALUE_BYTES_MAX
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field
 from madkv.wire.keys import encode_keys
 from madkv.wire.outcomes import ASK_AGAIN, decode_outcomes
-from madkv.wire.writes import REVOKE
+from madkv.wire.writes import PUT_FOR, REVOKE
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:  # importing `typing` would double the line client's start-up time
@@ -137,7 +137,10 @@ class CallsInFlight(Groups):
 
         Urgent writes jump the queue.
         """
-        write = Write(kind, check_key(key), check_value(value), is_urgent)
+        key = check_key(key)
+        if not isinstance(value, bytes) or (len(value) > VALUE_BYTES_MAX and kind != PUT_FOR):  # a TTL adds 8 bytes
+            value = check_value(value)
+        write = Write(kind, key, value, is_urgent)
         write.waiter = self.driver.waiter(write.give_up)
         if (self.closed and kind != REVOKE) or self._is_over():
             self.driver.fail(write.waiter, self._abandoned())

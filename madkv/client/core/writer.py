@@ -26,6 +26,7 @@ from madkv.errors import (
     WriteTimedOut,
     WrongPartition,
 )
+from madkv.limits import VALUE_BYTES_MAX
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field
 from madkv.wire.outcomes import ASK_AGAIN, take_write_outcomes
@@ -105,7 +106,7 @@ class Writer(WriteQueue):
         if (
             self.session.index is None
             or caller is None
-            or caller.takes_writes < codec.ADD_VERSION
+            or caller.takes_writes < codec.TTL_VERSION
             or not self._groups.is_intact(caller)
             or self._other_abandoned_sessions()
         ):
@@ -334,12 +335,14 @@ class Writer(WriteQueue):
         """Send the writes, and return an outcome or an error for each."""
         if caller.takes_writes < codec.WRITES_VERSION:
             return await self._driver.gather([self._request_unbatched(caller, index, floor, write) for write in writes])
-        if caller.takes_writes < codec.ADD_VERSION and any(write.kind >= ADD for write in writes):
-            known = [write for write in writes if write.kind < ADD]
-            outcomes = iter(await self._request(caller, index, floor, known) if known else ())
-            what = "counters and keys with a TTL"
-            refusal = Rejected(f"the server runs an older version of MadKV, without {what}: upgrade it")
-            return [refusal if write.kind >= ADD else next(outcomes) for write in writes]
+        if (
+            caller.takes_writes < codec.TTL_VERSION
+        ):  # it would refuse the whole batch for one write that it does not know
+            refusals = [_refusal(caller.takes_writes, write) for write in writes]
+            if any(refusals):
+                known = [write for write, refusal in zip(writes, refusals, strict=True) if refusal is None]
+                outcomes = iter(await self._request(caller, index, floor, known) if known else ())
+                return [refusal or next(outcomes) for refusal in refusals]
         try:
             response: Box | Exception = await caller.call(codec.WRITE, _fields(index, floor, writes))
         except self._errors as error:
@@ -379,6 +382,23 @@ class Writer(WriteQueue):
         opened = await caller.call(codec.OPEN_SESSION, field(b"client_id", client_id))
         if caller.open and client_id == session.client_id:
             session.opened(codec.take_answer_integer(opened, b"session"))
+
+
+def _refusal(version: int, write: Write) -> Rejected | None:
+    """Return the error for a write that a server from before TTL_VERSION does not support, or None."""
+    if write.kind <= DELETE:
+        return None
+    from madkv.wire.validation import level_needed  # too heavy for the line client; the others have loaded it
+
+    if version < codec.ADD_VERSION and write.kind >= ADD:
+        what = "counters and keys with a TTL"
+    elif level_needed((write.kind, write.sequence, write.key, write.value)) > 4:
+        what = "`expire`, TTLs above 31 days, and TTLs in transactions and compare_and_swap"
+    elif len(write.value) > VALUE_BYTES_MAX:
+        what = f"TTLs on values above {VALUE_BYTES_MAX - 8:,} bytes"
+    else:
+        return None
+    return Rejected(f"the server runs an older version of MadKV, without {what}: upgrade it")
 
 
 def _fields(index: int, floor: int, writes: list[Write]) -> bytes:

@@ -1,0 +1,66 @@
+"""The interface of the `txn` object, common to all clients. No I/O."""
+
+from abc import ABC, abstractmethod
+from datetime import timedelta
+from typing import Any, Protocol, runtime_checkable
+
+
+@runtime_checkable
+class Lease(Protocol):
+    """The interface of a lease or lock that transactions use; see `madkv.client.coordination.locks`."""
+
+    def check(self) -> None: ...
+    async def number_for(self, key: bytes) -> int: ...
+    async def confirm(self) -> None: ...
+
+
+class Transaction(ABC):
+    """The base class of the `txn` object: a transaction's view of the store, which includes its own writes.
+
+    Reads are repeatable: reading a key or range twice gives the same result. Like the client's own methods, they return
+    a value, a coroutine or a Deferred. Writes are buffered until the commit.
+    """
+
+    @abstractmethod
+    def get(self, key: bytes | str) -> Any:
+        """Return the value of a key, or None if it does not exist."""
+
+    @abstractmethod
+    def scan(
+        self, start: bytes | str | None = None, end: bytes | str | None = None, *, prefix: bytes | str | None = None
+    ) -> Any:
+        """Return all pairs with start <= key <= end, or whose keys start with `prefix`, in key order."""
+
+    @abstractmethod
+    def put(
+        self,
+        key: bytes | str,
+        value: bytes | str,
+        lease: Lease | None = None,
+        keep_lease: bool = False,
+        seconds: float | timedelta | None = None,
+    ) -> None:
+        """Set the value of a key when the transaction commits.
+
+        With `lease` (a lease or a lock), the key is attached to it, and deleted on its release or expiry. With
+        `keep_lease`, the key keeps its current lease or TTL; if the key no longer exists, the transaction raises
+        LeaseLost. With `seconds`, it has this TTL, counted from the commit. With none of these, the key is permanent.
+        """
+
+    @abstractmethod
+    def delete(self, key: bytes | str) -> None:
+        """Delete a key when the transaction commits."""
+
+    @abstractmethod
+    def seconds_left(self, key: bytes | str) -> Any:
+        """Return the remaining seconds of a key's TTL, or None if the key does not exist or has no TTL.
+
+        The transaction is retried if the TTL is changed or expires before the commit.
+        """
+
+    @abstractmethod
+    def expire(self, key: bytes | str, seconds: float | timedelta | None) -> Any:
+        """Give a key a new TTL at the commit, or none if `seconds` is None. Return whether the key exists.
+
+        This is a read, followed by a `put` of the same value. Raises InvalidArgument if the key is attached to a lease.
+        """
