@@ -37,7 +37,9 @@ FORMER_ADDRESSES_LEVEL = 5
 REMOVED_ALONE_LEVEL = 5
 """From this level on, a removed machine can force a new cluster. Earlier versions would not recreate its slots."""
 STEPPED_EXPIRY_LEVEL = 5
-"""The lowest level at which leases expire in steps, as keys with a TTL do."""
+"""The lowest level at which leases expire in steps, as keys with a TTL do at level 4."""
+EXPIRY_LEVEL = 5
+"""The lowest level at which keys have exact deadlines, which are indexed on disk (`madkv.state.expiry`)."""
 
 
 @attrs.frozen
@@ -100,16 +102,18 @@ class LeaseLimits:
     level 4, a transaction is exempt if it modifies only keys that are already attached.
     """
     expiring_keys_max: int = 200_000
-    """The maximum number of keys with a TTL, introduced in level 4. Beyond this, requests fail with Busy."""
+    """The maximum number of keys with a TTL at level 4. Beyond this, requests fail with Busy."""
     pairs_deleted_max: int = 1000
     bytes_deleted_max: int = 16 * MIB
-    """One entry's budget for range deletes and lease expiry: the number of pairs and leases, and the size of the
+    """One entry's budget for range deletes and expiry: the number of pairs and leases, and the size of the
     values. The last pair may exceed the size. Later entries delete the rest.
     """
     bytes_read_max: int = 16 * MIB
     """One entry's budget for validating read sets. The last transaction may exceed it, and further ones fail with
-    Busy.
+    Busy. Hidden keys in the ranges of read sets have a separate budget of the same size.
     """
+    indexed_keys_max: int = 10_000_000
+    """The maximum number of keys with a TTL since level 5. Beyond this, requests fail with Rejected."""
 
 
 LEASE_LIMITS = LeaseLimits()

@@ -59,7 +59,7 @@ Rows = list[tuple[bytes, bytes]]
 class ClusterFSM(ClusterState):
     """The managers' replicated state machine."""
 
-    tick_due_ms = None
+    tick_due_ms = visible = None
     """Always None: nothing here expires."""
 
     def __init__(self) -> None:

@@ -5,14 +5,16 @@ from madkv.levels import LEVEL_KEY, PREPARE_LIMITS, decode_level
 from madkv.manager.placement import ClusterFSM
 from madkv.node_id import is_node, parse_node
 from madkv.ranges import Ownership
+from madkv.state.expiry import IndexChecker
 from madkv.state.leases import Leases, is_row
 from madkv.state.prepared import PreparedTransactions
 from madkv.state.session_rows import OWNERSHIP_KEY, TIME_KEY, decode_record, decode_session, decode_time, split_key
 from madkv.storage.check import RowChecker
+from madkv.storage.records import EXPIRY_KEY
 
 
 class ServerRows:
-    """Validates a server's rows: sessions and their records, leases, group time and ownership.
+    """Validates a server's rows: sessions and their records, leases, deadlines, group time and ownership.
 
     Lease and prepared-transaction rows are kept in memory for cross-checking. For sessions, only the ids are kept.
     """
@@ -23,9 +25,12 @@ class ServerRows:
         self._recorded: set[int] = set()
         self._leases: list[tuple[bytes, bytes]] = []
         self._prepared: list[tuple[bytes, bytes]] = []
+        self._expiry = IndexChecker()
 
-    def add(self, key: bytes, row: bytes) -> None:
-        """Check the next row. Raises ValueError."""
+    def add(self, key: bytes, row: bytes) -> bytes | None:
+        """Check the next row. Return a key that must have a pair, if the row names one. Raises ValueError."""
+        if key.startswith(EXPIRY_KEY):
+            return self._expiry.add(key, row)
         if key == TIME_KEY:
             decode_time(row)
         elif key == OWNERSHIP_KEY:
@@ -45,14 +50,16 @@ class ServerRows:
             else:
                 decode_record(row)
                 self._recorded.add(index)
+        return None
 
     def finish(self, applied_index: int) -> None:
         """Check the rows against each other.
 
-        Raises ValueError for a record without a session, a session newer than the data, or inconsistent leases or
-        prepared transactions.
+        Raises ValueError for a record without a session, a session newer than the data, or inconsistent leases,
+        deadlines or prepared transactions.
         """
         Leases.of(self._leases)
+        self._expiry.finish()
         PreparedTransactions.of(self._prepared, PREPARE_LIMITS)
         if lost := self._recorded - self._indexes:
             raise ValueError(f"a record belongs to session {min(lost)}, which does not exist")

@@ -15,9 +15,9 @@ from twisted.internet.defer import Deferred
 from madkv.errors import MadKVError
 from madkv.limits import ENTRY_BYTES_MAX, ENTRY_LONG_WRITES_MAX, ENTRY_READS_MAX, ENTRY_WRITES_MAX
 from madkv.state.operations import Operation, Outcome, Result, Settle, WriteBatch
-from madkv.wire.writes import ADD, DELETE, PUT, PUT_FOR, SWAP, Writes
+from madkv.wire.writes import ADD, DELETE, EXPIRE, PUT, PUT_FOR, SWAP, Writes
 
-_WEIGHTS = dict.fromkeys((PUT, SWAP, DELETE, ADD, PUT_FOR), 1)
+_WEIGHTS = dict.fromkeys((PUT, SWAP, DELETE, ADD, PUT_FOR, EXPIRE), 1)
 _LONG_WEIGHTS = dict.fromkeys((PUT, DELETE, PUT_FOR), ENTRY_WRITES_MAX // ENTRY_LONG_WRITES_MAX)
 _READ_WEIGHT = ENTRY_WRITES_MAX // ENTRY_READS_MAX
 """The share of an entry's budget that each kind of write consumes, normally and in a store with long values. All other

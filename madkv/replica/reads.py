@@ -9,7 +9,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 
 from madkv.raft.core import ReleasedRead
-from madkv.replica.interfaces import FSM, AppliedPairs
+from madkv.replica.interfaces import FSM
 from madkv.storage.records import Damaged
 
 T = TypeVar("T")
@@ -54,10 +54,9 @@ class Reads:
 
     log = Logger()
 
-    def __init__(self, fsm: FSM, pairs: AppliedPairs, clock: IReactorTime, slice_seconds: float) -> None:
+    def __init__(self, fsm: FSM, clock: IReactorTime, slice_seconds: float) -> None:
         """`slice_seconds` is the time budget of `answer_some`."""
         self._fsm = fsm
-        self._pairs = pairs
         self._clock = clock
         self._slice_seconds = slice_seconds
         self.released: deque[ReleasedRead] = deque()
@@ -87,7 +86,7 @@ class Reads:
         """Call `released` with the current pairs, or with an error if this group does not own `key`."""
         refusal = self._fsm.misplaced(key)
         try:
-            released(self._pairs if refusal is None else refusal)
+            released(self._fsm.visible if refusal is None else refusal)
         except Damaged:
             raise  # Fatal for this replica. Its clients fail over to another one.
         except Exception:

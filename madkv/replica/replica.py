@@ -106,7 +106,7 @@ class Replica:
         self._wants_cycle = False
         self._has_time = True
         # Consumers of the core's output.
-        self._reads = Reads(self.state_machine, pairs, clock, self._tuning.reads_slice_seconds)
+        self._reads = Reads(self.state_machine, clock, self._tuning.reads_slice_seconds)
         self._to_apply: deque[Entry] = deque()
         self._disk_work = DiskWork(
             self.core,
@@ -242,6 +242,10 @@ class Replica:
         if self._wants_cycle:
             self._wants_cycle = False
             self._wake()
+
+    def now_ms(self) -> int:
+        """Return the current group time. Only the leader's is meaningful."""
+        return self._proposer.time.now_ms()
 
     @property
     def last_applied(self) -> int:

@@ -4,15 +4,17 @@ This is part of the state machine, and must be deterministic. `madkv.wire.transa
 define each kind of write.
 """
 
-from collections.abc import Generator
+from collections.abc import Collection, Generator
 from contextlib import closing
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
-from madkv.errors import Busy, InvalidArgument, Locked, WrongPartition, shown
-from madkv.levels import STEPPED_EXPIRY_LEVEL, LeaseLimits, PrepareLimits
+from madkv.errors import Busy, InvalidArgument, Locked, MadKVError, Rejected, WrongPartition, shown
+from madkv.levels import EXPIRY_LEVEL, STEPPED_EXPIRY_LEVEL, LeaseLimits, PrepareLimits
 from madkv.ranges import EVERYTHING, KeyRange, Ownership
+from madkv.state.expiry import Expiry
 from madkv.state.leases import Leases
 from madkv.state.operations import Outcome
+from madkv.state.pairs import Pairs
 from madkv.state.prepared import CommitId, PreparedTransactions
 from madkv.wire.changes import Change as Changed
 from madkv.wire.transactions import (
@@ -20,7 +22,9 @@ from madkv.wire.transactions import (
     NONE_TO_KEEP,
     PAIR_READ_BYTES,
     Change,
+    Check,
     Checks,
+    Pair,
     Verdict,
     decode_addition,
     decode_expiring,
@@ -32,37 +36,19 @@ from madkv.wire.transactions import (
     encode_number,
     encode_verdict,
 )
+from madkv.wire.ttls import LEASED, NO_TTL
 from madkv.wire.two_phase import PreparedTransaction, TransactionId, decode_commit, decode_prepare
-from madkv.wire.writes import ADD, COMMIT, DELETE_RANGE, GRANT, PREPARE, PUT_FOR, RENEW, REVOKE, TRANSACT
+from madkv.wire.writes import ADD, COMMIT, DELETE_RANGE, EXPIRE, GRANT, PREPARE, PUT_FOR, RENEW, REVOKE, TRANSACT
 
 LOCKED = "the key is locked by a cross-partition transaction"
 """The error message for a request that conflicts with a lock of a prepared transaction."""
 TOO_MUCH_READ = "other transactions read too much data at the same time"
+HIDDEN_KEY_BYTES = 4096
+"""What skipping a hidden key costs of an entry's budget, in addition to its value. It affects outcomes."""
 
 
-class Pairs(Protocol):
-    """The key-value store that writes are applied to.
-
-    One entry may hold a thousand writes to keys with large values, so a write reads the old value only if it needs it.
-    """
-
-    def get(self, key: bytes) -> bytes | None:
-        """Return the value of `key`, or None."""
-
-    def exists(self, key: bytes) -> bool:
-        """Return whether `key` exists, in time independent of the value's size."""
-
-    def put(self, key: bytes, value: bytes) -> None:
-        """Set the value of `key`."""
-
-    def delete(self, key: bytes) -> bool:
-        """Remove `key` if it exists. Return whether it existed."""
-
-    def pairs(self, start: bytes, before: bytes | None) -> Generator[tuple[bytes, bytes], None, None]:
-        """Return the pairs with start <= key < before in key order. If `before` is None, the range is unbounded.
-
-        The store must not be modified until the generator is closed.
-        """
+class _TooManyHidden(Exception):
+    """Validation has used up the entry's budget for skipping hidden keys."""
 
 
 class Entry(NamedTuple):
@@ -77,7 +63,7 @@ class Entry(NamedTuple):
 
 
 class Executor:
-    """Executes every kind of write above DELETE, and owns the group's leases and prepared transactions.
+    """Executes every kind of write above DELETE, and owns the group's leases, deadlines and prepared transactions.
 
     One entry may hold a thousand writes, and applying them blocks the replica. All writes of an entry therefore share a
     budget for reads and deletes.
@@ -90,18 +76,23 @@ class Executor:
         """The group's format level."""
         self.leases = Leases()
         self.prepared = PreparedTransactions(prepare_limits)
+        self.expiry = Expiry(pairs, self.prepared)
         # The remaining budget of entry `_index`:
         self._index = 0
-        self._deletes_left = self._delete_bytes_left = self._read_bytes_left = 0
+        self._deletes_left = self._delete_bytes_left = self._read_bytes_left = self._hidden_bytes_left = 0
 
     def execute(self, kind: int, key: bytes, value: bytes, entry: Entry, commit_id: CommitId) -> Outcome:
-        """Execute a write whose key the group owns. If the outcome is an error, nothing was modified.
+        """Execute a write whose key the group owns. If the outcome is an error, nothing visible was modified.
 
         `commit_id` holds the write's session and sequence number.
         """
-        if kind in (ADD, PUT_FOR):
+        if kind in (ADD, PUT_FOR, EXPIRE):
             if self._is_locked(key):
                 return Locked(LOCKED)
+            if self.expiry.is_hidden(key):
+                self.expiry.replace(key, NO_TTL, entry.changed)
+            if kind == EXPIRE:
+                return self._expire(key, decode_number(value), entry)
             if kind == ADD:
                 return self._add(key, *decode_addition(value), entry)
             return self._put_for(key, *decode_expiring(value), entry)
@@ -148,7 +139,8 @@ class Executor:
             self._deletes_left -= 1
             if key is not None:
                 self._delete_bytes_left -= len(self._pairs.get(key) or b"")
-                self._delete(key, entry)
+                self._pairs.delete(key)
+                entry.changed.append((key, None))
             if self._deletes_left <= 0 or self._delete_bytes_left <= 0:
                 return
 
@@ -157,12 +149,7 @@ class Executor:
         if entry.log_index != self._index:
             limits, self._index = self._limits, entry.log_index
             self._deletes_left, self._delete_bytes_left = limits.pairs_deleted_max, limits.bytes_deleted_max
-            self._read_bytes_left = limits.bytes_read_max
-
-    def _delete(self, key: bytes, entry: Entry) -> None:
-        """Delete an existing pair that is not attached to a lease."""
-        self._pairs.delete(key)
-        entry.changed.append((key, None))
+            self._read_bytes_left = self._hidden_bytes_left = limits.bytes_read_max
 
     # --- Transactions -------------------------------------------------------------------------------------------------
 
@@ -180,17 +167,20 @@ class Executor:
         if self._read_bytes_left <= 0:
             return Busy(TOO_MUCH_READ)
         self._read_bytes_left -= checks.read_bytes
-        conflict = self._conflict(checks)
+        try:
+            conflict = self._conflict(checks)
+        except _TooManyHidden:
+            return Busy("the transaction has scanned many expired keys, which are still being deleted")
         if conflict is not None:
             return encode_verdict(Verdict(conflict=conflict))
         for change in changes:
             if self._lease_is_lost(change, entry):
                 return encode_verdict(Verdict(lost_lease=change.lease))
-            if change.lease == KEPT and not self._pairs.exists(change.key):
+            if change.lease == KEPT and not self._exists(change.key):
                 return encode_verdict(Verdict(lost_lease=NONE_TO_KEEP))
         if any(change.attaches for change in changes) and self._attaches_too_many(changes):
             return Busy(f"no more than {self._limits.bound_keys_max:,} keys can be attached to leases")
-        return None
+        return self._refuse_ttls({change.key for change in changes if change.ttl_ms})
 
     def _lease_is_lost(self, change: Change, entry: Entry) -> bool:
         """Return whether a change requires a lease that is no longer alive."""
@@ -198,13 +188,18 @@ class Executor:
             return False
         return change.lease != 0 and not self.leases.is_alive(change.lease, entry.time_ms)
 
-    def _apply_writes(self, changes: list[Change], entry: Entry) -> int:
-        """Apply a transaction's write set. Return its fencing token, or 0 if it attached no key to a lease."""
-        leases, changed = self.leases, entry.changed
+    def _apply_writes(self, changes: list[Change], entry: Entry, watermark_ms: int | None = None) -> int:
+        """Apply a transaction's write set. Return its fencing token, or 0 if it attached no key to a lease.
+
+        `watermark_ms` is the watermark of its PREPARE, if it had one.
+        """
+        leases, expiry, changed = self.leases, self.expiry, entry.changed
         token = leases.next_token() if any(change.attaches for change in changes) else 0
-        for position, (key, value, lease, is_stamped, _) in enumerate(changes):
+        for position, (key, value, lease, is_stamped, ttl_ms) in enumerate(changes):
             if lease != KEPT:
                 leases.detach(key)
+                if ttl_ms or expiry.count:
+                    expiry.replace(key, entry.time_ms + ttl_ms if ttl_ms else NO_TTL, changed, watermark_ms)
             if value is not None:
                 stored = encode_number(token) + value if is_stamped else value
                 self._pairs.put(key, stored)
@@ -227,20 +222,40 @@ class Executor:
         """Validate the read set. Return the key of the first check that fails."""
         for check in checks:
             if check.is_range:
-                with closing(self._pairs.pairs(check.key, check.before or None)) as pairs:
+                read = self._visible_in if self.expiry.has_hidden else self._stored_in
+                with closing(read(check)) as pairs:
                     holds = check.holds_for_pairs(pairs)
+            elif check.is_deadline:
+                holds = check.holds_for_deadline(self.deadline_of(check.key))
             elif check.pairs:
-                holds = check.holds_for(self._pairs.get(check.key))
+                holds = not self.expiry.is_hidden(check.key) and check.holds_for(self._pairs.get(check.key))
             else:
-                holds = not self._pairs.exists(check.key)
+                holds = not self._exists(check.key)
             if not holds:
                 return check.key
         return None
 
+    def _exists(self, key: bytes) -> bool:
+        return self._pairs.exists(key) and not self.expiry.is_hidden(key)
+
+    def _stored_in(self, check: Check) -> Generator[Pair, None, None]:
+        return self._pairs.pairs(check.key, check.before or None)
+
+    def _visible_in(self, check: Check) -> Generator[Pair, None, None]:
+        """Yield the pairs of a range that are not hidden. Raises _TooManyHidden."""
+        with closing(self._stored_in(check)) as pairs:
+            for key, value in pairs:
+                if not self.expiry.is_hidden(key):
+                    yield key, value
+                    continue
+                if self._hidden_bytes_left <= 0:
+                    raise _TooManyHidden
+                self._hidden_bytes_left -= HIDDEN_KEY_BYTES + len(value)
+
     # --- Counters -----------------------------------------------------------------------------------------------------
 
     def _add(self, key: bytes, number: int, ttl_ms: int, entry: Entry) -> Outcome:
-        """Increment a counter. The key stays attached to its lease.
+        """Increment a counter. The key keeps its lease or its deadline.
 
         A missing key counts as 0, and is created with the TTL `ttl_ms` (0 for none).
         """
@@ -269,8 +284,24 @@ class Executor:
             return refusal
         if txn.transaction in self.prepared.transactions:  # a client sends each PREPARE only once
             return encode_verdict(Verdict(conflict=(txn.checks or txn.changes)[0].key))
-        self.prepared.add(txn, value)
+        if (overdue := self._first_overdue(txn.checks)) is not None:
+            return encode_verdict(Verdict(conflict=overdue))
+        self.prepared.add(txn, value, self.expiry.watermark_ms)
         return encode_verdict(Verdict())
+
+    def _first_overdue(self, checks: Checks) -> bytes | None:
+        """Return the key of the first validated check that covers an overdue key.
+
+        Such a key vanishes when the earlier transaction that pins it is resolved, so no later one can lock it.
+        """
+        expiry = self.expiry
+        if not expiry.count or not self.prepared.has_pins(expiry.watermark_ms):
+            return None
+        for check in checks:
+            keys = [key for key, _ in self._stored_in(check)] if check.is_range else [check.key]
+            if any(expiry.is_due(key) and not expiry.is_hidden(key) for key in keys):
+                return check.key
+        return None
 
     def _commit(
         self, partitions: list[int], checks: Checks, changes: list[Change], entry: Entry, commit_id: CommitId
@@ -296,10 +327,14 @@ class Executor:
 
         A lease may have expired since the PREPARE. Keys that would have been attached to it are deleted instead.
         """
+        watermark_ms = self.prepared.watermark_of(transaction)
         txn = self.prepared.remove(transaction)
-        if txn is not None and commits:
+        if txn is None:
+            return
+        if commits:
             changes = [Change(each.key, None) if self._lease_is_lost(each, entry) else each for each in txn.changes]
-            self._apply_writes(changes, entry)
+            self._apply_writes(changes, entry, watermark_ms)
+        self.expiry.unpin(watermark_ms)
 
     def after_resolution(self, entry: Entry) -> None:
         """Delete the keys of expired leases that were locked until now."""
@@ -311,6 +346,48 @@ class Executor:
         """Return whether a prepared transaction locks a key, which prevents its deletion."""
         return bool(self.prepared.transactions) and self.prepared.holder_of(key) is not None
 
+    # --- TTLs ---------------------------------------------------------------------------------------------------------
+
+    @property
+    def expiring_keys(self) -> int:
+        """The number of keys with a TTL, including hidden ones."""
+        return self.expiry.count + self.leases.expiring
+
+    @property
+    def expiring_keys_max(self) -> int:
+        """The limit on `expiring_keys` at the group's format level."""
+        return self._limits.indexed_keys_max if self.level >= EXPIRY_LEVEL else self._limits.expiring_keys_max
+
+    def deadline_of(self, key: bytes) -> int:
+        """Return the group time at which a key expires, or LEASED, or NO_TTL if it is permanent, missing or hidden."""
+        if self.expiry.is_hidden(key):
+            return NO_TTL
+        return self.expiry.stored_deadline(key) or self.leases.deadline_of(key)
+
+    def sweep(self, watermark_ms: int, deletions: int, entry: Entry) -> None:
+        """Execute an `Expire`.
+
+        Timestamps are rounded down, so a deadline has certainly passed only in the millisecond after it.
+        """
+        limits, watermark_ms = self._limits, min(watermark_ms, entry.time_ms - 1)
+        deletions = min(deletions, limits.pairs_deleted_max)
+        self.expiry.sweep(watermark_ms, deletions, limits.bytes_deleted_max, entry.changed)
+
+    def _expire(self, key: bytes, ttl_ms: int, entry: Entry) -> Outcome:
+        """Set the TTL of a key, or remove it with 0. Watchers see a write of the same value."""
+        value = self._pairs.get(key)
+        if value is None:
+            return False
+        if self.leases.deadline_of(key) == LEASED:
+            return InvalidArgument(f"the key {shown(key)} is attached to a lease, and expires only with that")
+        if not ttl_ms:
+            self.leases.detach(key)
+            self.expiry.replace(key, NO_TTL, entry.changed)
+        elif refusal := self._set_ttl(key, ttl_ms, entry):
+            return refusal
+        entry.changed.append((key, value))
+        return True
+
     def _put_for(self, key: bytes, ttl_ms: int, value: bytes, entry: Entry) -> Outcome:
         """Set the value of a key with a TTL."""
         if refusal := self._set_ttl(key, ttl_ms, entry):
@@ -320,8 +397,14 @@ class Executor:
         entry.changed.append((key, value))
         return existed
 
-    def _set_ttl(self, key: bytes, ttl_ms: int, entry: Entry) -> Busy | None:
+    def _set_ttl(self, key: bytes, ttl_ms: int, entry: Entry) -> MadKVError | None:
         """Set a key's TTL, unless too many keys already have one."""
+        if self.level >= EXPIRY_LEVEL:
+            if refusal := self._refuse_ttls((key,)):
+                return refusal
+            self.leases.detach(key)
+            self.expiry.replace(key, entry.time_ms + ttl_ms, entry.changed)
+            return None
         leases, keys_max = self.leases, self._limits.expiring_keys_max
         if leases.expiring - leases.has_ttl(key) >= keys_max:
             return Busy(f"{keys_max:,} other keys have a TTL, which is the limit of a partition")
@@ -329,10 +412,28 @@ class Executor:
         leases.set_ttl(key, ttl_ms, entry.time_ms)
         return None
 
+    def _refuse_ttls(self, keys: Collection[bytes]) -> MadKVError | None:
+        """Return an error if giving these keys a TTL would exceed the limit of format level 5."""
+        keys_max = self._limits.indexed_keys_max
+        room = max(0, keys_max - self.expiry.count - self.leases.expiring - self.prepared.expiring)
+        if len(keys) <= room:
+            return None
+        if sum(not (self.expiry.stored_deadline(key) or self.leases.has_ttl(key)) for key in keys) <= room:
+            return None
+        if self.expiry.has_hidden:
+            return Busy("expired keys are still being deleted")
+        return Rejected(
+            f"a partition holds at most {keys_max:,} keys with a TTL, and this one is full: delete some, or use "
+            "shorter TTLs"
+        )
+
     # --- Range deletes ------------------------------------------------------------------------------------------------
 
     def _delete_range(self, start: bytes, limit: int, before: bytes | None, entry: Entry) -> Outcome:
-        """Delete the first pairs of a range, stopping where the group's ownership ends."""
+        """Delete the first pairs of a range, stopping where the group's ownership ends.
+
+        Hidden keys count towards the limit and the budget, but not in the outcome.
+        """
         stretch = entry.ownership.contiguous_range_of(start)
         assert stretch is not None, "the group owns the key of each write that it executes"
         ends_here = stretch.end is None or (before is not None and before <= stretch.end)
@@ -353,10 +454,15 @@ class Executor:
                 bytes_left -= len(value)
         self._deletes_left -= len(keys)
         self._delete_bytes_left = bytes_left
+        count = 0
         for key in keys:
             self.leases.detach(key)
-            self._delete(key, entry)
-        return encode_deleted(len(keys), rest)
+            if self.expiry.count:
+                self.expiry.replace(key, NO_TTL, entry.changed)
+            if self._pairs.delete(key):
+                entry.changed.append((key, None))
+                count += 1
+        return encode_deleted(count, rest)
 
 
 def not_owned(ownership: Ownership) -> WrongPartition:

@@ -4,9 +4,10 @@ table.
 Leases run on group time, which only log entries advance. A lease expires with the first entry whose time is at least
 `expiry_ms`. The state machine then deletes its keys, a bounded number per entry.
 
-A key with a TTL is attached to an ownerless lease, marked by a `ttl_ms` of 0. All keys that expire in the same
-EXPIRY_STEP_MS share one such lease. From format level 5, other leases expire in the same steps. Turns cannot defer an
-expiry, so transactions and snapshots need the interval between two steps.
+At format level 4, a key with a TTL is attached to an ownerless lease, marked by a `ttl_ms` of 0. All keys that expire
+in the same EXPIRY_STEP_MS share one such lease. They stay there when the level is raised, until they expire or get a
+new TTL (`madkv.state.expiry`). From level 5, other leases expire in the same steps. Turns cannot defer the expiry of a
+lease, so transactions and snapshots need the interval between two steps.
 
 Rows. Counter: `n` -> token. Lease: `g`, number -> TTL, expiry. Attached key: `b`, token, position -> lease, key. Token
 and position identify the change that attached the key, because the key itself may be too long for a row key.
@@ -17,6 +18,8 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 
 import attrs
 from sortedcontainers import SortedList
+
+from madkv.wire.ttls import LEASED, NO_TTL
 
 TOKEN_KEY = b"n"
 _TOKEN = struct.Struct(">Q")
@@ -44,6 +47,11 @@ class Lease:
     """The group time at which the lease expires."""
     keys: dict[bytes, Attachment] = attrs.Factory(dict)
     """The attached keys, in the order in which they were attached."""
+
+    @property
+    def deadline(self) -> int:
+        """The deadline that readers see for the attached keys."""
+        return LEASED if self.ttl_ms else self.expiry_ms
 
 
 class Leases:
@@ -176,6 +184,16 @@ class Leases:
         """Return whether a key has a TTL."""
         number = self.attached.get(key)
         return number is not None and not self._leases[number].ttl_ms
+
+    def deadline_of(self, key: bytes) -> int:
+        """Return the expiry of a key's ownerless lease, LEASED if its lease has an owner, or else NO_TTL."""
+        number = self.attached.get(key)
+        return NO_TTL if number is None else self._leases[number].deadline
+
+    def deadlines(self) -> dict[bytes, int]:
+        """Return `deadline_of` for every attached key."""
+        deadlines = {number: lease.deadline for number, lease in self._leases.items()}
+        return {key: deadlines[number] for key, number in self.attached.items()}
 
     def set_ttl(self, key: bytes, ttl_ms: int, now_ms: int) -> None:
         """Make an unattached key expire after `ttl_ms`, or at most EXPIRY_STEP_MS later."""

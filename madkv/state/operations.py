@@ -10,7 +10,7 @@ import attrs
 
 from madkv.addresses import Address, parse_address, show_address
 from madkv.errors import InvalidArgument, MadKVError
-from madkv.levels import ENTRY_VERSION, RAISE_KIND, decode_raise
+from madkv.levels import ENTRY_VERSION, EXPIRY_LEVEL, LEASE_LIMITS, RAISE_KIND, decode_raise
 from madkv.limits import CLIENT_ID_BYTES
 from madkv.partitions import MANAGERS
 from madkv.raft.configuration import DISK_ID_BYTES, Configuration
@@ -169,6 +169,17 @@ class Tick:
 
 
 @attrs.frozen
+class Expire:
+    """Raise the expiry watermark, and delete up to `deletions` hidden keys (`madkv.state.expiry`).
+
+    The watermark stays below the group time, and `LeaseLimits` caps the deletions.
+    """
+
+    watermark_ms: int
+    deletions: int = LEASE_LIMITS.pairs_deleted_max
+
+
+@attrs.frozen
 class Settle:
     """Resolve cross-partition transactions, or query their status (`madkv.wire.two_phase`)."""
 
@@ -197,6 +208,7 @@ Operation = (
     | GoAlone
     | RaiseLevel
     | Tick
+    | Expire
     | Settle
 )
 
@@ -204,6 +216,7 @@ SINCE: dict[type[Operation], int] = {
     Move: 2,
     Tick: 3,
     **dict.fromkeys((Join, Appoint, Remove, Dismiss, GoAlone, Settle), 4),
+    Expire: EXPIRY_LEVEL,
 }
 """The lowest format level at which an operation may appear in a log. Unlisted operations have level 1."""
 
@@ -227,6 +240,7 @@ _FIXED: dict[type[Operation], tuple[int, struct.Struct]] = {
     Remove: (30, struct.Struct(f">{DISK_ID_BYTES}s")),
     Dismiss: (31, struct.Struct(">HH")),
     GoAlone: (32, struct.Struct(f">H{DISK_ID_BYTES}s")),
+    Expire: (33, struct.Struct(">QH")),
 }
 """Fixed-size operations: their kind in the encoding, and the layout of their attributes."""
 _FIXED_BY_KIND = {kind: (operation, layout) for operation, (kind, layout) in _FIXED.items()}

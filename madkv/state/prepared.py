@@ -4,7 +4,8 @@ records.
 From its PREPARE until a `Settle` resolves it, a transaction holds shared locks on its read set and exclusive locks on
 its write set. Prepared transactions and commit records outlive the sessions of their clients.
 
-Rows. Prepared transaction: `p`, id -> the value of its PREPARE. Commit record: `d`, session, sequence -> participants.
+Rows. Prepared transaction: `p`, id -> the value of its PREPARE; `w`, id -> the expiry watermark at its PREPARE, unless
+that is 0. Commit record: `d`, session, sequence -> participants.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -13,7 +14,7 @@ from sortedcontainers import SortedDict
 
 from madkv.levels import PrepareLimits
 from madkv.limits import ENTRY_BYTES_MAX
-from madkv.wire.transactions import Change, Checks
+from madkv.wire.transactions import Change, Checks, decode_number, encode_number
 from madkv.wire.two_phase import (
     PreparedTransaction,
     Step,
@@ -40,6 +41,9 @@ class PreparedTransactions:
         self.size_bytes = 0
         self.attaching = 0
         """The number of keys that the prepared transactions will attach to leases."""
+        self.expiring = 0
+        """The number of keys that the prepared transactions will give a TTL."""
+        self._watermarks: dict[TransactionId, int] = {}
         self._sizes: dict[TransactionId, int] = {}
         self._writers: SortedDict[bytes, TransactionId] = SortedDict()  # exclusive locks, by key
         self._readers: SortedDict[bytes, list[TransactionId]] = SortedDict()  # shared locks, by key
@@ -110,6 +114,35 @@ class PreparedTransactions:
                 return change.key, found
         return None
 
+    # --- Pins ---------------------------------------------------------------------------------------------------------
+
+    def watermark_of(self, transaction: TransactionId) -> int:
+        """Return the expiry watermark at a transaction's PREPARE."""
+        return self._watermarks.get(transaction, 0)
+
+    def has_pins(self, watermark_ms: int) -> bool:
+        """Return whether any transaction was prepared before the watermark reached this value."""
+        return any(self.watermark_of(each) < watermark_ms for each in self.transactions)
+
+    def pins(self, key: bytes, deadline: int) -> bool:
+        """Return whether a key with this deadline was locked before it could expire (`madkv.state.expiry`)."""
+        if not self.transactions:
+            return False
+        holders = [each for start, before, each in self._ranges if _is_within(key, start, before)]
+        holders += self._readers.get(key, ())
+        if key in self._writers:
+            holders.append(self._writers[key])
+        return any(self.watermark_of(each) < deadline for each in holders)
+
+    def copy_before(self, watermark_ms: int) -> "PreparedTransactions":
+        """Return a copy whose `pins` stays as it is now, for deadlines up to this watermark."""
+        copy = PreparedTransactions(self.limits)
+        copy._watermarks = dict(self._watermarks)
+        for transaction, txn in self.transactions.items():
+            if self.watermark_of(transaction) < watermark_ms:
+                copy._lock(txn, 0)
+        return copy
+
     # --- Prepared transactions ----------------------------------------------------------------------------------------
 
     def is_full(self, txn: PreparedTransaction) -> bool:
@@ -122,11 +155,14 @@ class PreparedTransactions:
             or bool(ranges and len(self._ranges) + ranges > limits.ranges_max)
         )
 
-    def add(self, txn: PreparedTransaction, value: bytes) -> None:
+    def add(self, txn: PreparedTransaction, value: bytes, watermark_ms: int) -> None:
         """Store a transaction that conflicts with no lock, and lock its keys. `value` is the value of its PREPARE."""
         self._lock(txn, len(value))
         self.added()
         self._change(b"p" + txn.transaction.encode(), value)
+        if watermark_ms:
+            self._watermarks[txn.transaction] = watermark_ms
+            self._change(b"w" + txn.transaction.encode(), encode_number(watermark_ms))
 
     def _lock(self, txn: PreparedTransaction, size_bytes: int) -> None:
         transaction = txn.transaction
@@ -134,6 +170,7 @@ class PreparedTransactions:
         self._sizes[transaction] = size_bytes
         self.size_bytes += size_bytes
         self.attaching += sum(change.attaches for change in txn.changes)
+        self.expiring += sum(change.ttl_ms > 0 for change in txn.changes)
         for change in txn.changes:
             self._writers[change.key] = transaction
         for check in txn.checks:
@@ -159,7 +196,10 @@ class PreparedTransactions:
                     del self._readers[check.key]
         self.size_bytes -= self._sizes.pop(transaction)
         self.attaching -= sum(change.attaches for change in txn.changes)
+        self.expiring -= sum(change.ttl_ms > 0 for change in txn.changes)
         self._change(b"p" + transaction.encode(), None)
+        if self._watermarks.pop(transaction, 0):
+            self._change(b"w" + transaction.encode(), None)
         self.resolved.append(transaction)
         return txn
 
@@ -213,7 +253,7 @@ class PreparedTransactions:
     @staticmethod
     def is_row(key: bytes) -> bool:
         """Return whether this key in the session table belongs to a prepared transaction or commit record."""
-        return key[:1] in (b"p", b"d")
+        return key[:1] in (b"p", b"w", b"d")
 
     @staticmethod
     def of(rows: Iterable[tuple[bytes, bytes]], limits: PrepareLimits) -> "PreparedTransactions":
@@ -227,6 +267,8 @@ class PreparedTransactions:
                 if prepared.conflict(txn.checks, txn.changes) is not None:
                     raise ValueError("two prepared transactions lock the same key")
                 prepared._lock(txn, len(row))
+            elif key[:1] == b"w":
+                prepared._watermarks[TransactionId.decode(key[1:])] = decode_number(row)
             elif len(key) == 1 + _NUMBERS_BYTES:
                 prepared.commit_records[int.from_bytes(key[1:9]), int.from_bytes(key[9:])] = decode_partitions(row)
             else:

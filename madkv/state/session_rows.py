@@ -7,6 +7,7 @@ its format level (`madkv.levels`).
 
 import struct
 
+from madkv.errors import InvalidArgument, Rejected
 from madkv.limits import CLIENT_ID_BYTES
 from madkv.state.operations import Outcome
 
@@ -17,7 +18,8 @@ _RECORD_KEY = struct.Struct(">cQQ")
 _SESSION = struct.Struct(f">{CLIENT_ID_BYTES}sQQ?")
 _RECORD = struct.Struct(">BH")  # outcome kind, key length
 _TIME = struct.Struct(">Q")
-_FALSE, _TRUE, _NONE, _BYTES = range(4)
+_FALSE, _TRUE, _NONE, _BYTES, _INVALID, _REJECTED = range(6)
+_ERRORS = InvalidArgument, Rejected  # since format level 5
 
 
 def session_key(index: int) -> bytes:
@@ -59,7 +61,10 @@ def decode_session(row: bytes) -> tuple[bytes, int, int, bool]:
 
 
 def encode_record(key: bytes, outcome: Outcome) -> bytes:
-    """Encode a record's row. Errors are never recorded, nor are the outcomes of opening or closing a session."""
+    """Encode a record's row. Transient errors are never recorded, nor is the index of a session."""
+    if isinstance(outcome, _ERRORS):
+        kind = _REJECTED if isinstance(outcome, Rejected) else _INVALID
+        return _RECORD.pack(kind, len(key)) + key + str(outcome).encode()
     if isinstance(outcome, bytes):
         return _RECORD.pack(_BYTES, len(key)) + key + outcome
     assert outcome is None or isinstance(outcome, bool)
@@ -73,8 +78,10 @@ def decode_record(row: bytes) -> tuple[bytes, Outcome]:
         raise ValueError("a record's row is truncated")
     kind, key_length = _RECORD.unpack_from(row)
     key, rest = row[_RECORD.size : _RECORD.size + key_length], row[_RECORD.size + key_length :]
-    if len(key) != key_length or kind > _BYTES or (rest and kind != _BYTES):
+    if len(key) != key_length or kind > _REJECTED or (rest and kind < _BYTES):
         raise ValueError("a record's row is invalid")
+    if kind > _BYTES:
+        return key, _ERRORS[kind - _INVALID](rest.decode())
     outcomes: tuple[Outcome, ...] = (False, True, None, rest)
     return key, outcomes[kind]
 

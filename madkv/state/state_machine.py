@@ -5,8 +5,9 @@ replica and after every restart.
 """
 
 from collections.abc import Iterable, Mapping
+from typing import Any
 
-from madkv.errors import InvalidArgument, Locked, MadKVError, UnknownSession, WrongPartition
+from madkv.errors import InvalidArgument, Locked, MadKVError, Rejected, UnknownSession, WrongPartition
 from madkv.levels import (
     LEASE_LIMITS,
     LEVEL_KEY,
@@ -19,10 +20,12 @@ from madkv.levels import (
     encode_level,
 )
 from madkv.ranges import EVERYTHING, KeyRange, Ownership
-from madkv.state.executor import LOCKED, Entry, Executor, Pairs, not_owned
+from madkv.state.executor import LOCKED, Entry, Executor, not_owned
+from madkv.state.expiry import State, decode_state
 from madkv.state.leases import Leases, is_row
 from madkv.state.operations import (
     CloseSession,
+    Expire,
     OpenSession,
     Operation,
     Outcome,
@@ -33,21 +36,25 @@ from madkv.state.operations import (
     Tick,
     WriteBatch,
 )
+from madkv.state.pairs import Pairs
 from madkv.state.prepared import PreparedTransactions
 from madkv.state.session_rows import OWNERSHIP_KEY, TIME_KEY, decode_time, encode_time
 from madkv.state.sessions import Sessions
+from madkv.state.visible import BackupView, ScanView, VisiblePairs
 from madkv.state.watch_history import Change, WatchHistory
+from madkv.storage.records import EXPIRY_KEY
 from madkv.wire.transactions import Verdict, encode_verdict
+from madkv.wire.ttls import NO_TTL
 from madkv.wire.two_phase import FORGET, QUERY_STATUS, RESOLVE_COMMIT, TransactionId
-from madkv.wire.writes import COMMIT, DELETE, PUT, SWAP, Writes
+from madkv.wire.writes import COMMIT, DELETE, EXPIRE, PUT, SWAP, Writes
 
-Decoded = tuple[Sessions, Leases, PreparedTransactions, int, Ownership, int]
-"""Sessions, leases, prepared transactions, group time, ownership and format level."""
+Decoded = tuple[Sessions, Leases, PreparedTransactions, State, int, Ownership, int]
+"""Sessions, leases, prepared transactions, expiry state, group time, ownership and format level."""
 _FENCED = encode_verdict(Verdict(conflict=b""))
 """The outcome of a COMMIT that was fenced because a participant's status query arrived first."""
 _DONE = encode_verdict(Verdict())[:1]
 TICK_MS = 1000
-"""The interval at which an otherwise idle group advances its time while it has leases."""
+"""The interval at which an otherwise idle group advances its time while it has leases or keys with a TTL."""
 
 
 class StateMachine:
@@ -72,6 +79,10 @@ class StateMachine:
         """The group's leases. Read-only."""
         self.prepared = self._executor.prepared
         """The group's two-phase commit state. Read-only, and never replaced by another object."""
+        self.expiry = self._executor.expiry
+        """The deadlines of the group's keys. Read-only, and never replaced by another object."""
+        self.deadline_of = self._executor.deadline_of
+        self._visible = VisiblePairs(pairs, self._executor)
         self._ownership_changed = False
         self._first_ownership = first_ownership
         self.ownership = first_ownership
@@ -124,6 +135,9 @@ class StateMachine:
             return None
         if isinstance(operation, Tick):
             return None
+        if isinstance(operation, Expire):
+            self._executor.sweep(operation.watermark_ms, operation.deletions, self._entry)
+            return None
         if isinstance(operation, Settle):
             answers = bytes([self._settle(*step) for step in operation.steps])
             self._executor.after_resolution(self._entry)
@@ -156,9 +170,37 @@ class StateMachine:
 
     @property
     def tick_due_ms(self) -> int | None:
-        """The group time at which another entry is needed to expire leases; None if there are no leases."""
+        """The group time at which another entry is needed; None if nothing depends on the time.
+
+        A new leader resumes from the last entry's time, so a long TTL needs regular entries too.
+        """
         next_expiry_ms = self.leases.next_expiry_ms
-        return None if next_expiry_ms is None else min(next_expiry_ms, self.time_ms + TICK_MS)
+        if next_expiry_ms is None:
+            return self.time_ms + TICK_MS if self.expiry.count else None
+        return min(next_expiry_ms, self.time_ms + TICK_MS)
+
+    @property
+    def visible(self) -> Any:
+        """The pairs for readers, without hidden keys. Valid until the next entry is applied."""
+        return self._visible if self.expiry.has_hidden else self._pairs
+
+    def read_view(self) -> BackupView:
+        """Open a view of all visible pairs on disk and their deadlines. Close it soon."""
+        return BackupView(self._pairs, self._executor)
+
+    def scan_view(self, start: bytes, end: bytes) -> ScanView:
+        """Open a view of the visible pairs in memory with start <= key <= end, and their deadlines."""
+        return self._visible.read_view(start, end)
+
+    @property
+    def expiring_keys(self) -> int:
+        """The number of keys with a TTL, including those that have expired and await their deletion."""
+        return self._executor.expiring_keys
+
+    @property
+    def expiring_keys_max(self) -> int:
+        """The limit on `expiring_keys` at the group's format level."""
+        return self._executor.expiring_keys_max
 
     def _set_level(self, level: int) -> None:
         self.level = level
@@ -181,10 +223,14 @@ class StateMachine:
         return self._sessions.recorded(writes)
 
     def take_changes(self) -> dict[bytes, bytes | None]:
-        """Return the rows changed since the last call, excluding pairs. A deleted row has the value None."""
+        """Return the rows changed since the last call, excluding pairs. A deleted row has the value None.
+
+        This freezes the overlay of the expiry indexes: thaw the pairs once the rows are stored.
+        """
         rows = self._sessions.take_changes()
         rows.update(self.leases.take_changes())
         rows.update(self.prepared.take_changes())
+        rows.update(self.expiry.take_changes())
         rows[TIME_KEY] = encode_time(self.time_ms)
         if self._ownership_changed:
             rows[OWNERSHIP_KEY] = self.ownership.encode()
@@ -195,11 +241,11 @@ class StateMachine:
 
     def has_changed(self, rows: int, size_bytes: int) -> bool:
         """Return whether `take_changes` would return about `rows` rows or `size_bytes` bytes, or more."""
-        prepared = self.prepared
+        prepared, index = self.prepared, self._pairs.index
         return (
             self._sessions.has_changed(rows, size_bytes)
-            or len(self.leases.changed_rows) + len(prepared.changed_rows) >= rows
-            or prepared.changed_bytes >= size_bytes
+            or len(self.leases.changed_rows) + len(prepared.changed_rows) + index.waiting_pairs >= rows
+            or prepared.changed_bytes + index.waiting_bytes >= size_bytes
         )
 
     def decode_rows(self, rows: Iterable[tuple[bytes, bytes]]) -> Decoded:
@@ -212,19 +258,22 @@ class StateMachine:
         level = decode_level(table.pop(LEVEL_KEY, None))
         time_ms = 0 if time_row is None else decode_time(time_row)
         ownership = self._first_ownership if ownership_row is None else Ownership.decode(ownership_row)
+        expiry = decode_state(table.pop(EXPIRY_KEY, None))
         leases = Leases.of([(key, table.pop(key)) for key in list(filter(is_row, table))])
         prepared_txns = [(key, table.pop(key)) for key in list(filter(PreparedTransactions.is_row, table))]
         sessions = Sessions.of(table.items(), self._session_limits[level])
-        return sessions, leases, PreparedTransactions.of(prepared_txns, self.prepared.limits), time_ms, ownership, level
+        prepared = PreparedTransactions.of(prepared_txns, self.prepared.limits)
+        return sessions, leases, prepared, expiry, time_ms, ownership, level
 
     def restore(self, decoded: Decoded, last_applied: int) -> None:
         """Install a decoded state. The pairs must already reflect `last_applied`."""
-        self._sessions, self.leases, prepared_txns, self.time_ms, self.ownership, level = decoded
+        self._sessions, self.leases, prepared_txns, expiry, self.time_ms, self.ownership, level = decoded
         self._executor.leases = self.leases
         self.prepared.adopt(prepared_txns)
         self._set_level(level)
         self._ownership_changed = False
         self.last_applied = last_applied
+        self.expiry.restore(expiry)
         self.history.clear(last_applied)
 
     def _execute_owned(self, writes: Writes) -> list[Outcome]:
@@ -251,7 +300,7 @@ class StateMachine:
         """Execute the writes, answering retries from their records."""
         sessions, pairs, now_ms, changed = self._sessions, self._pairs, self.time_ms, self._changed
         leases, prepared_txns = self.leases, self.prepared.transactions
-        attached = leases.attached
+        attached, expiry = leases.attached, self.expiry
         session = sessions.admit(writes, now_ms) if writes.session else None
         if isinstance(session, UnknownSession):
             return [session] * len(writes.writes)
@@ -272,6 +321,8 @@ class StateMachine:
                 continue
             if attached and kind <= DELETE:
                 leases.detach(key)
+            if expiry.count and kind <= DELETE:
+                expiry.replace(key, NO_TTL, changed)
             outcome: Outcome
             if kind == PUT:
                 outcome = pairs.exists(key)
@@ -287,13 +338,21 @@ class StateMachine:
                     changed.append((key, None))
             else:
                 outcome = self._executor.execute(kind, key, value, self._entry, (writes.session, sequence))
-                if isinstance(outcome, MadKVError):  # It did not execute, so the client may retry it.
-                    outcomes.append(outcome)
+                if isinstance(outcome, MadKVError) and not _is_recorded(kind, outcome):
+                    outcomes.append(outcome)  # It did not execute, so the client may retry it.
                     continue
             if session is not None:
                 sessions.record(writes.session, session, sequence, key, outcome)
             outcomes.append(outcome)
         return outcomes
+
+
+def _is_recorded(kind: int, error: MadKVError) -> bool:
+    """Return whether this is a final error of format level 5.
+
+    The client reports the write as not executed, so a delayed copy of it must fail too.
+    """
+    return isinstance(error, Rejected) or (kind == EXPIRE and isinstance(error, InvalidArgument))
 
 
 def _key_mismatch(sequence: int) -> InvalidArgument:

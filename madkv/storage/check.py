@@ -102,8 +102,8 @@ class RowChecker(Protocol):
     sessions: int
     """Number of sessions seen so far."""
 
-    def add(self, key: bytes, row: bytes) -> None:
-        """Check the next row."""
+    def add(self, key: bytes, row: bytes) -> bytes | None:
+        """Check the next row. Return a key that must have a pair, if the row names one."""
 
     def finish(self, applied_index: int) -> None:
         """Check the rows for mutual consistency as of this log index."""
@@ -410,7 +410,8 @@ class _TableChecker:
                 is_complete = False
             elif rows is not None:
                 try:
-                    rows.add(key, unseal(key, record))
+                    if (named := rows.add(key, unseal(key, record))) is not None:
+                        self._check_pair(f"pairs.{meta.generation}", named)
                 except ValueError as error:
                     report.damaged(f"{name}: a row cannot be read", f"{key_text(key)}: {error}")
                     is_complete = False
@@ -422,6 +423,16 @@ class _TableChecker:
                 rows.finish(meta.applied_index)
             except ValueError as error:
                 report.damaged(f"{name}: rows contradict each other: {error}")
+
+    def _check_pair(self, name: str, key: bytes) -> None:
+        if name not in self._tables:
+            return
+        try:
+            with self._env.begin() as txn:
+                if not txn.cursor(db=self._tables[name]).set_key(key):
+                    self._report.damaged(f"{name}: a key with a TTL is missing", key_text(key))
+        except lmdb.Error as error:  # Reading the table itself reports the damage.
+            _raise_if_system_error(error)
 
 
 def _raise_if_system_error(error: Exception) -> None:

@@ -14,8 +14,10 @@ Tables: `meta` holds the hard state, `Meta` and the directory's identity; `log.N
 flipping the number in `Meta`. The log has a separate generation, since it may outlive a snapshot installation.
 """
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Generator, Iterator
+from contextlib import closing, contextmanager
+from functools import partial
+from itertools import takewhile
 from typing import Any, TypeVar
 from zlib import crc32
 
@@ -32,9 +34,11 @@ from madkv.storage.data_file import SIZE_CHECK_BYTES, DataFile, StoreFailed, roo
 from madkv.storage.directory import DATA_FILE, IDENTITY_FILE, Directory, Identity, write_durably
 from madkv.storage.environment import MANAGER_MAP_BYTES, Unavailable, is_system_error
 from madkv.storage.files import length
-from madkv.storage.overlay import Changed, Walk
+from madkv.storage.overlay import Changed, Lookup, Walk
 from madkv.storage.records import (
     CHECKSUM_BYTES,
+    EXPIRY_KEY,
+    INDEX_START,
     Damaged,
     Meta,
     decode_entry,
@@ -223,14 +227,40 @@ class DurableStorage(StoredState):
         return self._records(txn, self._pairs_table), txn.abort
 
     def sessions(self) -> list[tuple[bytes, bytes]]:
-        """Return the whole sessions table, for start-up. Raises Damaged."""
+        """Return the sessions table without the expiry indexes, for start-up. Raises Damaged."""
         return self._sessions_in(self._sessions_table)
 
     def _sessions_in(self, table: Any) -> list[tuple[bytes, bytes]]:
-        with self._env.begin() as txn:
-            return list(self._records(txn, table))
+        with self._env.begin() as txn, closing(self._records(txn, table)) as records:
+            rows = list(takewhile(lambda row: row[0] < INDEX_START, records))
+            index_rows = 2 * int.from_bytes(rows[-1][1][:8]) if rows and rows[-1][0] == EXPIRY_KEY else 0
+            self._check_count(txn, table, len(rows) + index_rows)
+        return rows
 
-    def _records(self, txn: Any, table: Any) -> Iterator[tuple[bytes, bytes]]:
+    def row(self, key: bytes) -> bytes | None:
+        """Return a row of the sessions table, or None. Raises Damaged."""
+        return self._row(self._read(), self._sessions_table, key)
+
+    def open_rows(self) -> Lookup:
+        """Like `open_pairs`, for lookups in the sessions table."""
+        txn = self._env.begin()
+        return partial(self._row, txn, self._sessions_table), txn.abort
+
+    def _row(self, txn: Any, table: Any, key: bytes) -> bytes | None:
+        try:
+            record = txn.get(key, db=table)
+            return None if record is None else unseal(key, record)
+        except (lmdb.Error, Damaged):
+            with self._reading():
+                raise
+
+    def rows(self, start: bytes) -> Generator[tuple[bytes, bytes], None, None]:
+        """Yield the rows of the sessions table from `start` on. Valid until `release_reader`. Raises Damaged."""
+        with self._reading(), self._read().cursor(db=self._sessions_table) as cursor:
+            for key, record in cursor.iternext() if cursor.set_range(start) else ():
+                yield key, unseal(key, record)
+
+    def _records(self, txn: Any, table: Any) -> Generator[tuple[bytes, bytes], None, None]:
         """Yield all records of a table. Raises Damaged.
 
         Finding fewer records than LMDB's count is also treated as damage, because branch pages have no checksums.
@@ -240,6 +270,9 @@ class DurableStorage(StoredState):
             for key, record in cursor:
                 count += 1
                 yield key, unseal(key, record)
+        self._check_count(txn, table, count)
+
+    def _check_count(self, txn: Any, table: Any, count: int) -> None:
         if count != txn.stat(table)["entries"]:
             raise Damaged(f"{self._path} is damaged: a table has lost records")
 
@@ -379,7 +412,7 @@ class DurableStorage(StoredState):
     def install(self, head: SnapshotHead) -> list[tuple[bytes, bytes]]:
         """Activate the staged snapshot, switching tables, log and metadata atomically. Call `installed` next.
 
-        Return the whole sessions table; it may be large, so it is read here, off the reactor thread. If the log
+        Return what `sessions` will; it may be large, so it is read here, off the reactor thread. If the log
         contains the snapshot's last entry, later entries are retained, since they may have been acknowledged (section
         7).
         """

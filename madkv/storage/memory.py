@@ -9,11 +9,13 @@ no open view needs are dropped. If the undo log exceeds its limit, the store clo
 
 from collections import deque
 from collections.abc import Generator, Iterable, Iterator
+from functools import cached_property
 
 from sortedcontainers import SortedDict, SortedList
 
 from madkv.errors import ScanExpired
 from madkv.limits import SCAN_PAGE_BYTES, SCAN_PAGE_KEYS_WALKED, SCAN_PAGE_PAIRS, SCAN_UNDO_BYTES_MAX
+from madkv.storage.overlay import Lookup
 
 Pair = tuple[bytes, bytes]
 
@@ -56,8 +58,7 @@ class ReadView:
 
     def page(self, bytes_max: int = SCAN_PAGE_BYTES, pairs_max: int = SCAN_PAGE_PAIRS) -> list[Pair]:
         """Return the next page. Raises ScanExpired if the store has closed this view to free memory."""
-        if not self.open:
-            raise ScanExpired("this scan was cancelled to free memory; scan again")
+        self._check_open()
         if self.done:
             return []
         walk = self._store._walk(self._next, self._end, self._inclusive, self.version)
@@ -67,6 +68,15 @@ class ReadView:
         else:
             self._next, self._inclusive = last, False
         return pairs
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the value of any key as of this view, or None. Raises ScanExpired like `page`."""
+        self._check_open()
+        return self._store._value_at(key, self.version)
+
+    def _check_open(self) -> None:
+        if not self.open:
+            raise ScanExpired("this scan was cancelled to free memory; scan again")
 
     def close(self) -> None:
         """Release this view's undo records. Idempotent."""
@@ -93,6 +103,16 @@ class MemoryStore:
 
     def __len__(self) -> int:
         return len(self._live)
+
+    @cached_property
+    def index(self) -> "MemoryStore":
+        """The rows of the expiry indexes."""
+        return MemoryStore(self._undo_bytes_max)
+
+    def open_index(self) -> Lookup:
+        """Like `read_view`, for lookups in the index."""
+        view = self.index.read_view(b"", b"")
+        return view.get, view.close
 
     def count(self, start: bytes, end: bytes) -> int:
         """Return the number of keys from `start` to `end` inclusive."""
@@ -206,12 +226,14 @@ class MemoryStore:
                 yield key, live[key]
             return
         for key in _merged(self._keys.irange(start, end, bounds), replaced.irange(start, end, bounds)):
-            value = live.get(key)
-            for undo_version, old in replaced.get(key, ()):
-                if undo_version > version:
-                    value = old
-                    break
-            yield key, value
+            yield key, self._value_at(key, version)
+
+    def _value_at(self, key: bytes, version: int) -> bytes | None:
+        records: Iterable[tuple[int, bytes | None]] = self._replaced.get(key, ())
+        for undo_version, old in records:
+            if undo_version > version:
+                return old
+        return self._live.get(key)
 
 
 def _merged(left: Iterator[bytes], right: Iterator[bytes]) -> Iterator[bytes]:

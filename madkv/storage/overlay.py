@@ -5,11 +5,14 @@ Periodically, one LMDB commit flushes the whole overlay. `freeze` sets the overl
 new one, and `thaw` drops it once the commit has finished. A read therefore consults three layers, newest first: the
 active overlay, the frozen overlay and the store. It must not skip the frozen one, since a reader cannot tell whether
 its LMDB transaction already includes the flush.
+
+The rows of the expiry indexes have an overlay of their own, which is flushed in the same commits.
 """
 
 from bisect import bisect_left, insort
 from collections.abc import Callable, Container, Generator, Iterator
-from itertools import islice
+from contextlib import closing
+from itertools import islice, takewhile
 from typing import Protocol
 
 from madkv.storage.batch import Table
@@ -27,10 +30,12 @@ Walk = Generator[tuple[bytes, bytes | None], None, None]
 """Keys in order, with their values. A value is None if the key is deleted, or if an overlay supersedes it."""
 Changed = tuple[Container[bytes], Container[bytes]]
 """The keys of each of the two overlays."""
+Lookup = tuple[Callable[[bytes], bytes | None], Callable[[], None]]
+"""A function that returns the value of a key as of one moment, and a function that releases that moment."""
 
 
-class PairStore(Protocol):
-    """The store beneath the overlays."""
+class StoredTable(Protocol):
+    """The table beneath an overlay."""
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key, or None."""
@@ -44,11 +49,42 @@ class PairStore(Protocol):
         The values of `changed` keys are not read, and are yielded as None.
         """
 
+
+class PairStore(StoredTable, Protocol):
+    """The store beneath the overlays: its pairs, and the rows of its expiry indexes."""
+
+    def row(self, key: bytes) -> bytes | None:
+        """Return a row of the sessions table, or None."""
+
+    def rows(self, start: bytes) -> Generator[tuple[bytes, bytes], None, None]:
+        """Yield the rows of the sessions table from `start` on, in key order."""
+
+    def open_rows(self) -> Lookup:
+        """Like `open_pairs`, for lookups in the sessions table."""
+
     def open_pairs(self) -> tuple[Iterator[tuple[bytes, bytes]], Callable[[], None]]:
         """Return all current pairs in key order, and a function that closes the read transaction.
 
         Later commits do not affect the pairs. Any thread may read them until the transaction is closed.
         """
+
+
+class _StoredIndex:
+    """The rows of a store's expiry indexes, as a StoredTable."""
+
+    def __init__(self, store: PairStore) -> None:
+        self._store = store
+
+    def get(self, key: bytes) -> bytes | None:
+        return self._store.row(key)
+
+    def exists(self, key: bytes) -> bool:
+        return self._store.row(key) is not None
+
+    def walk(self, start: bytes, before: bytes | None, reverse: bool, changed: Changed) -> Walk:
+        assert before is not None and not reverse
+        with closing(self._store.rows(start)) as rows:
+            yield from takewhile(lambda row: row[0] < before, rows)
 
 
 class _Overlay:
@@ -87,10 +123,10 @@ class _Overlay:
         return map(keys.__getitem__, reversed(places) if reverse else places)
 
 
-class OverlaidPairs:
-    """The pairs as of the last applied operation: the store's pairs, overlaid with the unflushed changes."""
+class OverlaidTable:
+    """A table as of the last applied operation: its stored keys, overlaid with the unflushed changes."""
 
-    def __init__(self, store: PairStore) -> None:
+    def __init__(self, store: StoredTable) -> None:
         self._store = store
         self._filling = _Overlay()
         self._frozen = _Overlay()
@@ -195,9 +231,9 @@ class OverlaidPairs:
         """Return the pairs with start <= key < before in key order. Nothing may be applied during the iteration."""
         return ((key, value) for key, value in self.walk(start, before) if value is not None)
 
-    def read_view(self) -> "OverlayReadView":
-        """Open a point-in-time view of all pairs. Close it soon: until then LMDB cannot reuse free pages."""
-        return OverlayReadView(*self._store.open_pairs(), {**self._frozen.values, **self._filling.values})
+    def unflushed(self) -> Table:
+        """Return a copy of the changes that the store may not have yet."""
+        return {**self._frozen.values, **self._filling.values}
 
     def freeze(self) -> Table:
         """Return all changes since the last call, for a flush that starts now. Call `thaw` before freezing again."""
@@ -215,6 +251,36 @@ class OverlaidPairs:
         self._filling, self._frozen = _Overlay(), _Overlay()
         self.waiting_bytes = 0
         self._empty = EmptyRanges()
+
+
+class OverlaidPairs(OverlaidTable):
+    """The pairs as of the last applied operation, and their expiry indexes."""
+
+    _store: PairStore
+
+    def __init__(self, store: PairStore) -> None:
+        super().__init__(store)
+        self.index = OverlaidTable(_StoredIndex(store))
+        """The rows of the expiry indexes. The state machine freezes them together with its other rows."""
+
+    def read_view(self) -> "OverlayReadView":
+        """Open a point-in-time view of all pairs. Close it soon: until then LMDB cannot reuse free pages."""
+        return OverlayReadView(*self._store.open_pairs(), self.unflushed())
+
+    def open_index(self) -> Lookup:
+        """Like `read_view`, for lookups in the index."""
+        changes, (stored, close) = self.index.unflushed(), self._store.open_rows()
+        return (lambda key: changes[key] if key in changes else stored(key)), close
+
+    def thaw(self) -> None:
+        """Drop the frozen changes of the pairs and of the index."""
+        super().thaw()
+        self.index.thaw()
+
+    def forget(self) -> None:
+        """Drop all changes of the pairs and of the index."""
+        super().forget()
+        self.index.forget()
 
 
 class OverlayReadView:

@@ -22,6 +22,11 @@ _HARD_STATE = struct.Struct(">QBH")  # term, 1 if a vote was cast, the replica v
 # Snapshot index and term, applied index, generation, log generation, length of the first configuration.
 _META = struct.Struct(">QQQBBH")
 
+EXPIRY_KEY, INDEX_START = b"~", b"~d"
+"""The keys in the sessions table of the expiry state, and of the first row of the expiry indexes, which are last in the
+table (`madkv.state.expiry`). The state starts with a count (8 bytes) that is half the number of index rows.
+"""
+
 
 class Damaged(MadKVError):
     """The data on disk is not what MadKV wrote."""

@@ -2,8 +2,8 @@
 
 from typing import Any
 
-from madkv.levels import LATEST
-from madkv.state.operations import Operation, RaiseLevel, Tick
+from madkv.levels import EXPIRY_LEVEL, LATEST
+from madkv.state.operations import Expire, Operation, RaiseLevel, Tick
 from madkv.state.state_machine import StateMachine
 from madkv.storage.memory import MemoryStore
 from madkv.wire.transactions import (
@@ -37,7 +37,7 @@ class Machine:
         return only(self.machine.apply(self.machine.last_applied + 1, self.now_ms, operation))
 
     def pairs(self) -> dict[bytes, bytes]:
-        return dict(self.store.pairs(b"", None))
+        return dict(self.machine.visible.pairs(b"", None))
 
     def transact(self, checks: Checks, *changes: Change, session: int = 0, sequence: int = 0) -> Verdict:
         value = encode_transaction(checks, changes)
@@ -61,9 +61,9 @@ class Machine:
         return decode_deleted(self.apply(entry(DELETE_RANGE, start, encode_range_delete(before, limit))))
 
     def pass_ms(self, milliseconds: int) -> None:
-        """Advance the clock, and apply a Tick that carries the new time."""
+        """Advance the clock, and apply an entry that carries the new time and lets keys expire."""
         self.now_ms += milliseconds
-        self.apply(Tick())
+        self.apply(Expire(self.now_ms) if self.machine.level >= EXPIRY_LEVEL else Tick())
 
     def restart(self) -> None:
         """Rebuild the state from its rows, as a restart or a snapshot does."""

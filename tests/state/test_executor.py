@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from madkv.errors import Busy, InvalidArgument, WrongPartition
-from madkv.levels import LeaseLimits
+from madkv.errors import Busy, InvalidArgument, Rejected, WrongPartition
+from madkv.levels import LATEST, LeaseLimits
 from madkv.ranges import KeyRange, Ownership
 from madkv.state.operations import OpenSession, Operation, Own, RaiseLevel, WriteBatch
 from madkv.state.state_machine import TICK_MS, StateMachine
@@ -48,15 +48,16 @@ LIMITS = LeaseLimits(
     leases_max=3,
     bound_keys_max=4,
     expiring_keys_max=2,
+    indexed_keys_max=2,
     pairs_deleted_max=3,
     bytes_deleted_max=100,
     bytes_read_max=200,
 )
 
 
-def filled() -> Machine:
+def filled(level: int = LATEST) -> Machine:
     """Return a state machine that holds the keys a, b, c and d."""
-    group = Machine(lease_limits=LIMITS)
+    group = Machine(level, lease_limits=LIMITS)
     for key in (b"a", b"b", b"c", b"d"):
         group.apply(entry(PUT, key, b"1"))
     return group
@@ -219,8 +220,10 @@ def put_for(seconds: int, key: bytes, value: bytes = b"1") -> Operation:
     return entry(PUT_FOR, key, encode_expiring(value, 1000 * seconds))
 
 
-def test_a_key_expires_after_its_ttl(group: Machine) -> None:
+@pytest.mark.parametrize("level", [4, 5])
+def test_a_key_expires_after_its_ttl(level: int) -> None:
     """The key expires exactly once, at most half a second late, even across a restart."""
+    group = filled(level)
     group.now_ms = 1_300
     assert [group.apply(put_for(10, key)) for key in (b"a", b"k")] == [True, False]
     group.restart()
@@ -234,7 +237,9 @@ def test_a_key_expires_after_its_ttl(group: Machine) -> None:
     assert group.rows.keys() & {b"b", b"g"} == set()
 
 
-def test_every_write_but_add_replaces_the_ttl(group: Machine) -> None:
+@pytest.mark.parametrize("level", [4, 5])
+def test_every_write_but_add_replaces_the_ttl(level: int) -> None:
+    group = filled(level)
     keeps = {
         b"a": entry(PUT, b"a", b"1"),
         b"b": entry(TRANSACT, b"b", encode_transaction(Checks(), [Change(b"b", b"1")])),
@@ -257,12 +262,14 @@ def test_a_counter_can_expire(group: Machine) -> None:
     assert b"n" not in group.pairs()
 
 
-def test_keys_with_a_ttl_have_a_separate_limit(group: Machine) -> None:
+@pytest.mark.parametrize(("level", "error"), [(4, Busy), (5, Rejected)])
+def test_keys_with_a_ttl_have_a_separate_limit(level: int, error: type) -> None:
     """Otherwise a cache could prevent all clients from acquiring locks."""
+    group = filled(level)
     for key in (b"k", b"l", b"k"):
         assert group.apply(put_for(10, key)) in (True, False)
     refused = [group.apply(put_for(10, b"m")), group.apply(entry(ADD, b"m", encode_addition(1, 5_000)))]
-    assert [type(each) for each in refused] == [Busy, Busy]
+    assert [type(each) for each in refused] == [error, error]
     assert b"m" not in group.pairs()
     leases = [group.grant() for _ in range(3)]
     for key in (b"a", b"b", b"c", b"k"):
@@ -271,7 +278,8 @@ def test_keys_with_a_ttl_have_a_separate_limit(group: Machine) -> None:
     assert len(group.machine.leases) == 3
 
 
-def test_clients_cannot_use_an_ownerless_lease(group: Machine) -> None:
+def test_clients_cannot_use_an_ownerless_lease() -> None:
+    group = filled(4)
     group.apply(put_for(10, b"k"))
     (number,) = group.machine.leases._leases
     assert not group.renew(number)

@@ -4,7 +4,7 @@ A `FakeDisk` holds the data that survives a crash, and `FakeStorage(disk, ...)` 
 and `install` are durable immediately. A partially received snapshot is discarded on opening, as in the real store.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from types import SimpleNamespace
 
 from sortedcontainers import SortedDict
@@ -14,8 +14,8 @@ from madkv.levels import LEVEL_KEY, decode_level
 from madkv.raft.configuration import Configuration
 from madkv.raft.messages import Entry, HardState
 from madkv.storage.batch import Batch, Table
-from madkv.storage.overlay import Changed, Walk
-from madkv.storage.records import Damaged, Meta
+from madkv.storage.overlay import Changed, Lookup, Walk
+from madkv.storage.records import INDEX_START, Damaged, Meta
 from madkv.storage.snapshot import PAIRS, SESSIONS, SnapshotHead, SnapshotReader, records_of
 from madkv.storage.state import StoredState
 
@@ -108,8 +108,22 @@ class FakeStorage(StoredState):
         return iter(list(self._tables[PAIRS].items())), lambda: None
 
     def sessions(self) -> list[tuple[bytes, bytes]]:
-        """Return the whole sessions table, which a replica loads at start-up."""
-        return list(self._tables[SESSIONS].items())
+        """Return the sessions table without the expiry indexes, which a replica loads at start-up."""
+        return _loaded(self._tables[SESSIONS])
+
+    def row(self, key: bytes) -> bytes | None:
+        """Return a row of the sessions table, or None."""
+        row: bytes | None = self._tables[SESSIONS].get(key)
+        return row
+
+    def rows(self, start: bytes) -> Generator[tuple[bytes, bytes], None, None]:
+        """Yield the rows of the sessions table from `start` on."""
+        table = self._tables[SESSIONS]
+        return ((key, table[key]) for key in table.irange(start))
+
+    def open_rows(self) -> Lookup:
+        """Return a lookup in a copy of the sessions table, and a no-op close function."""
+        return dict(self._tables[SESSIONS]).get, lambda: None
 
     def release_reader(self) -> None:
         """Do nothing: there is no read transaction to release."""
@@ -167,12 +181,16 @@ class FakeStorage(StoredState):
         self._disk.meta = self._meta_with(head)
         kept = self._disk.log[head.last_index - self.snapshot_index :] if self._keeps_log(head) else []
         self._disk.log, self._disk.tables = kept, self._staged
-        return list(self._staged[SESSIONS].items())
+        return _loaded(self._staged[SESSIONS])
 
     def installed(self, head: SnapshotHead) -> None:
         """Make the installed snapshot visible."""
         super().installed(head)
         self._log, self._tables = self._disk.log, self._disk.tables
+
+
+def _loaded(sessions: SortedDict) -> list[tuple[bytes, bytes]]:
+    return [(key, row) for key, row in sessions.items() if key < INDEX_START]
 
 
 def _change(table: SortedDict, changes: Table) -> None:
