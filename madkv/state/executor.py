@@ -295,7 +295,7 @@ class Executor:
         Such a key vanishes when the earlier transaction that pins it is resolved, so no later one can lock it.
         """
         expiry = self.expiry
-        if not expiry.count or not self.prepared.has_pins(expiry.watermark_ms):
+        if not expiry.count or expiry.lowest_watermark_ms == expiry.watermark_ms:
             return None
         for check in checks:
             keys = [key for key, _ in self._stored_in(check)] if check.is_range else [check.key]

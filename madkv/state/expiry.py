@@ -67,13 +67,18 @@ class Expiry:
         """Return whether a key is hidden or overdue."""
         return NO_TTL < self.stored_deadline(key) <= self.watermark_ms
 
-    def upcoming(self, watermark_ms: int) -> Generator[tuple[int, bytes], None, None]:
-        """Yield the deadlines and keys that an advance to `watermark_ms` would pass, in deadline order.
+    @property
+    def lowest_watermark_ms(self) -> int:
+        """The time up to which no key is overdue: every key with such a deadline is hidden or deleted."""
+        return min(map(self._prepared.watermark_of, self._prepared.transactions), default=self.watermark_ms)
 
-        Nothing may be applied until the generator is closed.
+    def upcoming(self, until_ms: int, after_ms: int) -> Generator[tuple[int, bytes], None, None]:
+        """Yield the deadlines and keys with after_ms < deadline <= until_ms, in the order in which sweeps visit them.
+
+        Overdue keys may be missing. Nothing may be applied until the generator is closed.
         """
-        start = max(self._cursor, _after(self.watermark_ms))
-        with closing(self._index.pairs(start, max(start, _after(watermark_ms)))) as rows:
+        start = max(self._cursor, _after(after_ms))
+        with closing(self._index.pairs(start, max(start, _after(until_ms)))) as rows:
             for row_key, row in rows:
                 yield _deadline_of(row_key), row or row_key[_NAME_AT:]
 
@@ -223,7 +228,7 @@ def _name_of(key: bytes) -> bytes:
 
 def _after(deadline: int) -> bytes:
     """Return a bound between the rows up to this deadline and those of later ones."""
-    return _BY_DEADLINE + (deadline + 1).to_bytes(8)
+    return _BY_DEADLINE + min(deadline + 1, 2**64 - 1).to_bytes(8)
 
 
 def _deadline_of(row_key: bytes) -> int:

@@ -120,10 +120,6 @@ class PreparedTransactions:
         """Return the expiry watermark at a transaction's PREPARE."""
         return self._watermarks.get(transaction, 0)
 
-    def has_pins(self, watermark_ms: int) -> bool:
-        """Return whether any transaction was prepared before the watermark reached this value."""
-        return any(self.watermark_of(each) < watermark_ms for each in self.transactions)
-
     def pins(self, key: bytes, deadline: int) -> bool:
         """Return whether a key with this deadline was locked before it could expire (`madkv.state.expiry`)."""
         if not self.transactions:

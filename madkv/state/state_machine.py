@@ -184,9 +184,9 @@ class StateMachine:
         """The pairs for readers, without hidden keys. Valid until the next entry is applied."""
         return self._visible if self.expiry.has_hidden else self._pairs
 
-    def read_view(self) -> BackupView:
-        """Open a view of all visible pairs on disk and their deadlines. Close it soon."""
-        return BackupView(self._pairs, self._executor)
+    def read_view(self, start: bytes = b"") -> BackupView:
+        """Open a view of the visible pairs on disk from `start` on, and their deadlines. Close it soon."""
+        return BackupView(self._pairs, self._executor, start)
 
     def scan_view(self, start: bytes, end: bytes) -> ScanView:
         """Open a view of the visible pairs in memory with start <= key <= end, and their deadlines."""

@@ -96,10 +96,10 @@ class ScanView(_View):
 
 
 class BackupView(_View):
-    """All pairs on disk as of one applied entry. Use it on one thread at a time, and finish before calling `close`."""
+    """The pairs on disk as of one applied entry. Use it on one thread at a time, and finish before calling `close`."""
 
-    def __init__(self, pairs: Any, executor: Executor) -> None:
-        super().__init__(pairs, executor, pairs.read_view())
+    def __init__(self, pairs: Any, executor: Executor, start: bytes) -> None:
+        super().__init__(pairs, executor, pairs.read_view(start))
         self._attached = executor.leases.deadlines()
 
     def __iter__(self) -> Iterator[Walked]:

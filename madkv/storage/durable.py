@@ -216,15 +216,15 @@ class DurableStorage(StoredState):
         pages = sum(stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"] for stat in stats)
         return int(pages * self.file.page_bytes)
 
-    def open_pairs(self) -> tuple[Iterator[tuple[bytes, bytes]], Callable[[], None]]:
-        """Return all pairs as of `applied_index` or later, and a function that closes the read transaction.
+    def open_pairs(self, start: bytes = b"") -> tuple[Iterator[tuple[bytes, bytes]], Callable[[], None]]:
+        """Return the pairs from `start` on as of `applied_index` or later, and a function that closes the transaction.
 
         Close the transaction promptly. The pairs come from the tables that the reactor thread uses, since the overlay
         is relative to those. If a snapshot has just replaced these tables and `installed` is still pending, this
         transaction can still read them.
         """
         txn = self._env.begin()
-        return self._records(txn, self._pairs_table), txn.abort
+        return self._records(txn, self._pairs_table, start), txn.abort
 
     def sessions(self) -> list[tuple[bytes, bytes]]:
         """Return the sessions table without the expiry indexes, for start-up. Raises Damaged."""
@@ -256,21 +256,20 @@ class DurableStorage(StoredState):
 
     def rows(self, start: bytes) -> Generator[tuple[bytes, bytes], None, None]:
         """Yield the rows of the sessions table from `start` on. Valid until `release_reader`. Raises Damaged."""
-        with self._reading(), self._read().cursor(db=self._sessions_table) as cursor:
-            for key, record in cursor.iternext() if cursor.set_range(start) else ():
-                yield key, unseal(key, record)
+        return self._records(self._read(), self._sessions_table, start)
 
-    def _records(self, txn: Any, table: Any) -> Generator[tuple[bytes, bytes], None, None]:
-        """Yield all records of a table. Raises Damaged.
+    def _records(self, txn: Any, table: Any, start: bytes = b"") -> Generator[tuple[bytes, bytes], None, None]:
+        """Yield the records of a table from `start` on. Raises Damaged.
 
-        Finding fewer records than LMDB's count is also treated as damage, because branch pages have no checksums.
+        A whole table with fewer records than LMDB's count is also damaged, because branch pages have no checksums.
         """
         count = 0
         with self._reading(), txn.cursor(db=table) as cursor:
-            for key, record in cursor:
+            for key, record in cursor if not start or cursor.set_range(start) else ():
                 count += 1
                 yield key, unseal(key, record)
-        self._check_count(txn, table, count)
+        if not start:
+            self._check_count(txn, table, count)
 
     def _check_count(self, txn: Any, table: Any, count: int) -> None:
         if count != txn.stat(table)["entries"]:

@@ -62,8 +62,8 @@ class PairStore(StoredTable, Protocol):
     def open_rows(self) -> Lookup:
         """Like `open_pairs`, for lookups in the sessions table."""
 
-    def open_pairs(self) -> tuple[Iterator[tuple[bytes, bytes]], Callable[[], None]]:
-        """Return all current pairs in key order, and a function that closes the read transaction.
+    def open_pairs(self, start: bytes) -> tuple[Iterator[tuple[bytes, bytes]], Callable[[], None]]:
+        """Return the current pairs from `start` on in key order, and a function that closes the read transaction.
 
         Later commits do not affect the pairs. Any thread may read them until the transaction is closed.
         """
@@ -231,9 +231,10 @@ class OverlaidTable:
         """Return the pairs with start <= key < before in key order. Nothing may be applied during the iteration."""
         return ((key, value) for key, value in self.walk(start, before) if value is not None)
 
-    def unflushed(self) -> Table:
-        """Return a copy of the changes that the store may not have yet."""
-        return {**self._frozen.values, **self._filling.values}
+    def unflushed(self, start: bytes = b"") -> Table:
+        """Return a copy of the changes from `start` on that the store may not have yet."""
+        changes = {**self._frozen.values, **self._filling.values}
+        return {key: value for key, value in changes.items() if key >= start} if start else changes
 
     def freeze(self) -> Table:
         """Return all changes since the last call, for a flush that starts now. Call `thaw` before freezing again."""
@@ -263,9 +264,9 @@ class OverlaidPairs(OverlaidTable):
         self.index = OverlaidTable(_StoredIndex(store))
         """The rows of the expiry indexes. The state machine freezes them together with its other rows."""
 
-    def read_view(self) -> "OverlayReadView":
-        """Open a point-in-time view of all pairs. Close it soon: until then LMDB cannot reuse free pages."""
-        return OverlayReadView(*self._store.open_pairs(), self.unflushed())
+    def read_view(self, start: bytes = b"") -> "OverlayReadView":
+        """Open a point-in-time view of the pairs from `start` on. Until it is closed, LMDB cannot reuse free pages."""
+        return OverlayReadView(*self._store.open_pairs(start), self.unflushed(start))
 
     def open_index(self) -> Lookup:
         """Like `read_view`, for lookups in the index."""

@@ -43,8 +43,8 @@ class Storage(FakeStorage):
         super().__init__(FakeDisk(), Configuration(frozenset({ME})))
         self.open_now: list[object] = []
 
-    def open_pairs(self) -> Any:
-        stored, close = super().open_pairs()
+    def open_pairs(self, start: bytes = b"") -> Any:
+        stored, close = super().open_pairs(start)
         view = object()
         self.open_now.append(view)
 

@@ -35,7 +35,7 @@ class DictStore:
                 self.walked += 1
                 yield key, None if any(key in each for each in changed) else self.held[key]
 
-    def open_pairs(self) -> Any:
+    def open_pairs(self, start: bytes) -> Any:
         return iter(sorted(self.held.items())), lambda: None
 
 

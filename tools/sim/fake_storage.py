@@ -103,9 +103,9 @@ class FakeStorage(StoredState):
         """The part of `DataFile` that a status reports."""
         return SimpleNamespace(used_bytes=self.data_bytes)
 
-    def open_pairs(self) -> tuple[Iterator[tuple[bytes, bytes]], Callable[[], None]]:
-        """Return a copy of all current pairs, and a no-op close function."""
-        return iter(list(self._tables[PAIRS].items())), lambda: None
+    def open_pairs(self, start: bytes = b"") -> tuple[Iterator[tuple[bytes, bytes]], Callable[[], None]]:
+        """Return a copy of the current pairs from `start` on, and a no-op close function."""
+        return iter([pair for pair in self._tables[PAIRS].items() if pair[0] >= start]), lambda: None
 
     def sessions(self) -> list[tuple[bytes, bytes]]:
         """Return the sessions table without the expiry indexes, which a replica loads at start-up."""
