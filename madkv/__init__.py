@@ -28,8 +28,9 @@ if TYPE_CHECKING:
         BlockingTransaction,
         BlockingWatch,
     )
+    from madkv.client.coordination.leases import AsyncLease, Lease
     from madkv.client.coordination.live_copy import AsyncLiveCopy, LiveCopy
-    from madkv.client.coordination.locks import AsyncLease, AsyncLock, Lease, Lock
+    from madkv.client.coordination.locks import AsyncLock, Lock
     from madkv.client.coordination.semaphores import AsyncSemaphore, Semaphore
     from madkv.client.coordination.transaction_base import Transaction
     from madkv.client.coordination.transactions import AsyncTransaction
@@ -116,8 +117,9 @@ _MODULES = {
     "client.coordination.blocking": (
         "BlockingLease BlockingLiveCopy BlockingLock BlockingSemaphore BlockingTransaction BlockingWatch"
     ),
+    "client.coordination.leases": "AsyncLease Lease",
     "client.coordination.live_copy": "AsyncLiveCopy LiveCopy",
-    "client.coordination.locks": "AsyncLease AsyncLock Lease Lock",
+    "client.coordination.locks": "AsyncLock Lock",
     "client.coordination.semaphores": "AsyncSemaphore Semaphore",
     "client.coordination.transaction_base": "Transaction",
     "client.coordination.transactions": "AsyncTransaction",

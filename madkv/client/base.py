@@ -16,8 +16,9 @@ from typing import Any, Self
 
 import madkv.wire.validation  # noqa: F401  (likewise; the writer needs it for older servers)
 from madkv.addresses import ADDRESS_VARIABLE, Address, parse_addresses
+from madkv.client.coordination.leases import AsyncLease
 from madkv.client.coordination.live_copy import AsyncLiveCopy
-from madkv.client.coordination.locks import AsyncLease, AsyncLock
+from madkv.client.coordination.locks import AsyncLock
 from madkv.client.coordination.semaphores import AsyncSemaphore
 from madkv.client.coordination.store_ops import StoreOps
 from madkv.client.coordination.watches import BatchedChanges, Change, SingleChanges, Watch

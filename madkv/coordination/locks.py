@@ -1,5 +1,6 @@
-"""The released import path of `madkv.client.coordination.locks`."""
+"""The released import path of `madkv.client.coordination.leases` and `locks`."""
 
-from madkv.client.coordination.locks import AsyncLease, AsyncLock, Lease, Lock
+from madkv.client.coordination.leases import AsyncLease, Lease
+from madkv.client.coordination.locks import AsyncLock, Lock
 
 __all__ = ["AsyncLease", "AsyncLock", "Lease", "Lock"]

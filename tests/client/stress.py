@@ -27,7 +27,7 @@ import psutil
 
 from madkv.client import shared
 from madkv.client.blocking import BlockingClient
-from madkv.client.coordination import blocking, locks
+from madkv.client.coordination import blocking, leases
 from madkv.client.core import inflight
 from madkv.client.io import background
 from madkv.errors import Abandoned, InUse, LeaseLost, LockLost
@@ -315,7 +315,7 @@ def main() -> None:
     warnings.filterwarnings("ignore", "coroutine|.*fork")  # an interrupted call may not have started its coroutine
     threading.excepthook = lambda event: fail("".join(traceback.format_exception(event.exc_value)))
     inflight.CLOSE_SECONDS_MAX = PATIENCE_SECONDS
-    for module in (background, blocking, locks):
+    for module in (background, blocking, leases):
         module.RELEASE_SECONDS_MAX = PATIENCE_SECONDS
     warm_up = Worker(Run(address, -1), "imports")  # a fork during another thread's import would hang the child
     for call in warm_up.calls:

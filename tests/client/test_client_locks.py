@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from madkv.client.coordination.locks import AsyncLease, AsyncLock, lock_holder
+from madkv.client.coordination.leases import AsyncLease
+from madkv.client.coordination.locks import AsyncLock, lock_holder
 from madkv.client.coordination.semaphores import AsyncSemaphore
 from madkv.errors import Abandoned, InUse, InvalidArgument, LeaseLost, LockLost, LockTaken, TimedOut
 from madkv.wire.writes import GRANT, PUT, RENEW, TRANSACT

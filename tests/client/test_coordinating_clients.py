@@ -16,7 +16,7 @@ from twisted.internet.threads import blockingCallFromThread, deferToThread
 
 from madkv.client.api import TwistedClient
 from madkv.client.blocking import BlockingClient
-from madkv.client.coordination import locks, store_ops
+from madkv.client.coordination import store_ops
 from madkv.errors import Interrupted, InvalidArgument, LockTaken, LockTimedOut, Rejected, TimedOut
 from madkv.wire import codec
 from tests.client.cluster_in_process import (
@@ -369,7 +369,7 @@ async def test_a_cancelled_wait_for_a_lock_leaves_nothing_behind() -> None:
 
 @pytest_twisted.ensureDeferred
 async def test_the_exception_of_a_block_is_raised_if_all_servers_have_failed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(locks, "RELEASE_SECONDS_MAX", 0.1)
+    monkeypatch.setattr("madkv.client.coordination.leases.RELEASE_SECONDS_MAX", 0.1)
     async with Cluster(*ONE) as cluster, ClientOf("blocking", managers=cluster.managers_text) as store:
         server = cluster.groups[0].servers[0]
 
@@ -384,7 +384,7 @@ async def test_the_exception_of_a_block_is_raised_if_all_servers_have_failed(mon
 @pytest_twisted.ensureDeferred
 async def test_a_failed_partition_does_not_keep_the_keys_in_others(monkeypatch: pytest.MonkeyPatch) -> None:
     """A lease with keys in several partitions is revoked in all of them at the same time."""
-    monkeypatch.setattr(locks, "RELEASE_SECONDS_MAX", 1000)
+    monkeypatch.setattr("madkv.client.coordination.leases.RELEASE_SECONDS_MAX", 1000)
 
     async def use(store: Any) -> None:
         async with store.lease(1000) as lease:

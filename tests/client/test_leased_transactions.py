@@ -6,7 +6,8 @@ from typing import Any
 import pytest
 import pytest_twisted  # type: ignore[import-untyped]
 
-from madkv.client.coordination.locks import AsyncLease, AsyncLock
+from madkv.client.coordination.leases import AsyncLease
+from madkv.client.coordination.locks import AsyncLock
 from madkv.errors import InvalidArgument, LeaseLost, LockLost, Rejected
 from madkv.state.operations import RaiseLevel
 from madkv.state.state_machine import StateMachine

@@ -4,7 +4,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, Self
 
-from madkv.client.coordination.locks import AsyncLease, AsyncLock
+from madkv.client.coordination.leases import AsyncLease
+from madkv.client.coordination.locks import AsyncLock
 from madkv.client.coordination.semaphores import AsyncSemaphore
 from madkv.client.coordination.store_ops import StoreOps
 from madkv.errors import InvalidArgument

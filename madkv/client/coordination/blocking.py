@@ -13,8 +13,9 @@ from functools import partial
 from typing import Any, Generic, Self
 
 from madkv.arguments import as_seconds, check_key
+from madkv.client.coordination.leases import Lease
 from madkv.client.coordination.live_copy import LiveCopy
-from madkv.client.coordination.locks import Lease, Lock
+from madkv.client.coordination.locks import Lock
 from madkv.client.coordination.semaphores import Semaphore
 from madkv.client.coordination.store_ops import StoreOps
 from madkv.client.coordination.transactions import AsyncTransaction, TransactionAdapter, transact

@@ -7,7 +7,7 @@ from typing import Any, Protocol, runtime_checkable
 
 @runtime_checkable
 class Lease(Protocol):
-    """The interface of a lease or lock that transactions use; see `madkv.client.coordination.locks`."""
+    """The interface of a lease or lock that transactions use; see `madkv.client.coordination.leases`."""
 
     def check(self) -> None: ...
     async def number_for(self, key: bytes) -> int: ...

@@ -35,7 +35,7 @@ MUTATIONS: list[Mutation] = [
     ),
     (
         "a lock that the program has dropped is renewed for ever",
-        "client/coordination/locks.py",
+        "client/coordination/leases.py",
         [
             (
                 "partial(_keep_alive, ref(self), self.seconds, grant)",
@@ -45,7 +45,7 @@ MUTATIONS: list[Mutation] = [
     ),
     (
         "the loss of a lock told again after it was confirmed",
-        "client/coordination/locks.py",
+        "client/coordination/leases.py",
         [("        self._must_notify = False\n        self._waiters.", "        self._waiters.")],
     ),
     (

@@ -1,0 +1,357 @@
+"""Leases: keys that are deleted when their owner fails. No I/O; shared by all clients.
+
+The group that owns a key grants a lease with a TTL, and transactions can attach keys to it. The group deletes those
+keys when the lease is revoked or expires. The client renews it three times per TTL, and measures the TTL from when it
+*sent* the last acknowledged renewal, so the owner never relies on an expired lease.
+
+Renewals hold only a weak reference, so a lease or lock that the program drops is revoked at the next renewal, or
+when the client is closed.
+"""
+
+import math
+from collections.abc import Callable, Coroutine
+from datetime import timedelta
+from functools import partial
+from typing import Any, Self
+from weakref import WeakMethod, ref
+
+from madkv.arguments import check_key, check_seconds, check_value
+from madkv.client.coordination.store_ops import StoreOps
+from madkv.client.coordination.transactions import execute
+from madkv.client.coordination.waiters import Waiters
+from madkv.client.core.groups import CLOSED, call_back
+from madkv.errors import (
+    Abandoned,
+    InUse,
+    InvalidArgument,
+    LeaseLost,
+    MadKVError,
+)
+from madkv.limits import (
+    LEASE_SECONDS_MAX,
+    LEASE_SECONDS_MIN,
+    RELEASE_SECONDS_MAX,
+    RETRY_SECONDS_MAX,
+)
+from madkv.wire.transactions import Change, Checks, decode_number, encode_number
+from madkv.wire.writes import GRANT, RENEW, REVOKE
+
+CLOCK_ERROR = 0.001
+"""The maximum relative drift between two clocks while they are being slewed."""
+
+
+class Grant:
+    """A lease granted by one group."""
+
+    def __init__(self, key: bytes, number: int, expires_at: float) -> None:
+        self.key = key
+        """The key that the lease was requested for, which identifies the granting group."""
+        self.number = number
+        self.expires_at = expires_at
+        """The time, by `StoreOps.now`, until which the lease is guaranteed to exist."""
+        self.at_close: Any = None
+        """The grant's entry in `CallsInFlight.at_close`, registered from the first renewal until revocation or loss."""
+
+
+class Lease:
+    """One owner's lease. It holds a Grant for each partition in which it has keys."""
+
+    lost: type[MadKVError] = LeaseLost
+
+    _new_ops: Callable[[], StoreOps]
+    """A factory for the client's StoreOps, called on each acquisition."""
+
+    def __init__(self, seconds: float | timedelta, on_lost: Callable[[], object] | None = None) -> None:
+        """`on_lost` is called once if `is_held` turns False before the release. Raises InvalidArgument."""
+        seconds = check_seconds("seconds", seconds, LEASE_SECONDS_MIN, LEASE_SECONDS_MAX)
+        if on_lost is not None and not callable(on_lost):
+            raise InvalidArgument(f"on_lost must be a function or None; it is {on_lost!r}")
+        self.seconds = seconds * (1 - CLOCK_ERROR)
+        """How long the lease is guaranteed to last after each renewal."""
+        self._ttl_ms = math.ceil(1000 * seconds)
+        self._ops: StoreOps | None = None
+        self._process: object = None
+        self._is_acquired = False  # False while it is being acquired
+        self._grants: list[Grant] = []
+        self._renewals: dict[Grant, Callable[[], object]] = {}  # the function that cancels each grant's renewal
+        self._on_lost = on_lost
+        self._must_notify = False  # whether a loss must still call `on_lost`
+        self._waiters = Waiters()  # callers of `_until_lost`
+        self._cancel_check: Callable[[], object] = lambda: None
+
+    def __reduce__(self) -> str:
+        raise TypeError("a lease or a lock belongs to one owner in one process, and cannot be copied")
+
+    @property
+    def is_held(self) -> bool:
+        """Whether this process is guaranteed to hold the lock or lease.
+
+        This is False as soon as it may have expired, and in a forked child. It can turn True again if the store
+        confirms the lease after an outage.
+        """
+        return self.seconds_left > 0
+
+    @property
+    def seconds_left(self) -> float:
+        """How long the lease is guaranteed to last without another renewal; 0 if it may have expired."""
+        grants = self._grants  # read this before `_is_acquired`, since another thread may release the lease in between
+        ops = self._ops
+        if not self._is_acquired or ops is None or ops.process_mark() != self._process:
+            return 0.0
+        now = ops.now()
+        return max(0.0, min([grant.expires_at - now for grant in grants], default=self.seconds))
+
+    def check(self) -> None:
+        """Raise LockLost (LeaseLost for a lease) unless `is_held` is True."""
+        if not self.is_held:
+            raise self.lost(f"{self.shown} is not held by this process, or may have expired")
+
+    @property
+    def shown(self) -> str:
+        """The lease's name, for use in messages."""
+        return "the lease"
+
+    # --- Grants and renewals ------------------------------------------------------------------------------------------
+
+    def _check_free(self) -> None:
+        """Raise InUse if this process already holds this object or is acquiring it."""
+        if self._ops is not None and self._ops.process_mark() == self._process:
+            raise InUse(f"{self.shown} is in use already")
+
+    async def _begin(self) -> None:
+        self._check_free()
+        self._is_acquired = False  # still True in a process that was forked inside the block
+        self._ops = self._new_ops()
+        self._process = self._ops.process_mark()
+        self._grants, self._renewals = [], {}
+        ops = self._ops
+        ops.at_close[WeakMethod(self._release, ops.at_close.pop)] = None
+        try:
+            await self._acquire(ops)
+            if self._ops is not ops:
+                raise Abandoned(CLOSED)
+            for grant in self._grants:
+                self._renew(grant)
+        except BaseException:
+            await self._release()
+            raise
+        self._is_acquired = True
+        self._must_notify = self._on_lost is not None
+        self._check_loss()
+
+    async def _acquire(self, ops: StoreOps) -> None:
+        """Acquire whatever the owner needs before its block starts; nothing for a plain lease."""
+
+    async def _put(self, key: bytes | str, value: bytes | str) -> None:
+        key, value = check_key(key), check_value(value)
+        grant, ops = await self._grant_for(key)
+        if not (await execute(ops.ordinary, Checks(), [Change(key, value, grant.number)])).is_done:
+            self._lose(grant)
+            self.check()
+
+    async def number_for(self, key: bytes) -> int:
+        """Return this lease's number in the group that owns `key`. Raises LeaseLost or LockLost."""
+        return (await self._grant_for(key))[0].number
+
+    async def confirm(self) -> None:
+        """Check with the store that the lease still exists. Raises LeaseLost or LockLost if it does not."""
+        ops = self._ops
+        for grant in list(self._grants):
+            if ops is not None:
+                await self._renew_once(grant, ops)
+        self.check()
+
+    async def _grant_for(self, key: bytes) -> tuple[Grant, StoreOps]:
+        """Return the grant from the group that owns `key`, requesting one if necessary, and the client's StoreOps."""
+        self.check()
+        ops = self._ops
+        assert ops is not None
+        await ops.ensure_map()
+        group = ops.group_of(key)
+        for grant in self._grants:
+            if ops.group_of(grant.key) == group:
+                break
+        else:
+            while not await self._ensure_valid(grant := await self._grant(ops, key), ops):
+                await _revoke(grant, ops)
+                self.check()
+            if self._ops is not ops:  # another task released the lease meanwhile, and missed this new grant
+                await _revoke(grant, ops)
+                raise self.lost(f"{self.shown} was released")
+            self._grants.append(grant)
+            self._renew(grant)
+            self._check_loss()
+        return grant, ops
+
+    async def _release(self, seconds_max: float | None = None) -> None:
+        """Revoke all grants. Do nothing in a forked child, because they belong to the parent."""
+        self._is_acquired = self._must_notify = False
+        ops, self._ops = self._ops, None
+        if ops is None or ops.process_mark() != self._process:
+            return
+        ops.at_close.pop(WeakMethod(self._release), None)
+        self._notify_loss(ops)
+        for stop in self._renewals.values():
+            stop()
+        grants, self._grants = self._grants, []
+        if grants:
+            await ops.finish([partial(_revoke, grant) for grant in grants], seconds_max or RELEASE_SECONDS_MAX)
+
+    async def _grant(self, ops: StoreOps, key: bytes) -> Grant:
+        sent = ops.now()
+        number = decode_number(await ops.write(GRANT, key, encode_number(self._ttl_ms)))
+        return Grant(key, number, sent + self.seconds)
+
+    def _renew(self, grant: Grant) -> None:
+        """Start renewing a grant in the background. Raises Abandoned if the client was closed in the meantime."""
+        if self._ops is None:
+            raise Abandoned(CLOSED)
+        if grant not in self._renewals:
+            grant.at_close = grant.at_close or partial(_revoker_of_orphan, ref(self), grant, self._ops)
+            self._ops.at_close[grant.at_close] = None
+            self._renewals[grant] = self._ops.begin(partial(_keep_alive, ref(self), self.seconds, grant))
+
+    def _first_grant(self) -> Grant:
+        """Return the grant for a lock's own key. Raises Abandoned if the client was closed in the meantime."""
+        if not self._grants:
+            raise Abandoned(CLOSED)
+        return self._grants[0]
+
+    async def _discard(self, grant: Grant, ops: StoreOps) -> None:
+        """Revoke a grant that is no longer needed."""
+        self._renewals.pop(grant, lambda: None)()
+        await _revoke(grant, ops)
+        if grant in self._grants:
+            self._grants.remove(grant)
+
+    async def _ensure_valid(self, grant: Grant, ops: StoreOps) -> bool:
+        """Return whether a new grant is still valid, first renewing it if slow responses used up half of its TTL."""
+        if grant.expires_at - self.seconds / 2 > ops.now():
+            return True
+        return await self._renew_once(grant, ops) and grant.expires_at > ops.now()
+
+    async def _renew_once(self, grant: Grant, ops: StoreOps) -> bool:
+        """Renew a grant. Return whether the grant and the resource that it protects both still exist."""
+        sent = ops.now()
+        is_intact = await ops.write(RENEW, grant.key, encode_number(grant.number)) and await self._is_intact(ops)
+        if is_intact:
+            grant.expires_at = sent + self.seconds
+        else:
+            self._lose(grant)
+        return is_intact
+
+    async def _is_intact(self, ops: StoreOps) -> bool:
+        """Return whether the resource that the lease protects still exists."""
+        return True
+
+    # --- Loss detection -----------------------------------------------------------------------------------------------
+
+    def _lose(self, grant: Grant) -> None:
+        """Record that a grant has expired or was revoked."""
+        grant.expires_at = 0.0
+        if self._ops is not None:
+            self._ops.at_close.pop(grant.at_close, None)
+        self._check_loss()
+
+    def _check_loss(self) -> None:
+        """Notify the program if the lease is no longer held. Otherwise schedule a check for its expiry time."""
+        ops, left = self._ops, self.seconds_left
+        if ops is None or not (self._must_notify or self._waiters):
+            return
+        self._cancel_check()
+        if left > 0:
+            check = WeakMethod(self._check_loss)
+            self._cancel_check = ops.driver.call_later(left, lambda: (again := check()) and again())
+        else:
+            self._notify_loss(ops)
+
+    def _notify_loss(self, ops: StoreOps) -> None:
+        """Notify the program that the lease is no longer held."""
+        self._cancel_check()
+        if self._must_notify and self._on_lost is not None:
+            ops.driver.call_later(0, partial(call_back, ops.driver, self._on_lost))
+        self._must_notify = False
+        self._waiters.wake_all(ops.driver)
+
+    async def _until_lost(self, seconds: float | None = None) -> bool:
+        """Return True once the lease is no longer held, or False after `seconds`."""
+        ops = self._ops
+        if ops is None or not self.is_held:
+            return True
+        await self._waiters.wait(ops.driver, seconds, self._check_loss)
+        return not self.is_held
+
+
+async def _keep_alive(owner: Callable[[], Lease | None], seconds: float, grant: Grant, ops: StoreOps) -> None:
+    """Renew a grant until it is released or lost. Revoke it if its owner has been garbage-collected."""
+    while True:
+        is_disconnected = await ops.rest(max(0.0, grant.expires_at - seconds * 2 / 3 - ops.now()))
+        lease = owner()
+        if lease is None:
+            await _revoke(grant, ops)
+            return
+        try:  # a signal handler's exception in this thread can strand a renewal, so limit its duration
+            if not await ops.within(0 if is_disconnected else seconds / 2, lease._renew_once(grant, ops)):
+                if grant in lease._grants:  # otherwise the owner released it during this renewal
+                    ops.notice(f"{lease.shown} was lost")
+                return
+        except Abandoned:
+            return
+        except MadKVError:
+            if is_disconnected:
+                lease._lose(grant)  # the in-memory server has probably exited, and its state is gone
+            lease = None
+            await ops.pause(min(RETRY_SECONDS_MAX, seconds / 10))
+        lease = None
+
+
+class AsyncLease(Lease):
+    """A lease as an asynchronous context manager, for the asyncio and Twisted clients."""
+
+    def __init__(self, new_ops: Callable[[], StoreOps], *options: Any) -> None:
+        """See Lease and Lock for the options."""
+        super().__init__(*options)
+        self._new_ops = new_ops
+
+    async def __aenter__(self) -> Self:
+        return await self.acquire()
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._release()
+
+    async def acquire(self) -> Self:
+        """Acquire the lock or lease without `async with`, and return it. Call `release` when done.
+
+        Keep a reference until then: if the object is garbage-collected, it is released at the next renewal.
+        """
+        await self._begin()
+        return self
+
+    async def release(self) -> None:
+        """Release the lock or lease. Do nothing if it was not acquired, or is already released."""
+        if self._is_acquired:
+            await self._release()
+
+    async def wait_until_lost(self) -> None:
+        """Wait until `is_held` is False, whether through loss or release."""
+        await self._until_lost()
+
+    async def put(self, key: bytes | str, value: bytes | str) -> None:
+        """Set the value of a key and attach it to this lease or lock, so that it is deleted on release or expiry.
+
+        Any later write to the key detaches it. Raises LeaseLost or LockLost if the lease or lock is no longer held.
+        """
+        await self._put(key, value)
+
+
+async def _revoke(grant: Grant, ops: StoreOps) -> None:
+    await ops.write(REVOKE, grant.key, encode_number(grant.number))
+    ops.at_close.pop(grant.at_close, None)
+
+
+def _revoker_of_orphan(
+    owner: Callable[[], Lease | None], grant: Grant, ops: StoreOps
+) -> Callable[[float], Coroutine[Any, Any, None]] | None:
+    """Return a function that revokes an orphaned grant when the client closes; None if its owner will revoke it."""
+    lease = owner()
+    return None if lease is not None and grant in lease._grants else partial(ops.finish, [partial(_revoke, grant)])
