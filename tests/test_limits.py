@@ -13,10 +13,11 @@ import sys
 import pytest
 
 from madkv import levels
-from madkv.client.coordination.locks import CLOCK_ERROR
+from madkv.client.coordination.leases import CLOCK_ERROR
 from madkv.limits import *
 from madkv.replica.interfaces import Tuning
 from madkv.rpc.protocol import SLICE_SECONDS
+from madkv.server.expirer import DELETES_MAX, DELETES_MIN, INTERVAL_SECONDS
 from madkv.storage import environment
 from madkv.storage.data_file import FULL_FRACTION
 from madkv.storage.memory import MemoryStore
@@ -53,7 +54,8 @@ TIED = {
     "TTL of a lock or lease": (LEASE_SECONDS_MIN, LEASE_SECONDS_MAX),
     "leases, and keys attached": (LEASES.leases_max,),
     "prepared": (PARTS.transactions_max, PARTS.ranges_max, PARTS.bytes_max),
-    "TTL of a key": (LEASE_SECONDS_MIN, EXPIRY_SECONDS_MAX, LEASES.expiring_keys_max),
+    "TTL of a key": (LEASE_SECONDS_MIN, EXPIRY_SECONDS_MAX, levels.EXPIRY_LEVEL, LEVEL_4_EXPIRY_SECONDS_MAX),
+    "keys with a TTL": (LEASES.indexed_keys_max, levels.EXPIRY_LEVEL, LEASES.expiring_keys_max),
     "partitions; replicas": (PARTITIONS_MAX, *range(1, REPLICAS_MAX + 1, 2)),
     # Connections
     "to the client port": (CONNECTIONS_MAX, TLS_CONNECTIONS_MAX, FILES_RESERVED, TLS_CONNECTION_BYTES),
@@ -126,6 +128,9 @@ QUOTED = {
     ),
     "guarantees": (
         f"at the same speed, to {100 * CLOCK_ERROR:g} %",
+        f"deletes up to {DELETES_MAX / INTERVAL_SECONDS:,.0f} keys per second",
+        f"deletes up to {DELETES_MIN / INTERVAL_SECONDS:,.0f}, plus",
+        f"up to {2 * TURN_SECONDS_MAX} s for the keys of that partition",
         f"was waiting for it about {FIRST_ATTEMPT_SECONDS} s more",
         f"up to {PARTITIONS_MAX} partitions, each of up to {environment.MAP_BYTES // GIB // 1024} TiB",
     ),

@@ -8,6 +8,7 @@ A client that backs up several groups opens a view in each of them first, and pa
 """
 
 from collections.abc import Callable, Iterator
+from itertools import takewhile
 
 import attrs
 from twisted.internet.defer import Deferred
@@ -17,7 +18,7 @@ from twisted.logger import Logger
 from madkv.errors import Busy, InternalError, ScanExpired
 from madkv.limits import BACKUP_GROWTH_BYTES, BACKUP_IDLE_SECONDS_MAX, BACKUP_SECONDS_MAX, BACKUPS_MAX
 from madkv.node.replica_host import ReplicaHost
-from madkv.ranges import Ownership
+from madkv.ranges import KeyRange, Ownership
 from madkv.replica.proposals import result_of
 from madkv.rpc.log_throttle import ThrottledLog
 from madkv.rpc.protocol import BoxProtocol
@@ -25,20 +26,23 @@ from madkv.server.cursors import Cursors
 from madkv.server.txn.lock_waits import LockWaits
 from madkv.server.watches import Watches
 from madkv.state.state_machine import StateMachine
+from madkv.state.visible import BackupView, Walked
 from madkv.storage.memory import next_page
-from madkv.storage.overlay import OverlayReadView
 from madkv.storage.records import Damaged
 from madkv.wire import codec
 from madkv.wire.boxes import blob, field
+from madkv.wire.ttls import NO_TTL, ttls_field
 
 Page = tuple[bytes, bool]
-"""Encoded pairs, and whether this is the last page."""
+"""The encoded fields of a page, and whether this is the last page."""
 
 
 @attrs.define(eq=False)
 class _Backup:
-    view: OverlayReadView
-    pairs: Iterator[tuple[bytes, bytes]]
+    view: BackupView
+    pairs: Iterator[Walked]
+    time_ms: int | None
+    """The group time at which the view was opened; None if the backup omits the keys with a TTL."""
     began_bytes: int
     """The size of the data file when the backup started."""
     deadline: float
@@ -46,6 +50,16 @@ class _Backup:
 
     def close(self) -> None:
         self.view.close()
+
+    def page(self) -> Page:
+        """Read the next page. This may block on the disk."""
+        page, last = next_page(self.pairs)
+        deadlines = [self.view.deadline_of(key) for key, _ in page]
+        if self.time_ms is None:  # a client that cannot restore TTLs would make these keys permanent
+            page, ttls = [pair for pair, deadline in zip(page, deadlines, strict=True) if deadline == NO_TTL], b""
+        else:
+            ttls = ttls_field(deadlines, self.time_ms)
+        return blob(b"pairs", codec.encode_pairs(page)) + ttls, last is None
 
 
 @attrs.define(eq=False, slots=False)
@@ -73,9 +87,11 @@ class Backups:
     def __len__(self) -> int:
         return len(self._waiting) + self._starting + self._reading
 
-    async def begin(self, owner: BoxProtocol, watches: Watches, *, waits: bool) -> bytes:
-        """Start a backup. Return the response fields: group, log index, term, owned ranges, log position, the first
-        page, and the highest fencing token, if any.
+    async def begin(
+        self, owner: BoxProtocol, watches: Watches, keys: KeyRange, *, waits: bool, with_ttls: bool
+    ) -> bytes:
+        """Start a backup of `keys`. Return the response fields: group, log index, term, owned ranges, log position, the
+        first page, the highest fencing token, if any, and `with_ttls` the format level.
 
         With `waits`, the backup replaces this client's parked ones, and no page is returned yet. Raises the same errors
         as a read, and Busy if there are too many backups.
@@ -101,13 +117,15 @@ class Backups:
         assert term is not None, "the term of the last applied entry is known"
         machine = host.fsm
         assert isinstance(machine, StateMachine)
-        attached, token = frozenset(machine.leases.attached), machine.leases.token
-        view = host.pairs.read_view()
-        # Omit attached keys: a lease's owner will not renew it in the cluster that the backup is restored to.
-        pairs = (pair for pair in view if pair[0] not in attached)
-        backup = _Backup(view, pairs, host.storage.file.used_bytes, self._clock.seconds() + BACKUP_SECONDS_MAX)
+        # The view omits attached keys: a lease's owner will not renew it in the restored cluster.
+        view, token = machine.read_view(keys.start), machine.leases.token
+        time_ms, level = (host.replica.now_ms(), machine.level) if with_ttls else (None, None)
+        deadline = self._clock.seconds() + BACKUP_SECONDS_MAX
+        backup = _Backup(view, _walk(view, keys.end), time_ms, host.storage.file.used_bytes, deadline)
         self._start_log.emit(f"a backup of group {host.group} begins, as of entry {index}")
-        head = codec.fields(group=host.group, index=index, term=term, ownership=ownership, token=token or None)
+        head = codec.fields(
+            group=host.group, index=index, term=term, ownership=ownership, token=token or None, level=level
+        )
         return head + field(b"position", watches.position) + await self._next(backup, owner, waits=waits)
 
     async def _read(self) -> None:
@@ -143,9 +161,9 @@ class Backups:
         self._reading += 1
         try:
             if waits:
-                page, is_last, backup.deadline = b"", False, self._clock.seconds() + BACKUP_SECONDS_MAX
+                page, is_last, backup.deadline = blob(b"pairs", b""), False, self._clock.seconds() + BACKUP_SECONDS_MAX
             else:
-                page, is_last = await self._in_thread(lambda: _page(backup.pairs))
+                page, is_last = await self._in_thread(backup.page)
             self._check_wanted(owner)
             if not is_last:
                 cursor = self._waiting.keep(backup, owner, self._seconds_left(backup))
@@ -158,7 +176,7 @@ class Backups:
             self._reading -= 1
             if self._readers_done is not None and not self._reading:
                 self._readers_done.callback(None)
-        return blob(b"pairs", page) + (b"" if cursor is None else codec.integer(b"cursor", cursor))
+        return page + (b"" if cursor is None else codec.integer(b"cursor", cursor))
 
     def _seconds_left(self, backup: _Backup) -> float:
         """Return how long a backup may wait for its client. Raises ScanExpired if it must be aborted."""
@@ -172,6 +190,6 @@ class Backups:
         return min(BACKUP_IDLE_SECONDS_MAX, seconds)
 
 
-def _page(pairs: Iterator[tuple[bytes, bytes]]) -> Page:
-    page, last = next_page(pairs)
-    return codec.encode_pairs(page), last is None
+def _walk(view: BackupView, before: bytes | None) -> Iterator[Walked]:
+    """Yield the keys of a view up to `before`. As a generator, it leaves all reading to the thread that iterates."""
+    yield from view if before is None else takewhile(lambda pair: pair[0] < before, view)

@@ -111,6 +111,7 @@ class ClusteredServer(Node):
         if self._registration is not None:
             await self._registration.stop()
         self._reachability.stop()
+        self._service.expirer.stop()
         if self._recovery is not None:
             await self._recovery.stop()
         if self._service.backups is not None:
@@ -126,6 +127,7 @@ class ClusteredServer(Node):
         """Serve clients from this replica."""
         self._service.replica, self._service.level = host.replica, host.level
         self._service.lock_waits.attach(host.fsm)
+        self._service.expirer.attach(host.replica)
         host.links.hello_fields, host.links.on_hello = self._service.hello_fields, self._peer_greeted
         self._service.watches.attach(host.replica, self._service.cluster, self.setup.group.encode())
         self._service.since_leader_contact = lambda: host.replica.core.elapsed * TICK_SECONDS
@@ -222,6 +224,7 @@ class ClusteredServer(Node):
     def leadership_changed(self) -> None:
         """Wake waiting watches. Schedule an ownership update, which must not run within the replica's current step."""
         self._service.watches.wake_all()
+        self._service.expirer.wake()
         self.reactor.callLater(0, self._update_ownership)
         self._reachability.reset()
         if self._recovery is not None:
@@ -293,6 +296,8 @@ class ClusteredServer(Node):
             if self._assignment is not None and self._host.member in self._assignment.wanted.learners:
                 facts["standby"] = True
             facts["leases"] = len(self._machine.leases)
+            facts["expiring_keys"] = self._machine.expiring_keys
+            facts["expiring_keys_max"] = self._machine.expiring_keys_max
             facts |= self._service.watches.counted
             facts["transactions"] = len(self._machine.prepared.transactions) + len(
                 self._machine.prepared.commit_records

@@ -13,9 +13,11 @@ from madkv.replica.replica import Replica
 from madkv.rpc.server import RPCServerFactory
 from madkv.server.backups import Backups
 from madkv.server.cursors import Cursors
+from madkv.server.expirer import Expirer
 from madkv.server.txn.lock_waits import LockWaits
 from madkv.server.txn.turns import TurnQueue
 from madkv.server.watches import Watches
+from madkv.state.state_machine import StateMachine
 from madkv.wire import codec
 from madkv.wire.boxes import field
 from madkv.wire.writes import KINDS
@@ -60,6 +62,7 @@ class ServerContext(RPCServerFactory):
         self.watches = Watches(clock)
         self.lock_waits = LockWaits(clock)
         self.turn_queue = TurnQueue(clock, self.lock_waits)
+        self.expirer = Expirer(clock, self.turn_queue)
         self.partition = 0
         """The partition that this server replicates."""
         self.backups: Backups | None = None
@@ -73,6 +76,13 @@ class ServerContext(RPCServerFactory):
         """
         self.managers: tuple[str, ...] = ()
         """The managers' addresses; empty on a server without managers."""
+
+    @property
+    def machine(self) -> StateMachine:
+        """The state machine of the replica, which must have started."""
+        machine = self.replica.state_machine
+        assert isinstance(machine, StateMachine)
+        return machine
 
     def set_managers(self, managers: tuple[str, ...]) -> None:
         """Record the managers' addresses, and push them to clients if any is new.

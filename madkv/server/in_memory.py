@@ -83,6 +83,12 @@ class ServerInMemory(Node):
         self._service.replica, self._service.boot = host.replica, boot.hex().encode()
         self._service.lock_waits.attach(host.fsm)
         self._service.watches.attach(host.replica, boot)
+        self._service.expirer.attach(host.replica)
+
+    async def close(self) -> None:
+        """Stop expiring keys, then close the node."""
+        self._service.expirer.stop()
+        await super().close()
 
     def startService(self) -> None:
         """Start the node. Its replica becomes the leader before the reactor accepts the first connection."""
@@ -100,15 +106,17 @@ class ServerInMemory(Node):
         """Return the replica's state for Status, with the same field names as in a cluster."""
         assert self._host is not None
         replica = self._host.replica
-        core = replica.core
+        core, machine = replica.core, self._service.machine
         return {
             "group": self.setup.group,
             "role": core.role.value,
             "term": core.term,
             "leader": None if core.leader is None else core.leader.replica,
             "commit": core.commit_index,
-            "applied": replica.state_machine.last_applied,
+            "applied": machine.last_applied,
             "last": core.log.last_index,
             "events": replica.events.recent(),
+            "expiring_keys": machine.expiring_keys,
+            "expiring_keys_max": machine.expiring_keys_max,
             **self._service.watches.counted,
         }

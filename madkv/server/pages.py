@@ -3,13 +3,14 @@
 from contextlib import closing
 
 from madkv.ranges import KeyRange
+from madkv.state.visible import VisiblePairs
 from madkv.storage.memory import MemoryStore, next_page
 from madkv.storage.overlay import OverlaidPairs
 from madkv.wire.codec import Pair
 from madkv.wire.pages import PageRange
 
-Pairs = OverlaidPairs | MemoryStore
-"""The pairs of a replica."""
+Pairs = OverlaidPairs | MemoryStore | VisiblePairs
+"""The pairs of a replica, without the keys that have expired."""
 
 
 def read_page(pairs: Pairs, request: PageRange, owned: KeyRange, pairs_max: int) -> tuple[list[Pair], bytes | None]:

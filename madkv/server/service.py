@@ -15,6 +15,7 @@ from twisted.python.failure import Failure
 from madkv.arguments import check_key, check_scan
 from madkv.errors import InvalidArgument, MadKVError, NotLeader, WrongPartition
 from madkv.histogram import Histogram
+from madkv.levels import EXPIRY_LEVEL
 from madkv.limits import SCAN_PAGE_PAIRS, VALUE_BYTES_MAX
 from madkv.ranges import EVERYTHING, KeyRange
 from madkv.replica.interfaces import READS_SLICE_SECONDS
@@ -24,8 +25,8 @@ from madkv.server.txn.lock_waits import STARVATION_WAITS, Blocked, check_free
 from madkv.server.txn.pending import Get
 from madkv.server.writing import WritingProtocol
 from madkv.state.executor import not_owned
+from madkv.state.visible import ScanView, VisiblePairs
 from madkv.storage.memory import MemoryStore, ReadView
-from madkv.storage.overlay import OverlaidPairs
 from madkv.storage.records import Damaged
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field
@@ -34,6 +35,7 @@ from madkv.wire.codec import take_blob, take_bytes, take_integer
 from madkv.wire.keys import take_keys
 from madkv.wire.outcomes import ASK_AGAIN, AskAgain, encode_outcomes
 from madkv.wire.pages import PageRange, take_range
+from madkv.wire.ttls import answer_time_left, ttls_field, wants_ttls
 from madkv.wire.turns import key_range, take_ranges
 from madkv.wire.two_phase import TransactionId
 from madkv.wire.writes import TRANSACT, level_of
@@ -52,6 +54,7 @@ class ServerProtocol(WritingProtocol):
         self._responders |= {
             codec.GET: self._get,
             codec.READ: self._get_many,
+            codec.TIME_LEFT: self._time_left,
             codec.SCAN: self._scan,
             codec.PAGE: self._page,
             codec.WATCH: self._watch,
@@ -97,6 +100,19 @@ class ServerProtocol(WritingProtocol):
 
         is_checked = box.get(b"unchecked") != b"True"
         self._read(tag, key, answer, len(key), self._service.times["get"], is_checked=is_checked)
+
+    def _time_left(self, tag: bytes, box: Box) -> None:
+        service, key = self._service, take_bytes(box, b"key")
+        check_key(key)
+
+        def answer(tag: bytes, pairs: Pairs) -> bytes:
+            check_free(service.lock_waits.prepared, key_range(key))  # a new TTL starts only with the resolution
+            return answer_time_left(tag, pairs.exists(key), service.machine.deadline_of(key), service.replica.now_ms())
+
+        if service.level is not None and service.level.level < EXPIRY_LEVEL:
+            self._start(partial(self._refuse, EXPIRY_LEVEL, "reading a key's TTL"), None, tag, box)
+        else:
+            self._read(tag, key, answer, len(key), service.times["get"])
 
     def _get_many(self, tag: bytes, box: Box) -> None:
         keys = take_keys(take_blob(box, b"keys"))
@@ -194,7 +210,7 @@ class ServerProtocol(WritingProtocol):
         self._respond(tag, answer)
 
     def _scan(self, tag: bytes, box: Box) -> None:
-        times = self._service.times["scan"]
+        times, with_ttls = self._service.times["scan"], wants_ttls(box)
         start, end = take_bytes(box, b"start"), take_bytes(box, b"end")
         check_scan(start, end)
         if self._service.ownership is not None:
@@ -202,22 +218,25 @@ class ServerProtocol(WritingProtocol):
             if cursor is not None:
                 check_key(cursor)
             request = PageRange(start if cursor is None else cursor + b"\0", end + b"\0")  # \0: the next possible key
-            self._read(tag, request.start, partial(self._stretch_answer, request), len(start) + len(end), times)
+            encode = partial(self._stretch_answer, request, with_ttls)
+            self._read(tag, request.start, encode, len(start) + len(end), times)
         elif b"cursor" in box:
             began = self._seconds()
             view = self._service.cursors.take(take_integer(box, b"cursor"), self)
-            self._respond(tag, self._page_answer(tag, view))
+            self._respond(tag, self._page_answer(tag, view, with_ttls))
             times.add(self._seconds() - began)
         else:
-            self._read(tag, start, partial(self._first_page_answer, start, end), len(start) + len(end), times)
+            self._read(
+                tag, start, partial(self._first_page_answer, start, end, with_ttls), len(start) + len(end), times
+            )
 
-    def _stretch_answer(self, request: PageRange, tag: bytes, pairs: OverlaidPairs) -> bytes:
+    def _stretch_answer(self, request: PageRange, with_ttls: bool, tag: bytes, pairs: Pairs) -> bytes:
         """Return a page from the contiguous owned range in which the request starts. Each page is a separate read."""
         assert self._service.ownership is not None
         stretch = self._service.ownership().contiguous_range_of(request.start)
         assert stretch is not None, "the replica refuses to read what is not owned"
         page, rest = self._page_of(pairs, request, stretch)
-        fields = blob(b"pairs", codec.encode_pairs(page)) + field(b"position", self._service.watches.position)
+        fields = self._pairs_fields(page, with_ttls) + field(b"position", self._service.watches.position)
         if rest is not None:  # The cursor is the last key examined.
             fields += field(b"until", rest) if rest == stretch.end else field(b"cursor", rest[:-1])
         return codec.answer(tag, fields)
@@ -225,17 +244,24 @@ class ServerProtocol(WritingProtocol):
     def _page(self, tag: bytes, box: Box) -> None:
         request = take_range(box)
         size_bytes = len(request.start) + len(request.before or b"")
-        self._read(
-            tag, request.first_key, partial(self._range_answer, request), size_bytes, self._service.times["scan"]
-        )
+        encode = partial(self._range_answer, request, wants_ttls(box))
+        self._read(tag, request.first_key, encode, size_bytes, self._service.times["scan"])
 
-    def _range_answer(self, request: PageRange, tag: bytes, pairs: Pairs) -> bytes:
+    def _range_answer(self, request: PageRange, with_ttls: bool, tag: bytes, pairs: Pairs) -> bytes:
         service = self._service
         owned = (EVERYTHING if service.ownership is None else service.ownership()).range_of(request.first_key)
         assert owned is not None, "the replica refuses to read what is not owned"
         page, rest = self._page_of(pairs, request, owned)
-        fields = blob(b"pairs", codec.encode_pairs(page)) + codec.integer(b"index", service.replica.last_applied)
+        fields = self._pairs_fields(page, with_ttls) + codec.integer(b"index", service.replica.last_applied)
         return codec.answer(tag, fields if rest is None else fields + field(b"rest", rest))
+
+    def _pairs_fields(self, page: list[codec.Pair], with_ttls: bool, view: ScanView | None = None) -> bytes:
+        """Encode a page, optionally with its TTLs: those in `view`, or else the current ones."""
+        fields = blob(b"pairs", codec.encode_pairs(page))
+        if not with_ttls:
+            return fields
+        deadline_of = (view or self._service.machine).deadline_of
+        return fields + ttls_field([deadline_of(key) for key, _ in page], self._service.replica.now_ms())
 
     def _page_of(self, pairs: Pairs, request: PageRange, owned: KeyRange) -> tuple[list[codec.Pair], bytes | None]:
         """Return the result of `read_page`. Raises Blocked if a prepared transaction will write a key in the page."""
@@ -247,16 +273,21 @@ class ServerProtocol(WritingProtocol):
                 check_free(prepared, (request.start, request.before if rest is None else rest))
         return page, rest
 
-    def _first_page_answer(self, start: bytes, end: bytes, tag: bytes, pairs: MemoryStore) -> bytes:
+    def _first_page_answer(
+        self, start: bytes, end: bytes, with_ttls: bool, tag: bytes, pairs: MemoryStore | VisiblePairs
+    ) -> bytes:
         if (prepared := self._service.lock_waits.prepared).transactions:
             check_free(prepared, (start, end + b"\0"))
         if pairs.count(start, end) > SCAN_PAGE_PAIRS:
             self._service.cursors.check_room(self)  # before encoding the page, which delays other requests
-        return self._page_answer(tag, pairs.read_view(start, end))
+        view = self._service.machine.scan_view(start, end) if with_ttls else pairs.read_view(start, end)
+        return self._page_answer(tag, view, with_ttls)
 
-    def _page_answer(self, tag: bytes, view: ReadView) -> bytes:
+    def _page_answer(self, tag: bytes, view: ReadView | ScanView, with_ttls: bool) -> bytes:
         try:
-            fields = blob(b"pairs", codec.encode_pairs(view.page()))
+            if with_ttls and not isinstance(view, ScanView):
+                raise InvalidArgument("the argument 'ttls' must be in the first request of a scan too")
+            fields = self._pairs_fields(view.page(), with_ttls, view if isinstance(view, ScanView) else None)
             if view.done or not self.open:
                 view.close()
             else:
@@ -359,7 +390,9 @@ class ServerProtocol(WritingProtocol):
         waits = box.get(b"waits") == b"True"
         if b"cursor" in box:
             return await backups.resume(take_integer(box, b"cursor"), self, waits=waits)
-        return await backups.begin(self, self._service.watches, waits=waits)
+        keys = KeyRange(box.get(b"start", b""), box.get(b"before"))
+        check_scan(keys.start, b"")
+        return await backups.begin(self, self._service.watches, keys, waits=waits, with_ttls=wants_ttls(box))
 
 
 @attrs.define(eq=False)

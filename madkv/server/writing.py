@@ -3,6 +3,8 @@
 from collections import defaultdict
 from collections.abc import Callable
 from functools import partial
+from itertools import compress
+from operator import not_
 from typing import Any
 
 from twisted.internet.defer import Deferred
@@ -10,7 +12,13 @@ from twisted.internet.interfaces import IReactorTime
 
 from madkv.arguments import check_key, check_value
 from madkv.errors import Busy, InvalidArgument, Locked, MadKVError, NotLeader, WrongPartition
-from madkv.limits import CLIENT_ID_BYTES, SESSIONS_PER_CONNECTION_MAX
+from madkv.limits import (
+    CLIENT_ID_BYTES,
+    EXPIRY_SECONDS_MAX,
+    LEASE_SECONDS_MIN,
+    LEVEL_4_EXPIRY_SECONDS_MAX,
+    SESSIONS_PER_CONNECTION_MAX,
+)
 from madkv.replica.proposals import result_of
 from madkv.rpc.protocol import BATCH_RESPONSES
 from madkv.rpc.server import RPCServerProtocol
@@ -21,17 +29,26 @@ from madkv.server.txn.lock_waits import Blocked
 from madkv.server.txn.turns import Deferral
 from madkv.state.operations import CloseSession, OpenSession, Outcome, Settle
 from madkv.wire import codec
-from madkv.wire.boxes import Box, blob, field
+from madkv.wire.boxes import Box, blob, field, join_blob
 from madkv.wire.codec import take_blob, take_bytes, take_integer, take_session
 from madkv.wire.outcomes import ASK_AGAIN, answer_writes, encode_outcomes
-from madkv.wire.transactions import encode_expiring
+from madkv.wire.transactions import (
+    Change,
+    Checks,
+    Verdict,
+    encode_expiring,
+    encode_number,
+    encode_transaction,
+    encode_verdict,
+)
 from madkv.wire.turns import Footprint, condensed
 from madkv.wire.two_phase import FORGET, QUERY_STATUS, Step, take_steps
-from madkv.wire.validation import check_values
+from madkv.wire.validation import check_values, level_needed
 from madkv.wire.writes import (
     ADD,
     COMMIT,
     DELETE,
+    EXPIRE,
     KINDS,
     PREPARE,
     PUT,
@@ -55,8 +72,10 @@ NEWER_KINDS = {
     **dict.fromkeys((PREPARE, COMMIT), "a cross-partition transaction"),
     ADD: "a counter",
     PUT_FOR: "a key with a TTL",
+    EXPIRE: "changing a key's TTL",
 }
 """How error messages describe the kinds of writes that need a format level above 1."""
+_SWAPPED = encode_verdict(Verdict())
 
 
 class WritingProtocol(RPCServerProtocol):
@@ -77,6 +96,8 @@ class WritingProtocol(RPCServerProtocol):
             codec.DELETE: partial(self._write_single, DELETE),
             codec.ADD: partial(self._write_single, ADD),
             codec.PUT_FOR: partial(self._write_single, PUT_FOR),
+            codec.EXPIRE: partial(self._write_single, EXPIRE),
+            codec.COMPARE_AND_SWAP: partial(self._write_single, TRANSACT),
             codec.OPEN_SESSION: partial(self._start, self._open_session, service.times["open_session"]),
             codec.CLOSE_SESSION: partial(self._start, self._close_session, service.times["close_session"]),
             codec.SETTLE: self._settle,
@@ -151,20 +172,18 @@ class WritingProtocol(RPCServerProtocol):
 
     def _needs_higher_level(self, writes: Writes) -> bool:
         """Validate the writes, and return whether the group's format level may be too low for any of them."""
-        newest = max(writes.writes)[0]
-        if newest <= DELETE:
+        if max(writes.writes)[0] <= DELETE:
             return False
-        check_values(writes)
-        level, needed = self._service.level, level_of(newest)
+        level, needed = self._service.level, check_values(writes)
         # Writes of the newest kinds may stay queued here until this replica becomes the leader, so it is not enough to
         # check its current role.
-        return level is not None and (level.is_missing(needed) or level.level < needed == TWO_PHASE_LEVEL)
+        return level is not None and (level.is_missing(needed) or level.level < needed >= TWO_PHASE_LEVEL)
 
-    async def _refuse(self, kind: int, _: Box) -> bytes:
-        """Reject a single write that needs a higher format level."""
+    async def _refuse(self, needed: int, what: str, _: Box) -> bytes:
+        """Reject a request that needs a higher format level."""
         level = self._service.level
         assert level is not None, "only a clustered server restricts write kinds"
-        await level.require(level_of(kind), NEWER_KINDS[kind])
+        await level.require(needed, what)
         raise Busy("the group's format level has just been raised: retry the call")
 
     async def _write_older_kinds(self, writes: Writes, _: Box) -> bytes:
@@ -175,20 +194,19 @@ class WritingProtocol(RPCServerProtocol):
         """
         level = self._service.level
         assert level is not None, "only a clustered server restricts write kinds"
-        known = level.level
-        older = [write for write in writes.writes if level_of(write[0]) <= known]
-        newer = [write for write in writes.writes if level_of(write[0]) > known]
+        is_newer = [level_needed(write) > level.level for write in writes.writes]
+        older = list(compress(writes.writes, map(not_, is_newer)))
+        newer = list(compress(writes.writes, is_newer))
         executed = self._execute(writes, older)
         refused: list[Any]
         try:
-            newest = max(newer)[0]
-            needed, what = level_of(newest), NEWER_KINDS[newest]
+            needed, what = max(map(_requirement, newer))
             await (level.require(needed, what, 0) if older else level.require(needed, what))
             refused = await self._execute(writes, newer)
         except MadKVError as refusal:
             refused = [refusal] * len(newer)
         outcomes = iter(await executed), iter(refused)
-        return blob(b"outcomes", encode_outcomes([next(outcomes[level_of(each[0]) > known]) for each in writes.writes]))
+        return blob(b"outcomes", encode_outcomes([next(outcomes[each]) for each in is_newer]))
 
     def _execute(self, message: Writes, writes: list[Write]) -> Deferred[list[Any]]:
         """Execute a subset of a message's writes. Return an outcome or an error for each."""
@@ -203,20 +221,11 @@ class WritingProtocol(RPCServerProtocol):
         """Execute an unbatched write, as sent by scripts and older clients."""
         key = take_bytes(box, b"key")
         check_key(key)
-        value = b""
-        ttl_ms = 1000 * take_integer(box, b"seconds") if b"seconds" in box else 0
-        if kind == ADD:
-            value = b"%b %d" % (take_bytes(box, b"number"), ttl_ms)
-        elif kind != DELETE:
-            value = take_blob(box, b"value")
-            check_value(value)
-            if kind == PUT_FOR:
-                value = encode_expiring(value, ttl_ms)
-        writes = single(kind, key, value, *take_session(box))
+        writes = single(kind, key, _take_value(kind, key, box), *take_session(box))
         if self._needs_higher_level(writes):
-            self._start(partial(self._refuse, kind), None, tag, box)
+            self._start(partial(self._refuse, *_requirement(writes.writes[0])), None, tag, box)
             return
-        self._propose_writes(tag, writes, _single_response)
+        self._propose_writes(tag, writes, _swapped_response if kind == TRANSACT else _single_response)
 
     def _propose_writes(
         self,
@@ -360,14 +369,56 @@ class WritingProtocol(RPCServerProtocol):
         self._quota.end(size_bytes, calls)
 
 
+def _requirement(write: Write) -> tuple[int, str]:
+    """Return the format level that a write needs, and how error messages describe it."""
+    kind, needed = write[0], level_needed(write)
+    if needed == level_of(kind):
+        return needed, NEWER_KINDS[kind]
+    if kind in (ADD, PUT_FOR):
+        return needed, f"a TTL outside {LEASE_SECONDS_MIN} to {LEVEL_4_EXPIRY_SECONDS_MAX:,} s"
+    return needed, "a TTL in a transaction or compare-and-swap"
+
+
+def _take_value(kind: int, key: bytes, box: Box) -> bytes:
+    """Encode the arguments of an unbatched write as its value. TRANSACT stands for CompareAndSwap."""
+    if kind == DELETE:
+        return b""
+    ttl_ms = 0
+    if kind > DELETE and b"seconds" in box:
+        ttl_ms = 1000 * (seconds := take_integer(box, b"seconds"))
+        if seconds > EXPIRY_SECONDS_MAX or not (seconds or kind == ADD):  # Add takes 0 for no TTL
+            raise InvalidArgument(f"a key expires after 1 to {EXPIRY_SECONDS_MAX:,} s, not {seconds:,}")
+    if kind == ADD:
+        return b"%b %d" % (take_bytes(box, b"number"), ttl_ms)
+    if kind == EXPIRE:
+        return encode_number(ttl_ms)
+    if kind == TRANSACT:
+        checks, new = Checks(), join_blob(box, b"value")
+        checks.value_check(key, join_blob(box, b"expected"))
+        if new is None and ttl_ms:
+            raise InvalidArgument("'seconds' needs 'value': a deleted key has no TTL")
+        return encode_transaction(checks, [Change(key, new, ttl_ms=ttl_ms)])
+    value = take_blob(box, b"value")
+    check_value(value)
+    return encode_expiring(value, ttl_ms) if kind == PUT_FOR else value
+
+
 def _partial_response(passed: list[bool], tag: bytes, outcomes: list[Outcome]) -> bytes:
     """Encode the response to a Write in which some writes were blocked and must be resent."""
     each = iter(outcomes)
     return answer_writes(tag, [next(each) if has else ASK_AGAIN for has in passed])
 
 
+def _swapped_response(tag: bytes, outcomes: list[Outcome]) -> bytes:
+    """Encode the response to CompareAndSwap."""
+    (outcome,) = outcomes
+    if isinstance(outcome, MadKVError):
+        return codec.answer_error(tag, outcome)
+    return codec.answer(tag, codec.fields(swapped=outcome == _SWAPPED))
+
+
 def _single_response(tag: bytes, outcomes: list[Outcome]) -> bytes:
-    """Encode the response to Put, Swap or Delete."""
+    """Encode the response to any other unbatched write."""
     (outcome,) = outcomes
     if isinstance(outcome, MadKVError):
         return codec.answer_error(tag, outcome)

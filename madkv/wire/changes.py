@@ -12,6 +12,7 @@ from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field
 from madkv.wire.keys import encode_keys, take_keys
 from madkv.wire.pages import BOUND_BYTES_MAX
+from madkv.wire.ttls import wants_ttls
 
 Change = tuple[bytes, bytes | None]
 """A key and its new value; None if it was deleted."""
@@ -63,7 +64,7 @@ def decode_changes(data: bytes) -> list[Entry]:
 class WatchRange:
     """The arguments of Watch, which returns the changes with start <= key < before since a position."""
 
-    __slots__ = ("after", "before", "keys", "seconds", "start")
+    __slots__ = ("after", "before", "keys", "seconds", "start", "wants_ttls")
 
     def __init__(self, start: bytes, before: bytes | None, after: bytes | None = None, seconds: int = 0) -> None:
         self.start = start
@@ -77,6 +78,8 @@ class WatchRange:
         """The keys whose locks may delay the response to a request without `seconds`; None for all keys in the
         range.
         """
+        self.wants_ttls = False
+        """Whether the server has received `ttls.WITH_TTLS`."""
 
     def __contains__(self, key: bytes) -> bool:
         return self.start <= key and (self.before is None or key < self.before)
@@ -105,6 +108,7 @@ def take_watch(box: Box) -> WatchRange:
     if seconds > WATCH_SECONDS_MAX:
         raise InvalidArgument(f"a watch waits at most {WATCH_SECONDS_MAX} seconds at a time, not {seconds:,}")
     request = WatchRange(start, before, after, seconds)
+    request.wants_ttls = wants_ttls(box)
     if b"keys" in box:
         request.keys = take_keys(codec.take_blob(box, b"keys"), 0, WATCH_KEYS_MAX)
     return request

@@ -11,87 +11,16 @@ Each command declares its arguments and, after an arrow, its response fields. A 
 field that ends with `?` is optional, and is None when absent.
 """
 
-from typing import Any
-
 from twisted.protocols import amp
 
 from madkv import errors
-from madkv.wire.boxes import join_blob, split_blob
-from madkv.wire.changes import decode_changes, encode_changes
-from madkv.wire.codec import decode_pairs, encode_pairs
+from madkv.wire.declarations import Blob as Blob
+from madkv.wire.declarations import Changes as Changes
+from madkv.wire.declarations import Pairs as Pairs
+from madkv.wire.declarations import declare, fields_of
 
-
-def _bytes(value: bytes) -> bytes:
-    assert isinstance(value, bytes)
-    return value
-
-
-class Blob(amp.Argument):
-    """Bytes of any length. If they exceed AMP's limit of 65,535 bytes, they are split over several fields."""
-
-    def fromBox(self, name: bytes, strings: dict[bytes, bytes], objects: dict[str, Any], proto: Any) -> None:
-        """Join the fields, and set the argument to the decoded value."""
-        value = join_blob(strings, name)
-        if value is None and not self.optional:
-            raise KeyError(name)
-        objects[name.decode()] = None if value is None else self.fromBytes(value)
-
-    def toBox(self, name: bytes, strings: dict[bytes, bytes], objects: dict[str, Any], proto: Any) -> None:
-        """Encode the value, and split it over several fields if necessary."""
-        value = objects.get(name.decode())
-        if value is None and not self.optional:
-            raise KeyError(name)
-        if value is not None:
-            strings.update(split_blob(name, self.toBytes(value)))
-
-    fromBytes: Any = staticmethod(_bytes)
-    toBytes: Any = staticmethod(_bytes)
-    """Decode and encode the value."""
-
-
-class Pairs(Blob):
-    """A list of (key, value) in key order."""
-
-    fromBytes = staticmethod(decode_pairs)
-    toBytes = staticmethod(encode_pairs)
-
-
-class Changes(Blob):
-    """A list of (index of a log entry, [(key, new value or None if it was deleted), ...])."""
-
-    fromBytes = staticmethod(decode_changes)
-    toBytes = staticmethod(encode_changes)
-
-
-_Arguments = list[tuple[bytes, amp.Argument]]
-_Errors = dict[type[Exception], bytes]
-
-_TYPES = {kind.__name__: kind for kind in (amp.String, amp.Integer, amp.Boolean, Blob, Pairs, Changes)}
-_REFUSALS: tuple[type[errors.MadKVError], ...] = (
-    errors.InvalidArgument,
-    errors.Busy,
-    errors.NotLeader,
-    errors.WrongPartition,
-    errors.Interrupted,
-    errors.InternalError,
-)
 _SESSION = "session: Integer?, sequence: Integer?, floor: Integer?"
 _WRITE_REFUSALS = errors.UnknownSession, errors.StaleCall
-
-
-def _call(declared: str, *refusals: type[errors.MadKVError]) -> tuple[_Arguments, _Arguments, _Errors]:
-    """Return a command's arguments, response and errors: `refusals`, plus the errors common to all commands."""
-    arguments, response = map(_fields, declared.split("->"))
-    return arguments, response, {error: error.code for error in (*_REFUSALS, *refusals)}
-
-
-def _fields(declared: str) -> _Arguments:
-    """Parse field declarations of the form `name: Type`, or `name` for a String. A `?` marks an optional field."""
-    found: _Arguments = []
-    for each in filter(None, map(str.strip, declared.split(","))):
-        name, _, kind = each.removesuffix("?").partition(": ")
-        found.append((name.encode(), _TYPES[kind or "String"](optional=each.endswith("?"))))
-    return found
 
 
 class Hello(amp.Command):
@@ -109,7 +38,7 @@ class Hello(amp.Command):
     later push News.
     """
 
-    arguments, response, errors = _call(
+    arguments, response, errors = declare(
         "version: Integer, news: Integer?, to? -> "
         "version: Integer, node, boot, role?, cluster?, writes: Integer?, managers?",
         errors.VersionMismatch,
@@ -119,31 +48,31 @@ class Hello(amp.Command):
 class OpenSession(amp.Command):
     """Open a session for a client, whose id is 16 random bytes. Idempotent: the same id yields the same session."""
 
-    arguments, response, errors = _call("client_id -> session: Integer")
+    arguments, response, errors = declare("client_id -> session: Integer")
 
 
 class CloseSession(amp.Command):
     """Close a session and delete its recorded outcomes. Later requests in it are rejected."""
 
-    arguments, response, errors = _call("session: Integer ->")
+    arguments, response, errors = declare("session: Integer ->")
 
 
 class Put(amp.Command):
     """Set the value of a key. `found` says whether the key existed."""
 
-    arguments, response, errors = _call(f"key, value: Blob, {_SESSION} -> found: Boolean", *_WRITE_REFUSALS)
+    arguments, response, errors = declare(f"key, value: Blob, {_SESSION} -> found: Boolean", *_WRITE_REFUSALS)
 
 
 class Swap(amp.Command):
     """Set the value of a key. Return its old value; None if it did not exist."""
 
-    arguments, response, errors = _call(f"key, value: Blob, {_SESSION} -> value: Blob?", *_WRITE_REFUSALS)
+    arguments, response, errors = declare(f"key, value: Blob, {_SESSION} -> value: Blob?", *_WRITE_REFUSALS)
 
 
 class Delete(amp.Command):
     """Delete a key. `found` says whether it existed."""
 
-    arguments, response, errors = _call(f"key, {_SESSION} -> found: Boolean", *_WRITE_REFUSALS)
+    arguments, response, errors = declare(f"key, {_SESSION} -> found: Boolean", *_WRITE_REFUSALS)
 
 
 class Add(amp.Command):
@@ -154,7 +83,7 @@ class Add(amp.Command):
     creates the key, `seconds` is its TTL; without `seconds`, it never expires.
     """
 
-    arguments, response, errors = _call(
+    arguments, response, errors = declare(
         f"key, number: Integer, seconds: Integer?, {_SESSION} -> value: Integer", errors.Rejected, *_WRITE_REFUSALS
     )
 
@@ -165,8 +94,44 @@ class PutFor(amp.Command):
     Any later write to the key, except Add, clears the TTL or sets a new one.
     """
 
-    arguments, response, errors = _call(
+    arguments, response, errors = declare(
         f"key, value: Blob, seconds: Integer, {_SESSION} -> found: Boolean", errors.Rejected, *_WRITE_REFUSALS
+    )
+
+
+class CompareAndSwap(amp.Command):
+    """Set the value of a key if it has the value `expected`. `swapped` says whether it had.
+
+    Without `expected`, the key must be missing. Without `value`, it is deleted. `seconds` is the new value's TTL, which
+    needs format level 5; without `seconds`, it never expires.
+    """
+
+    arguments, response, errors = declare(
+        f"key, expected: Blob?, value: Blob?, seconds: Integer?, {_SESSION} -> swapped: Boolean",
+        errors.Rejected,
+        *_WRITE_REFUSALS,
+    )
+
+
+class Expire(amp.Command):
+    """Give a key a new TTL of `seconds`, or without `seconds`, remove its TTL. `found` says whether the key exists.
+
+    It needs format level 5, and fails with InvalidArgument if the key is attached to a lease.
+    """
+
+    arguments, response, errors = declare(
+        f"key, seconds: Integer?, {_SESSION} -> found: Boolean", errors.Rejected, *_WRITE_REFUSALS
+    )
+
+
+class TimeLeft(amp.Command):
+    """Return whether a key exists, and if it has a TTL, its remaining time in ms. This needs format level 5.
+
+    `deadline` changes whenever the TTL is set or removed, so that a transaction can validate it (`madkv.wire.ttls`).
+    """
+
+    arguments, response, errors = declare(
+        "key -> found: Boolean, left_ms: Integer?, deadline: Integer", errors.Rejected
     )
 
 
@@ -176,14 +141,14 @@ class Write(amp.Command):
     `madkv.wire.writes` describes the encoding of `writes`, and `madkv.wire.outcomes` that of `outcomes`, which has one
     outcome per write. An error response applies to all writes. The `writes` field of the Hello response says whether a
     server supports this command, and with it transactions, leases and range deletes (`madkv.wire.transactions`). It is
-    at least 5 if the server also supports counters and keys with a TTL.
+    at least 5 if the server also supports counters and keys with a TTL, and 6 with TTLs in transactions.
 
     If an outcome is ASK_AGAIN, resend that write immediately to obtain its outcome. `unexecuted` means that this
     request executed none of those writes. `turns` lists the turns (see Turn) in which transactions run, as
     comma-separated SEQUENCE:TURN.
     """
 
-    arguments, response, errors = _call("writes: Blob, turns? -> outcomes: Blob, unexecuted: Boolean?")
+    arguments, response, errors = declare("writes: Blob, turns? -> outcomes: Blob, unexecuted: Boolean?")
 
 
 class Settle(amp.Command):
@@ -194,7 +159,7 @@ class Settle(amp.Command):
     supports two-phase commit.
     """
 
-    arguments, response, errors = _call("steps: Blob -> answers", errors.Rejected)
+    arguments, response, errors = declare("steps: Blob -> answers", errors.Rejected)
 
 
 class Get(amp.Command):
@@ -203,7 +168,7 @@ class Get(amp.Command):
     With `unchecked`, the server does not confirm its leadership, so the value may be stale.
     """
 
-    arguments, response, errors = _call("key, unchecked: Boolean? -> value: Blob?")
+    arguments, response, errors = declare("key, unchecked: Boolean? -> value: Blob?")
 
 
 class Read(amp.Command):
@@ -215,7 +180,7 @@ class Read(amp.Command):
     With `positioned`, the response includes the `position` of this point in time, for Watch.
     """
 
-    arguments, response, errors = _call("keys: Blob, positioned: Boolean? -> outcomes: Blob, position?")
+    arguments, response, errors = declare("keys: Blob, positioned: Boolean? -> outcomes: Blob, position?")
 
 
 class Turn(amp.Command):
@@ -239,7 +204,7 @@ class Turn(amp.Command):
     While one request for a turn is outstanding, another for the same number is answered immediately, without a turn.
     """
 
-    arguments, response, errors = _call(
+    arguments, response, errors = declare(
         "turn: Integer, keys: Blob?, ranges: Pairs?, shared: Pairs?, renew: Boolean? -> outcomes: Blob?"
     )
 
@@ -256,10 +221,13 @@ class Scan(amp.Command):
     In a cluster, each page is a separate read, and Watch returns the changes since its `position`. A server returns
     pairs only up to the end of its group's range. If that is before `end`, the last page reports it as `until`: request
     the rest from the group that owns that key.
+
+    If every request has `ttls`, so has every response, as for Page.
     """
 
-    arguments, response, errors = _call(
-        "start, end, cursor? -> pairs: Pairs, cursor?, until?, position?", errors.ScanExpired
+    arguments, response, errors = declare(
+        "start, end, cursor?, ttls: Boolean? -> pairs: Pairs, cursor?, until?, position?, ttls: Blob?",
+        errors.ScanExpired,
     )
 
 
@@ -268,11 +236,13 @@ class Page(amp.Command):
 
     Without `before`, the range is unbounded. If the response has `rest`, there may be more pairs: repeat the request
     with `rest` as `start`, or with `reverse`, as `before`. In a cluster, send it to the group that owns those keys.
-    Each page is a separate linearizable read, and shows its group's state after the log entry `index`.
+    Each page is a separate linearizable read, and shows its group's state after the log entry `index`. With `ttls`, the
+    response also has each pair's remaining time, encoded as in `madkv.wire.ttls`.
     """
 
-    arguments, response, errors = _call(
-        "start, before?, reverse: Boolean?, limit: Integer? -> pairs: Pairs, rest?, index: Integer"
+    arguments, response, errors = declare(
+        "start, before?, reverse: Boolean?, limit: Integer?, ttls: Boolean? "
+        "-> pairs: Pairs, rest?, index: Integer, ttls: Blob?"
     )
 
 
@@ -295,24 +265,26 @@ class Watch(amp.Command):
     With `keys`, encoded as for Read, it waits only for transactions that will write one of them.
 
     In a cluster, a server returns only its own group's changes. Query every group that owns keys in the range.
+
+    With `ttls`, the response has the current remaining time of each change's key, as for Page.
     """
 
-    arguments, response, errors = _call(
-        "start, before?, after?, seconds: Integer?, keys: Blob? "
-        "-> changes: Changes, position, fresh: Boolean?, more: Boolean?"
+    arguments, response, errors = declare(
+        "start, before?, after?, seconds: Integer?, keys: Blob?, ttls: Boolean? "
+        "-> changes: Changes, position, fresh: Boolean?, more: Boolean?, ttls: Blob?"
     )
 
 
 class Status(amp.Command):
     """Return the state of a server or manager as JSON, for people and tools."""
 
-    arguments, response, errors = _call("-> status: Blob")
+    arguments, response, errors = declare("-> status: Blob")
 
 
 class GetMap(amp.Command):
     """For managers: return the partition map (`madkv.partitions`). Busy until all servers have registered once."""
 
-    arguments, response, errors = _call("-> map: Blob")
+    arguments, response, errors = declare("-> map: Blob")
 
 
 class Register(amp.Command):
@@ -328,7 +300,7 @@ class Register(amp.Command):
     address, `missed` holds that address, and `found` lists the other replicas that do respond at theirs.
     """
 
-    arguments, response, errors = _call(
+    arguments, response, errors = declare(
         "cluster, partition: Integer, replica: Integer, disk, api_port: Integer, p2p_port: Integer, peers, "
         "rf: Integer, has_vote: Boolean?, leads: Boolean? "
         "-> cluster, epoch: Integer, ownership: Blob, first?, wanted, left?, addresses?, missed?, found?",
@@ -340,7 +312,7 @@ class Register(amp.Command):
 class ReplaceDisk(amp.Command):
     """For managers: declare a node's disk lost. The next empty disk that the node starts with replaces it."""
 
-    arguments, response, errors = _call("node ->", errors.Rejected)
+    arguments, response, errors = declare("node ->", errors.Rejected)
 
 
 class Move(amp.Command):
@@ -350,7 +322,7 @@ class Move(amp.Command):
     address.
     """
 
-    arguments, response, errors = _call("nodes ->", errors.Rejected)
+    arguments, response, errors = declare("nodes ->", errors.Rejected)
 
 
 class Join(amp.Command):
@@ -363,7 +335,7 @@ class Join(amp.Command):
     `known_level` is the highest format level that the machine supports, by default 4.
     """
 
-    arguments, response, errors = _call(
+    arguments, response, errors = declare(
         "disk, address, replaces: Boolean?, known_level: Integer? "
         "-> cluster, replica: Integer, partitions: Integer, first",
         errors.Rejected,
@@ -379,7 +351,7 @@ class Certify(amp.Command):
     With `release`, a machine whose start was refused gives the invitation back instead.
     """
 
-    arguments, response, errors = _call("password, machine: Boolean, release: Boolean? -> pem", errors.Rejected)
+    arguments, response, errors = declare("password, machine: Boolean, release: Boolean? -> pem", errors.Rejected)
 
 
 class Remove(amp.Command):
@@ -389,7 +361,7 @@ class Remove(amp.Command):
     Idempotent.
     """
 
-    arguments, response, errors = _call("disk ->", errors.Rejected)
+    arguments, response, errors = declare("disk ->", errors.Rejected)
 
 
 class Backup(amp.Command):
@@ -398,7 +370,10 @@ class Backup(amp.Command):
     Send the first request without `cursor`. Its response also describes the read view: the last applied log entry
     (`index` and `term`), the name of the `group`, and its ranges (`ownership`, encoded as in `madkv.ranges`). `token`
     is the highest fencing token that the group has issued, if any. The backup contains all writes acknowledged before
-    this request, except keys attached to leases.
+    this request, except keys attached to leases and keys with a TTL. `start` and `before` restrict it to a range.
+
+    If the first request has `ttls`, the backup includes the keys with a TTL, and the first response has the group's
+    format `level`. Each page then has `ttls`: the pairs' remaining times when the view was opened (`madkv.wire.ttls`).
 
     If a response has a cursor, there are more pages: request the next one with that cursor, on the same connection. A
     cursor is valid once. ScanExpired means that the server has closed the view: start again. Busy means that there are
@@ -409,8 +384,9 @@ class Backup(amp.Command):
     view open for a later page. Without one, it closes the views that the server holds for this connection.
     """
 
-    arguments, response, errors = _call(
-        "cursor: Integer?, waits: Boolean? -> pairs: Pairs, cursor: Integer?, "
+    arguments, response, errors = declare(
+        "cursor: Integer?, waits: Boolean?, ttls: Boolean?, start?, before? "
+        "-> pairs: Pairs, cursor: Integer?, ttls: Blob?, level: Integer?, "
         "group?, index: Integer?, term: Integer?, ownership: Blob?, token: Integer?, position?",
         errors.ScanExpired,
         errors.Rejected,
@@ -424,7 +400,7 @@ class TransferLeader(amp.Command):
     replica is not a member, is lagging, or is not elected in time.
     """
 
-    arguments, response, errors = _call("replica: Integer -> term: Integer", errors.Rejected)
+    arguments, response, errors = declare("replica: Integer -> term: Integer", errors.Rejected)
 
 
 class RaiseLevel(amp.Command):
@@ -434,7 +410,7 @@ class RaiseLevel(amp.Command):
     does not respond.
     """
 
-    arguments, response, errors = _call("level: Integer -> level: Integer", errors.Rejected)
+    arguments, response, errors = declare("level: Integer -> level: Integer", errors.Rejected)
 
 
 # --- Between the replicas of one group, on their p2p ports ------------------------------------------------------------
@@ -452,7 +428,7 @@ class PeerHello(amp.Command):
     `is_older`, and the connection closes.
     """
 
-    arguments, response, errors = _call(
+    arguments, response, errors = declare(
         "version: Integer, cluster, group, replica: Integer, disk, to: Integer, ports, "
         "address?, incarnation?, age_ms: Integer? -> "
         "disk, addresses?, managers?, address?, incarnation?, age_ms: Integer?, rival?, is_older: Boolean?",
@@ -467,27 +443,27 @@ class KnownLevel(amp.Command):
     MadKV's first release supports only level 1, and lacks this command.
     """
 
-    arguments, response, errors = _call("group? -> level: Integer")
+    arguments, response, errors = declare("group? -> level: Integer")
 
 
 class Raft(amp.Command):
     """Send a Raft message to the replica that responded to PeerHello. It is one-way, so it has no `_ask`."""
 
-    arguments = _fields("message: Blob")
+    arguments = fields_of("message: Blob")
     requiresAnswer = False
 
 
 class News(amp.Command):
     """Push the managers' addresses to a client after other machines have joined. Servers send it unsolicited."""
 
-    arguments = _fields("managers")
+    arguments = fields_of("managers")
     requiresAnswer = False
 
 
 class Introduce(amp.Command):
     """Announce a manager and its options to a peer during bootstrap. Return the initial configuration, if any."""
 
-    arguments, response, errors = _call(
+    arguments, response, errors = declare(
         "replica: Integer, disk, ports, age: Integer, settings: Blob -> replica: Integer, disk, seen, cluster, first?",
         errors.Rejected,
     )

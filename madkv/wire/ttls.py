@@ -19,6 +19,11 @@ WITH_TTLS = field(b"ttls", b"True")
 """The argument with which Page, Scan, Watch and Backup also return `ttls`."""
 
 
+def wants_ttls(box: Box) -> bool:
+    """Return whether a request has WITH_TTLS."""
+    return box.get(b"ttls") == b"True"
+
+
 def left_ms(deadline: int, now_ms: int) -> int:
     """Return the remaining time of a key that exists. It may exist for a moment after its deadline."""
     return deadline if deadline in (NO_TTL, LEASED) else max(1, deadline - now_ms)

@@ -28,6 +28,7 @@ from madkv.partitions import PartitionMap
 from madkv.raft.configuration import Member
 from madkv.ranges import KeyRange, Ownership
 from madkv.replica.proposals import Callback
+from madkv.server.expirer import Expirer
 from madkv.server.service import ServerFactory
 from madkv.server.txn.lock_waits import LockWaits
 from madkv.server.txn.turns import TurnQueue
@@ -87,6 +88,7 @@ class Seat:
     def __init__(self, group: "Group", number: int) -> None:
         self._group = group
         self._number = number
+        self.state_machine, self.now_ms = group.machine, group.replica.now_ms
 
     def propose(self, operation: Operation, answered: Callback) -> None:
         if refusal := self._group.refusal_of(self._number):
@@ -147,6 +149,8 @@ class Group:
             factory.watches, factory.lock_waits, factory.partition = self.watches, locked, partition
             factory.turn_queue = TurnQueue(network, locked)
             self.servers.append(Listening(factory))
+        self.expirer = Expirer(network, self.servers[0].factory.turn_queue)
+        self.expirer.attach(self.replica)
 
     def refusal_of(self, number: int) -> MadKVError | None:
         """Return the error that this seat responds with instead of forwarding the request."""
@@ -261,6 +265,7 @@ class Cluster:
             for server in group.servers:
                 await server.down()
             group.servers[0].factory.lock_waits.resolver.propose()
+            group.expirer.stop()
             group.replica.stop()
         for manager in self.managers:
             await manager.down()

@@ -25,6 +25,7 @@ from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field
 from madkv.wire.changes import WatchRange, decode_changes
 from madkv.wire.transactions import Change, Checks, encode_number, encode_transaction
+from madkv.wire.ttls import NO_TTL, WITH_TTLS, take_ttls
 from madkv.wire.two_phase import RESOLVE_COMMIT, PreparedTransaction, TransactionId, encode_prepare
 from madkv.wire.writes import GRANT, PREPARE, TRANSACT, single
 from tools.fixtures.connections import Client
@@ -138,6 +139,30 @@ class BackupsTest(SynchronousTestCase):
         self.client.call(codec.DELETE, field(b"key", b"c%05d" % (MANY - 1)))
         self.assertEqual(self.rest(box), expected)
         self.assertEqual(self.storage.open_now, [], "after its last page it is closed")
+
+    def test_keys_with_a_ttl_are_included_only_on_request_with_their_time_as_of_the_view(self) -> None:
+        self.replica.propose(RaiseLevel(LATEST), lambda outcome: None)
+        permanent = self.fill()
+        for key, seconds in ((b"m1", 1), (b"m2", 9)):
+            self.client.call(codec.PUT_FOR, codec.fields(key=key, value=b"v", seconds=seconds))
+        self.factory.expirer.attach(self.replica)
+        self.assertEqual(self.rest(self.ask()), permanent)
+        self.clock.pump([0.25] * 6)
+        first = self.client.call(codec.BACKUP, WITH_TTLS)
+        self.assertEqual((first[b"level"], take_ttls(first, PAGE_PAIRS)), (b"%d" % LATEST, [NO_TTL] * PAGE_PAIRS))
+        self.client.call(codec.EXPIRE, field(b"key", b"m2"))
+        self.clock.advance(0.25)
+        last = self.ask(first[b"cursor"])
+        pairs = codec.take_page(last)[0]
+        self.assertEqual((pairs[-2][0], pairs[-1][0]), (max(permanent), b"m2"))
+        self.assertEqual(take_ttls(last, len(pairs)), [NO_TTL] * (len(pairs) - 1) + [7500])
+
+    def test_a_backup_of_a_range(self) -> None:
+        pairs = self.fill(120)
+        self.assertLess(self.storage.applied_index, self.machine.last_applied)
+        for start, before in ((b"c00010", b"c00020"), (b"c00115", b"d"), (b"x", b"y")):
+            found = self.rest(self.client.call(codec.BACKUP, codec.fields(start=start, before=before)))
+            self.assertEqual(found, {key: value for key, value in pairs.items() if start <= key < before})
 
     def test_keys_attached_to_a_lease_are_omitted(self) -> None:
         """No client would renew the lease in another cluster. The highest token is included, so that none is

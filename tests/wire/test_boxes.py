@@ -383,9 +383,10 @@ def test_scan_matches_its_declaration(
     extra = b"" if cursor is None else codec.integer(b"cursor", cursor)
     request = codec.request(7, codec.SCAN, field(b"start", start) + field(b"end", end) + extra)
     assert_same(request, declared_request(commands.Scan, start=start, end=end, cursor=shown))
-    assert read_by_declaration(commands.Scan, request) == {"start": start, "end": end, "cursor": shown}
+    assert read_by_declaration(commands.Scan, request) == {"start": start, "end": end, "cursor": shown, "ttls": None}
     answer = codec.answer(b"7", blob(b"pairs", codec.encode_pairs(pairs)) + extra)
-    assert read_answer(commands.Scan, answer) == {"pairs": pairs, "cursor": shown, "until": None, "position": None}
+    absent = dict.fromkeys(("until", "position", "ttls"))
+    assert read_answer(commands.Scan, answer) == {"pairs": pairs, "cursor": shown, **absent}
     assert_same(answer, answer_by_declaration(commands.Scan, pairs=pairs, cursor=shown, until=None, position=None))
 
 

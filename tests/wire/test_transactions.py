@@ -33,12 +33,16 @@ from madkv.wire.transactions import (
     encode_transaction,
     encode_verdict,
 )
+from madkv.wire.two_phase import PreparedTransaction, TransactionId, encode_commit, encode_prepare
 from madkv.wire.validation import check_values
 from madkv.wire.writes import (
     ADD,
+    COMMIT,
     DELETE,
     DELETE_RANGE,
+    EXPIRE,
     GRANT,
+    PREPARE,
     PUT_FOR,
     RAISE_TOKEN,
     RENEW,
@@ -53,6 +57,7 @@ PAIRS = st.dictionaries(KEYS, VALUES).map(lambda pairs: sorted(pairs.items()))
 CHANGES = st.lists(
     st.tuples(KEYS, st.none() | VALUES, st.just(0), st.just(False)).map(lambda fields: Change(*fields))
     | st.tuples(KEYS, VALUES, st.integers(1, 2**64 - 1), st.booleans()).map(lambda fields: Change(*fields))
+    | st.builds(Change, KEYS, VALUES, st.just(0), st.just(False), st.integers(1, 2**64 - 1))
 )
 
 
@@ -66,6 +71,7 @@ def test_a_transaction_round_trips(
     checks = Checks()
     for key, value in values:
         checks.value_check(key, value)
+        checks.deadline_check(key, len(key))
     for start, before, pairs in ranges:
         checks.range_check(start, before, pairs)
     data = encode_transaction(checks, changes)
@@ -227,9 +233,30 @@ def test_valid_values_are_accepted() -> None:
         (ADD, b"1 -1000", "a key expires after 1 ms to 315,619,200 s, not -1,000 ms"),
         (PUT_FOR, encode_expiring(b"v", 0), "a key expires after"),
         (PUT_FOR, encode_expiring(b"v", 3653 * 86_400_000 + 1), "a key expires after"),
+        (EXPIRE, encode_number(3653 * 86_400_000 + 1), "a key expires after"),
+        (TRANSACT, encode_transaction(Checks(), [Change(b"k", b"", ttl_ms=2**64 - 1)]), "a key expires after"),
         (PUT_FOR, b"v", "a number of 1 bytes"),
     ],
 )
 def test_invalid_values_are_rejected(kind: int, value: bytes, why: str) -> None:
     with pytest.raises(InvalidArgument, match=f"write 5 is malformed: .*{why}"):
         check_values(single(kind, b"k", value, 1, 5, 1))
+
+
+def test_only_the_ttls_that_level_4_lacks_need_level_5() -> None:
+    def level(kind: int, value: bytes) -> int:
+        return check_values(single(kind, b"k", value, 1, 1, 1))
+
+    for ttl_ms, needed in ((999, 5), (1000, 4), (31 * 86_400_000, 4), (31 * 86_400_000 + 1, 5)):
+        assert level(PUT_FOR, encode_expiring(b"", ttl_ms)) == level(ADD, encode_addition(1, ttl_ms)) == needed
+    assert (level(ADD, b"1"), level(EXPIRE, encode_number(0))) == (4, 5)
+    read, plain = Checks(), [Change(b"k", b"")]
+    read.deadline_check(b"k", 0)
+    for checks, changes, levels in (
+        (Checks(), plain, (3, 4, 4)),
+        (read, plain, (5, 5, 5)),
+        (Checks(), [Change(b"k", b"", ttl_ms=1000)], (5, 5, 5)),
+    ):
+        prepare = encode_prepare(PreparedTransaction(TransactionId(1, 1, 1), 1, checks, changes))
+        transact, commit = encode_transaction(checks, changes), encode_commit([1], checks, changes)
+        assert (level(TRANSACT, transact), level(PREPARE, prepare), level(COMMIT, commit)) == levels

@@ -148,6 +148,8 @@ def _check_no_leaks(factory: RPCServerFactory, clock: Clock) -> None:
 OWNED = Ownership(1, (KeyRange(b"", b"m"), KeyRange(b"m", b"t")))
 KEYS = (b"a", b"b", b"m", b"s\xff", b"z", b"k" * 511, b"k" * 512, b"")
 HONEST = b"honest"
+ALIASES = {b"seconds": b"age", b"number": b"epoch", b"expected": b"pairs", b"ttls": b"found", b"before": b"end"}
+"""Arguments that copy a drawn field. Drawing them too would change the meaning of every input in the corpus."""
 
 
 def solo_server(data: bytes) -> None:
@@ -187,6 +189,7 @@ def _server(data: bytes, clock: Clock, replica: Replica, factory: ServerFactory)
                 box = drawn_box(draw)
                 if box.get(b"session") == b"%d" % session:
                     continue
+                box |= {name: box[drawn] for name, drawn in ALIASES.items() if drawn in box}
                 is_complete = draw.byte() < 200
                 names = sorted(box, key=lambda name: name in (b"_ask", b"_command"))
                 fields = b"".join(field(name, box[name]) for name in names if name not in (b"_ask", b"_command"))

@@ -9,13 +9,13 @@ from madkv.raft.configuration import Configuration
 from madkv.ranges import Ownership
 from madkv.settings import Settings
 from madkv.state import session_rows
-from madkv.state.operations import CloseSession, Found, Operation, RaiseLevel, Register, Tick, decode, encode
+from madkv.state.operations import CloseSession, Expire, Found, Operation, RaiseLevel, Register, decode, encode
 from madkv.state.state_machine import StateMachine
 from madkv.storage.memory import MemoryStore
 from madkv.storage.snapshot import SESSIONS, SnapshotHead, SnapshotReader, records_of
 from madkv.wire.transactions import encode_number
 from madkv.wire.validation import check_values
-from madkv.wire.writes import GRANT, PUT, SWAP, TRANSACT, single
+from madkv.wire.writes import ADD, EXPIRE, GRANT, PUT, PUT_FOR, SWAP, TRANSACT, single
 from tools.fixtures.writes import entry
 from tools.fuzzing.draw import Draw, accepted, refused
 from tools.sim.fake_storage import FakeDisk, FakeStorage
@@ -68,8 +68,10 @@ def sessions(data: bytes) -> None:
 
 
 def coordination(data: bytes) -> None:
-    """Transactions, leases and range deletes. Every replica must be able to apply and store what a server accepts."""
+    """Transactions, leases, TTLs and range deletes. Every replica must be able to apply what a server accepts."""
     kind, value = TRANSACT + data[0] % 6 if data else TRANSACT, data[1:]
+    if data[:1] >= b"\xfd":
+        kind = (ADD, PUT_FOR, EXPIRE)[data[0] - 0xFD]
     if not accepted(InvalidArgument, lambda: check_values(single(kind, b"k", value))):
         return
     machine = StateMachine(MemoryStore())
@@ -83,8 +85,8 @@ def coordination(data: bytes) -> None:
         machine.apply(index, 0, operation)
     rows = [(key, row) for key, row in machine.take_changes().items() if row is not None]
     machine.restore(machine.decode_rows(rows), len(steps))
-    machine.apply(len(steps) + 1, 2**40, Tick())
-    assert not (machine.leases or machine.leases.attached)
+    machine.apply(len(steps) + 1, 2**40, Expire(2**40))
+    assert not (machine.leases or machine.leases.attached or machine.expiring_keys)
 
 
 def _session_key(draw: Draw) -> bytes:

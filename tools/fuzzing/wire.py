@@ -14,6 +14,8 @@ from madkv.wire import codec, commands, peer
 from madkv.wire.boxes import Box, blob, join_blob, next_field_end, parse_boxes, split_blob
 from madkv.wire.changes import decode_changes, encode_changes
 from madkv.wire.keys import encode_keys, take_keys
+from madkv.wire.transactions import encode_number
+from madkv.wire.ttls import take_time_left, take_ttls
 from tools.fuzzing.draw import Draw, refused
 
 
@@ -142,6 +144,9 @@ def answers(data: bytes) -> None:
     if response is not None:
         assert IntroduceResponse.read(parsed(response.fields())) == response
     rest = draw.rest()
+    ttls = refused(ProtocolError, lambda: take_ttls({b"ttls": rest}, 1))
+    assert ttls is None or b"".join(map(encode_number, ttls)) == rest
+    refused(ProtocolError, lambda: take_time_left({b"left_ms": rest[1:], b"deadline": rest[:1]}))
     changes = refused(ProtocolError, lambda: decode_changes(rest))
     assert changes is None or encode_changes(changes) == rest
     pairs = refused(ProtocolError, lambda: codec.decode_pairs(rest))

@@ -7,7 +7,7 @@ from madkv.state.leases import Leases
 from madkv.wire.transactions import Change, Checks, decode_number, decode_range_delete, decode_transaction
 from madkv.wire.turns import Footprint, Range, key_range
 from madkv.wire.two_phase import decode_commit, decode_prepare
-from madkv.wire.writes import ADD, COMMIT, DELETE, DELETE_RANGE, PREPARE, PUT_FOR, REVOKE, TRANSACT, Write
+from madkv.wire.writes import ADD, COMMIT, DELETE, DELETE_RANGE, EXPIRE, PREPARE, PUT_FOR, REVOKE, TRANSACT, Write
 
 NO_END = b"\xff" * (KEY_BYTES_MAX + 1)
 """A bound that sorts after every key."""
@@ -16,7 +16,7 @@ NO_END = b"\xff" * (KEY_BYTES_MAX + 1)
 def footprint_of(write: Write, leases: Leases, now_ms: int) -> Footprint:
     """Return the keys and ranges that a write accesses. `now_ms` is the group time."""
     kind, _, key, value = write
-    if kind <= DELETE or kind in (ADD, PUT_FOR):
+    if kind <= DELETE or kind in (ADD, PUT_FOR, EXPIRE):
         return {key_range(key): True}
     if kind == TRANSACT:
         return _of_transaction(*decode_transaction(value))

@@ -9,9 +9,10 @@ from collections.abc import Callable
 from typing import Any
 
 from madkv.server.txn.footprints import is_key
-from madkv.wire.transactions import decode_expiring, decode_transaction
+from madkv.state.operations import Expire
+from madkv.wire.transactions import decode_transaction
 from madkv.wire.turns import Footprint, Range
-from madkv.wire.writes import DELETE, PUT_FOR, TRANSACT, Write, Writes
+from madkv.wire.writes import DELETE, TRANSACT, Write, Writes
 
 UNKNOWN: Any = object()
 """A placeholder for a value that is not known until its write is applied."""
@@ -33,7 +34,7 @@ class PendingWrites:
         """
         self._expected: dict[bytes, tuple[int, Any]] = {}  # key -> `id` of the message that sets it, value
 
-    def add(self, writes: Writes, in_turn: Callable[[int], bool] | None) -> None:
+    def add(self, writes: Writes | Expire, in_turn: Callable[[int], bool] | None) -> None:
         """Record writes that are about to be proposed.
 
         `in_turn` returns whether the write with a sequence number runs in its turn. None skips the prediction of
@@ -42,7 +43,7 @@ class PendingWrites:
         number = id(writes)
         keys: list[bytes] = []
         self.messages[number] = keys, []
-        if in_turn is None:
+        if in_turn is None or isinstance(writes, Expire):
             keys.append(ANY_KEY)
             self._expected[ANY_KEY] = number, UNKNOWN
             return
@@ -55,18 +56,19 @@ class PendingWrites:
         kind, _, key, value = write
         if kind <= DELETE:
             return {key: None if kind == DELETE else value}
-        if kind == PUT_FOR:
-            return {key: decode_expiring(value)[1]}
         if kind != TRANSACT:
             return {each[0] if is_key(each) else ANY_KEY: UNKNOWN for each in self._footprint(write)}
         checks, changes = decode_transaction(value)
         for check in checks:
             expected = self._expected.get(check.key, (0, UNKNOWN))[1]
-            if not check.is_range and expected is not UNKNOWN and not check.holds_for(expected):
+            if not (check.is_range or check.is_deadline or expected is UNKNOWN or check.holds_for(expected)):
                 return {}
-        return {each.key: each.value if is_in_turn and not each.is_stamped else UNKNOWN for each in changes}
+        # The next transaction may read a new deadline, which is not known before the write is applied.
+        return {
+            each.key: each.value if is_in_turn and not (each.is_stamped or each.ttl_ms) else UNKNOWN for each in changes
+        }
 
-    def remove(self, writes: Writes) -> None:
+    def remove(self, writes: Writes | Expire) -> None:
         """Forget writes that were applied or rejected."""
         number = id(writes)
         keys, waiting = self.messages.pop(number, ((), ()))

@@ -157,12 +157,12 @@ MUTATIONS: list[tuple[str, str, list[tuple[str, str]]]] = [
         "madkv/server/watches.py",
         [
             (
-                'fields = blob(b"changes", b"") + field(b"position", self._position(machine.last_applied))',
-                'fields = blob(b"changes", b"") + field(b"position", self._position(machine.last_applied + 1))',
+                'field(b"position", self._position(self._machine.last_applied))',
+                'field(b"position", self._position(self._machine.last_applied + 1))',
             ),
             (
-                "changes.horizon <= index <= machine.last_applied:\n            fields",
-                "changes.horizon <= index:\n            fields",
+                "changes.horizon <= index <= machine.last_applied:\n            return self._answer_fresh",
+                "changes.horizon <= index:\n            return self._answer_fresh",
             ),
         ],
     ),
@@ -180,8 +180,8 @@ MUTATIONS: list[tuple[str, str, list[tuple[str, str]]]] = [
                 "not machine.history.horizon <= index:",
             ),
             (
-                "not changes.horizon <= index <= machine.last_applied:\n            fields",
-                "not changes.horizon <= index:\n            fields",
+                "not changes.horizon <= index <= machine.last_applied:\n            return self._answer_fresh",
+                "not changes.horizon <= index:\n            return self._answer_fresh",
             ),
         ],
     ),

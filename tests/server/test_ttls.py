@@ -1,0 +1,309 @@
+"""TTLs on a server: the public commands, when keys are hidden and deleted, and how scans and turns see that."""
+
+from typing import Any
+
+from twisted.internet.task import Clock
+from twisted.trial.unittest import SynchronousTestCase
+
+from madkv.levels import LATEST
+from madkv.limits import EXPIRY_SECONDS_MAX, SCAN_PAGE_BYTES, TURN_SECONDS_MAX, VALUE_BYTES_MAX
+from madkv.ranges import KeyRange, Ownership
+from madkv.replica.group_level import GroupLevel
+from madkv.server import watches
+from madkv.server.expirer import DELETES_MAX, DELETES_MIN, INTERVAL_SECONDS
+from madkv.server.service import ServerFactory
+from madkv.state.operations import Own, RaiseLevel
+from madkv.storage.memory import MemoryStore
+from madkv.wire import codec
+from madkv.wire.boxes import Box, field
+from madkv.wire.changes import WatchRange, decode_changes
+from madkv.wire.transactions import (
+    Change,
+    Checks,
+    decode_number,
+    decode_verdict,
+    encode_expiring,
+    encode_number,
+    encode_transaction,
+)
+from madkv.wire.ttls import LEASED, NO_TTL, WITH_TTLS, take_time_left, take_ttls
+from madkv.wire.turns import read_request
+from madkv.wire.two_phase import RESOLVE_ABORT, PreparedTransaction, TransactionId, encode_prepare, encode_steps
+from madkv.wire.writes import GRANT, PREPARE, PUT, PUT_FOR, TRANSACT
+from tests.server.test_progress import Caller
+from tools.fixtures.replicas import Alone, started_replica
+
+STEP_SECONDS = 1 / 256
+"""A power of two, so that the clock has no rounding errors."""
+
+
+class OnServer(SynchronousTestCase):
+    level = LATEST
+
+    def setUp(self) -> None:
+        self.clock: Any = Clock()
+        alone = Alone(self.clock)
+        self.machine, self.replica = alone.machine, alone.replica
+        for operation in (RaiseLevel(self.level), Own(Ownership(1, (KeyRange(b"", None),)))):
+            self.replica.propose(operation, lambda outcome: None)
+        self.factory = ServerFactory(self.clock, self.replica, b"s0", b"", ownership=lambda: self.machine.ownership)
+        self.factory.level = GroupLevel(self.replica, "s0", self.fail, self.clock)
+        self.factory.lock_waits.attach(self.machine)
+        self.factory.watches.attach(self.replica, b"s0")
+        self.factory.expirer.attach(self.replica)
+        self.one, self.two = [Caller(self.factory, number) for number in range(2)]
+
+    def tearDown(self) -> None:
+        for protocol in list(self.factory.connections):
+            protocol.connectionLost()
+        self.clock.advance(TURN_SECONDS_MAX)
+        self.factory.expirer.stop()
+        self.replica.stop()
+        self.assertEqual((self.clock.getDelayedCalls(), self.factory.turn_queue.pending.messages), ([], {}))
+
+    def wait(self, seconds: float) -> None:
+        self.clock.pump([STEP_SECONDS] * round(seconds / STEP_SECONDS))
+
+    def call(self, command: bytes, **arguments: Any) -> Box:
+        return self.one.call(command, codec.fields(**arguments))
+
+    def get(self, key: bytes) -> bytes | None:
+        return codec.take_value(self.call(codec.GET, key=key))
+
+    def seconds_left(self, key: bytes) -> float | None:
+        return take_time_left(self.call(codec.TIME_LEFT, key=key))[0]
+
+    def transact(self, checks: Checks, *changes: Change, turn: int = 0) -> bool:
+        (verdict,) = self.one.write((TRANSACT, b"k", encode_transaction(checks, changes)), turn=turn)
+        return decode_verdict(verdict).is_done
+
+    def assert_refused(self, answer: Box, code: bytes, why: str) -> None:
+        self.assertEqual(answer.get(b"_error_code"), code)
+        self.assertIn(why, answer[b"_error_description"].decode())
+
+
+class CommandsTest(OnServer):
+    def test_compare_and_swap_sets_value_and_ttl_together(self) -> None:
+        def swapped(**arguments: Any) -> bool:
+            return self.call(codec.COMPARE_AND_SWAP, key=b"k", **arguments)[b"swapped"] == b"True"
+
+        self.assertEqual([swapped(value=b"1", seconds=5), swapped(value=b"2", seconds=9)], [True, False])
+        self.assertEqual((self.get(b"k"), self.seconds_left(b"k")), (b"1", 5))
+        self.assertTrue(swapped(expected=b"1", value=b""))
+        self.assertEqual((self.get(b"k"), self.seconds_left(b"k")), (b"", None))
+        self.assertEqual([swapped(), swapped(expected=b""), self.get(b"k")], [False, True, None])
+
+    def test_expire_sets_and_removes_a_ttl(self) -> None:
+        self.assertEqual(self.call(codec.EXPIRE, key=b"k", seconds=1)[b"found"], b"False")
+        self.assertEqual(self.call(codec.TIME_LEFT, key=b"k")[b"found"], b"False")
+        self.call(codec.PUT, key=b"k", value=b"v")
+        self.assertEqual(self.call(codec.EXPIRE, key=b"k", seconds=EXPIRY_SECONDS_MAX)[b"found"], b"True")
+        self.wait(0.5)
+        self.assertEqual(self.seconds_left(b"k"), EXPIRY_SECONDS_MAX - 0.5)
+        self.call(codec.EXPIRE, key=b"k", seconds=1)
+        self.call(codec.EXPIRE, key=b"k")
+        self.wait(1.5)
+        self.assertEqual((self.get(b"k"), self.seconds_left(b"k")), (b"v", None))
+
+    def test_invalid_ttls_are_refused(self) -> None:
+        for command in (codec.PUT_FOR, codec.EXPIRE, codec.COMPARE_AND_SWAP):
+            for seconds in (0, EXPIRY_SECONDS_MAX + 1, codec.INTEGER_MAX):
+                answer = self.call(command, key=b"k", value=b"v", seconds=seconds)
+                self.assert_refused(answer, b"INVALID_ARGUMENT", "a key expires after 1 to 315,619,200 s")
+        self.assert_refused(
+            self.call(codec.COMPARE_AND_SWAP, key=b"k", seconds=1), b"INVALID_ARGUMENT", "needs 'value'"
+        )
+
+    def test_the_largest_value_can_have_a_ttl(self) -> None:
+        self.assertEqual(self.one.write((PUT_FOR, b"k", encode_expiring(bytes(VALUE_BYTES_MAX), 5))), [False])
+        self.assertEqual(self.get(b"k"), bytes(VALUE_BYTES_MAX))
+
+    def test_a_transaction_validates_a_deadline(self) -> None:
+        self.call(codec.PUT_FOR, key=b"k", value=b"v", seconds=5)
+        checks = Checks()
+        checks.deadline_check(b"k", take_time_left(self.call(codec.TIME_LEFT, key=b"k"))[1])
+        self.wait(0.25)
+        self.assertTrue(self.transact(checks))
+        self.call(codec.EXPIRE, key=b"k", seconds=5)
+        self.assertFalse(self.transact(checks))
+
+    def test_a_page_has_the_remaining_times(self) -> None:
+        (lease,) = self.one.write((GRANT, b"c", encode_number(9000)))
+        self.transact(
+            Checks(), Change(b"a", b""), Change(b"b", b"", ttl_ms=900), Change(b"c", b"", decode_number(lease))
+        )
+        self.wait(0.25)
+        self.assertEqual(
+            take_ttls(self.one.call(codec.PAGE, field(b"start", b"") + WITH_TTLS), 3), [NO_TTL, 650, LEASED]
+        )
+        self.assertIsNone(take_ttls(self.call(codec.PAGE, start=b""), 3))
+        self.assertEqual(take_time_left(self.call(codec.TIME_LEFT, key=b"c")), (None, LEASED))
+
+    def test_time_left_waits_for_a_transaction_that_writes_the_key(self) -> None:
+        transaction = TransactionId(7, 1, 1)
+        self.one.write(
+            (PREPARE, b"k", encode_prepare(PreparedTransaction(transaction, 1, Checks(), [Change(b"k", b"")])))
+        )
+        self.two.send(codec.TIME_LEFT, field(b"key", b"k"))
+        self.assertEqual(self.two.answers(), [])
+        self.call(codec.SETTLE, steps=encode_steps([(RESOLVE_ABORT, transaction)]))
+        self.assertEqual([answer[b"found"] for answer in self.two.answers()], [b"False"])
+
+
+class BelowLevel5Test(OnServer):
+    level = 4
+
+    def test_the_new_commands_name_the_level(self) -> None:
+        for command in (codec.EXPIRE, codec.TIME_LEFT, codec.COMPARE_AND_SWAP):
+            self.assert_refused(self.call(command, key=b"k", value=b"", seconds=1), b"REFUSED", "needs format level 5")
+        answer = self.call(codec.PUT_FOR, key=b"k", value=b"", seconds=32 * 86_400)
+        self.assert_refused(answer, b"REFUSED", "a TTL outside 1 to 2,678,400 s needs format level 5")
+        self.assertEqual(self.call(codec.COMPARE_AND_SWAP, key=b"k", value=b"")[b"swapped"], b"True")
+
+    def test_the_other_writes_of_a_batch_are_executed(self) -> None:
+        outcomes = self.one.write(
+            (TRANSACT, b"a", encode_transaction(Checks(), [Change(b"a", b"1", ttl_ms=1000)])),
+            (PUT_FOR, b"b", encode_expiring(b"2", 1000)),
+        )
+        self.assertIn("a TTL in a transaction or compare-and-swap needs format level 5", str(outcomes[0]))
+        self.assertEqual([outcomes[1], self.get(b"a"), self.get(b"b")], [False, None, b"2"])
+
+
+class ExpiryTest(OnServer):
+    def fill(self, prefix: bytes, ttls_ms: Any) -> list[bytes]:
+        changes = [Change(b"%b%05d" % (prefix, at), b"", ttl_ms=ttl_ms) for at, ttl_ms in enumerate(ttls_ms)]
+        self.assertTrue(self.transact(Checks(), *changes))
+        return [change.key for change in changes]
+
+    def scan(self, prefix: bytes) -> tuple[list[codec.Pair], bytes]:
+        answer = self.call(codec.SCAN, start=prefix, end=prefix + b"~")
+        return codec.take_page(answer)[0], answer[b"position"]
+
+    def changed(self, prefix: bytes, position: bytes) -> tuple[set[bytes] | None, bytes]:
+        """Validate a scan. Return the changed keys (None if it must restart), and the next position."""
+        keys: set[bytes] = set()
+        while True:
+            answer = self.one.call(codec.WATCH, WatchRange(prefix, prefix + b"~", position).request())
+            position = answer[b"position"]
+            keys |= {key for _, each in decode_changes(codec.take_answer_blob(answer, b"changes")) for key, _ in each}
+            if b"more" not in answer:
+                return None if b"fresh" in answer else keys, position
+
+    def take_turn(self, prefix: bytes) -> None:
+        request = read_request(codec.TURN_VERSION, [prefix], 1, {(prefix, prefix + b"~"): False})
+        assert request is not None
+        self.assertIn(b"outcomes", self.one.call(*request))
+
+    def test_a_key_disappears_on_time(self) -> None:
+        self.fill(b"late", [9000])
+        (key,) = self.fill(b"a", [500])
+        self.wait(0.5)
+        self.assertEqual(self.get(key), b"")
+        self.wait(STEP_SECONDS)
+        self.assertIsNone(self.get(key))
+
+    def test_expiry_entries_are_rate_limited_and_stop(self) -> None:
+        self.fill(b"a", range(1, 501))
+        index = self.replica.last_applied
+        self.wait(0.5 + 2 * INTERVAL_SECONDS)
+        self.assertEqual(self.machine.expiring_keys, 0)
+        self.assertLessEqual(self.replica.last_applied - index, 2 + 0.5 / INTERVAL_SECONDS)
+        index = self.replica.last_applied
+        self.wait(1)
+        self.assertEqual(self.replica.last_applied, index)
+
+    def test_all_keys_are_hidden_at_once_and_a_busy_leader_deletes_them_slowly(self) -> None:
+        keys = self.fill(b"a", [1] * 2500)
+        self.wait(STEP_SECONDS)
+        left = self.machine.expiring_keys
+        self.assertEqual((left, self.scan(b"a")[0], self.get(keys[-1])), (2500 - DELETES_MAX, [], None))
+        self.assertEqual(self.call(codec.TIME_LEFT, key=keys[-1])[b"found"], b"False")
+        self.fill(b"b", [9000] * 10)
+        self.wait(INTERVAL_SECONDS + STEP_SECONDS)
+        self.assertEqual(self.machine.expiring_keys, left - DELETES_MIN)
+        self.wait(INTERVAL_SECONDS + STEP_SECONDS)
+        self.assertEqual(self.machine.expiring_keys, left - DELETES_MIN - DELETES_MAX)
+
+    def test_a_scan_learns_of_hidden_keys_before_they_are_deleted(self) -> None:
+        self.patch(watches, "HIDDEN_KEYS_MAX", 300)
+        self.fill(b"a", [1] * DELETES_MAX)
+        keys = self.fill(b"b", [1, 2] * 200)
+        pairs, position = self.scan(b"b")
+        self.wait(STEP_SECONDS)
+        self.assertEqual((len(pairs), self.machine.expiring_keys), (400, 400))
+        changed, position = self.changed(b"b", position)
+        self.assertEqual((changed, self.changed(b"b", position)[0]), ({*keys}, set()))
+
+    def test_a_scan_restarts_if_too_many_keys_were_hidden_at_once(self) -> None:
+        self.patch(watches, "HIDDEN_KEYS_MAX", 100)
+        self.fill(b"a", [1] * (DELETES_MAX + 200))
+        _, position = self.scan(b"a")
+        self.wait(STEP_SECONDS)
+        self.assertIsNone(self.changed(b"a", position)[0])
+        self.assertEqual(self.changed(b"a", self.scan(b"a")[1])[0], set())
+
+    def test_a_transaction_commits_in_its_turn_while_its_keys_keep_expiring(self) -> None:
+        self.fill(b"a", range(10, 1000, 10))
+        for turn in (0, 1):
+            if turn:
+                self.take_turn(b"a")
+            checks, (pairs, _) = Checks(), self.scan(b"a")
+            checks.range_check(b"a", b"a~", pairs)
+            self.wait(0.2)
+            self.assertEqual(self.transact(checks, turn=turn), bool(turn))
+        self.assertIsNone(self.get(pairs[0][0]))
+
+    def test_a_turn_defers_expiry_only_for_its_time_and_its_keys(self) -> None:
+        (other,), (own,) = self.fill(b"b", [10]), self.fill(b"a", [100])
+        self.take_turn(b"a")
+        self.wait(TURN_SECONDS_MAX - STEP_SECONDS)
+        self.assertEqual((self.get(other), self.get(own), self.seconds_left(own)), (None, b"", 0.001))
+        self.wait(STEP_SECONDS)
+        self.assertIsNone(self.get(own))
+
+    def test_a_turn_defers_the_deletions_that_a_scan_would_take_for_changes(self) -> None:
+        self.fill(b"a", [1] * (DELETES_MAX + 10))
+        self.wait(STEP_SECONDS)
+        self.take_turn(b"a")
+        _, position = self.scan(b"a")
+        self.two.write((PUT, b"z", b""))
+        self.wait(0.2)
+        self.assertEqual(self.changed(b"a", position)[0], set())
+
+    def test_a_scan_learns_of_a_locked_key_that_is_hidden_by_the_resolution(self) -> None:
+        (key,) = self.fill(b"a", [10])
+        checks, transaction = Checks(), TransactionId(7, 1, 1)
+        checks.value_check(key, b"")
+        self.one.write((PREPARE, key, encode_prepare(PreparedTransaction(transaction, 1, checks, []))))
+        self.wait(0.1)
+        pairs, position = self.scan(b"a")
+        self.assertEqual((pairs, self.changed(b"a", position)[0]), ([(key, b"")], set()))
+        self.call(codec.SETTLE, steps=encode_steps([(RESOLVE_ABORT, transaction)]))
+        self.assertEqual(self.changed(b"a", position)[0], {key})
+
+    def test_a_scan_and_its_changes_have_ttls(self) -> None:
+        first, second = self.fill(b"a", [700, 900])
+        answer = self.call(codec.SCAN, start=b"a", end=b"b", ttls=True)
+        self.assertEqual(take_ttls(answer, 2), [700, 900])
+        self.call(codec.EXPIRE, key=first)
+        self.call(codec.EXPIRE, key=second, seconds=3)
+        self.assertEqual(
+            take_ttls(self.call(codec.WATCH, start=b"", after=answer[b"position"], ttls=True), 2), [NO_TTL, 3000]
+        )
+
+
+def test_an_in_memory_scan_has_the_ttls_of_its_view() -> None:
+    clock: Any = Clock()
+    replica = started_replica(MemoryStore(), clock)
+    factory = ServerFactory(clock, replica, b"s0", b"boot")
+    client = Caller(factory, 1)
+    for key in (b"a", b"b"):
+        client.write((PUT_FOR, key, encode_expiring(bytes(SCAN_PAGE_BYTES), 5000)))
+
+    def scan(**arguments: Any) -> Box:
+        return client.call(codec.SCAN, codec.fields(start=b"a", end=b"b", **arguments))
+
+    first, plain = scan(ttls=True), scan()
+    client.write((PUT, b"b", b""))
+    assert take_ttls(first, 1) == take_ttls(scan(ttls=True, cursor=first[b"cursor"]), 1) == [5000]
+    assert scan(ttls=True, cursor=plain[b"cursor"])[b"_error_code"] == b"INVALID_ARGUMENT"
