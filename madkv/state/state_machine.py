@@ -69,7 +69,7 @@ class StateMachine:
         prepare_limits: PrepareLimits = PREPARE_LIMITS,
     ) -> None:
         """`first_ownership` applies until an operation changes it. `session_limits` maps format levels to limits."""
-        self._pairs = pairs
+        self._pairs: Any = pairs  # views need the concrete store
         self._session_limits = session_limits
         self.level = 1
         """The group's format level, as of `last_applied`. It never decreases."""
@@ -186,11 +186,11 @@ class StateMachine:
 
     def read_view(self, start: bytes = b"") -> BackupView:
         """Open a view of the visible pairs on disk from `start` on, and their deadlines. Close it soon."""
-        return BackupView(self._pairs, self._executor, start)
+        return BackupView(self._pairs, self._executor, self._pairs.read_view(start), self.leases.deadlines())
 
     def scan_view(self, start: bytes, end: bytes) -> ScanView:
         """Open a view of the visible pairs in memory with start <= key <= end, and their deadlines."""
-        return self._visible.read_view(start, end)
+        return ScanView(self._pairs, self._executor, self._pairs.read_view(start, end), self.leases.deadlines())
 
     @property
     def expiring_keys(self) -> int:

@@ -51,15 +51,17 @@ class VisiblePairs:
 
     def read_view(self, start: bytes, end: bytes) -> "ScanView":
         """Open a view of the current pairs with start <= key <= end. Only in memory."""
-        return ScanView(self._pairs, self._executor, self._pairs.read_view(start, end))
+        return ScanView(self._pairs, self._executor, self._pairs.read_view(start, end), {})
 
 
 class _View:
     """A store's read view, together with the deadlines, the watermark and the pins of the same moment."""
 
-    def __init__(self, pairs: Any, executor: Executor, view: Any) -> None:
+    def __init__(self, pairs: Any, executor: Executor, view: Any, attached: dict[bytes, int]) -> None:
+        """`attached` is the result of `Leases.deadlines`. It may be empty if nobody calls `deadline_of`."""
         expiry = executor.expiry
         self._view = view
+        self._attached = attached
         self._get_row, self._close_index = pairs.open_index() if expiry.count else ({}.get, lambda: None)
         self._watermark_ms = expiry.watermark_ms
         self._pins = executor.prepared.copy_before(expiry.watermark_ms) if expiry.has_hidden else None
@@ -67,6 +69,10 @@ class _View:
     def _is_hidden(self, key: bytes) -> bool:
         pins = self._pins
         return pins is not None and is_expired(key, deadline_in(self._get_row, key), self._watermark_ms, pins)
+
+    def deadline_of(self, key: bytes) -> int:
+        """Return the deadline that a visible key had, or NO_TTL, or LEASED."""
+        return self._attached.get(key) or deadline_in(self._get_row, key)
 
     def close(self) -> None:
         """Release the view."""
@@ -77,10 +83,6 @@ class _View:
 class ScanView(_View):
     """A `storage.memory.ReadView` without hidden keys."""
 
-    def __init__(self, pairs: Any, executor: Executor, view: Any) -> None:
-        super().__init__(pairs, executor, view)
-        self._leases = executor.leases
-
     @property
     def done(self) -> bool:
         """Whether the last page has been read."""
@@ -90,17 +92,9 @@ class ScanView(_View):
         """Return the next page, which may be empty. Raises ScanExpired."""
         return [pair for pair in self._view.page(bytes_max, pairs_max) if not self._is_hidden(pair[0])]
 
-    def deadline_of(self, key: bytes) -> int:
-        """Return the deadline that a key of a page had, or else whether it is LEASED now. Raises ScanExpired."""
-        return deadline_in(self._get_row, key) or self._leases.deadline_of(key)
-
 
 class BackupView(_View):
     """The pairs on disk as of one applied entry. Use it on one thread at a time, and finish before calling `close`."""
-
-    def __init__(self, pairs: Any, executor: Executor, start: bytes) -> None:
-        super().__init__(pairs, executor, pairs.read_view(start))
-        self._attached = executor.leases.deadlines()
 
     def __iter__(self) -> Iterator[Walked]:
         """Yield the keys in order. The value is None if the key is hidden or attached to a lease. Iterate only once."""
@@ -108,10 +102,6 @@ class BackupView(_View):
         if self._pins is None and not attached:
             return iter(self._view)
         return _masked(self._view, lambda key: attached.get(key) == LEASED or self._is_hidden(key))
-
-    def deadline_of(self, key: bytes) -> int:
-        """Return the deadline of a key that was yielded with a value, or NO_TTL."""
-        return self._attached.get(key) or deadline_in(self._get_row, key)
 
 
 def _masked(walk: Iterable[Walked], is_hidden: Callable[[bytes], bool]) -> Iterator[Walked]:

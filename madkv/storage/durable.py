@@ -19,7 +19,6 @@ from contextlib import closing, contextmanager
 from functools import partial
 from itertools import takewhile
 from typing import Any, TypeVar
-from zlib import crc32
 
 import attrs
 import lmdb
@@ -34,9 +33,9 @@ from madkv.storage.data_file import SIZE_CHECK_BYTES, DataFile, StoreFailed, roo
 from madkv.storage.directory import DATA_FILE, IDENTITY_FILE, Directory, Identity, write_durably
 from madkv.storage.environment import MANAGER_MAP_BYTES, Unavailable, is_system_error
 from madkv.storage.files import length
+from madkv.storage.log_scan import scan_log
 from madkv.storage.overlay import Changed, Lookup, Walk
 from madkv.storage.records import (
-    CHECKSUM_BYTES,
     EXPIRY_KEY,
     INDEX_START,
     Damaged,
@@ -48,8 +47,6 @@ from madkv.storage.records import (
     encode_hard_state,
     encode_meta,
     index_key,
-    index_of,
-    operation_prefix,
     seal,
     unseal,
 )
@@ -118,7 +115,7 @@ class DurableStorage(StoredState):
                 self._choose_tables()
                 hard_state = decode_hard_state(self._sealed(txn, HARD_STATE_KEY))
                 super().__init__(hard_state, self._meta)
-                self._first_stored = self._read_log(txn)
+                self._first_stored = self._decoded(scan_log, txn, self._log_table, self._meta, self)
             self._drop_other_generation()
         except lmdb.Error as error:
             self._env.close()
@@ -458,10 +455,10 @@ class DurableStorage(StoredState):
         self.has_long_values = bool(self._read().stat(self._pairs_table)["overflow_pages"])
         self.release_reader()
 
-    def _decoded(self, decode: Callable[[bytes, bytes], T], key: bytes, record: bytes) -> T:
-        """Decode a record, adding the path to any Damaged error."""
+    def _decoded(self, decode: Callable[..., T], *arguments: Any) -> T:
+        """Call a function that decodes records, adding the path to any Damaged error."""
         try:
-            return decode(key, record)
+            return decode(*arguments)
         except Damaged as error:
             raise Damaged(f"{self._path}: {error}") from None
 
@@ -483,56 +480,6 @@ class DurableStorage(StoredState):
             with self.file.commit() as txn:
                 for table in filled:
                     txn.drop(table, delete=False)
-
-    def _read_log(self, txn: Any) -> int:
-        """Scan the log once, verifying each entry's checksum and position.
-
-        Return the index of the first stored entry, which may already have been compacted.
-        """
-        meta = self._meta
-        first_stored = meta.snapshot_index + 1
-        with txn.cursor(db=self._log_table) as cursor:
-            if cursor.first():
-                first_stored = min(first_stored, index_of(cursor.key()))
-            # Fast path: nearly every entry is an operation with the same term as its predecessor. These are checked
-            # inline, since there may be a hundred thousand of them and they dominate start-up time.
-            last, run_entries, run_bytes, prefix = meta.snapshot_index, 0, 0, b""
-            for key, record in cursor.iternext() if cursor.set_range(index_key(meta.snapshot_index + 1)) else ():
-                data = record[CHECKSUM_BYTES:]
-                if (
-                    data.startswith(prefix)
-                    and prefix
-                    and key == index_key(last + 1)
-                    and record[:CHECKSUM_BYTES] == crc32(data, crc32(key)).to_bytes(CHECKSUM_BYTES)
-                ):
-                    last += 1
-                    run_entries += 1
-                    run_bytes += len(data) - len(prefix)
-                    if run_entries == self.RUN_ENTRIES:
-                        self.append_run(run_entries, run_bytes)
-                        run_entries = run_bytes = 0
-                    continue
-                if run_entries:
-                    self.append_run(run_entries, run_bytes)
-                    run_entries = run_bytes = 0
-                entry = self._decoded(decode_entry, key, record)
-                if entry.index != self.last_index + 1:
-                    raise Damaged(f"{self._path}: the log jumps from entry {self.last_index} to {entry.index}")
-                if entry.term < (self.term_of(self.last_index) or 0):
-                    raise Damaged(f"{self._path}: the log's terms decrease at entry {entry.index}")
-                self.append(entry)
-                last = entry.index
-                prefix = operation_prefix(entry.term)
-            if run_entries:
-                self.append_run(run_entries, run_bytes)
-        if self.last_index - first_stored + 1 != txn.stat(self._log_table)["entries"]:
-            raise Damaged(f"{self._path}: the log has lost entries: it ends at entry {self.last_index}")
-        if not meta.snapshot_index <= meta.applied_index <= self.last_index:
-            raise Damaged(
-                f"{self._path}: the data goes up to entry {meta.applied_index}, "
-                f"the log from {meta.snapshot_index} to {self.last_index}"
-            )
-        return first_stored
 
 
 def _growth_max(batch: Batch, removed: int, page_bytes: int) -> int:

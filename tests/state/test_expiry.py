@@ -1,0 +1,185 @@
+"""Keys with a TTL at format level 5: limits, bounded work and damage. test_expiry_model.py covers the semantics."""
+
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from madkv.errors import Busy, InvalidArgument, Rejected
+from madkv.levels import LeaseLimits
+from madkv.limits import MIB
+from madkv.operate.rows import ServerRows
+from madkv.state.operations import Expire, OpenSession, RaiseLevel, Settle
+from madkv.storage.batch import Batch
+from madkv.storage.check import check_data, identify
+from madkv.storage.memory import next_page
+from madkv.storage.overlay import OverlaidPairs
+from madkv.storage.records import INDEX_START, Damaged
+from madkv.wire.transactions import Change, Checks, encode_expiring, encode_number, encode_transaction
+from madkv.wire.ttls import LEASED
+from madkv.wire.two_phase import RESOLVE_COMMIT, PreparedTransaction, TransactionId, encode_prepare
+from madkv.wire.writes import DELETE, EXPIRE, PREPARE, PUT_FOR, TRANSACT
+from tests.state.machine import Machine
+from tools.fixtures.stores import commit, entries, opened
+from tools.fixtures.writes import entry
+
+TRANSACTION = TransactionId(7, 1, 1)
+
+
+def put_for(key: bytes, ttl_ms: int = 1000, value: bytes = b"v", *numbers: int) -> Any:
+    return entry(PUT_FOR, key, encode_expiring(value, ttl_ms), *numbers)
+
+
+def prepare(checks: Checks, *changes: Change) -> Any:
+    return entry(PREPARE, b"a", encode_prepare(PreparedTransaction(TRANSACTION, 1, checks, list(changes))))
+
+
+def fill(group: Machine, count: int, prefix: bytes = b"k", value: bytes = b"v") -> None:
+    changes = [Change(b"%b%05d" % (prefix, number), value, ttl_ms=1000) for number in range(count)]
+    assert group.transact(Checks(), *changes).is_done
+
+
+def hide_all(group: Machine) -> None:
+    group.now_ms += 1001
+    group.apply(Expire(group.now_ms, 0))
+
+
+def test_a_key_is_visible_in_the_millisecond_of_its_deadline() -> None:
+    """The write may have happened at the end of its millisecond."""
+    group = Machine()
+    group.apply(put_for(b"k"))
+    group.pass_ms(1000)
+    assert group.pairs()
+    group.pass_ms(1)
+    assert not group.pairs()
+
+
+@pytest.mark.parametrize(("limits", "per_entry"), [({"pairs_deleted_max": 4}, 4), ({"bytes_deleted_max": 15}, 2)])
+def test_one_entry_hides_all_keys_and_deletes_few(limits: dict[str, int], per_entry: int) -> None:
+    group = Machine(lease_limits=LeaseLimits(**limits))
+    fill(group, 9, value=bytes(10))
+    for left in range(9 - per_entry, -per_entry, -per_entry):
+        group.pass_ms(1001)
+        assert not group.pairs()
+        assert len(group.store) == group.machine.expiring_keys == max(0, left)
+        assert group.machine.expiry.has_hidden == (left > 0)
+    assert (len(group.store.index), group.machine.tick_due_ms) == (0, None)
+
+
+def test_overdue_keys_do_not_hold_up_the_deletion_of_others() -> None:
+    group = Machine(lease_limits=LeaseLimits(pairs_deleted_max=4))
+    fill(group, 10, b"a")
+    checks = Checks()
+    checks.range_check(b"a", b"b", group.pairs().items())
+    group.apply(prepare(checks))
+    fill(group, 2, b"b")
+    for _ in range(3):
+        group.pass_ms(1001)
+        group.restart()
+    assert (len(group.store), len(group.pairs()), group.machine.expiry.next_deadline_ms) == (10, 10, None)
+    woken = []
+    group.machine.expiry.on_earlier = lambda: woken.append(group.machine.expiry.has_hidden)
+    group.apply(Settle(((RESOLVE_COMMIT, TRANSACTION),)))
+    assert (woken, group.pairs()) == ([True], {})
+
+
+@pytest.mark.parametrize(("count", "value"), [(4097, b""), (17, bytes(MIB))], ids=["many", "long"])
+def test_a_transaction_waits_rather_than_skip_too_many_hidden_keys(count: int, value: bytes) -> None:
+    group = Machine()
+    fill(group, count, value=value)
+    hide_all(group)
+    checks = Checks()
+    checks.range_check(b"k", b"l", [])
+    assert isinstance(group.apply(entry(TRANSACT, b"k", encode_transaction(checks, []))), Busy)
+    group.apply(Expire(0, 1))
+    assert group.transact(checks).is_done
+
+
+def test_a_page_reads_few_long_hidden_values() -> None:
+    group = Machine()
+    fill(group, 9, value=bytes(MIB))
+    hide_all(group)
+    assert next_page(group.machine.visible.walk()) == ([], b"k00003")
+
+
+def test_a_write_over_a_hidden_key_reports_its_expiry() -> None:
+    group = Machine()
+    group.apply(put_for(b"k"))
+    hide_all(group)
+    changes: list[Any] = []
+    group.machine.history.added = changes.extend
+    assert group.apply(put_for(b"k", value=b"new")) is False
+    assert changes == [(b"k", None), (b"k", b"new")]
+
+
+def test_a_key_on_a_lease_cannot_get_a_ttl_of_its_own() -> None:
+    group = Machine()
+    group.apply(put_for(b"lock"))
+    group.bind(b"lock", group.grant())
+    for ttl_ms in (0, 1):
+        assert isinstance(group.apply(entry(EXPIRE, b"lock", encode_number(ttl_ms))), InvalidArgument)
+    group.pass_ms(2000)
+    assert (group.machine.deadline_of(b"lock"), group.machine.expiring_keys) == (LEASED, 0)
+
+
+def test_the_limit_counts_keys_of_level_4_and_of_prepared_transactions() -> None:
+    group = Machine(4, lease_limits=LeaseLimits(indexed_keys_max=3))
+    group.apply(put_for(b"old", 9000))
+    group.apply(RaiseLevel(5))
+    group.apply(put_for(b"new"))
+    group.apply(prepare(Checks(), Change(b"prepared", b"", ttl_ms=9000)))
+    group.restart()
+    one_more = encode_transaction(Checks(), [Change(b"new", b"", ttl_ms=1), Change(b"x", b"", ttl_ms=1)])
+    assert [type(group.apply(each)) for each in (put_for(b"x"), entry(TRANSACT, b"x", one_more))] == [Rejected] * 2
+    assert group.pairs() == {b"new": b"v", b"old": b"v"}
+    assert [group.apply(put_for(b"new")), group.apply(put_for(b"old", 9000))] == [True, True]
+    hide_all(group)
+    assert isinstance(group.apply(put_for(b"x")), Busy), "there will be room in a moment"
+    group.pass_ms(1)
+    assert group.apply(put_for(b"x")) is False
+
+
+def test_a_delayed_copy_of_a_rejected_write_does_not_execute() -> None:
+    group = Machine(lease_limits=LeaseLimits(indexed_keys_max=1))
+    group.apply(put_for(b"a"))
+    write = put_for(b"b", 1000, b"v", group.apply(OpenSession(b"c" * 16)), 1, 1)
+    refusal = group.apply(write)
+    assert isinstance(refusal, Rejected)
+    group.apply(entry(DELETE, b"a"))
+    group.restart()
+    assert repr(group.apply(write)) == repr(refusal)
+    assert not group.pairs()
+
+
+BY_DEADLINE = INDEX_START + encode_number(2000)
+
+
+@pytest.mark.parametrize(
+    ("pairs", "rows", "found"),
+    [
+        ({}, {}, ""),
+        ({b"a": None}, {}, "a key with a TTL is missing"),
+        ({}, {b"~ka": None}, "incomplete, or disagree"),
+        ({}, {b"~ka": encode_number(2001)}, "incomplete, or disagree"),
+        ({}, {BY_DEADLINE + b"a": b"b"}, "under the name of another key"),
+        ({}, {b"~": encode_number(2) + encode_number(0) + b"~e"}, "would never expire"),
+        ({}, {b"~": b"short"}, "the expiry watermark is invalid"),
+        ({}, {b"~z": b""}, "a row of the expiry indexes is invalid"),
+    ],
+)
+def test_check_finds_inconsistent_indexes(tmp_path: Path, pairs: Any, rows: Any, found: str) -> None:
+    with closing(opened(str(tmp_path))) as store:
+        group = Machine(store=OverlaidPairs(store))
+        for key in (b"a", b"b"):
+            group.apply(put_for(key))
+        tables = {**group.store.freeze(), **pairs}, {**group.machine.take_changes(), **rows}
+        commit(store, Batch(None, entries(1, 3, 0), *tables, 3))
+        if None in rows.values():
+            with pytest.raises(Damaged, match="lost records"):
+                store.sessions()
+        elif not found:
+            assert max(store.sessions())[0] < INDEX_START, "a start does not load the indexes"
+    report = identify(tmp_path)
+    check_data(tmp_path, report, lambda node: ServerRows(), lambda *_: None)
+    assert bool(report.damage) == bool(found) and found in " ".join(map(str, report.damage.values()))
