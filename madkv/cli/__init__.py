@@ -1,17 +1,19 @@
 """The `madkv` command: argument parsing and dispatch.
 
-Subcommands are declared in `store_commands`, `client_commands` and `operator_commands`. Each declaration names a
-handler function, whose module is imported only when that subcommand runs.
+Subcommands are declared in the modules named `*_commands`. Each declaration names a handler function, whose module is
+imported only when that subcommand runs.
 """
 
 import argparse
 import gc
 import os
+import sys
 from collections.abc import Sequence
 from importlib import import_module
+from types import ModuleType
 
 from madkv import __version__
-from madkv.cli import client_commands, operator_commands, store_commands
+from madkv.cli import client_commands, key_commands, operator_commands, store_commands
 from madkv.cli.local_store import locate
 from madkv.cli.options import Default, add_tls
 from madkv.errors import MadKVError
@@ -19,17 +21,21 @@ from madkv.tls import OPTIONS, VARIABLES, tls_files
 
 WITHOUT_TLS = ("check", "cluster", "certificates", "invite")
 """Commands that contact no node, or only nodes whose certificates they manage themselves."""
-CLIENTS = ("shell", "client", "lock", "watch")
-"""Commands that accept either a single server or the managers of a cluster."""
 FOR_OPERATORS = ("replace-disk", "remove", "move", "backup", "transfer-leader", "finish-upgrade")
+_DECLARATIONS = store_commands, key_commands, client_commands, operator_commands
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one subcommand, and return the exit status."""
-    options, unknown = _parser().parse_known_args(argv)
+    words = sys.argv[1:] if argv is None else argv
+    is_for_keys = bool(words) and words[0] in key_commands.NAMES
+    top = _parser([client_commands]) if words and words[0] == "client" else _parser()  # keeps its start fast
+    options, unknown = key_commands.parse(top, words) if is_for_keys else top.parse_known_args(words)
     parser: argparse.ArgumentParser = options.parser
     if unknown:
         advice = "; write -- before COMMAND" if options.command == "lock" else ""
+        if is_for_keys and unknown[0].startswith("-"):
+            advice = "; write -- before an argument that starts with a dash"
         parser.error(f"unrecognized arguments: {' '.join(unknown)}{advice}")
     for option, variable in zip(OPTIONS, VARIABLES, strict=True):
         if path := getattr(options, option.replace("-", "_"), None):
@@ -39,7 +45,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             tls_files(None, None, None, os.environ)
         except MadKVError as error:
             parser.error(str(error))
-    if options.command in CLIENTS and options.server is not None and options.managers is not None:
+    if "server" in options and options.server is not None and options.managers is not None:
         parser.error("give either a server or the managers")
     if getattr(options, "secret", None) and not options.join:
         parser.error("--secret requires --join: copy the whole line that `madkv invite` printed")
@@ -53,7 +59,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def _locate_store(options: argparse.Namespace) -> None:
     """Fill in the store's address and TLS files unless the options specify them."""
-    name = "server" if options.command in CLIENTS and options.managers is None else "managers"
+    name = "server" if "server" in options and options.managers is None else "managers"
     given = getattr(options, name)
     try:
         address, files = locate(options.dir, None if isinstance(given, Default) else given)
@@ -64,13 +70,13 @@ def _locate_store(options: argparse.Namespace) -> None:
         os.environ |= dict(zip(VARIABLES, (files.ca, files.certificate, files.key), strict=True))
 
 
-def _parser() -> argparse.ArgumentParser:
+def _parser(modules: Sequence[ModuleType] = _DECLARATIONS) -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="madkv", description="MadKV, a linearizable key-value store, with its clients and tools."
     )
     parser.add_argument("--version", action="version", version=f"MadKV {__version__}")
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
-    for module in (store_commands, client_commands, operator_commands):
+    for module in modules:
         module.add_commands(commands)
     for name, command in commands.choices.items():
         if name not in WITHOUT_TLS:

@@ -2,7 +2,7 @@
 
 import argparse
 
-from madkv.cli.options import DEFAULT_SERVER, Commands, add_command, add_directory
+from madkv.cli.options import Commands, add_command, add_store
 
 
 def add_commands(commands: Commands) -> None:
@@ -12,14 +12,21 @@ def add_commands(commands: Commands) -> None:
 
 
 def _shell(commands: Commands) -> None:
-    summary = "an interactive prompt with history, help and completion"
-    _add_store(add_command(commands, "shell", "shell.prompt:run_shell server managers", summary), positional=True)
+    command = add_command(
+        commands,
+        "shell",
+        "shell.prompt:run_shell server managers",
+        "an interactive prompt with history, help and completion",
+        "With piped input, it runs every line, and reports errors on stderr.",
+        "0 done; 1 a line of piped input failed; 2 the shell cannot run",
+    )
+    _add_positional_store(command)
 
 
 def _client(commands: Commands) -> None:
     summary = "the line interface: PUT, SWAP, GET, DELETE, SCAN and STOP on stdin, results on stdout"
     command = add_command(commands, "client", "", summary)
-    _add_store(command, positional=True)
+    _add_positional_store(command)
     command.add_argument("-e", "--exit-on-error", action="store_true", help="exit with 4 at the first rejected line")
 
 
@@ -38,14 +45,12 @@ def _lock(commands: Commands) -> None:
     )
     command.add_argument("name", metavar="NAME", help="the lock, which is a key of the store")
     command.add_argument("words", nargs="+", metavar="COMMAND", help="the command with its arguments")
-    command.usage = (
-        "%(prog)s NAME [--seconds N] [--wait N] [--server HOST:PORT | --managers A,B,C] [--dir DIR] -- COMMAND ..."
-    )
+    command.usage = "%(prog)s NAME [--seconds N] [--wait N] [--address HOST:PORT] [--dir DIR] -- COMMAND ..."
     command.add_argument("--seconds", type=float, default=10.0, metavar="N", help="TTL of the lock; default: 10")
     command.add_argument(
         "--wait", type=float, metavar="N", help="how long to wait for the lock and the store; default: forever"
     )
-    _add_store(command)
+    add_store(command)
 
 
 def _watch(commands: Commands) -> None:
@@ -59,18 +64,11 @@ def _watch(commands: Commands) -> None:
         "1 stdout was closed; 2 an error occurred; 130 interrupted by Ctrl-C",
     )
     command.add_argument("prefix", nargs="?", default="", metavar="PREFIX", help="only keys with this prefix")
-    _add_store(command)
+    add_store(command)
 
 
-def _add_store(command: argparse.ArgumentParser, *, positional: bool = False) -> None:
+def _add_positional_store(command: argparse.ArgumentParser) -> None:
+    add_store(command)
     command.add_argument(
-        "--server",
-        metavar="HOST:PORT",
-        help=f"a single server; default: {DEFAULT_SERVER}, or the store on this machine",
+        "server", nargs="?", default=argparse.SUPPRESS, metavar="HOST:PORT", help="the same as --address HOST:PORT"
     )
-    command.add_argument("--managers", metavar="A,B,C", help="a cluster, given by the HOST:PORT of each manager")
-    add_directory(command)
-    if positional:
-        command.add_argument(
-            "server", nargs="?", default=argparse.SUPPRESS, metavar="HOST:PORT", help="the same as --server HOST:PORT"
-        )

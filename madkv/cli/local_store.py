@@ -6,11 +6,19 @@ import socket
 from contextlib import suppress
 from pathlib import Path
 
-from madkv.addresses import WILDCARDS, Address, parse_address, show_address
-from madkv.cli.options import DEFAULT_SERVER
+from madkv.addresses import (
+    ADDRESS_VARIABLE,
+    DEFAULT_ADDRESS,
+    WILDCARDS,
+    Address,
+    parse_address,
+    parse_addresses,
+    show_address,
+)
 from madkv.client.certificates import DIRECTORY, FILES, PLACES, VARIABLES, default_tls_files
 from madkv.errors import MadKVError, Rejected
 from madkv.os_errors import explain
+from madkv.settings import about
 from madkv.storage.directory import ADDRESSES_FILE, IDENTITY_FILE, read_identity
 from madkv.storage.machine_record import MachineRecord, TLSMode, read_record
 from madkv.tls import TLSFiles
@@ -21,15 +29,18 @@ CONNECT_SECONDS_MAX = 1.0
 def locate(directory: Path | None, given: str | None) -> tuple[str, TLSFiles | None]:
     """Return the store's addresses and TLS files. The files are None without TLS, or if the environment specifies them.
 
-    `directory` is the value of --dir, and `given` the value of --server or --managers. If neither is set, a store at
-    the default address takes precedence over stores in the documented directories. Raises MadKVError if `directory`
-    holds no readable store, or if another store has taken its address.
+    `directory` is the value of --dir, and `given` that of --address. If neither is set, the order is $MADKV_ADDRESS, a
+    store at the default address, and stores in the documented directories. Raises MadKVError if the variable is
+    malformed, if `directory` holds no readable store, or if another store has taken its address.
     """
     if directory is not None:
         record = _record_in(directory)
         files = _files_in(directory, record)
         given = given or _choose([record], files)
         return given, files or default_tls_files(given, None)
+    if given is None and (variable := os.environ.get(ADDRESS_VARIABLE)):
+        with about(f"${ADDRESS_VARIABLE}"):
+            given = ",".join(map(show_address, parse_addresses(variable)))
     if given is None:
         records = []
         for place in PLACES:
@@ -37,8 +48,8 @@ def locate(directory: Path | None, given: str | None) -> tuple[str, TLSFiles | N
                 records.append(_record_in(Path(place)))
             except MadKVError:
                 continue  # there is no store here, or it belongs to another user
-        is_default = all(show_address(record.address) == DEFAULT_SERVER and not record.peers for record in records)
-        given = DEFAULT_SERVER if is_default or _accepts(parse_address(DEFAULT_SERVER)) else _choose(records, None)
+        is_default = all(show_address(record.address) == DEFAULT_ADDRESS and not record.peers for record in records)
+        given = DEFAULT_ADDRESS if is_default or _accepts(parse_address(DEFAULT_ADDRESS)) else _choose(records, None)
     return given, default_tls_files(given, None)
 
 

@@ -4,12 +4,12 @@ import argparse
 from pathlib import Path
 from typing import TypeAlias
 
-from madkv.addresses import parse_addresses, show_address
+from madkv.addresses import ADDRESS_VARIABLE, DEFAULT_ADDRESS, parse_addresses, show_address
 from madkv.client.certificates import PLACES
 from madkv.errors import MadKVError
 from madkv.tls import OPTIONS, VARIABLES
 
-DEFAULT_SERVER = "127.0.0.1:3777"
+_ADDRESS_DEFAULT = f"default: ${ADDRESS_VARIABLE}, else {DEFAULT_ADDRESS} or the store on this machine"
 
 
 class Default(str):
@@ -38,19 +38,33 @@ def add_command(
 
 
 def add_managers(command: argparse.ArgumentParser, note: str = "") -> None:
-    """Add `--managers` and `--dir`. `note` is inserted into the help text of `--managers`."""
+    """Add `--address` and `--dir` to an operator command. `note` is inserted into the help text of `--address`."""
     command.add_argument(
+        "--address",
         "--managers",
+        dest="managers",
         type=_normalise,
-        default=Default(DEFAULT_SERVER),
+        default=Default(DEFAULT_ADDRESS),
         metavar="A,B,C",
-        help=f"HOST:PORT of each manager{note}; default: {DEFAULT_SERVER}, or the store on this machine",
+        help=f"HOST:PORT of each machine or manager{note}; {_ADDRESS_DEFAULT}",
     )
-    add_directory(command)
+    _add_directory(command)
 
 
-def add_directory(command: argparse.ArgumentParser) -> None:
-    """Add `--dir` to a command that connects to a store."""
+def add_store(command: argparse.ArgumentParser) -> None:
+    """Add `--address` and `--dir` to a command that can also call a server without managers."""
+    command.add_argument(
+        "--address",
+        "--server",
+        dest="server",
+        metavar="HOST:PORT",
+        help=f"a server, or any machines or managers of a store, separated by commas; {_ADDRESS_DEFAULT}",
+    )
+    command.add_argument("--managers", metavar="A,B,C", help="the same, if the store is a cluster")
+    _add_directory(command)
+
+
+def _add_directory(command: argparse.ArgumentParser) -> None:
     command.add_argument(
         "--dir",
         type=Path,

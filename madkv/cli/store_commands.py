@@ -4,8 +4,8 @@ import argparse
 from ipaddress import IPv6Address
 from pathlib import Path
 
-from madkv.addresses import Address, parse_address
-from madkv.cli.options import DEFAULT_SERVER, Commands, add_command
+from madkv.addresses import DEFAULT_ADDRESS, Address, parse_address
+from madkv.cli.options import Commands, add_command
 from madkv.errors import MadKVError
 from madkv.local.options import add_certificates, add_cluster, add_nodes
 
@@ -33,7 +33,7 @@ def _start(commands: Commands) -> None:
         nargs="?",
         type=_own_address,
         metavar="[HOST:]PORT",
-        help=f"the address that clients connect to; default: the previous address, initially {DEFAULT_SERVER}",
+        help=f"the address that clients connect to; default: the previous address, initially {DEFAULT_ADDRESS}",
     )
     command.add_argument(
         "--dir", type=Path, default=STORE_DIRECTORY, metavar="DIR", help="the data directory; default: %(default)s"
@@ -107,7 +107,7 @@ def _certificates(commands: Commands) -> None:
         "create a CA, and issue certificates for the nodes and clients of a cluster",
         "The defaults suit a single server on this machine.",
     )
-    add_nodes(command, DEFAULT_SERVER)
+    add_nodes(command, DEFAULT_ADDRESS)
     add_certificates(command, CERTIFICATES_DIRECTORY)
     command.add_argument("--join", metavar="HOST:PORT", help="request a program's certificate from that machine")
     _add_secret(command)

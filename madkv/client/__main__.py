@@ -7,6 +7,7 @@ import sys
 
 EXIT_INTERRUPTED = 130
 try:
+    from madkv.addresses import ADDRESS_VARIABLE
     from madkv.arguments import check_key, check_scan, check_value
     from madkv.client.certificates import default_tls_files
     from madkv.client.connector import connector, plain
@@ -22,7 +23,7 @@ except KeyboardInterrupt:  # imports account for most of the start-up time
     sys.exit(EXIT_INTERRUPTED)
 
 USAGE = (
-    "usage: python -m madkv.client --server HOST:PORT | --managers HOST:PORT,HOST:PORT,... "
+    "usage: python -m madkv.client --address HOST:PORT | --server HOST:PORT | --managers HOST:PORT,HOST:PORT,... "
     "[-e | --exit-on-error] [--tls-ca FILE --tls-cert FILE --tls-key FILE]"
 )
 HELLO = "a client of {}; type one call per line, such as GET <key>; STOP or Ctrl-D exits"
@@ -157,10 +158,12 @@ def main(arguments: list[str]) -> int:
     words = _without_tls(
         [word for each in arguments for word in (each.split("=", 1) if each.startswith("--") else [each])]
     )
+    if not words and os.environ.get(ADDRESS_VARIABLE):
+        words = ["--address", os.environ[ADDRESS_VARIABLE]]
     try:
-        if len(words) != 2 or words[0] not in ("--server", "--managers"):
+        if len(words) != 2 or words[0] not in ("--address", "--server", "--managers"):
             raise MadKVError(USAGE)
-        server, managers = (words[1], None) if words[0] == "--server" else (None, words[1])
+        server, managers = (None, words[1]) if words[0] == "--managers" else (words[1], None)
         abandon_fd = 1 if reports_reader_loss(1) else None
         client = _Client(server, managers, abandon_fd)
     except MadKVError as error:

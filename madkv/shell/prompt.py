@@ -1,52 +1,28 @@
 """`madkv shell`, an interactive prompt with history, help and completion, and `madkv watch`, which prints changes."""
 
 import cmd
-import codecs
 import contextlib
 import io
 import os
-import shlex
 import sys
 from collections import deque
 from collections.abc import Iterable, Iterator
+from typing import Any
 
 from madkv.client.blocking import BlockingClient
 from madkv.client.coordination.watches import Change
 from madkv.client.io.system import reports_reader_loss
+from madkv.console import tell
 from madkv.errors import Abandoned, MadKVError
+from madkv.shell.words import ESCAPED, SEPARATORS, show, split
 
 HISTORY = "~/.madkv_history"
 HISTORY_LINES = 1000
 KEYS_REMEMBERED = 1000
 PAIRS_SHOWN = 100
 STDOUT = 1
-EXIT_FAILED = 2
-
-
-def show(data: bytes) -> str:
-    """Format bytes as they would be typed at the prompt, quoted if necessary, with non-text bytes escaped."""
-    text = data.replace(b"\\", b"\\\\").decode("utf-8", "backslashreplace")
-    text = "".join(c if c.isprintable() else _escaped(c) for c in text)
-    if text and set(" '\"").isdisjoint(text):
-        return text
-    return '"' + text.replace('"', '\\"') + '"'
-
-
-def _escaped(text: str) -> str:
-    """Escape characters as their UTF-8 bytes, in the same notation as for undecodable bytes."""
-    if text.isascii():
-        return text.encode("unicode_escape").decode()
-    return "".join(f"\\x{byte:02x}" for byte in text.encode("utf-8", "surrogateescape"))
-
-
-def _escape_unencodable(error: UnicodeError) -> tuple[str, int]:
-    assert isinstance(error, UnicodeEncodeError)
-    return _escaped(error.object[error.start : error.end]), error.end
-
-
-ESCAPED = "madkv.escaped"
-"""The codec error handler for output, which escapes characters that the terminal cannot encode."""
-codecs.register_error(ESCAPED, _escape_unencodable)
+EXIT_LINE_FAILED, EXIT_FAILED = 1, 2
+TAKING_VALUES = "put", "swap", "cas", "add"
 
 
 def format_change(change: Change) -> str:
@@ -64,25 +40,34 @@ class Shell(cmd.Cmd):
     prompt = "madkv> "
     doc_header = "Commands (help <command> for details):"
 
-    def __init__(self, client: BlockingClient, where: str) -> None:
+    def __init__(self, client: BlockingClient, where: str, *, interactive: bool) -> None:
         super().__init__()
         self._client = client
         self._keys: deque[str] = deque(maxlen=KEYS_REMEMBERED)
-        self.intro = f"MadKV at {where}. Type help for the commands, Ctrl-D to leave."
+        self._interactive = interactive
+        self._line_number = 0
+        self.has_failed = False
+        """Whether a line of piped input has failed."""
+        if interactive:
+            self.intro = f"MadKV at {where}. Type help for the commands, Ctrl-D to leave."
+        else:
+            self.prompt, self.use_rawinput = "", False
 
     def _words(self, line: str, usage: str) -> list[bytes] | None:
         """Split a line into unquoted arguments. If the argument count is wrong, print the usage and return None."""
         words = self._split(line, usage)
-        if words is not None and len(words) != len(usage.split()) - 1:
-            self._say(f"usage: {usage}")
+        count = len(usage.split()) - 1
+        if words is not None and len(words) != count:
+            advice = "; put single quotes around text with spaces" if len(words) > count else ""
+            self._fail(f"usage: {usage}{advice}")
             return None
         return words
 
     def _split(self, line: str, usage: str) -> list[bytes] | None:
         try:
-            words = shlex.split(line)
+            words = split(line)
         except ValueError as error:
-            self._say(f"{error}; usage: {usage}")
+            self._fail(f"{error}; usage: {usage}")
             return None
         if words and words[0] not in self._keys:
             self._keys.append(words[0])
@@ -90,6 +75,14 @@ class Shell(cmd.Cmd):
 
     def _say(self, text: str) -> None:
         self.stdout.write(text + "\n")
+
+    def _fail(self, text: str) -> None:
+        if self._interactive:
+            self._say(text)
+        else:
+            self.has_failed = True
+            self.stdout.flush()  # both streams may go to one file
+            tell(f"madkv shell: line {self._line_number}: {text}")
 
     def do_put(self, line: str) -> None:
         """put KEY VALUE: set the value of a key, and say whether the key existed. Quote a value with spaces."""
@@ -113,7 +106,7 @@ class Shell(cmd.Cmd):
             for key, value in self._client.get_many(words).items():
                 self._say(f"{show(key)}  {'(does not exist)' if value is None else show(value)}")
         elif words is not None:
-            self._say(f"usage: {usage}")
+            self._fail(f"usage: {usage}")
 
     def do_delete(self, line: str) -> None:
         """delete KEY: delete a key, and say whether it existed."""
@@ -139,9 +132,9 @@ class Shell(cmd.Cmd):
             try:
                 self._say(str(self._client.add(words[0], *map(int, words[1:]))))
             except ValueError:
-                self._say(f"{show(words[1])} is not an integer; usage: {usage}")
+                self._fail(f"{show(words[1])} is not an integer; usage: {usage}")
         elif words is not None:
-            self._say(f"usage: {usage}")
+            self._fail(f"usage: {usage}")
 
     def do_lock_holder(self, line: str) -> None:
         """lock_holder NAME: show the fencing token and the value of a lock's holder."""
@@ -172,7 +165,7 @@ class Shell(cmd.Cmd):
         elif len(words) == 1:
             self._show_pairs(self._client.pairs(prefix=words[0], limit=limit, reverse=reverse), limit or PAIRS_SHOWN)
         else:
-            self._say(f"usage: {usage}")
+            self._fail(f"usage: {usage}")
 
     def _show_pairs(self, pairs: Iterable[tuple[bytes, bytes]], shown_max: int) -> None:
         count = 0
@@ -190,7 +183,7 @@ class Shell(cmd.Cmd):
             bounds = {"prefix": words[0]} if len(words) == 1 else {"start": words[0], "end": words[1]}
             self._say(f"deleted {self._client.delete_range(**bounds):,}")
         elif words is not None:
-            self._say(f"usage: {usage}")
+            self._fail(f"usage: {usage}")
 
     def do_watch(self, line: str) -> None:
         """watch START END | PREFIX: show the pairs as `scan` does, and then each change. Ctrl-C stops it."""
@@ -204,7 +197,7 @@ class Shell(cmd.Cmd):
             except KeyboardInterrupt:
                 self._say("")
         elif words is not None:
-            self._say(f"usage: {usage}")
+            self._fail(f"usage: {usage}")
 
     def do_exit(self, line: str) -> bool:
         """exit: leave the shell. Ctrl-D does the same."""
@@ -227,15 +220,18 @@ class Shell(cmd.Cmd):
         if word.isupper() and hasattr(self, f"do_{word.lower()}"):
             getattr(self, f"do_{word.lower()}")(rest)
         else:
-            self._say(f"no command {word!r}; help shows all commands")
+            self._fail(f"no command {word!r}; help shows all commands")
 
     def completenames(self, text: str, *ignored: object) -> list[str]:
         """Complete command names, except `EOF`, which stands for Ctrl-D."""
         return [f"{name} " for name in super().completenames(text, *ignored) if name != "EOF"]
 
-    def completedefault(self, text: str, *ignored: object) -> list[str]:
-        """Complete the keys used in earlier commands."""
-        return sorted(f"{key} " for key in self._keys if key.startswith(text))
+    def completedefault(self, text: str, *context: Any) -> list[str]:
+        """Complete the keys used in earlier commands. Anywhere else, insert the tab: it may have been pasted."""
+        line, start, _ = context
+        command, *arguments = line[:start].lower().split()
+        is_value = arguments and command in TAKING_VALUES
+        return sorted(f"{key} " for key in self._keys if key.startswith(text) and not is_value) or [f"{text}\t"]
 
     def get_names(self) -> list[str]:
         """Return the names for help and completion, without the Ctrl-D handler."""
@@ -243,16 +239,25 @@ class Shell(cmd.Cmd):
 
     def precmd(self, line: str) -> str:
         """Remove the byte-order mark that some editors put at the start of a file."""
+        self._line_number += 1
         return line.removeprefix("\ufeff")
+
+    def parseline(self, line: str) -> tuple[str | None, str | None, str]:
+        """Keep what `cmd` would strip from the end of a value, such as a no-break space."""
+        command, arguments, stripped = super().parseline(line)
+        tail = line[len(line.rstrip()) :].rstrip(SEPARATORS)
+        return command, arguments and arguments + tail, stripped and stripped + tail
 
     def onecmd(self, line: str) -> bool:
         """Run one command, printing any error. Ctrl-C abandons the current call."""
         try:
             return bool(super().onecmd(line))
         except MadKVError as error:
-            self._say(f"error: {error}")
+            self._fail(f"error: {error}")
         except KeyboardInterrupt:
-            self._say("\n(given up; if it was a write, it may or may not have taken effect)")
+            self._say("")
+            self._fail("(given up; if it was a write, it may or may not have taken effect)")
+            return not self._interactive
         return False
 
 
@@ -297,13 +302,11 @@ def run_shell(server: str | None, managers: str | None = None) -> int:
                 server, managers=managers, notice=lambda text: print(f"({text}; Ctrl-C gives up)", file=sys.stderr)
             ) as client,
         ):
-            shell = Shell(client, managers or server or "")
-            if not interactive:
-                shell.intro, shell.prompt, shell.use_rawinput = None, "", False
+            shell = Shell(client, managers or server or "", interactive=interactive)
             while True:
                 try:
                     shell.cmdloop()
-                    return 0
+                    return EXIT_LINE_FAILED if shell.has_failed else 0
                 except KeyboardInterrupt:
                     shell.intro = None
                     print()

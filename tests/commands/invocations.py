@@ -158,8 +158,15 @@ INVOCATIONS = {
     ),
     "madkv client": Invocation(script="{command} <<<STOP", service="madkv start"),
     "madkv cluster": Invocation(arguments="--help"),
+    "madkv delete": Invocation(arguments="colour", service="madkv start"),
+    "madkv export": Invocation(service="madkv start"),
     "madkv finish-upgrade": Invocation(arguments="--managers $managers", service="madkv cluster"),
+    "madkv get": Invocation(arguments="colour", script="madkv put {last} green\n{command}", service="madkv start"),
+    "madkv import": Invocation(
+        arguments="pairs.jsonl", script="""echo '{"a": "b"}' >pairs.jsonl\n{command}""", service="madkv start"
+    ),
     "madkv invite": Invocation(script="serve 'serving on' madkv start kv0:3777 --new\n{command}"),
+    "madkv list": Invocation(service="madkv start"),
     "madkv lock": Invocation(
         arguments="name -- true", script="ln -sf /bin/true report.sh\n{command}", service="madkv start"
     ),
@@ -168,6 +175,7 @@ INVOCATIONS = {
         script="address=localhost:$(grep -oP 'serves on port \\K[0-9]+' madkv-cluster/s0.1.log)\n{command}",
         service="madkv cluster",
     ),
+    "madkv put": Invocation(arguments="colour green", service="madkv start"),
     "madkv replace-disk": Invocation(
         arguments="s0.1 --managers $managers",
         script=f"{SERVICES['madkv cluster']}\nmadkv cluster kill-node s0.1\n{{command}}",

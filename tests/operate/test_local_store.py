@@ -25,7 +25,7 @@ def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A directory on the search path, containing a certificate. Nothing listens at the default address."""
     for module in (certificates, local_store):
         monkeypatch.setattr(module, "PLACES", (str(tmp_path / "missing"), str(tmp_path)))
-    monkeypatch.setattr(local_store, "DEFAULT_SERVER", free_address())
+    monkeypatch.setattr(local_store, "DEFAULT_ADDRESS", free_address())
     (tmp_path / "tls").mkdir()
     (tmp_path / "tls" / "client.key").touch()
     return tmp_path
@@ -54,7 +54,7 @@ def test_every_documented_directory_is_searched() -> None:
 
 
 def test_the_address_and_certificate_come_from_a_documented_directory(root: Path) -> None:
-    assert located(None) == (local_store.DEFAULT_SERVER, None)
+    assert located(None) == (local_store.DEFAULT_ADDRESS, None)
     address = free_address()
     (root / "ADDRESSES").write_text(f"{address}\n")  # as written by release 846bc90
     assert located(None) == (address, root)
@@ -69,9 +69,22 @@ def test_a_store_at_the_default_address_takes_precedence(
     root: Path, listening: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     record(root, address := free_address())
-    monkeypatch.setattr(local_store, "DEFAULT_SERVER", listening)
+    monkeypatch.setattr(local_store, "DEFAULT_ADDRESS", listening)
     assert located(None) == (listening, None)
     assert located(root) == (address, root)
+
+
+def test_the_variable_comes_after_the_options_and_before_the_default(
+    root: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    record(root, address := free_address())
+    monkeypatch.setenv("MADKV_ADDRESS", "a:1, b:2,")
+    assert located(None) == ("a:1,b:2", None)
+    assert located(None, "c:3") == ("c:3", None)
+    assert located(root) == (address, root)
+    for variable in (address, ""):
+        monkeypatch.setenv("MADKV_ADDRESS", variable)
+        assert located(None) == (address, root)
 
 
 def test_dir_names_any_other_directory(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -160,8 +173,9 @@ def test_the_peers_of_a_released_directory_come_from_its_address_cache(
     assert located(root) == ("kv2:1", root)
 
 
-def test_every_command_that_calls_a_store_accepts_dir() -> None:
+def test_every_command_that_calls_a_store_accepts_address_and_dir() -> None:
     (commands,) = (action.choices for action in cli._parser()._actions if isinstance(action.choices, dict))
     helps = {name: command.format_help() for name, command in commands.items()}
     calling = {name for name, text in helps.items() if "--managers" in text} - {"certificates", "cluster"}
-    assert {"status", "shell", "backup"} <= calling and all("--dir DIR" in helps[name] for name in calling)
+    assert {"status", "shell", "backup", "get"} <= calling
+    assert all("--dir DIR" in helps[name] and "--address" in helps[name] for name in calling)

@@ -11,6 +11,8 @@ pytestmark = pytest.mark.ci
 
 HERE = Path(__file__).resolve().parent
 RECORDS = {commit: json.loads((HERE / f"{commit}.json").read_text()) for commit in ("0e996ea", "846bc90")}
+CHANGED_STATUSES = {"python -m madkv.cli shell --managers {managers}": 1}
+"""Deliberate changes: an invalid line of piped input used to count as success."""
 
 
 def recorded(*kinds):
@@ -50,7 +52,8 @@ def test_released_names_still_exist(today, commit, kind):
 
 @recorded("exit statuses", "paths")
 def test_exit_statuses_and_http_statuses_are_unchanged(today, commit, kind):
-    assert {name: today[kind].get(name) for name in RECORDS[commit][kind]} == RECORDS[commit][kind]
+    expected = {name: CHANGED_STATUSES.get(name, status) for name, status in RECORDS[commit][kind].items()}
+    assert {name: today[kind].get(name) for name in expected} == expected
 
 
 @recorded("types")

@@ -151,8 +151,29 @@ def test_every_command_answers(own_server: ServerProcess) -> None:
         ("help get", "get KEY...: show the value of a key, or the values of several keys as of one point in time."),
     ]
     done = piped(own_server.address, "\ufeff" + "".join(f"{typed}\n" for typed, _ in script))
-    assert done.stdout == "".join(f"{shown}\n" for _, shown in script if shown) + "\n"
-    assert (done.returncode, done.stderr) == (0, "")
+    errors = {at: shown for at, (_, shown) in enumerate(script, 1) if re.search("usage: |error: |no command", shown)}
+    assert done.stdout.splitlines() == [
+        *(line for _, shown in script if shown not in errors.values() for line in shown.splitlines()),
+        "",
+    ]
+    assert done.stderr.splitlines() == [f"madkv shell: line {at}: {shown}" for at, shown in errors.items()]
+    assert done.returncode == 1
+
+
+def test_a_pasted_value_is_stored_unchanged_or_refused(own_server: ServerProcess) -> None:
+    literal = ['{"a":1}', r"C:\new\table", r"\\host\share", "it's", "#1", "a\\", "nbsp\xa0"]
+    stored = {text: text for text in literal} | {
+        """'{"a": "\\\\"}'""": '{"a": "\\\\"}',
+        r'"C:\new folder"': r"C:\new folder",
+        r'"a \"b\" \\"': 'a "b" \\',
+        "''": "",
+    }
+    refused = ['{"a": 1}', '"a":1', "'a''b'", r'"\\host\my share"', '"C:\\"']
+    lines = [f"put pasted-{number:02} {text}\r\n" for number, text in enumerate([*stored, *refused])]
+    done = piped(own_server.address, "".join(lines))
+    assert (done.returncode, len(done.stderr.splitlines())) == (1, len(refused))
+    with BlockingClient(own_server.address) as client:
+        assert [value.decode() for _, value in client.pairs(prefix=b"pasted-")] == [*stored.values()]
 
 
 def test_bytes_that_are_not_text_are_escaped(own_server: ServerProcess) -> None:
@@ -172,7 +193,7 @@ def test_the_output_for_a_value_can_be_typed_as_input(own_server: ServerProcess)
         assert len(set(lines)) == len(values) and lines[1] == r"a\nb"
         piped(own_server.address, "".join(f"put typed-{number} {line}\n" for number, line in enumerate(lines)))
         again = [client.get(b"typed-%d" % number) for number in range(len(values))]
-    assert again == [value if value != b"a\nb" else b"anb" for value in values]
+    assert again == [value if value != b"a\nb" else b"a\\nb" for value in values]
 
 
 def test_characters_that_the_terminal_cannot_encode(own_server: ServerProcess) -> None:
@@ -202,6 +223,8 @@ def test_completion_and_history_at_a_terminal(own_server: ServerProcess, tmp_pat
         assert "Type help" in terminal.wait_for("madkv> ")
         terminal.type("put terminal-key 7\r")
         terminal.wait_for("new\r\nmadkv> ")
+        terminal.type("swap tabs 't\tt\t'\rget tabs\r")  # as if pasted
+        terminal.wait_for(r"\nt\\tt\\t\r\nmadkv> ")
         terminal.type("ge\tterm\t\r")
         terminal.wait_for("get terminal-key *\r\n7\r\nmadkv> ")
         terminal.type("exit\r")

@@ -1,0 +1,209 @@
+"""`madkv export` and `madkv import`.
+
+Both go through a temporary table on disk, so memory use does not depend on the amount of data. For an export, the table
+sorts the keys and lets a read start again; for an import, it finds duplicates and holds stdin until all of it is valid.
+"""
+
+import asyncio
+import os
+import sqlite3
+from argparse import Namespace
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, contextmanager
+from functools import partial
+from typing import BinaryIO
+
+from madkv.arguments import range_of
+from madkv.client.aio import AsyncClient
+from madkv.client.blocking import BlockingClient
+from madkv.client.core.inflight import CallsInFlight
+from madkv.client.core.router import Router
+from madkv.client.core.scan import GroupRead, RangeRead, read_atomically
+from madkv.console import clear_progress, fail, show_progress, tell
+from madkv.errors import ClusterUnreachable, InvalidArgument, MadKVError, Rejected
+from madkv.limits import KEY_BYTES_MAX
+from madkv.operate.backup_file import BackupPoint, Record
+from madkv.operate.bulk_write import Count, Precheck, write_all
+from madkv.operate.consistent_read import ReadViewLost, read_all
+from madkv.operate.groups import Groups
+from madkv.ranges import KeyRange
+from madkv.shell.jsonl import InvalidLine, format_line, parse
+from madkv.shell.keys import CHUNK_BYTES, DONE, NO_TTLS, OUTCOME_UNKNOWN, command, notice, run_long, stdin_chunks
+from madkv.shell.words import show
+from madkv.wire import codec
+from madkv.wire.boxes import Box
+from madkv.wire.changes import decode_changes
+from madkv.wire.ttls import LEASED, NO_TTL, WITH_TTLS, take_ttls
+
+_INSERT = "INSERT INTO pairs (key, value, ttl_ms) VALUES (?, ?, ?)"
+_SELECT = "SELECT key, value, ttl_ms FROM pairs"
+
+_Note = Callable[[Iterable[tuple[bytes, int]]], None]
+
+
+@contextmanager
+def _temporary_table() -> Iterator[sqlite3.Connection]:
+    try:
+        with closing(sqlite3.connect("")) as table:  # SQLite unlinks the file at once, so even a kill leaves nothing
+            table.execute("CREATE TABLE pairs (key BLOB PRIMARY KEY, ttl_ms INTEGER, line INTEGER, value BLOB)")
+            yield table
+    except sqlite3.OperationalError as error:
+        raise MadKVError(f"cannot use a temporary file: {error}; set $TMPDIR to a directory with room") from None
+
+
+def _count(table: sqlite3.Connection) -> int:
+    return int(table.execute("SELECT count(*) FROM pairs").fetchone()[0])
+
+
+def _pairs(count: int) -> str:
+    return "1 pair" if count == 1 else f"{count:,} pairs"
+
+
+@command
+def export_pairs(options: Namespace, client: BlockingClient, output: BinaryIO) -> int:
+    """Implement `madkv export`. It prints nothing until it has read everything."""
+    keys = KeyRange(*range_of(None, None, options.prefix))
+    client.get(keys.start or b"\0")  # waits for the store, up to the timeout
+    with _temporary_table() as table:
+        if not _read_views(options.server or options.managers, keys, table):
+            table.execute("DELETE FROM pairs")
+            table.executemany(_INSERT, run_long(client, partial(_scan, keys)))
+        total, is_terminal = _count(table), output.isatty()
+        clear_progress()
+        for done, record in enumerate(table.execute(f"{_SELECT} ORDER BY key")):
+            output.write(format_line(*record))
+            if not is_terminal:
+                show_progress("writing", done, total)
+    clear_progress()
+    return DONE
+
+
+def _read_views(address: str, keys: KeyRange, table: sqlite3.Connection) -> bool:
+    """Fill the table as a backup would. Return False if that needs managers or rights that this client lacks."""
+    count, old_groups = 0, set()
+
+    def begin() -> None:
+        nonlocal count
+        count = 0
+        table.execute("DELETE FROM pairs")
+
+    def take(point: BackupPoint, records: list[Record]) -> None:
+        nonlocal count
+        count += len(records)
+        table.executemany(_INSERT, records)
+        show_progress(f"reading: {_pairs(count)}")
+        if point.level is None:
+            old_groups.add(point.group)
+
+    try:
+        read_all(Groups(address), begin, take, keys)
+    except MadKVError as error:
+        if isinstance(error, InvalidArgument) or isinstance(error.__cause__, Rejected):
+            return False
+        if isinstance(error.__cause__, ReadViewLost):
+            raise ClusterUnreachable(str(error)) from None
+        raise
+    if old_groups:
+        tell(f"warning: keys with a TTL are missing from {', '.join(sorted(old_groups))}: the leader is too old")
+    return True
+
+
+class _RangeWithTTLs(RangeRead):
+    """One group's part of a scan, which passes the keys and TTLs in each response to `note`."""
+
+    def __init__(self, group: int, begin: bytes, before: bytes | None, end: bytes, note: _Note) -> None:
+        super().__init__(group, begin, before, end)
+        self._note = note
+
+    def request(self) -> tuple[bytes, bytes]:
+        name, fields = super().request()
+        return name, fields + WITH_TTLS
+
+    def take(self, response: Box) -> None:
+        if not self._needs_changes:
+            keys = [key for key, _ in codec.take_page(response)[0]]
+        elif b"fresh" in response:
+            keys = []
+        else:
+            entries = decode_changes(codec.take_answer_blob(response, b"changes"))
+            keys = [key for _, changes in entries for key, _ in changes]
+        ttls = take_ttls(response, len(keys)) if keys else None
+        self._note(zip(keys, ttls, strict=True) if ttls else ())
+        super().take(response)
+
+    def divided(self, router: Router) -> list[GroupRead]:
+        raise MadKVError("ranges of keys moved meanwhile: export again")
+
+
+async def _scan(keys: KeyRange, calls: CallsInFlight, extend: Callable[[], None]) -> list[Record]:
+    """Read a range into memory as `scan` does, with TTLs, and without keys that are attached to leases."""
+    ttls: dict[bytes, int] = {}
+
+    def note(latest: Iterable[tuple[bytes, int]]) -> None:
+        ttls.update(latest)
+        extend()
+        show_progress(f"reading: {_pairs(len(ttls))}")
+
+    end = b"\xff" * KEY_BYTES_MAX if keys.end is None else keys.end
+    await calls.ensure_map()
+    reads: list[GroupRead] = [
+        _RangeWithTTLs(*each, end, note) for each in calls.router.subranges(keys.start, None, end)
+    ]
+    pairs = [pair for read in await read_atomically(calls, reads) for pair in read.pairs if pair[0] in keys]
+    if any(key not in ttls for key, _ in pairs):
+        tell(NO_TTLS)
+    return [(key, value, ttl_ms) for key, value in pairs if (ttl_ms := ttls.get(key, NO_TTL)) != LEASED]
+
+
+@command
+def import_pairs(options: Namespace, client: BlockingClient, output: BinaryIO) -> int:
+    """Implement `madkv import`."""
+    with _temporary_table() as table:
+        _load(_file_chunks(options.file), table)
+        client.get(b"\0")  # waits for the store, up to the timeout
+        check = Precheck(options.server or options.managers)
+        for done, (line, *record) in enumerate(
+            table.execute("SELECT line, key, value, ttl_ms FROM pairs WHERE ttl_ms")
+        ):
+            try:
+                check.add(*record)
+            except (InvalidArgument, Rejected) as error:
+                raise InvalidLine(line, error) from None
+            show_progress(f"checking TTLs: {_pairs(done)}")
+        try:
+            count = asyncio.run(_write(options, table))
+        except (MadKVError, OSError, sqlite3.OperationalError) as error:
+            return fail("import", f"not complete: {error}; import the file again", OUTCOME_UNKNOWN)
+        except KeyboardInterrupt:
+            return fail("import", "interrupted before it was complete; import the file again", 130)
+    clear_progress()
+    replaced = f", of which {count.found:,} replaced a value" if count.found else ""
+    output.write(f"imported {_pairs(count.pairs)}{replaced}\n".encode())
+    return DONE
+
+
+def _file_chunks(path: bytes) -> Iterator[bytes]:
+    if path == b"-":
+        yield from stdin_chunks()
+    else:
+        with open(os.fsdecode(path), "rb") as file:
+            yield from iter(partial(file.read, CHUNK_BYTES), b"")
+
+
+def _load(chunks: Iterable[bytes], table: sqlite3.Connection) -> None:
+    """Validate a file, and fill the table with its pairs. Raises InvalidLine and OSError."""
+    for done, row in enumerate(parse(chunks)):
+        try:
+            table.execute("INSERT INTO pairs (key, value, ttl_ms, line) VALUES (?, ?, ?, ?)", row)
+        except sqlite3.IntegrityError:
+            (first,) = table.execute("SELECT line FROM pairs WHERE key = ?", [row.key]).fetchone()
+            raise InvalidLine(row.line, f"the key {show(row.key)} is already in line {first}") from None
+        show_progress(f"validating: {_pairs(done)}")
+    if leased := table.execute("DELETE FROM pairs WHERE ttl_ms = ?", [LEASED]).rowcount:
+        tell(f"skipping {_pairs(leased)} that a lease held")  # no client would ever release them here
+
+
+async def _write(options: Namespace, table: sqlite3.Connection) -> Count:
+    written = partial(show_progress, "importing", total=_count(table))
+    async with AsyncClient(options.server, managers=options.managers, notice=notice) as client:
+        return await write_all(client, table.execute(_SELECT), written, timeout=options.timeout or None)

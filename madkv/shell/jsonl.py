@@ -1,0 +1,229 @@
+"""The file format of `madkv export`, `madkv import` and `madkv list --json`. See docs/shell.md. No I/O."""
+
+import base64
+import codecs
+import io
+import json
+import math
+import re
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain, islice
+from typing import NamedTuple, TypeVar, cast
+
+from madkv.arguments import check_key, check_value
+from madkv.errors import InvalidArgument
+from madkv.limits import EXPIRY_SECONDS_MAX, VALUE_BYTES_MAX
+from madkv.wire.ttls import LEASED, NO_TTL
+
+KEY_FIELDS, VALUE_FIELDS = {"key", "key_base64"}, {"value", "value_base64"}
+FIELDS = {*KEY_FIELDS, *VALUE_FIELDS, "seconds", "leased"}
+MEMBERS_INSPECTED = 16
+"""How many members of the first object decide whether it is a record, or maps keys to values."""
+TOKEN_CHARACTERS_MAX = 6 * VALUE_BYTES_MAX + 2
+"""The longest JSON string that can hold a valid value: one with a six-character escape for each byte."""
+
+_INVISIBLE = re.compile("[\x7f-\x9f\u2028\u2029\ufeff]")  # valid in JSON, but terminals and editors act on them
+_SPACE = re.compile("[ \t\n\ufeff]*")  # concatenated files have a byte-order mark in the middle
+_ENCODER, _DECODER = json.JSONEncoder(ensure_ascii=False), json.JSONDecoder(parse_int=float)
+_UNDECODABLE = "madkv.undecodable"
+"""The codec error handler for input. It substitutes NUL, which the parser reports: it is invalid anywhere in JSON."""
+codecs.register_error(_UNDECODABLE, lambda error: ("\0", cast(UnicodeDecodeError, error).end))
+
+T = TypeVar("T")
+
+
+class InvalidLine(InvalidArgument):
+    """A line of a file cannot be imported."""
+
+    def __init__(self, line: int, why: object) -> None:
+        super().__init__(f"line {line}: {why}")
+
+
+class _Member(NamedTuple):
+    name: str
+    value: object
+    line: int
+
+
+class Row(NamedTuple):
+    """A pair in a file."""
+
+    key: bytes
+    value: bytes
+    ttl_ms: int
+    """The remaining time, NO_TTL or LEASED."""
+    line: int
+
+
+def format_line(key: bytes, value: bytes | None = None, ttl_ms: int = NO_TTL) -> bytes:
+    """Format a record as one line of UTF-8."""
+    record: dict[str, str | float] = {}
+    for name, data in (("key", key), ("value", value)):
+        if data is not None:
+            try:
+                record[name] = data.decode()
+            except UnicodeDecodeError:
+                record[f"{name}_base64"] = base64.b64encode(data).decode()
+    if ttl_ms == LEASED:
+        record["leased"] = True
+    elif ttl_ms != NO_TTL:
+        record["seconds"] = ttl_ms / 1000
+    return _INVISIBLE.sub(lambda match: f"\\u{ord(match[0]):04x}", _ENCODER.encode(record)).encode() + b"\n"
+
+
+def parse(chunks: Iterable[bytes]) -> Iterator[Row]:
+    """Yield the pairs of a file in bounded memory. Raises InvalidLine."""
+    text, is_first = _Scanner(iter(chunks)), True
+    while text.peek():
+        line, members = text.line, text.members()
+        head = list(islice(members, MEMBERS_INSPECTED))
+        if is_first and not _is_record({member.name.lower() for member in head}):
+            yield from (_row(_pair, member, member.line) for member in chain(head, members))
+            if text.peek():
+                raise InvalidLine(text.line, f'the object in line {line} lacks "key" or "value", so nothing may follow')
+        else:
+            yield _row(_record, head, line)
+        is_first = False
+
+
+def _row(convert: Callable[[T], tuple[bytes, bytes, int]], source: T, line: int) -> Row:
+    try:
+        row = Row(*convert(source), line)
+        check_key(row.key)
+        check_value(row.value)
+    except InvalidArgument as error:
+        raise InvalidLine(line, error) from None
+    return row
+
+
+def _pair(member: _Member) -> tuple[bytes, bytes, int]:
+    return _utf8("the key", member.name), _utf8(f"the value of {member.name[:40]!r}", member.value), NO_TTL
+
+
+def _is_record(names: set[str]) -> bool:
+    """Include near misses, which must be reported and not be stored under the keys `key` and `value`."""
+    return bool(names & KEY_FIELDS) and bool(names & VALUE_FIELDS or names <= FIELDS)
+
+
+def _record(members: list[_Member]) -> tuple[bytes, bytes, int]:
+    fields: dict[str, object] = {}
+    for name, value, _ in members:
+        if name not in FIELDS:
+            raise InvalidArgument(f'unknown field {name[:40]!r}: a record has "key", "value" and optionally "seconds"')
+        if name in fields:
+            raise InvalidArgument(f'"{name}" occurs twice')
+        fields[name] = value
+    return _bytes_of(fields, "key"), _bytes_of(fields, "value"), _ttl_ms(fields)
+
+
+def _bytes_of(fields: dict[str, object], name: str) -> bytes:
+    encoded = f"{name}_base64"
+    if (name in fields) == (encoded in fields):
+        raise InvalidArgument(f'a record needs either "{name}" or "{encoded}"')
+    if name in fields:
+        return _utf8(f'"{name}"', fields[name])
+    try:
+        return base64.b64decode(_utf8(f'"{encoded}"', fields[encoded]), validate=True)
+    except ValueError as error:
+        raise InvalidArgument(f'"{encoded}" is not base64: {error}') from None
+
+
+def _utf8(what: str, value: object) -> bytes:
+    if not isinstance(value, str):
+        raise InvalidArgument(f"{what} must be a string: write it in double quotes")
+    try:
+        return value.encode()
+    except UnicodeEncodeError as error:
+        raise InvalidArgument(f"{what} has the lone surrogate {value[error.start]!a}: use base64 for bytes") from None
+
+
+def _ttl_ms(fields: dict[str, object]) -> int:
+    seconds, is_leased = fields.get("seconds"), fields.get("leased", False)
+    if not isinstance(is_leased, bool):
+        raise InvalidArgument('"leased" must be true or false')
+    if is_leased or seconds is None:
+        return LEASED if is_leased else NO_TTL
+    if not (isinstance(seconds, float) and 0 < seconds <= EXPIRY_SECONDS_MAX):
+        raise InvalidArgument(
+            f'"seconds" must be a number above 0 and up to {EXPIRY_SECONDS_MAX:,}, or null for no TTL'
+        )
+    return math.ceil(round(seconds * 1000, 3)) or 1
+
+
+class _Scanner:
+    """Reads flat JSON objects from a stream. `json` alone would need a whole object in memory."""
+
+    def __init__(self, chunks: Iterator[bytes]) -> None:
+        head = b""
+        while len(head) < 4 and (chunk := next(chunks, b"")):
+            head += chunk
+        self._encoding = json.detect_encoding(head)
+        self._decoder = io.IncrementalNewlineDecoder(codecs.getincrementaldecoder(self._encoding)(_UNDECODABLE), True)
+        self._chunks: Iterator[bytes] | None = chain([head], chunks)
+        self._text, self._at = "", 0
+        self.line = 1
+
+    def _fill(self) -> None:
+        """Buffer the longest valid token. Buffering twice as much keeps the copying linear."""
+        parts = [self._text[self._at :]]
+        length = len(parts[0])
+        while self._chunks is not None and length <= 2 * TOKEN_CHARACTERS_MAX:
+            if not (chunk := next(self._chunks, b"")):
+                self._chunks = None
+            parts.append(self._decoder.decode(chunk, final=not chunk))
+            length += len(parts[-1])
+        self._text, self._at = "".join(parts), 0
+
+    def peek(self) -> str:
+        """Skip whitespace, and return the next character; empty at the end."""
+        while True:
+            if self._chunks is not None and len(self._text) - self._at <= TOKEN_CHARACTERS_MAX:
+                self._fill()
+            space = _SPACE.match(self._text, self._at)
+            if not (space and space[0]):
+                return self._text[self._at : self._at + 1]
+            self.line += space[0].count("\n")
+            self._at = space.end()
+
+    def members(self) -> Iterator[_Member]:
+        """Yield the members of the next object."""
+        if self.peek() == "[":
+            raise InvalidLine(self.line, "expected an object, not an array: `jq -c '.[]'` turns it into JSON Lines")
+        self._take("{")
+        is_more = self.peek() != "}"
+        while is_more:
+            if self.peek() != '"':
+                raise self._error("expected a name in double quotes", self._at)
+            line, name = self.line, str(self._scalar())
+            self._take(":")
+            if self.peek() in ("{", "["):
+                raise InvalidLine(self.line, f"{name[:40]!r} holds an object or an array: write it as a string")
+            yield _Member(name, self._scalar(), line)
+            line, following = self.line, self.peek()
+            if following not in (",", "}"):
+                self.line = line  # it is missing after the value, and not in the next line
+                raise self._error("expected ',' or '}'", self._at)
+            if is_more := following == ",":
+                self._at += 1
+        self._take("}")
+
+    def _take(self, character: str) -> None:
+        if self.peek() != character:
+            raise self._error(f"expected {character!r}", self._at)
+        self._at += 1
+
+    def _scalar(self) -> object:
+        try:
+            value, self._at = _DECODER.raw_decode(self._text, self._at)
+        except json.JSONDecodeError as error:
+            if error.msg.startswith("Unterminated") and self._chunks is not None:
+                raise InvalidLine(self.line, f"a value has at most {VALUE_BYTES_MAX:,} bytes") from None
+            raise self._error(re.sub("( starting)? at$", "", error.msg.lower()), error.pos) from None
+        return value
+
+    def _error(self, problem: str, at: int) -> InvalidLine:
+        found = self._text[at : at + 20]
+        if found.startswith("\0"):
+            encoding = self._encoding.removesuffix("-sig").upper()
+            return InvalidLine(self.line, f"this is not text in {encoding}: save the file as UTF-8")
+        return InvalidLine(self.line, f"invalid JSON: {problem} at {repr(found) if found else 'the end of the file'}")

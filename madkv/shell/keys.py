@@ -1,0 +1,170 @@
+"""`madkv put`, `get`, `delete` and `list`, and the exit statuses that they share with `export` and `import`."""
+
+import os
+import sys
+import time
+from argparse import Namespace
+from collections.abc import Callable, Coroutine, Iterator
+from functools import partial, wraps
+from typing import Any, BinaryIO, TypeVar
+
+from madkv.arguments import check_key, range_of
+from madkv.client.blocking import BlockingClient
+from madkv.client.coordination.operations import delete_range
+from madkv.client.coordination.store_ops import StoreOps
+from madkv.client.core.inflight import CallsInFlight
+from madkv.client.io.fast_path import FastPath
+from madkv.console import fail, tell
+from madkv.errors import ClusterUnreachable, InternalError, InvalidArgument, MadKVError, OutcomeUnknown, TimedOut
+from madkv.limits import VALUE_BYTES_MAX
+from madkv.shell.jsonl import format_line
+from madkv.shell.words import printable, show, show_field
+from madkv.wire import codec
+from madkv.wire.boxes import Box
+from madkv.wire.pages import PageRange
+from madkv.wire.ttls import NO_TTL, WITH_TTLS, take_ttls
+
+DONE, UNMET, REFUSED, UNREACHABLE, OUTCOME_UNKNOWN = range(5)
+OUTPUT_CLOSED = 141
+"""The status of a program that SIGPIPE has killed."""
+CHUNK_BYTES = 1 << 18
+NO_TTLS = "warning: a server is too old to report TTLs, so keys that expire look permanent here"
+
+T = TypeVar("T")
+_Page = tuple[list[codec.Pair], list[int] | None, PageRange | None]
+
+
+def command(work: Callable[[Namespace, BlockingClient, BinaryIO], int]) -> Callable[[Namespace], int]:
+    """Give a command its client and its stdout, and turn its errors into a message and an exit status."""
+
+    @wraps(work)
+    def run(options: Namespace) -> int:
+        if sys.stdout is None:  # a socket could take its descriptor
+            return fail(options.command, "stdout must be open", REFUSED)
+        try:
+            with (
+                BlockingClient(
+                    options.server, managers=options.managers, notice=notice, timeout=options.timeout or None
+                ) as client,
+                open(1, "wb", closefd=False) as output,  # under PYTHONUNBUFFERED, sys.stdout.buffer has short writes
+            ):
+                return work(options, client, output)
+        except BrokenPipeError:
+            return OUTPUT_CLOSED
+        except (OutcomeUnknown, InternalError) as error:
+            return fail(options.command, error, OUTCOME_UNKNOWN)
+        except (TimedOut, ClusterUnreachable) as error:
+            return fail(options.command, error, UNREACHABLE)
+        except (MadKVError, OSError) as error:
+            return fail(options.command, error, REFUSED)
+
+    return run
+
+
+def notice(text: str) -> None:
+    """Tell a user what a command is waiting for. A script gets the reason only with the timeout."""
+    if os.isatty(2):
+        tell(f"madkv: {text}")
+
+
+def run_long(client: BlockingClient, work: Callable[[CallsInFlight, Callable[[], None]], Coroutine[Any, Any, T]]) -> T:
+    """Run `work(calls, extend)`, whose duration grows with the data. `extend()` restarts the client's timeout."""
+
+    def run(path: FastPath) -> T:
+        def extend() -> None:
+            if client._timeout is not None:
+                path.loop.deadline = time.monotonic() + client._timeout
+
+        return path.run(work(path.calls, extend))
+
+    return client._call(run)
+
+
+def stdin_chunks() -> Iterator[bytes]:
+    """Iterate over stdin. Unlike a buffered read, this fails on a non-blocking pipe instead of ending early."""
+    if sys.stdin is None:
+        raise InvalidArgument("stdin must be open")
+    if os.isatty(0):
+        tell("madkv: reading from the terminal; Ctrl-D ends the input")
+    return iter(partial(os.read, 0, CHUNK_BYTES), b"")
+
+
+@command
+def put(options: Namespace, client: BlockingClient, output: BinaryIO) -> int:
+    """Implement `madkv put`."""
+    key = check_key(options.key)
+    value = _read_value() if options.value is None else options.value
+    if not options.if_absent:
+        client.put(key, value, options.seconds)
+    elif not client.compare_and_swap(key, None, value, options.seconds):
+        return fail("put", f"the key {show(key)} exists already", UNMET)
+    return DONE
+
+
+def _read_value() -> bytes:
+    value = bytearray()
+    for chunk in stdin_chunks():
+        value += chunk
+        if len(value) > VALUE_BYTES_MAX:
+            raise InvalidArgument(f"a value has at most {VALUE_BYTES_MAX:,} bytes; stdin has more")
+    return bytes(value)
+
+
+@command
+def get(options: Namespace, client: BlockingClient, output: BinaryIO) -> int:
+    """Implement `madkv get`."""
+    value = client.get(options.key)
+    if value is None:
+        return fail("get", f"the key {show(options.key)} does not exist", UNMET)
+    output.write(f"{printable(value)}\n".encode() if output.isatty() else value)
+    return DONE
+
+
+@command
+def delete(options: Namespace, client: BlockingClient, output: BinaryIO) -> int:
+    """Implement `madkv delete`."""
+    if options.key is not None:
+        count = int(client.delete(options.key))
+    elif options.prefix or options.all:
+        count = run_long(client, partial(_delete_prefix, options.prefix or b""))
+    else:  # most likely an unset shell variable
+        raise InvalidArgument("--prefix is empty; to delete every key, use --all")
+    output.write(b"%d\n" % count)
+    return DONE
+
+
+async def _delete_prefix(prefix: bytes, calls: CallsInFlight, extend: Callable[[], None]) -> int:
+    class Ops(StoreOps):
+        def write(self, kind: int, key: bytes, value: bytes) -> Any:
+            extend()
+            return super().write(kind, key, value)
+
+    return await delete_range(Ops(calls), None, None, prefix)
+
+
+@command
+def list_keys(options: Namespace, client: BlockingClient, output: BinaryIO) -> int:
+    """Implement `madkv list`."""
+    remaining: PageRange | None = PageRange(*range_of(None, None, options.prefix), False, None)
+    should_warn = options.json
+    while remaining is not None:
+        pairs, ttls, remaining = client._call(_read_page, remaining)
+        if ttls is None and pairs and should_warn:
+            tell(NO_TTLS)
+            should_warn = False
+        for (key, value), ttl_ms in zip(pairs, ttls or [NO_TTL] * len(pairs), strict=True):
+            if options.json:
+                output.write(format_line(key, value if options.values else None, ttl_ms))
+            else:
+                output.write("\t".join(map(show_field, (key, value) if options.values else (key,))).encode() + b"\n")
+    return DONE
+
+
+def _read_page(path: FastPath, remaining: PageRange) -> _Page:
+    """Read pairs together with their TTLs. With a separate call, a key that expires in between would look permanent."""
+
+    def take(answer: Box) -> _Page:
+        pairs, rest = remaining.take(answer)
+        return pairs, take_ttls(answer, len(pairs)), rest
+
+    return path.run(path.calls.read(codec.PAGE, remaining.first_key, remaining.request() + WITH_TTLS, take))

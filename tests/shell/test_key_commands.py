@@ -1,0 +1,240 @@
+"""`madkv put`, `get`, `delete`, `list`, `export` and `import`, against real stores."""
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from madkv import cli
+from madkv.client.blocking import BlockingClient
+from madkv.limits import VALUE_BYTES_MAX
+from madkv.wire.boxes import COMMAND, Box
+from tests.certified import Certificates
+from tests.client.proxy import Fate, Proxy
+from tests.processes import ROOT, ServerProcess, StoreProcess, free_address, madkv_command
+from tests.shell.test_shell import SECONDS_MAX, Terminal
+
+ALL_BYTES = bytes(range(256)) + b"\r\n\n"
+
+
+class Done(NamedTuple):
+    status: object
+    stdout: bytes = b""
+    stderr: str = ""
+
+
+class Script:
+    """Runs commands in this process, with real file descriptors."""
+
+    def __init__(self, directory: Path, capture: pytest.CaptureFixture[bytes]) -> None:
+        self._stdin, self._capture = directory / "stdin", capture
+
+    def __call__(self, *words: str | bytes | Path, stdin: bytes = b"") -> Done:
+        self._stdin.write_bytes(stdin)
+        saved, environment = os.dup(0), dict(os.environ)
+        try:
+            with self._stdin.open() as file:
+                os.dup2(file.fileno(), 0)
+            status: object = cli.main(list(map(os.fsdecode, words)))
+        except SystemExit as ended:
+            status = ended.code
+        finally:
+            os.dup2(saved, 0)
+            os.close(saved)
+            os.environ.clear()
+            os.environ.update(environment)
+        stdout, stderr = self._capture.readouterr()
+        return Done(status, stdout, stderr.decode().rstrip().rpartition("\n")[2])
+
+
+@pytest.fixture(scope="module")
+def own_server() -> Iterator[ServerProcess]:
+    with ServerProcess() as server:
+        yield server
+
+
+@pytest.fixture
+def store(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[BlockingClient]:
+    """A client of the empty store that $MADKV_ADDRESS names."""
+    monkeypatch.setenv("MADKV_ADDRESS", request.getfixturevalue(getattr(request, "param", "own_server")).address)
+    with BlockingClient() as client:
+        client.delete_range(prefix=b"")
+        yield client
+
+
+@pytest.fixture
+def madkv(store: BlockingClient, tmp_path: Path, capfdbinary: pytest.CaptureFixture[bytes]) -> Script:
+    return Script(tmp_path, capfdbinary)
+
+
+def hold_writes(direction: str, box: Box) -> Fate:
+    return Fate.HOLD if box.get(COMMAND) == b"Write" else Fate.PASS
+
+
+on_both_stores = pytest.mark.parametrize("store", ["own_server", "durable_store"], indirect=True)
+
+
+@pytest.mark.parametrize("value", [b"", ALL_BYTES, bytes(VALUE_BYTES_MAX)], ids=len)
+def test_stdin_is_stored_and_printed_byte_for_byte(madkv: Script, value: bytes) -> None:
+    assert madkv("put", b"\xff", stdin=value) == Done(0)
+    assert madkv("get", b"\xff") == Done(0, value)
+
+
+@pytest.mark.parametrize(
+    ("words", "key", "value"),
+    [
+        (["k", ""], b"k", b""),
+        (["k", "-"], b"k", b"-"),
+        (["k", "-5"], b"k", b"-5"),
+        (["k", b"\xe9"], b"k", b"\xe9"),
+        (["--", "-k", "--help"], b"-k", b"--help"),
+        (["--", "--", "--"], b"--", b"--"),
+        (["k", "--if-absent", "v"], b"k", b"v"),
+        (["k", "--if-absent", "--", "--"], b"k", b"--"),
+    ],
+)
+def test_arguments_are_literal(
+    madkv: Script, store: BlockingClient, words: list[str], key: bytes, value: bytes
+) -> None:
+    assert madkv("put", *words, stdin=b"unused") == Done(0)
+    assert list(store.pairs()) == [(key, value)]
+    assert madkv("delete", "--", key) == Done(0, b"1\n")
+
+
+def test_conditions_and_ttls(madkv: Script, store: BlockingClient) -> None:
+    assert madkv("get", "k") == Done(1, b"", "madkv get: the key k does not exist")
+    assert madkv("put", "k", "1", "--if-absent", "--seconds", "900") == Done(0)
+    assert madkv("put", "k", "2", "--if-absent") == Done(1, b"", "madkv put: the key k exists already")
+    assert store.get("k") == b"1" and 600 < (store.seconds_left("k") or 0) <= 900
+
+
+def test_a_refused_command_changes_nothing(madkv: Script, store: BlockingClient) -> None:
+    store.put("k", "v")
+    for words, message in [
+        (["put", "k"], "stdin has more"),
+        (["put", ""], "a key has 1 to 511 bytes"),
+        (["put", "k", "-x"], "write -- before"),
+        (["put", "k", "two", "words"], "unrecognized arguments: words"),
+        (["put", "k", "w", "--seconds", "0"], "seconds must be"),
+        (["delete", "--prefix", ""], "use --all"),
+        (["delete", ""], "a key has"),
+        (["delete"], "is required"),
+        (["delete", "k", "--all"], "not allowed with"),
+        (["import", "/nowhere"], "/nowhere: No such file"),
+        (["get", "k", "--timeout", "-1"], "timeout must be"),
+    ]:
+        done = madkv(*words, stdin=bytes(VALUE_BYTES_MAX + 1))
+        assert done[:2] == (2, b"") and message in done.stderr
+    assert list(store.pairs()) == [(b"k", b"v")]
+
+
+def test_list_and_delete(madkv: Script, store: BlockingClient) -> None:
+    store.put_many({"a/x y": '{"p": "C:\\t"}', "a/\n": "", "b": b'"\xff', "c": '"'})
+    assert madkv("list", "a/") == Done(0, b'"a/\\n"\na/x y\n')
+    assert madkv("list", "--values").stdout.decode().splitlines() == [
+        *('"a/\\n"\t', 'a/x y\t{"p": "C:\\t"}', 'b\t"\\"\\xff"', 'c\t"\\""')
+    ]
+    assert madkv("list", "b", "--json") == Done(0, b'{"key": "b"}\n')
+    assert madkv("delete", "--prefix", "a/") == Done(0, b"2\n")
+    assert madkv("delete", "a/") == Done(0, b"0\n")
+    assert madkv("delete", "--all") == Done(0, b"2\n")
+    assert madkv("list") == Done(0)
+
+
+@on_both_stores
+@pytest.mark.parametrize("words", [["export"], ["list", "--json", "--values"]], ids=" ".join)
+def test_pairs_and_ttls_survive_and_locks_do_not(madkv: Script, store: BlockingClient, words: list[str]) -> None:
+    pairs = {b"p" + ALL_BYTES: ALL_BYTES, b"p-large": b"\xfe" * VALUE_BYTES_MAX, b"p-text": b""}
+    store.put_many({**pairs, b"o": b"", b"q": b""})
+    store.put("p-ttl", "1", seconds=900)
+    with store.lock("p-lock"):
+        exported = madkv(*words, "p")
+    assert (exported.status, exported.stderr) == (0, "")
+    store.delete_range(prefix=b"")
+    store.put("p-text", "old")
+    assert madkv("import", stdin=exported.stdout)[:2] == (0, b"imported 4 pairs, of which 1 replaced a value\n")
+    assert dict(store.pairs()) == {**pairs, b"p-ttl": b"1"}
+    assert store.seconds_left("p-text") is None and 600 < (store.seconds_left("p-ttl") or 0) <= 900
+
+
+def test_an_export_needs_no_operator_certificate(madkv: Script, tmp_path: Path) -> None:
+    certificates = Certificates(tmp_path, ["s0"])
+    with StoreProcess(tmp_path / "store", *certificates.words("s0")) as store:
+        options = ["--address", store.address, *certificates.words("client")]
+        assert madkv("import", *options, stdin=b'{"key": "k", "value": "v", "seconds": 900}').status == 0
+        assert 600 < json.loads(madkv("export", *options).stdout)["seconds"] <= 900
+
+
+def test_an_import_validates_everything_first(madkv: Script, store: BlockingClient, tmp_path: Path) -> None:
+    (file := tmp_path / "pairs.json").write_text('{"a": "1",\n"b": "2",\n"\\u0061": "3"}', "utf-16")
+    assert madkv("import", file) == Done(2, b"", "madkv import: line 3: the key a is already in line 1")
+    assert list(store.pairs()) == []
+
+
+@pytest.mark.parametrize("command", ["put k v", "get k", "delete k", "delete --all", "list", "export", "import"])
+def test_an_unreachable_store_has_its_own_status(madkv: Script, command: str) -> None:
+    done = madkv(*command.split(), "--address", free_address(), "--timeout", "0.05")
+    assert done[:2] == (3, b"") and "no answer in time" in done.stderr
+
+
+@pytest.mark.parametrize("command", ["put k v", "import"])
+def test_a_write_without_a_response_has_its_own_status(madkv: Script, own_server: ServerProcess, command: str) -> None:
+    with Proxy(own_server.host, own_server.port, hold_writes) as proxy:
+        done = madkv(*command.split(), "--address", proxy.address, "--timeout", "2", stdin=b'{"k": "v"}')
+        assert done[:2] == (4, b""), done
+
+
+@pytest.mark.parametrize("store", ["durable_store"], indirect=True)
+def test_all_commands_take_the_address_alike(
+    madkv: Script, durable_store: StoreProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    commands = [["status"], ["list"], ["client"]]
+    assert [madkv(*words).status for words in commands] == [0] * 3
+    monkeypatch.setenv("MADKV_ADDRESS", "nowhere")
+    for words in commands:
+        assert "$MADKV_ADDRESS: 'nowhere' is not an address" in madkv(*words).stderr
+        assert madkv(*words, "--address", durable_store.address).status == 0
+
+
+def test_the_line_client_uses_the_variable(store: BlockingClient) -> None:
+    done = subprocess.run([sys.executable, "-m", "madkv.client"], input=b"GET k\n", capture_output=True, cwd=ROOT)
+    assert (done.returncode, done.stdout) == (0, b"GET k null\n")
+
+
+def test_a_closed_pipe_ends_the_command_quietly(store: BlockingClient) -> None:
+    store.put("k", "v")
+    reader, writer = os.pipe()
+    os.close(reader)
+    done = subprocess.run(madkv_command("list"), stdout=writer, stderr=subprocess.PIPE, cwd=ROOT, timeout=SECONDS_MAX)
+    os.close(writer)
+    assert (done.returncode, done.stderr) == (141, b"")
+
+
+def test_a_terminal_gets_escapes_and_a_newline(store: BlockingClient, tmp_path: Path) -> None:
+    store.put("k", 'é "C:\\x" \x1b[2J\n')
+    with Terminal(madkv_command("get", "k"), tmp_path) as terminal:
+        assert terminal.wait_for("\n") == 'é "C:\\x" \\x1b[2J\\n\r\n'
+
+
+def test_an_import_shows_progress_and_stops_at_ctrl_c(
+    store: BlockingClient, own_server: ServerProcess, tmp_path: Path
+) -> None:
+    (file := tmp_path / "pairs.json").write_text('{"a": "1"}')
+    script = "import madkv.cli, madkv.console; madkv.console.REDRAW_SECONDS = 0; raise SystemExit(madkv.cli.main())"
+
+    with (
+        Proxy(own_server.host, own_server.port, hold_writes) as proxy,
+        Terminal(
+            [sys.executable, "-c", script, "import", str(file), "--address", proxy.address, "--timeout", "0"], tmp_path
+        ) as terminal,
+    ):
+        terminal.wait_for("\rvalidating: ")
+        assert proxy.holds.wait(SECONDS_MAX)
+        terminal.type("\x03")
+        terminal.wait_for("madkv import: interrupted before it was complete")
+        assert terminal.process.wait(SECONDS_MAX) == 130
