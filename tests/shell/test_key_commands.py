@@ -13,6 +13,9 @@ import pytest
 from madkv import cli
 from madkv.client.blocking import BlockingClient
 from madkv.limits import VALUE_BYTES_MAX
+from madkv.operate import transfer
+from madkv.ranges import KeyRange
+from madkv.shell.keys import run_long
 from madkv.wire.boxes import COMMAND, Box
 from tests.certified import Certificates
 from tests.client.proxy import Fate, Proxy
@@ -160,6 +163,22 @@ def test_pairs_and_ttls_survive_and_locks_do_not(madkv: Script, store: BlockingC
     assert madkv("import", stdin=exported.stdout)[:2] == (0, b"imported 4 pairs, of which 1 replaced a value\n")
     assert dict(store.pairs()) == {**pairs, b"p-ttl": b"1"}
     assert store.seconds_left("p-text") is None and 600 < (store.seconds_left("p-ttl") or 0) <= 900
+
+
+@on_both_stores
+def test_a_scan_of_several_pages_has_the_ttls_of_one_moment(store: BlockingClient) -> None:
+    store.put_many({"a": "", "b": "x" * VALUE_BYTES_MAX, "c": "x" * VALUE_BYTES_MAX})
+    store.put("d", "", seconds=900)
+
+    def change_after_the_first_page() -> None:
+        if other.compare_and_swap("e", None, "", seconds=900):
+            other.expire("a", 900)
+            other.expire("d", None)
+
+    with BlockingClient() as other:
+        records = run_long(store, lambda calls, _: transfer._scan(KeyRange(), calls, change_after_the_first_page))
+    expiring = [key for key, _, ttl_ms in records if ttl_ms]
+    assert (len(records), expiring) in [(4, [b"d"]), (5, [b"a", b"e"])]
 
 
 def test_an_export_needs_no_operator_certificate(madkv: Script, tmp_path: Path) -> None:
