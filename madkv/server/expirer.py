@@ -13,6 +13,7 @@ from math import inf
 
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
+from madkv.errors import NotLeader
 from madkv.replica.replica import Replica
 from madkv.server.txn.footprints import NO_END
 from madkv.server.txn.turns import Deferral, TurnQueue
@@ -76,7 +77,7 @@ class Expirer:
             self._timer = None
 
     def _check(self) -> None:
-        """Propose an entry, hand it to the turn that defers it, or wait until one is due."""
+        """Submit an entry, or wait until one is due."""
         self._timer = None
         machine, deadline_ms = self._machine, self._machine.expiry.next_deadline_ms
         if deadline_ms is None or not self._replica.leads:
@@ -89,14 +90,21 @@ class Expirer:
         deletes = DELETES_MAX
         if machine.last_applied != self._index:
             deletes = min(DELETES_MAX, DELETES_MIN + max(0, machine.expiring_keys - self._keys))
-        entry = Expire(now_ms - 1, deletes)
+        # The index may be on disk. Within a read, the replica releases its LMDB reader afterwards, and handles Damaged.
+        self._replica.peek(b"", partial(self._submit, Expire(now_ms - 1, deletes)))
+
+    def _submit(self, entry: Expire, read: object) -> None:
+        """Propose an entry, or hand it to the turn that defers it."""
+        if isinstance(read, NotLeader):
+            return
         footprint = self._footprint(entry) if self._turns.turns else {}
         found = self._turns.blocking(footprint, (self, 0))
         self._is_busy = True
         if found is None:
             self._propose(entry)
         else:  # The entry keeps its watermark: a later one could hide the keys of a turn that has started meanwhile.
-            found[1].deferred.append(Deferral(condensed(footprint), now, partial(self._propose, entry)))
+            deferral = Deferral(condensed(footprint), self._clock.seconds(), partial(self._propose, entry))
+            found[1].deferred.append(deferral)
 
     def _footprint(self, entry: Expire) -> Footprint:
         """Return the keys that an entry would delete or hide, or all keys if they are too many to list."""

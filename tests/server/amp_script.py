@@ -13,7 +13,21 @@ from twisted.internet.task import react
 from twisted.protocols import amp
 
 from madkv.errors import InvalidArgument, ScanExpired, StaleCall, UnknownSession, VersionMismatch
-from madkv.wire.commands import Add, CloseSession, Delete, Get, Hello, OpenSession, Put, PutFor, Scan, Swap
+from madkv.wire.commands import (
+    Add,
+    CloseSession,
+    CompareAndSwap,
+    Delete,
+    Expire,
+    Get,
+    Hello,
+    OpenSession,
+    Put,
+    PutFor,
+    Scan,
+    Swap,
+    TimeLeft,
+)
 
 
 class StartTLS(amp.Command):
@@ -63,6 +77,12 @@ async def main(host: str, port: str) -> None:
     assert await call(Delete, key=key) == {"found": False}
     assert await call(Get, key=key) == {"value": None}
     assert await call(Swap, key=key, value=b"x") == {"value": None}
+
+    assert await call(CompareAndSwap, key=key, value=b"y") == {"swapped": False}
+    assert await call(CompareAndSwap, key=key, expected=b"x", value=b"y", seconds=600) == {"swapped": True}
+    assert 0 < (await call(TimeLeft, key=key))["left_ms"] <= 600_000
+    assert await call(Expire, key=key) == {"found": True}
+    assert await call(TimeLeft, key=key) == {"found": True, "left_ms": None, "deadline": 0}
 
     await refused(call(Add, key=key, number=1), InvalidArgument)
     assert await call(Put, key=key, value=b"-3") == {"found": True}
