@@ -163,10 +163,10 @@ class BlockingClient(BaseClient):
 
         Raises:
 
-        * InvalidArgument: the key or value is too long, or neither `bytes` nor `str`; or the partition has reached its
-          limit of keys with a TTL. Nothing was written.
+        * InvalidArgument: the key or value is too long, or neither `bytes` nor `str`. Nothing was sent.
         * OutcomeUnknown: the response was lost, and the client stayed disconnected until its session expired.
-        * Rejected, VersionMismatch: an address belongs to a node that this client cannot use, or the store is too old.
+        * Rejected, VersionMismatch: an address belongs to a node that this client cannot use. Rejected also means that
+          the store is too old for this TTL, or that the partition has reached its limit of keys with a TTL.
         * OutOfFiles: the process has no file descriptor left for a connection.
         * Abandoned: the client was closed before the response arrived.
         * TimedOut: the client's `timeout` elapsed; WriteTimedOut if the write had already been sent.

@@ -17,6 +17,7 @@ A, Z, NEW, OLD = "aé/1", "zé/1", "neu é", "alt é"
 """Two keys in different partitions, and two values."""
 PAIRS = [(A.encode(), OLD.encode()), (Z.encode(), OLD.encode())]
 """What the store holds before each case."""
+HOUR = 3600
 Text = Callable[[str], Any]
 Seconds = Callable[[float], Any]
 
@@ -63,6 +64,18 @@ async def transaction(store: Any, t: Text, s: Seconds) -> Any:
     return await transact(store, function)
 
 
+async def expire(store: Any, t: Text, s: Seconds) -> Any:
+    async def function(txn: Any) -> Any:
+        txn.put(t(Z), t(NEW), seconds=s(3 * HOUR))
+        found = await result_of(txn.expire(t(A), s(2 * HOUR)))
+        return [found, *[await hours_left(txn, key) for key in (A, Z)]]
+
+    async def hours_left(reader: Any, key: str) -> int:
+        return round(await result_of(reader.seconds_left(t(key))) / HOUR)
+
+    return [await result_of(store.expire(t(A), s(HOUR))), await hours_left(store, A), *await transact(store, function)]
+
+
 async def lock(store: Any, t: Text, s: Seconds) -> Any:
     async with entered(store.lock(t("lé"), s(30), t(OLD), s(30))) as held:
         holders = [await result_of(store.lock_holder(t("lé")))]
@@ -102,6 +115,8 @@ CASES: list[tuple[str, Callable[[Any, Text, Seconds], Any], Any, dict[bytes, byt
     ("add", lambda store, t, s: store.add(t("n"), 2, s(60)), 2, {b"n": b"2"}),
     ("compare_and_swap", lambda store, t, s: store.compare_and_swap(t(A), t(OLD), t(NEW)), True, {a: new}),
     ("compare_and_swap", lambda store, t, s: store.compare_and_swap(t(A), t(NEW), None), False, {}),
+    ("compare_and_swap", lambda store, t, s: store.compare_and_swap(t("n"), None, t(NEW), s(60)), True, {b"n": new}),
+    ("expire seconds_left", expire, [True, 1, True, 2, 3], {z: new}),
     ("get_many", read_many, ({a: old, b"b": None}, old, old, True, False, 0), {}),
     ("scan", lambda store, t, s: store.scan(t(A), t(Z)), PAIRS, {}),
     ("scan", lambda store, t, s: store.scan(t("b")), PAIRS[1:], {}),

@@ -69,7 +69,7 @@ def interrupt_the_next_wait(monkeypatch: pytest.MonkeyPatch, proxy: Proxy) -> No
     monkeypatch.setattr(background.Background, "_is_gone", interrupt)
 
 
-@pytest.mark.parametrize("method", ["put", "swap", "transact"])
+@pytest.mark.parametrize("method", ["put", "swap", "transact", "put_many"])
 def test_an_interrupted_lease_put_has_no_effect_after_the_next_write(
     server: ServerProcess, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:
@@ -77,13 +77,15 @@ def test_an_interrupted_lease_put_has_no_effect_after_the_next_write(
         lease.put(b"shared.late", b"0")
         interrupt_the_next_wait(monkeypatch, proxy)
         with pytest.raises(KeyboardInterrupt):
-            lease.put(b"shared.late", b"interrupted")
+            lease.put("shared.late", b"interrupted")
         proxy.decide = always_pass
         assert not client._process_state._abandoned_sessions  # closing the session would fail other threads' puts
         if method == "transact":
             client.transact(lambda txn: txn.put(b"shared.late", b"later"))
-        else:
-            getattr(client, method)(b"shared.late", b"later")
+        elif method == "put_many":
+            client.put_many({"shared.late": b"later"})
+        else:  # the two types of key must match
+            getattr(client, method)("shared.late" if method == "put" else b"shared.late", b"later")
         assert not lease._background.calls.writer(0).has_writes
         assert client.get(b"shared.late") == b"later" and client.delete(b"shared.late")
 

@@ -389,7 +389,7 @@ async def _execute_two_phase(ops: StoreOps, rw_sets: dict[int, ReadWriteSet], re
     except Rejected as why:
         for checks, changes in rw_sets.values():
             if any(check.is_deadline for check in checks) or any(change.ttl_ms for change in changes):
-                raise  # these need a higher format level even within one partition
+                raise  # TTLs are refused within one partition too
         owned = [f"s{group} owns {shown((checks or changes)[0].key)}" for group, (checks, changes) in rw_sets.items()]
         raise InvalidArgument(f"a transaction needs keys of one partition: {', and '.join(owned[:2])}; {why}") from None
 

@@ -335,9 +335,7 @@ class Writer(WriteQueue):
         """Send the writes, and return an outcome or an error for each."""
         if caller.takes_writes < codec.WRITES_VERSION:
             return await self._driver.gather([self._request_unbatched(caller, index, floor, write) for write in writes])
-        if (
-            caller.takes_writes < codec.TTL_VERSION
-        ):  # it would refuse the whole batch for one write that it does not know
+        if caller.takes_writes < codec.TTL_VERSION:  # one unknown write would make it refuse the whole batch
             refusals = [_refusal(caller.takes_writes, write) for write in writes]
             if any(refusals):
                 known = [write for write, refusal in zip(writes, refusals, strict=True) if refusal is None]
@@ -384,7 +382,7 @@ class Writer(WriteQueue):
             session.opened(codec.take_answer_integer(opened, b"session"))
 
 
-def _refusal(version: int, write: Write) -> Rejected | None:
+def _refusal(version: int, write: Write) -> MadKVError | None:
     """Return the error for a write that a server from before TTL_VERSION does not support, or None."""
     if write.kind <= DELETE:
         return None
@@ -395,6 +393,8 @@ def _refusal(version: int, write: Write) -> Rejected | None:
     elif level_needed((write.kind, write.sequence, write.key, write.value)) > 4:
         what = "`expire`, TTLs above 31 days, and TTLs in transactions and compare_and_swap"
     elif len(write.value) > VALUE_BYTES_MAX:
+        if write.uncertain:  # unlike the others, this write is valid at level 4 if the leader runs this version
+            return OutcomeUnknown("the response was lost, and the server that took over is too old for this write")
         what = f"TTLs on values above {VALUE_BYTES_MAX - 8:,} bytes"
     else:
         return None

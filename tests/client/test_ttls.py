@@ -1,0 +1,212 @@
+"""TTLs in each client: `expire`, `seconds_left`, `compare_and_swap` and transactions, against real state machines."""
+
+from functools import partial
+from typing import Any
+
+import pytest
+import pytest_twisted  # type: ignore[import-untyped]
+from twisted.internet.defer import gatherResults
+
+from madkv import InvalidArgument, OutcomeUnknown, Rejected
+from madkv.errors import Interrupted
+from madkv.limits import EXPIRY_SECONDS_MAX, VALUE_BYTES_MAX
+from madkv.wire import codec
+from tests.client.cluster_in_process import (
+    FACES,
+    THREE,
+    ClientOf,
+    Cluster,
+    failure_of,
+    result_of,
+    run_program,
+    transact,
+)
+from tests.client.test_two_phase import settled
+
+HOUR = 3600
+PARTITIONS = pytest.mark.parametrize("other", ["b", "z"], ids=["one partition", "two partitions"])
+"""A key in the partition of the key `a`, or in another one."""
+
+
+async def hours_left(reader: Any, *keys: str) -> list[int | None]:
+    """Return the TTLs of keys, as a client or a transaction sees them."""
+    seconds = [await result_of(reader.seconds_left(key)) for key in keys]
+    return [None if each is None else round(each / HOUR) for each in seconds]
+
+
+async def put_both(other: str, txn: Any, ttls: tuple[int | None, int | None]) -> None:
+    for key, seconds in zip(("a", other), ttls, strict=True):
+        txn.put(key, "1", seconds=seconds)
+
+
+@FACES
+@pytest_twisted.ensureDeferred
+async def test_a_ttl_can_be_set_read_and_removed(face: str) -> None:
+    async with Cluster(*THREE, replicas=3) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
+        assert await store.expire("a", HOUR) is False
+        assert await store.compare_and_swap("a", None, "1", HOUR)
+        assert not await store.compare_and_swap("a", None, "2", 2 * HOUR)
+        await store.put_many({"b": "1", "z": bytes(VALUE_BYTES_MAX)}, 2 * HOUR)
+        assert await hours_left(store, "a", "b", "z", "missing") == [1, 2, 2, None]
+        await cluster.groups[0].move_lead(1)
+        cluster.groups[0].interrupts = 1
+        assert await store.expire("a", EXPIRY_SECONDS_MAX) is True
+        assert await store.expire("b", None) is True
+        assert await hours_left(store, "a", "b") == [EXPIRY_SECONDS_MAX // HOUR, None]
+        assert await store.compare_and_swap("a", "1", "2")
+        assert await hours_left(store, "a") == [None]
+        assert await store.compare_and_swap("a", "2", None, HOUR)
+        for seconds in 0, EXPIRY_SECONDS_MAX + 1:
+            assert isinstance(await failure_of(store.expire("b", seconds)), InvalidArgument)
+            assert isinstance(await failure_of(store.compare_and_swap("b", "1", "2", seconds)), InvalidArgument)
+        assert await store.scan(end="y") == [(b"b", b"1")]
+
+
+@FACES
+@PARTITIONS
+@pytest_twisted.ensureDeferred
+async def test_a_transaction_sees_and_commits_its_own_ttls(face: str, other: str) -> None:
+    keys = [other + name for name in ("new", "kept", "rewritten", "cleared", "extended", "permanent", "deleted")]
+    new, kept, rewritten, cleared, extended, permanent, deleted = keys
+    expected = [2, 3, 1, 4, None, 5, None, None]
+
+    async def function(txn: Any) -> list[int | None]:
+        txn.put("a", "2", seconds=2 * HOUR)
+        txn.put(new, "2")
+        assert await result_of(txn.expire(new, 3 * HOUR))
+        txn.put(kept, "2", keep_lease=True)
+        txn.put(rewritten, "2", seconds=4 * HOUR)
+        txn.put(rewritten, "3", keep_lease=True)
+        txn.put(cleared, "2", seconds=HOUR)
+        txn.put(cleared, "3")
+        assert await result_of(txn.expire(extended, 5 * HOUR))
+        assert await result_of(txn.expire(permanent, None))
+        txn.put(deleted, "2", seconds=HOUR)
+        txn.delete(deleted)
+        assert not await result_of(txn.expire(deleted, HOUR))
+        assert not await result_of(txn.expire("missing", HOUR))
+        with pytest.raises(InvalidArgument, match="only one of seconds, lease and keep_lease"):
+            txn.put("a", "3", keep_lease=True, seconds=HOUR)
+        return await hours_left(txn, "a", *keys)
+
+    async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
+        await store.put_many(dict.fromkeys(keys[1:], "1"), HOUR)
+        assert await run_program(store, partial(transact, function=function)) == expected
+        assert await hours_left(store, "a", *keys) == expected
+        assert list((await store.get_many(keys)).values()) == [b"2", b"2", b"3", b"3", b"1", b"1", None]
+
+
+@PARTITIONS
+@pytest.mark.parametrize("writes", [False, True])
+@pytest.mark.parametrize(("before", "after"), [(1, 2), (1, None), (None, 1)])
+@pytest_twisted.ensureDeferred
+async def test_a_transaction_is_retried_if_only_a_ttl_has_changed(
+    other: str, writes: bool, before: int | None, after: int | None
+) -> None:
+    seen = []
+
+    async def function(txn: Any) -> None:
+        await txn.get("a")
+        seen.extend(await hours_left(txn, other))
+        if len(seen) == 1:
+            await store.expire(other, after and after * HOUR)
+            assert await hours_left(txn, other) == seen, "reads are repeatable"
+        if writes:
+            txn.put("a", "1")
+
+    async with Cluster(*THREE) as cluster, ClientOf("deferred", managers=cluster.managers_text) as store:
+        await store.put(other, "1", before and before * HOUR)
+        await store.transact(function)
+        assert seen == [before, after]
+
+
+@FACES
+@pytest_twisted.ensureDeferred
+async def test_a_lock_cannot_get_a_ttl(face: str) -> None:
+    async def function(txn: Any) -> None:
+        assert await hours_left(txn, "lock") == [None]
+        txn.put("lock", "1", keep_lease=True)
+        with pytest.raises(InvalidArgument, match="attached to a lease"):
+            await result_of(txn.expire("lock", None))
+        txn.put("a", "1", lease=lock)
+        await result_of(txn.expire("a", HOUR))
+
+    async with (
+        Cluster(*THREE) as cluster,
+        ClientOf(face, managers=cluster.managers_text) as store,
+        ClientOf("deferred", managers=cluster.managers_text) as holder,
+        holder.lock("lock", 600) as lock,
+    ):
+        assert await store.seconds_left("lock") is None
+        assert isinstance(await failure_of(store.expire("lock", None)), InvalidArgument)
+        with pytest.raises(InvalidArgument, match="the key a is attached to a lease"):
+            await run_program(store, partial(transact, function=function))
+        assert await store.lock_holder("lock") == (lock.token, b"")
+
+
+# --- Older stores -----------------------------------------------------------------------------------------------------
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_released_server_gets_only_the_writes_that_it_knows(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Cluster(*THREE) as cluster, ClientOf("deferred", managers=cluster.managers_text) as store:
+        monkeypatch.setattr(codec, "TTL_VERSION", codec.ADD_VERSION)
+        await store.get_many(["a", "z"])  # the handshake reveals what each server supports
+        monkeypatch.undo()
+        known = [store.put("c", "1"), store.put("d", "1", 31 * 24 * HOUR), store.compare_and_swap("e", None, "1")]
+        unknown = [
+            store.expire("a", HOUR),
+            store.put("a", "1", 32 * 24 * HOUR),
+            store.put("a", bytes(VALUE_BYTES_MAX), HOUR),
+            store.put_many({"a": "1", "z": "1"}, 32 * 24 * HOUR),
+            store.add("a", 1, 32 * 24 * HOUR),
+            store.compare_and_swap("a", None, "1", HOUR),
+            store.transact(partial(put_both, "z", ttls=(HOUR, None))),
+            store.transact(partial(put_both, "z", ttls=(None, HOUR))),
+        ]
+        for error in [await failure_of(call) for call in unknown]:
+            assert isinstance(error, Rejected) and "an older version of MadKV" in str(error)
+        assert await gatherResults(known) == [False, False, True]
+        await settled(cluster)  # the client has aborted the participant of the refused COMMIT
+        assert [key for key, _ in await store.scan()] == [b"c", b"d", b"e"]
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_write_is_not_refused_for_a_released_server_after_a_newer_one_may_have_executed_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with Cluster(*THREE, replicas=3) as cluster, ClientOf("deferred", managers=cluster.managers_text) as store:
+        group = cluster.groups[0]
+        group.leader = 1
+        monkeypatch.setattr(codec, "TTL_VERSION", codec.ADD_VERSION)
+        await store.get("a")  # shakes hands with replicas 0 and 1
+        monkeypatch.undo()
+        group.leader = 2
+        await store.put("a", "1")
+        group.interrupts = 1
+        assert isinstance(await failure_of(store.put("a", bytes(VALUE_BYTES_MAX), HOUR)), OutcomeUnknown)
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+@pytest_twisted.ensureDeferred
+async def test_a_refused_commit_aborts_the_participants_unless_an_attempt_was_lost(is_lost: bool) -> None:
+    """A lost attempt may arrive after the level was raised, and commit the transaction."""
+    errors = [Interrupted("the replica is stopping")] * is_lost + [Rejected("TTLs need format level 5")]
+
+    class Level4:
+        level = 4
+
+        def is_missing(self, level: int) -> bool:
+            return level > self.level
+
+        async def require(self, level: int, what: str, seconds_max: float = 0) -> None:
+            if self.is_missing(level):
+                raise errors.pop(0)
+
+    async with Cluster(*THREE) as cluster, ClientOf("deferred", managers=cluster.managers_text) as store:
+        cluster.groups[0].servers[0].factory.level = Level4()
+        error = await failure_of(store.transact(partial(put_both, "z", ttls=(HOUR, None))))
+        assert isinstance(error, Rejected) and errors == []
+        for _ in range(2):  # these follow an abort on the same connection
+            await store.put("y", "1")
+        assert len(cluster.groups[2].machine.prepared.transactions) == is_lost
