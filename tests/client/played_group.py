@@ -9,6 +9,7 @@ from madkv.client.coordination.two_phase import ReadWriteSet
 from madkv.client.core.turns import Wanted
 from madkv.errors import TimedOut
 from madkv.state.leases import Lease
+from madkv.storage.memory import MemoryStore
 from madkv.wire.pages import PageRange
 from madkv.wire.transactions import Checks, Verdict, decode_verdict, encode_transaction
 from madkv.wire.turns import Footprint, Range
@@ -24,6 +25,9 @@ class Pairs(dict[bytes, bytes]):
     """A group's key-value pairs, which tests may also modify directly."""
 
     put, exists = dict.__setitem__, dict.__contains__
+
+    def __init__(self) -> None:
+        self.index = MemoryStore()
 
     def delete(self, key: bytes) -> bool:
         return self.pop(key, None) is not None
