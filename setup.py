@@ -11,9 +11,15 @@ VERSION = re.search(r'__version__ = "([^"]+)"', (HERE / "madkv" / "__init__.py")
 
 # Required by the daemons' `--http` option.
 HTTP = ["prometheus-client>=0.20,<1"]
+# Required by the backends in `madkv.contrib`.
+DJANGO = ["Django>=5.2,<7"]
+LIMITS = ["limits>=5.8,<6"]
 TEST = [
     *HTTP,
+    *DJANGO,
+    *LIMITS,
     "coverage>=7.10,<8",
+    "Flask-Limiter>=4.1,<5",
     "gevent>=24.2,<28; platform_python_implementation == 'CPython'",
     "gunicorn>=23,<29; sys_platform != 'win32'",
     "hypothesis>=6.100,<7",
@@ -74,6 +80,8 @@ setup(
     ],
     extras_require={
         "http": HTTP,
+        "django": DJANGO,
+        "limits": LIMITS,
         "recipes": RECIPES,
         "bench": BENCH,
         "report": REPORT,

@@ -32,6 +32,7 @@ LAYERS = {
     "madkv.client": "twisted zope",
     "madkv.coordination": "",
     "madkv.pytest_plugin": "pytest",
+    "madkv.contrib": "asgiref django limits",
     "madkv.shell": "",
     "madkv.pki": "attrs cryptography",
     "madkv.status": "attrs",

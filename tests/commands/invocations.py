@@ -26,6 +26,7 @@ NOT_RUN = {
     r"^madkv start --peers": "needs several hosts; tests/machine/test_fail_closed.py runs it on loopback",
     r"^(python3 -m venv /opt/|ln -s |useradd |cp contrib/|systemctl )": "changes the system's configuration",
     r"^pip install (\.|'\.\[http\]')$": "this is how the `plain` and `http` sets are installed for these tests",
+    r"^pip install '\.\[(django|limits)\]'$": "part of the `dev` set; test_dependencies.py checks what each provides",
     r"^git checkout ": "not a command of MadKV",
     r"\./justw test\b": "runs the test suite; `.ci/run` begins with it, in a fresh clone",
     r"^\./justw utils::ycsb": "downloads from the internet; tests/tools/test_setup.py runs it against a local server",

@@ -30,12 +30,14 @@ from tests.commands.invocations import INVOCATIONS, NOT_RUN, all_commands, is_ou
 from tests.processes import ROOT
 
 OPTIONAL = {
+    "madkv.contrib.django": "django",
+    "madkv.contrib.limits": "limits",
     "madkv.monitor.metrics": "http",
     "madkv.monitor.service": "http",
     "tools.bench.peers": "peers",
     "tools.fuzzing.engine": "fuzz",
 }
-"""Modules that need a larger package set than their callers, which check that it is installed and import them
+"""Modules that need a larger package set or another extra. Any callers check that it is installed, and import them
 lazily.
 """
 PYTEST_PLUGIN = {"madkv.pytest_plugin", "madkv.local.testing"}
@@ -86,8 +88,8 @@ def imports_of(module: str) -> set[str]:
 
 @cache
 def distributions(package_set: str) -> set[str]:
-    """Return all distributions that pip installs for a set, including indirect dependencies."""
-    extras = PACKAGE_SETS[1 : PACKAGE_SETS.index(package_set) + 1]
+    """Return all distributions that pip installs for a set or a single extra, including indirect dependencies."""
+    extras = PACKAGE_SETS[1 : PACKAGE_SETS.index(package_set) + 1] if package_set in PACKAGE_SETS else [package_set]
     seen, pending = set(), [("madkv", extra) for extra in ("", *extras)]
     while pending:
         name, extra = each = pending.pop()

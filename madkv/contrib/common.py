@@ -1,0 +1,50 @@
+"""The client, the key names and the TTLs of the backends.
+
+TTLs run on group time, which stops while a partition has no leader. So the backends expire their data by wall-clock
+deadlines of their own, and use TTLs only to free the space.
+"""
+
+import time
+from hashlib import sha256
+from urllib.parse import quote
+
+from madkv import BlockingClient, TLSFiles
+from madkv.limits import EXPIRY_SECONDS_MAX, KEY_BYTES_MAX
+
+TIMEOUT_SECONDS = 10.0
+"""The default timeout of a call: much longer than a leader election, and shorter than gunicorn's worker timeout."""
+
+_clients: dict[object, BlockingClient] = {}
+
+
+def shared_client(address: str, timeout: float | None = TIMEOUT_SECONDS, tls: TLSFiles | None = None) -> BlockingClient:
+    """Return this process's client with these settings. An empty address stands for the client's default.
+
+    Django creates a backend per thread, or per request under ASGI. A client for each would open a connection and a
+    session every time, and forget the addresses that it has discovered.
+    """
+    settings = address, timeout, tls and (tls.ca, tls.certificate, tls.key)
+    if settings not in _clients:  # if threads race, `setdefault` drops all clients but one, before they connect
+        _clients.setdefault(settings, BlockingClient(address or None, timeout=timeout, tls=tls))
+    return _clients[settings]
+
+
+class Namespace:
+    """The keys of one backend, which start with `FRAMEWORK/NAME/`."""
+
+    def __init__(self, framework: str, name: str) -> None:
+        # Without quoting, clearing the namespace `shop` would also clear `shop/sessions`.
+        self.prefix = f"{framework}/{quote(name, safe='')}/".encode()
+
+    def key(self, name: str) -> bytes:
+        """Return the store's key for a name of any length."""
+        key = self.prefix + name.encode(errors="surrogatepass")
+        if len(key) <= KEY_BYTES_MAX:
+            return key
+        return self.prefix + b"\xff" + sha256(key).hexdigest().encode()  # UTF-8 never contains 0xff
+
+
+def ttl_until(deadline: float) -> float | None:
+    """Return a TTL that keeps a key at least until a wall-clock deadline; None if no TTL is that long."""
+    seconds = max(1.0, deadline - time.time())
+    return seconds if seconds <= EXPIRY_SECONDS_MAX else None
