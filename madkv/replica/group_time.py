@@ -5,10 +5,10 @@ from twisted.internet.interfaces import IReactorTime
 from madkv.replica.interfaces import FSM
 
 CLOCK_TICKS_MAX = 2
-"""While leases exist, the leader reads its clock at least once per this many ticks."""
+"""While there are leases or keys with a TTL, the leader reads its clock at least once per this many ticks."""
 STOPPED_SECONDS = 0.3
 """A gap longer than this between two clock readings means that the process was paused. The excess does not count
-towards the TTLs of leases.
+towards their TTLs.
 """
 
 

@@ -96,7 +96,7 @@ class Proposer:
         self._disk_work.unwritten_bytes += len(payload)
 
     def tick(self) -> None:
-        """Append a Tick if leases need the group time to advance and no pending entry will advance it."""
+        """Append a Tick if leases or TTLs need the group time to advance and no pending entry will advance it."""
         now_ms, due_ms = self.time.now_ms(), self._fsm.tick_due_ms
         if due_ms is not None and now_ms >= due_ms and not self.proposals.entries:
             self.append(Tick(), [lambda result: None])

@@ -1,5 +1,6 @@
 """The deterministic state machine of a partition. No I/O.
 
 Start with `state_machine`, which applies the `operations` in the log. `sessions` deduplicates retries, `executor` runs
-transactions, `leases` implements leases and TTL expiry, and `prepared` holds the state of two-phase commit.
+transactions, `leases` implements leases, `expiry` TTLs, and `prepared` holds the state of two-phase commit. Readers get
+the pairs through `visible`.
 """

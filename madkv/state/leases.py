@@ -1,5 +1,4 @@
-"""Leases and TTL expiry: leases, their attached keys and the fencing token counter, and their rows in the session
-table.
+"""Leases, their attached keys and the fencing token counter, and their rows in the session table.
 
 Leases run on group time, which only log entries advance. A lease expires with the first entry whose time is at least
 `expiry_ms`. The state machine then deletes its keys, a bounded number per entry.

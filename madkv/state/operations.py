@@ -165,7 +165,7 @@ class RaiseLevel:
 
 @attrs.frozen
 class Tick:
-    """A no-op that only carries the group time, so that leases expire in an idle group."""
+    """A no-op that only carries the group time, so that it advances in an idle group."""
 
 
 @attrs.frozen

@@ -4,6 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
+from madkv.errors import InvalidArgument, Rejected
 from madkv.state import session_rows as rows
 from madkv.state.operations import Outcome
 
@@ -40,7 +41,11 @@ class SessionRowsTest(SynchronousTestCase):
         self.assertRaises(ValueError, rows.decode_record, row[: rows._RECORD.size + len(key) - 1])
         if not isinstance(outcome, bytes):
             self.assertRaises(ValueError, rows.decode_record, row + b"x")
-        self.assertRaises(ValueError, rows.decode_record, b"\x04" + row[1:])
+        self.assertRaises(ValueError, rows.decode_record, b"\x06" + row[1:])
+
+    def test_records_of_errors(self) -> None:
+        for error in (InvalidArgument("it is on a lease"), Rejected("it is full")):
+            self.assertEqual(repr(rows.decode_record(rows.encode_record(b"k", error))), repr((b"k", error)))
 
     @given(NUMBERS)
     def test_time(self, time_ms: int) -> None:
