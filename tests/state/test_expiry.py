@@ -113,6 +113,26 @@ def test_a_write_over_a_hidden_key_reports_its_expiry() -> None:
     assert changes == [(b"k", None), (b"k", b"new")]
 
 
+def test_an_overdue_key_that_its_transaction_renews_never_expires() -> None:
+    group = Machine()
+    group.apply(put_for(b"k"))
+    group.apply(prepare(Checks(), Change(b"k", b"new", ttl_ms=1000)))
+    changes: list[Any] = []
+    group.machine.history.added = changes.extend
+    group.pass_ms(2000)
+    group.apply(Settle(((RESOLVE_COMMIT, TRANSACTION),)))
+    assert (changes, group.machine.deadline_of(b"k")) == ([(b"k", b"new")], group.now_ms + 1000)
+
+
+def test_a_snapshot_replaces_unflushed_deadlines(tmp_path: Path) -> None:
+    with closing(opened(str(tmp_path))) as store:
+        group = Machine(store=OverlaidPairs(store))
+        group.apply(put_for(b"k"))
+        assert list(group.store.index.pairs(INDEX_START, b"\xff"))
+        group.store.forget()
+        assert not list(group.store.index.pairs(INDEX_START, b"\xff"))
+
+
 def test_a_key_on_a_lease_cannot_get_a_ttl_of_its_own() -> None:
     group = Machine()
     group.apply(put_for(b"lock"))
