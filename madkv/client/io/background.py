@@ -351,9 +351,16 @@ def close_all() -> None:
 def _other_threads() -> list[threading.Thread]:
     while True:
         listed = threading.enumerate()
-        alive = [each for each in listed if each is not threading.current_thread() and each.is_alive()]
+        alive = [each for each in listed if each is not threading.current_thread() and _may_be_alive(each)]
         if set(threading.enumerate()) <= set(listed):  # otherwise a thread may have started a successor and exited
             return alive
+
+
+def _may_be_alive(thread: threading.Thread) -> bool:
+    try:
+        return thread.is_alive()
+    except RuntimeError:  # since Python 3.12, for a greenlet or another thread that `threading` did not start
+        return True
 
 
 def _register_with_multiprocessing() -> None:
