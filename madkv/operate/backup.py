@@ -51,10 +51,10 @@ class _Copy:
 
     def notes(self) -> list[str]:
         """Return a line about the keys with a TTL that the file lacks, if there may be any."""
-        advice = "" if self._without_ttl_keys else f": backups keep them from format level {TTLS_LEVEL} on"
+        advice = "" if self._without_ttl_keys else f"; backups keep them from format level {TTLS_LEVEL} on"
         if any(point.level is None for point in self._points):
             return [f"note    any keys with a TTL were left out{advice}"]
-        return [f"note    {self._omitted:,} keys with a TTL were left out{advice}"] if self._omitted else []
+        return [f"note    keys with a TTL were left out: {self._omitted:,}{advice}"] if self._omitted else []
 
     def _begin(self) -> None:
         self._points, self._omitted = [], 0

@@ -129,7 +129,7 @@ def restore(path: Path, managers: str, resume: bool = False, age_seconds: float 
         return fail("restore", "interrupted before it was complete; `--resume` continues it", 130)
     say(f"restored {count.pairs:,} pairs, {size(count.data_bytes)}, into cluster {groups.cluster_status.cluster}")
     if expired := summary.pairs - count.pairs:
-        say(f"{expired:,} keys have expired since the backup, and were left out")
+        say(f"left out {expired:,} whose TTL has run out since the backup")
     if count.found and not resume:
         say(f"{count.found:,} of them replaced other values: a client is writing to this cluster")
     return DONE

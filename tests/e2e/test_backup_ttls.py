@@ -1,0 +1,143 @@
+"""Keys with a TTL in backups, restores and upgrades, on stores of real processes."""
+
+import json
+import os
+import pty
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from madkv.client.blocking import BlockingClient
+from madkv.errors import Rejected
+from madkv.limits import VALUE_BYTES_MAX
+from madkv.operate.backup import backup
+from madkv.operate.backup_file import Record, verify
+from madkv.operate.bulk_write import Precheck
+from madkv.operate.consistent_read import read_all
+from madkv.operate.groups import Groups
+from madkv.operate.restore import restore
+from madkv.ranges import KeyRange
+from tests.needs import need
+from tests.processes import ROOT, StoreProcess, free_address, madkv
+from tests.released.machines import Machines, command, run
+from tools.harness import released
+from tools.harness.cluster import Cluster
+
+HOUR, DAY = 3600, 86_400
+SLACK_SECONDS = 600
+"""More than a test takes on a busy machine."""
+PAIRS = {b"0 hour": b"1", b"a permanent": b"2", b"y day": b"3", b"z year": b"x" * VALUE_BYTES_MAX}
+SECONDS = {b"0 hour": HOUR, b"y day": DAY, b"z year": 365 * DAY}
+
+
+@pytest.fixture(scope="module")
+def source(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """Two partitions with PAIRS and a lock."""
+    cluster = Cluster.local(tmp_path_factory.mktemp("source"), 2, 1, 1)
+    with cluster, BlockingClient(managers=cluster.address) as store, store.lock(b"lock", HOUR):
+        assert {cluster.partition_map().partition_of(key) for key in SECONDS} == {0, 1}
+        store.put_many(PAIRS)
+        for key, seconds in SECONDS.items():
+            assert store.expire(key, seconds)
+        yield cluster
+
+
+def has_left(store: BlockingClient, key: bytes, seconds: float) -> bool:
+    return seconds - SLACK_SECONDS < (store.seconds_left(key) or 0) <= seconds + 0.5
+
+
+def test_a_restore_subtracts_the_age_from_each_ttl(source: Cluster, tmp_path: Path) -> None:
+    assert backup(tmp_path / "file", source.address) == 0
+    with StoreProcess(tmp_path / "new") as machine, BlockingClient(machine.address) as store:
+        done = madkv("restore", tmp_path / "file", "--managers", machine.address, "--age", str(2 * HOUR))
+        assert done.returncode == 0, done.stderr
+        assert done.stdout.splitlines()[1:] == ["left out 1 whose TTL has run out since the backup"]
+        assert dict(store.pairs()) == {key: value for key, value in PAIRS.items() if key != b"0 hour"}
+        assert has_left(store, b"y day", 22 * HOUR) and has_left(store, b"z year", 365 * DAY - 2 * HOUR)
+        assert store.seconds_left(b"a permanent") is None
+        assert "s0 has 2 keys with a TTL, of at most " in madkv("status", "--managers", machine.address).stdout
+
+
+def test_a_read_of_a_range_returns_only_its_keys(source: Cluster) -> None:
+    found: list[Record] = []
+    read_all(Groups(source.address), found.clear, lambda point, records: found.extend(records), KeyRange(b"a", b"z"))
+    permanent, day = sorted(found)
+    assert permanent == (b"a permanent", b"2", 0)
+    assert day[:2] == (b"y day", b"3") and DAY - SLACK_SECONDS < day[2] / 1000 <= DAY
+
+
+def test_progress_is_shown_on_a_terminal_and_erased(source: Cluster, tmp_path: Path) -> None:
+    """Throttling is disabled, so that a small store is enough."""
+    need("terminals")
+    script = "import sys; from madkv import cli, console; console.REDRAW_SECONDS = 0; sys.exit(cli.main())"
+    words = [sys.executable, "-c", script, "backup", str(tmp_path / "file"), "--managers", source.address]
+    leader, follower = pty.openpty()
+    with subprocess.Popen(words, cwd=ROOT, stdout=follower, stderr=follower):
+        os.close(follower)
+        shown = b""
+        with open(leader, "rb", buffering=0) as terminal, suppress(OSError):  # EIO at the end
+            while data := terminal.read(4096):
+                shown += data
+    *_, last, blank, result = shown.partition(b"\r\n")[0].split(b"\r")
+    assert last.startswith(b"partition 2 of 2: ") and blank == b" " * len(last) and result.startswith(b"backup  of")
+    assert subprocess.run([*words, "--force"], cwd=ROOT, capture_output=True, check=True).stderr == b""
+
+
+@pytest.mark.ci
+@pytest.mark.usefixtures("git_history")
+def test_ttls_in_and_after_the_last_release(
+    source: Cluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The release never makes a key with a TTL permanent, and its own such keys survive an upgrade."""
+    old = released.install(tmp_path / "released", released.THIRD)
+    full, plain, file = tmp_path / "full", tmp_path / "plain", tmp_path / "file"
+    assert backup(full, source.address) == 0
+    done = madkv("backup", plain, "--without-ttl-keys", "--managers", source.address)
+    assert "note    keys with a TTL were left out: 3\n" in done.stdout
+    with Machines(tmp_path / "store", [free_address()], tls=False) as machines:
+        machines.create(old)
+        address = machines.managers
+        with BlockingClient(address) as store:
+            words = command(old, "restore", full, "--managers", address)
+            refused = subprocess.run(words, capture_output=True, text=True, check=False)
+            assert refused.returncode == 2 and "is a backup of another version" in refused.stderr
+            assert restore(full, address) == 2
+            assert "the TTL of b'z year' needs format level 5, and s0 is at level 4" in capsys.readouterr().err
+            assert list(store.pairs()) == []
+            run(old, "restore", plain, "--managers", address)
+            assert list(store.pairs()) == [(b"a permanent", b"2")]
+
+            precheck = Precheck(address)
+            for _ in range(200_000):
+                precheck.add(b"key", b"", 1000)
+            with pytest.raises(Rejected, match="too many keys with a TTL: s0 takes 200,000 at format level 4"):
+                precheck.add(b"key", b"", 1000)
+
+            keys = [b"kept", b"extended", b"persisted", b"swapped", b"in a transaction"]
+            for key in keys:
+                store.put(key, b"1", seconds=DAY)
+            assert backup(file, address) == 0
+            assert "note    any keys with a TTL were left out" in capsys.readouterr().out
+
+        machines.stop(0)
+        machines.start([0], None)
+        machines.wait_until_healthy()
+        assert backup(file, address, force=True) == 0
+        assert "note    keys with a TTL were left out: 5; backups keep them from" in capsys.readouterr().out
+        assert json.loads(run(old, "check", file, "--json"))["pairs"] == 1, "a rollback can use this backup"
+        assert madkv("finish-upgrade", "--managers", address).returncode == 0
+        with BlockingClient(address) as store:
+            assert all(has_left(store, key, DAY) for key in keys)
+            assert store.expire(b"extended", 90 * DAY) and store.expire(b"persisted", None)
+            assert store.compare_and_swap(b"swapped", b"1", b"2", seconds=HOUR)
+            store.transact(lambda txn: txn.put(keys[-1], b"2", seconds=(txn.seconds_left(keys[-1]) or 0) / 2))
+            for key, seconds in (b"kept", DAY), (b"extended", 90 * DAY), (b"swapped", HOUR), (keys[-1], DAY / 2):
+                assert has_left(store, key, seconds), key
+            assert (store.get(b"persisted"), store.seconds_left(b"persisted")) == (b"1", None)
+        assert backup(file, address, force=True) == 0
+        assert (verify(file).pairs, verify(file).expiring_keys) == (6, 4)
+        assert [node["expiring_keys"] for node in machines.status()["nodes"]] == [None, 4]
