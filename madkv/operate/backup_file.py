@@ -126,7 +126,7 @@ class Summary:
         return gap_in([each for point, _, _ in self.points for each in point.ranges])
 
 
-def records_of(pairs: Sequence[Pair], ttls: Sequence[int] | None) -> list[Record]:
+def records_of(pairs: Sequence[Pair], ttls: Sequence[int]) -> list[Record]:
     """Join a page's pairs and their TTLs, if any. Raises ValueError if their numbers differ."""
     return [(key, value, ttl_ms) for (key, value), ttl_ms in zip(pairs, ttls or [0] * len(pairs), strict=True)]
 

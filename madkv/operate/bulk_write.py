@@ -80,9 +80,8 @@ class Precheck:
             status = ask_status(show_address(parse_addresses(self._address)[0]))
             if isinstance(status, str) or "cluster" in status:
                 raise
-            self._statuses = [
-                {"level": level_of(PUT_FOR), **status}
-            ]  # a server without managers; older ones report no level
+            # This is a server without managers. Older ones report no level.
+            self._statuses = [{"level": level_of(PUT_FOR), **status}]
             return
         self._map = cluster.partition_map
         groups = [] if self._map is None else map(group_name, range(len(self._map.replicas)))

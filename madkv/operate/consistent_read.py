@@ -9,6 +9,7 @@ Older servers do not report a view's log position. If the cluster includes such 
 different point in time.
 """
 
+import time
 from collections.abc import Callable
 
 import attrs
@@ -46,13 +47,14 @@ class ReadViewLost(MadKVError):
 class RemoteView(GroupRead):
     """The read view of one group, held open by its leader."""
 
-    __slots__ = ("_first_key", "_keys", "answer", "holder", "point")
+    __slots__ = ("_first_key", "_keys", "answer", "holder", "opened_at", "point")
 
     def __init__(self, group: int, first_key: bytes, keys: KeyRange) -> None:
         """`first_key` is the start of the group's first range, and `keys` is the range to read."""
         self._keys = keys
         self._first_key = first_key
         self.point: BackupPoint
+        self.opened_at: float
         self.answer: Box
         """The latest response for this view."""
         self.holder: Caller
@@ -70,6 +72,7 @@ class RemoteView(GroupRead):
     def _take_values(self, answer: Box) -> bool:
         assert self.connection is not None
         self.point, self.answer, self.holder = _point_of(answer), answer, self.connection
+        self.opened_at = time.monotonic()
         return True
 
     def take(self, answer: Box) -> None:
@@ -88,12 +91,16 @@ class RemoteView(GroupRead):
         self.connection = connection
         self.take(await connection.call(*self.request()))
 
-    def records(self) -> list[Record]:
-        """Return the latest page. Raises MadKVError if it shows that a restore is incomplete."""
+    def records(self, late_ms: int) -> list[Record]:
+        """Return the latest page, with TTLs as of `late_ms` after the view was opened.
+
+        Raises MadKVError if the page shows that a restore is incomplete.
+        """
         pairs = codec.decode_pairs(codec.take_answer_blob(self.answer, b"pairs"))
         if any(key.startswith(RESTORING_PREFIX) for key, _ in pairs):
             raise MadKVError("a restore into this cluster is not complete: `madkv restore --resume` completes it")
-        records = records_of(pairs, take_ttls(self.answer, len(pairs)))
+        ttls = [ttl_ms and max(1, ttl_ms - late_ms) for ttl_ms in take_ttls(self.answer, len(pairs)) or ()]
+        records = records_of(pairs, ttls)
         return [record for record in records if record[0] in self._keys]  # older servers ignore the range
 
     async def fetch(self, fields: bytes = b"") -> None:
@@ -159,12 +166,13 @@ async def _read(calls: CallsInFlight, take: Take, keys: KeyRange) -> None:
         for view in views:
             await view.holder.abort()  # this also releases the view
     moment, kept_alive_at = now(), driver.now()
+    late_ms = {view: int(1000 * (time.monotonic() - view.opened_at)) for view in views} if is_consistent else {}
     for number, view in enumerate(views, 1):
         if not is_consistent:
             await at_leader(calls, view.group, view.open)
         point = attrs.evolve(view.point, time=moment) if is_consistent else view.point
         while True:
-            take(point, view.records())
+            take(point, view.records(late_ms.get(view, 0)))
             if b"cursor" not in view.answer:
                 break
             if is_consistent and driver.now() - kept_alive_at > BACKUP_IDLE_SECONDS_MAX / 3:

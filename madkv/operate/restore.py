@@ -128,10 +128,10 @@ def restore(path: Path, managers: str, resume: bool = False, age_seconds: float 
     except KeyboardInterrupt:
         return fail("restore", "interrupted before it was complete; `--resume` continues it", 130)
     say(f"restored {count.pairs:,} pairs, {size(count.data_bytes)}, into cluster {groups.cluster_status.cluster}")
-    if expired := summary.pairs - count.pairs:
-        say(f"left out {expired:,} whose TTL has run out since the backup")
     if count.found and not resume:
         say(f"{count.found:,} of them replaced other values: a client is writing to this cluster")
+    if expired := summary.pairs - count.pairs:
+        say(f"left out {expired:,} whose TTL has run out since the backup")
     return DONE
 
 

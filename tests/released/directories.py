@@ -21,10 +21,20 @@ from madkv.client.aio import AsyncClient
 from madkv.client.blocking import BlockingClient
 from madkv.client.coordination.transactions import AsyncTransaction
 from madkv.levels import LATEST
-from madkv.limits import EXPIRY_SECONDS_MAX, LEASE_SECONDS_MAX
+from madkv.limits import LEASE_SECONDS_MAX, LEVEL_4_EXPIRY_SECONDS_MAX
+from madkv.manager.placement import ClusterFSM
 from madkv.operate.backup import backup
-from madkv.storage.directory import DATA_FILE, IDENTITY_FILE
+from madkv.raft.configuration import Configuration
+from madkv.raft.messages import EntryKind
+from madkv.ranges import NOTHING
+from madkv.replica.interfaces import FSM
+from madkv.state.operations import decode
+from madkv.state.state_machine import StateMachine
+from madkv.storage.batch import Batch
+from madkv.storage.directory import DATA_FILE, IDENTITY_FILE, Directory
+from madkv.storage.durable import DurableStorage
 from madkv.storage.machine_record import RECORD_FILE
+from madkv.storage.overlay import OverlaidPairs
 from madkv.wire.transactions import (
     KEPT,
     Change,
@@ -37,6 +47,7 @@ from madkv.wire.transactions import (
 from madkv.wire.two_phase import PreparedTransaction, TransactionId, encode_commit, encode_prepare
 from madkv.wire.writes import COMMIT, GRANT, PREPARE, TRANSACT
 from tests.processes import StoreProcess, madkv, wait_until_it_survives
+from tests.released.machines import wait_until
 from tools.harness import released
 from tools.harness.cluster import Cluster
 
@@ -60,11 +71,40 @@ OPEN = {b"counter": b"5", b"decided": b"1", b"expiring": b"1", b"leased": b"2", 
 """The expected pairs in the `LEFT` archive."""
 TOGETHER = {b"debit": b"-1", b"credit": b"1"}
 """Pairs written in one transaction (level 3 and later)."""
+EXPIRING = (b"put" * 167, b"add", b"expire", b"swap", b"transaction")
+"""Keys with a TTL of a year (level 5 and later). The first is too long for the key of an index row."""
+FLUSHED, LOGGED = b"flushed/", b"logged/"
+"""The prefixes of two copies of them: one is flushed to the tables, the other is only in the log."""
+YEAR_MS = 365 * 86_400_000
 
 
 def archive_of(level: int, version: str = "") -> Path:
     """Return the archive for this level, as written by the version that introduced it or by the given release."""
     return HERE / f"{version and version + '-'}level{level}.tar.xz"
+
+
+def opened(directory: Path) -> tuple[DurableStorage, FSM, OverlaidPairs]:
+    """Recover as a node does: load the tables, then replay the log, all of which is committed in a group of one."""
+    store = DurableStorage(Directory(directory, None, directory.name, bytes(16)), Configuration(frozenset()))
+    pairs = OverlaidPairs(store)
+    machine: FSM = ClusterFSM() if directory.name.startswith("m") else StateMachine(pairs, first_ownership=NOTHING)
+    machine.restore(machine.decode_rows(store.sessions()), store.applied_index)
+    while machine.last_applied < store.last_index:
+        (entry,) = store.entries(machine.last_applied + 1, machine.last_applied + 1, 1)
+        if entry.kind in (EntryKind.OPERATION, EntryKind.LEVEL):
+            machine.apply(entry.index, *decode(entry.payload))
+        else:
+            machine.skip(entry.index)
+    return store, machine, pairs
+
+
+def flushed(store: DurableStorage, machine: FSM, pairs: OverlaidPairs) -> None:
+    """Flush the applied state to the tables, and close the store."""
+    batch = Batch(pairs=pairs.freeze(), sessions=machine.take_changes(), applied_index=machine.last_applied)
+    store.write(batch)
+    store.written(batch)
+    pairs.thaw()
+    store.close()
 
 
 def make(level: int, scratch: Path) -> None:
@@ -75,6 +115,13 @@ def make(level: int, scratch: Path) -> None:
     else:
         cluster.upgraded = frozenset(cluster.shape.nodes())
     with cluster, BlockingClient(managers=cluster.address) as client:
+        if level > 4:
+            with BlockingClient(managers=cluster.address) as earlier:
+                _set_ttls(earlier, FLUSHED)
+            cluster.kill(*cluster.shape.nodes())
+            flushed(*opened(cluster.root / "s0"))
+            cluster.start_all()
+            _set_ttls(client, LOGGED)
         for key in PAIRS:
             client.put(key, b"before")
         client.put(b"gone", b"for good")
@@ -88,6 +135,20 @@ def make(level: int, scratch: Path) -> None:
         for name in NODES:
             for file in (IDENTITY_FILE, DATA_FILE):
                 add_file(archive, cluster.root / name / file, cluster.root)
+
+
+def _set_ttls(client: BlockingClient, prefix: bytes) -> None:
+    """Write EXPIRING, each key with another operation, and let one more key expire."""
+    put, add, expire, swap, transaction = (prefix + key for key in EXPIRING)
+    seconds = YEAR_MS // 1000
+    client.put(put, b"1", seconds)
+    client.add(add, 1, seconds)
+    client.put(expire, b"1")
+    client.expire(expire, seconds)
+    client.compare_and_swap(swap, None, b"1", seconds=seconds)
+    client.transact(lambda txn: txn.put(transaction, b"1", seconds=txn.seconds_left(transaction) or seconds))
+    client.put(b"expired", b"1", seconds=1)
+    wait_until(lambda: client.get(b"expired") is None, lambda: "a key does not expire")
 
 
 async def _lock(managers: str) -> None:
@@ -185,8 +246,8 @@ async def _use_all(store: StoreProcess) -> None:
         txn.put(b"leased", b"2", keep_lease=True)
 
     async with AsyncClient(store.address) as client:
-        await client.add(b"counter", 5, seconds=EXPIRY_SECONDS_MAX)
-        await client.put(b"expiring", b"1", seconds=EXPIRY_SECONDS_MAX)
+        await client.add(b"counter", 5, seconds=LEVEL_4_EXPIRY_SECONDS_MAX)
+        await client.put(b"expiring", b"1", seconds=LEVEL_4_EXPIRY_SECONDS_MAX)
         lease = await client.lease(LEASE_SECONDS_MAX).acquire()
         for function in (bind, keep):
             await client.transact(function)

@@ -12,33 +12,33 @@ from madkv.levels import LATEST
 from madkv.manager.placement import ClusterFSM
 from madkv.operate.backup_file import verify
 from madkv.partitions import MANAGERS
-from madkv.raft.configuration import Configuration
-from madkv.raft.messages import EntryKind
-from madkv.ranges import NOTHING
-from madkv.replica.interfaces import FSM
-from madkv.state.operations import Settle, decode
+from madkv.state.operations import Expire, Settle
 from madkv.state.state_machine import StateMachine
-from madkv.storage.batch import Batch
-from madkv.storage.directory import IDENTITY_FILE, Directory
-from madkv.storage.durable import DurableStorage
+from madkv.storage.directory import IDENTITY_FILE
 from madkv.storage.machine_record import read_record
-from madkv.storage.overlay import OverlaidPairs
+from madkv.storage.records import INDEX_START
 from madkv.wire.transactions import encode_number
 from madkv.wire.two_phase import RESOLVE_COMMIT, TransactionId
 from tests.needs import need
 from tests.processes import madkv
 from tests.released.directories import (
     CONTINUED,
+    EXPIRING,
+    FLUSHED,
     FORCED,
     JOINED,
     LEFT,
     LOCKED,
+    LOGGED,
     NODES,
     OPEN,
     PAIRS,
     SECOND,
     TOGETHER,
+    YEAR_MS,
     archive_of,
+    flushed,
+    opened,
 )
 
 
@@ -60,42 +60,36 @@ def directories(level: int, tmp_path: Path) -> Path:
     return unpack(archive_of(level), tmp_path)
 
 
-def opened(directory: Path) -> tuple[DurableStorage, FSM, OverlaidPairs]:
-    """Recover as a node does: load the tables, then replay the log, all of which is committed in a group of one."""
-    store = DurableStorage(Directory(directory, None, directory.name, bytes(16)), Configuration(frozenset()))
-    pairs = OverlaidPairs(store)
-    machine: FSM = ClusterFSM() if directory.name.startswith("m") else StateMachine(pairs, first_ownership=NOTHING)
-    machine.restore(machine.decode_rows(store.sessions()), store.applied_index)
-    while machine.last_applied < store.last_index:
-        (entry,) = store.entries(machine.last_applied + 1, machine.last_applied + 1, 1)
-        if entry.kind in (EntryKind.OPERATION, EntryKind.LEVEL):
-            machine.apply(entry.index, *decode(entry.payload))
-        else:
-            machine.skip(entry.index)
-    return store, machine, pairs
-
-
-def flushed(store: DurableStorage, machine: FSM, pairs: OverlaidPairs) -> None:
-    """Flush the applied state to the tables, and close the store."""
-    batch = Batch(pairs=pairs.freeze(), sessions=machine.take_changes(), applied_index=machine.last_applied)
-    store.write(batch)
-    store.written(batch)
-    pairs.thaw()
-    store.close()
-
-
 def test_a_server(directories: Path, level: int) -> None:
     directory = directories / "s0"
     for _ in range(2):
         store, machine, pairs = opened(directory)
         assert isinstance(machine, StateMachine)
         locked = {LOCKED: encode_number(2)} if level > 2 else {}
-        assert dict(pairs.pairs(b"", b"\xff" * 9)) == PAIRS | locked
+        expiring = {copy + key: b"1" for copy in (FLUSHED, LOGGED) for key in EXPIRING} if level > 4 else {}
+        assert dict(pairs.pairs(b"", b"\xff" * 9)) == PAIRS | locked | expiring
         assert (machine.leases.attached, machine.leases.token) == (({LOCKED: 1}, 2) if locked else ({}, 0))
         assert machine.level == level
         assert len(machine._sessions) == 1
         flushed(store, machine, pairs)
     assert json.loads((directory / IDENTITY_FILE).read_text())["layout"] == level, "no more than it needs"
+
+
+def test_keys_with_a_ttl_keep_their_deadlines_and_expire(tmp_path: Path) -> None:
+    directory = unpack(archive_of(5), tmp_path) / "s0"
+    keys = [copy + key for copy in (FLUSHED, LOGGED) for key in EXPIRING]
+    for copies_in_tables in (1, 2):
+        store, machine, pairs = opened(directory)
+        assert isinstance(machine, StateMachine)
+        assert len(list(store.rows(INDEX_START))) == 2 * len(EXPIRING) * copies_in_tables, "one row in each index"
+        assert machine.expiring_keys == len(keys)
+        assert all(YEAR_MS <= machine.deadline_of(key) <= YEAR_MS + machine.time_ms for key in keys)
+        flushed(store, machine, pairs)
+    store, machine, pairs = opened(directory)
+    assert isinstance(machine, StateMachine)
+    machine.apply(machine.last_applied + 1, 3 * YEAR_MS, Expire(2 * YEAR_MS))
+    assert (dict(pairs.pairs(b"", b"\xff" * 9)), machine.expiring_keys) == (PAIRS, 0)
+    store.close()
 
 
 def test_a_directory_opens_after_a_machine_joined(tmp_path: Path) -> None:
