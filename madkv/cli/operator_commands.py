@@ -32,7 +32,7 @@ def _backup(commands: Commands) -> None:
     command = add_command(
         commands,
         "backup",
-        "operate.backup:backup file managers force",
+        "operate.backup:backup file managers force without_ttl_keys",
         "write a consistent snapshot of a running cluster to a file",
         "The file contains every write that was acknowledged before the backup started. `madkv check FILE` verifies "
         "it, and `madkv restore FILE` loads it into an empty cluster.",
@@ -41,20 +41,28 @@ def _backup(commands: Commands) -> None:
     command.add_argument("file", type=Path, metavar="FILE", help="the file to write; it appears when it is complete")
     add_managers(command)
     command.add_argument("--force", action="store_true", help="replace an existing file")
+    command.add_argument(
+        "--without-ttl-keys",
+        action="store_true",
+        help="leave out keys with a TTL, so that earlier versions can restore the file",
+    )
 
 
 def _restore(commands: Commands) -> None:
     command = add_command(
         commands,
         "restore",
-        "operate.restore:restore file managers resume",
+        "operate.restore:restore file managers resume age",
         "load a backup into a running, empty cluster, which may be partitioned differently",
-        "The whole file is verified first.",
+        "The whole file is verified first. Keys with a TTL get their remaining time, minus the backup's age.",
         f"0 restored; 1 incomplete; 2 {UNCHANGED}",
     )
     command.add_argument("file", type=Path, metavar="FILE", help="a file written by `madkv backup`")
     add_managers(command)
     command.add_argument("--resume", action="store_true", help="continue an interrupted restore of the same file")
+    command.add_argument(
+        "--age", type=float, metavar="SECONDS", help="the backup's age; default: according to this machine's clock"
+    )
 
 
 def _check(commands: Commands) -> None:

@@ -119,8 +119,10 @@ def old(backups: Backups) -> None:
     """Make a server respond like an earlier version."""
     begin = backups.begin
 
-    async def without_position(owner: Any, watches: Any, *, waits: bool) -> bytes:
-        return (await begin(owner, watches, waits=False)).replace(field(b"position", watches.position), b"")
+    async def without_position(owner: Any, watches: Any, keys: Any, **ignored: bool) -> bytes:
+        return (await begin(owner, watches, keys, waits=False, with_ttls=False)).replace(
+            field(b"position", watches.position), b""
+        )
 
     backups.begin = without_position  # type: ignore[method-assign]
 

@@ -36,7 +36,8 @@ def is_by_name(parameter):
 def test_released_signatures_remain_compatible(today, commit, kind):
     """Existing parameters keep their positions and defaults. New ones come last and are optional."""
     for name, parameters in RECORDS[commit][kind].items():
-        now = today[kind][name]
+        # A required parameter may become optional.
+        now = [bare if (bare := each.partition("=")[0]) in parameters else each for each in today[kind][name]]
         in_order = [each for each in parameters if not is_by_name(each)]
         assert [each for each in now if not is_by_name(each)][: len(in_order)] == in_order, name
         assert set(parameters) <= set(now), name
