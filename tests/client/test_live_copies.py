@@ -8,7 +8,11 @@ import pytest_twisted  # type: ignore[import-untyped]
 from twisted.internet.threads import deferToThread
 
 from madkv.client.blocking import BlockingClient
+from madkv.client.coordination.watches import START, BatchedChanges, Change
 from madkv.errors import Abandoned, InUse, InvalidArgument, TimedOut
+from madkv.state.operations import Expire
+from madkv.wire.transactions import encode_expiring
+from madkv.wire.writes import PUT_FOR
 from tests.client.cluster_in_process import FACES, THREE, ClientOf, Cluster, failure_of, network
 from tests.client.test_held_locks import of, play
 from tests.client.test_two_phase import put
@@ -97,3 +101,28 @@ async def test_the_timeout_of_a_blocking_client_limits_only_the_start() -> None:
             server.up()
             put(cluster.groups[0], b"a", b"1")
             assert await deferToThread(copy.newer_than, pairs) == {b"a": b"1"}
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_copy_ignores_the_late_deletion_of_a_key_that_expired_before_it_started() -> None:
+    async with Cluster(*THREE) as cluster, ClientOf("deferred", managers=cluster.managers_text) as store:
+        group = cluster.groups[0]
+        group.expirer.stop()
+        await store._written(PUT_FOR, b"a", encode_expiring(b"1", ttl_ms=1))
+        while await store.get(b"a") is not None:
+            group.replica.propose(Expire(2**62, 0), lambda outcome: None)
+        async with store.live_copy(b"a", b"b") as copy:
+            pairs = copy.pairs
+            assert group.pairs.get(b"a") == b"1" and pairs == {}
+            group.replica.propose(Expire(0, 1), lambda outcome: None)
+            await store.put(b"b", b"2")
+            while not pairs:
+                pairs = await copy.newer_than(pairs)
+            assert group.pairs.get(b"a") is None and pairs == {b"b": b"2"}
+
+
+def test_such_a_deletion_is_also_ignored_during_the_initial_load() -> None:
+    watched = BatchedChanges(None, None, b"")
+    watched.restart()
+    watched._add([[Change(b"b", b"2")], [Change(b"a", None)]])
+    assert list(watched.changes) == [[START, (b"b", b"2")]]

@@ -126,7 +126,7 @@ class _Follower(Watch[list[Change]]):
                     if key is None:
                         pairs.clear()
                     elif value is None:
-                        del pairs[key]
+                        pairs.pop(key, None)  # it may have expired before the copy started
                     else:
                         pairs[key] = value
             self._owner()._publish(self, pairs)
