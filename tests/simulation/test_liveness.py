@@ -27,5 +27,12 @@ from tools.sim.liveness import LivenessSimulation
     ],
 )
 def test_no_call_starves(victim: Call, adversary: Call, seed: int) -> None:
-    outcome = LivenessSimulation(seed, [victim], [adversary]).run(seed)
+    outcome = LivenessSimulation(seed, [victim], [adversary], has_cache=False).run(seed)
     assert outcome.counts[f"liveness: {victim.__name__}"] and outcome.counts[f"liveness: {adversary.__name__}"]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("victim", [Calls.scan_cache_slowly, Calls.scan_cache, Calls.get_cached, Calls.scan])
+def test_no_call_starves_in_a_range_whose_keys_keep_expiring(victim: Call) -> None:
+    outcome = LivenessSimulation(0, [victim], [Calls.put]).run(0)
+    assert outcome.counts[f"liveness: {victim.__name__}"] and outcome.counts["liveness: refill_cache"]

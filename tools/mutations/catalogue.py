@@ -3,6 +3,7 @@
 from tools.mutations.lists.addresses import MUTATIONS as ADDRESSES
 from tools.mutations.lists.clients import MUTATIONS as CLIENTS
 from tools.mutations.lists.coordination import MUTATIONS as COORDINATION
+from tools.mutations.lists.expiry import MUTATIONS as EXPIRY
 from tools.mutations.lists.invitations import MUTATIONS as INVITATIONS
 from tools.mutations.lists.machines import MUTATIONS as MACHINES
 from tools.mutations.lists.membership import MUTATIONS as MEMBERSHIP
@@ -98,6 +99,7 @@ LISTS = (
         "machines", "madkv", MACHINES, (), search("tools.mutations.search", "simulated seed", MACHINES_FIRST)
     ),
     MutationSuite("liveness", "madkv", STARVATION, (tests("tests/simulation/test_liveness.py"),)),
+    MutationSuite("expiry", "madkv", EXPIRY, (), search("tools.mutations.search", "simulated seed")),
     MutationSuite(
         "coordination",
         "madkv",
@@ -331,6 +333,7 @@ REQUIRED: dict[str, tuple[str, ...]] = {
     "a call that starves": (
         "liveness: prepares that overtake a waiting write",
         "liveness: a commit that bypasses turns",
+        "liveness: an expiry that bypasses turns",
     ),
     "a lock of a transaction across partitions that does not hold": (
         "transactions: reads that ignore locks",
@@ -358,6 +361,23 @@ REQUIRED: dict[str, tuple[str, ...]] = {
         "coordination: a key that a put has replaced expires all the same",
         "coordination: each addition begins the time of a counter again",
         "coordination: a client can renew the lease of keys that expire",
+    ),
+    "a TTL lost in a crash": (
+        "expiry: a restart forgets which keys have a TTL",
+        "expiry: the sweep does not resume after a restart",
+    ),
+    "a transaction that misses a changed TTL": (
+        "expiry: replicas do not validate a TTL that was read",
+        "expiry: the client omits a TTL from the read set",
+    ),
+    "a TTL that ends early or late": (
+        "expiry: the watermark runs ahead of group time",
+        "expiry: an earlier deadline survives a new TTL",
+        "expiry: the leader hides keys twice a second",
+    ),
+    "an expired key that reappears": (
+        "expiry: a write revives a hidden key",
+        "expiry: scans see hidden keys",
     ),
     "a cache that keeps clients from their locks": ("coordination: keys that expire take up the leases of locks",),
     "a lock without an owner": ("coordination: a lock that the program has dropped is renewed for ever",),

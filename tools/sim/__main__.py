@@ -56,7 +56,11 @@ MUST_HAPPEN = (
     *(f"coordination: {each}" for each in ("transfers", "conflicts", "counts", "locks taken", "leases seen")),
     *(f"coordination: {each}" for each in ("LockTaken", "LeaseLost", "Rejected", "outcomes unknown", "places taken")),
     *(f"liveness: {each.__name__}" for each in VICTIMS),
-    "liveness: client killed",
+    *("liveness: client killed", "liveness: refill_cache", "liveness: expiry checked"),
+    *(f"expiry: {each}" for each in ("put", "add", "expire", "compare_and_swap", "transaction", "seconds_left")),
+    *(f"expiry: {each}" for each in ("level too low", "outcomes unknown", "probed on a healthy store")),
+    *(f"expiry: {each}" for each in ("TTLs in a crash", "TTLs in a snapshot", "TTLs in a level raise")),
+    "expiry: entries applied over hidden keys",
     *("disk wiped", "disk replaced", "truncations", "snapshots sent", "snapshots installed", "retries"),
     *(
         "commits lost",

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 from twisted.internet.defer import Deferred, gatherResults
 
 from madkv.limits import TURN_RANGES_MAX, TURN_SECONDS_MAX
+from tools.linearizability.expiry import LATE_SECONDS_MAX
 from tools.sim.cluster_clients import ClientHost
 
 if TYPE_CHECKING:
@@ -13,7 +14,11 @@ if TYPE_CHECKING:
 
 MANY = TURN_RANGES_MAX + 4
 """A number of keys or ranges that exceeds the limit for one turn."""
-HOT, LEASED, LOCK, ACCOUNT = b"hot", b"leased", b"lock", b"money"
+HOT, LEASED, LOCK, ACCOUNT, CACHE = b"hot", b"leased", b"lock", b"money", b"items"
+CACHED_KEYS, REFILL_SECONDS = 25, 0.75
+"""Each refill of the cache writes this many keys, which expire one by one during this time."""
+LOCKED_SECONDS_MAX = 0.2
+"""How long a transaction of a slow client locks its keys, which cannot expire meanwhile."""
 
 
 class Calls:
@@ -29,6 +34,8 @@ class Calls:
         # unique, because a killed client does not release its lock
         self._lock = self._here + LOCK + b"%d@%d" % (number, host.world.now_ns)
         self._moves = number % 2 == 0
+        self._cache = self._here + CACHE
+        self._refills = 0
         self._many = [self._hot + b"%d" % each for each in range(MANY)]
 
     def _value(self) -> bytes:
@@ -198,6 +205,76 @@ class Calls:
         while await client.get(key) == value:
             await self._sleep(0.25)
 
+    # --- TTLs ---------------------------------------------------------------------------------------------------------
+
+    async def swap_with_ttl(self) -> None:
+        """Try a compare-and-swap of the hot key that sets a TTL."""
+        client = self._host.client
+        await client.compare_and_swap(self._hot, await client.get(self._hot), self._value(), seconds=1)
+
+    async def change_ttl(self) -> None:
+        """Change or remove the TTL of one of many keys."""
+        client, key = self._host.client, self._rng.choice(self._many)
+        if not await client.expire(key, self._rng.choice((1, 60, None))):
+            await client.put(key, self._value(), 1)
+
+    async def copy_ttl(self) -> None:
+        """Read the hot key's TTL, and write keys with that TTL in two partitions."""
+
+        async def copy(txn: "DeferredTransaction") -> None:
+            seconds = max(1, await txn.seconds_left(self._hot) or 0)
+            for key in self._rng.sample((self._own, self._hot), 2):
+                txn.put(key, self._value(), seconds=seconds)
+
+        await self._host.client.transact(copy)
+
+    async def refill_cache(self) -> None:
+        """Keep a range full of keys that expire continually, and check that they are hidden in time."""
+        client = self._host.client
+        self._refills += 1
+        keys = [self._cache + b"%d.%02d" % (self._refills % 4, each) for each in range(CACHED_KEYS)]
+
+        async def fill(txn: "DeferredTransaction") -> None:
+            for number, key in enumerate(keys):
+                txn.put(key, value, seconds=1 + number * REFILL_SECONDS / CACHED_KEYS)
+
+        value = self._value()
+        await client.transact(fill)
+        late = LATE_SECONDS_MAX + 2 * TURN_SECONDS_MAX + LOCKED_SECONDS_MAX
+        self._host.reactor.callLater(1 + late, self._check_gone, keys[0], value)
+        await self._sleep(0.8 * REFILL_SECONDS)
+
+    def _check_gone(self, key: bytes, value: bytes) -> None:
+        def check(found: bytes | None) -> None:
+            self._host.world.counts["liveness: expiry checked"] += 1
+            if found == value:
+                self._host.errors.append(AssertionError(f"{key!r} outlives its TTL, even allowing for turns"))
+
+        self._host.client.get(key).addCallback(check)
+
+    async def scan_cache(self) -> None:
+        """Scan the expiring keys in a transaction that writes, here or in another partition."""
+        await self._scan_cache(0.0)
+
+    async def scan_cache_slowly(self) -> None:
+        """Scan the expiring keys in a transaction function that runs for most of its turn."""
+        await self._scan_cache(0.6 * TURN_SECONDS_MAX)
+
+    async def _scan_cache(self, seconds: float) -> None:
+        written = self._rng.choice((self._own, self._hot))
+
+        async def scan(txn: "DeferredTransaction") -> None:
+            txn.put(written, self._value())
+            await txn.scan(prefix=self._cache)
+            await self._sleep(seconds)
+
+        await self._host.client.transact(scan)
+
+    async def get_cached(self) -> None:
+        """Read many expiring keys and all accounts as of one moment."""
+        keys = [self._cache + b"%d.%02d" % (refill, each) for refill in range(4) for each in range(0, CACHED_KEYS, 2)]
+        _check_total(await self._host.client.get_many([*keys, *self._audited]))
+
 
 def _check_total(pairs: "dict[bytes, bytes] | dict[bytes, bytes | None]") -> None:
     total = sum([int(value or 0) for key, value in pairs.items() if key.endswith(ACCOUNT)])
@@ -209,8 +286,16 @@ QUICK: tuple[Call, ...] = (
     *(Calls.put, Calls.put_any, Calls.swap_if_unchanged, Calls.delete_range, Calls.write_blindly),
     *(Calls.read_at_participant, Calls.scan_at_participant, Calls.write_at_participant, Calls.write_at_coordinator),
     *(Calls.many_keys, Calls.many_ranges, Calls.transfer, Calls.scan, Calls.get_many, Calls.audit),
-    *(Calls.lock, Calls.lease),
+    *(
+        Calls.lock,
+        Calls.lease,
+        Calls.swap_with_ttl,
+        Calls.change_ttl,
+        Calls.copy_ttl,
+        Calls.scan_cache,
+        Calls.get_cached,
+    ),
 )
 """The calls that finish within one turn even on a slow client."""
-VICTIMS = (*QUICK, Calls.long_function, Calls.follow_pointer, Calls.expire)
+VICTIMS = (*QUICK, Calls.long_function, Calls.follow_pointer, Calls.expire, Calls.scan_cache_slowly)
 ADVERSARIES = (*QUICK, Calls.long_function, Calls.too_long_function, Calls.move_pointer)

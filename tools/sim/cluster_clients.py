@@ -57,6 +57,8 @@ class ClientHost:
         self.reader: Reader | None = None
         """Observers of the store, which carry over to each new client."""
         self.loops: list[HostedCallLoop] = [Caller(self, CALL_LOOPS * number + loop) for loop in range(CALL_LOOPS)]
+        self.on_kill: list[Callable[[], None]] = []
+        """Called after a killed client has been replaced, in addition to the loops."""
         self.start_process()
 
     def start_process(self) -> None:
@@ -82,6 +84,8 @@ class ClientHost:
         self.start_process()
         for loop in self.loops:
             loop.killed()
+        for killed in self.on_kill:
+            killed()
 
     @property
     def has_map(self) -> bool:

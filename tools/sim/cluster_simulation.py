@@ -2,6 +2,7 @@
 
 import gc
 from collections.abc import Callable
+from functools import partial
 from itertools import combinations, pairwise
 from typing import Any
 
@@ -10,12 +11,14 @@ from twisted.logger import globalLogPublisher
 from twisted.python.failure import Failure
 
 from madkv.addresses import Address
+from madkv.levels import LATEST
 from madkv.manager.placement import ClusterFSM
 from madkv.partitions import MANAGERS
 from madkv.settings import Settings
 from tools.linearizability.checker import Verdict, check
 from tools.linearizability.history import Operation
 from tools.sim.cluster_clients import ClientHost
+from tools.sim.expiry import ExpiryWorkload
 from tools.sim.group import Machine
 from tools.sim.group_simulation import Faults, Outcome, draw_tuning
 from tools.sim.nodes import API_PORT, MAN_PORT, Node, NodeGroup
@@ -44,6 +47,10 @@ PROBE_SECONDS_MAX = 7.0
 SESSION_EXPIRY_CHANCE = 0.4
 """Probability that sessions expire after a disconnection, so that a write in flight has an unknown outcome."""
 KEYS = (b"1", b"8", b"B", b"P", b"b", b"k", b"q", b"y", b"usertable_user1", b"usertable_user45", b"usertable_user8")
+EXPIRING = b"1", b"P", b"y"
+"""Prefixes of the keys with TTLs. They usually fall into different partitions."""
+STEPWISE_CHANCE = 0.4
+"""Probability that a partition without older versions starts at level 1, and is raised while the faults strike."""
 
 
 class GroupFaults(Faults):
@@ -77,8 +84,8 @@ class GroupFaults(Faults):
             (self._move_one, 5),
             (self.wipe_a_disk, 4),
             (self._hours_pass, 1),
-            (self.upgrades.change_version, self._mixes),
-            (self.upgrades.raise_level, self._mixes),
+            (self.upgrades.change_version, self.mixes),
+            (self.upgrades.raise_level, self.mixes),
         )
 
     def _stop_one(self) -> None:
@@ -216,6 +223,11 @@ class ClusterSimulation:
         self.watcher = self.clients[0].watcher = Watcher(key_history, self.errors)
         self.reader = self.clients[1].reader = Reader(self.world, key_history, self.errors)
         self.loops = [loop for client in self.clients for loop in client.loops]
+        self.expiry = ExpiryWorkload(
+            self.world, EXPIRING, [partial(getattr, each, "client") for each in self.clients[1:]]
+        )
+        for client, caller in zip(self.clients[1:], self.expiry.callers, strict=True):
+            client.on_kill.append(caller.killed)
         self.hosts = [address for address, _ in (*addresses, *servers)] + [client.host for client in self.clients]
         self.faults = [self.faults_type(self, each) for each in self.groups]
         self._count = 0
@@ -249,6 +261,7 @@ class ClusterSimulation:
         for loop in self.loops:
             loop.wanted = CALLS_MIN // len(self.loops) + 1
             world.later(world.rng.uniform(0, 3), loop.resume)
+        self._start_expiry()
         world.later(1.0, lambda: self.watcher.begin(self.clients[0].client))
         world.later(1.0, lambda: self.reader.begin(self.clients[1].client))
         world.later(world.rng.choice((0.5, 3.0, 6.0)), self._next_fault)
@@ -263,7 +276,10 @@ class ClusterSimulation:
         for loop in self.loops:
             loop.wanted = max(loop.wanted, loop.done + CALLS_AFTER)
             loop.resume()
+        is_upgraded = all(faults.upgrades.is_finishing for faults in self.faults)
+        self.expiry.wind_down(is_upgraded)
         self._until(lambda: all(loop.is_done for loop in self.loops), HEALED_SECONDS_MAX, self._describe_stall)
+        self._until(self.expiry.is_done, HEALED_SECONDS_MAX, lambda: "after healing, calls with TTLs make no progress")
         self._end_calls()
         self._until(
             self._are_all_settled,
@@ -271,6 +287,8 @@ class ClusterSimulation:
             lambda: "after healing, a replica on an empty disk does not rejoin",
         )
         self._until(self._has_converged, HEALED_SECONDS_MAX, lambda: "after healing, the replicas do not converge")
+        if is_upgraded:
+            self._probe_expiry()
         self._until(
             self._copies_match, HEALED_SECONDS_MAX, lambda: "after healing, a watcher's copy differs from the store"
         )
@@ -280,6 +298,25 @@ class ClusterSimulation:
             group.check_states()
         finding = check(self.history)
         assert finding.verdict is Verdict.OK, f"the history is {finding.verdict.value}: {finding.why}"
+        self.expiry.check()
+
+    def _start_expiry(self) -> None:
+        self.expiry.start()
+        for faults in self.faults[1:]:
+            is_new = not faults.mixes and all(node.known_level == LATEST for node in faults.group.nodes)
+            if is_new and self.world.rng.random() < STEPWISE_CHANCE:
+                faults.group.starts_old = True
+                faults.upgrades.raise_in_steps()
+
+    def _probe_expiry(self) -> None:
+        """Test the precision of expiry, once no lock of a dead client's transaction can delay it."""
+
+        def is_ready(group: NodeGroup) -> bool:
+            machine: Any = group.leader and group.leader.replica and group.leader.replica.state_machine
+            return bool(machine and machine.level == LATEST and not machine.prepared.transactions)
+
+        self._until(lambda: all(map(is_ready, self.partitions)), HEALED_SECONDS_MAX, lambda: "keys stay locked")
+        self._until(self.expiry.probe(self.partitions), HEALED_SECONDS_MAX, lambda: "calls with TTLs make no progress")
 
     def _end_calls(self) -> None:
         """Run additional checks once all clients have finished."""

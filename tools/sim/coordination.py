@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Any
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
-from madkv.client.coordination.locks import CLOCK_ERROR, Lock
+from madkv.client.coordination.leases import CLOCK_ERROR
+from madkv.client.coordination.locks import Lock
 from madkv.errors import LeaseLost, LockLost, LockTaken, OutcomeUnknown, Rejected
 from tools.sim.cluster_clients import ClientHost, HostedCallLoop
 from tools.sim.cluster_simulation import ClusterSimulation
@@ -50,7 +51,7 @@ def are_ttls_reliable(world: World) -> bool:
 
     A leader's clock jump breaks that assumption for the TTLs that were running at the time.
     """
-    return world.now > world.clock_jumped_at + max(LEASE_SECONDS)
+    return all(world.now > when + max(LEASE_SECONDS) for when, _ in world.jumps)
 
 
 class Ledger:
@@ -277,7 +278,7 @@ class CoordinationSimulation(ClusterSimulation):
     """A cluster simulation that adds the coordination workload."""
 
     clock_error = 0.0004
-    """Leases assume that clock rates agree within `madkv.client.coordination.locks.CLOCK_ERROR`."""
+    """Leases assume that clock rates agree within `madkv.client.coordination.leases.CLOCK_ERROR`."""
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed)

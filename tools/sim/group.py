@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from functools import partial
+from operator import attrgetter
 from typing import Any
 
 import attrs
@@ -9,13 +10,17 @@ import attrs
 from madkv.errors import WrongPartition
 from madkv.levels import LATEST, SESSION_LIMITS
 from madkv.raft.configuration import Configuration, Member
-from madkv.raft.core import Role
+from madkv.raft.core import RaftCore, Role
 from madkv.raft.messages import Append, Message, SnapshotChunk
 from madkv.replica.interfaces import Tuning
 from madkv.replica.replica import Replica
-from madkv.state.operations import Operation, Outcome, Result, WriteBatch
+from madkv.server.expirer import Expirer
+from madkv.server.txn.lock_waits import LockWaits
+from madkv.server.txn.turns import TurnQueue
+from madkv.state.operations import Expire, Operation, Outcome, RaiseLevel, Result, WriteBatch
 from madkv.state.state_machine import StateMachine
 from madkv.storage.overlay import OverlaidPairs
+from madkv.storage.records import INDEX_START
 from madkv.storage.snapshot import SnapshotHead
 from tools.sim.fake_storage import FakeDisk, FakeStorage
 from tools.sim.invariants import CoreState, GroupHistory, check_progress, check_state, check_step
@@ -23,6 +28,12 @@ from tools.sim.versions import check_disk, is_readable
 from tools.sim.world import LocalClock, Network, SimulatedDisk, World
 
 MESSAGE_BYTES = 64
+_CORE_FIELDS = attrgetter(
+    *("hard_state", "role", "leader", "led_term", "configuration", "is_voter"),
+    *("commit_index", "applied_index", "lost_index"),
+    *("log.last_index", "log.last_term", "log.taken_index", "log.stable_index"),
+)
+"""What a replica's invariants depend on, apart from a leader's progress."""
 
 
 class Machine:
@@ -67,11 +78,13 @@ class Machine:
         storage = FakeStorage(self.disk_image, group.first_configuration)
         self.pairs = OverlaidPairs(storage)
         clock: Any = self.clock  # implements the subset of IReactorTime that a replica uses
+        expirer = self._expirer = Expirer(clock, TurnQueue(clock, LockWaits(clock)))
         replica = Replica(
             self.member, storage, self.pairs, self.disk, clock, self._send, world.rng.randrange,
-            self._failed, group.tuning, group.state_machine(self.pairs, self.known_level),
+            self._failed, group.tuning, group.state_machine(self.pairs, self.known_level), expirer.wake,
         )  # fmt: skip
         self._begin(replica, storage)
+        expirer.attach(replica)
         replica.start()
 
     def check_version(self) -> None:
@@ -98,8 +111,15 @@ class Machine:
         """Crash, losing all volatile state."""
         assert self.replica is not None
         replica, self.replica, self.pairs = self.replica, None, None
+        self.count_ttls("a crash", replica)
+        self._expirer.stop()
         replica.halt()
         self.disk.crash()
+
+    def count_ttls(self, event: str, replica: Replica) -> None:
+        """Count an event if it strikes a replica that has keys with a TTL."""
+        if has_ttls(replica):
+            self.group.world.counts[f"expiry: TTLs in {event}"] += 1
 
     def wipe(self, generation: int) -> None:
         """Replace the disk with an empty one, which gives the machine a new member identity."""
@@ -111,14 +131,11 @@ class Machine:
         """Check the replica's invariants, including those that relate it to its previous state."""
         if self.replica is None:
             return
-        core, log = self.replica.core, self.replica.core.log
-        known: tuple[Any, ...] = (
-            *(core.hard_state, core.role, core.leader, core.led_term, core.configuration, core.is_voter),
-            *(core.commit_index, core.applied_index, core.lost_index),
-            *(log.last_index, log.last_term, log.taken_index, log.stable_index),
-        )
+        core = self.replica.core
+        known = _CORE_FIELDS(core)
         if core.leading is not None:
-            known += (*core.progress, *map(id, core.progress.values()), *map(id, core.leading.voting))
+            progress = core.progress
+            known += (*progress, *map(id, progress.values()), *map(id, core.leading.voting))
         assert self._seen is not None
         if known == self._known:  # only a leader's follower progress can have changed
             if core.leading is not None:
@@ -138,6 +155,7 @@ class Machine:
         if core.role is not self._role:
             self._role = core.role
             self.group.world.note(core.role.value, lambda: f"{self} in term {core.term}")
+        self.group.check_changed(core)
 
     def state(self) -> tuple[Any, ...]:
         """Return the whole replicated state."""
@@ -145,7 +163,9 @@ class Machine:
         machine = self.replica.state_machine
         assert isinstance(machine, StateMachine)
         rest = machine.ownership, machine.time_ms, machine.level
-        return list(self.pairs.pairs()), _sessions_of(machine), *rest
+        expiry = list(self.pairs.index.pairs(INDEX_START, b"\xff")), machine.expiry.watermark_ms, machine.expiring_keys
+        pairs = [(key, value, machine.deadline_of(key)) for key, value in self.pairs.pairs()]
+        return pairs, _sessions_of(machine), expiry, *rest
 
     def __str__(self) -> str:
         return f"r{self.number}"
@@ -165,7 +185,7 @@ class Machine:
         raise error
 
     def _watch(self, replica: Replica, storage: FakeStorage) -> None:
-        """Instrument the replica to check the outcome of each applied entry, and to count rare events."""
+        """Instrument the replica to check each applied entry, to delete expired keys slowly, and to count events."""
         world = self.group.world
         installed, truncate, happened = storage.installed, replica.core.log.truncate, replica.events.add
 
@@ -182,8 +202,15 @@ class Machine:
             if what == "snapshot begun":
                 to = self.group.machines[facts["peer"]]
                 world.note("snapshots sent", lambda: f"{self} to {to}: up to {facts['index']}")
+                self.count_ttls("a snapshot", replica)
             happened(what, **facts)
 
+        def propose_few_deletions(operation: Any, *arguments: Any, **named: Any) -> None:
+            if isinstance(operation, Expire):
+                operation = Expire(operation.watermark_ms, min(operation.deletions, self.group.deletions_max))
+            propose(operation, *arguments, **named)
+
+        propose, replica.propose = replica.propose, propose_few_deletions  # type: ignore[method-assign]
         storage.installed = count_installed  # type: ignore[method-assign]
         replica.core.log.truncate = count_truncated  # type: ignore[method-assign]
         replica.events.add = count_begun  # type: ignore[method-assign]
@@ -193,6 +220,10 @@ class Machine:
         def watched(index: int, time_ms: int, operation: Operation) -> Result:
             time_before_ms = machine.time_ms
             owned = machine.ownership if isinstance(machine, StateMachine) else None
+            if isinstance(operation, RaiseLevel):
+                self.count_ttls("a level raise", replica)
+            elif isinstance(operation, WriteBatch) and isinstance(machine, StateMachine) and machine.expiry.has_hidden:
+                world.counts["expiry: entries applied over hidden keys"] += 1
             outcome = apply(index, time_ms, operation)
             assert machine.time_ms >= time_before_ms, "group time never decreases"
             for _, _, key, of_write in each_write(operation, outcome):
@@ -204,6 +235,11 @@ class Machine:
             return outcome
 
         machine.apply = watched  # type: ignore[method-assign]
+
+
+def has_ttls(replica: Replica) -> bool:
+    """Return whether a replica has keys with a TTL."""
+    return isinstance(replica.state_machine, StateMachine) and replica.state_machine.expiring_keys > 0
 
 
 def each_write(operation: Operation, result: Result) -> Iterator[tuple[int, int, bytes, Outcome]]:
@@ -233,6 +269,8 @@ class Group:
     ) -> None:
         self.world = world
         self._rows_expired_max = rows_expired_max
+        self.deletions_max = rows_expired_max
+        """How many expired keys one entry deletes. With a small number, others stay hidden for a while."""
         self.network = network
         self.tuning = tuning
         self.machines = [self._machine(number) for number in range(count)]
@@ -258,6 +296,11 @@ class Group:
         leading = [each for each in self.machines if each.replica and each.replica.core.role is Role.LEADER]
         return max(leading, key=lambda each: each.replica.core.term if each.replica else 0, default=None)
 
+    @property
+    def level(self) -> int:
+        """The highest format level of a running replica."""
+        return max([each.replica.state_machine.level for each in self.machines if each.replica], default=1)
+
     def deliver(self, message: Message) -> None:
         """Deliver a message to its replica, if that is running."""
         machine = self.machines[message.to.replica]
@@ -275,11 +318,14 @@ class Group:
         """Check the invariants of each touched replica, and those of the group."""
         if not self.touched:
             return
-        touched = [self.machines[number] for number in sorted(self.touched)]
+        touched = sorted(self.touched)
         self.touched.clear()
-        for machine in touched:
-            machine.check()
-        self.history.check(machine.replica.core for machine in touched if machine.replica)
+        for number in touched:
+            self.machines[number].check()
+
+    def check_changed(self, core: RaftCore) -> None:
+        """Check the group's invariants on a replica whose role, term, log or configuration may have changed."""
+        self.history.check((core,))
 
     def check_states(self) -> None:
         """Check that replicas with the same applied index have the same state."""

@@ -17,13 +17,19 @@ from madkv.state.state_machine import StateMachine
 from tools.linearizability.checker import Verdict, check
 from tools.linearizability.history import Operation
 from tools.sim.clients import Client
-from tools.sim.group import Group, Machine
+from tools.sim.direct_client import DirectClient
+from tools.sim.expiry import ExpiryWorkload
+from tools.sim.group import Group, Machine, has_ttls
 from tools.sim.upgrades import OLD_LEVELS, Upgrades
 from tools.sim.world import Conditions, Network, World
 
 SIZES = (1, 2, 3, 3, 3, 3, 4, 5, 5, 7, 9)
 CLIENTS = 5
 CALLS_MIN = 340
+EXPIRING = b"e0", b"e1", b"e2"
+"""Prefixes of the keys with TTLs. The group always owns them, and the other clients do not scan them."""
+STEPWISE_CHANCE = 0.9
+"""Probability that the level of a group without older versions is raised in steps while the faults strike."""
 FAULTS_MIN = 12
 CALLS_AFTER = 4
 """Calls that each client must complete after all faults are healed."""
@@ -67,6 +73,8 @@ class GroupSimulation:
         self.history: list[Operation] = []
         keys = [b"k%d" % number for number in range(rng.choice((2, 4, 8)))]
         self.clients = [Client(self.world, self.group, number, keys, self.history.append) for number in range(CLIENTS)]
+        direct = [DirectClient(self.group, CLIENTS + number) for number in range(2)]
+        self.expiry = ExpiryWorkload(self.world, EXPIRING, [lambda: direct[0], lambda: direct[1]])
         self.faults = Faults(self.world, self.network, self.group)
         self._is_healed = False
         self._steps = 0
@@ -78,6 +86,9 @@ class GroupSimulation:
         for client in self.clients:
             client.wanted = CALLS_MIN // CLIENTS + 1
             self.world.later(self.world.rng.uniform(0, 2), client.resume)
+        self.expiry.start()
+        if not self.faults.mixes and self.world.rng.random() < STEPWISE_CHANCE:
+            self.faults.upgrades.raise_in_steps()
         self.world.later(1.5, self._next_fault)
         self._until(self._is_fault_phase_over, 100 * FAULT_PHASE_SECONDS, "the fault phase does not finish")
         self._is_healed = True
@@ -87,11 +98,9 @@ class GroupSimulation:
         for client in self.clients:
             client.wanted = max(client.wanted, client.done + CALLS_AFTER)
             client.resume()
-        self._until(
-            lambda: all(client.is_done for client in self.clients),
-            HEALED_SECONDS_MAX,
-            "after healing clients make no progress",
-        )
+        is_upgraded = self.faults.upgrades.is_finishing
+        self.expiry.wind_down(is_upgraded)
+        self._until(self._are_clients_done, HEALED_SECONDS_MAX, "after healing clients make no progress")
         self._until(
             lambda: self.faults.wiped is None,
             HEALED_SECONDS_MAX,
@@ -99,29 +108,34 @@ class GroupSimulation:
         )
         self._until(self._has_converged, HEALED_SECONDS_MAX, "after healing, the replicas do not converge")
         if len(self.group.machines) > 2:
-            self._leave_one_behind()
+            self._leave_one_behind(with_ttls=is_upgraded and self.world.rng.random() < 0.5)
         if self.world.rng.random() < SLOW_CHANCE:
             self._run_with_slow_disks()
+        if is_upgraded:
+            self._until(self.expiry.probe(self.groups), HEALED_SECONDS_MAX, "calls with TTLs make no progress")
         self.group.check_states()
         self._check_history()
+        self.expiry.check()
         return Outcome(seed, len(self.history), self.faults.count, self.world.counts)
 
-    def _leave_one_behind(self) -> None:
+    def _leave_one_behind(self, with_ttls: bool) -> None:
         """Check that a replica catches up after being isolated twice.
 
         It misses some calls, and is reconnected until it starts to catch up, possibly from a snapshot. Midway it is
         isolated for longer than the snapshot transfer timeout. Clients are idle after that, so only the leader's own
-        retries can bring it up to date.
+        retries can bring it up to date. That holds only without TTLs, which make the leader append entries.
         """
         rng = self.world.rng
+        if not with_ttls:
+            self._until(self.expiry.clear(), HEALED_SECONDS_MAX, "after healing clients make no progress")
         isolated = rng.choice([machine for machine in self.group.machines if machine is not self.group.leader])
         self.world.note("left behind", lambda: str(isolated))
         self.faults.cut_off(isolated)
         for client in self.clients:
             client.wanted = client.done + CALLS_MISSED
             client.resume()
-        is_done = "with one replica isolated, clients make no progress"
-        self._until(lambda: all(client.is_done for client in self.clients), HEALED_SECONDS_MAX, is_done)
+        self.expiry.wind_down(with_ttls)
+        self._until(self._are_clients_done, HEALED_SECONDS_MAX, "with one replica isolated, clients make no progress")
         self.network.cut.clear()
         deadline, enough = self.world.now + 1.0, rng.choice((1, 200, 600))
         self._until(lambda: isolated.staged_bytes >= enough or self.world.now >= deadline, 2.0, "time stands still")
@@ -167,6 +181,9 @@ class GroupSimulation:
         deadline = self.world.now + seconds
         self._until(lambda: self.world.now >= deadline, 2 * seconds + 1, "time stands still")
 
+    def _are_clients_done(self) -> bool:
+        return all(client.is_done for client in self.clients) and self.expiry.is_done()
+
     def _is_fault_phase_over(self) -> bool:
         if self.faults.count < FAULTS_MIN:
             return False
@@ -209,9 +226,9 @@ class Faults:
         self.wiped: Machine | None = None
         """The machine that lost its disk, until its replacement member becomes a voter."""
         self.upgrades = Upgrades(group)
-        self._mixes = world.rng.choice((0, 0, 12))
+        self.mixes = world.rng.choice((0, 0, 12))
         """Weight of version and format level changes, relative to the other faults."""
-        if self._mixes:
+        if self.mixes:
             for machine in group.machines:
                 machine.known_level = world.rng.choice((*OLD_LEVELS, LATEST, LATEST))
         self._epoch = 0
@@ -242,10 +259,10 @@ class Faults:
             (self._slow_machine, 3),
             (self._hand_over, 2),
             (self._change_ownership, 2),
-            (self.wipe_a_disk, 4 if self._mixes else 1),
+            (self.wipe_a_disk, 4 if self.mixes else 1),
             (self._hours_pass, 1),
-            (self.upgrades.change_version, self._mixes),
-            (self.upgrades.raise_level, self._mixes or 4),
+            (self.upgrades.change_version, self.mixes),
+            (self.upgrades.raise_level, self.mixes or 4),
         )
 
     def _record_fault(self, kind: str, text: str) -> None:
@@ -363,7 +380,11 @@ class Faults:
         """Advance a machine's clock by hours. On the leader, this expires all sessions."""
         machine = self.group.leader or self.world.rng.choice(self.group.machines)
         self._record_fault("hours pass", str(machine))
-        machine.clock.jump(2 * SESSION_LIMITS[1].life_ms / 1000)
+        seconds = 2 * SESSION_LIMITS[1].life_ms / 1000
+        machine.clock.jump(seconds)
+        if machine.replica is not None and has_ttls(machine.replica):
+            # A leader with TTLs would take the jump for a pause of its process, and no session would expire.
+            machine.replica._proposer.time._read += seconds
 
     def _change_ownership(self) -> None:
         """Temporarily revoke the group's ownership of the keys from `k1` upwards."""

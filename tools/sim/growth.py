@@ -99,7 +99,7 @@ class GrowingFaults(GroupFaults):
 
     def __init__(self, simulation: "GrowthSimulation", group: NodeGroup) -> None:
         super().__init__(simulation, group)
-        self._mixes = 0
+        self.mixes = 0
 
     def wipe_a_disk(self) -> None:
         self._simulation.lose_a_machine()

@@ -2,8 +2,8 @@
 
 A victim issues random calls, while each adversary repeats one call on the same keys in a tight loop. The adversaries
 stop only after the victim has finished, so any call that they can starve will exceed the bound. The adversaries' own
-calls are checked too. Some clients are slow, and some are killed in the middle of a call. docs/guarantees.md states the
-bound.
+calls are checked too. One of them keeps a range full of keys that expire continually. Some clients are slow, and some
+are killed in the middle of a call. docs/guarantees.md states the bound.
 """
 
 from collections import Counter
@@ -125,13 +125,19 @@ class LivenessSimulation(ClusterSimulation):
     clock_error = 0.0004
     group_type = CountingGroup
 
-    def __init__(self, seed: int, victims: Sequence[Call] = VICTIMS, adversaries: Sequence[Call] = ()) -> None:
-        """Set up the simulation. Unless `adversaries` is given, the seed selects their calls."""
+    def __init__(
+        self, seed: int, victims: Sequence[Call] = VICTIMS, adversaries: Sequence[Call] = (), *, has_cache: bool = True
+    ) -> None:
+        """Set up the simulation. Unless `adversaries` is given, the seed selects their calls.
+
+        With `has_cache`, a further adversary keeps a range full of expiring keys.
+        """
         super().__init__(seed)
         rng = self.world.rng
         self._victims = victims
+        self._has_cache = has_cache
         self._adversaries = adversaries or rng.sample(ADVERSARIES, rng.choice((1, 2, 2, 3)))
-        self.opposition = ", ".join([kind.__name__ for kind in self._adversaries])
+        self.opposition = ", ".join([kind.__name__ for kind in self._adversaries] + ["refill_cache"] * has_cache)
         self.prefixes: list[bytes] = []
         """A key prefix in each partition, in random order."""
         self.calls = 0
@@ -166,10 +172,13 @@ class LivenessSimulation(ClusterSimulation):
         self._until(lambda: all(each.owned for each in self.partitions), HEALED_SECONDS_MAX, lambda: "no key ranges")
         self.prefixes = [group.owned[max(group.owned)][0].start + b"!" for group in self.partitions]
         rng.shuffle(self.prefixes)
-        slow_chance = rng.choice((0.0, 0.5, 1.0))
+        refilling = [Competitor(self, [Calls.refill_cache], False)] if self._has_cache else []
+        if refilling:
+            self._run_for(0.7)  # the first keys expire as the victim starts
+        slow_chance, count = rng.choice((0.0, 0.5, 1.0)), rng.choice((2, 4, COMPETITORS_MAX - 1 - len(refilling)))
         adversaries = [
             Competitor(self, [kind], kind in QUICK and rng.random() < slow_chance)
-            for kind in rng.choices(self._adversaries, k=rng.choice((2, 4, COMPETITORS_MAX - 1)))
+            for kind in rng.choices(self._adversaries, k=count)
         ]
         self._run_for(0.4)  # the adversaries connect and open their sessions
         quick = [kind for kind in self._victims if kind in QUICK]
@@ -180,7 +189,7 @@ class LivenessSimulation(ClusterSimulation):
         last_step = self._steps + VICTIM_STEPS
         self._run_for(0.1)
         self._until(lambda: self._steps >= last_step, 100 * CALL_SECONDS_MAX, lambda: "the clients are idle")
-        for stopping in ([victim], adversaries):
+        for stopping in ([victim], adversaries + refilling):
             self._stop(stopping)
         for group in self.groups:
             group.check_states()

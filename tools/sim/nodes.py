@@ -21,6 +21,7 @@ from madkv.node.options import Setup
 from madkv.node.replica_host import Dependencies, ReplicaHost
 from madkv.partitions import MANAGERS
 from madkv.raft.configuration import Configuration, Member
+from madkv.raft.core import RaftCore
 from madkv.raft.messages import Message
 from madkv.ranges import KeyRange
 from madkv.replica.disk import Done, Work
@@ -117,6 +118,7 @@ class Node(Machine):
         assert reactor is not None
         replica, self.replica, self.pairs = self.replica, None, None
         if replica is not None:
+            self.count_ttls("a crash", replica)
             replica.halt()
         self.disk.crash()
         reactor.kill()
@@ -296,7 +298,7 @@ class _Simulated(node.Node):
 
     def attach(self, host: ReplicaHost) -> None:
         """Instrument the replica."""
-        if self.place.known_level < LATEST:
+        if self.place.known_level < LATEST or self.place.group.starts_old:
             host.level.is_initialised = lambda then: True  # type: ignore[method-assign]
         self.place.begun(host)
         super().attach(host)
@@ -375,6 +377,8 @@ class NodeGroup(Group):
         self.founders = count
         """Initial number of nodes. These find each other through their options."""
         self._scan_page_pairs = scan_page_pairs
+        self.starts_old = False
+        """Whether the group starts at format level 1 although all its nodes know the latest."""
         self.errors: list[Exception] = []
         """Unexpected errors. The first one fails the simulation."""
         self.retired: list[Any] = []
@@ -393,6 +397,7 @@ class NodeGroup(Group):
         self.owns: Callable[[NodeGroup], None] = lambda group: None
         """Called when `owned` changes."""
         super().__init__(world, Network(world), count, tuning)
+        self.deletions_max = scan_page_pairs
 
     def _machine(self, number: int) -> Machine:
         return Node(self, number)
@@ -422,15 +427,11 @@ class NodeGroup(Group):
         if node.replica is not None and node.reactor is not None and node.hears(message):
             node.reactor.run(node.replica.receive, message)
 
-    def check(self) -> None:
-        """Check the invariants of each touched replica."""
-        if self.touched:
-            for number in self.touched:
-                replica = self.nodes[number].replica
-                if replica is not None:
-                    numbers = [member.replica for member in replica.core.configuration.voters]
-                    assert len(numbers) == len(set(numbers)), f"two disks of one slot of {self.name} are voters"
-            super().check()
+    def check_changed(self, core: RaftCore) -> None:
+        """Extend Group to check that each slot has one vote."""
+        numbers = [member.replica for member in core.configuration.voters]
+        assert len(numbers) == len(set(numbers)), f"two disks of one slot of {self.name} are voters"
+        super().check_changed(core)
 
     def begins(self, node: Node, first: Configuration) -> None:
         """Record that a node creates a store with this initial configuration. All existing stores must agree on it.

@@ -25,6 +25,8 @@ class Upgrades:
         self._world = group.world
         self.has_tried = False
         """Whether the operator ever tried to raise the level. If so, a machine on an older version may be stuck."""
+        self.is_finishing = False
+        """Whether the group has reached the latest level, or is certain to."""
         self._is_trying = False
 
     def change_version(self) -> None:
@@ -45,13 +47,20 @@ class Upgrades:
         for machine in self._group.machines:
             if not machine.is_up:
                 machine.start()
-        self._finish()
+        self.is_finishing = True
+        self._insist(LATEST)
 
-    def _finish(self) -> None:
+    def raise_in_steps(self) -> None:
+        """Raise the level soon to the last but one, and later to the latest, which then inherits keys with TTLs."""
+        self._world.later(self._world.rng.uniform(0.2, 1), self._insist, LATEST - 1)
+
+    def _insist(self, level: int) -> None:
         leader = self._group.leader
-        if leader is None or leader.replica is None or leader.replica.state_machine.level < LATEST:
-            self.raise_level()
-            self._world.later(0.3, self._finish)
+        if leader is None or leader.replica is None or leader.replica.state_machine.level < level:
+            self.raise_level(level)
+            self._world.later(0.3, self._insist, level)
+        elif level < LATEST:
+            self._world.later(self._world.rng.uniform(0.5, 3), self._insist, level + 1)
 
     def upgrade_all(self) -> None:
         """Stop every machine that runs an older version. It runs the latest version when it restarts."""
@@ -61,12 +70,12 @@ class Upgrades:
                     machine.crash()
                 machine.known_level = LATEST
 
-    def raise_level(self) -> None:
-        """Ask the leader to raise the format level to the highest it supports, as an operator would."""
+    def raise_level(self, level_max: int = LATEST) -> None:
+        """Ask the leader to raise the format level as far as it supports, as an operator would."""
         leader = self._group.leader
         if self._is_trying or leader is None or leader.replica is None or leader.known_level == 1:
             return
-        latest = leader.known_level
+        latest = min(leader.known_level, level_max)
         members = leader.replica.core.configuration.members  # A machine with a new disk may join later, and get stuck.
         machines = [machine for machine in self._group.machines if machine.member in members]
         is_raised = leader.replica.state_machine.level >= latest  # An old version may have joined since.

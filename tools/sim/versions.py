@@ -13,7 +13,7 @@ from madkv.state.leases import is_row
 from madkv.state.operations import WriteBatch, decode
 from madkv.state.prepared import PreparedTransactions
 from madkv.storage.snapshot import SESSIONS, records_of
-from madkv.wire.writes import level_of
+from madkv.wire.validation import level_needed
 from tools.sim.fake_storage import FakeDisk
 
 KINDS_KNOWN = {1: {1, 2, 3, *range(16, 23)}, 2: {1, 2, 3, *range(16, 23), 24, 25}}
@@ -45,7 +45,7 @@ def check_disk(disk_image: FakeDisk, known_level: int) -> None:
     assert not unknown, f"an older version finds operations of the kinds {unknown}"
     for operation in [decode(payload)[1] for payload in payloads]:
         for writes in operation if isinstance(operation, WriteBatch) else ():
-            assert level_of(max(writes.writes)[0]) <= known_level, "an older version finds a newer kind of write"
+            assert max(map(level_needed, writes.writes)) <= known_level, "an older version finds a newer kind of write"
     _check_rows(disk_image.tables[SESSIONS], known_level)
 
 

@@ -11,6 +11,7 @@ from madkv.client.api import TwistedClient
 from madkv.client.coordination.live_copy import AsyncLiveCopy
 from madkv.client.coordination.watches import Change
 from madkv.storage.overlay import OverlaidPairs
+from tools.sim.expiry import SUFFIX
 from tools.sim.world import World
 
 Latest = dict[bytes, int]
@@ -22,7 +23,11 @@ Moment = tuple[str, int]
 
 
 class KeyHistory:
-    """The sequence of values of each key. All values are unique."""
+    """The sequence of values of each key. All values are unique.
+
+    Keys with TTLs differ in two ways. A change of the TTL writes the same value again, and an expired key is absent for
+    a new watch before its deletion.
+    """
 
     def __init__(self) -> None:
         self.values: dict[bytes, list[bytes | None]] = {}
@@ -35,6 +40,8 @@ class KeyHistory:
 
     def note(self, key: bytes, value: bytes | None, moment: Moment) -> None:
         """Append a value."""
+        if key.endswith(SUFFIX) and self.of(key)[-1] == value:
+            return
         self.of(key).append(value)
         self.moments.setdefault(key, []).append(moment)
 
@@ -122,6 +129,8 @@ class Watcher:
             self._reported.clear()
             self.pairs.clear()
             return
+        if key.endswith(SUFFIX) and self.pairs.get(key) == change.value:
+            return
         known, latest = self._key_history.of(key), self._latest.get(key, 0)
         if key in self._reported:
             at = latest + 1
@@ -190,6 +199,8 @@ class Reader:
         pairs = copy.pairs
         possible: dict[str, list[tuple[float, float]]] = {}
         for key, moments in self._key_history.moments.items():
+            if key.endswith(SUFFIX) and key not in pairs:
+                continue
             partition = moments[0][0]
             since = self._since.get(partition, 0)
             spans = self._key_history.spans(key, pairs.get(key), int(since))

@@ -5,7 +5,6 @@ storage overlay, sessions and state machines are production code.
 """
 
 import heapq
-import math
 import random
 from collections import Counter
 from collections.abc import Callable
@@ -24,27 +23,21 @@ INLINE_SECONDS_MAX = 0.1
 class ScheduledCall:
     """A scheduled call, with methods of IDelayedCall."""
 
-    __slots__ = ("_arguments", "_function", "time")
+    __slots__ = ("arguments", "function", "time")
 
     def __init__(self, time: float, function: Callable[..., Any], arguments: tuple[Any, ...]) -> None:
         self.time = time
-        self._function: Callable[..., Any] | None = function
-        self._arguments = arguments
+        self.function: Callable[..., Any] | None = function
+        self.arguments = arguments
 
     def active(self) -> bool:
         """Return whether the call is still scheduled."""
-        return self._function is not None
+        return self.function is not None
 
     def cancel(self) -> None:
         """Cancel the call."""
-        assert self._function is not None
-        self._function = None
-
-    def fire(self) -> None:
-        """Run the call."""
-        function, self._function = self._function, None
-        assert function is not None
-        function(*self._arguments)
+        assert self.function is not None
+        self.function = None
 
 
 class World:
@@ -55,8 +48,8 @@ class World:
         self.clock_error = clock_error
         self.now = 0.0
         """Seconds since the simulation started."""
-        self.clock_jumped_at = -math.inf
-        """When a machine's clock last jumped ahead of the others."""
+        self.jumps: list[tuple[float, float]] = []
+        """When a machine's clock jumped ahead of the others, and by how many seconds."""
         self._plans: list[tuple[float, int, ScheduledCall]] = []
         self._planned = 0
         self.rng = random.Random(seed)
@@ -94,8 +87,9 @@ class World:
         """Run the next scheduled call. Return False if there is none."""
         while self._plans:
             self.now, _, plan = heapq.heappop(self._plans)
-            if plan.active():
-                plan.fire()
+            function, plan.function = plan.function, None
+            if function is not None:
+                function(*plan.arguments)
                 return True
         return False
 
@@ -115,7 +109,7 @@ class LocalClock:
     def jump(self, seconds: float) -> None:
         """Advance the clock without firing timers, as if the machine had been suspended."""
         self._offset += seconds
-        self._world.clock_jumped_at = self._world.now
+        self._world.jumps.append((self._world.now, seconds))
 
     def seconds(self) -> float:
         """Return this machine's monotonic time."""

@@ -11,7 +11,6 @@ from collections.abc import Callable
 from datetime import timedelta
 
 from madkv.arguments import check_key, check_seconds, check_value
-from madkv.client.coordination.leases import CLOCK_ERROR as CLOCK_ERROR
 from madkv.client.coordination.leases import AsyncLease, Grant, Lease
 from madkv.client.coordination.store_ops import StoreOps
 from madkv.client.coordination.transactions import execute

@@ -101,4 +101,5 @@ STARVATION: list[Mutation] = [
         "server/txn/admission.py",
         [("Admission(_conflicting(write, found[0]))", "Admission(write)")],
     ),
+    ("an expiry that bypasses turns", "server/expirer.py", [("if found is None:", "if True:")]),
 ]

@@ -22,7 +22,17 @@ from madkv.raft.messages import (
     Vote,
     VoteReply,
 )
-from madkv.state.operations import CloseSession, OpenSession, Operation, Own, RaiseLevel, Tick, WriteBatch, decode
+from madkv.state.operations import (
+    CloseSession,
+    Expire,
+    OpenSession,
+    Operation,
+    Own,
+    RaiseLevel,
+    Tick,
+    WriteBatch,
+    decode,
+)
 from madkv.wire.transactions import (
     KEPT,
     Change,
@@ -162,6 +172,8 @@ def operation_text(operation: Operation) -> str:
         return f"close session {operation.session}"
     if isinstance(operation, Own):
         return f"own {count(len(operation.ownership.ranges), 'key range')} (epoch {operation.ownership.epoch})"
+    if isinstance(operation, Expire):
+        return f"expire the keys due by group time {operation.watermark_ms / 1000:g} s"
     if isinstance(operation, Tick):
         return "advance group time"
     if isinstance(operation, RaiseLevel):
@@ -210,8 +222,9 @@ def _write_text(kind: int, sequence: int, key: bytes, value: bytes) -> str:
 def _transaction_text(checks: Checks, changes: Sequence[Change]) -> str:
     """Describe a transaction's write set and read set."""
     parts = []
-    for key, value, lease, *_ in changes:
+    for key, value, lease, _, ttl_ms in changes:
         text = f"DELETE {shown(key)}" if value is None else f"PUT {shown(key)} {shown(value)}"
+        text += f" for {ttl_ms / 1000:g} s" if ttl_ms else ""
         parts.append(text + (" with its current lease" if lease == KEPT else f" with lease {lease}" if lease else ""))
     text = " and ".join(parts) or "nothing"
     return text + (f" if {', '.join(shown(check.key) for check in checks)} is unchanged" if checks else "")

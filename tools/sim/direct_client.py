@@ -1,0 +1,191 @@
+"""The calls of `TwistedClient` that `tools.sim.expiry` uses, for a group that has replicas but no servers."""
+
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from twisted.internet.defer import Deferred
+
+from madkv.errors import Interrupted, InvalidArgument, MadKVError, OutcomeUnknown, Rejected, UnknownSession
+from madkv.state.operations import OpenSession
+from madkv.wire.transactions import (
+    Change,
+    Checks,
+    decode_verdict,
+    encode_addition,
+    encode_expiring,
+    encode_number,
+    encode_transaction,
+)
+from madkv.wire.ttls import NO_TTL, left_ms
+from madkv.wire.validation import level_needed
+from madkv.wire.writes import ADD, DELETE, EXPIRE, PUT, PUT_FOR, TRANSACT, Writes
+from tools.sim.clients import PAUSE_SECONDS, TIMEOUT_SECONDS
+from tools.sim.expiry import sleep
+from tools.sim.group import Group
+
+Request = Callable[[Any, Callable[[Any], None]], None]
+"""Runs on a replica, and passes its response to a callback."""
+
+
+def _ms(seconds: float | None) -> int:
+    return 0 if seconds is None else round(1000 * seconds)
+
+
+class DirectClient:
+    """Sends requests straight to the replicas, and retries them in a session."""
+
+    def __init__(self, group: Group, number: int) -> None:
+        self._group = group
+        self._world = group.world
+        self._number = number
+        self._target = 0
+        self._sessions = 0
+        self._session: int | None = None
+        self._sequence = 0
+        self._pending: set[int] = set()
+
+    async def _request(self, request: Request) -> Any:
+        """Retry a request until it succeeds. Raises UnknownSession and InvalidArgument."""
+        while isinstance(result := await self._attempt(request), MadKVError):
+            if isinstance(result, UnknownSession | InvalidArgument):
+                raise result
+            leader = self._group.leader
+            self._target = leader.number if leader else self._world.rng.randrange(len(self._group.machines))
+            await sleep(self._world, 4 * PAUSE_SECONDS)
+        return result
+
+    def _attempt(self, request: Request) -> Deferred[Any]:
+        answered: Deferred[Any] = Deferred()
+        machine, network, place = self._group.machines[self._target], self._group.network, -1 - self._number
+
+        def answer(result: Any) -> None:
+            if not answered.called:
+                answered.callback(result)
+
+        def reply(result: Any) -> None:
+            network.send(machine.number, place, lambda: answer(result), may_repeat=False)
+
+        def arrive() -> None:
+            if machine.replica is not None:
+                machine.touch()
+                request(machine.replica, reply)
+
+        network.send(place, machine.number, arrive, may_repeat=False)
+        self._world.later(max(TIMEOUT_SECONDS), answer, Interrupted("no response"))
+        return answered
+
+    async def read(self, key: bytes, look: Callable[[Any, Any], Any]) -> Any:
+        """Return what `look` finds in the leader and its pairs."""
+
+        def read(replica: Any, reply: Callable[[Any], None]) -> None:
+            replica.read(key, lambda pairs: reply(pairs if isinstance(pairs, MadKVError) else look(replica, pairs)))
+
+        return await self._request(read)
+
+    async def write(self, kind: int, key: bytes, value: bytes = b"") -> Any:
+        """Execute a write and return its outcome. Raises Rejected below its format level, and OutcomeUnknown."""
+        level = level_needed((kind, 0, key, value))
+        if self._group.level < level:
+            raise Rejected(f"this needs format level {level}: run finish-upgrade")
+        if self._session is None:
+            self._sessions += 1
+            opening = OpenSession(b"%08d%08d" % (self._number, self._sessions))
+            self._session = await self._request(lambda replica, reply: replica.propose(opening, reply))
+        session, sequence = self._session, self._sequence + 1
+        assert session is not None
+        self._sequence = sequence
+        self._pending.add(sequence)
+
+        def propose(replica: Any, reply: Callable[[Any], None]) -> None:
+            if replica.state_machine.level < level:
+                reply(Interrupted("this replica is behind"))
+            else:
+                replica.propose(writes, lambda result: reply(result if isinstance(result, MadKVError) else result[0]))
+
+        writes = Writes(session, min(self._pending), [(kind, sequence, key, value)])
+        try:
+            return await self._request(propose)
+        except UnknownSession as error:
+            self._session = None
+            raise OutcomeUnknown(str(error)) from None
+        finally:
+            self._pending.remove(sequence)
+
+    def get(self, key: bytes) -> Awaitable[bytes | None]:
+        """Read a value."""
+        return self.read(key, lambda replica, pairs: pairs.get(key))
+
+    def scan(self, start: bytes, end: bytes) -> Awaitable[list[tuple[bytes, bytes]]]:
+        """Read a range, including its end."""
+        return self.read(start, lambda replica, pairs: list(pairs.pairs(start, end + b"\0")))
+
+    def seconds_left(self, key: bytes) -> Awaitable[float | None]:
+        """Read a TTL."""
+        return _Transaction(self).seconds_left(key)
+
+    def put(self, key: bytes, value: bytes, seconds: float | None) -> Awaitable[bool]:
+        """Write a value."""
+        if seconds is None:
+            return self.write(PUT, key, value)
+        return self.write(PUT_FOR, key, encode_expiring(value, _ms(seconds)))
+
+    def delete(self, key: bytes) -> Awaitable[bool]:
+        """Delete a key."""
+        return self.write(DELETE, key)
+
+    async def add(self, key: bytes, amount: int, seconds: float | None) -> int:
+        """Increase a counter."""
+        return int(await self.write(ADD, key, encode_addition(amount, _ms(seconds))))
+
+    def expire(self, key: bytes, seconds: float | None) -> Awaitable[bool]:
+        """Change or remove a TTL."""
+        return self.write(EXPIRE, key, encode_number(_ms(seconds)))
+
+    def compare_and_swap(self, key: bytes, old: bytes | None, new: bytes, seconds: float | None) -> Awaitable[bool]:
+        """Write a value if the key has the old one."""
+        txn = _Transaction(self)
+        txn.checks.value_check(key, old)
+        txn.put(key, new, seconds)
+        return txn.commit()
+
+    async def transact(self, function: Callable[[Any], Awaitable[None]]) -> None:
+        """Run a transaction, again after each conflict."""
+        while True:
+            await function(txn := _Transaction(self))
+            if await txn.commit():
+                return
+
+
+class _Transaction:
+    """One attempt of a transaction. It does not read its own writes."""
+
+    def __init__(self, client: DirectClient) -> None:
+        self._client = client
+        self.checks = Checks()
+        self._changes: dict[bytes, Change] = {}
+
+    async def seconds_left(self, key: bytes) -> float | None:
+        """Read a TTL."""
+        deadline, now_ms = await self._client.read(
+            key, lambda replica, pairs: (replica.state_machine.deadline_of(key), replica.now_ms())
+        )
+        self.checks.deadline_check(key, deadline)
+        return None if deadline == NO_TTL else left_ms(deadline, now_ms) / 1000
+
+    async def expire(self, key: bytes, seconds: float | None) -> bool:
+        """Change or remove a TTL."""
+        value = await self._client.get(key)
+        self.checks.value_check(key, value)
+        if value is not None:
+            self.put(key, value, seconds)
+        return value is not None
+
+    def put(self, key: bytes, value: bytes, seconds: float | None) -> None:
+        """Write a value."""
+        self._changes[key] = Change(key, value, ttl_ms=_ms(seconds))
+
+    async def commit(self) -> bool:
+        """Return whether the transaction has committed."""
+        changes = list(self._changes.values())
+        outcome = await self._client.write(TRANSACT, changes[0].key, encode_transaction(self.checks, changes))
+        return decode_verdict(outcome).conflict is None
