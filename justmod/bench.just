@@ -24,6 +24,12 @@ compare *options:
 growth *options:
     @exec {{ python }} --with=bench -m tools.bench.growth "$@"
 
+# measure memory, restart time and throughput with five million keys that have a TTL (5 minutes)
+[no-exit-message]
+[positional-arguments]
+expiry *options:
+    @exec {{ python }} --with=bench -m tools.bench.expiry "$@"
+
 # measure pipelined requests on one connection, in a closed loop or at a fixed rate
 [no-exit-message]
 [positional-arguments]
