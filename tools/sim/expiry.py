@@ -12,7 +12,7 @@ import attrs
 from twisted.internet.defer import Deferred, gatherResults
 from twisted.python.failure import Failure
 
-from madkv.errors import OutcomeUnknown, Rejected
+from madkv.errors import InvalidArgument, OutcomeUnknown, Rejected
 from madkv.limits import EXPIRY_SECONDS_MAX
 from tools.linearizability.checker import Verdict
 from tools.linearizability.expiry import Access, Timing, check
@@ -75,7 +75,7 @@ class Calls:
     async def _outcome(self, accesses: list[Access], call: Awaitable[Any]) -> Any:
         try:
             return await call
-        except Rejected:
+        except (Rejected, InvalidArgument):
             self._withdraw(accesses)
             raise
 
@@ -271,7 +271,7 @@ class ExpiryCaller(CallLoop):
         if call is not self._call:
             return
         self._call = None
-        if isinstance(result, Failure) and result.check(Rejected) and "finish-upgrade" in str(result.value):
+        if isinstance(result, Failure) and result.check(Rejected, InvalidArgument) and "finish-upgrade" in str(result.value):
             self._world.counts["expiry: level too low"] += 1
             self._was_rejected = True
             self._world.later(REJECTED_SECONDS, self._next_call)
