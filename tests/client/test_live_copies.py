@@ -1,10 +1,12 @@
 """Live copies in every client, against real state machines."""
 
+import gc
 import os
 from typing import Any
 
 import pytest
 import pytest_twisted  # type: ignore[import-untyped]
+from twisted.internet.defer import Deferred
 from twisted.internet.threads import deferToThread
 
 from madkv.client.blocking import BlockingClient
@@ -101,6 +103,24 @@ async def test_the_timeout_of_a_blocking_client_limits_only_the_start() -> None:
             server.up()
             put(cluster.groups[0], b"a", b"1")
             assert await deferToThread(copy.newer_than, pairs) == {b"a": b"1"}
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_coroutine_that_waits_for_a_copy_is_not_garbage_collected() -> None:
+    async with Cluster(*THREE) as cluster, ClientOf("deferred", managers=cluster.managers_text) as store:
+        ended: Deferred[Any] = Deferred()
+
+        async def follow() -> None:
+            pairs = None
+            try:
+                async with store.live_copy() as copy:
+                    pairs = copy.pairs
+            finally:
+                ended.callback(pairs)
+
+        Deferred.fromCoroutine(follow())  # nothing refers to it
+        gc.collect()
+        assert await ended == {}
 
 
 @pytest_twisted.ensureDeferred

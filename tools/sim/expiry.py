@@ -271,7 +271,11 @@ class ExpiryCaller(CallLoop):
         if call is not self._call:
             return
         self._call = None
-        if isinstance(result, Failure) and result.check(Rejected, InvalidArgument) and "finish-upgrade" in str(result.value):
+        if (
+            isinstance(result, Failure)
+            and result.check(Rejected, InvalidArgument)
+            and "finish-upgrade" in str(result.value)
+        ):
             self._world.counts["expiry: level too low"] += 1
             self._was_rejected = True
             self._world.later(REJECTED_SECONDS, self._next_call)

@@ -29,7 +29,7 @@ class LiveCopy:
         self._current_calls = current_calls
         self._watched = watched
         self._calls: CallsInFlight | None = None
-        self._watch: Watch[list[Change]] | None = None  # None while closed
+        self._watch: _Follower | None = None  # None while closed
         self._stop: Callable[[], object] = lambda: None
         self._pairs: Pairs | None = None  # None until the initial load is complete
         self._error: Exception | None = InvalidArgument("this live copy was not started: use it in a `with` block")
@@ -96,8 +96,13 @@ class LiveCopy:
 
     async def _newer(self, pairs: Pairs | None, seconds: float | None = None) -> Pairs:
         """Wait up to `seconds` for a snapshot newer than `pairs`, and return the current snapshot."""
-        if self._error is None and self._pairs is pairs and self._calls is not None:
-            await self._waiters.wait(self._calls.driver, seconds)
+        if self._error is None and self._pairs is pairs and self._calls is not None and self._watch is not None:
+            awaited = self._watch.awaited
+            awaited.append(self)
+            try:
+                await self._waiters.wait(self._calls.driver, seconds)
+            finally:
+                awaited.pop()
         return self.pairs
 
 
@@ -107,6 +112,8 @@ class _Follower(Watch[list[Change]]):
     def __init__(self, copy: LiveCopy, calls: CallsInFlight, watched: WatchedRange[list[Change]]) -> None:
         super().__init__(lambda: calls.for_live_copies, watched)
         self._copy = ref(copy)
+        self.awaited: list[LiveCopy] = []
+        """The copy, once for each waiting coroutine. With Twisted, nothing else may keep either of them alive."""
 
     def _owner(self) -> LiveCopy:
         if (copy := self._copy()) is None:
