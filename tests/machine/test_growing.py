@@ -168,7 +168,8 @@ def test_daemons_discover_machines_that_joined_while_they_were_down(
         again = [Process(madkv_command("start", "--dir", tmp_path / name)) for name in "34"]
         with again[0], again[1], BlockingClient(fourth.address, timeout=30) as client:
             assert client.put(b"k", b"v") is False
-            cluster.wait_until(lambda: "survives no loss" in status(third.address), "a leader of the managers", 30)
+            managers = f"{cluster.address},{third.address}"  # the address of m.0 was never registered
+            cluster.wait_until(lambda: "survives no loss" in status(managers), "a leader of the managers", 30)
 
 
 @pytest.mark.full

@@ -93,14 +93,11 @@ def test_the_exit_message_is_json_too(tmp_path: Path) -> None:
         "import sys\n"
         "if any(word.startswith('madkv-') for word in sys.orig_argv):\n"
         "    from madkv.node import process\n"
-        "    process.Process._handle_signals = lambda self: 1 // 0\n"
+        "    process.Process._handle_signals = lambda self: 1 / 0\n"
     )
     lines = refused(*daemon("--log-format", "json"), environment={"PYTHONPATH": f"{tmp_path}:{ROOT}"}).splitlines()
     last = json.loads(lines[-1])
-    assert (last["level"], last["message"]) == (
-        "critical",
-        "exiting after an exception: integer division or modulo by zero",
-    )
+    assert (last["level"], last["message"]) == ("critical", "exiting after an exception: division by zero")
     assert "in startService" in last["traceback"] and all(json.loads(line)["node"] == "s0" for line in lines)
 
 
