@@ -77,7 +77,7 @@ def parser_of(program: Callable[[], object]) -> argparse.ArgumentParser:
         raise Parsing(parser)
 
     try:
-        with mock.patch.object(argparse.ArgumentParser, "parse_known_args", stop):
+        with mock.patch.multiple(argparse.ArgumentParser, parse_known_args=stop, parse_known_intermixed_args=stop):
             program()
     except Parsing as stopped:
         return stopped.args[0]
