@@ -231,8 +231,8 @@ def test_a_command_whose_lock_is_lost_ends_without_a_reader_of_its_errors(
         store.delete(NAME.encode())
         assert process.wait(60) == 125
         assert killed_of(family) == []
-    with pytest.raises(BrokenPipeError):
-        closed.stdin.write(b"x"), closed.stdin.flush()
+    with pytest.raises(BrokenPipeError), closed.stdin:
+        closed.stdin.write(b"x")
 
 
 PROMPT = r"bash-\S+ "
