@@ -247,6 +247,8 @@ receiver probably cannot keep up with the write rate.
 CHANGES_BYTES_MAX = 32 * MIB
 CHANGE_OVERHEAD_BYTES = 200
 """The memory budget of a replica's watch history. Each change is charged its key, its value and this overhead."""
+EXPIRY_EVENTS_MAX = 50_000
+"""The maximum number of expired keys that one entry reports to watchers. Beyond this, they start over."""
 CHANGES_SCANNED_MAX = 4096
 """The maximum number of changes scanned for one response. Scanning them takes a few hundred microseconds."""
 WATCH_SECONDS_MAX = 10

@@ -17,7 +17,8 @@ from madkv.client.coordination.leases import CLOCK_ERROR
 from madkv.limits import *
 from madkv.replica.interfaces import Tuning
 from madkv.rpc.protocol import SLICE_SECONDS
-from madkv.server.expirer import DELETES_MAX, DELETES_MIN, INTERVAL_SECONDS
+from madkv.server.expirer import DELETES_MAX, DELETES_MIN, INTERVAL_SECONDS, UNWATCHED_EVENTS_MAX
+from madkv.server.watches import IN_USE_SECONDS
 from madkv.storage import environment
 from madkv.storage.data_file import FULL_FRACTION
 from madkv.storage.memory import MemoryStore
@@ -130,7 +131,9 @@ QUOTED = {
         f"at the same speed, to {100 * CLOCK_ERROR:g} %",
         f"deletes up to {DELETES_MAX / INTERVAL_SECONDS:,.0f} keys per second",
         f"deletes up to {DELETES_MIN / INTERVAL_SECONDS:,.0f}, plus",
-        f"up to {2 * TURN_SECONDS_MAX} s for the keys of that partition",
+        f"more than {EXPIRY_EVENTS_MAX:,} keys of a partition expire",
+        f"That limit is {UNWATCHED_EVENTS_MAX} after {IN_USE_SECONDS:g} s",
+        f"up to {TURN_SECONDS_MAX} s for the keys of that partition. It can be {2 * TURN_SECONDS_MAX} s",
         f"was waiting for it about {FIRST_ATTEMPT_SECONDS} s more",
         f"up to {PARTITIONS_MAX} partitions, each of up to {environment.MAP_BYTES // GIB // 1024} TiB",
     ),

@@ -34,7 +34,7 @@ from madkv.replica.proposer import Proposer, not_leader
 from madkv.replica.reads import Read, Reads
 from madkv.replica.snapshot_transfer import SnapshotStreams
 from madkv.replica.ticks import Ticks
-from madkv.state.operations import Operation, RaiseLevel, Settle, WriteBatch
+from madkv.state.operations import Expire, Operation, RaiseLevel, Settle, WriteBatch
 from madkv.state.state_machine import StateMachine
 from madkv.wire.writes import Writes
 
@@ -183,8 +183,8 @@ class Replica:
         if not self._is_running:
             callback(Interrupted("the server is shutting down"))
             return
-        bytes_max = self._tuning.uncommitted_bytes_max
-        if self._proposals.waiting_bytes >= bytes_max or self._disk_work.unwritten_bytes >= bytes_max:
+        waiting_bytes = max(self._proposals.waiting_bytes, self._disk_work.unwritten_bytes)
+        if waiting_bytes >= self._tuning.uncommitted_bytes_max and not isinstance(operation, Expire):
             callback(Busy("too many writes are waiting to be committed or written to this replica's disk"))
             return
         if self.core.led_term is None:

@@ -62,7 +62,7 @@ class ServerContext(RPCServerFactory):
         self.watches = Watches(clock)
         self.lock_waits = LockWaits(clock)
         self.turn_queue = TurnQueue(clock, self.lock_waits)
-        self.expirer = Expirer(clock, self.turn_queue)
+        self.expirer = Expirer(clock, self.turn_queue, self.watches.is_in_use)
         self.partition = 0
         """The partition that this server replicates."""
         self.backups: Backups | None = None

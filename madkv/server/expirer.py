@@ -1,56 +1,75 @@
 """The leader's side of TTL expiry: proposes the entries that advance the expiry watermark and delete hidden keys.
 
-Hiding keys is urgent and takes constant time. Deleting them costs time for each key, so a busy leader spreads it out.
+Hiding keys is urgent and takes bounded time. Deleting them costs much more, so a busy leader spreads it out,
+unless hidden keys obstruct a request.
 
-A turn defers such an entry like any write to the keys that it would hide or delete. Otherwise a transaction, scan or
-backup could never finish in a range whose keys keep expiring.
+A turn defers the watermark like any write to the keys that it would hide. Otherwise a transaction, scan or backup could
+never finish in a range whose keys keep expiring. Deleting a hidden key conflicts with nothing.
 """
 
+from collections.abc import Callable
 from contextlib import closing
 from functools import partial
-from itertools import islice
 from math import inf
 
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 from madkv.errors import NotLeader
+from madkv.limits import EXPIRY_EVENTS_MAX, KIB
 from madkv.replica.replica import Replica
 from madkv.server.txn.footprints import NO_END
-from madkv.server.txn.turns import Deferral, TurnQueue
+from madkv.server.txn.turns import Deferral, Owner, Turn, TurnQueue
 from madkv.state.operations import Expire
 from madkv.state.state_machine import StateMachine
 from madkv.wire.turns import Footprint, condensed, key_range
 
 INTERVAL_SECONDS = 0.025
-"""The minimum time between two expiry entries."""
+"""The minimum time between two rounds of expiry entries."""
 POLL_SECONDS = 0.25
 """The longest wait for a deadline. A new leader's group time jumps forward once it has applied its log."""
-DELETES_MIN, DELETES_MAX = 64, 1000
-"""The number of hidden keys that an entry deletes while clients are writing, and while they are not. The former is on
-top of the number of keys that got a TTL meanwhile, so that deletion keeps up with them.
+DELETES_MIN, DELETES_MAX = 32, 1000
+"""The number of hidden keys that a round deletes while clients are active, and at full speed. The former is on top of
+the number of keys that got a TTL meanwhile, so that deletion keeps up with them.
 """
+ROUND_ENTRIES_MAX = 100
+"""The maximum number of entries in a round. It needs several only after more than DELETES_MAX keys got a TTL."""
+QUIET_SECONDS = 0.2
+"""How long clients must have been inactive before deletion runs at full speed. That delays their requests, so one
+interval without any does not show that the leader is idle.
+"""
+HURRY_SECONDS = 2.0
+"""How long deletion runs at full speed after hidden keys have obstructed a request. Its client retries sooner."""
+UNWATCHED_EVENTS_MAX = 100
+"""`Expire.events_max` while nobody uses the watch history. Listing every expired key would slow down other requests."""
+EXAMINED_MAX = 1000
+"""The maximum number of keys examined, by deadline and then by key, to find a turn that defers the watermark."""
 
 
 class Expirer:
-    """Proposes expiry entries, one at a time, while its replica is the leader."""
+    """Proposes expiry entries, one round at a time, while its replica is the leader."""
 
     _replica: Replica
     _machine: StateMachine
 
-    def __init__(self, clock: IReactorTime, turns: TurnQueue) -> None:
+    def __init__(self, clock: IReactorTime, turns: TurnQueue, is_watched: Callable[[], bool] = lambda: True) -> None:
         self._clock = clock
         self._turns = turns
+        self._is_watched = is_watched
+        self.reads = 0
+        """The number of read requests, which the service counts."""
         self._is_running = False
-        self._is_busy = False  # whether an entry is deferred or proposed
+        self._is_busy = False  # whether a round is deferred or proposed
         self._timer: IDelayedCall | None = None
-        self._proposed_at = -inf
-        self._index = self._keys = 0  # the applied index and the number of expiring keys after the last entry
+        self._proposed_at = self._active_at = self._hurries_until = -inf
+        self._if_idle = 0, 0  # the applied index and `reads` at the next round, unless clients are active
+        self._keys_target: int | None = None  # the key count that the last round aimed at; None without a backlog
 
     def attach(self, replica: Replica) -> None:
         """Expire the keys of this replica."""
         assert isinstance(replica.state_machine, StateMachine)
         self._replica, self._machine, self._is_running = replica, replica.state_machine, True
         self._machine.expiry.on_earlier = self.wake
+        self._machine.expiry.on_obstructed = self.hurry
         self.wake()
 
     def stop(self) -> None:
@@ -60,12 +79,14 @@ class Expirer:
 
     def wake(self) -> None:
         """Check the next deadline soon. Call this when it, or the leader, may have changed."""
-        if self._is_running and not self._is_busy and self._has_deadline:
+        if not self._is_running or not self._replica.leads:
+            self._keys_target = None
+        elif not self._is_busy and self._machine.expiry.next_deadline_ms is not None:
             self._wait(0.0)
 
-    @property
-    def _has_deadline(self) -> bool:
-        return self._replica.leads and self._machine.expiry.next_deadline_ms is not None
+    def hurry(self) -> None:
+        """Delete at full speed for a while, because hidden keys have obstructed a request."""
+        self._hurries_until = self._clock.seconds() + HURRY_SECONDS
 
     def _wait(self, seconds: float) -> None:
         self._cancel_timer()
@@ -77,9 +98,9 @@ class Expirer:
             self._timer = None
 
     def _check(self) -> None:
-        """Submit an entry, or wait until one is due."""
+        """Start a round, or wait until one is due."""
         self._timer = None
-        machine, deadline_ms = self._machine, self._machine.expiry.next_deadline_ms
+        deadline_ms = self._machine.expiry.next_deadline_ms
         if deadline_ms is None or not self._replica.leads:
             return
         now, now_ms = self._clock.seconds(), self._replica.now_ms()
@@ -87,44 +108,82 @@ class Expirer:
         if seconds > 0:
             self._wait(min(max(seconds, 0.001), POLL_SECONDS))
             return
-        deletes = DELETES_MAX
-        if machine.last_applied != self._index:
-            deletes = min(DELETES_MAX, DELETES_MIN + max(0, machine.expiring_keys - self._keys))
         # The index may be on disk. Within a read, the replica releases its LMDB reader afterwards, and handles Damaged.
-        self._replica.peek(b"", partial(self._submit, Expire(now_ms - 1, deletes)))
+        self._replica.peek(b"", partial(self._submit, now_ms - 1))
 
-    def _submit(self, entry: Expire, read: object) -> None:
-        """Propose an entry, or hand it to the turn that defers it."""
+    # --- Turns --------------------------------------------------------------------------------------------------------
+
+    def _submit(self, watermark_ms: int, read: object) -> None:
+        """Propose a round, or hand it to the turn that defers it."""
         if isinstance(read, NotLeader):
             return
-        footprint = self._footprint(entry) if self._turns.turns else {}
-        found = self._turns.blocking(footprint, (self, 0))
+        found = self._conflict(watermark_ms, (self, 0))
         self._is_busy = True
         if found is None:
-            self._propose(entry)
-        else:  # The entry keeps its watermark: a later one could hide the keys of a turn that has started meanwhile.
-            deferral = Deferral(condensed(footprint), self._clock.seconds(), partial(self._propose, entry))
-            found[1].deferred.append(deferral)
+            self._propose(watermark_ms)
+        else:
+            turn, footprint = found
+            resume = partial(self._replica.peek, b"", partial(self._resume, watermark_ms, turn.owner))
+            turn.deferred.append(Deferral(condensed(footprint), self._clock.seconds(), resume))
 
-    def _footprint(self, entry: Expire) -> Footprint:
-        """Return the keys that an entry would delete or hide, or all keys if they are too many to list."""
-        expiry = self._machine.expiry
-        with closing(expiry.upcoming(expiry.watermark_ms, 0)) as hidden:
-            rows = list(islice(hidden, entry.deletions))
-        with closing(expiry.upcoming(entry.watermark_ms, expiry.watermark_ms)) as due:
-            rows += islice(due, DELETES_MAX)
-            if next(due, None) is not None:
-                return {(b"", NO_END): True}
-        return {key_range(key): True for _, key in rows}
+    def _resume(self, watermark_ms: int, owner: Owner, read: object) -> None:
+        """Propose a deferred round. It includes the keys that became due meanwhile, unless they are in another turn."""
+        latest_ms = self._replica.now_ms() - 1
+        is_free = not isinstance(read, NotLeader) and self._conflict(latest_ms, owner) is None
+        self._propose(latest_ms if is_free else watermark_ms)
 
-    def _propose(self, entry: Expire) -> None:
+    def _conflict(self, watermark_ms: int, ignored: Owner) -> tuple[Turn, Footprint] | None:
+        """Return a turn whose keys this watermark may hide, and a footprint of all that it hides; None without one."""
+        if not self._turns.turns:
+            return None
+        keys = self._machine.expiry.upcoming(watermark_ms, EXAMINED_MAX)
+        footprint = {(b"", NO_END): True} if keys is None else dict.fromkeys(map(key_range, keys), True)
+        found = self._turns.blocking(self._due_in_turns(watermark_ms) if keys is None else footprint, ignored)
+        return None if found is None else (found[1], footprint)
+
+    def _due_in_turns(self, watermark_ms: int) -> Footprint:
+        """Return the ranges of active turns in which this watermark hides a key, or that are too large to tell."""
+        expiry, budget = self._machine.expiry, EXAMINED_MAX
+        found: Footprint = {}
+        for each in self._turns.active_ranges:
+            with closing(self._machine.visible.walk(*each)) as walk:
+                for key, value in walk:
+                    budget -= 1 + len(value or b"") // (16 * KIB)
+                    if budget < 0 or expiry.watermark_ms < expiry.stored_deadline(key) <= watermark_ms:
+                        found[each] = True
+                        break
+        return found
+
+    # --- Rounds -------------------------------------------------------------------------------------------------------
+
+    def _deletions(self) -> int:
+        """Return the number of hidden keys that the next round deletes.
+
+        While there is a backlog, the key count must fall with each round, however many keys clients write.
+        """
+        now, keys = self._clock.seconds(), self._machine.expiry.count
+        self._keys_target = (keys if self._keys_target is None else min(keys, self._keys_target)) - DELETES_MIN
+        if self._if_idle != (self._machine.last_applied, self.reads):
+            self._active_at = now
+        least = DELETES_MAX if now >= self._active_at + QUIET_SECONDS or now < self._hurries_until else 0
+        return min(max(keys - self._keys_target, least), ROUND_ENTRIES_MAX * DELETES_MAX)
+
+    def _propose(self, watermark_ms: int) -> None:
+        deletions = self._deletions()
+        full_entries = max(0, deletions - 1) // DELETES_MAX
+        events_max = EXPIRY_EVENTS_MAX if self._is_watched() else UNWATCHED_EVENTS_MAX
+        last = Expire(watermark_ms, deletions - full_entries * DELETES_MAX, events_max)
         self._proposed_at = self._clock.seconds()
-        self._turns.pending.add(entry, None)
-        self._replica.propose(entry, partial(self._on_result, entry))
+        self._if_idle = self._machine.last_applied + full_entries + 1, self.reads
+        self._turns.pending.add(last, None)
+        for _ in range(full_entries):
+            self._replica.propose(Expire(watermark_ms, DELETES_MAX, events_max), lambda result: None)
+        self._replica.propose(last, partial(self._on_result, last))
 
     def _on_result(self, entry: Expire, result: object) -> None:
-        """Continue after an entry was applied or rejected. The state shows what is left to do in either case."""
+        """Continue after a round was applied or rejected. The state shows what is left to do in either case."""
         self._is_busy = False
-        self._index, self._keys = self._machine.last_applied, self._machine.expiring_keys
+        if not self._machine.expiry.has_hidden:
+            self._keys_target = None
         self.wake()
         self._turns.pending.remove(entry)

@@ -266,6 +266,8 @@ class ServerProtocol(WritingProtocol):
     def _page_of(self, pairs: Pairs, request: PageRange, owned: KeyRange) -> tuple[list[codec.Pair], bytes | None]:
         """Return the result of `read_page`. Raises Blocked if a prepared transaction will write a key in the page."""
         page, rest = read_page(pairs, request, owned, self._service.scan_page_pairs)
+        if not page and rest not in (None, owned.start, owned.end):  # the page consists of hidden or deleted keys
+            self._service.expirer.hurry()
         if (prepared := self._service.lock_waits.prepared).transactions:
             if request.reverse:
                 check_free(prepared, (request.start if rest is None else rest, request.before))
@@ -331,6 +333,7 @@ class ServerProtocol(WritingProtocol):
             self.announce_new_map()
         if not tag:
             return  # The client wants no response. Without responses, no backpressure would limit its reads.
+        self._service.expirer.reads += 1
         self._quota.begin(size_bytes, calls)
         try:
             read = _Read(tag, key, encode, size_bytes, times, self._seconds(), calls)

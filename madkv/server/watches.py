@@ -7,24 +7,18 @@ at the watch's position, even if the position came from another replica.
 A watch waits only on a leader that has applied the entry at its position. On a timeout, the response needs no read: it
 carries the position of the last applied entry, and applied entries are committed. An isolated leader steps down, which
 wakes all watches.
-
-An expired key is hidden first, and enters the history only when it is deleted. A watcher may learn of it late, but a
-scan that validates its pages must not. The position of a read therefore includes an expiry watermark, and the response
-to such a position also reports the keys that were hidden since then as deleted.
 """
 
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterable
-from contextlib import closing
 from hashlib import blake2b
-from itertools import islice
-from typing import Any, TypeVar
+from math import inf
+from typing import TypeVar
 
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 from madkv.errors import Busy
-from madkv.levels import EXPIRY_LEVEL
 from madkv.limits import CALLS_PER_CONNECTION_MAX, CHANGES_RESPONSE_BYTES_MAX, SCAN_PAGE_BYTES, WATCHES_MAX
 from madkv.ranges import Ownership
 from madkv.replica.replica import Replica
@@ -42,10 +36,8 @@ Name = TypeVar("Name")
 
 MARK_BYTES = 8
 INDEX_BYTES = 8
-POSITION_BYTES = MARK_BYTES + INDEX_BYTES
-WATERMARK_BYTES = 8
-HIDDEN_KEYS_MAX = 2048
-"""The maximum number of hidden keys examined for one response. They fit into it alongside a page of changes."""
+IN_USE_SECONDS = 30.0
+"""How long the history counts as in use after a response with a position. A watch is answered more often."""
 JITTER_STEPS = 16
 """The number of distinct timeouts over which simultaneous watches are spread. They range from 3/4 of the requested time
 to all of it.
@@ -147,6 +139,7 @@ class Watches:
         self._names = b""
         self._marked: Ownership | None = None  # the ownership from which `_mark` was computed
         self._mark = b""
+        self._used_at = -inf
         self._waits = Waits()
         self._started = 0
         self._ready: deque[Waiting] = deque()  # to be answered in upcoming reactor iterations
@@ -169,6 +162,10 @@ class Watches:
     def counted(self) -> dict[str, int]:
         """Return the counters for Status."""
         return {"watches": self.waiting, "changes": 0 if self._machine is None else self._machine.history.count}
+
+    def is_in_use(self) -> bool:
+        """Return whether a watcher, scan or backup is likely to ask for changes."""
+        return self._clock.seconds() < self._used_at + IN_USE_SECONDS
 
     # --- Waiting ------------------------------------------------------------------------------------------------------
 
@@ -270,7 +267,7 @@ class Watches:
         assert request.after is not None
         return codec.answer(tag, blob(b"changes", b"") + field(b"position", request.after))
 
-    def answer(self, request: WatchRange, tag: bytes, pairs: Any) -> bytes:
+    def answer(self, request: WatchRange, tag: bytes, pairs: object) -> bytes:
         """Encode the response to a watch. Call this only once its `first_key` can be read linearizably."""
         replica, machine = self._replica, self._machine
         assert replica is not None and machine is not None
@@ -284,55 +281,24 @@ class Watches:
             check_free(machine.prepared, *([(request.start, request.before)] if keys is None else map(key_range, keys)))
         entries, scanned = changes.after(index, request.start, request.before, SCAN_PAGE_BYTES)
         position = self._position(machine.last_applied if scanned is None else scanned)
-        data, has_more = encode_changes(entries), scanned is not None
-        if not request.seconds and (watermark := (request.after or b"")[POSITION_BYTES:]):
-            has_more = has_more or (machine.expiry.has_hidden and len(data) > SCAN_PAGE_BYTES)
-            if not has_more:
-                after_ms = int.from_bytes(watermark)
-                deleted, until_ms, has_more = self._hidden_after(after_ms, request, pairs)
-                if has_more and until_ms <= after_ms:  # too many keys have the same deadline
-                    return self._answer_fresh(tag)
-                if deleted:
-                    entries.append((machine.last_applied, deleted))
-                    data += encode_changes(entries[-1:])
-                watermark = until_ms.to_bytes(WATERMARK_BYTES)
-            position += watermark
+        data = encode_changes(entries)
         fields = blob(b"changes", data) + field(b"position", position)
         if request.wants_ttls:
             deadlines = [machine.deadline_of(key) for _, changed in entries for key, _ in changed]
             if len(data) + 8 * len(deadlines) > CHANGES_RESPONSE_BYTES_MAX:
                 return self._answer_fresh(tag)
             fields += ttls_field(deadlines, replica.now_ms())
-        return codec.answer(tag, fields + field(b"more", b"True") if has_more else fields)
+        return codec.answer(tag, fields if scanned is None else fields + field(b"more", b"True"))
 
     def _answer_fresh(self, tag: bytes) -> bytes:
-        assert self._machine is not None
-        fields = blob(b"changes", b"") + field(b"position", self._position(self._machine.last_applied))
+        fields = blob(b"changes", b"") + field(b"position", self.position)
         return codec.answer(tag, fields + field(b"fresh", b"True"))
-
-    def _hidden_after(self, after_ms: int, request: WatchRange, pairs: Any) -> tuple[list[Change], int, bool]:
-        """Return deletions for the range's hidden keys with a deadline after `after_ms`, the watermark up to which they
-        are complete, and whether more may follow.
-        """
-        assert self._machine is not None
-        expiry = self._machine.expiry
-        rows: list[tuple[int, bytes]] = []
-        if expiry.has_hidden:
-            with closing(expiry.upcoming(expiry.watermark_ms, after_ms)) as hidden:
-                rows = list(islice(hidden, HIDDEN_KEYS_MAX))
-        has_more = len(rows) == HIDDEN_KEYS_MAX
-        until_ms = min(expiry.lowest_watermark_ms, rows[-1][0] - 1 if has_more else expiry.watermark_ms)
-        return [(key, None) for _, key in rows if key in request and not pairs.exists(key)], until_ms, has_more
 
     @property
     def position(self) -> bytes:
-        """Return the position of a read of the current pairs."""
-        machine = self._machine
-        assert machine is not None
-        position = self._position(machine.last_applied)
-        if machine.level < EXPIRY_LEVEL:  # the next leader may be an older version
-            return position
-        return position + machine.expiry.lowest_watermark_ms.to_bytes(WATERMARK_BYTES)
+        """Return the position after the last applied entry."""
+        assert self._machine is not None
+        return self._position(self._machine.last_applied)
 
     def _position(self, index: int) -> bytes:
         """Return the position after an entry.
@@ -340,6 +306,7 @@ class Watches:
         Its mark identifies the log and the group's ranges. If either changes, clients start over.
         """
         assert self._machine is not None
+        self._used_at = self._clock.seconds()
         owned = self._machine.ownership
         if owned is not self._marked:
             names = b"%b\0%b" % (self._names, repr(owned.ranges).encode())
@@ -348,7 +315,7 @@ class Watches:
 
     def _index_of(self, position: bytes | None) -> int | None:
         """Return the log index in a position; None if the position belongs to another log."""
-        if position is None or len(position) not in (POSITION_BYTES, POSITION_BYTES + WATERMARK_BYTES):
+        if position is None or len(position) != MARK_BYTES + INDEX_BYTES:
             return None
-        index = int.from_bytes(position[MARK_BYTES:POSITION_BYTES])
-        return index if position[:POSITION_BYTES] == self._position(index) else None
+        index = int.from_bytes(position[MARK_BYTES:])
+        return index if position == self._position(index) else None

@@ -4,7 +4,7 @@ This is part of the state machine, and must be deterministic. `madkv.wire.transa
 define each kind of write.
 """
 
-from collections.abc import Collection, Generator
+from collections.abc import Collection, Generator, Iterator
 from contextlib import closing
 from typing import NamedTuple
 
@@ -13,7 +13,7 @@ from madkv.levels import EXPIRY_LEVEL, STEPPED_EXPIRY_LEVEL, LeaseLimits, Prepar
 from madkv.ranges import EVERYTHING, KeyRange, Ownership
 from madkv.state.expiry import Expiry
 from madkv.state.leases import Leases
-from madkv.state.operations import Outcome
+from madkv.state.operations import Expire, Outcome
 from madkv.state.pairs import Pairs
 from madkv.state.prepared import CommitId, PreparedTransactions
 from madkv.wire.changes import Change as Changed
@@ -90,7 +90,7 @@ class Executor:
             if self._is_locked(key):
                 return Locked(LOCKED)
             if self.expiry.is_hidden(key):
-                self.expiry.replace(key, NO_TTL, entry.changed)
+                self.expiry.replace(key, NO_TTL)
             if kind == EXPIRE:
                 return self._expire(key, decode_number(value), entry)
             if kind == ADD:
@@ -167,9 +167,15 @@ class Executor:
         if self._read_bytes_left <= 0:
             return Busy(TOO_MUCH_READ)
         self._read_bytes_left -= checks.read_bytes
+        skipped: list[bytes] = []
         try:
-            conflict = self._conflict(checks)
+            conflict = self._conflict(checks, skipped)
         except _TooManyHidden:
+            del skipped[self._deletes_left :]
+            self._deletes_left -= len(skipped)
+            for key in skipped:  # sweeps go by deadline, and may reach these only after millions of others
+                self.expiry.replace(key, NO_TTL)
+            self.expiry.on_obstructed()
             return Busy("the transaction has scanned many expired keys, which are still being deleted")
         if conflict is not None:
             return encode_verdict(Verdict(conflict=conflict))
@@ -199,7 +205,7 @@ class Executor:
             if lease != KEPT:
                 leases.detach(key)
                 if ttl_ms or expiry.count:
-                    expiry.replace(key, entry.time_ms + ttl_ms if ttl_ms else NO_TTL, changed, watermark_ms)
+                    expiry.replace(key, entry.time_ms + ttl_ms if ttl_ms else NO_TTL, watermark_ms)
             if value is not None:
                 stored = encode_number(token) + value if is_stamped else value
                 self._pairs.put(key, stored)
@@ -218,12 +224,12 @@ class Executor:
         changed = {change.key for change in changes if change.key in leases.attached and not leases.has_ttl(change.key)}
         return self.level < 4 or new > len(changed)
 
-    def _conflict(self, checks: Checks) -> bytes | None:
+    def _conflict(self, checks: Checks, skipped: list[bytes]) -> bytes | None:
         """Validate the read set. Return the key of the first check that fails."""
         for check in checks:
             if check.is_range:
-                read = self._visible_in if self.expiry.has_hidden else self._stored_in
-                with closing(read(check)) as pairs:
+                read = self._visible_in(check, skipped) if self.expiry.has_hidden else self._stored_in(check)
+                with closing(read) as pairs:
                     holds = check.holds_for_pairs(pairs)
             elif check.is_deadline:
                 holds = check.holds_for_deadline(self.deadline_of(check.key))
@@ -241,8 +247,8 @@ class Executor:
     def _stored_in(self, check: Check) -> Generator[Pair, None, None]:
         return self._pairs.pairs(check.key, check.before or None)
 
-    def _visible_in(self, check: Check) -> Generator[Pair, None, None]:
-        """Yield the pairs of a range that are not hidden. Raises _TooManyHidden."""
+    def _visible_in(self, check: Check, skipped: list[bytes]) -> Generator[Pair, None, None]:
+        """Yield the visible pairs of a range, and add its hidden keys to `skipped`. Raises _TooManyHidden."""
         with closing(self._stored_in(check)) as pairs:
             for key, value in pairs:
                 if not self.expiry.is_hidden(key):
@@ -251,6 +257,7 @@ class Executor:
                 if self._hidden_bytes_left <= 0:
                     raise _TooManyHidden
                 self._hidden_bytes_left -= HIDDEN_KEY_BYTES + len(value)
+                skipped.append(key)
 
     # --- Counters -----------------------------------------------------------------------------------------------------
 
@@ -290,18 +297,21 @@ class Executor:
         return encode_verdict(Verdict())
 
     def _first_overdue(self, checks: Checks) -> bytes | None:
-        """Return the key of the first validated check that covers an overdue key.
+        """Return the first overdue key in a validated read set.
 
         Such a key vanishes when the earlier transaction that pins it is resolved, so no later one can lock it.
         """
+        lowest_ms = min(map(self.prepared.watermark_of, self.prepared.transactions), default=self.expiry.watermark_ms)
+        return next((key for key in self._due_after(lowest_ms, checks, []) if not self.expiry.is_hidden(key)), None)
+
+    def _due_after(self, after_ms: int, checks: Checks, changes: list[Change]) -> Iterator[bytes]:
+        """Yield the keys of a validated transaction with after_ms < deadline <= watermark."""
         expiry = self.expiry
-        if not expiry.count or expiry.lowest_watermark_ms == expiry.watermark_ms:
-            return None
-        for check in checks:
-            keys = [key for key, _ in self._stored_in(check)] if check.is_range else [check.key]
-            if any(expiry.is_due(key) and not expiry.is_hidden(key) for key in keys):
-                return check.key
-        return None
+        if expiry.count and after_ms < expiry.watermark_ms:
+            keys = [change.key for change in changes]
+            for check in checks:
+                keys += [key for key, _ in self._stored_in(check)] if check.is_range else [check.key]
+            yield from (k for k in dict.fromkeys(keys) if after_ms < expiry.stored_deadline(k) <= expiry.watermark_ms)
 
     def _commit(
         self, partitions: list[int], checks: Checks, changes: list[Change], entry: Entry, commit_id: CommitId
@@ -335,6 +345,8 @@ class Executor:
             changes = [Change(each.key, None) if self._lease_is_lost(each, entry) else each for each in txn.changes]
             self._apply_writes(changes, entry, watermark_ms)
         self.expiry.unpin(watermark_ms)
+        overdue = self._due_after(watermark_ms, txn.checks, txn.changes)
+        entry.changed.extend([(key, None) for key in overdue if self.expiry.is_hidden(key)])
 
     def after_resolution(self, entry: Entry) -> None:
         """Delete the keys of expired leases that were locked until now."""
@@ -364,14 +376,16 @@ class Executor:
             return NO_TTL
         return self.expiry.stored_deadline(key) or self.leases.deadline_of(key)
 
-    def sweep(self, watermark_ms: int, deletions: int, entry: Entry) -> None:
-        """Execute an `Expire`.
+    def sweep(self, expire: Expire, entry: Entry) -> bool:
+        """Execute an `Expire`. Return False if it has hidden too many keys to list them as changes.
 
         Timestamps are rounded down, so a deadline has certainly passed only in the millisecond after it.
         """
-        limits, watermark_ms = self._limits, min(watermark_ms, entry.time_ms - 1)
-        deletions = min(deletions, limits.pairs_deleted_max)
-        self.expiry.sweep(watermark_ms, deletions, limits.bytes_deleted_max, entry.changed)
+        limits, watermark_ms = self._limits, min(expire.watermark_ms, entry.time_ms - 1)
+        due = self.expiry.upcoming(watermark_ms, expire.events_max)
+        entry.changed.extend([(key, None) for key in self.prepared.unlocked(due or [])])
+        self.expiry.sweep(watermark_ms, min(expire.deletions, limits.pairs_deleted_max), limits.bytes_deleted_max)
+        return due is not None
 
     def _expire(self, key: bytes, ttl_ms: int, entry: Entry) -> Outcome:
         """Set the TTL of a key, or remove it with 0. Watchers see a write of the same value."""
@@ -382,7 +396,7 @@ class Executor:
             return InvalidArgument(f"the key {shown(key)} is attached to a lease, and expires only with that")
         if not ttl_ms:
             self.leases.detach(key)
-            self.expiry.replace(key, NO_TTL, entry.changed)
+            self.expiry.replace(key, NO_TTL)
         elif refusal := self._set_ttl(key, ttl_ms, entry):
             return refusal
         entry.changed.append((key, value))
@@ -403,7 +417,7 @@ class Executor:
             if refusal := self._refuse_ttls((key,)):
                 return refusal
             self.leases.detach(key)
-            self.expiry.replace(key, entry.time_ms + ttl_ms, entry.changed)
+            self.expiry.replace(key, entry.time_ms + ttl_ms)
             return None
         leases, keys_max = self.leases, self._limits.expiring_keys_max
         if leases.expiring - leases.has_ttl(key) >= keys_max:
@@ -421,6 +435,7 @@ class Executor:
         if sum(not (self.expiry.stored_deadline(key) or self.leases.has_ttl(key)) for key in keys) <= room:
             return None
         if self.expiry.has_hidden:
+            self.expiry.on_obstructed()
             return Busy("expired keys are still being deleted")
         return Rejected(
             f"a partition holds at most {keys_max:,} keys with a TTL, and this one is full: delete some, or use "
@@ -458,7 +473,7 @@ class Executor:
         for key in keys:
             self.leases.detach(key)
             if self.expiry.count:
-                self.expiry.replace(key, NO_TTL, entry.changed)
+                self.expiry.replace(key, NO_TTL)
             if self._pairs.delete(key):
                 entry.changed.append((key, None))
                 count += 1

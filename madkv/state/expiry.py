@@ -4,6 +4,8 @@ A key is *hidden* once the watermark has reached its deadline. It is then absent
 pair is deleted only by a later *sweep*. So any number of keys can expire in one entry. The watermark is separate from
 the group time, because the leader must be able to defer it for a turn (`madkv.server.txn.turns`).
 
+Watchers learn of an expiry from the entry that hides the key, so deleting a hidden key is not a change.
+
 A prepared transaction *pins* the keys under its locks that were visible at its PREPARE. Such a key is *overdue* once
 the watermark has reached its deadline, and stays visible until the transaction is resolved.
 
@@ -13,14 +15,14 @@ two indexes are never loaded into memory.
 """
 
 import struct
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from contextlib import closing
 from hashlib import blake2b
+from itertools import islice
 
 from madkv.state.pairs import Pairs
 from madkv.state.prepared import PreparedTransactions
 from madkv.storage.records import EXPIRY_KEY, INDEX_START
-from madkv.wire.changes import Change
 from madkv.wire.ttls import NO_TTL
 
 _BY_DEADLINE, _END, _BY_KEY = INDEX_START, b"~e", b"~k"
@@ -51,6 +53,8 @@ class Expiry:
         """Whether any key may be hidden. While this is false, readers can skip this class."""
         self.on_earlier: Callable[[], None] = _nothing
         """Called in the middle of an entry when `next_deadline_ms` decreases, and after a snapshot."""
+        self.on_obstructed: Callable[[], None] = _nothing
+        """Called in the middle of an entry when a write must be retried because hidden keys await deletion."""
         self._stored = INITIAL
 
     # --- Reading ------------------------------------------------------------------------------------------------------
@@ -63,28 +67,16 @@ class Expiry:
         """Return whether a key has expired, and awaits its deletion."""
         return self.has_hidden and is_expired(key, self.stored_deadline(key), self.watermark_ms, self._prepared)
 
-    def is_due(self, key: bytes) -> bool:
-        """Return whether a key is hidden or overdue."""
-        return NO_TTL < self.stored_deadline(key) <= self.watermark_ms
-
-    @property
-    def lowest_watermark_ms(self) -> int:
-        """The time up to which no key is overdue: every key with such a deadline is hidden or deleted."""
-        return min(map(self._prepared.watermark_of, self._prepared.transactions), default=self.watermark_ms)
-
-    def upcoming(self, until_ms: int, after_ms: int) -> Generator[tuple[int, bytes], None, None]:
-        """Yield the deadlines and keys with after_ms < deadline <= until_ms, in the order in which sweeps visit them.
-
-        Overdue keys may be missing. Nothing may be applied until the generator is closed.
-        """
-        start = max(self._cursor, _after(after_ms))
+    def upcoming(self, until_ms: int, keys_max: int) -> list[bytes] | None:
+        """Return the keys with watermark < deadline <= until_ms, or None if there are more than `keys_max`."""
+        start = max(self._cursor, _after(self.watermark_ms))
         with closing(self._index.pairs(start, max(start, _after(until_ms)))) as rows:
-            for row_key, row in rows:
-                yield _deadline_of(row_key), row or row_key[_NAME_AT:]
+            keys = [row or row_key[_NAME_AT:] for row_key, row in islice(rows, keys_max + 1)]
+        return keys if len(keys) <= keys_max else None
 
     # --- Modifying ----------------------------------------------------------------------------------------------------
 
-    def replace(self, key: bytes, deadline: int, changed: list[Change], watermark_ms: int | None = None) -> None:
+    def replace(self, key: bytes, deadline: int, watermark_ms: int | None = None) -> None:
         """Set the deadline of a key that is about to be written, or remove it with NO_TTL.
 
         If the key is hidden, delete its pair first. A prepared transaction passes the watermark of its PREPARE; no
@@ -95,8 +87,8 @@ class Expiry:
         if old:
             index.delete(_BY_DEADLINE + old.to_bytes(8) + name)
             self.count -= 1
-            if old <= (self.watermark_ms if watermark_ms is None else watermark_ms) and self._pairs.delete(key):
-                changed.append((key, None))
+            if old <= (self.watermark_ms if watermark_ms is None else watermark_ms):
+                self._pairs.delete(key)
         if deadline:
             row_key = _BY_DEADLINE + deadline.to_bytes(8) + name
             index.put(row_key, b"" if name is key else key)
@@ -108,7 +100,7 @@ class Expiry:
             if not self.count:
                 self._seek(_END)
 
-    def sweep(self, watermark_ms: int, keys_max: int, bytes_max: int, changed: list[Change]) -> None:
+    def sweep(self, watermark_ms: int, keys_max: int, bytes_max: int) -> None:
         """Raise the watermark, and delete hidden keys in deadline order until either limit is reached.
 
         Overdue keys count towards `keys_max`, and are not visited again until `unpin`.
@@ -128,7 +120,6 @@ class Expiry:
             self._index.delete(row_key)
             self._index.delete(_BY_KEY + row_key[_NAME_AT:])
             self._pairs.delete(key)
-            changed.append((key, None))
         self.count -= len(hidden)
         self._seek(cursor)
 

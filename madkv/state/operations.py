@@ -11,7 +11,7 @@ import attrs
 from madkv.addresses import Address, parse_address, show_address
 from madkv.errors import InvalidArgument, MadKVError
 from madkv.levels import ENTRY_VERSION, EXPIRY_LEVEL, LEASE_LIMITS, RAISE_KIND, decode_raise
-from madkv.limits import CLIENT_ID_BYTES
+from madkv.limits import CLIENT_ID_BYTES, EXPIRY_EVENTS_MAX
 from madkv.partitions import MANAGERS
 from madkv.raft.configuration import DISK_ID_BYTES, Configuration
 from madkv.ranges import Ownership
@@ -172,11 +172,13 @@ class Tick:
 class Expire:
     """Raise the expiry watermark, and delete up to `deletions` hidden keys (`madkv.state.expiry`).
 
-    The watermark stays below the group time, and `LeaseLimits` caps the deletions.
+    The watermark stays below the group time, and `LeaseLimits` caps the deletions. If the entry hides more than
+    `events_max` keys, it clears the watch history instead of listing them.
     """
 
     watermark_ms: int
     deletions: int = LEASE_LIMITS.pairs_deleted_max
+    events_max: int = EXPIRY_EVENTS_MAX
 
 
 @attrs.frozen
@@ -240,7 +242,7 @@ _FIXED: dict[type[Operation], tuple[int, struct.Struct]] = {
     Remove: (30, struct.Struct(f">{DISK_ID_BYTES}s")),
     Dismiss: (31, struct.Struct(">HH")),
     GoAlone: (32, struct.Struct(f">H{DISK_ID_BYTES}s")),
-    Expire: (33, struct.Struct(">QH")),
+    Expire: (33, struct.Struct(">QHH")),
 }
 """Fixed-size operations: their kind in the encoding, and the layout of their attributes."""
 _FIXED_BY_KIND = {kind: (operation, layout) for operation, (kind, layout) in _FIXED.items()}

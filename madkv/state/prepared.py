@@ -8,6 +8,7 @@ Rows. Prepared transaction: `p`, id -> the value of its PREPARE; `w`, id -> the 
 that is 0. Commit record: `d`, session, sequence -> participants.
 """
 
+from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from sortedcontainers import SortedDict
@@ -130,6 +131,15 @@ class PreparedTransactions:
             holders.append(self._writers[key])
         return any(self.watermark_of(each) < deadline for each in holders)
 
+    def unlocked(self, keys: list[bytes]) -> list[bytes]:
+        """Return those of the keys that no transaction locks, in any order. Unlike `holder_of`, this suits many."""
+        if not self.transactions:
+            return keys
+        keys = sorted(key for key in keys if key not in self._writers and key not in self._readers)
+        for start, before, _ in self._ranges:
+            del keys[bisect_left(keys, start) : bisect_left(keys, before) if before else None]
+        return keys
+
     def copy_before(self, watermark_ms: int) -> "PreparedTransactions":
         """Return a copy whose `pins` stays as it is now, for deadlines up to this watermark."""
         copy = PreparedTransactions(self.limits)
@@ -210,6 +220,8 @@ class PreparedTransactions:
         size_bytes = 0
         for step in steps:
             own_bytes = self._sizes.get(step[1], 0)
+            if step[1] in self._watermarks:  # its resolution may search what it has read for overdue keys
+                own_bytes += self.transactions[step[1]].checks.read_bytes
             if batch and size_bytes + own_bytes > ENTRY_BYTES_MAX:
                 yield tuple(batch)
                 batch, size_bytes = [], 0

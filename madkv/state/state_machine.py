@@ -136,7 +136,8 @@ class StateMachine:
         if isinstance(operation, Tick):
             return None
         if isinstance(operation, Expire):
-            self._executor.sweep(operation.watermark_ms, operation.deletions, self._entry)
+            if not self._executor.sweep(operation, self._entry):
+                self.history.clear(index)
             return None
         if isinstance(operation, Settle):
             answers = bytes([self._settle(*step) for step in operation.steps])
@@ -322,7 +323,7 @@ class StateMachine:
             if attached and kind <= DELETE:
                 leases.detach(key)
             if expiry.count and kind <= DELETE:
-                expiry.replace(key, NO_TTL, changed)
+                expiry.replace(key, NO_TTL)
             outcome: Outcome
             if kind == PUT:
                 outcome = pairs.exists(key)

@@ -11,9 +11,9 @@ from madkv.state.expiry import deadline_in, is_expired
 from madkv.wire.transactions import Pair
 from madkv.wire.ttls import LEASED
 
-EXAMINED_BYTES = 256
-"""A walk yields a hidden key once more for each so many bytes of its value. Pages limit the keys that they examine, and
-thereby also the bytes that they read in vain.
+HIDDEN_STEPS, EXAMINED_BYTES = 4, 256
+"""A walk yields a hidden key so many times, and once more for each so many bytes of its value. Pages limit the keys
+that they examine, and thereby also the index lookups and the bytes that they read in vain.
 """
 Walked = tuple[bytes, bytes | None]
 
@@ -107,6 +107,6 @@ class BackupView(_View):
 def _masked(walk: Iterable[Walked], is_hidden: Callable[[bytes], bool]) -> Iterator[Walked]:
     for key, value in walk:
         if value is not None and is_hidden(key):
-            yield from repeat((key, None), 1 + len(value) // EXAMINED_BYTES)
+            yield from repeat((key, None), HIDDEN_STEPS + len(value) // EXAMINED_BYTES)
         else:
             yield key, value

@@ -14,7 +14,7 @@ class WatchHistory:
         self.horizon = horizon
         """The log index after which the history is complete."""
         self.added: Callable[[list[Change] | None], None] = _ignore
-        """Called with each entry's changes, or with None after a snapshot or a change of ownership."""
+        """Called with each entry's changes, or with None after `clear` or a change of ownership."""
         # Parallel lists, oldest first. Items before `_first` are already evicted, and are deleted in bulk.
         self._indexes: list[int] = []
         self._changed: list[list[Change]] = []
@@ -47,7 +47,7 @@ class WatchHistory:
         self.added(changed)
 
     def clear(self, horizon: int) -> None:
-        """Drop the history, because the pairs now come from a snapshot that covers the log up to `horizon`."""
+        """Drop the history, because the changes up to `horizon` come from a snapshot, or are too many to list."""
         self._forget_all(horizon)
         self.added(None)
 

@@ -5,19 +5,23 @@ from typing import Any
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
-from madkv.levels import LATEST
-from madkv.limits import EXPIRY_SECONDS_MAX, SCAN_PAGE_BYTES, TURN_SECONDS_MAX, VALUE_BYTES_MAX
+from madkv.errors import Busy
+from madkv.levels import LATEST, LeaseLimits
+from madkv.limits import EXPIRY_SECONDS_MAX, RETRY_SECONDS_MAX, SCAN_PAGE_BYTES, TURN_SECONDS_MAX, VALUE_BYTES_MAX
 from madkv.ranges import KeyRange, Ownership
 from madkv.replica.group_level import GroupLevel
-from madkv.server import watches
-from madkv.server.expirer import DELETES_MAX, DELETES_MIN, INTERVAL_SECONDS
+from madkv.replica.interfaces import Tuning
+from madkv.server import expirer, watches
+from madkv.server.expirer import DELETES_MAX, DELETES_MIN, HURRY_SECONDS, INTERVAL_SECONDS, QUIET_SECONDS
 from madkv.server.service import ServerFactory
 from madkv.state.operations import Own, RaiseLevel
+from madkv.state.state_machine import StateMachine
 from madkv.storage.memory import MemoryStore
 from madkv.wire import codec
 from madkv.wire.boxes import Box, field
 from madkv.wire.changes import WatchRange, decode_changes
 from madkv.wire.transactions import (
+    KEPT,
     Change,
     Checks,
     decode_number,
@@ -39,10 +43,11 @@ STEP_SECONDS = 1 / 256
 
 class OnServer(SynchronousTestCase):
     level = LATEST
+    limits = LeaseLimits()
 
     def setUp(self) -> None:
         self.clock: Any = Clock()
-        alone = Alone(self.clock)
+        alone = Alone(self.clock, lambda pairs: StateMachine(pairs, lease_limits=self.limits))
         self.machine, self.replica = alone.machine, alone.replica
         for operation in (RaiseLevel(self.level), Own(Ownership(1, (KeyRange(b"", None),)))):
             self.replica.propose(operation, lambda outcome: None)
@@ -169,7 +174,7 @@ class BelowLevel5Test(OnServer):
         self.assertEqual([outcomes[1], self.get(b"a"), self.get(b"b")], [False, None, b"2"])
 
 
-class ExpiryTest(OnServer):
+class WithExpiringKeys(OnServer):
     def fill(self, prefix: bytes, ttls_ms: Any) -> list[bytes]:
         changes = [Change(b"%b%05d" % (prefix, at), b"", ttl_ms=ttl_ms) for at, ttl_ms in enumerate(ttls_ms)]
         self.assertTrue(self.transact(Checks(), *changes))
@@ -189,11 +194,80 @@ class ExpiryTest(OnServer):
             if b"more" not in answer:
                 return None if b"fresh" in answer else keys, position
 
-    def take_turn(self, prefix: bytes) -> None:
-        request = read_request(codec.TURN_VERSION, [prefix], 1, {(prefix, prefix + b"~"): False})
+    def take_turn(self, prefix: bytes, number: int = 1) -> None:
+        request = read_request(codec.TURN_VERSION, [prefix], number, {(prefix, prefix + b"~"): False})
         assert request is not None
         self.assertIn(b"outcomes", self.one.call(*request))
 
+    def lock(self, key: bytes, value: bytes | None) -> bytes:
+        """Prepare a transaction that reads a key. Return the steps that abort it."""
+        checks, transaction = Checks(), TransactionId(7, 1, 1)
+        checks.value_check(key, value)
+        self.one.write((PREPARE, key, encode_prepare(PreparedTransaction(transaction, 1, checks, []))))
+        return encode_steps([(RESOLVE_ABORT, transaction)])
+
+    def deleted_in_a_round(self) -> int:
+        before, index = self.machine.expiring_keys, self.replica.last_applied
+        while self.replica.last_applied == index:
+            self.wait(STEP_SECONDS)
+        return int(before - self.machine.expiring_keys)
+
+
+class DeletionTest(WithExpiringKeys):
+    limits = LeaseLimits(indexed_keys_max=9000, bytes_read_max=SCAN_PAGE_BYTES)
+
+    def hide(self, count: int) -> list[bytes]:
+        keys = self.fill(b"a", [1] * count)
+        self.assertEqual(self.deleted_in_a_round(), DELETES_MIN)
+        return keys
+
+    def test_all_keys_are_hidden_at_once_and_only_an_idle_leader_deletes_them_quickly(self) -> None:
+        keys = self.hide(2500)
+        self.assertEqual((self.scan(b"a")[0], self.get(keys[-1])), ([], None))
+        self.assertEqual(self.call(codec.TIME_LEFT, key=keys[-1])[b"found"], b"False")
+        for command in [codec.GET] * 10 + [codec.PUT] * 10:
+            self.call(command, key=b"z", value=b"")
+            self.assertEqual(self.deleted_in_a_round(), DELETES_MIN)
+        self.assertEqual(self.deleted_in_a_round(), DELETES_MIN)
+        self.wait(QUIET_SECONDS + 3 * INTERVAL_SECONDS)
+        self.assertEqual(self.machine.expiring_keys, 0)
+
+    def test_deletion_keeps_up_with_large_transactions(self) -> None:
+        left = len(self.hide(100))
+        for number in range(3):
+            self.fill(b"%d" % number, [1] * 2500)
+            self.deleted_in_a_round()
+            self.assertLess(self.machine.expiring_keys, left)
+
+    def test_a_refused_transaction_speeds_up_deletion_for_a_while(self) -> None:
+        self.patch(expirer, "HURRY_SECONDS", INTERVAL_SECONDS + 2 * STEP_SECONDS)
+        self.hide(2500)
+        checks = Checks()
+        checks.range_check(b"a", b"b", [])
+        self.assertIsInstance(self.one.write((TRANSACT, b"a", encode_transaction(checks, [])))[0], Busy)
+        self.assertEqual([self.deleted_in_a_round() for _ in range(2)], [DELETES_MAX, DELETES_MIN])
+        self.assertGreater(HURRY_SECONDS, RETRY_SECONDS_MAX)
+
+    def test_a_write_at_the_limit_speeds_up_deletion(self) -> None:
+        self.hide(9000)
+        changes = [Change(b"%d" % number, b"", ttl_ms=1000) for number in range(100)]
+        self.assertIsInstance(self.one.write((TRANSACT, b"0", encode_transaction(Checks(), changes)))[0], Busy)
+        self.assertEqual(self.deleted_in_a_round(), DELETES_MAX)
+
+    def test_a_page_of_hidden_keys_speeds_up_deletion(self) -> None:
+        self.hide(4200)
+        self.assertEqual(self.scan(b"a")[0], [])
+        self.assertEqual(self.deleted_in_a_round(), DELETES_MAX)
+
+    def test_expiry_continues_while_the_leader_refuses_writes(self) -> None:
+        (key,) = self.fill(b"a", [1])
+        self.patch(self.replica, "_tuning", Tuning(uncommitted_bytes_max=0))
+        self.assert_refused(self.call(codec.PUT, key=b"z", value=b""), b"BUSY", "too many writes")
+        self.wait(STEP_SECONDS)
+        self.assertIsNone(self.get(key))
+
+
+class ExpiryTest(WithExpiringKeys):
     def test_a_key_disappears_on_time(self) -> None:
         self.fill(b"late", [9000])
         (key,) = self.fill(b"a", [500])
@@ -212,35 +286,35 @@ class ExpiryTest(OnServer):
         self.wait(1)
         self.assertEqual(self.replica.last_applied, index)
 
-    def test_all_keys_are_hidden_at_once_and_a_busy_leader_deletes_them_slowly(self) -> None:
-        keys = self.fill(b"a", [1] * 2500)
-        self.wait(STEP_SECONDS)
-        left = self.machine.expiring_keys
-        self.assertEqual((left, self.scan(b"a")[0], self.get(keys[-1])), (2500 - DELETES_MAX, [], None))
-        self.assertEqual(self.call(codec.TIME_LEFT, key=keys[-1])[b"found"], b"False")
-        self.fill(b"b", [9000] * 10)
-        self.wait(INTERVAL_SECONDS + STEP_SECONDS)
-        self.assertEqual(self.machine.expiring_keys, left - DELETES_MIN)
-        self.wait(INTERVAL_SECONDS + STEP_SECONDS)
-        self.assertEqual(self.machine.expiring_keys, left - DELETES_MIN - DELETES_MAX)
-
-    def test_a_scan_learns_of_hidden_keys_before_they_are_deleted(self) -> None:
-        self.patch(watches, "HIDDEN_KEYS_MAX", 300)
-        self.fill(b"a", [1] * DELETES_MAX)
+    def test_a_scan_learns_of_hidden_keys_once_and_despite_a_stalled_transaction(self) -> None:
+        self.lock(b"z", None)
+        self.fill(b"a", [1] * 3200)
         keys = self.fill(b"b", [1, 2] * 200)
         pairs, position = self.scan(b"b")
         self.wait(STEP_SECONDS)
-        self.assertEqual((len(pairs), self.machine.expiring_keys), (400, 400))
+        self.assertEqual((len(pairs), self.machine.expiring_keys), (400, 3600 - DELETES_MIN))
         changed, position = self.changed(b"b", position)
         self.assertEqual((changed, self.changed(b"b", position)[0]), ({*keys}, set()))
+        self.wait(0.5)
+        self.assertEqual((self.machine.expiring_keys, self.changed(b"b", position)[0]), (0, set()))
 
     def test_a_scan_restarts_if_too_many_keys_were_hidden_at_once(self) -> None:
-        self.patch(watches, "HIDDEN_KEYS_MAX", 100)
-        self.fill(b"a", [1] * (DELETES_MAX + 200))
+        self.patch(expirer, "EXPIRY_EVENTS_MAX", 100)
+        self.fill(b"a", [1] * 101)
         _, position = self.scan(b"a")
         self.wait(STEP_SECONDS)
         self.assertIsNone(self.changed(b"a", position)[0])
         self.assertEqual(self.changed(b"a", self.scan(b"a")[1])[0], set())
+
+    def test_many_expired_keys_are_not_listed_while_nobody_watches(self) -> None:
+        self.patch(watches, "IN_USE_SECONDS", 0.1)
+        (few,) = self.fill(b"a", [200])
+        self.fill(b"b", [400] * (expirer.UNWATCHED_EVENTS_MAX + 1))
+        _, position = self.scan(b"a")
+        self.wait(0.25)
+        changed, position = self.changed(b"a", position)
+        self.wait(0.25)
+        self.assertEqual((changed, self.changed(b"a", position)[0]), ({few}, None))
 
     def test_a_transaction_commits_in_its_turn_while_its_keys_keep_expiring(self) -> None:
         self.fill(b"a", range(10, 1000, 10))
@@ -261,24 +335,62 @@ class ExpiryTest(OnServer):
         self.wait(STEP_SECONDS)
         self.assertIsNone(self.get(own))
 
-    def test_a_turn_defers_the_deletions_that_a_scan_would_take_for_changes(self) -> None:
+    def test_successive_turns_do_not_add_up_their_delays(self) -> None:
+        _, second = self.fill(b"a", [1, 50])
+        self.take_turn(b"a")
+        self.wait(0.2)
+        self.assertTrue(self.transact(Checks(), Change(b"z", b""), turn=1))
+        self.assertIsNone(self.get(second))
+
+    def test_a_deferred_round_spares_the_keys_of_a_later_turn(self) -> None:
+        (first,), (second,) = self.fill(b"a", [1]), self.fill(b"b", [50])
+        self.take_turn(b"a")
+        self.wait(0.02)
+        self.take_turn(b"b", 2)
+        self.wait(0.1)
+        self.assertTrue(self.transact(Checks(), Change(b"z", b""), turn=1))
+        self.assertEqual((self.get(first), self.get(second)), (None, b""))
+
+    def test_a_mass_expiry_waits_only_for_a_turn_on_its_keys(self) -> None:
+        for turn_ttl_ms, left in ((9000, None), (1, b"")):
+            keys = self.fill(b"a", [1] * (expirer.EXAMINED_MAX + 1))
+            self.fill(b"b", [turn_ttl_ms])
+            self.take_turn(b"b")
+            self.wait(2 * INTERVAL_SECONDS)
+            self.assertEqual(self.get(keys[-1]), left)
+            self.assertTrue(self.transact(Checks(), Change(b"z", b""), turn=1))
+
+    def test_a_turn_on_hidden_keys_delays_nothing(self) -> None:
         self.fill(b"a", [1] * (DELETES_MAX + 10))
+        (key,) = self.fill(b"b", [50])
         self.wait(STEP_SECONDS)
         self.take_turn(b"a")
-        _, position = self.scan(b"a")
-        self.two.write((PUT, b"z", b""))
-        self.wait(0.2)
-        self.assertEqual(self.changed(b"a", position)[0], set())
+        self.wait(0.1)
+        self.assertIsNone(self.get(key))
+
+    def test_a_counter_expires_on_time_while_50_transactions_take_turns_on_it(self) -> None:
+        (key,) = self.fill(b"a", [500])
+        turns, callers = self.factory.turn_queue, [Caller(self.factory, 2 + number) for number in range(50)]
+        for caller in callers:
+            caller.take_turn(key)
+        increment = TRANSACT, key, encode_transaction(Checks(), [Change(key, b"1", KEPT)])
+        while self.get(key) is not None:
+            self.assertLess(self.clock.seconds(), 0.5 + INTERVAL_SECONDS)
+            self.wait(STEP_SECONDS)
+            if any(turn.may_try and not turn.is_over for turn in turns.turns.values()):
+                callers.append(callers.pop(0))
+                callers[-1].answers()
+                callers[-1].write(increment, turn=1)
+                callers[-1].take_turn(key)
+        self.assertGreaterEqual(len(turns.turns), 50)
 
     def test_a_scan_learns_of_a_locked_key_that_is_hidden_by_the_resolution(self) -> None:
         (key,) = self.fill(b"a", [10])
-        checks, transaction = Checks(), TransactionId(7, 1, 1)
-        checks.value_check(key, b"")
-        self.one.write((PREPARE, key, encode_prepare(PreparedTransaction(transaction, 1, checks, []))))
+        abort = self.lock(key, b"")
         self.wait(0.1)
         pairs, position = self.scan(b"a")
         self.assertEqual((pairs, self.changed(b"a", position)[0]), ([(key, b"")], set()))
-        self.call(codec.SETTLE, steps=encode_steps([(RESOLVE_ABORT, transaction)]))
+        self.call(codec.SETTLE, steps=abort)
         self.assertEqual(self.changed(b"a", position)[0], {key})
 
     def test_a_scan_and_its_changes_have_ttls(self) -> None:

@@ -85,14 +85,14 @@ def test_overdue_keys_do_not_hold_up_the_deletion_of_others() -> None:
 
 
 @pytest.mark.parametrize(("count", "value"), [(4097, b""), (17, bytes(MIB))], ids=["many", "long"])
-def test_a_transaction_waits_rather_than_skip_too_many_hidden_keys(count: int, value: bytes) -> None:
+def test_a_transaction_is_retried_rather_than_skip_too_many_hidden_keys(count: int, value: bytes) -> None:
     group = Machine()
     fill(group, count, value=value)
     hide_all(group)
     checks = Checks()
     checks.range_check(b"k", b"l", [])
     assert isinstance(group.apply(entry(TRANSACT, b"k", encode_transaction(checks, []))), Busy)
-    group.apply(Expire(0, 1))
+    assert count - 1000 <= len(group.store) < count, "each attempt deletes some"
     assert group.transact(checks).is_done
 
 
@@ -103,14 +103,27 @@ def test_a_page_reads_few_long_hidden_values() -> None:
     assert next_page(group.machine.visible.walk()) == ([], b"k00003")
 
 
-def test_a_write_over_a_hidden_key_reports_its_expiry() -> None:
+def test_watchers_see_an_expiry_once_and_when_the_key_is_hidden() -> None:
     group = Machine()
-    group.apply(put_for(b"k"))
-    hide_all(group)
+    fill(group, 2)
     changes: list[Any] = []
     group.machine.history.added = changes.extend
-    assert group.apply(put_for(b"k", value=b"new")) is False
-    assert changes == [(b"k", None), (b"k", b"new")]
+    hide_all(group)
+    assert changes == [(b"k00000", None), (b"k00001", None)]
+    assert group.apply(put_for(b"k00000", value=b"new")) is False
+    group.pass_ms(1)
+    assert (len(group.store), changes[2:]) == (1, [(b"k00000", b"new")])
+
+
+def test_resolutions_that_search_large_ranges_for_overdue_keys_get_separate_entries() -> None:
+    group = Machine()
+    hide_all(group)
+    fill(group, 1, value=bytes(MIB))
+    checks, steps = Checks(), [(RESOLVE_COMMIT, TransactionId(7, 1, number)) for number in (1, 2)]
+    checks.range_check(b"k", b"l", group.pairs().items())
+    for _, transaction in steps:
+        group.apply(entry(PREPARE, b"k", encode_prepare(PreparedTransaction(transaction, 1, checks, []))))
+    assert len(list(group.machine.prepared.divided(steps))) == 2
 
 
 def test_an_overdue_key_that_its_transaction_renews_never_expires() -> None:

@@ -266,10 +266,10 @@ class Run:
                 assert visible.exists(key) == (key in self.items)
             coming = sorted((at, key) for key, (_, at) in self.items.items() if key not in self.stepped)
             coming = [(at, key) for at, key in coming if at > self.watermark_ms]
-            assert sorted(machine.expiry.upcoming(2**63, self.watermark_ms)) == coming
+            assert sorted((machine.deadline_of(key), key) for key in machine.expiry.upcoming(2**63, 99)) == coming
             assert not coming or machine.expiry.next_deadline_ms <= coming[0][0]
-        assert self.watched == dict(self.disk.pairs.pairs())
-        hidden = len(self.watched) - len(self.items)
+        assert self.watched == dict(expected)
+        hidden = len([*self.disk.pairs.pairs()]) - len(self.items)
         assert self.disk.machine.expiring_keys == hidden + sum(at > 0 for _, at in self.items.values())
 
 
@@ -286,7 +286,7 @@ def test_expiry_agrees_with_the_model(seed: int, tmp_path: Path) -> None:
             run.compare()
         run.close_views()
         run.apply(Expire(0))
-        assert not run.memory.expiry.has_hidden and run.watched.keys() == run.items.keys()
+        assert not run.memory.expiry.has_hidden and dict(run.memory.visible.pairs(b"", None)) == run.watched
         run.disk.flush()
     finally:
         run.disk.store.close()

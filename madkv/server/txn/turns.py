@@ -14,7 +14,7 @@ other groups. The client releases them all after the COMMIT. Meanwhile, conflict
 transactions fail: if they waited, they would keep their keys in other groups locked.
 """
 
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Collection, Hashable
 from functools import partial
 from math import inf
 from typing import NamedTuple
@@ -308,6 +308,11 @@ class TurnQueue:
             self._notify(turn, False)
 
     # --- Writes -------------------------------------------------------------------------------------------------------
+
+    @property
+    def active_ranges(self) -> Collection[Range]:
+        """The keys and ranges to which writes are deferred."""
+        return self._active
 
     def blocking(self, footprint: Footprint, owner: Owner, began_before: float = inf) -> tuple[bytes, Turn] | None:
         """Return a key in a write's footprint and the active turn that it conflicts with; None if there is no conflict.
