@@ -10,7 +10,6 @@ from twisted.internet.defer import Deferred
 from twisted.internet.threads import deferToThread
 
 from madkv.client.blocking import BlockingClient
-from madkv.client.coordination.watches import START, BatchedChanges, Change
 from madkv.errors import Abandoned, InUse, InvalidArgument, TimedOut
 from madkv.state.operations import Expire
 from madkv.wire.transactions import encode_expiring
@@ -124,7 +123,7 @@ async def test_a_coroutine_that_waits_for_a_copy_is_not_garbage_collected() -> N
 
 
 @pytest_twisted.ensureDeferred
-async def test_a_copy_ignores_the_late_deletion_of_a_key_that_expired_before_it_started() -> None:
+async def test_a_copy_does_not_see_the_late_deletion_of_a_key_that_expired_before_it_started() -> None:
     async with Cluster(*THREE) as cluster, ClientOf("deferred", managers=cluster.managers_text) as store:
         group = cluster.groups[0]
         group.expirer.stop()
@@ -139,10 +138,3 @@ async def test_a_copy_ignores_the_late_deletion_of_a_key_that_expired_before_it_
             while not pairs:
                 pairs = await copy.newer_than(pairs)
             assert group.pairs.get(b"a") is None and pairs == {b"b": b"2"}
-
-
-def test_such_a_deletion_is_also_ignored_during_the_initial_load() -> None:
-    watched = BatchedChanges(None, None, b"")
-    watched.restart()
-    watched._add([[Change(b"b", b"2")], [Change(b"a", None)]])
-    assert list(watched.changes) == [[START, (b"b", b"2")]]

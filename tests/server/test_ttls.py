@@ -209,6 +209,7 @@ class WithExpiringKeys(OnServer):
     def deleted_in_a_round(self) -> int:
         before, index = self.machine.expiring_keys, self.replica.last_applied
         while self.replica.last_applied == index:
+            self.assertIsNotNone(self.machine.expiry.next_deadline_ms)
             self.wait(STEP_SECONDS)
         return int(before - self.machine.expiring_keys)
 

@@ -133,7 +133,7 @@ class _Follower(Watch[list[Change]]):
                     if key is None:
                         pairs.clear()
                     elif value is None:
-                        pairs.pop(key, None)  # it may have expired before the copy started
+                        del pairs[key]
                     else:
                         pairs[key] = value
             self._owner()._publish(self, pairs)

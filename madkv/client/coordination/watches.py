@@ -236,7 +236,7 @@ class BatchedChanges(WatchedRange[list[Change]]):
             return
         for key, value in chain(*found):
             if value is None:
-                self._existing.pop(key, None)  # it may have expired before its page was read
+                del self._existing[key]
             else:
                 self._existing[key] = value
         if all(group_watch.is_read for group_watch in self.group_watches):

@@ -57,7 +57,7 @@ MUTATIONS: list[Mutation] = [
         "state/executor.py",
         [
             (
-                "            if self.expiry.is_hidden(key):\n                self.expiry.replace(key, NO_TTL, entry.changed)\n",
+                "            if self.expiry.is_hidden(key):\n                self.expiry.replace(key, NO_TTL)\n",
                 "",
             )
         ],

@@ -157,7 +157,7 @@ MUTATIONS: list[tuple[str, str, list[tuple[str, str]]]] = [
         "madkv/server/watches.py",
         [
             (
-                'field(b"position", self._position(self._machine.last_applied))',
+                'field(b"position", self.position)',
                 'field(b"position", self._position(self._machine.last_applied + 1))',
             ),
             (
