@@ -378,6 +378,7 @@ REQUIRED: dict[str, tuple[str, ...]] = {
     "an expired key that reappears": (
         "expiry: a write revives a hidden key",
         "expiry: scans see hidden keys",
+        "expiry: a watch misses keys that expire in bulk",
     ),
     "a cache that keeps clients from their locks": ("coordination: keys that expire take up the leases of locks",),
     "a lock without an owner": ("coordination: a lock that the program has dropped is renewed for ever",),

@@ -303,6 +303,8 @@ class ClusterSimulation:
     def _start_expiry(self) -> None:
         self.expiry.start()
         for faults in self.faults[1:]:
+            if self.world.rng.random() < 0.3:
+                faults.group.events_max = 2
             is_new = not faults.mixes and all(node.known_level == LATEST for node in faults.group.nodes)
             if is_new and self.world.rng.random() < STEPWISE_CHANCE:
                 faults.group.starts_old = True

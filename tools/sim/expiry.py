@@ -110,7 +110,7 @@ class Calls:
             self._note("scan", each, called, found=pairs.get(each))
 
     async def _copy(self, key: bytes) -> None:
-        """Keep a live copy for a moment. If the key is hidden, the copy must survive the news of its deletion."""
+        """Keep a live copy for a moment. If the key is hidden, the copy must survive its deletion."""
         called, copy = self._world.now, await self._store.live_copy(prefix=key).start()
         self._note("live copy", key, called, found=copy.pairs.get(key))
         await sleep(self._world, 0.2)

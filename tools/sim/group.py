@@ -9,6 +9,7 @@ import attrs
 
 from madkv.errors import WrongPartition
 from madkv.levels import LATEST, SESSION_LIMITS
+from madkv.limits import EXPIRY_EVENTS_MAX
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.core import RaftCore, Role
 from madkv.raft.messages import Append, Message, SnapshotChunk
@@ -207,7 +208,8 @@ class Machine:
 
         def propose_few_deletions(operation: Any, *arguments: Any, **named: Any) -> None:
             if isinstance(operation, Expire):
-                operation = Expire(operation.watermark_ms, min(operation.deletions, self.group.deletions_max))
+                deletions = min(operation.deletions, self.group.deletions_max)
+                operation = Expire(operation.watermark_ms, deletions, min(operation.events_max, self.group.events_max))
             propose(operation, *arguments, **named)
 
         propose, replica.propose = replica.propose, propose_few_deletions  # type: ignore[method-assign]
@@ -271,6 +273,8 @@ class Group:
         self._rows_expired_max = rows_expired_max
         self.deletions_max = rows_expired_max
         """How many expired keys one entry deletes. With a small number, others stay hidden for a while."""
+        self.events_max = EXPIRY_EVENTS_MAX
+        """How many keys one entry may hide without restarting the watches."""
         self.network = network
         self.tuning = tuning
         self.machines = [self._machine(number) for number in range(count)]

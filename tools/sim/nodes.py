@@ -329,6 +329,7 @@ class SimulatedServer(_Simulated, server.ClusteredServer):
 
         noted: Any = RecordingPairs(pairs, group.key_history, moment)
         machine: Any = super().create_fsm(noted)
+        noted.record_hidden_keys(machine)
         machine.history.scanned_max = self._service.scan_page_pairs
         machine.history.bytes_max = CHANGES_BYTES * machine.history.scanned_max
         return machine

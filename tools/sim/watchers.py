@@ -23,11 +23,7 @@ Moment = tuple[str, int]
 
 
 class KeyHistory:
-    """The sequence of values of each key. All values are unique.
-
-    Keys with TTLs differ in two ways. A change of the TTL writes the same value again, and an expired key is absent for
-    a new watch before its deletion.
-    """
+    """The sequence of visible values of each key. All values are unique, except that a new TTL repeats the last one."""
 
     def __init__(self) -> None:
         self.values: dict[bytes, list[bytes | None]] = {}
@@ -40,7 +36,7 @@ class KeyHistory:
 
     def note(self, key: bytes, value: bytes | None, moment: Moment) -> None:
         """Append a value."""
-        if key.endswith(SUFFIX) and self.of(key)[-1] == value:
+        if self.of(key)[-1] == value and (value is None or key.endswith(SUFFIX)):
             return
         self.of(key).append(value)
         self.moments.setdefault(key, []).append(moment)
@@ -82,6 +78,20 @@ class RecordingPairs:
         if existed and (moment := self._moment()):
             self._key_history.note(key, None, moment)
         return existed
+
+    def record_hidden_keys(self, machine: Any) -> None:
+        """After each entry that this state machine applies, record expired keys as absent, even if still stored."""
+        apply = machine.apply
+
+        def recorded(*entry: Any) -> Any:
+            result = apply(*entry)
+            if machine.expiry.has_hidden and (moment := self._moment()):
+                for key, _ in self._pairs.pairs():
+                    if machine.expiry.is_hidden(key):
+                        self._key_history.note(key, None, moment)
+            return result
+
+        machine.apply = recorded
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._pairs, name)
@@ -129,8 +139,8 @@ class Watcher:
             self._reported.clear()
             self.pairs.clear()
             return
-        if key.endswith(SUFFIX) and self.pairs.get(key) == change.value:
-            return
+        if key.endswith(SUFFIX) and change.value is not None and self.pairs.get(key) == change.value:
+            return  # only its TTL has changed
         known, latest = self._key_history.of(key), self._latest.get(key, 0)
         if key in self._reported:
             at = latest + 1
@@ -199,8 +209,6 @@ class Reader:
         pairs = copy.pairs
         possible: dict[str, list[tuple[float, float]]] = {}
         for key, moments in self._key_history.moments.items():
-            if key.endswith(SUFFIX) and key not in pairs:
-                continue
             partition = moments[0][0]
             since = self._since.get(partition, 0)
             spans = self._key_history.spans(key, pairs.get(key), int(since))

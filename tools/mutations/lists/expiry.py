@@ -63,6 +63,11 @@ MUTATIONS: list[Mutation] = [
         ],
     ),
     (
+        "a watch misses keys that expire in bulk",
+        "state/state_machine.py",
+        [("                self.history.clear(index)\n", "                pass\n")],
+    ),
+    (
         "scans see hidden keys",
         "state/visible.py",
         [("yield from _masked(walk, self._is_hidden)", "yield from walk")],
