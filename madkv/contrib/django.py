@@ -27,7 +27,7 @@ DELETE_KEYS_MAX = 1000
 
 
 class MadKVCache(BaseCache):
-    """Django's cache API on a store. `add`, `touch`, `incr` and `decr` are atomic.
+    """Django's cache API on a store. `add`, `touch`, `incr`, `decr` and the changes of version are atomic.
 
     `LOCATION` is the store's address, or a list of addresses. `OPTIONS` may contain the client's `timeout` and `tls`.
     Calls raise the client's errors, such as TimedOut, or InvalidArgument for a pickle of more than about 1 MiB.
@@ -104,8 +104,7 @@ class MadKVCache(BaseCache):
         def incr(txn: BlockingTransaction) -> int:
             if not _is_live(stored := txn.get(name)):
                 raise ValueError(f"Key '{key}' not found")
-            (deadline,) = DEADLINE.unpack_from(stored)
-            value = _decode(stored) + delta
+            deadline, value = _deadline_of(stored), _decode(stored) + delta
             txn.put(name, _encode(deadline, value), seconds=ttl_until(deadline))
             return value
 
@@ -115,8 +114,31 @@ class MadKVCache(BaseCache):
         # In Django 5.2, the inherited method is a get and a set, which loses concurrent updates and resets the timeout.
         return await sync_to_async(self.incr)(key, delta, version)
 
+    def incr_version(self, key: Any, delta: int = 1, version: int | None = None) -> int:
+        new_version = (self.version if version is None else version) + delta
+        name, new_name = self._key(key, version), self._key(key, new_version)
+
+        def move(txn: BlockingTransaction) -> int:
+            if not _is_live(stored := txn.get(name)):
+                raise ValueError(f"Key '{key}' not found")
+            txn.delete(name)
+            txn.put(new_name, stored, seconds=ttl_until(_deadline_of(stored)))
+            return new_version
+
+        return self.store.transact(move)
+
+    async def aincr_version(self, key: Any, delta: int = 1, version: int | None = None) -> int:
+        return await sync_to_async(self.incr_version)(key, delta, version)
+
     def delete(self, key: Any, version: int | None = None) -> bool:
-        return self.store.delete(self._key(key, version))
+        name = self._key(key, version)
+
+        def delete(txn: BlockingTransaction) -> bool:
+            if (stored := txn.get(name)) is not None:
+                txn.delete(name)
+            return _is_live(stored)
+
+        return self.store.transact(delete)
 
     def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
         def delete(batch: list[bytes], txn: BlockingTransaction) -> None:
@@ -158,5 +180,9 @@ def _decode(stored: bytes) -> Any:
     return pickle.loads(stored[DEADLINE.size :])
 
 
+def _deadline_of(stored: bytes) -> float:
+    return float(DEADLINE.unpack_from(stored)[0])
+
+
 def _is_live(stored: bytes | None) -> TypeGuard[bytes]:
-    return stored is not None and time.time() < DEADLINE.unpack_from(stored)[0]
+    return stored is not None and time.time() < _deadline_of(stored)

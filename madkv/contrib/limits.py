@@ -90,8 +90,9 @@ class MadKVStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
             hits = _recent(txn.get(name), expiry)
             if sum(cost for _, cost in hits) + amount > limit:
                 return False
-            now = time.time()
-            txn.put(name, b"".join(HIT.pack(*hit) for hit in [*hits, (now, amount)]), seconds=_ttl(now + expiry))
+            if amount > 0:  # the limit would not bound the number of free hits in the log
+                now = time.time()
+                txn.put(name, b"".join(HIT.pack(*hit) for hit in [*hits, (now, amount)]), seconds=_ttl(now + expiry))
             return True
 
         return self.store.transact(acquire)

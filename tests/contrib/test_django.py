@@ -97,6 +97,25 @@ def test_aincr_is_atomic_and_keeps_the_timeout(cache: MadKVCache) -> None:
     assert ttls(cache.store) == [None]
 
 
+@pytest.mark.parametrize("timeout", [None, DAY])
+def test_a_change_of_version_keeps_the_timeout(cache: MadKVCache, clock: WallClock, timeout: int | None) -> None:
+    cache.set("key", 1, timeout)
+    assert (cache.incr_version("key", 3), asyncio.run(cache.aincr_version("key", version=4))) == (4, 5)
+    assert (cache.decr_version("key", version=5), cache.incr_version("key", 0, version=4)) == (4, 4)
+    assert ttls(cache.store) == [timeout and pytest.approx(timeout, abs=300)]
+    clock.now += DAY - 1
+    assert cache.get("key", version=4) == 1
+    with pytest.raises(ValueError, match="not found"):
+        cache.incr_version("key")
+
+
+def test_deleting_an_expired_entry_returns_false(cache: MadKVCache, clock: WallClock) -> None:
+    cache.set("key", 1, 1000)
+    clock.now += 1000
+    assert not cache.delete("key")
+    assert ttls(cache.store) == []
+
+
 def test_clear_touches_only_its_own_prefix(madkv_address: str, madkv_store: BlockingClient) -> None:
     prefixes = "", "shop", "shop/sessions", "shop:1", "shops"
     for cleared in prefixes:

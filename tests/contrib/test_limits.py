@@ -71,6 +71,13 @@ def test_windows_follow_the_wall_clock(
     assert limiter.get_window_stats(LIMIT, "ada").remaining == 10
 
 
+def test_free_hits_take_no_space(limiter: RateLimiter, madkv_store: BlockingClient) -> None:
+    assert admitted(limiter, 10) == 10
+    before = list(madkv_store.pairs())
+    assert limiter.hit(LIMIT, "ada", cost=0)
+    assert list(madkv_store.pairs()) == before
+
+
 def test_all_keys_outlive_their_window_and_then_expire(limiter: RateLimiter, madkv_store: BlockingClient) -> None:
     admitted(limiter, 2)
     ttls = [madkv_store.seconds_left(key) for key, _ in madkv_store.pairs()]
