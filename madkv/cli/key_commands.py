@@ -36,8 +36,10 @@ def parse(parser: argparse.ArgumentParser, words: Sequence[str]) -> tuple[argpar
     """
     end = words.index("--") if "--" in words else len(words)
     options, unknown = parser.parse_known_args([*words[:end], *(_OPERAND + word for word in words[end + 1 :])])
-    if options.command == "put" and options.value is None and unknown and not unknown[0].startswith("-"):
-        options.value = _operand(unknown.pop(0))
+    if options.command == "put" and options.value is None and unknown:
+        rest = argparse.ArgumentParser(add_help=False)  # it tells options from operands such as -7 by the same rules
+        rest.add_argument("value", type=_operand, nargs="?")
+        options, unknown = rest.parse_known_args(unknown, options)
     return options, [word.removeprefix(_OPERAND) for word in unknown]
 
 

@@ -8,14 +8,13 @@ from typing import Any
 from madkv import __version__
 from madkv.console import fail, run, say, show_progress
 from madkv.errors import MadKVError
+from madkv.levels import EXPIRY_LEVEL
 from madkv.operate.backup_file import BackupPoint, BackupWriter, NotABackup, Record, Summary, verify
 from madkv.operate.consistent_read import read_all
 from madkv.operate.groups import Groups, now
 from madkv.status.health import size
 
 SOUND, DAMAGED, NOT_CHECKED = 0, 1, 2
-TTLS_LEVEL = 5
-"""Below this format level, backups omit keys with a TTL, so that a cluster that is rolled back can restore them."""
 
 
 def backup(path: Path, managers: str, force: bool = False, without_ttl_keys: bool = False) -> int:
@@ -51,7 +50,7 @@ class _Copy:
 
     def notes(self) -> list[str]:
         """Return a line about the keys with a TTL that the file lacks, if there may be any."""
-        advice = "" if self._without_ttl_keys else f"; backups keep them from format level {TTLS_LEVEL} on"
+        advice = "" if self._without_ttl_keys else f"; backups keep them from format level {EXPIRY_LEVEL} on"
         if any(point.level is None for point in self._points):
             return [f"note    any keys with a TTL were left out{advice}"]
         return [f"note    keys with a TTL were left out: {self._omitted:,}{advice}"] if self._omitted else []
@@ -67,7 +66,8 @@ class _Copy:
                 writer.end_group()
             self._points.append(point)
             writer.begin_group(point)
-        if self._without_ttl_keys or (point.level or 0) < TTLS_LEVEL:
+        # Below this level, the cluster may be rolled back to a version that cannot restore keys with a TTL.
+        if self._without_ttl_keys or (point.level or 0) < EXPIRY_LEVEL:
             permanent = [record for record in records if not record[2]]
             self._omitted += len(records) - len(permanent)
             records = permanent

@@ -3,13 +3,18 @@
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator
+from itertools import islice
 
 import attrs
 
-from madkv.addresses import parse_addresses, show_address
 from madkv.arguments import check_key, check_value
 from madkv.client.aio import AsyncClient
-from madkv.errors import ClusterUnreachable, InvalidArgument, OutcomeUnknown, Rejected, WriteTimedOut
+from madkv.client.blocking import BlockingClient
+from madkv.client.coordination.operations import seconds_left
+from madkv.client.coordination.store_ops import StoreOps
+from madkv.client.core.inflight import CallsInFlight
+from madkv.client.io.fast_path import FastPath
+from madkv.errors import InvalidArgument, OutcomeUnknown, ProtocolError, Rejected, WriteTimedOut
 from madkv.levels import LEASE_LIMITS
 from madkv.limits import (
     EXPIRY_SECONDS_MAX,
@@ -20,9 +25,9 @@ from madkv.limits import (
 )
 from madkv.operate.backup_file import Record
 from madkv.partitions import PartitionMap, group_name
-from madkv.status.health import furthest_of
-from madkv.status.query import Status, ask_status
-from madkv.status.survey import survey_cluster
+from madkv.status.query import Status, read_status
+from madkv.wire import codec
+from madkv.wire.boxes import Box
 from madkv.wire.writes import EXPIRE, PUT_FOR, level_of
 
 BATCH_RECORDS_MAX = 1000
@@ -31,64 +36,94 @@ CONCURRENT_BATCHES = 4
 
 
 class Precheck:
-    """Finds the first record that a store would refuse, before anything is written."""
+    """Finds out whether a store would refuse some records, before anything is written.
 
-    def __init__(self, address: str, *, is_empty: bool = False) -> None:
-        """`address` is any that a client takes. The store is queried only when a record has a TTL.
+    It contacts only the partitions that own them. Its methods raise the client's errors, such as TimedOut.
+    """
 
-        The records are assumed to be new keys. With `is_empty`, they are assumed to be the store's only keys.
-        """
-        self._address = address
-        self._is_empty = is_empty
+    def __init__(self, client: BlockingClient) -> None:
+        self._client = client
         self._map: PartitionMap | None = None
-        self._statuses: list[Status] = []
+        self._statuses: dict[int, Status] = {}
         self._expiring: Counter[int] = Counter()
 
+    def locate(self, key: bytes) -> int:
+        """Return the partition of a key. The first time for each partition, wait until it has a leader."""
+        if self._map is not None and (partition := self._map.partition_of(key)) in self._statuses:
+            return partition
+        return self._client._call(lambda path: path.run(self._query(path.calls, key)))
+
+    async def _query(self, calls: CallsInFlight, key: bytes) -> int:
+        await calls.get(key)  # followers would answer Status too, so find the leader first
+        status = await calls.read(codec.STATUS, key, b"", _status_in)
+        self._map, partition = calls.router.map, calls.router.group_of(key)
+        # Released nodes omit some fields: in-memory servers the level, and all of them the keys with a TTL.
+        level = level_of(PUT_FOR) if calls.router.is_single else 1
+        defaults = {"level": level, "expiring_keys": 0, "expiring_keys_max": LEASE_LIMITS.expiring_keys_max}
+        self._statuses[partition] = defaults | status
+        return partition
+
     def add(self, key: bytes, value: bytes, ttl_ms: int) -> None:
-        """Check one more record. Raises InvalidArgument, Rejected and ClusterUnreachable."""
+        """Check one more record. Raises InvalidArgument, or Rejected if even an empty store would refuse it."""
         check_key(key)
         check_value(value)
         if not ttl_ms:
             return
         if not 0 < ttl_ms <= 1000 * EXPIRY_SECONDS_MAX:
             raise InvalidArgument(f"a TTL is at most {EXPIRY_SECONDS_MAX:,} s; this one is {ttl_ms // 1000:,} s")
-        if not self._statuses:
-            self._query()
-        partition = 0 if self._map is None else self._map.partition_of(key)
+        partition = self.locate(key)
         status = self._statuses[partition]
-        level = status.get("level", 1)
         # Level 4 counts the 8 bytes of a TTL as part of the value.
         fits_level_4 = ttl_ms <= 1000 * LEVEL_4_EXPIRY_SECONDS_MAX and len(value) + 8 <= VALUE_BYTES_MAX
-        if level < (needed := level_of(PUT_FOR if fits_level_4 else EXPIRE)):
+        if status["level"] < (needed := level_of(PUT_FOR if fits_level_4 else EXPIRE)):
             raise Rejected(
                 f"the TTL of {key[:40]!r} needs format level {needed}, and {group_name(partition)} is at level "
-                f"{level}: upgrade all nodes, and run `madkv finish-upgrade`"
+                f"{status['level']}: upgrade all nodes, and run `madkv finish-upgrade`"
             )
         self._expiring[partition] += 1
-        keys_max = status.get("expiring_keys_max", LEASE_LIMITS.expiring_keys_max)
-        existing = 0 if self._is_empty else status.get("expiring_keys", 0)
-        if existing + self._expiring[partition] > keys_max:
-            has = f", and has {existing:,} already" if existing else ""
-            raise Rejected(
-                f"too many keys with a TTL: {group_name(partition)} takes {keys_max:,} at format level {level}{has}"
-            )
+        if self._expiring[partition] > status["expiring_keys_max"]:
+            raise Rejected(self._too_many(partition))
 
-    def _query(self) -> None:
-        try:
-            cluster = survey_cluster(self._address, require_all=False)
-        except InvalidArgument:
-            status = ask_status(show_address(parse_addresses(self._address)[0]))
-            if isinstance(status, str) or "cluster" in status:
-                raise
-            # This is a server without managers. Older ones report no level.
-            self._statuses = [{"level": level_of(PUT_FOR), **status}]
-            return
-        self._map = cluster.partition_map
-        groups = [] if self._map is None else map(group_name, range(len(self._map.replicas)))
-        statuses = [furthest_of(cluster.statuses, group) for group in groups]
-        if not (statuses and all(statuses)):
-            raise ClusterUnreachable("; ".join(cluster.ailments))
-        self._statuses = statuses
+    def check_room(self, keys: Iterable[bytes]) -> None:
+        """Raise Rejected unless the added records also fit beside the store's own keys with a TTL.
+
+        `keys` are those of the records with a TTL. One that has a TTL in the store needs no more room, as when an
+        import is repeated. That takes a read for each key, so it is looked up only while there seem to be too many.
+        """
+        excess = {
+            partition: status["expiring_keys"] + self._expiring[partition] - status["expiring_keys_max"]
+            for partition, status in self._statuses.items()
+            if self._expiring[partition]
+        }
+        doubtful = (key for key in keys if excess[self.locate(key)] > 0)
+        while max(excess.values(), default=0) > 0:
+            if not (batch := list(islice(doubtful, BATCH_RECORDS_MAX))):
+                partition = max(excess, key=excess.__getitem__)
+                raise Rejected(f"{self._too_many(partition)}, and would get {excess[partition]:,} more than that")
+            for key in self._client._call(_keys_with_ttl, batch):
+                excess[self.locate(key)] -= 1
+
+    def _too_many(self, partition: int) -> str:
+        status = self._statuses[partition]
+        return (
+            f"too many keys with a TTL: {group_name(partition)} takes {status['expiring_keys_max']:,} at format level "
+            f"{status['level']}"
+        )
+
+
+def _status_in(answer: Box) -> Status:
+    if (status := read_status(codec.take_answer_blob(answer, b"status"))) is None:
+        raise ProtocolError("its answer is not the status of a node")
+    return status
+
+
+def _keys_with_ttl(path: FastPath, keys: list[bytes]) -> list[bytes]:
+    async def read() -> list[bytes]:
+        ops = StoreOps(path.calls)
+        found = await path.calls.driver.gather([seconds_left(ops, key) for key in keys])
+        return [key for key, seconds in zip(keys, found, strict=True) if seconds is not None]
+
+    return path.run(read())
 
 
 @attrs.define

@@ -32,7 +32,7 @@ from madkv.wire.ttls import WITH_TTLS, take_ttls
 
 ATTEMPTS_MAX = 5
 """The maximum number of attempts. The read restarts whenever a leader fails and its view is lost."""
-MOVED = "ranges of keys moved meanwhile: make the backup again"
+MOVED = "ranges of keys moved meanwhile: run the command again"
 _AFTER_ALL_KEYS = b"\xff" * KEY_BYTES_MAX + b"\0"
 _WAITS = field(b"waits", b"True")
 _ALL_KEYS = KeyRange()

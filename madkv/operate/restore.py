@@ -23,13 +23,14 @@ import attrs
 
 from madkv.arguments import check_seconds
 from madkv.client.aio import AsyncClient
+from madkv.client.blocking import BlockingClient
 from madkv.client.io.system import monotonic_seconds
 from madkv.console import fail, say, show_progress, tell
 from madkv.errors import MadKVError, OutcomeUnknown, Rejected
 from madkv.operate.backup import byte_progress
 from madkv.operate.backup_file import BackupReader, Record, Summary, verify
 from madkv.operate.bulk_write import Count, Precheck, write_all
-from madkv.operate.groups import RESTORING_PREFIX, Groups, now
+from madkv.operate.groups import LEADERLESS_SECONDS_MAX, RESTORING_PREFIX, Groups, now
 from madkv.status.health import size
 from madkv.wire.transactions import encode_number, token_at
 from madkv.wire.writes import RAISE_TOKEN
@@ -88,12 +89,13 @@ def _unexpired(reader: BackupReader, age: _Age) -> Iterator[Record]:
 
 def _check_ttls(path: Path, managers: str, age: _Age) -> None:
     """Raise MadKVError unless the cluster can take the keys with a TTL."""
-    reader, precheck = BackupReader(path), Precheck(managers, is_empty=True)
-    report, total = byte_progress("checked TTLs in"), path.stat().st_size
-    for number, record in enumerate(_unexpired(reader, age)):
-        precheck.add(*record)
-        if not number % 1000:
-            report(reader.position, total)
+    reader, report, total = BackupReader(path), byte_progress("checked TTLs in"), path.stat().st_size
+    with BlockingClient(managers=managers, timeout=LEADERLESS_SECONDS_MAX) as client:
+        precheck = Precheck(client)
+        for number, record in enumerate(_unexpired(reader, age)):
+            precheck.add(*record)
+            if not number % 1000:
+                report(reader.position, total)
 
 
 def restore(path: Path, managers: str, resume: bool = False, age_seconds: float | None = None) -> int:

@@ -24,21 +24,32 @@ from madkv.errors import ClusterUnreachable, InvalidArgument, MadKVError, Reject
 from madkv.limits import KEY_BYTES_MAX
 from madkv.operate.backup_file import BackupPoint, Record
 from madkv.operate.bulk_write import Count, Precheck, write_all
-from madkv.operate.consistent_read import ReadViewLost, read_all
+from madkv.operate.consistent_read import MOVED, ReadViewLost, read_all
 from madkv.operate.groups import Groups
 from madkv.ranges import KeyRange
 from madkv.shell.jsonl import InvalidLine, format_line, parse
-from madkv.shell.keys import CHUNK_BYTES, DONE, NO_TTLS, OUTCOME_UNKNOWN, command, notice, run_long, stdin_chunks
+from madkv.shell.keys import (
+    CHUNK_BYTES,
+    DONE,
+    OUTCOME_UNKNOWN,
+    command,
+    notice,
+    pairs_with_ttls,
+    run_long,
+    stdin_chunks,
+)
 from madkv.shell.words import show
 from madkv.wire import codec
 from madkv.wire.boxes import Box
 from madkv.wire.changes import decode_changes
-from madkv.wire.ttls import LEASED, NO_TTL, WITH_TTLS, take_ttls
+from madkv.wire.ttls import LEASED, WITH_TTLS, take_ttls
 
 _INSERT = "INSERT INTO pairs (key, value, ttl_ms) VALUES (?, ?, ?)"
 _SELECT = "SELECT key, value, ttl_ms FROM pairs"
-
-_Note = Callable[[Iterable[tuple[bytes, int]]], None]
+_TOO_OLD = (
+    "a server is too old to report TTLs: upgrade all nodes, or use `madkv list --json --values`, in which keys with a "
+    "TTL or a lease look permanent"
+)
 
 
 @contextmanager
@@ -65,9 +76,12 @@ def export_pairs(options: Namespace, client: BlockingClient, output: BinaryIO) -
     keys = KeyRange(*range_of(None, None, options.prefix))
     client.get(keys.start or b"\0")  # waits for the store, up to the timeout
     with _temporary_table() as table:
-        if not _read_views(options.server or options.managers, keys, table):
+        partial_ranges = _read_views(options.server or options.managers, keys, table)
+        if partial_ranges is None:
             table.execute("DELETE FROM pairs")
             table.executemany(_INSERT, run_long(client, partial(_scan, keys)))
+        elif partial_ranges:
+            _check_complete(client, options.prefix, partial_ranges, table)
         total, is_terminal = _count(table), output.isatty()
         clear_progress()
         for done, record in enumerate(table.execute(f"{_SELECT} ORDER BY key")):
@@ -78,13 +92,18 @@ def export_pairs(options: Namespace, client: BlockingClient, output: BinaryIO) -
     return DONE
 
 
-def _read_views(address: str, keys: KeyRange, table: sqlite3.Connection) -> bool:
-    """Fill the table as a backup would. Return False if that needs managers or rights that this client lacks."""
-    count, old_groups = 0, set()
+def _read_views(address: str, keys: KeyRange, table: sqlite3.Connection) -> set[KeyRange] | None:
+    """Fill the table as a backup would. Return the ranges of older servers, whose views omit the keys with a TTL.
+
+    Return None if the read needs managers or rights that this client lacks.
+    """
+    count = 0
+    partial_ranges: set[KeyRange] = set()
 
     def begin() -> None:
         nonlocal count
         count = 0
+        partial_ranges.clear()
         table.execute("DELETE FROM pairs")
 
     def take(point: BackupPoint, records: list[Record]) -> None:
@@ -93,27 +112,35 @@ def _read_views(address: str, keys: KeyRange, table: sqlite3.Connection) -> bool
         table.executemany(_INSERT, records)
         show_progress(f"reading: {_pairs(count)}")
         if point.level is None:
-            old_groups.add(point.group)
+            partial_ranges.update(point.ranges)
 
     try:
         read_all(Groups(address), begin, take, keys)
     except MadKVError as error:
         if isinstance(error, InvalidArgument) or isinstance(error.__cause__, Rejected):
-            return False
+            return None
         if isinstance(error.__cause__, ReadViewLost):
             raise ClusterUnreachable(str(error)) from None
         raise
-    if old_groups:
-        tell(f"warning: keys with a TTL are missing from {', '.join(sorted(old_groups))}: the leader is too old")
-    return True
+    return partial_ranges
+
+
+def _check_complete(client: BlockingClient, prefix: bytes, ranges: set[KeyRange], table: sqlite3.Connection) -> None:
+    """Raise MadKVError if the store has a key in these ranges that the table lacks."""
+    for done, (key, _, _) in enumerate(pairs_with_ttls(client, prefix)):
+        is_exported = table.execute("SELECT 1 FROM pairs WHERE key = ?", [key]).fetchone()
+        if not is_exported and any(key in each for each in ranges):
+            raise MadKVError(f"the key {show(key)} would be missing, because it may have a TTL and {_TOO_OLD}")
+        show_progress(f"checking: {_pairs(done)}")
 
 
 class _RangeWithTTLs(RangeRead):
-    """One group's part of a scan, which passes the keys and TTLs in each response to `note`."""
+    """One group's part of a scan. `note` is called with the number of keys in each response."""
 
-    def __init__(self, group: int, begin: bytes, before: bytes | None, end: bytes, note: _Note) -> None:
+    def __init__(self, group: int, begin: bytes, before: bytes | None, end: bytes, note: Callable[[int], None]) -> None:
         super().__init__(group, begin, before, end)
         self._note = note
+        self.ttls: dict[bytes, int] = {}
 
     def request(self) -> tuple[bytes, bytes]:
         name, fields = super().request()
@@ -127,32 +154,36 @@ class _RangeWithTTLs(RangeRead):
         else:
             entries = decode_changes(codec.take_answer_blob(response, b"changes"))
             keys = [key for _, changes in entries for key, _ in changes]
-        ttls = take_ttls(response, len(keys)) if keys else None
-        self._note(zip(keys, ttls, strict=True) if ttls else ())
+        if (ttls := take_ttls(response, len(keys)) if keys else []) is None:
+            raise MadKVError(_TOO_OLD)
+        self.ttls.update(zip(keys, ttls, strict=True))
+        self._note(len(keys))
         super().take(response)
 
     def divided(self, router: Router) -> list[GroupRead]:
-        raise MadKVError("ranges of keys moved meanwhile: export again")
+        raise MadKVError(MOVED)
 
 
 async def _scan(keys: KeyRange, calls: CallsInFlight, extend: Callable[[], None]) -> list[Record]:
     """Read a range into memory as `scan` does, with TTLs, and without keys that are attached to leases."""
-    ttls: dict[bytes, int] = {}
+    count = 0
 
-    def note(latest: Iterable[tuple[bytes, int]]) -> None:
-        ttls.update(latest)
+    def note(more: int) -> None:
+        nonlocal count
+        count += more
         extend()
-        show_progress(f"reading: {_pairs(len(ttls))}")
+        show_progress(f"reading: {_pairs(count)}")
 
     end = b"\xff" * KEY_BYTES_MAX if keys.end is None else keys.end
     await calls.ensure_map()
-    reads: list[GroupRead] = [
-        _RangeWithTTLs(*each, end, note) for each in calls.router.subranges(keys.start, None, end)
+    reads = [_RangeWithTTLs(*each, end, note) for each in calls.router.subranges(keys.start, None, end)]
+    await read_atomically(calls, [*reads])
+    return [
+        (key, value, read.ttls[key])
+        for read in reads
+        for key, value in read.pairs
+        if key in keys and read.ttls[key] != LEASED
     ]
-    pairs = [pair for read in await read_atomically(calls, reads) for pair in read.pairs if pair[0] in keys]
-    if any(key not in ttls for key, _ in pairs):
-        tell(NO_TTLS)
-    return [(key, value, ttl_ms) for key, value in pairs if (ttl_ms := ttls.get(key, NO_TTL)) != LEASED]
 
 
 @command
@@ -160,16 +191,7 @@ def import_pairs(options: Namespace, client: BlockingClient, output: BinaryIO) -
     """Implement `madkv import`."""
     with _temporary_table() as table:
         _load(_file_chunks(options.file), table)
-        client.get(b"\0")  # waits for the store, up to the timeout
-        check = Precheck(options.server or options.managers)
-        for done, (line, *record) in enumerate(
-            table.execute("SELECT line, key, value, ttl_ms FROM pairs WHERE ttl_ms")
-        ):
-            try:
-                check.add(*record)
-            except (InvalidArgument, Rejected) as error:
-                raise InvalidLine(line, error) from None
-            show_progress(f"checking TTLs: {_pairs(done)}")
+        _precheck(client, table)
         try:
             count = asyncio.run(_write(options, table))
         except (MadKVError, OSError, sqlite3.OperationalError) as error:
@@ -201,6 +223,19 @@ def _load(chunks: Iterable[bytes], table: sqlite3.Connection) -> None:
         show_progress(f"validating: {_pairs(done)}")
     if leased := table.execute("DELETE FROM pairs WHERE ttl_ms = ?", [LEASED]).rowcount:
         tell(f"skipping {_pairs(leased)} that a lease held")  # no client would ever release them here
+
+
+def _precheck(client: BlockingClient, table: sqlite3.Connection) -> None:
+    """Wait for the partitions that own the pairs, up to the timeout. Raises MadKVError if one would refuse its own."""
+    check = Precheck(client)
+    for done, (line, key, value, ttl_ms) in enumerate(table.execute("SELECT line, key, value, ttl_ms FROM pairs")):
+        check.locate(key)  # if this fails, the line is not to blame
+        try:
+            check.add(key, value, ttl_ms)
+        except (InvalidArgument, Rejected) as error:
+            raise InvalidLine(line, error) from None
+        show_progress(f"checking: {_pairs(done)}")
+    check.check_room(key for (key,) in table.execute("SELECT key FROM pairs WHERE ttl_ms"))
 
 
 async def _write(options: Namespace, table: sqlite3.Connection) -> Count:

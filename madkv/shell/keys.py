@@ -28,7 +28,6 @@ DONE, UNMET, REFUSED, UNREACHABLE, OUTCOME_UNKNOWN = range(5)
 OUTPUT_CLOSED = 141
 """The status of a program that SIGPIPE has killed."""
 CHUNK_BYTES = 1 << 18
-NO_TTLS = "warning: a server is too old to report TTLs, so keys that expire look permanent here"
 
 T = TypeVar("T")
 _Page = tuple[list[codec.Pair], list[int] | None, PageRange | None]
@@ -145,19 +144,25 @@ async def _delete_prefix(prefix: bytes, calls: CallsInFlight, extend: Callable[[
 @command
 def list_keys(options: Namespace, client: BlockingClient, output: BinaryIO) -> int:
     """Implement `madkv list`."""
-    remaining: PageRange | None = PageRange(*range_of(None, None, options.prefix), False, None)
     should_warn = options.json
+    for key, value, ttl_ms in pairs_with_ttls(client, options.prefix):
+        if ttl_ms is None and should_warn:
+            tell("warning: a server is too old to report TTLs, so keys that expire look permanent here")
+            should_warn = False
+        if options.json:
+            output.write(format_line(key, value if options.values else None, ttl_ms or NO_TTL))
+        else:
+            output.write("\t".join(map(show_field, (key, value) if options.values else (key,))).encode() + b"\n")
+    return DONE
+
+
+def pairs_with_ttls(client: BlockingClient, prefix: bytes) -> Iterator[tuple[bytes, bytes, int | None]]:
+    """Yield pairs page by page, each with its TTL in ms; None if its server is too old to report that."""
+    remaining: PageRange | None = PageRange(*range_of(None, None, prefix), False, None)
     while remaining is not None:
         pairs, ttls, remaining = client._call(_read_page, remaining)
-        if ttls is None and pairs and should_warn:
-            tell(NO_TTLS)
-            should_warn = False
-        for (key, value), ttl_ms in zip(pairs, ttls or [NO_TTL] * len(pairs), strict=True):
-            if options.json:
-                output.write(format_line(key, value if options.values else None, ttl_ms))
-            else:
-                output.write("\t".join(map(show_field, (key, value) if options.values else (key,))).encode() + b"\n")
-    return DONE
+        for at, (key, value) in enumerate(pairs):
+            yield key, value, ttls[at] if ttls else None
 
 
 def _read_page(path: FastPath, remaining: PageRange) -> _Page:

@@ -7,13 +7,15 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import cache, partial
 from pathlib import Path
 
 import pytest
 
 from madkv.client.blocking import BlockingClient
-from madkv.errors import Rejected
+from madkv.errors import MadKVError, Rejected
 from madkv.limits import VALUE_BYTES_MAX
+from madkv.operate import transfer
 from madkv.operate.backup import backup
 from madkv.operate.backup_file import Record, verify
 from madkv.operate.bulk_write import Precheck
@@ -21,6 +23,7 @@ from madkv.operate.consistent_read import read_all
 from madkv.operate.groups import Groups
 from madkv.operate.restore import restore
 from madkv.ranges import KeyRange
+from madkv.shell.keys import run_long
 from tests.needs import need
 from tests.processes import ROOT, StoreProcess, free_address, madkv
 from tests.released.machines import Machines, command, run
@@ -87,6 +90,26 @@ def test_progress_is_shown_on_a_terminal_and_erased(source: Cluster, tmp_path: P
     assert subprocess.run([*words, "--force"], cwd=ROOT, capture_output=True, check=True).stderr == b""
 
 
+def expiring_across_finish_upgrade(address: str) -> list[bytes]:
+    """Raise the level between the first pages of both kinds of export and the rest. Return their keys with a TTL."""
+    viewed: list[Record] = []
+    scanned: list[Record] = []
+    finish = cache(lambda: madkv("finish-upgrade", "--managers", address).check_returncode())
+
+    def take(_: object, records: list[Record]) -> None:
+        if not scanned:
+            scanned.extend(run_long(store, lambda calls, _: transfer._scan(KeyRange(), calls, finish)))
+        viewed.extend(records)
+
+    with BlockingClient(address) as store:
+        store.put_many(dict.fromkeys(["0", "1"], bytes(VALUE_BYTES_MAX)))
+        read_all(Groups(address), viewed.clear, take)
+        store.delete_range(end="2")
+    expiring = [key for key, _, ttl_ms in viewed if ttl_ms]
+    assert expiring == [key for key, _, ttl_ms in scanned if ttl_ms]
+    return expiring
+
+
 @pytest.mark.ci
 @pytest.mark.usefixtures("git_history")
 def test_ttls_in_and_after_the_last_release(
@@ -111,15 +134,20 @@ def test_ttls_in_and_after_the_last_release(
             run(old, "restore", plain, "--managers", address)
             assert list(store.pairs()) == [(b"a permanent", b"2")]
 
-            precheck = Precheck(address)
+            precheck = Precheck(store)
             for _ in range(200_000):
                 precheck.add(b"key", b"", 1000)
             with pytest.raises(Rejected, match="too many keys with a TTL: s0 takes 200,000 at format level 4"):
                 precheck.add(b"key", b"", 1000)
 
+            assert madkv("export", "--address", address).stdout == '{"key": "a permanent", "value": "2"}\n'
             keys = [b"kept", b"extended", b"persisted", b"swapped", b"in a transaction"]
             for key in keys:
                 store.put(key, b"1", seconds=DAY)
+            done = madkv("export", "--address", address)
+            assert (done.returncode, done.stdout) == (2, "") and "the key extended would be missing" in done.stderr
+            with pytest.raises(MadKVError, match="too old to report TTLs"):
+                run_long(store, partial(transfer._scan, KeyRange()))
             assert backup(file, address) == 0
             assert "note    any keys with a TTL were left out" in capsys.readouterr().out
 
@@ -129,7 +157,7 @@ def test_ttls_in_and_after_the_last_release(
         assert backup(file, address, force=True) == 0
         assert "note    keys with a TTL were left out: 5; backups keep them from" in capsys.readouterr().out
         assert json.loads(run(old, "check", file, "--json"))["pairs"] == 1, "a rollback can use this backup"
-        assert madkv("finish-upgrade", "--managers", address).returncode == 0
+        assert expiring_across_finish_upgrade(address) == sorted(keys)
         with BlockingClient(address) as store:
             assert all(has_left(store, key, DAY) for key in keys)
             assert store.expire(b"extended", 90 * DAY) and store.expire(b"persisted", None)

@@ -11,16 +11,20 @@ from typing import NamedTuple
 import pytest
 
 from madkv import cli
+from madkv.addresses import show_address
 from madkv.client.blocking import BlockingClient
 from madkv.limits import VALUE_BYTES_MAX
-from madkv.operate import transfer
+from madkv.node_id import NodeId
+from madkv.operate import bulk_write, transfer
 from madkv.ranges import KeyRange
+from madkv.shell.jsonl import format_line
 from madkv.shell.keys import run_long
 from madkv.wire.boxes import COMMAND, Box
 from tests.certified import Certificates
 from tests.client.proxy import Fate, Proxy
 from tests.processes import ROOT, ServerProcess, StoreProcess, free_address, madkv_command
 from tests.shell.test_shell import SECONDS_MAX, Terminal
+from tools.harness.cluster import Cluster
 
 ALL_BYTES = bytes(range(256)) + b"\r\n\n"
 
@@ -98,6 +102,8 @@ def test_stdin_is_stored_and_printed_byte_for_byte(madkv: Script, value: bytes) 
         (["--", "-k", "--help"], b"-k", b"--help"),
         (["--", "--", "--"], b"--", b"--"),
         (["k", "--if-absent", "v"], b"k", b"v"),
+        (["k", "--seconds", "900", "-7"], b"k", b"-7"),
+        (["k", "--if-absent", "-"], b"k", b"-"),
         (["k", "--if-absent", "--", "--"], b"k", b"--"),
     ],
 )
@@ -122,6 +128,7 @@ def test_a_refused_command_changes_nothing(madkv: Script, store: BlockingClient)
         (["put", "k"], "stdin has more"),
         (["put", ""], "a key has 1 to 511 bytes"),
         (["put", "k", "-x"], "write -- before"),
+        (["put", "k", "--if-absent", "-x"], "write -- before"),
         (["put", "k", "two", "words"], "unrecognized arguments: words"),
         (["put", "k", "w", "--seconds", "0"], "seconds must be"),
         (["delete", "--prefix", ""], "use --all"),
@@ -181,6 +188,35 @@ def test_a_scan_of_several_pages_has_the_ttls_of_one_moment(store: BlockingClien
     assert (len(records), expiring) in [(4, [b"d"]), (5, [b"a", b"e"])]
 
 
+def test_an_import_can_be_repeated_at_the_limit_of_ttls(
+    madkv: Script, store: BlockingClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def imported(keys: str) -> Done:
+        return madkv("import", stdin=b"".join(format_line(key.encode(), b"v", 900_000) for key in keys))
+
+    monkeypatch.setattr(bulk_write, "read_status", lambda text: json.loads(text) | {"expiring_keys_max": 3})
+    monkeypatch.setattr(bulk_write, "BATCH_RECORDS_MAX", 2)
+    store.put("d", "permanent")
+    assert [imported(keys).status for keys in ("bc", "abc", "abc")] == [0, 0, 0]
+    for keys, message in ("bcd", "and would get 1 more than that"), ("abcd", "line 4: too many keys with a TTL"):
+        assert (done := imported(keys)).status == 2 and message in done.stderr
+    assert store.get("d") == b"permanent"
+
+
+def test_an_import_needs_only_its_own_partitions(madkv: Script, tmp_path: Path) -> None:
+    with Cluster.local(tmp_path / "cluster", 2, 1, 1) as cluster:
+        partitions = cluster.partition_map()
+        assert [partitions.partition_of(key) for key in (b"0", b"z")] == [0, 1]
+        line, server = format_line(b"z", b"v", 900_000), show_address(partitions.replicas[1][0])
+        assert madkv("import", "--address", server, stdin=line) == Done(0, b"imported 1 pair\n")
+        cluster.kill(NodeId(0, 0))
+        assert madkv("import", "--address", cluster.address, stdin=line).status == 0
+        both = format_line(b"zz", b"v") + format_line(b"0", b"v")
+        done = madkv("import", "--address", cluster.address, "--timeout", "1", stdin=both)
+        assert done.status == 3 and "line" not in done.stderr
+        assert madkv("get", "zz", "--address", cluster.address).status == 1
+
+
 def test_an_export_needs_no_operator_certificate(madkv: Script, tmp_path: Path) -> None:
     certificates = Certificates(tmp_path, ["s0"])
     with StoreProcess(tmp_path / "store", *certificates.words("s0")) as store:
@@ -197,7 +233,7 @@ def test_an_import_validates_everything_first(madkv: Script, store: BlockingClie
 
 @pytest.mark.parametrize("command", ["put k v", "get k", "delete k", "delete --all", "list", "export", "import"])
 def test_an_unreachable_store_has_its_own_status(madkv: Script, command: str) -> None:
-    done = madkv(*command.split(), "--address", free_address(), "--timeout", "0.05")
+    done = madkv(*command.split(), "--address", free_address(), "--timeout", "0.05", stdin=b'{"k": "v"}')
     assert done[:2] == (3, b"") and "no answer in time" in done.stderr
 
 
