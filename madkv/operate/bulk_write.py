@@ -3,15 +3,13 @@
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from itertools import islice
+from itertools import compress, islice
 
 import attrs
 
 from madkv.arguments import check_key, check_value
 from madkv.client.aio import AsyncClient
 from madkv.client.blocking import BlockingClient
-from madkv.client.coordination.operations import seconds_left
-from madkv.client.coordination.store_ops import StoreOps
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.io.fast_path import FastPath
 from madkv.errors import InvalidArgument, OutcomeUnknown, ProtocolError, Rejected, WriteTimedOut
@@ -25,9 +23,12 @@ from madkv.limits import (
 )
 from madkv.operate.backup_file import Record
 from madkv.partitions import PartitionMap, group_name
+from madkv.shell.keys import read_page
 from madkv.status.query import Status, read_status
 from madkv.wire import codec
 from madkv.wire.boxes import Box
+from madkv.wire.pages import PageRange
+from madkv.wire.ttls import LEASED, NO_TTL
 from madkv.wire.writes import EXPIRE, PUT_FOR, level_of
 
 BATCH_RECORDS_MAX = 1000
@@ -118,10 +119,12 @@ def _status_in(answer: Box) -> Status:
 
 
 def _keys_with_ttl(path: FastPath, keys: list[bytes]) -> list[bytes]:
+    async def has_ttl(key: bytes) -> bool:  # TimeLeft would need level 5, and the limit is lowest below it
+        _, ttls, _ = await read_page(path.calls, PageRange(key, key + b"\0", False, 1))
+        return ttls is not None and any(ttl_ms not in (NO_TTL, LEASED) for ttl_ms in ttls)
+
     async def read() -> list[bytes]:
-        ops = StoreOps(path.calls)
-        found = await path.calls.driver.gather([seconds_left(ops, key) for key in keys])
-        return [key for key, seconds in zip(keys, found, strict=True) if seconds is not None]
+        return list(compress(keys, await path.calls.driver.gather([has_ttl(key) for key in keys])))
 
     return path.run(read())
 

@@ -160,16 +160,16 @@ def pairs_with_ttls(client: BlockingClient, prefix: bytes) -> Iterator[tuple[byt
     """Yield pairs page by page, each with its TTL in ms; None if its server is too old to report that."""
     remaining: PageRange | None = PageRange(*range_of(None, None, prefix), False, None)
     while remaining is not None:
-        pairs, ttls, remaining = client._call(_read_page, remaining)
+        pairs, ttls, remaining = client._call(lambda path, rest: path.run(read_page(path.calls, rest)), remaining)
         for at, (key, value) in enumerate(pairs):
             yield key, value, ttls[at] if ttls else None
 
 
-def _read_page(path: FastPath, remaining: PageRange) -> _Page:
+async def read_page(calls: CallsInFlight, remaining: PageRange) -> _Page:
     """Read pairs together with their TTLs. With a separate call, a key that expires in between would look permanent."""
 
     def take(answer: Box) -> _Page:
         pairs, rest = remaining.take(answer)
         return pairs, take_ttls(answer, len(pairs)), rest
 
-    return path.run(path.calls.read(codec.PAGE, remaining.first_key, remaining.request() + WITH_TTLS, take))
+    return await calls.read(codec.PAGE, remaining.first_key, remaining.request() + WITH_TTLS, take)

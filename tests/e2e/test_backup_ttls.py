@@ -157,6 +157,13 @@ def test_ttls_in_and_after_the_last_release(
         assert backup(file, address, force=True) == 0
         assert "note    keys with a TTL were left out: 5; backups keep them from" in capsys.readouterr().out
         assert json.loads(run(old, "check", file, "--json"))["pairs"] == 1, "a rollback can use this backup"
+        with BlockingClient(address) as store:  # at level 4, too, keys that have a TTL need no more room
+            precheck = Precheck(store)
+            for _ in range(200_000):
+                precheck.add(b"key", b"", 1000)
+            precheck.check_room(keys)
+            with pytest.raises(Rejected, match="would get 1 more"):
+                precheck.check_room([b"a permanent", b"missing", *keys[1:]])
         assert expiring_across_finish_upgrade(address) == sorted(keys)
         with BlockingClient(address) as store:
             assert all(has_left(store, key, DAY) for key in keys)

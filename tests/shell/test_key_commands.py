@@ -4,7 +4,7 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -13,7 +13,7 @@ import pytest
 from madkv import cli
 from madkv.addresses import show_address
 from madkv.client.blocking import BlockingClient
-from madkv.limits import VALUE_BYTES_MAX
+from madkv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from madkv.node_id import NodeId
 from madkv.operate import bulk_write, transfer
 from madkv.ranges import KeyRange
@@ -191,7 +191,7 @@ def test_a_scan_of_several_pages_has_the_ttls_of_one_moment(store: BlockingClien
 def test_an_import_can_be_repeated_at_the_limit_of_ttls(
     madkv: Script, store: BlockingClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def imported(keys: str) -> Done:
+    def imported(keys: Iterable[str]) -> Done:
         return madkv("import", stdin=b"".join(format_line(key.encode(), b"v", 900_000) for key in keys))
 
     monkeypatch.setattr(bulk_write, "read_status", lambda text: json.loads(text) | {"expiring_keys_max": 3})
@@ -201,6 +201,8 @@ def test_an_import_can_be_repeated_at_the_limit_of_ttls(
     for keys, message in ("bcd", "and would get 1 more than that"), ("abcd", "line 4: too many keys with a TTL"):
         assert (done := imported(keys)).status == 2 and message in done.stderr
     assert store.get("d") == b"permanent"
+    store.delete("a")
+    assert [imported(["k" * KEY_BYTES_MAX]).status for _ in range(2)] == [0, 0]
 
 
 def test_an_import_needs_only_its_own_partitions(madkv: Script, tmp_path: Path) -> None:
