@@ -5,6 +5,7 @@ A certificate identifies its holder by a URI among its subject alternative names
 *names*. A node's certificate also lists its IP addresses and DNS names. docs/tls.md describes which side verifies what.
 """
 
+import os
 from collections.abc import Iterable, Mapping
 
 from madkv.errors import InvalidArgument, Rejected, TLSError
@@ -62,6 +63,12 @@ class TLSFiles:
         self.ca = ca
         self.certificate = certificate
         self.key = key
+
+    def absolute(self) -> "TLSFiles":
+        """Return absolute paths. Clients reread the files for later connections, possibly after a `chdir`."""
+        # Not `abspath`, which resolves `..` wrongly after a symbolic link
+        paths = self.ca, self.certificate, self.key
+        return TLSFiles(*(path if os.path.isabs(path) else os.path.join(os.getcwd(), path) for path in paths))
 
 
 def tls_files(

@@ -1,6 +1,7 @@
 """TLS options and error messages, certificate generation, and every client over TLS."""
 
 import asyncio
+import os
 import socket
 import stat
 import struct
@@ -44,6 +45,7 @@ from madkv.tls import (
     tls_files,
 )
 from tests.certified import Certificates
+from tests.client.cluster_in_process import FACES, ClientOf
 from tests.hosts import port_that
 from tests.processes import ServerProcess
 from tools.recipes.certificates import main as make_certificates
@@ -327,6 +329,23 @@ def test_many_asyncio_calls_in_flight(server: ServerProcess, certificates: Certi
             assert len(await client.scan(b"asyncio-0", b"asyncio-9")) == 300
 
     asyncio.run(work())
+
+
+@FACES
+@pytest.mark.parametrize("source", ["argument", "environment"])
+@pytest_twisted.ensureDeferred
+async def test_relative_paths_survive_a_change_of_directory(
+    server: ServerProcess, certificates: Certificates, monkeypatch: pytest.MonkeyPatch, face: str, source: str
+) -> None:
+    files = certificates.of("client")
+    monkeypatch.chdir(Path(files.ca).parent)
+    paths = [os.path.relpath(path) for path in (files.ca, files.certificate, files.key)]
+    if source == "environment":
+        for variable, path in zip(VARIABLES, paths, strict=True):
+            monkeypatch.setenv(variable, path)
+    async with ClientOf(face, server=server.address, tls=TLSFiles(*paths) if source == "argument" else None) as store:
+        monkeypatch.chdir("/")
+        assert await store.get(b"relative").addTimeout(5, network) is None
 
 
 REFUSED: list[Any] = [

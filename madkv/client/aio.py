@@ -326,6 +326,7 @@ class AsyncioDriver(Driver):
         self._tls = tls or tls_files(None, None, None, os.environ)
         if self._tls is not None:
             ssl_context(self._tls)
+            self._tls = self._tls.absolute()
 
     async def connect(self, address: Address, try_seconds: float) -> AsyncConnection:
         check_files()

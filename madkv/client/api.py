@@ -289,6 +289,7 @@ class ReactorDriver(Driver):
             from madkv.rpc.tls import Credentials
 
             Credentials(self._tls)
+            self._tls = self._tls.absolute()
 
     def __reduce__(self) -> Any:
         return _driver_of_this_process, (self._tls,)

@@ -16,7 +16,7 @@ from types import CoroutineType
 from typing import Any, Self, TypeVar
 
 from madkv.addresses import Address
-from madkv.arguments import as_seconds, check_key, check_pairs, check_scan, check_value
+from madkv.arguments import as_seconds, check_key, check_keys, check_pairs, check_scan, check_value
 from madkv.client.base import BaseClient
 from madkv.client.certificates import default_tls_files
 from madkv.client.connector import connector
@@ -257,7 +257,9 @@ class BlockingClient(BaseClient):
 
         Raises the same errors as `get`.
         """
-        return self.__run(lambda calls: calls.get_many(keys))
+        check_keys(keys)
+        listed = list(keys)  # outside the call, because a generator may use this client
+        return self.__run(lambda calls: calls.get_many(listed))
 
     def scan(
         self, start: bytes | str | None = None, end: bytes | str | None = None, *, prefix: bytes | str | None = None

@@ -36,4 +36,4 @@ def connector(tls: TLSFiles | None) -> Connector:
     if files is None:
         return plain
     ssl_context(files)
-    return partial(secure, files)  # unlike a lambda, a partial can be pickled
+    return partial(secure, files.absolute())  # unlike a lambda, a partial can be pickled

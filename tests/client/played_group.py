@@ -156,7 +156,7 @@ class Played:
                 break
         return b"position"
 
-    async def within(self, seconds: float, work: Coroutine[Any, Any, Any]) -> Any:
+    async def within(self, seconds: float, keys: list[bytes], work: Coroutine[Any, Any, Any]) -> Any:
         if not self.is_reachable:
             work.close()
             raise TimedOut

@@ -73,6 +73,7 @@ class Lease:
         self._process: object = None
         self._is_acquired = False  # False while it is being acquired
         self._grants: list[Grant] = []
+        self._resource_keys: list[bytes] = []  # keys in the partitions that `_acquire` and `_is_intact` access
         self._renewals: dict[Grant, Callable[[], object]] = {}  # the function that cancels each grant's renewal
         self._on_lost = on_lost
         self._must_notify = False  # whether a loss must still call `on_lost`
@@ -290,8 +291,9 @@ async def _keep_alive(owner: Callable[[], Lease | None], seconds: float, grant: 
         if lease is None:
             await _revoke(grant, ops)
             return
+        keys = [grant.key, *lease._resource_keys]
         try:  # a signal handler's exception in this thread can strand a renewal, so limit its duration
-            if not await ops.within(0 if is_disconnected else seconds / 2, lease._renew_once(grant, ops)):
+            if not await ops.within(0 if is_disconnected else seconds / 2, keys, lease._renew_once(grant, ops)):
                 if grant in lease._grants:  # otherwise the owner released it during this renewal
                     ops.notice(f"{lease.shown} was lost")
                 return

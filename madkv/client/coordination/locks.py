@@ -47,6 +47,7 @@ class Lock(Lease):
         self.entry = b""
         """The value stored under `name` while this client holds the lock: the token, then the lock's value."""
         self._setters: list[Waiters] = []  # the running `set_value` call, followed by those that wait for it
+        self._resource_keys = [name]
         self._value = value
         self._wait = None if wait == math.inf else wait
         self._watched = name, name + b"\0"  # a change in this range may free the lock
@@ -63,8 +64,9 @@ class Lock(Lease):
         if self._wait is None:
             await self._wait_until_acquired(ops, None)
         else:
+            deadline = ops.now() + self._wait
             try:
-                await ops.within(self._wait, self._wait_until_acquired(ops, ops.now() + self._wait))
+                await ops.within(self._wait, self._resource_keys, self._wait_until_acquired(ops, deadline))
             except TimedOut as why:
                 raise self._refusal(str(why)) from None
 

@@ -34,6 +34,7 @@ class Semaphore(Lock):
         if not isinstance(count, int) or count < 1:
             raise InvalidArgument(f"count must be an integer above 0; it is {count!r}")
         self._semaphore = self.name
+        self._resource_keys = [self.name + b"/"]  # the name itself may belong to another partition
         self._count = count
 
     @property

@@ -27,6 +27,7 @@ from madkv.limits import (
     READ_KEYS_MAX,
     TURN_RANGES_MAX,
 )
+from madkv.partitions import MANAGERS
 from madkv.wire import codec
 from madkv.wire.boxes import Box, field
 from madkv.wire.changes import WatchRange
@@ -153,11 +154,11 @@ class StoreOps:
         fields = WatchRange(start, before, position, seconds).request()
         return await self._client.for_watches.read(codec.WATCH, start, fields, _position_in)
 
-    async def within(self, seconds: float, work: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine with a timeout. Raises TimedOut.
+    async def within(self, seconds: float, keys: list[bytes], work: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine that accesses `keys`, with a timeout. Raises TimedOut.
 
-        Once `seconds` have elapsed, the coroutine is cancelled as soon as a group is unreachable, or at the latest
-        after a grace period.
+        Once `seconds` have elapsed, the coroutine is cancelled as soon as a group that it needs is unreachable, or at
+        the latest after a grace period.
         """
         driver, on_unreachable = self._calls.driver, self._calls.on_unreachable
         running = SingleFlight(driver, lambda: work)
@@ -168,8 +169,12 @@ class StoreOps:
             timed_out = True
             driver.start(running.cancel(), ignore_result)
 
+        def give_up_if_needed(group: int) -> None:
+            if self._is_needed(group, keys):
+                driver.soon(give_up)  # deferred, because it may cancel the running coroutine
+
         stops = [
-            driver.call_later(seconds, lambda: on_unreachable.setdefault(give_up)),
+            driver.call_later(seconds, lambda: on_unreachable.setdefault(give_up_if_needed)),
             driver.call_later(max(seconds + 1, LOCK_ATTEMPT_SECONDS), give_up),
         ]
         try:
@@ -177,14 +182,21 @@ class StoreOps:
             return result
         except Abandoned:
             if timed_out:
-                waited_for = self._calls.last_wait
+                waited_for = self._is_needed(self._calls.last_wait_group, keys) and self._calls.last_wait
                 raise TimedOut(f"no answer in time from {waited_for}" if waited_for else "no answer in time") from None
             raise
         finally:
             for stop in stops:
                 stop()
-            on_unreachable.pop(give_up, None)
+            on_unreachable.pop(give_up_if_needed, None)
             await running.cancel()
+
+    def _is_needed(self, group: int, keys: list[bytes]) -> bool:
+        """Return whether a group owns one of the keys, or is the managers' and the client has no real map yet."""
+        partitions = self._calls.router.map
+        if group == MANAGERS:
+            return partitions is None or not partitions.epoch
+        return partitions is not None and group in map(partitions.partition_of, keys)
 
     def begin(self, work: BackgroundJob) -> Callable[[], object]:
         """Run `work` in the background, and return a function that cancels it."""

@@ -229,8 +229,8 @@ class Groups:
         self._busy_since: dict[str, float] = {}  # the last notice about a busy group, and when it was issued
         self._waited_for: dict[int, float] = {}  # groups named in a notice that have not responded since
         self._lacked_quorum: dict[int, bool] = {}  # whether that notice named unreachable replicas
-        self.last_wait = ""
-        """The node that a call last waited for, and the reason."""
+        self.last_wait, self.last_wait_group = "", MANAGERS
+        """The node that a call last waited for with the reason, and that node's group."""
         self.partial_effect = ""
         """A description of what a cancelled call has already done, or may still do."""
         self.abandoned_sessions: dict[tuple[int, int], bytes | None] | None = None
@@ -245,8 +245,8 @@ class Groups:
         """The earliest time from which `wait_timeout` is counted."""
         self.turns = count(1)
         """The source of this client's turn numbers."""
-        self.on_unreachable: dict[Callable[[], None], None] = {}
-        """Callbacks to run whenever no replica of a group is reachable."""
+        self.on_unreachable: dict[Callable[[int], None], None] = {}
+        """Callbacks that receive a group whenever none of its replicas is reachable. They must not cancel the call."""
 
     def session(self, group: int) -> Session:
         """Return the client's session with a group."""
@@ -269,7 +269,7 @@ class Groups:
         """
         if self.router.abandoned_since and not self._is_over() and self.router.is_refresh_due(group, self.driver.now()):
             self.driver.start(self._map_refresh.wait(), ignore_result)
-        tries = RetryState(self.router, group)
+        tries = RetryState(self.router, group, started_at=self.driver.now())
         while not self._is_over() and key_of() is not None:
             try:
                 if failed is not None:
@@ -347,7 +347,7 @@ class Groups:
         serves others, the notice repeats every NOTICE_THROTTLE_SECONDS.
         """
         now = self.driver.now()
-        self.last_wait = f"{tries.target()}: {why}"
+        self.last_wait, self.last_wait_group = f"{tries.target()}: {why}", tries.group
         lacks_quorum = not isinstance(why, Busy) and bool(tries.missing())
         if tries.group not in self._waited_for or (lacks_quorum and not self._lacked_quorum.get(tries.group)):
             self._waited_for.setdefault(tries.group, now)
@@ -358,11 +358,11 @@ class Groups:
                 if isinstance(why, Busy):
                     self._busy_since = {line: now}
         if tries.is_unreachable:
-            for give_up in list(self.on_unreachable):
-                self.driver.soon(give_up)  # deferred, because it may cancel the running coroutine
+            for callback in list(self.on_unreachable):
+                callback(tries.group)
         if self.wait_timeout is not None:
-            seconds_left = max(self._waited_for[tries.group], self.wait_started_at) + self.wait_timeout - now
-            if seconds_left <= 0:
+            since = max(self._waited_for[tries.group], self.wait_started_at, tries.started_at)
+            if (seconds_left := since + self.wait_timeout - now) <= 0:
                 tries.note_abandoned(now)
                 raise TimedOut(f"no answer in time from {self.last_wait}")
             seconds = min(seconds, seconds_left)

@@ -71,10 +71,10 @@ class RetryState:
     __slots__ = (
         *("_backoff", "_busy_responses", "_follower_responded", "_has_refreshed", "_refresh_after", "_router"),
         *("_tried", "_waited_seconds", "_wrong_nodes", "group", "is_unreachable", "replica", "try_seconds"),
-        *("_last_refusal", "_silent"),
+        *("_last_refusal", "_silent", "started_at"),
     )
 
-    def __init__(self, router: Router, group: int, replica: int = 0) -> None:
+    def __init__(self, router: Router, group: int, replica: int = 0, started_at: float = 0.0) -> None:
         """Start tracking a call. If its first attempt has already been made, `replica` is that attempt's target."""
         self._router = router
         self._tried: list[int] = []  # replicas tried since the last backoff
@@ -88,6 +88,8 @@ class RetryState:
         self._silent: frozenset[int] = frozenset()  # replicas whose last error was a connection error
         self._last_refusal: Exception | None = None  # the last Busy error from a manager that has no map yet
         self.group = group
+        self.started_at = started_at
+        """When the call began. Its timeout must not include the part of an outage that preceded it."""
         self.replica = replica
         """The target of the latest attempt."""
         self.is_unreachable = False
