@@ -19,6 +19,7 @@ from madkv.limits import SESSIONS_PER_CONNECTION_MAX
 from madkv.partitions import PartitionMap
 from madkv.state.operations import CloseSession, OpenSession, Operation, Outcome, WriteBatch
 from madkv.state.state_machine import StateMachine
+from madkv.storage.memory import MemoryStore
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field, parse_boxes
 from madkv.wire.outcomes import encode_outcomes
@@ -38,6 +39,7 @@ class Pairs(dict[bytes, bytes]):
 
     def __init__(self) -> None:
         self.writes: list[tuple[bytes, bytes | None]] = []
+        self.index = MemoryStore()
 
     def put(self, key: bytes, value: bytes) -> bytes | None:
         self.writes.append((value, self.get(key)))

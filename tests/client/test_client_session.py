@@ -19,6 +19,7 @@ from madkv.levels import SessionLimits
 from madkv.limits import RETRY_SECONDS_MAX, RETRY_SECONDS_MIN, SESSION_CALLS_MAX
 from madkv.state.operations import CloseSession, OpenSession, Outcome, WriteBatch
 from madkv.state.state_machine import StateMachine
+from madkv.storage.memory import MemoryStore
 from madkv.wire.writes import SWAP
 from tools.fixtures.writes import entry, only
 
@@ -325,6 +326,7 @@ class Store(dict[bytes, bytes]):
         super().__init__()
         self.executed: Counter[bytes] = Counter()
         self.replaced: dict[bytes, bytes | None] = {}
+        self.index = MemoryStore()
 
     def put(self, key: bytes, value: bytes) -> bytes | None:
         old = self.get(key)
