@@ -46,7 +46,9 @@ for release in (released.SECOND, released.THIRD):
 
 
 @pytest.mark.parametrize("name", EXAMPLES)
-def test_the_examples_do_what_their_comments_say(name: str, durable_store: StoreProcess) -> None:
+def test_the_examples_do_what_their_comments_say(
+    name: str, durable_store: StoreProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A comment after a store call states its return value, and a comment after `print` states the printed line."""
     code = EXAMPLES[name]
     printed = [text or said for said, text in re.findall(r'^ *print\((?:"(.*)"\)|.*\)  +# (.+))$', code, re.M)]
@@ -60,6 +62,7 @@ def test_the_examples_do_what_their_comments_say(name: str, durable_store: Store
         ("managers=sys.argv[1]", f'"{durable_store.address}"'),
     ):
         code = code.replace(given, ours)
+    monkeypatch.setenv("MADKV_ADDRESS", durable_store.address)
     with BlockingClient(durable_store.address) as store:
         store.delete_range(prefix=b"")
     done = subprocess.run(
@@ -113,7 +116,8 @@ def test_the_command_tables_list_all_fields() -> None:
 
 def test_documented_messages_exist_in_the_product() -> None:
     """All words of each message fragment must occur in a single string."""
-    rows = re.findall(r"^\| .*", (ROOT / "docs/messages.md").read_text(), re.M)
+    pages = "".join((ROOT / "docs" / name).read_text() for name in ("messages.md", "separate-nodes.md"))
+    rows = re.findall(r"^\| .*", pages, re.M)
     quoted = re.findall(r"`([^`]+)`", "\n".join(rows))
     parts = {part: words_of(part) for message in quoted for part in re.split(r": |; | with ", message)}
     assert len(parts) > 50

@@ -27,7 +27,7 @@ NOT_RUN = {
     r"^(python3 -m venv /opt/|ln -s |useradd |cp contrib/|systemctl )": "changes the system's configuration",
     r"^pip install (\.|'\.\[http\]')$": "this is how the `plain` and `http` sets are installed for these tests",
     r"^pip install '\.\[(django|limits)\]'$": "part of the `dev` set; test_dependencies.py checks what each provides",
-    r"^git checkout ": "not a command of MadKV",
+    r"^(git checkout|kill|export MADKV_ADDRESS)\b": "not a command of MadKV",
     r"\./justw test\b": "runs the test suite; `.ci/run` begins with it, in a fresh clone",
     r"^\./justw utils::ycsb": "downloads from the internet; tests/tools/test_setup.py runs it against a local server",
     r"^twistd (-n|--logfile=\S+)$": "a fragment of a command line",
@@ -45,7 +45,7 @@ SUBSTITUTIONS = {
     r"target=…": "target=lines",
     r" \[(HOST:PORT|MANAGERS)\]| FILE$(?<=sim::lab FILE)": "",
     r"HOST:PORT": "127.0.0.1:3777",
-    r"\bMANAGERS\b|127\.0\.0\.1:\d{5}(,127\.0\.0\.1:\d{5})+": "$managers",
+    r"\bMANAGERS\b": "$managers",
     r"\bFILE\b": "pairs.backup",
     r"\bDIR\b": "madkv-data",
     r"madkv-server …": "madkv-server --listen 127.0.0.1:3777",
@@ -53,6 +53,8 @@ SUBSTITUTIONS = {
     # Other hosts and system directories.
     r"192\.0\.2\.9:4777": "$address",
     r"--dir /\S+": "--dir madkv-data",
+    # The invocations put servers into the background themselves.
+    r" &$": "",
     # Sizes passed as positional arguments.
     r"(sim::run|storage::crash|storage::kill|storage\.flips) \d+": r"\1 2",
 }
@@ -188,10 +190,12 @@ INVOCATIONS = {
     "madkv shell": Invocation(script="{command} <<<'get k'", service="madkv start"),
     "madkv start": until("serving on"),
     "madkv status": Invocation(service="madkv start"),
-    "madkv transfer-leader": Invocation(arguments="s0.0 --managers $managers", service="madkv cluster"),
+    "madkv transfer-leader": Invocation(arguments="s0.0", service="madkv start"),
     "madkv watch": until("settings/a", before="madkv shell <<<'put settings/a 1'", service="madkv start"),
     "python -m madkv.client": Invocation(script=LINE_CLIENT, service="madkv start"),
-    "python count.py": Invocation(script=f"echo {quote(COUNT_PY)} >count.py\n{{command}}", service="cluster::up"),
+    "python count.py": Invocation(
+        script=f"echo {quote(COUNT_PY)} >count.py\nMADKV_ADDRESS=$managers {{command}}", service="madkv start"
+    ),
     "python -m tools.model": until("sound|From outside"),
     "python examples/fencing.py": Invocation(arguments="report.db Ada", service="madkv start"),
     "python examples/job_queue.py": Invocation(arguments="add true", service="madkv start"),
@@ -278,6 +282,6 @@ def cases() -> list[Case]:
     for (service, package_set), scripts in shared.items():
         found.append(Case(f"clients of {service}", package_set, "\n".join([SERVICES[service], *scripts])))
     for page in PAGES:
-        if runs := [f"python -c {quote(code)} $managers" for code in python_examples(page)]:
+        if runs := [f"MADKV_ADDRESS=$managers python -c {quote(code)}" for code in python_examples(page)]:
             found.append(Case(f"examples of {page.name}", "plain", "\n".join([SERVICES["madkv start"], *runs])))
     return sorted(found, key=lambda case: PACKAGE_SETS.index(case.package_set))

@@ -1,9 +1,9 @@
-"""Run the commands of docs/deploy.md verbatim, with Linux namespaces as machines:
+"""Run the commands of docs/deploy.md and the runbooks of docs/operations.md verbatim, with namespaces as machines:
 
     python -m tests.e2e.played DIRECTORY INSTALLATION
 
 The prompt names the machine, as in `kv0$ madkv invite`. A `…` in a command stands for the last invitation's secret.
-Lines without a prompt are expected output. All machines and processes are cleaned up on exit.
+Lines without a prompt are expected output, up to a `…`. All machines and processes are cleaned up on exit.
 """
 
 import re
@@ -21,7 +21,11 @@ LINE = re.compile(r"^ {4}(?:(\w+)[$#] )?(.*?)(?:  +# .*)?$", re.M)
 SYSTEMCTL = """#!/bin/sh
 # Does what systemd does with the unit.
 value() { sed -n "s/^$1=//p" UNIT; }
-cd "$(value WorkingDirectory)" && exec setsid $(value ExecStart) >>madkv.log 2>&1 &
+cd "$(value WorkingDirectory)" || exit
+case $1 in stop | restart) kill "$(cat pid)" && while kill -0 "$(cat pid)" 2>/dev/null; do sleep 0.1; done ;; esac
+[ "$1" = stop ] && exit
+setsid $(value ExecStart) >>madkv.log 2>&1 &
+echo $! >pid
 """
 SETUP = """
 hostname $0 && mount -t tmpfs none /var/lib && mount -t tmpfs none /opt && mkdir $HOME /opt/madkv &&
@@ -74,8 +78,8 @@ def play(section: str, machines: dict[str, Machine], secret: str = "") -> str:
             output, position = machines[name].run(command), 0
             if found := re.search(r"--secret (\S+)", output):
                 secret = found[1]
-        elif text != "…":
-            position = output.find(text, position)
+        else:
+            position = output.find(text.removesuffix("…"), position)
             assert position >= 0, f"missing from the output: {text}"
     return secret
 
@@ -90,8 +94,8 @@ def main() -> None:
     systemctl = root / "systemctl"
     systemctl.write_text(SYSTEMCTL.replace("UNIT", str(ROOT / "contrib/systemd/madkv.service")))
     systemctl.chmod(0o755)
-    page = (ROOT / "docs/deploy.md").read_text()
-    sections = dict(re.findall(r"^## (.*?)\n(.*?)(?=^## |\Z)", page, re.M | re.S))
+    pages = "".join((ROOT / "docs" / name).read_text() for name in ("deploy.md", "operations.md"))
+    sections = dict(re.findall(r"^##+ (.*?)\n(.*?)(?=^#|\Z)", pages, re.M | re.S))
     machines = {name: Machine(name, root, sys.argv[2], net) for name in MACHINES}
     try:
         first, rest = sections["Start the machines"].split("Each other machine needs")
@@ -108,9 +112,17 @@ def main() -> None:
         (client,) = re.findall(r"`(BlockingClient\(.*?\))`", programs)
         program = f"from madkv.client.blocking import BlockingClient\nwith {client} as store: store.put(b'k', b'v')"
         machines["app"].run(f"python -c {quote(program)}")
+        play(sections["Restart machines"], machines)
+        machines["kv2"].run("madkv backup pairs.backup")
         machines["kv1"].close()
         machines["app"].run(f"python -c {quote(program)}")
+        machines["kv2"].run("madkv put k newer --timeout 60")  # kv2 is needed for the quorum, so it has this write
         play(sections["Replace a machine"], machines)
+        machines["kv0"].close()
+        play(sections["Force a new cluster"], machines)
+        machines["app"].run('test "$(madkv get k --address kv2:3777 --timeout 60)" = newer')
+        play(sections["Restore into a new store"], machines)
+        machines["kv2"].run('test "$(madkv get k)" = v')
     finally:
         for machine in machines.values():
             machine.close()

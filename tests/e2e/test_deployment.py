@@ -1,4 +1,4 @@
-"""The commands in docs/deploy.md produce a store that survives the loss of a machine."""
+"""The commands in docs/deploy.md produce a store on which the runbooks of docs/operations.md work."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""Follows the "Recover from a disaster" procedure in docs/operations.md, as an operator would."""
+"""Follows the "Recover from a disaster" procedure in docs/separate-nodes.md, as an operator would."""
 
 import re
 import subprocess
@@ -13,9 +13,9 @@ from tools.harness.cluster import Cluster
 
 
 def steps() -> list[str]:
-    """Return the commands for separate managers and servers."""
-    section = (ROOT / "docs/operations.md").read_text().split("## Recover from a disaster")[1].split("\n## ")[0]
-    return re.findall(r"`((?:systemctl|mkdir|madkv) [^`]+)`", section.split("**Separate managers and servers:**")[1])
+    """Return the commands of the procedure."""
+    section = (ROOT / "docs/separate-nodes.md").read_text().split("## Recover from a disaster")[1].split("\n## ")[0]
+    return re.findall(r"`((?:systemctl|mkdir|madkv) [^`]+)`", section)
 
 
 @pytest.mark.full
