@@ -1,7 +1,9 @@
 """Run simulations, or replay one and print its trace: `python -m tools.sim run N`, `... replay SEED`."""
 
+import gc
 import multiprocessing
 import random
+import signal
 import statistics
 import time
 from collections import Counter
@@ -15,7 +17,7 @@ from tools.common.transcript import Progress
 from tools.sim.adversaries import VICTIMS
 from tools.sim.group_simulation import Outcome
 from tools.sim.machine_simulation import MUST_HAPPEN as MUST_HAPPEN_TO_MACHINES
-from tools.sim.seeds import CLUSTER_EVERY, MACHINES_FIRST, attempt_all, checks_liveness, init_worker
+from tools.sim.seeds import CLUSTER_EVERY, MACHINES_FIRST, attempt, checks_liveness, silence_logs
 from tools.sim.trace.output import add_options, replay_seed
 
 SEEDS_PER_TASK = 5
@@ -77,6 +79,19 @@ RARE = ("answer lost",)
 """Further events that a very long run must exercise."""
 
 
+def init_worker() -> None:
+    """Initialise a pool worker. It ignores Ctrl-C, because the main process kills it."""
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    silence_logs()
+    gc.freeze()  # keeps the program's own objects out of the collection after each seed
+
+
+def attempt_all(seeds: Sequence[int]) -> list[Outcome | tuple[int, str]]:
+    """Run several seeds sequentially."""
+    return [attempt(seed) for seed in seeds]
+
+
 def run(first: int, count: int) -> int:
     """Run seeds on all cores. Return the exit status: 0 if all passed."""
     started = time.monotonic()
@@ -84,7 +99,8 @@ def run(first: int, count: int) -> int:
     seeds = [range(at, min(at + SEEDS_PER_TASK, first + count)) for at in range(first, first + count, SEEDS_PER_TASK)]
     outcomes: list[Outcome] = []
     failures: list[tuple[int, str]] = []
-    with ProcessPoolExecutor(initializer=init_worker) as pool:
+    # Only forked workers can call functions of a package's `__main__`; Python 3.14 and macOS do not fork by default.
+    with ProcessPoolExecutor(None, multiprocessing.get_context("fork"), init_worker) as pool:
         try:
             for future in as_completed([pool.submit(attempt_all, batch) for batch in seeds]):
                 for each in future.result():

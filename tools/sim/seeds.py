@@ -1,11 +1,8 @@
 """Maps a seed to its simulation, and runs it."""
 
-import gc
 import os
-import signal
 import sys
 import traceback
-from collections.abc import Sequence
 from typing import Any
 
 from twisted.logger import globalLogBeginner
@@ -64,19 +61,3 @@ def silence_logs() -> None:
             sys.__unraisablehook__(what)
 
     sys.unraisablehook = unraisable
-
-
-# Workers that are not forked import these two by name, which rules out `__main__.py`.
-
-
-def init_worker() -> None:
-    """Initialise a pool worker. It ignores Ctrl-C, because the main process kills it."""
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
-    silence_logs()
-    gc.freeze()  # keeps the program's own objects out of the collection after each seed
-
-
-def attempt_all(seeds: Sequence[int]) -> list[Outcome | tuple[int, str]]:
-    """Run several seeds sequentially."""
-    return [attempt(seed) for seed in seeds]
