@@ -102,7 +102,7 @@ def test_a_backup_without_space_names_the_file(tmp_path: Path) -> None:
     with pytest.raises(OSError) as failed, BackupWriter(path, force=False) as writer:
         resource.setrlimit(resource.RLIMIT_FSIZE, (1000, before[1]))
         try:
-            writer.begin("c" * 100_000, 1, "", "")
+            writer.begin("c" * 1_000_000, 1, "", "")
         finally:
             resource.setrlimit(resource.RLIMIT_FSIZE, before)
     assert explain(failed.value) == f"{path}: File too large"

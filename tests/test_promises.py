@@ -115,7 +115,7 @@ def test_a_watch_leaves_a_dead_machine_after_about_twelve_seconds():
 def test_a_server_allows_16_384_pending_watches():
     clock = Clock()
     replica = started_replica(MemoryStore(), clock)
-    never = SimpleNamespace(callLater=lambda seconds, do: SimpleNamespace(cancel=lambda: None))
+    never = SimpleNamespace(seconds=clock.seconds, callLater=lambda seconds, do: SimpleNamespace(cancel=lambda: None))
     watches = Watches(never)
     watches.attach(replica, b"log")
     position = watches._position(replica.state_machine.last_applied)

@@ -5,7 +5,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -45,11 +44,7 @@ def test_a_busy_function_is_found(tmp_path: Path, clock: str) -> None:
         process.stdin.flush()
         assert process.stdout.readline() == "done\n"
         os.kill(process.pid, signal.SIGUSR2)
-        deadline = time.monotonic() + 30
-        while not out.exists():
-            assert time.monotonic() < deadline
-            time.sleep(0.01)  # poll interval; the deadline is above
-        process.stdin.write("\n")
+        process.stdin.write("\n")  # a signal that arrives just before the program blocks is handled only afterwards
         process.stdin.close()
         assert process.wait(30) == 0
     sampled = Sampled.of(out)

@@ -8,7 +8,6 @@ import subprocess
 import sys
 import tarfile
 import threading
-import warnings
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -475,8 +474,8 @@ def test_ycsb_unpacks_without_tarfile_filters(tmp_path: Path, release: str, monk
     unpack = tarfile.TarFile.extractall
 
     def extractall(self: Any, path: Any = ".", members: Any = None, *, numeric_owner: bool = False) -> None:
-        with warnings.catch_warnings(action="ignore"):
-            unpack(self, path, members, numeric_owner=numeric_owner)
+        self.extraction_filter = lambda member, _: member
+        unpack(self, path, members, numeric_owner=numeric_owner)
 
     monkeypatch.setattr(tarfile.TarFile, "extractall", extractall)
     monkeypatch.delattr(tarfile, "data_filter", raising=False)
