@@ -5,6 +5,8 @@ import contextlib
 import io
 import os
 import sys
+import termios
+import tty
 from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import Any
@@ -20,6 +22,8 @@ HISTORY = "~/.madkv_history"
 HISTORY_LINES = 1000
 KEYS_REMEMBERED = 1000
 PAIRS_SHOWN = 100
+CANONICAL_BYTES_MAX = 4095
+"""In canonical mode, a terminal silently drops the rest of a longer line."""
 STDOUT = 1
 EXIT_LINE_FAILED, EXIT_FAILED = 1, 2
 TAKING_VALUES = "put", "swap", "cas", "add"
@@ -250,6 +254,9 @@ class Shell(cmd.Cmd):
 
     def onecmd(self, line: str) -> bool:
         """Run one command, printing any error. Ctrl-C abandons the current call."""
+        if self._interactive and not sys.modules.get("readline") and len(os.fsencode(line)) >= CANONICAL_BYTES_MAX:
+            self._fail("error: the terminal has truncated this line; use `madkv put KEY < FILE`")
+            return False
         try:
             return bool(super().onecmd(line))
         except MadKVError as error:
@@ -278,9 +285,15 @@ def _line_editing() -> Iterator[None]:
     if has_home:
         with contextlib.suppress(OSError):
             readline.read_history_file(history)
+    # Between two prompts the terminal would be in canonical mode, and truncate a long line that is pasted then.
+    before, settings = termios.tcgetattr(sys.stdin), termios.tcgetattr(sys.stdin)
+    settings[tty.LFLAG] &= ~termios.ICANON
+    termios.tcsetattr(sys.stdin, termios.TCSANOW, settings)
     try:
         yield
     finally:
+        with contextlib.suppress(termios.error):  # the terminal may have hung up
+            termios.tcsetattr(sys.stdin, termios.TCSANOW, before)
         if has_home:
             with contextlib.suppress(OSError):
                 readline.write_history_file(history)

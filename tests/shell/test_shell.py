@@ -6,6 +6,7 @@ import os
 import pty
 import re
 import select
+import signal
 import subprocess
 import sys
 import termios
@@ -251,6 +252,9 @@ def test_a_terminal_without_readline_or_a_home(own_server: ServerProcess, tmp_pa
         terminal.wait_for("madkv> ")
         terminal.type("put lacking 7\r")
         terminal.wait_for("(new|replaced)\r\nmadkv> ")
+        if lacking == "readline":
+            terminal.type(f"put lacking {'7' * 5000}\r")
+            terminal.wait_for("has truncated this line")
         terminal.type("exit\r")
         assert terminal.process.wait(SECONDS_MAX) == 0
 
@@ -288,6 +292,23 @@ def test_ctrl_c_cancels_a_waiting_call_and_keeps_the_prompt(tmp_path: Path) -> N
         terminal.wait_for(r"\r\nmadkv> ")
         terminal.type("exit\r")
         assert terminal.process.wait(SECONDS_MAX) == 0
+
+
+def test_a_long_line_that_is_pasted_during_a_call_is_not_truncated(own_server: ServerProcess, tmp_path: Path) -> None:
+    value = "0123456789" * 600
+    with Terminal(shell_command(own_server.address), tmp_path) as terminal:
+        terminal.wait_for("madkv> ")
+        terminal.type("watch pasted\r")
+        terminal.wait_for(r"START\r\n")
+        terminal.type(f"put pasted {value}\r")
+        terminal.wait_for("0123456789")
+        terminal.process.send_signal(signal.SIGINT)  # unlike Ctrl-C, this keeps the typed input
+        terminal.wait_for(r"new\r\nmadkv> ")
+        terminal.type("exit\r")
+        assert terminal.process.wait(SECONDS_MAX) == 0
+        assert termios.tcgetattr(terminal._master)[3] & termios.ICANON
+    with BlockingClient(own_server.address) as client:
+        assert client.get("pasted") == value.encode()
 
 
 def test_ctrl_c_at_the_prompt_brings_a_new_one(
