@@ -359,7 +359,7 @@ CONTENDED_MAX = 64
 LOCK_POLL_SECONDS = 0.5
 """The interval at which a lock holder checks that a server without managers is still alive."""
 RELEASE_SECONDS_MAX = 3.0
-"""How long a client tries to release a lock or a lease. After that, it lets the lease expire."""
+"""How long a caller waits for the release of a lock or a lease, which then continues in the background."""
 BUSY_ATTEMPTS_MAX = 4
 """After this many Busy responses, a request tries another replica. If the busy replica is no longer the leader, the
 other one redirects the request.

@@ -10,28 +10,32 @@ when the client is closed.
 
 import math
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from typing import Any, Self
 from weakref import WeakMethod, ref
 
 from madkv.arguments import check_key, check_seconds, check_value
-from madkv.client.coordination.store_ops import StoreOps
+from madkv.client.coordination.store_ops import BackgroundJob, StoreOps
 from madkv.client.coordination.transactions import execute
 from madkv.client.coordination.waiters import Waiters
 from madkv.client.core.groups import CLOSED, call_back
+from madkv.client.core.retry import Backoff
 from madkv.errors import (
     Abandoned,
     InUse,
     InvalidArgument,
     LeaseLost,
     MadKVError,
+    TimedOut,
 )
 from madkv.limits import (
     LEASE_SECONDS_MAX,
     LEASE_SECONDS_MIN,
     RELEASE_SECONDS_MAX,
     RETRY_SECONDS_MAX,
+    RETRY_SECONDS_MIN,
 )
 from madkv.wire.transactions import Change, Checks, decode_number, encode_number
 from madkv.wire.writes import GRANT, RENEW, REVOKE
@@ -133,8 +137,9 @@ class Lease:
                 raise Abandoned(CLOSED)
             for grant in self._grants:
                 self._renew(grant)
-        except BaseException:
-            await self._release()
+        except BaseException as error:
+            # After a timeout the store is probably unreachable, so leave the revocation to the background.
+            await self._release(RETRY_SECONDS_MIN if isinstance(error.__cause__ or error, TimedOut) else None)
             raise
         self._is_acquired = True
         self._must_notify = self._on_lost is not None
@@ -196,7 +201,8 @@ class Lease:
             stop()
         grants, self._grants = self._grants, []
         if grants:
-            await ops.finish([partial(_revoke, grant) for grant in grants], seconds_max or RELEASE_SECONDS_MAX)
+            revocations: list[BackgroundJob] = [partial(_keep_revoking, grant) for grant in grants]
+            await ops.finish(revocations, seconds_max or RELEASE_SECONDS_MAX)
 
     async def _grant(self, ops: StoreOps, key: bytes) -> Grant:
         sent = ops.now()
@@ -289,7 +295,7 @@ async def _keep_alive(owner: Callable[[], Lease | None], seconds: float, grant: 
         is_disconnected = await ops.rest(max(0.0, grant.expires_at - seconds * 2 / 3 - ops.now()))
         lease = owner()
         if lease is None:
-            await _revoke(grant, ops)
+            await _keep_revoking(grant, ops)
             return
         keys = [grant.key, *lease._resource_keys]
         try:  # a signal handler's exception in this thread can strand a renewal, so limit its duration
@@ -349,6 +355,15 @@ class AsyncLease(Lease):
 async def _revoke(grant: Grant, ops: StoreOps) -> None:
     await ops.write(REVOKE, grant.key, encode_number(grant.number))
     ops.at_close.pop(grant.at_close, None)
+
+
+async def _keep_revoking(grant: Grant, ops: StoreOps) -> None:
+    """Revoke a grant in the background. A blocking client's `timeout` limits only how long its caller waits."""
+    backoff = Backoff()
+    while True:
+        with suppress(TimedOut):
+            return await _revoke(grant, ops)
+        await ops.pause(backoff.next_seconds())
 
 
 def _revoker_of_orphan(

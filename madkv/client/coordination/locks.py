@@ -68,7 +68,7 @@ class Lock(Lease):
             try:
                 await ops.within(self._wait, self._resource_keys, self._wait_until_acquired(ops, deadline))
             except TimedOut as why:
-                raise self._refusal(str(why)) from None
+                raise self._refusal(str(why)) from why
 
     async def _wait_until_acquired(self, ops: StoreOps, deadline: float | None) -> None:
         position: bytes | None = None

@@ -11,13 +11,14 @@ turn. If every attempt conflicts on a key that no earlier attempt used, the turn
 
 from collections import defaultdict
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from typing import Any, TypeVar
 
 from madkv.client.coordination.two_phase import ReadWriteSet, execute_two_phase
 from madkv.client.core.groups import SingleFlight, ignore_result
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.core.turns import Turns, Values
-from madkv.errors import Abandoned, TimedOut
+from madkv.errors import Abandoned, TimedOut, WrongPartition
 from madkv.limits import (
     CONTENDED_MAX,
     CONTENDED_SECONDS,
@@ -29,8 +30,9 @@ from madkv.limits import (
 )
 from madkv.partitions import MANAGERS
 from madkv.wire import codec
-from madkv.wire.boxes import Box, field
+from madkv.wire.boxes import field
 from madkv.wire.changes import WatchRange
+from madkv.wire.pending_calls import Caller
 from madkv.wire.transactions import Verdict
 from madkv.wire.ttls import take_time_left
 from madkv.wire.turns import Footprint, Range, condensed, key_range
@@ -151,8 +153,19 @@ class StoreOps:
 
     async def watch(self, start: bytes, before: bytes, position: bytes | None, seconds: int) -> bytes:
         """Wait for a change to a range, on a long-poll connection. Return the new position."""
-        fields = WatchRange(start, before, position, seconds).request()
-        return await self._client.for_watches.read(codec.WATCH, start, fields, _position_in)
+        calls, started_at = self._client.for_watches, self.now()
+
+        async def attempt(connection: Caller) -> bytes:
+            await calls.probe(group, connection, WatchRange(start, before).request())
+            left = max(1, seconds - int(self.now() - started_at))  # a retry must not start the wait over
+            response = await connection.call(codec.WATCH, WatchRange(start, before, position, left).request())
+            return codec.take_answer_field(response, b"position")
+
+        await calls.ensure_map()
+        while True:
+            group = calls.router.group_of(start)
+            with suppress(WrongPartition):  # another group owns the range now
+                return await calls.with_retries(group, lambda: start, attempt)
 
     async def within(self, seconds: float, keys: list[bytes], work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine that accesses `keys`, with a timeout. Raises TimedOut.
@@ -225,10 +238,6 @@ class StoreOps:
     def random(self) -> float:
         """Return a random number from 0 to 1."""
         return self._calls.driver.new_client_id()[0] / 255
-
-
-def _position_in(answer: Box) -> bytes:
-    return codec.take_answer_field(answer, b"position")
 
 
 Prefetched = dict[bytes, tuple[int | None, bytes | None]]

@@ -91,10 +91,14 @@ class GroupWatch:
         """Whether `take` has returned all existing pairs."""
         return not self._unread and self._page is None
 
+    def position_request(self) -> bytes:
+        """Return the fields of a Watch that only asks for the current position."""
+        return WatchRange(self._start, self._before).request()
+
     def request(self) -> tuple[bytes, bytes]:
         """Return the command and fields of the next request. It may be retried until `take` receives its response."""
         if self._position is None:
-            return codec.WATCH, WatchRange(self._start, self._before).request()
+            return codec.WATCH, self.position_request()
         if not self._unread:
             seconds = WATCH_SECONDS_MAX if self._page is None else 0
             return codec.WATCH, WatchRange(self._start, self._before, self._position, seconds).request()
@@ -334,6 +338,7 @@ class Watch(Generic[Item]):
 
         async def attempt(connection: Caller) -> None:
             try:
+                await calls.probe(group_watch.group, connection, group_watch.position_request())
                 response = await connection.call(*group_watch.request())
             except UnknownCommand:
                 raise Rejected(TOO_OLD) from None

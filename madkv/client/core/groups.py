@@ -12,6 +12,7 @@ from types import CoroutineType
 
 from madkv.client.core.retry import RETRYABLE, RetryState
 from madkv.client.core.router import Router
+from madkv.client.core.tasks import TaskTracker
 from madkv.errors import Abandoned, Busy, MadKVError, TimedOut, WrongPartition
 from madkv.limits import ATTEMPT_SECONDS_MAX, FIRST_ATTEMPT_SECONDS, NOTICE_THROTTLE_SECONDS
 from madkv.partitions import MANAGERS, group_name
@@ -164,48 +165,6 @@ class Link:
             await connection.abort()
 
 
-class TaskTracker:
-    """Counts the coroutines and `with` blocks that are working on calls, so that `close` can wait for them."""
-
-    def __init__(self, driver: Driver) -> None:
-        self._driver = driver
-        self._waiters: list[Any] = []
-        self.count = 0
-        self.is_given_up = False
-        """Whether `until` has stopped waiting."""
-
-    def start(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run a coroutine in the background. It must handle its own errors."""
-        self.__enter__()
-        self._driver.start(work, self.__exit__)
-
-    def __enter__(self) -> None:
-        self.count += 1
-
-    def __exit__(self, *_: object) -> None:
-        self.count -= 1
-        self.notify()
-
-    def notify(self) -> None:
-        """Make `until` re-evaluate its condition, because a call may have finished."""
-        if not self._waiters:
-            return
-        waiters, self._waiters = self._waiters, []
-
-        def wake() -> None:
-            for waiter in waiters:
-                self._driver.succeed(waiter, None)
-
-        self._driver.soon(wake)  # deferred, so that the caller can reissue its call first
-
-    async def until(self, condition: Callable[[], bool]) -> None:
-        """Wait for a condition that can become true only when a call finishes."""
-        while not self.is_given_up and not condition():
-            waiter = self._driver.waiter()
-            self._waiters.append(waiter)
-            await waiter
-
-
 class Groups:
     """One client's connections to a store's groups, within one process and one event loop."""
 
@@ -306,6 +265,16 @@ class Groups:
                 if key_of() is None:
                     tries.note_abandoned(self.driver.now())
         raise self._abandoned()
+
+    async def probe(self, group: int, connection: Caller, watch_fields: bytes) -> None:
+        """If the group had an outage, end it by sending a Watch without a position, which is answered immediately.
+
+        Call this before a long poll. That may still be pending when the next outage begins, and `wait_timeout` would
+        then count from the earlier one.
+        """
+        if group in self._waited_for:
+            await connection.call(codec.WATCH, watch_fields)
+            self._waited_for.pop(group, None)
 
     def _owns(self, group: int, key: bytes | None) -> bool:
         return key is None or self.router.group_of(key) == group
@@ -428,8 +397,16 @@ class Groups:
         await self._map_fetch.wait(seconds_max=FIRST_ATTEMPT_SECONDS if has_map else None)
 
     async def _fetch_map(self) -> None:
-        """Query the managers until one returns a current map."""
-        await self.with_retries(MANAGERS, lambda: b"", self._request_map)
+        """Query the managers until one returns a current map, or another of the client's routers has a newer one."""
+        router, old = self.router, self.router.map
+        if router.catch_up():
+            return
+        try:  # `with_retries` catches up after each failure
+            await self.with_retries(MANAGERS, lambda: b"" if router.map is old else None, self._request_map)
+        except Abandoned:
+            if router.map is old or self._is_over() or self.is_forked():
+                raise
+            self._waited_for.pop(MANAGERS, None)
 
     async def _refresh_map(self) -> None:
         """Query one manager for the map, and keep the current map if it does not respond."""

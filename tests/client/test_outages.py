@@ -1,0 +1,256 @@
+"""Every kind of waiting call in every kind of outage, with and without `timeout` and `wait`."""
+
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
+from typing import Any
+
+import pytest
+import pytest_twisted  # type: ignore[import-untyped]
+from twisted.internet.defer import Deferred
+from twisted.internet.task import deferLater
+from twisted.internet.threads import deferToThread
+
+from madkv.client.blocking import BlockingClient
+from madkv.client.core import retry
+from tests.client.cluster_in_process import (
+    FACES,
+    THREE,
+    ClientOf,
+    Cluster,
+    network,
+    result_of,
+    run_program,
+    turn,
+)
+
+TIMEOUT_SECONDS = 1.0
+PATIENCE_SECONDS = 15.0
+Steps = Iterator[None]
+
+
+@pytest.fixture(autouse=True)
+def short_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(retry.Backoff, "next_seconds", lambda *_: 0.05)
+
+
+async def until(condition: Callable[[], object]) -> None:
+    """Wait for a condition, or for PATIENCE_SECONDS. The caller's assertion then shows what is wrong."""
+    deadline = time.monotonic() + PATIENCE_SECONDS
+    while not condition() and time.monotonic() < deadline:
+        await deferLater(network, 0.01)
+
+
+class Cell:
+    """One operation of one client. Each operation prepares, yields, and then makes the call under test."""
+
+    def __init__(self, cluster: Cluster, operation: str, timeout: float | None, wait: float) -> None:
+        self.operation, self.timeout, self._wait = operation, timeout, wait
+        self.key = f"z/{operation}/{timeout}".encode()
+        self.client = BlockingClient(managers=cluster.managers_text, timeout=timeout, notice=lambda _: None)
+        self.blocker: Any = None
+        self.future: Future[None] | None = None
+
+    def prepare(self, other: BlockingClient) -> None:
+        self._other = other
+        self.held = self.client.lock(self.key + b"/held", 2 if self.operation == "renewal" else 600).acquire()
+        self.steps: Steps = getattr(self, self.operation)()
+        next(self.steps)
+
+    @property
+    def outcome(self) -> str:
+        if self.future is None or not self.future.done():
+            return "waits"
+        error = self.future.exception()
+        return "returns" if error is None else type(error).__name__.removeprefix("Write")
+
+    def _queue(self, make: Callable[[BlockingClient], Any]) -> Steps:
+        self.blocker = make(self._other).acquire()
+        yield
+        make(self.client).acquire().release()
+
+    def lock(self, wait: float | None = None) -> Steps:
+        return self._queue(lambda client: client.lock(self.key, 600, wait=wait))
+
+    def semaphore(self, wait: float | None = None) -> Steps:
+        return self._queue(lambda client: client.semaphore(self.key, 1, 600, wait=wait))
+
+    def lock_wait(self) -> Steps:
+        return self.lock(self._wait)
+
+    def semaphore_wait(self) -> Steps:
+        return self.semaphore(self._wait)
+
+    def watch(self) -> Steps:
+        watch = self.client.watch(self.key, self.key)
+        assert next(watch).is_start
+        yield
+        assert next(watch).key == self.key
+
+    def live_copy(self) -> Steps:
+        with self.client.live_copy(self.key, self.key) as copy:
+            pairs = copy.pairs
+            yield
+            assert self.key in copy.newer_than(pairs)
+
+    def renewal(self) -> Steps:
+        yield
+        self.held.wait_until_lost()
+
+    def release(self) -> Steps:
+        yield
+        self.held.release()
+
+    def lease(self) -> Steps:
+        with self.client.lease(600) as lease:
+            yield
+            lease.put(self.key, b"")
+
+    def set_value(self) -> Steps:
+        yield
+        self.held.set_value(b"new")
+
+    def transaction(self) -> Steps:
+        yield
+        self.client.transact(lambda txn: txn.put(self.key, txn.get(self.key) or b""))
+
+    def get(self) -> Steps:
+        yield
+        self.client.get(self.key)
+
+    def put(self) -> Steps:
+        yield
+        self.client.put(self.key, b"")
+
+
+LONG_OUTAGE = {  # the outcome without and with `timeout`
+    "lock": ("waits", "TimedOut"),
+    "semaphore": ("waits", "TimedOut"),
+    "lock_wait": ("LockTaken", "LockTaken"),
+    "semaphore_wait": ("LockTaken", "LockTaken"),
+    "watch": ("waits", "TimedOut"),
+    "live_copy": ("waits", "waits"),
+    "renewal": ("returns", "returns"),  # the lock is lost
+    "release": ("returns", "returns"),
+    "lease": ("waits", "TimedOut"),
+    "set_value": ("waits", "TimedOut"),
+    "transaction": ("waits", "TimedOut"),
+    "get": ("waits", "TimedOut"),
+    "put": ("waits", "TimedOut"),
+}
+POLLING = "lock", "semaphore", "lock_wait", "semaphore_wait", "watch", "live_copy"
+"""These calls are already waiting when the outage begins. The others begin during it."""
+
+
+@pytest.mark.parametrize("outage", ["managers", "other partition", "brief", "twice", "long"])
+@pytest_twisted.ensureDeferred
+async def test_each_call_behaves_as_documented(outage: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only an outage of a call's own partition that outlasts `timeout` or `wait` makes it fail."""
+    monkeypatch.setattr("madkv.client.coordination.blocking.RELEASE_SECONDS_MAX", 0.1)
+    monkeypatch.setattr("madkv.client.coordination.leases.RELEASE_SECONDS_MAX", 1000)  # no failed call may wait for it
+    async with Cluster(*THREE) as cluster:
+        own = cluster.groups[2]
+        node = {"managers": cluster.managers[0], "other partition": cluster.groups[0].servers[0]}.get(outage)
+        wait = 2 if outage == "long" else 600
+        cells = [Cell(cluster, each, timeout, wait) for each in LONG_OUTAGE for timeout in (None, TIMEOUT_SECONDS)]
+        other, threads = BlockingClient(managers=cluster.managers_text), ThreadPoolExecutor(len(cells))
+
+        def start(is_polling: bool) -> None:
+            for cell in cells:
+                if (cell.operation in POLLING) == is_polling:
+                    cell.future = threads.submit(next, cell.steps, None)
+
+        async def expect(outcome_of: Callable[[Cell], str]) -> None:
+            expected = {cell.key: outcome_of(cell) for cell in cells}
+            await until(lambda: all(cell.outcome == expected[cell.key] for cell in cells))
+            assert {cell.key: cell.outcome for cell in cells} == expected
+
+        def in_long_outage(cell: Cell) -> str:
+            return LONG_OUTAGE[cell.operation][cell.timeout is not None]
+
+        def in_the_end(cell: Cell) -> str:
+            if outage == "long":
+                return in_long_outage(cell).replace("waits", "returns")
+            return "waits" if cell.operation == "renewal" else "returns"
+
+        def unblock() -> None:
+            for cell in cells:
+                if cell.blocker is not None:
+                    cell.blocker.release()
+                elif cell.operation in POLLING:
+                    other.put(cell.key, b"")
+
+        try:
+            await deferToThread(other.get, b"z")
+            await deferToThread(lambda: [cell.prepare(other) for cell in cells])
+            start(is_polling=True)
+            await until(lambda: own.watches.waiting == 2 * len(POLLING))
+            await (node or own.servers[0]).down()
+            start(is_polling=False)
+            if node is None:
+                await (expect(in_long_outage) if outage == "long" else deferLater(network, 0.1))
+                own.servers[0].up()
+            if outage == "twice":
+                await deferLater(network, TIMEOUT_SECONDS + 0.2)
+                await own.servers[0].down()
+                await deferLater(network, 0.1)
+                own.servers[0].up()
+            await deferToThread(unblock)
+            await expect(in_the_end)
+            for cell in cells:  # releases, and the cleanup of failed acquisitions, are completed in the background
+                if cell.operation == "release" or cell.operation.startswith("semaphore"):
+                    prefix = cell.key + (b"/held" if cell.operation == "release" else b"/0")
+                    assert await is_emptied(other, prefix)
+        finally:
+            for client in other, *(cell.client for cell in cells):
+                await deferToThread(client.close)
+            await deferToThread(threads.shutdown)
+
+
+async def is_emptied(client: BlockingClient, prefix: bytes) -> bool:
+    """Return whether all keys under `prefix` are deleted within PATIENCE_SECONDS."""
+    deadline = time.monotonic() + PATIENCE_SECONDS
+    while (pairs := await deferToThread(partial(client.scan, prefix=prefix))) and time.monotonic() < deadline:
+        await deferLater(network, 0.01)
+    return not pairs
+
+
+@FACES
+@pytest.mark.parametrize("option", ["managers", "server"])
+@pytest.mark.parametrize("first", ["lock", "watch", "live_copy", "get"])
+@pytest_twisted.ensureDeferred
+async def test_the_map_of_any_first_call_serves_all_later_ones(face: str, option: str, first: str) -> None:
+    async def lock(client: Any) -> None:
+        await result_of((await result_of(client.lock(b"z").acquire())).release())
+
+    async def watch(client: Any) -> None:
+        changes = client.watch(prefix=b"z")
+        assert (next(changes) if face == "blocking" else await anext(changes)).is_start
+
+    async def live_copy(client: Any) -> None:
+        await result_of((await result_of(client.live_copy(prefix=b"z").start())).close())
+
+    async def get(client: Any) -> None:
+        await result_of(client.put(b"y", b"1"))
+        assert await result_of(client.get(b"y")) == b"1"
+
+    calls = {"get": get, "lock": lock, "watch": watch, "live_copy": live_copy}
+    async with Cluster(*THREE) as cluster, ClientOf(face, **{option: cluster.managers_text}) as store:
+        await run_program(store, calls[first])
+        await cluster.managers[0].down()
+        for call in calls.values():
+            await Deferred.fromCoroutine(run_program(store, call)).addTimeout(PATIENCE_SECONDS, network)
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_call_that_waits_for_the_managers_adopts_the_map_of_another() -> None:
+    async with Cluster(*THREE) as cluster, ClientOf("deferred", managers=cluster.managers_text) as store:
+        manager = cluster.managers[0]
+        partitions, manager.map = manager.map, None
+        waiting = store.get(b"z")
+        while not manager.asked:
+            await turn()
+        await manager.down()
+        store._current_calls().router.topology.map = partitions  # as the lock connections would publish it
+        assert await waiting.addTimeout(PATIENCE_SECONDS, network) is None
