@@ -1,17 +1,21 @@
 """Measure what keys with a TTL cost a server: memory, restart time, CPU per Put, and YCSB A's rate while they expire.
 
 One server is filled in batches, and measured with `against` keys and with `keys` keys. The last `expiring` keys
-share a deadline. YCSB A runs just before that deadline, and again while the server deletes them.
+share a deadline. While the server deletes them, YCSB A alternates between it and a server without TTLs.
 """
 
 import argparse
 import asyncio
+import os
 import random
+import signal
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
+from statistics import median
 
 import psutil
 
@@ -64,6 +68,15 @@ class Store:
     def pid(self) -> int:
         """The server's process id."""
         return self._cluster.process(self._node).pid
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Stop the server's process for the duration of the block."""
+        os.kill(self.pid, signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            os.kill(self.pid, signal.SIGCONT)
 
     def expiring_keys(self) -> int:
         """Return the number of keys with a TTL, including those that have expired but are not yet deleted."""
@@ -129,55 +142,65 @@ class Store:
 
 
 class WorkloadA:
-    """YCSB A on line clients."""
+    """YCSB A on line clients, against a cluster of one server."""
 
-    def __init__(self, fleet: Fleet, options: argparse.Namespace) -> None:
+    def __init__(self, cluster: Cluster, fleet: Fleet, options: argparse.Namespace) -> None:
+        self.cluster = cluster
         self._fleet = fleet
         self._settings = Settings(options.seconds, 60.0, YCSB_RECORDS, options.clients, options.data, seed=1)
         _, self._records = load_phase(fleet, workload_of(YCSB, self._settings, 0, 1), self._settings.load_seconds)
 
-    def rate(self, ready: Callable[[], object] = lambda: None) -> float:
-        """Run the workload as soon as `ready` returns. Return the calls per second."""
+    def rate(self) -> float:
+        """Run the workload. Return the calls per second."""
         core = workload_of(YCSB, self._settings, self._records, 1)
         core.skip_load()
-        ready()
-        return float(
-            run_phase(Deployment(client=[], pipelined=[], pids=[]), self._fleet, core, self._settings.seconds)[
-                "throughput"
-            ]
-        )
+        nothing = Deployment(client=[], pipelined=[], pids=[])
+        return float(run_phase(nothing, self._fleet, core, self._settings.seconds)["throughput"])
 
 
-def measure(cluster: Cluster, client: BlockingClient, fleet: Fleet, options: argparse.Namespace) -> bool:
+@contextmanager
+def workload_a(options: argparse.Namespace) -> Iterator[WorkloadA]:
+    """Start a cluster and its clients, and load YCSB's records."""
+    with (
+        tempfile.TemporaryDirectory(prefix="madkv-expiry-", dir=options.data) as root,
+        Cluster.local(Path(root), partitions=1, rf=1, managers=1) as cluster,
+        Fleet([sys.executable, "-m", "madkv.client", "--managers", cluster.address], options.clients, True) as fleet,
+    ):
+        yield WorkloadA(cluster, fleet, options)
+
+
+def measure(ycsb: WorkloadA, baseline: WorkloadA, client: BlockingClient, options: argparse.Namespace) -> bool:
     """Print all results. Return whether the bounds are met."""
-    store, lasting = Store(cluster, client), options.keys - options.expiring
-    ycsb = WorkloadA(fleet, options)
+    store, lasting = Store(ycsb.cluster, client), options.keys - options.expiring
     store.load(options.against)
     started = time.monotonic()
     rows = [store.measure(options.puts, options.against)]
     measuring_seconds = time.monotonic() - started
     store.load(lasting)
-    needed_seconds = MARGIN * (options.expiring * store.seconds_per_key + 2 * measuring_seconds + options.seconds)
+    needed_seconds = MARGIN * (options.expiring * store.seconds_per_key + 2 * measuring_seconds)
     deadline = time.monotonic() + needed_seconds
     store.load(options.keys, deadline)
     rows.append(store.measure(options.puts, lasting))
     headings = ["keys with a TTL", "MiB loaded / restarted", "restart, s", "CPU us a Put", "with a TTL"]
     print(table(headings, rows), flush=True)
 
-    time.sleep(max(0.0, deadline - MARGIN * options.seconds - time.monotonic()))
-    before = ycsb.rate()
-    is_clean = store.expiring_keys() == options.keys
     time.sleep(max(0.0, deadline - time.monotonic()))
     # Group time stood still during the restart.
-    during = ycsb.rate(lambda: cluster.wait_until(lambda: client.get(key_of(lasting)) is None, "keys expire"))
+    ycsb.cluster.wait_until(lambda: client.get(key_of(lasting)) is None, "keys expire")
+    rates = []
+    for _ in range(options.rounds):
+        during = ycsb.rate()
+        with store.paused():  # otherwise it would delete the remaining keys at full speed
+            rates.append((during, baseline.rate()))
     deleted = options.keys - store.expiring_keys()
     store.memory_mib()
-    keeps_rate, keeps_memory = is_clean and during >= RATE_KEPT_MIN * before, store.peak_mib <= MEMORY_MIB_MAX
-    verdict = "kept" if keeps_rate else "NOT KEPT" if is_clean else "NOT MEASURED, since keys expired in the first run"
+    ratio = median(during / without for during, without in rates)
+    keeps_rate, keeps_memory = ratio >= RATE_KEPT_MIN, store.peak_mib <= MEMORY_MIB_MAX
+    during, without = map(median, zip(*rates, strict=True))
     print(
-        f"YCSB A: {before:,.0f} calls/s before and {during:,.0f} while {options.expiring:,} keys expire, of which "
-        f"{deleted:,} were deleted in these {options.seconds:g} s: {during / before:.2f} of its rate; "
-        f"bound: {RATE_KEPT_MIN}: {verdict}"
+        f"YCSB A: {without:,.0f} calls/s without TTLs and {during:,.0f} while {options.expiring:,} keys expire, of "
+        f"which {deleted:,} were deleted: {ratio:.2f} of its rate; "
+        f"bound: {RATE_KEPT_MIN}: {'kept' if keeps_rate else 'NOT KEPT'}"
     )
     print(
         f"memory: at most {store.peak_mib:.0f} MiB; bound: {MEMORY_MIB_MAX}: {'kept' if keeps_memory else 'NOT KEPT'}"
@@ -192,25 +215,23 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--against", type=whole, default=500_000, help="small store size (default: %(default)s)")
     parser.add_argument("--expiring", type=whole, default=1_000_000, help="keys that expire (default: %(default)s)")
     parser.add_argument("--puts", type=whole, default=20_000, help="Puts of each kind (default: %(default)s)")
-    parser.add_argument("--seconds", type=float, default=15.0, help="duration of a YCSB run (default: %(default)g)")
+    parser.add_argument("--seconds", type=float, default=3.0, help="duration of a YCSB run (default: %(default)g)")
+    parser.add_argument("--rounds", type=whole, default=10, help="YCSB runs on each server (default: %(default)s)")
     parser.add_argument("--clients", type=whole, default=10, help="number of YCSB clients (default: %(default)s)")
     add_data(parser)
     options = parser.parse_args(argv)
-    if not min(options.against, options.expiring, options.puts, options.clients, options.seconds) > 0:
-        parser.error("against, expiring, puts, clients and seconds must be more than 0")
+    if not min(options.against, options.expiring, options.puts, options.clients, options.rounds, options.seconds) > 0:
+        parser.error("against, expiring, puts, clients, rounds and seconds must be more than 0")
     if options.keys < options.against + options.expiring:
         parser.error(f"keys must be at least against + expiring ({options.against + options.expiring})")
     interrupt_on_terminate()
     try:
         with (
-            tempfile.TemporaryDirectory(prefix="madkv-expiry-", dir=options.data) as root,
-            Cluster.local(Path(root), partitions=1, rf=1, managers=1) as cluster,
-            BlockingClient(managers=cluster.address) as client,
-            Fleet(
-                [sys.executable, "-m", "madkv.client", "--managers", cluster.address], options.clients, True
-            ) as fleet,
+            workload_a(options) as ycsb,
+            workload_a(options) as baseline,
+            BlockingClient(managers=ycsb.cluster.address) as client,
         ):
-            return 0 if measure(cluster, client, fleet, options) else 1
+            return 0 if measure(ycsb, baseline, client, options) else 1
     except (BenchError, CellFailed, MadKVError, OSError) as error:
         complain(f"madkv expiry: {error}")
         return 1
