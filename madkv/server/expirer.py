@@ -27,7 +27,7 @@ INTERVAL_SECONDS = 0.025
 """The minimum time between two rounds of expiry entries."""
 POLL_SECONDS = 0.25
 """The longest wait for a deadline. A new leader's group time jumps forward once it has applied its log."""
-DELETES_MIN, DELETES_MAX = 32, 1000
+DELETES_MIN, DELETES_MAX = 10, 1000
 """The number of hidden keys that a round deletes while clients are active, and at full speed. The former is on top of
 the number of keys that got a TTL meanwhile, so that deletion keeps up with them.
 """
