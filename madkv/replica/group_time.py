@@ -33,4 +33,8 @@ class GroupTime:
         if stopped_seconds > 0 and self._fsm.tick_due_ms is not None:
             self._since += stopped_seconds  # Lease renewals are queued in the sockets, and must be handled first.
         self._read = now
-        return self._base_ms + int((now - self._since) * 1000)
+        now_ms = self._base_ms + int((now - self._since) * 1000)
+        if now_ms >= self._fsm.time_ms:
+            return now_ms
+        self.count_from_applied()  # A new leader has applied an entry that was stamped before it last resumed.
+        return self._base_ms

@@ -71,6 +71,19 @@ class GroupTimeTest(ReplicaTestCase):
         lived = self.seconds_lived(group, leader)
         self.assertTrue(TTL_SECONDS < lived < TTL_SECONDS + 1.5 + leaderless, (lived, leaderless))
 
+    def test_a_new_leaders_clock_is_never_behind_its_own_entries(self) -> None:
+        """It stamps an entry before its no-op is applied, at which point it resumes from an older timestamp."""
+        group, leader = self.begin(3)
+        leader.crash()
+        _, leader, follower = group.machines
+        follower.disk.is_fast = False
+        group.until(lambda: leader.replica.leads, follower.disk)
+        group.tick(2)
+        leader.propose(single(RENEW, b"k", encode_number(self.lease)))
+        follower.disk.is_fast = True
+        group.settle()
+        self.assertGreaterEqual(leader.replica.now_ms(), leader.replica.state_machine.time_ms)
+
     def test_a_paused_leader_handles_renewals_first(self) -> None:
         """Renewals are queued in the leader's sockets. No lease expires before they are handled, whether timers or
         sockets are served first.
