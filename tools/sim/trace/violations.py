@@ -105,7 +105,7 @@ def judge(trace: Trace, failure: Exception, history: Sequence[Operation]) -> Non
         if found := re.search(each.pattern, text):
             guarantee = each
             break
-    if "not linearizable" in words:
+    if "not linearizable" in words and "TTLs" not in words:  # the history of TTLs has its own checker
         reasons, chain = _of_history(trace, check(history))
     else:
         about = found.groupdict() if found is not None else {}
