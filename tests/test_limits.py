@@ -131,7 +131,7 @@ QUOTED = {
         f"at the same speed, to {100 * CLOCK_ERROR:g} %",
         f"deletes up to {DELETES_MAX / INTERVAL_SECONDS:,.0f} keys per second",
         f"deletes up to {DELETES_MIN / INTERVAL_SECONDS:,.0f}, plus",
-        f"more than {EXPIRY_EVENTS_MAX:,} keys, or {CHANGES_BYTES_MAX // MIB} MiB of keys, expire",
+        f"more than {EXPIRY_EVENTS_MAX:,} keys, or {BOX_BYTES_MAX // MIB} MiB of keys, expire",
         f"That limit is {UNWATCHED_EVENTS_MAX} keys after {IN_USE_SECONDS:g} s",
         f"up to {TURN_SECONDS_MAX} s for the keys of that partition. It can be {2 * TURN_SECONDS_MAX} s",
         f"was waiting for it about {FIRST_ATTEMPT_SECONDS} s more",
