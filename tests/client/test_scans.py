@@ -201,7 +201,7 @@ async def test_get_many(face: str) -> None:
         assert found == {key: key if number % 7 == 0 else None for number, key in enumerate(keys)}
         assert list(found) == keys
         assert await store.get_many([]) == {}
-        for wrong in ([b"a", b""], ["a"], b"a"):
+        for wrong in ([b"a", b""], [1], b"a", "a"):
             assert isinstance(await failure_of(store.get_many(wrong)), InvalidArgument)
 
 

@@ -39,13 +39,15 @@ PAIRS: dict[str, list[list[Record]]] = {
 }
 
 
-def write(path: Path, points: tuple[BackupPoint, ...] = (LOW, HIGH), *, force: bool = False) -> Summary:
+def write(
+    path: Path, points: tuple[BackupPoint, ...] = (LOW, HIGH), *, force: bool = False, ttls: bool = True
+) -> Summary:
     with BackupWriter(path, force=force) as writer:
         writer.begin("c0ffee", 4, "2026-01-02T03:04:05.000+00:00", "0.1.0")
         for point in points:
             writer.begin_group(point)
             for page in PAIRS[point.group]:
-                writer.page(page)
+                writer.page([record for record in page if ttls or not record[2]])
             writer.end_group()
         return writer.finish()
 

@@ -120,6 +120,6 @@ def test_the_first_release_opens_level_1_and_leaves_newer_directories_unchanged(
 def test_the_first_release_reads_a_backup_of_this_version(installed: Path, tmp_path: Path) -> None:
     """Restoring a backup is the only way to downgrade once the format level has been raised."""
     backup = tmp_path / "backup"
-    write_backup(backup)
+    write_backup(backup, ttls=False)
     done = subprocess.run(released.madkv(installed, "check", str(backup)), capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout
