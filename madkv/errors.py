@@ -148,7 +148,7 @@ class LockTaken(MadKVError):
 
 
 class LockTimedOut(LockTaken, TimedOut):
-    """The store did not respond within the `wait` period of a lock."""
+    """The store did not respond at the end of a lock's `wait` period, so the lock may be free."""
 
 
 class LeaseLost(MadKVError):

@@ -14,7 +14,7 @@ from twisted.internet.testing import StringTransport
 from madkv.client.coordination.locks import AsyncLock
 from madkv.errors import Busy, UnknownSession
 from madkv.levels import LATEST
-from madkv.limits import FIRST_ATTEMPT_SECONDS, MIB
+from madkv.limits import FIRST_ATTEMPT_SECONDS, MIB, WATCH_SECONDS_MAX
 from madkv.rpc.admission import Admission
 from madkv.rpc.backpressure import LargeRequestThrottle, Throttled
 from madkv.rpc.client import RPCClientProtocol
@@ -101,7 +101,7 @@ def test_a_watch_leaves_a_dead_machine_after_about_twelve_seconds():
     clock = Clock()
     connection = RPCClientProtocol(clock, FIRST_ATTEMPT_SECONDS)
     connection.makeConnection(StringTransport())
-    connection.call(codec.WATCH, b"").addErrback(lambda _: None)
+    connection.call(codec.WATCH, codec.integer(b"seconds", WATCH_SECONDS_MAX)).addErrback(lambda _: None)
     clock.advance(11)
     assert not connection.is_overdue
     clock.advance(1)

@@ -7,7 +7,7 @@ the server, even over the slowest link, and restarts whenever any data arrives.
 from functools import partial
 
 from madkv.errors import ProtocolError
-from madkv.limits import BOX_BYTES_MAX, SLOWEST_BYTES_PER_SECOND, WATCH_SECONDS_MAX
+from madkv.limits import BOX_BYTES_MAX, SLOWEST_BYTES_PER_SECOND
 from madkv.wire import codec
 from madkv.wire.boxes import ANSWER, ERROR, Box, Rest, parse_boxes
 
@@ -117,7 +117,12 @@ class Caller:
         """Register the last `request` as outstanding. All requests share one timer."""
         transit_seconds = len(data) / SLOWEST_BYTES_PER_SECOND
         if command == codec.WATCH:
-            transit_seconds += WATCH_SECONDS_MAX  # the server waits for a change
+            boxes: list[Box] = []
+            parse_boxes(data, boxes)
+            transit_seconds += int(boxes[0].get(b"seconds", 0))  # the server waits this long for a change
+            if self._stop_timer is not None and not self._waiting:  # it may have been set for a longer wait
+                self._stop_timer()
+                self._stop_timer = None
         self._waiting[b"%d" % self._last_tag] = now, transit_seconds, answered
         if self._stop_timer is None:
             self._check_overdue()

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Coroutine, Generator
+from contextlib import nullcontext
 from typing import Any
 
 from madkv.client.coordination.store_ops import BackgroundJob
@@ -77,6 +78,7 @@ class Played:
         """The ranges of each turn taken, and None for each release."""
         self.background: list[BackgroundJob] = []
         self.at_close: dict[Any, None] = {}
+        self.revocations = nullcontext()
         self.timers: list[tuple[float, Callable[[], object]]] = []
         self.ordinary = self
         self.is_cut_off = False

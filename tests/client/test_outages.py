@@ -9,11 +9,14 @@ from typing import Any
 import pytest
 import pytest_twisted  # type: ignore[import-untyped]
 from twisted.internet.defer import Deferred
-from twisted.internet.task import deferLater
+from twisted.internet.task import Clock, deferLater
 from twisted.internet.threads import deferToThread
 
 from madkv.client.blocking import BlockingClient
 from madkv.client.core import retry
+from madkv.wire import codec
+from madkv.wire.changes import WatchRange
+from madkv.wire.pending_calls import Caller
 from tests.client.cluster_in_process import (
     FACES,
     THREE,
@@ -127,8 +130,8 @@ class Cell:
 LONG_OUTAGE = {  # the outcome without and with `timeout`
     "lock": ("waits", "TimedOut"),
     "semaphore": ("waits", "TimedOut"),
-    "lock_wait": ("LockTaken", "LockTaken"),
-    "semaphore_wait": ("LockTaken", "LockTaken"),
+    "lock_wait": ("LockTimedOut", "LockTimedOut"),
+    "semaphore_wait": ("LockTimedOut", "LockTimedOut"),
     "watch": ("waits", "TimedOut"),
     "live_copy": ("waits", "waits"),
     "renewal": ("returns", "returns"),  # the lock is lost
@@ -214,6 +217,62 @@ async def is_emptied(client: BlockingClient, prefix: bytes) -> bool:
     while (pairs := await deferToThread(partial(client.scan, prefix=prefix))) and time.monotonic() < deadline:
         await deferLater(network, 0.01)
     return not pairs
+
+
+@pytest.mark.parametrize("timeout", [None, TIMEOUT_SECONDS])
+@pytest_twisted.ensureDeferred
+async def test_a_later_block_does_not_stop_a_pending_release(
+    timeout: float | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("madkv.client.coordination.blocking.RELEASE_SECONDS_MAX", 0.1)
+    async with Cluster(*THREE) as cluster:
+        store = BlockingClient(managers=cluster.managers_text, timeout=timeout, notice=lambda _: None)
+
+        def helper() -> None:
+            with store:
+                store.put(b"a", b"")
+
+        try:
+            lock = await deferToThread(store.lock(b"z", 600).acquire)
+            await cluster.groups[2].servers[0].down()
+            await deferToThread(lock.release)
+            await deferToThread(helper)
+            cluster.groups[2].servers[0].up()
+            assert await is_emptied(store, b"z")
+            await until(lambda: not lock._background.calls.at_close)
+            await deferToThread(helper)
+            assert lock._background.is_closed, "nothing needs the thread any more"
+        finally:
+            await deferToThread(store.close)
+
+
+class SilentServer(Caller):
+    """A connection on which nothing arrives by itself, on a simulated clock."""
+
+    def __init__(self, clock: Clock, try_seconds: float) -> None:
+        super().__init__(try_seconds)
+        self._now, self._later = clock.seconds, lambda seconds, do: clock.callLater(seconds, do).cancel
+
+    def send(self, data: bytes) -> None:
+        pass
+
+    def drop(self, why: str) -> None:
+        self.open = False
+
+
+@pytest.mark.parametrize("follows_a_longer_one", [False, True])
+@pytest.mark.parametrize("seconds", [0, 3, 10])
+def test_a_long_poll_is_overdue_after_its_own_wait(seconds: int, follows_a_longer_one: bool) -> None:
+    clock = Clock()
+    connection = SilentServer(clock, try_seconds=1.5)
+    if follows_a_longer_one:
+        connection.post(codec.WATCH, WatchRange(b"a", None, b"position", 10).request(), lambda _: None)
+        connection.received(codec.answer(b"1", b""))
+    connection.post(codec.WATCH, WatchRange(b"a", None, b"position", seconds).request(), lambda _: None)
+    clock.advance(seconds + 1.4)
+    assert connection.open
+    clock.advance(0.2)
+    assert not connection.open
 
 
 @FACES

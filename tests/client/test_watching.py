@@ -22,7 +22,7 @@ from madkv.client.coordination.watches import Change
 from madkv.client.core import retry
 from madkv.client.io import connection
 from madkv.errors import Abandoned, InUse, InvalidArgument, Rejected, TimedOut
-from madkv.wire import codec, pending_calls
+from madkv.wire import codec
 from tests.client.cluster_in_process import (
     FACES,
     IN_FLIGHT,
@@ -262,7 +262,6 @@ async def test_a_failed_group_does_not_delay_changes_in_others(face: str) -> Non
 def test_a_timeout_does_not_limit_the_wait_for_a_change(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
     """The timeout applies only to an unresponsive server. The next wait resumes at the same position."""
     monkeypatch.setattr(watches, "WATCH_SECONDS_MAX", 1)
-    monkeypatch.setattr(pending_calls, "WATCH_SECONDS_MAX", 1)
     monkeypatch.setattr(retry, "ATTEMPT_SECONDS_MAX", 1.2)
     with (
         Proxy(server.host, server.port) as proxy,

@@ -360,10 +360,11 @@ async def _revoke(grant: Grant, ops: StoreOps) -> None:
 async def _keep_revoking(grant: Grant, ops: StoreOps) -> None:
     """Revoke a grant in the background. A blocking client's `timeout` limits only how long its caller waits."""
     backoff = Backoff()
-    while True:
-        with suppress(TimedOut):
-            return await _revoke(grant, ops)
-        await ops.pause(backoff.next_seconds())
+    with ops.revocations:
+        while True:
+            with suppress(TimedOut):
+                return await _revoke(grant, ops)
+            await ops.pause(backoff.next_seconds())
 
 
 def _revoker_of_orphan(

@@ -51,7 +51,7 @@ class Lock(Lease):
         self._value = value
         self._wait = None if wait == math.inf else wait
         self._watched = name, name + b"\0"  # a change in this range may free the lock
-        self._holder: bytes | None = None  # the current holder's entry, while this client waits
+        self._holder: bytes | None = None  # the holder's entry, if the store has only just reported it
 
     @property
     def shown(self) -> str:
@@ -76,6 +76,7 @@ class Lock(Lease):
             seconds = WATCH_SECONDS_MAX if deadline is None else deadline - ops.now()
             if seconds <= 0:
                 raise self._refusal(NO_RESPONSE)
+            self._holder = None  # the lock may be released from now on, even if the store stops responding
             if position is not None and seconds < 1:
                 await ops.pause(seconds)
             # The first watch only obtains a position, so the loop rechecks the lock in case it was released before
@@ -84,7 +85,7 @@ class Lock(Lease):
                 position = await ops.watch(*self._watched, position, int(min(seconds, WATCH_SECONDS_MAX)))
 
     def _refusal(self, why: str) -> LockTaken:
-        """Return the error for a failed acquisition. `why` is the reason to give if no holder was seen."""
+        """Return the error for a failed acquisition. `why` is the reason to give if the holder is unknown."""
         if self._holder is None:
             return LockTimedOut(f"cannot get {self.shown}: {why}")
         value = shown(self._holder[NUMBER_BYTES:])

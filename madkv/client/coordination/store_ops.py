@@ -59,6 +59,7 @@ class StoreOps:
         self._calls = calls = client.for_locks if is_for_locks else client
         self._is_for_locks = is_for_locks
         self.at_close = client.at_close
+        self.revocations = client.revocations
         self._turns = Turns(calls)
         self.values, self.take_turns, self.end_turn = self._turns.values, self._turns.take, self._turns.release
         self.notice = calls.notice

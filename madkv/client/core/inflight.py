@@ -12,6 +12,7 @@ from madkv.client.core.groups import Groups
 from madkv.client.core.retry import jitter_of
 from madkv.client.core.router import Router
 from madkv.client.core.scan import GroupRead, RangeRead, keys_by_group, read_atomically
+from madkv.client.core.tasks import TaskTracker
 from madkv.client.core.write_queue import Write
 from madkv.client.core.writer import MAY_STILL_APPLY, Writer
 from madkv.errors import MadKVError, WrongPartition
@@ -125,6 +126,8 @@ class CallsInFlight(Groups):
         self._dedicated: dict[str, CallsInFlight] = {}
         self.at_close: dict[Callable[[], Callable[[float], Coroutine[Any, Any, None]] | None], None] = {}
         """The cleanup hooks for `close`. Each acts as a weak reference to a coroutine function that releases a lock."""
+        self.revocations = TaskTracker(driver)
+        """The lease revocations that are being retried in the background."""
         self.contended: dict[Range, tuple[float, Footprint]] = {}
         """Recently contended ranges; see `madkv.client.coordination.store_ops.Turn`."""
         self.two_phase: Any = None

@@ -237,7 +237,8 @@ class Background:
             lambda serial, user: (
                 since is not None and (serial < since or user._is_block or user._opener.runs_beside(own))
             ),
-            may_stop=since is None or not self._waiting,  # another thread may be waiting for a release
+            # Another thread may be waiting for a release, or may have left it to be retried in the background.
+            may_stop=since is None or not (self._waiting or self.calls.revocations.count),
         )
 
     def _can_join(self) -> bool:
