@@ -18,6 +18,7 @@ from madkv.console import fail, tell
 from madkv.errors import ClusterUnreachable, InternalError, InvalidArgument, MadKVError, OutcomeUnknown, TimedOut
 from madkv.limits import VALUE_BYTES_MAX
 from madkv.shell.jsonl import format_line
+from madkv.shell.terminal import CANONICAL_BYTES_MAX, TRUNCATED
 from madkv.shell.words import printable, show, show_field
 from madkv.wire import codec
 from madkv.wire.boxes import Box
@@ -83,9 +84,12 @@ def stdin_chunks() -> Iterator[bytes]:
     """Iterate over stdin. Unlike a buffered read, this fails on a non-blocking pipe instead of ending early."""
     if sys.stdin is None:
         raise InvalidArgument("stdin must be open")
-    if os.isatty(0):
+    if is_terminal := os.isatty(0):
         tell("madkv: reading from the terminal; Ctrl-D ends the input")
-    return iter(partial(os.read, 0, CHUNK_BYTES), b"")
+    for chunk in iter(partial(os.read, 0, CHUNK_BYTES), b""):
+        if is_terminal and len(chunk) >= CANONICAL_BYTES_MAX:  # a terminal returns one line at a time
+            raise InvalidArgument(TRUNCATED)
+        yield chunk
 
 
 @command

@@ -5,10 +5,8 @@ import contextlib
 import io
 import os
 import sys
-import termios
-import tty
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from typing import Any
 
 from madkv.client.blocking import BlockingClient
@@ -16,17 +14,15 @@ from madkv.client.coordination.watches import Change
 from madkv.client.io.system import reports_reader_loss
 from madkv.console import tell
 from madkv.errors import Abandoned, MadKVError
+from madkv.shell.terminal import CANONICAL_BYTES_MAX, TRUNCATED, is_pasting, line_editing
 from madkv.shell.words import ESCAPED, SEPARATORS, show, split
 
-HISTORY = "~/.madkv_history"
-HISTORY_LINES = 1000
 KEYS_REMEMBERED = 1000
 PAIRS_SHOWN = 100
-CANONICAL_BYTES_MAX = 4095
-"""In canonical mode, a terminal silently drops the rest of a longer line."""
 STDOUT = 1
-EXIT_LINE_FAILED, EXIT_FAILED = 1, 2
+EXIT_LINE_FAILED, EXIT_FAILED, EXIT_INTERRUPTED = 1, 2, 130
 TAKING_VALUES = "put", "swap", "cas", "add"
+READING = "get", "scan", "watch"
 
 
 def format_change(change: Change) -> str:
@@ -44,8 +40,9 @@ class Shell(cmd.Cmd):
     prompt = "madkv> "
     doc_header = "Commands (help <command> for details):"
 
-    def __init__(self, client: BlockingClient, where: str, *, interactive: bool) -> None:
+    def __init__(self, client: BlockingClient, where: str, *, interactive: bool, has_readline: bool = False) -> None:
         super().__init__()
+        self._is_canonical = interactive and not has_readline
         self._client = client
         self._keys: deque[str] = deque(maxlen=KEYS_REMEMBERED)
         self._interactive = interactive
@@ -216,15 +213,15 @@ class Shell(cmd.Cmd):
         """Do nothing for an empty line. By default, `cmd` would run the last command again."""
         return False
 
-    def default(self, line: str) -> None:
+    def default(self, line: str) -> Any:
         """Accept upper-case commands, as in the line interface. Skip comments, and reject anything else."""
         word, _, rest = line.partition(" ")
         if word.startswith("#"):
-            return
+            return False
         if word.isupper() and hasattr(self, f"do_{word.lower()}"):
-            getattr(self, f"do_{word.lower()}")(rest)
-        else:
-            self._fail(f"no command {word!r}; help shows all commands")
+            return getattr(self, f"do_{word.lower()}")(rest)
+        self._fail(f"no command {word!r}; help shows all commands")
+        return False
 
     def completenames(self, text: str, *ignored: object) -> list[str]:
         """Complete command names, except `EOF`, which stands for Ctrl-D."""
@@ -234,8 +231,8 @@ class Shell(cmd.Cmd):
         """Complete the keys used in earlier commands. Anywhere else, insert the tab: it may have been pasted."""
         line, start, _ = context
         command, *arguments = line[:start].lower().split()
-        is_value = arguments and command in TAKING_VALUES
-        return sorted(f"{key} " for key in self._keys if key.startswith(text) and not is_value) or [f"{text}\t"]
+        is_literal = (arguments and command in TAKING_VALUES) or (command not in READING and is_pasting())
+        return sorted(f"{key} " for key in self._keys if key.startswith(text) and not is_literal) or [f"{text}\t"]
 
     def get_names(self) -> list[str]:
         """Return the names for help and completion, without the Ctrl-D handler."""
@@ -254,8 +251,8 @@ class Shell(cmd.Cmd):
 
     def onecmd(self, line: str) -> bool:
         """Run one command, printing any error. Ctrl-C abandons the current call."""
-        if self._interactive and not sys.modules.get("readline") and len(os.fsencode(line)) >= CANONICAL_BYTES_MAX:
-            self._fail("error: the terminal has truncated this line; use `madkv put KEY < FILE`")
+        if self._is_canonical and len(os.fsencode(line)) >= CANONICAL_BYTES_MAX:
+            self._fail(f"error: {TRUNCATED}")
             return False
         try:
             return bool(super().onecmd(line))
@@ -266,37 +263,6 @@ class Shell(cmd.Cmd):
             self._fail("(given up; if it was a write, it may or may not have taken effect)")
             return not self._interactive
         return False
-
-
-@contextlib.contextmanager
-def _line_editing() -> Iterator[None]:
-    """Enable readline if it is available, and persist the history if there is a home directory."""
-    try:
-        import readline
-    except ImportError:
-        yield
-        return
-    if "libedit" in (readline.__doc__ or ""):  # macOS uses libedit; `cmd` handles this itself from Python 3.13
-        readline.parse_and_bind("bind ^I rl_complete")
-    readline.set_history_length(HISTORY_LINES)
-    readline.set_completer_delims(" \t\n")
-    history = os.path.expanduser(HISTORY)
-    has_home = history != HISTORY
-    if has_home:
-        with contextlib.suppress(OSError):
-            readline.read_history_file(history)
-    # Between two prompts the terminal would be in canonical mode, and truncate a long line that is pasted then.
-    before, settings = termios.tcgetattr(sys.stdin), termios.tcgetattr(sys.stdin)
-    settings[tty.LFLAG] &= ~termios.ICANON
-    termios.tcsetattr(sys.stdin, termios.TCSANOW, settings)
-    try:
-        yield
-    finally:
-        with contextlib.suppress(termios.error):  # the terminal may have hung up
-            termios.tcsetattr(sys.stdin, termios.TCSANOW, before)
-        if has_home:
-            with contextlib.suppress(OSError):
-                readline.write_history_file(history)
 
 
 def run_shell(server: str | None, managers: str | None = None) -> int:
@@ -310,17 +276,19 @@ def run_shell(server: str | None, managers: str | None = None) -> int:
     interactive = sys.stdin.isatty()
     try:
         with (
-            _line_editing() if interactive else contextlib.nullcontext(),
+            line_editing() if interactive and sys.stdout.isatty() else contextlib.nullcontext(False) as has_readline,
             BlockingClient(
                 server, managers=managers, notice=lambda text: print(f"({text}; Ctrl-C gives up)", file=sys.stderr)
             ) as client,
         ):
-            shell = Shell(client, managers or server or "", interactive=interactive)
+            shell = Shell(client, managers or server or "", interactive=interactive, has_readline=has_readline)
             while True:
                 try:
                     shell.cmdloop()
                     return EXIT_LINE_FAILED if shell.has_failed else 0
                 except KeyboardInterrupt:
+                    if not interactive:
+                        return EXIT_INTERRUPTED
                     shell.intro = None
                     print()
     except (MadKVError, OSError) as error:

@@ -6,6 +6,7 @@ import os
 import pty
 import re
 import select
+import shlex
 import signal
 import subprocess
 import sys
@@ -311,6 +312,60 @@ def test_a_long_line_that_is_pasted_during_a_call_is_not_truncated(own_server: S
         assert client.get("pasted") == value.encode()
 
 
+def test_a_pasted_tab_does_not_complete_the_key_of_a_write(own_server: ServerProcess, tmp_path: Path) -> None:
+    with Terminal(shell_command(own_server.address), tmp_path) as terminal:
+        terminal.wait_for("madkv> ")
+        terminal.type("put user1 one\r")
+        terminal.wait_for(r"new\r\nmadkv> ")
+        terminal.type("put user\ttwo\r")
+        assert "replaced" not in terminal.wait_for(r"(new|replaced)\r\nmadkv> ")
+
+
+def test_long_lines_stay_whole_after_a_suspension(own_server: ServerProcess, tmp_path: Path) -> None:
+    with Terminal(["bash", "--norc", "--noprofile", "-i"], tmp_path) as terminal:
+        terminal.type(shlex.join(shell_command(own_server.address)) + "\r")
+        terminal.wait_for("madkv> ")
+        terminal.type("watch suspended\r")
+        terminal.wait_for(r"START\r\n")
+        terminal.type("\x1a")
+        terminal.wait_for("Stopped")
+        terminal.type("fg\r")
+        with BlockingClient(own_server.address) as client:
+            client.put("suspended", "1")
+        terminal.wait_for("PUT suspended 1")
+        assert not termios.tcgetattr(terminal._master)[3] & termios.ICANON
+
+
+def test_the_terminal_edits_lines_if_the_output_is_piped(own_server: ServerProcess, tmp_path: Path) -> None:
+    with Terminal(["sh", "-c", f"{shlex.join(shell_command(own_server.address))} | cat"], tmp_path) as terminal:
+        terminal.wait_for("madkv> ")
+        terminal.type(f"put edited greex\x7fn\rput edited {'7' * 5000}\r\x04")
+        terminal.wait_for("has truncated this line")
+        assert terminal.process.wait(SECONDS_MAX) == 0
+    assert piped(own_server.address, "get edited\nEXIT\nget edited\n").stdout == "green\n"
+
+
+def test_put_refuses_a_line_that_the_terminal_has_truncated(own_server: ServerProcess, tmp_path: Path) -> None:
+    with Terminal([sys.executable, "-m", "madkv.cli", "put", "cut", "--address", own_server.address], None) as terminal:
+        terminal.wait_for("Ctrl-D ends the input")
+        terminal.type(f"{'7' * 5000}\r\x04")
+        assert terminal.process.wait(SECONDS_MAX) == 2
+        assert "has truncated" in terminal.read_rest()
+
+
+def test_ctrl_c_ends_a_piped_shell_that_waits_for_input(
+    own_server: ServerProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    interruptions = [KeyboardInterrupt]
+
+    def cmdloop(shell: Shell) -> None:
+        if interruptions:
+            raise interruptions.pop()
+
+    monkeypatch.setattr(Shell, "cmdloop", cmdloop)
+    assert run_shell(own_server.address) == 130
+
+
 def test_ctrl_c_at_the_prompt_brings_a_new_one(
     own_server: ServerProcess, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -322,6 +377,7 @@ def test_ctrl_c_at_the_prompt_brings_a_new_one(
             raise interruption
 
     monkeypatch.setattr(Shell, "cmdloop", cmdloop)
+    monkeypatch.setattr(sys.stdin, "isatty", lambda: True)
     assert run_shell(own_server.address) == 0
     assert next(prompts, "all used") == "all used"
     assert capsys.readouterr().out == "\n\n"

@@ -1,0 +1,72 @@
+"""Input from a terminal: line editing, history, and long lines."""
+
+import contextlib
+import os
+import select
+import signal
+import sys
+import termios
+import tty
+from collections.abc import Iterator
+
+HISTORY = "~/.madkv_history"
+HISTORY_LINES = 1000
+CANONICAL_BYTES_MAX = 4095
+"""In canonical mode, a terminal silently drops the rest of a longer line."""
+TRUNCATED = "the terminal has truncated this line; use `madkv put KEY < FILE`"
+
+
+def is_pasting() -> bool:
+    """Return whether more input is already waiting."""
+    return bool(select.select([sys.stdin], [], [], 0)[0])
+
+
+@contextlib.contextmanager
+def line_editing() -> Iterator[bool]:
+    """Enable readline if possible, and yield whether it is. Persist the history if there is a home directory."""
+    try:
+        import readline
+    except ImportError:
+        yield False
+        return
+    if "libedit" in (readline.__doc__ or ""):  # macOS uses libedit; `cmd` handles this itself from Python 3.13
+        readline.parse_and_bind("bind ^I rl_complete")
+    readline.set_history_length(HISTORY_LINES)
+    readline.set_completer_delims(" \t\n")
+    history = os.path.expanduser(HISTORY)
+    has_home = history != HISTORY
+    if has_home:
+        with contextlib.suppress(OSError):
+            readline.read_history_file(history)
+    try:
+        with _noncanonical():
+            yield True
+    finally:
+        if has_home:
+            with contextlib.suppress(OSError):
+                readline.write_history_file(history)
+
+
+@contextlib.contextmanager
+def _noncanonical() -> Iterator[None]:
+    """Stay out of canonical mode between two prompts too, since a long line may be pasted then."""
+    before, settings = termios.tcgetattr(sys.stdin), termios.tcgetattr(sys.stdin)
+    settings[tty.LFLAG] &= ~termios.ICANON
+
+    def suspend(*_: object) -> None:
+        """Stop for job control. The user's shell resumes a job in canonical mode."""
+        current = termios.tcgetattr(sys.stdin)
+        termios.tcsetattr(sys.stdin, termios.TCSANOW, before)
+        signal.signal(signal.SIGTSTP, signal.SIG_DFL)
+        signal.raise_signal(signal.SIGTSTP)
+        signal.signal(signal.SIGTSTP, suspend)
+        termios.tcsetattr(sys.stdin, termios.TCSANOW, current)
+
+    termios.tcsetattr(sys.stdin, termios.TCSANOW, settings)
+    handler = signal.signal(signal.SIGTSTP, suspend)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTSTP, handler)
+        with contextlib.suppress(termios.error):  # the terminal may have hung up
+            termios.tcsetattr(sys.stdin, termios.TCSANOW, before)
