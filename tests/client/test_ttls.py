@@ -187,6 +187,23 @@ async def test_a_write_is_not_refused_for_a_released_server_after_a_newer_one_ma
         assert isinstance(await failure_of(store.put("a", bytes(VALUE_BYTES_MAX), HOUR)), OutcomeUnknown)
 
 
+@pytest_twisted.ensureDeferred
+async def test_a_read_that_the_leader_refuses_is_not_retried() -> None:
+    """The followers redirect to the leader, so the retries would never end."""
+    errors = [Rejected("TTLs need format level 5"), InvalidArgument("retried")]
+
+    class Level4:
+        level = 4
+
+        async def require(self, level: int, what: str) -> None:
+            raise errors.pop(0)
+
+    async with Cluster(*THREE, replicas=3) as cluster, ClientOf("deferred", managers=cluster.managers_text) as store:
+        group = cluster.groups[0]
+        group.servers[group.leader].factory.level = Level4()
+        assert isinstance(await failure_of(store.seconds_left("a")), Rejected)
+
+
 @pytest.mark.parametrize("is_lost", [False, True])
 @pytest_twisted.ensureDeferred
 async def test_a_refused_commit_aborts_the_participants_unless_an_attempt_was_lost(is_lost: bool) -> None:

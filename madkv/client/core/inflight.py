@@ -15,7 +15,7 @@ from madkv.client.core.scan import GroupRead, RangeRead, keys_by_group, read_ato
 from madkv.client.core.tasks import TaskTracker
 from madkv.client.core.write_queue import Write
 from madkv.client.core.writer import MAY_STILL_APPLY, Writer
-from madkv.errors import MadKVError, WrongPartition
+from madkv.errors import MadKVError, Rejected, WrongPartition
 from madkv.limits import CLOSE_SECONDS_MAX, READ_KEYS_MAX, VALUE_BYTES_MAX
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field
@@ -235,17 +235,24 @@ class CallsInFlight(Groups):
     ) -> T:
         """Send a request to the owner of `key`, and return `parse(response)`. See `with_retries` for `failed`."""
 
-        async def attempt(connection: Caller) -> T:
-            return parse(await connection.call(command, fields))
+        async def attempt(connection: Caller) -> T | Rejected:
+            try:
+                return parse(await connection.call(command, fields))
+            except Rejected as refusal:  # final, unlike one from the handshake, which means the wrong node
+                return refusal
 
         with self.tasks:
             while True:
                 if self.router.map is None:
                     await self._map_fetch.wait()
                 try:
-                    return await self.with_retries(self.router.group_of(key), lambda: key, attempt, failed=failed)
+                    result = await self.with_retries(self.router.group_of(key), lambda: key, attempt, failed=failed)
                 except WrongPartition:
                     failed = None  # another group owns the key now
+                    continue
+                if isinstance(result, Rejected):
+                    raise result
+                return result
 
     async def page(self, page_range: PageRange) -> tuple[list[codec.Pair], PageRange | None]:
         """Return the first page of a range and the remaining range, which is None after the last page."""
