@@ -125,9 +125,23 @@ def test_a_free_lock_is_taken_although_its_grant_was_answered_late(steps: Played
 
 def test_a_store_that_always_answers_late_does_not_outlast_the_wait(steps: Played) -> None:
     steps.after_write = lambda kind: kind == GRANT and steps.group.pass_time(20)
-    with pytest.raises(LockTaken):
+    with pytest.raises(LockTaken) as refusal:
         enter(lock_of(steps, wait=30))
+    assert str(refusal.value).count("cannot get") == 1
     assert 30 < steps.group.time < 60
+
+
+def test_the_loser_of_a_race_for_a_free_lock_learns_its_holder(steps: Played) -> None:
+    winners = []
+
+    def overtake(kind: int) -> None:
+        if kind == GRANT:
+            winners.append(enter(lock_of(Played(steps.group), value=b"winner")))
+            steps.group.pass_time(0.01)
+
+    steps.after_write = overtake
+    with pytest.raises(LockTaken, match=r"is taken: .*winner"):
+        enter(lock_of(steps))
 
 
 def test_renewals_keep_a_lock(steps: Played) -> None:

@@ -67,6 +67,8 @@ class Lock(Lease):
             deadline = ops.now() + self._wait
             try:
                 await ops.within(self._wait, self._resource_keys, self._wait_until_acquired(ops, deadline))
+            except LockTimedOut:
+                raise
             except TimedOut as why:
                 raise self._refusal(str(why)) from why
 
@@ -109,7 +111,8 @@ class Lock(Lease):
                 if await self._ensure_valid(grant, ops):
                     return True
             await self._discard(grant, ops)
-            if deadline is not None and ops.now() > deadline:
+            # The loser of a race reads the winner's entry even after the deadline, so that it can name the holder.
+            if verdict.conflict is None and deadline is not None and ops.now() > deadline:
                 return False
         self._holder = holder
         return False
