@@ -84,12 +84,14 @@ def stdin_chunks() -> Iterator[bytes]:
     """Iterate over stdin. Unlike a buffered read, this fails on a non-blocking pipe instead of ending early."""
     if sys.stdin is None:
         raise InvalidArgument("stdin must be open")
-    if is_terminal := os.isatty(0):
-        tell("madkv: reading from the terminal; Ctrl-D ends the input")
-    for chunk in iter(partial(os.read, 0, CHUNK_BYTES), b""):
-        if is_terminal and len(chunk) >= CANONICAL_BYTES_MAX:  # a terminal returns one line at a time
-            raise InvalidArgument(TRUNCATED)
-        yield chunk
+    chunks = iter(partial(os.read, 0, CHUNK_BYTES), b"")
+    if not os.isatty(0):
+        return chunks
+    tell("madkv: reading from the terminal; Ctrl-D ends the input")
+    lines = list(chunks)  # after an early error, the user's shell would execute the rest of a paste
+    if any(len(line) >= CANONICAL_BYTES_MAX for line in lines):
+        raise InvalidArgument(TRUNCATED)
+    return iter(lines)
 
 
 @command

@@ -13,7 +13,7 @@ HISTORY = "~/.madkv_history"
 HISTORY_LINES = 1000
 CANONICAL_BYTES_MAX = 4095
 """In canonical mode, a terminal silently drops the rest of a longer line."""
-TRUNCATED = "the terminal has truncated this line; use `madkv put KEY < FILE`"
+TRUNCATED = "the terminal has truncated a long line; use `madkv put KEY < FILE`"
 
 
 def is_pasting() -> bool:
@@ -53,20 +53,15 @@ def _noncanonical() -> Iterator[None]:
     before, settings = termios.tcgetattr(sys.stdin), termios.tcgetattr(sys.stdin)
     settings[tty.LFLAG] &= ~termios.ICANON
 
-    def suspend(*_: object) -> None:
-        """Stop for job control. The user's shell resumes a job in canonical mode."""
-        current = termios.tcgetattr(sys.stdin)
-        termios.tcsetattr(sys.stdin, termios.TCSANOW, before)
-        signal.signal(signal.SIGTSTP, signal.SIG_DFL)
-        signal.raise_signal(signal.SIGTSTP)
-        signal.signal(signal.SIGTSTP, suspend)
-        termios.tcsetattr(sys.stdin, termios.TCSANOW, current)
+    def apply(*_: object) -> None:
+        with contextlib.suppress(termios.error):  # the terminal may have hung up
+            termios.tcsetattr(sys.stdin, termios.TCSANOW, settings)
 
-    termios.tcsetattr(sys.stdin, termios.TCSANOW, settings)
-    handler = signal.signal(signal.SIGTSTP, suspend)
+    apply()
+    handler = signal.signal(signal.SIGCONT, apply)  # the user's shell resumes a suspended job in canonical mode
     try:
         yield
     finally:
-        signal.signal(signal.SIGTSTP, handler)
-        with contextlib.suppress(termios.error):  # the terminal may have hung up
-            termios.tcsetattr(sys.stdin, termios.TCSANOW, before)
+        signal.signal(signal.SIGCONT, handler)
+        settings = before
+        apply()

@@ -255,7 +255,7 @@ def test_a_terminal_without_readline_or_a_home(own_server: ServerProcess, tmp_pa
         terminal.wait_for("(new|replaced)\r\nmadkv> ")
         if lacking == "readline":
             terminal.type(f"put lacking {'7' * 5000}\r")
-            terminal.wait_for("has truncated this line")
+            terminal.wait_for("has truncated a long line")
         terminal.type("exit\r")
         assert terminal.process.wait(SECONDS_MAX) == 0
 
@@ -340,17 +340,19 @@ def test_the_terminal_edits_lines_if_the_output_is_piped(own_server: ServerProce
     with Terminal(["sh", "-c", f"{shlex.join(shell_command(own_server.address))} | cat"], tmp_path) as terminal:
         terminal.wait_for("madkv> ")
         terminal.type(f"put edited greex\x7fn\rput edited {'7' * 5000}\r\x04")
-        terminal.wait_for("has truncated this line")
+        terminal.wait_for("has truncated a long line")
         assert terminal.process.wait(SECONDS_MAX) == 0
     assert piped(own_server.address, "get edited\nEXIT\nget edited\n").stdout == "green\n"
 
 
 def test_put_refuses_a_line_that_the_terminal_has_truncated(own_server: ServerProcess, tmp_path: Path) -> None:
-    with Terminal([sys.executable, "-m", "madkv.cli", "put", "cut", "--address", own_server.address], None) as terminal:
+    """It leaves none of the paste for the user's shell to execute."""
+    put = shlex.join([sys.executable, "-m", "madkv.cli", "put", "cut", "--address", own_server.address])
+    with Terminal(["sh", "-c", f'{put}; echo status $?; read line; echo "next: $line."'], tmp_path) as terminal:
         terminal.wait_for("Ctrl-D ends the input")
-        terminal.type(f"{'7' * 5000}\r\x04")
-        assert terminal.process.wait(SECONDS_MAX) == 2
-        assert "has truncated" in terminal.read_rest()
+        terminal.type(f"{'7' * 5000}\rpasted\r\x04typed\r")
+        assert "has truncated" in terminal.wait_for("status 2")
+        assert terminal.wait_for(r"next: \w*\.").endswith("next: typed.")
 
 
 def test_ctrl_c_ends_a_piped_shell_that_waits_for_input(
