@@ -4,7 +4,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING
 
 import pytest
@@ -28,6 +28,8 @@ run()
 """A script that runs `twistd` until the test run exits or is killed. It polls its parent instead of waiting on a pipe,
 which forked processes would keep open.
 """
+_patches = ExitStack()
+_users: list[str] = []
 
 
 @contextmanager
@@ -43,12 +45,21 @@ def _without_tls() -> Iterator[None]:
 
 @contextmanager
 def _as_default(address: str) -> Iterator[None]:
-    """Direct clients that are given no address to this server, and not to a real store that the environment names."""
+    """Direct clients that are given no address to this server, and not to a real store that the environment names.
+
+    A session fixture can start inside a test's fixture and outlive it, so only the last user restores the environment.
+    """
     from madkv.addresses import ADDRESS_VARIABLE
 
-    with _without_tls(), pytest.MonkeyPatch.context() as patch:
-        patch.setenv(ADDRESS_VARIABLE, address)
+    _patches.enter_context(_without_tls())
+    _patches.enter_context(pytest.MonkeyPatch.context()).setenv(ADDRESS_VARIABLE, address)
+    _users.append(address)
+    try:
         yield
+    finally:
+        _users.pop()
+        if not _users:
+            _patches.close()
 
 
 @pytest.fixture(scope="session")

@@ -62,8 +62,13 @@ def shared(madkv_session_address):
         yield store
 
 
+def test_the_session_fixture_starts_late(madkv_store, request):
+    request.getfixturevalue("shared")
+
+
 @pytest.mark.parametrize("number", [1, 2])
 def test_the_session_address_keeps_the_pairs(shared, number):
+    assert "MADKV_ADDRESS" in os.environ and "MADKV_CERTIFICATES" not in os.environ
     assert shared.add(b"visits") == number
 """
 KILLED = """
@@ -91,7 +96,7 @@ def test_the_fixtures_work_with_exported_certificates_a_forked_pool_and_warnings
     environment = os.environ | dict.fromkeys((DIRECTORY_VARIABLE, *VARIABLES), "missing")
     command = pytest_command(tmp_path, PROGRAM)
     done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=120, check=False)
-    assert done.returncode == 0 and "26 passed" in done.stdout, done.stdout + done.stderr
+    assert done.returncode == 0 and "27 passed" in done.stdout, done.stdout + done.stderr
     shown = subprocess.run([*command, "--fixtures"], cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
     assert "A client of an empty MadKV store." in shown.stdout
 
