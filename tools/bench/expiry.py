@@ -184,7 +184,7 @@ def measure(ycsb: WorkloadA, baseline: WorkloadA, client: BlockingClient, option
     headings = ["keys with a TTL", "MiB loaded / restarted", "restart, s", "CPU us a Put", "with a TTL"]
     print(table(headings, rows), flush=True)
 
-    time.sleep(max(0.0, deadline - time.monotonic()))
+    time.sleep(max(0.0, deadline - time.monotonic()))  # until the keys are due
     # Group time stood still during the restart.
     ycsb.cluster.wait_until(lambda: client.get(key_of(lasting)) is None, "keys expire")
     rates = []
