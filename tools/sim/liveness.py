@@ -175,7 +175,7 @@ class LivenessSimulation(ClusterSimulation):
         refilling = [Competitor(self, [Calls.refill_cache], False)] if self._has_cache else []
         if refilling:
             self._run_for(0.7)  # the first keys expire as the victim starts
-        slow_chance, count = rng.choice((0.0, 0.5, 1.0)), rng.choice((2, 4, COMPETITORS_MAX - 1 - len(refilling)))
+        slow_chance, count = rng.choice((0.0, 0.5, 1.0)), rng.choice((1, 2, 4, COMPETITORS_MAX - 1 - len(refilling)))
         adversaries = [
             Competitor(self, [kind], kind in QUICK and rng.random() < slow_chance)
             for kind in rng.choices(self._adversaries, k=count)
