@@ -11,6 +11,7 @@ from tools.sim.liveness import LivenessSimulation
     [
         pytest.param(Calls.put, Calls.read_at_participant, 1, marks=pytest.mark.ci),
         pytest.param(Calls.long_function, Calls.write_at_coordinator, 0, marks=pytest.mark.ci),
+        pytest.param(Calls.long_function, Calls.write_at_coordinator, 2, marks=pytest.mark.ci),  # a single adversary
         *[
             pytest.param(victim, adversary, seed, marks=pytest.mark.full)
             for victim, adversary in (
