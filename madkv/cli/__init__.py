@@ -45,8 +45,8 @@ def main(argv: Sequence[str] | None = None) -> int:
             tls_files(None, None, None, os.environ)
         except MadKVError as error:
             parser.error(str(error))
-    if "server" in options and options.server is not None and options.managers is not None:
-        parser.error("give either a server or the managers")
+        if "server" in options and options.server is not None and options.managers is not None:
+            parser.error("give either a server or the managers")
     if getattr(options, "secret", None) and not options.join:
         parser.error("--secret requires --join: copy the whole line that `madkv invite` printed")
     try:
