@@ -107,7 +107,7 @@ INVOCATIONS = {
     "bench::counting": completes("bound", "clients=2 rf=1 seconds=0.5"),
     "bench::cpu": completes("bound", "calls=1000 runs=1 starts=1"),
     "bench::expiry": completes("bound", "keys=300 against=100 expiring=100 puts=64 seconds=0.2 rounds=1 clients=1"),
-    "bench::growth": Invocation("records=20 against=10 repeats=1 seconds=0.2 rounds=1 clients=1"),
+    "bench::growth": Invocation("records=20 against=10 repeats=1 seconds=0.2 clients=1"),
     "bench::idle": Invocation("seconds=0.5 settle=0.1"),
     "bench::load": Invocation("system=madkv-rf1 kind=write size=100 in-flight=4 rate=100 seconds=0.5"),
     "bench::profile": Invocation("rf=1 clients=1 seconds=0.5"),
