@@ -11,6 +11,7 @@ import pytest
 import pytest_twisted  # type: ignore[import-untyped]
 
 from madkv.client.blocking import BlockingClient
+from madkv.client.coordination.store_ops import StoreOps
 from madkv.errors import InUse, InvalidArgument, LockLost
 from tests.client.cluster_in_process import FACES, ClientOf, Cluster
 from tests.client.coroutines import finished
@@ -99,7 +100,7 @@ async def test_the_loss_of_a_lock_is_reported(face: str) -> None:
         await until(told.is_set)
 
 
-def test_a_release_wakes_other_threads(server: Any) -> None:
+def test_a_release_wakes_other_threads(server: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Other threads may be waiting to acquire the lock, or to be notified of its loss."""
     name = b"held-locks"
     with BlockingClient(server.address) as store, BlockingClient(server.address) as other:
@@ -115,10 +116,11 @@ def test_a_release_wakes_other_threads(server: Any) -> None:
             errors.append(caught.value)
             errors.append(held.wait_until_lost())
 
+        is_watching, watch = threading.Event(), StoreOps.watch
+        monkeypatch.setattr(StoreOps, "watch", lambda *arguments: is_watching.set() or watch(*arguments))
         thread = threading.Thread(target=wait)
         thread.start()
-        while waiting._holder is None:
-            store.get(name)
+        assert is_watching.wait(20)
         waiting.release()
         while not errors:
             store.get(name)
