@@ -22,6 +22,8 @@ PAIRS_SHOWN = 100
 STDOUT = 1
 EXIT_LINE_FAILED, EXIT_FAILED, EXIT_INTERRUPTED = 1, 2, 130
 TAKING_VALUES = "put", "swap", "cas", "add"
+QUOTED_IN_CHANGES = b" '\""
+"""Scripts parse the lines of `madkv watch`, in which a backslash has never caused quotes."""
 READING = "get", "scan", "watch"
 
 
@@ -30,8 +32,8 @@ def format_change(change: Change) -> str:
     if change.key is None:
         return "START"
     if change.value is None:
-        return f"DELETE {show(change.key)}"
-    return f"PUT {show(change.key)} {show(change.value)}"
+        return f"DELETE {show(change.key, QUOTED_IN_CHANGES)}"
+    return f"PUT {show(change.key, QUOTED_IN_CHANGES)} {show(change.value, QUOTED_IN_CHANGES)}"
 
 
 class Shell(cmd.Cmd):

@@ -37,10 +37,10 @@ def _unescaped(text: str) -> str:
     return _ESCAPE.sub(r"\1", text)
 
 
-def show(data: bytes) -> str:
-    """Format bytes as a word, quoted if necessary. Printable text can be typed back as it is shown."""
+def show(data: bytes, quoting: bytes = b" '\"\\") -> str:
+    """Format bytes as a word, in quotes if it has any of `quoting`. By default, printable text can be typed back."""
     text = printable(data.replace(b"\\", b"\\\\"))
-    return text if text and set(b" '\"\\").isdisjoint(data) else _quoted(text)
+    return text if text and set(quoting).isdisjoint(data) else _quoted(text)
 
 
 def show_field(data: bytes) -> str:

@@ -20,7 +20,8 @@ import pytest
 
 from madkv.cli import main
 from madkv.client.blocking import BlockingClient
-from madkv.shell.prompt import Shell, run_shell
+from madkv.client.coordination.watches import Change
+from madkv.shell.prompt import Shell, format_change, run_shell
 from madkv.wire.boxes import COMMAND, Box
 from tests.client.proxy import Fate, Proxy
 from tests.needs import need
@@ -196,6 +197,10 @@ def test_the_output_for_a_value_can_be_typed_as_input(own_server: ServerProcess)
         piped(own_server.address, "".join(f"put typed-{number} {line}\n" for number, line in enumerate(lines)))
         again = [client.get(b"typed-%d" % number) for number in range(len(values))]
     assert again == [value if value != b"a\nb" else b"a\\nb" for value in values]
+
+
+def test_a_backslash_does_not_cause_quotes_in_a_change() -> None:
+    assert format_change(Change(rb"C:\tmp", b"a b")) == r'PUT C:\\tmp "a b"'
 
 
 def test_characters_that_the_terminal_cannot_encode(own_server: ServerProcess) -> None:
