@@ -24,8 +24,11 @@ LOCKED_SECONDS_MAX = 0.2
 class Calls:
     """One client's calls. `prefixes` has a key prefix for each partition, starting with the contended partition."""
 
-    def __init__(self, host: ClientHost, number: int, prefixes: list[bytes]) -> None:
+    def __init__(
+        self, host: ClientHost, number: int, prefixes: list[bytes], is_pinned: Callable[[bytes], bool]
+    ) -> None:
         self._host = host
+        self._is_pinned = is_pinned
         self._rng = host.world.rng
         self._prefixes = prefixes
         self._here = prefixes[0]
@@ -250,7 +253,8 @@ class Calls:
             if found == value:
                 self._host.errors.append(AssertionError(f"{key!r} outlives its TTL, even allowing for turns"))
 
-        self._host.client.get(key).addCallback(check)
+        if not self._is_pinned(key):
+            self._host.client.get(key).addCallback(check)
 
     async def scan_cache(self) -> None:
         """Scan the expiring keys in a transaction that writes, here or in another partition."""

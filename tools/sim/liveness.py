@@ -63,7 +63,7 @@ class Competitor:
         self._kinds = kinds
         self._number = len(simulation.clients)
         self._host = simulation.add_host(SLOW_SECONDS if is_slow else 0.0)
-        self._calls = Calls(self._host, self._number, simulation.prefixes)
+        self._calls = Calls(self._host, self._number, simulation.prefixes, simulation.is_pinned)
         self._deadline: ScheduledCall | None = None
         self._writes_before = 0
         self.kind = kinds[0]
@@ -115,7 +115,7 @@ class Competitor:
         if self._deadline is not None:
             self._world.note("liveness: client killed", lambda: self._host.host)
             self._host.kill()
-            self._calls = Calls(self._host, self._number, self._simulation.prefixes)
+            self._calls = Calls(self._host, self._number, self._simulation.prefixes, self._simulation.is_pinned)
             self._continue()
 
 
@@ -154,6 +154,12 @@ class LivenessSimulation(ClusterSimulation):
         self.internet.distance[host.host] = delay_seconds
         self.clients.append(host)
         return host
+
+    def is_pinned(self, key: bytes) -> bool:
+        """Return whether a killed client may have left a key locked, which delays its expiry until the recovery."""
+        replicas: list[Any] = [group.leader.replica for group in self.partitions if group.leader]
+        is_locked = any(each.state_machine.prepared.holder_of(key) is not None for each in replicas)
+        return is_locked and self.world.counts["liveness: client killed"] > 0
 
     def note_call(self, seconds: float, writes: int, kind: Call) -> None:
         """Record a finished call."""
