@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from django.conf import settings
+from django import conf  # not `settings` itself, which fails when trial inspects this module
 from django.contrib.sessions.middleware import SessionMiddleware
 from django.core.cache import InvalidCacheBackendError, caches
 from django.http import HttpRequest, HttpResponse
@@ -22,8 +22,8 @@ THREADS = 4
 
 
 def configured(address: str, **options: Any) -> override_settings:
-    if not settings.configured:
-        settings.configure(SECRET_KEY="test", SESSION_ENGINE="madkv.contrib.django", SESSION_COOKIE_AGE=90 * DAY)
+    if not conf.settings.configured:
+        conf.settings.configure(SECRET_KEY="test", SESSION_ENGINE="madkv.contrib.django", SESSION_COOKIE_AGE=90 * DAY)
     default = {"BACKEND": "madkv.contrib.django.MadKVCache", "LOCATION": address, "OPTIONS": options}
     return override_settings(CACHES={"default": default})
 
