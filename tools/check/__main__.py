@@ -188,7 +188,7 @@ def check(steps: Steps, mode: str, pytest_options: Sequence[str]) -> None:
 
 def main(argv: Sequence[str] | None = None) -> int:
     parser = Parser(prog="./justw test", description=__doc__)
-    parser.add_argument("--full", choices=("yes", "no"), default="no", help="all tests, with coverage (30 minutes)")
+    parser.add_argument("--full", choices=("yes", "no"), default="no", help="all tests, with coverage (up to an hour)")
     parser.add_argument("--fast", choices=("yes", "no"), default="no", help="run only pytest (default: %(default)s)")
     add_seed(parser, "reproduce the simulations and examples of an earlier run (default: random)")
     options, pytest_options = parser.parse_known_args(argv)
