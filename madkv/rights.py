@@ -1,0 +1,241 @@
+"""The rights table, and what it allows the holder of a certificate to do. No I/O.
+
+The managers' log holds the table, and each group copies it into its own log. docs/access.md describes the rules.
+"""
+
+import json
+from collections.abc import Iterable, Mapping
+from hashlib import sha256
+
+import attrs
+
+from madkv.errors import InvalidArgument, Rejected
+from madkv.limits import KEY_BYTES_MAX, KIB
+from madkv.ranges import KeyRange
+from madkv.tls import CLIENT, NODES, OPERATOR, SCHEME, holder, roles_of
+
+PREFIXES_MAX = 64
+"""The maximum number of prefixes that one program may read, and of those that it may write."""
+TABLE_BYTES_MAX = 256 * KIB
+"""The maximum size of an encoded table. That exceeds an AMP value, so it travels as a `blob`."""
+HASH_BYTES = 16
+_PROGRAM = f"{SCHEME}{CLIENT}/"
+
+
+def key_hash(public_key: bytes) -> bytes:
+    """Return the hash by which the table knows a public key, which is given as a DER SubjectPublicKeyInfo."""
+    return sha256(public_key).digest()[:HASH_BYTES]
+
+
+@attrs.frozen
+class Identity:
+    """What the TLS handshake proved about the remote side of a connection."""
+
+    names: frozenset[str]
+    """The `madkv://` names in its certificate."""
+    key: bytes = b""
+    """The `key_hash` of its public key."""
+    issuer: bytes = b""
+    """The `key_hash` of the CA that signed its certificate."""
+
+    @property
+    def programs(self) -> list[str]:
+        """Return its names as a program, sorted; none for a node or an operator."""
+        if not roles_of(self.names).isdisjoint((OPERATOR, *NODES)):
+            return []
+        return sorted(name.removeprefix(_PROGRAM) for name in self.names if name.startswith(_PROGRAM))
+
+
+def _ranges(prefixes: Iterable[bytes]) -> tuple[KeyRange, ...]:
+    """Return the keys with these prefixes as sorted ranges, of which no two overlap or touch."""
+    merged: list[KeyRange] = []
+    for prefix in sorted(prefixes):
+        stem = prefix.rstrip(b"\xff")
+        end = stem[:-1] + bytes([stem[-1] + 1]) if stem else None
+        if not merged or (merged[-1].end is not None and merged[-1].end < prefix):
+            merged.append(KeyRange(prefix, end))
+        elif merged[-1].end == prefix:
+            merged[-1] = KeyRange(merged[-1].start, end)
+    return tuple(merged)
+
+
+def _covers(ranges: Iterable[KeyRange], start: bytes, end: bytes | None) -> bool:
+    # No key is empty, so a range from the zero byte starts at the first key.
+    start = start or b"\0"
+    return any(each.start <= start and (each.end is None or (end is not None and end <= each.end)) for each in ranges)
+
+
+@attrs.frozen
+class Rights:
+    """What one identity may do. It may read a key if `key.startswith(rights.read)`, and likewise write it."""
+
+    program: str = ""
+    """The program's name; empty for a node, an operator, and without TLS."""
+    read: tuple[bytes, ...] = ()
+    """The prefixes that it may read, including those that it may write."""
+    write: tuple[bytes, ...] = ()
+    refusal: str = ""
+    """Why the certificate does not count at all; empty if it does."""
+    is_unlimited: bool = attrs.field(init=False, eq=False)
+    """Whether it may write every key. Only some commands need more, namely an operator's certificate."""
+    readable: tuple[KeyRange, ...] = attrs.field(init=False, eq=False, repr=False)
+    writable: tuple[KeyRange, ...] = attrs.field(init=False, eq=False, repr=False)
+
+    def __attrs_post_init__(self) -> None:
+        object.__setattr__(self, "is_unlimited", b"" in self.write)
+        object.__setattr__(self, "readable", _ranges(self.read))
+        object.__setattr__(self, "writable", _ranges(self.write))
+
+    def may_read_range(self, start: bytes, end: bytes | None) -> bool:
+        """Return whether it may read all keys from `start` up to but excluding `end`. None means no upper bound."""
+        return _covers(self.readable, start, end)
+
+    def may_write_range(self, start: bytes, end: bytes | None) -> bool:
+        """Like `may_read_range`, for writing."""
+        return _covers(self.writable, start, end)
+
+    def includes(self, other: "Rights") -> bool:
+        """Return whether these rights allow everything that `other` does."""
+        return (
+            (self.is_unlimited or not other.is_unlimited)
+            and all(self.may_read_range(each.start, each.end) for each in other.readable)
+            and all(self.may_write_range(each.start, each.end) for each in other.writable)
+        )
+
+
+UNLIMITED = Rights("", (b"",), (b"",))
+
+
+@attrs.frozen
+class Row:
+    """One program's entry in the table."""
+
+    read: tuple[bytes, ...] = ()
+    write: tuple[bytes, ...] = ()
+    keys: frozenset[bytes] = frozenset()
+    """The hashes of its public keys."""
+    was_revoked: bool = False
+    """Whether the name was ever revoked. From then on only listed keys count for it, also in an open store."""
+
+    @property
+    def is_revoked(self) -> bool:
+        """Return whether it was revoked, and has not received rights since."""
+        return self.was_revoked and not self.read and not self.write
+
+
+def checked_prefixes(prefixes: Iterable[bytes]) -> tuple[bytes, ...]:
+    """Return the prefixes sorted and without duplicates. Raises InvalidArgument if they exceed the limits."""
+    unique = tuple(sorted(set(prefixes)))
+    if len(unique) > PREFIXES_MAX:
+        raise InvalidArgument(f"a program has at most {PREFIXES_MAX} prefixes to read, and as many to write")
+    if (longest := max(map(len, unique), default=0)) > KEY_BYTES_MAX:
+        raise InvalidArgument(f"a prefix has at most {KEY_BYTES_MAX} bytes, like a key; this one has {longest}")
+    return unique
+
+
+@attrs.frozen
+class Table:
+    """One version of the rights table. Its mappings are never modified."""
+
+    version: int = 0
+    """Increases with each change. Version 0 is the table of a store that has none: it allows everything."""
+    is_closed: bool = False
+    """Whether a program without a row is refused. In an open store it may do everything."""
+    lists_keys: bool = False
+    """Whether the store issues its own certificates. Another CA renews keys, so that only names count."""
+    programs: Mapping[str, Row] = attrs.field(factory=dict)
+    machines: Mapping[bytes, str] = attrs.field(factory=dict)
+    """The listed keys of machines and operators, each with a label for its holder."""
+    authority: bytes = b""
+    """The `key_hash` of the newest CA; empty until the CA is first replaced."""
+
+    def rights_of(self, identity: Identity | None) -> Rights:
+        """Return what an identity may do; None stands for a connection without TLS. Callers cache the result."""
+        if identity is None:
+            return UNLIMITED
+        if not (programs := identity.programs):
+            if self.authority in (b"", identity.issuer) or identity.key in self.machines:
+                return UNLIMITED
+            why = f"the certificate of {holder(identity.names)} is from a replaced CA, and its key is not listed"
+            return Rights(refusal=why)
+        # A certificate with several names gets no more than one row gives, and nothing if one of them is refused.
+        named = [name for name in programs if name in self.programs] or programs
+        return max((self.rights_of_program(name, identity.key) for name in named), key=lambda each: bool(each.refusal))
+
+    def rights_of_program(self, name: str, key: bytes | None = None) -> Rights:
+        """Return what a program may do with this key, or by default with a key that counts."""
+        row = self.programs.get(name)
+        if row is None:
+            if self.is_closed:
+                return Rights(name, refusal=f"program {name} has no rights in this store: see `madkv access`")
+            return Rights(name, (b"",), (b"",))
+        if row.is_revoked:
+            return Rights(name, refusal=f"program {name} was revoked")
+        if key is not None and self._compares_keys(row) and key not in row.keys:
+            why = "was revoked" if row.was_revoked else "is not listed"
+            return Rights(name, refusal=f"this key of program {name} {why}: `madkv invite {name}` admits a new one")
+        return Rights(name, row.read + row.write, row.write)
+
+    def _compares_keys(self, row: Row) -> bool:
+        return self.lists_keys and (self.is_closed or row.was_revoked)
+
+    def takes_from(self, before: "Table", name: str) -> bool:
+        """Return whether a program, or one of its keys, may do less under this table than under an earlier one."""
+        had, has = before.rights_of_program(name), self.rights_of_program(name)
+        if had.refusal:
+            return False
+        if has.refusal or not has.includes(had):
+            return True
+        old, new = before.programs.get(name, Row()), self.programs.get(name, Row())
+        # A group may skip versions, and so see a revocation only together with the next invitation.
+        return new.was_revoked > old.was_revoked or not old.keys <= new.keys
+
+    def encode(self) -> bytes:
+        """Encode the table as JSON, with bytes in hexadecimal. Raises Rejected if it exceeds TABLE_BYTES_MAX."""
+        programs = {
+            name: [*(sorted(map(bytes.hex, each)) for each in (row.read, row.write, row.keys)), row.was_revoked]
+            for name, row in self.programs.items()
+        }
+        fields = attrs.asdict(self, recurse=False) | {
+            "programs": programs,
+            "machines": {key.hex(): label for key, label in self.machines.items()},
+            "authority": self.authority.hex(),
+        }
+        data = json.dumps(fields, sort_keys=True, separators=(",", ":")).encode()
+        if len(data) > TABLE_BYTES_MAX:
+            raise Rejected(f"the rights table is full, at {TABLE_BYTES_MAX // KIB} KiB: revoke unused programs")
+        return data
+
+    @classmethod
+    def decode(cls, data: bytes) -> "Table":
+        """Decode the output of `encode`. Raises ValueError if the data is malformed."""
+        try:
+            if len(data) > TABLE_BYTES_MAX:
+                raise ValueError("it is too large")
+            fields = json.loads(data)
+            programs = {
+                name: Row(
+                    checked_prefixes(map(bytes.fromhex, read)),
+                    checked_prefixes(map(bytes.fromhex, write)),
+                    frozenset(map(bytes.fromhex, keys)),
+                    bool(was_revoked),
+                )
+                for name, (read, write, keys, was_revoked) in fields["programs"].items()
+            }
+            table = cls(
+                int(fields["version"]),
+                bool(fields["is_closed"]),
+                bool(fields["lists_keys"]),
+                programs,
+                {bytes.fromhex(key): str(label) for key, label in fields["machines"].items()},
+                bytes.fromhex(fields["authority"]),
+            )
+            if table.encode() != data or not 0 <= table.version < 1 << 63:
+                raise ValueError("it is not in canonical form")
+        except (ValueError, TypeError, LookupError, AttributeError, ArithmeticError, RecursionError, Rejected) as error:
+            raise ValueError(f"the rights table is malformed: {error}") from None
+        return table
+
+
+OPEN = Table()
+"""The table of a store that has none yet."""

@@ -1,0 +1,103 @@
+"""The rights table: what each identity may do, and the encoding."""
+
+from itertools import product
+
+import attrs
+import pytest
+
+from madkv.errors import InvalidArgument, Rejected
+from madkv.rights import OPEN, PREFIXES_MAX, UNLIMITED, Identity, Rights, Row, Table, checked_prefixes
+
+WEB = Row((b"config/",), (b"web/",), frozenset({b"k1"}))
+CLOSED = Table(1, is_closed=True, lists_keys=True, programs={"web": WEB})
+UPGRADED = attrs.evolve(CLOSED, is_closed=False)
+FOREIGN = attrs.evolve(CLOSED, lists_keys=False)
+
+
+def program(name: str, key: bytes = b"k1") -> Identity:
+    return Identity(frozenset({f"madkv://client/{name}"}), key, b"ca")
+
+
+def with_row(table: Table, **changes) -> Table:
+    return attrs.evolve(table, version=2, programs={"web": attrs.evolve(WEB, **changes)})
+
+
+def test_ranges_are_allowed_exactly_if_all_their_keys_are():
+    letters = [b"\0", b"a", b"b", b"\xff"]
+    words = [b"".join(each) for size in range(3) for each in product(letters, repeat=size)]
+    # Every range between two words has a key of these in each stretch between two prefixes.
+    keys = [b"".join(each) for size in (1, 2, 3) for each in product([*letters, b"\1", b"c"], repeat=size)]
+    for prefixes in ((), (b"",), (b"a",), (b"a", b"b"), (b"a", b"ab"), (b"a\xff", b"b"), (b"\xff",), (b"\0", b"ba")):
+        rights = Rights("web", prefixes, ())
+        for start, end in product(words, [*words[1:], None]):
+            if inside := [key for key in keys if start <= key and (end is None or key < end)]:
+                assert rights.may_read_range(start, end) == all(key.startswith(prefixes) for key in inside)
+                assert not rights.may_write_range(start, end)
+
+
+def test_writing_includes_reading():
+    rights = CLOSED.rights_of(program("web"))
+    assert (rights.read, rights.write, rights.is_unlimited) == ((b"config/", b"web/"), (b"web/",), False)
+
+
+def test_a_name_without_a_row_counts_only_in_an_open_store():
+    assert UPGRADED.rights_of(program("other")).is_unlimited and OPEN.rights_of(program("other")).is_unlimited
+    for table in (CLOSED, FOREIGN):
+        assert table.rights_of(program("other")) == Rights("other", (), (), table.rights_of(program("other")).refusal)
+
+
+def test_keys_count_in_a_closed_store_and_for_revoked_names():
+    other = program("web", b"k2")
+    assert "is not listed" in CLOSED.rights_of(other).refusal
+    assert UPGRADED.rights_of(other).write == FOREIGN.rights_of(other).write == (b"web/",)
+    assert "was revoked" in with_row(UPGRADED, was_revoked=True).rights_of(other).refusal
+    assert with_row(FOREIGN, was_revoked=True).rights_of(other).write == (b"web/",)
+
+
+def test_a_second_name_does_not_escape_a_row():
+    both = Identity(frozenset({"madkv://client/a", "madkv://client/web"}), b"k1")
+    assert UPGRADED.rights_of(both).write == (b"web/",)
+    assert attrs.evolve(UPGRADED, programs={"a": WEB, "web": Row(was_revoked=True)}).rights_of(both).refusal
+
+
+def test_operators_count_if_the_newest_ca_signed_them_or_their_key_is_listed():
+    table, names = attrs.evolve(CLOSED, authority=b"new", machines={b"k1": "m.0"}), frozenset({"madkv://operator/o"})
+    assert CLOSED.rights_of(Identity(names, b"k2", b"old")) == table.rights_of(None) == UNLIMITED
+    assert table.rights_of(Identity(names, b"k2", b"new")) == table.rights_of(Identity(names, b"k1", b"old"))
+    assert table.rights_of(Identity(names, b"k1", b"old")) == UNLIMITED
+    assert not table.rights_of(Identity(names, b"k2", b"old")).read
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "is_taken"),
+    [
+        (CLOSED, with_row(CLOSED, read=(b"",), keys=frozenset({b"k1", b"k2"})), False),
+        (CLOSED, with_row(CLOSED, read=(b"web/", b"config/"), write=()), True),
+        (CLOSED, with_row(CLOSED, read=()), True),
+        (CLOSED, with_row(CLOSED, keys=frozenset({b"k2"}), was_revoked=True), True),
+        (OPEN, UPGRADED, True),
+        (UPGRADED, CLOSED, False),
+        (Table(1, is_closed=True), FOREIGN, False),
+    ],
+)
+def test_takes_from(before, after, is_taken):
+    assert after.takes_from(before, "web") is is_taken
+
+
+def test_the_encoding_keeps_any_bytes():
+    table = attrs.evolve(with_row(CLOSED, read=(b'\0\xff"',)), machines={b"k": "m.0"}, authority=b"ca")
+    assert Table.decode(table.encode()) == table
+
+
+@pytest.mark.parametrize("data", [b"", b"[]", b"{}", b"[" * 2000, CLOSED.encode().replace(b":1}", b":1e999}")])
+def test_a_malformed_table_is_refused(data):
+    with pytest.raises(ValueError, match="malformed"):
+        Table.decode(data)
+
+
+def test_limits():
+    for prefixes in ([b"x" * 512], [b"%d" % each for each in range(PREFIXES_MAX + 1)]):
+        with pytest.raises(InvalidArgument):
+            checked_prefixes(prefixes)
+    with pytest.raises(Rejected, match="full"):
+        Table(programs={f"p{each}": WEB for each in range(10_000)}).encode()
