@@ -14,6 +14,7 @@ from types import ModuleType
 
 from madkv import __version__
 from madkv.cli import client_commands, key_commands, operator_commands, store_commands
+from madkv.cli.abbreviations import Parser
 from madkv.cli.local_store import locate
 from madkv.cli.options import Default, add_tls
 from madkv.errors import MadKVError
@@ -71,9 +72,7 @@ def _locate_store(options: argparse.Namespace) -> None:
 
 
 def _parser(modules: Sequence[ModuleType] = _DECLARATIONS) -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
-        prog="madkv", description="MadKV, a linearizable key-value store, with its clients and tools."
-    )
+    parser = Parser(prog="madkv", description="MadKV, a linearizable key-value store, with its clients and tools.")
     parser.add_argument("--version", action="version", version=f"MadKV {__version__}")
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
     for module in modules:

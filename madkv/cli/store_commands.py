@@ -10,6 +10,7 @@ from madkv.errors import MadKVError
 from madkv.local.options import add_certificates, add_cluster, add_nodes
 
 STORE_DIRECTORY, CLUSTER_DIRECTORY, CERTIFICATES_DIRECTORY = Path("madkv-data"), Path("madkv-cluster"), Path("tls")
+SECRET_LINE_BYTES_MAX = 1024
 
 
 def add_commands(commands: Commands) -> None:
@@ -127,7 +128,27 @@ def _cluster(commands: Commands) -> None:
 
 
 def _add_secret(command: argparse.ArgumentParser) -> None:
-    command.add_argument("--secret", metavar="SECRET", help="from `madkv invite` on the machine named by --join")
+    command.add_argument(
+        "--secret",
+        type=_secret,
+        metavar="SECRET",
+        help="from `madkv invite` on the machine named by --join; @FILE reads it from a file, and - from stdin",
+    )
+
+
+def _secret(text: str) -> str:
+    """Return an invitation's secret. A file or stdin may also hold the whole line that `madkv invite` printed."""
+    if text != "-" and not text.startswith("@"):
+        return text
+    source = "stdin" if text == "-" else text[1:]
+    try:
+        with open(0 if text == "-" else source, "rb", closefd=text != "-") as file:
+            words = file.readline(SECRET_LINE_BYTES_MAX).split()
+    except OSError as error:
+        raise argparse.ArgumentTypeError(f"cannot read {source}: {error.strerror}") from None
+    if not words:
+        raise argparse.ArgumentTypeError(f"{source} does not start with a secret")
+    return words[-1].decode("latin-1")
 
 
 def _own_address(text: str) -> Address:
