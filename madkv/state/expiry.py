@@ -28,6 +28,8 @@ from madkv.wire.ttls import NO_TTL
 _BY_DEADLINE, _END, _BY_KEY = INDEX_START, b"~e", b"~k"
 _NAME_AT = len(_BY_DEADLINE) + 8
 _NAME_BYTES, _DIGEST_BYTES = 480, 16
+MISSES_MAX = 10_000
+"""The capacity of the negative cache. Without it, one key with a TTL would add an LMDB lookup to every request."""
 _STATE = struct.Struct(">QQ")  # key count, watermark; followed by the cursor
 
 State = tuple[int, int, bytes]
@@ -56,12 +58,20 @@ class Expiry:
         self.on_obstructed: Callable[[], None] = _nothing
         """Called in the middle of an entry when a write must be retried because hidden keys await deletion."""
         self._stored = INITIAL
+        self._misses: set[bytes] = set()  # a negative cache: names that are not in the index
 
     # --- Reading ------------------------------------------------------------------------------------------------------
 
     def stored_deadline(self, key: bytes) -> int:
         """Return a key's deadline even if the key is hidden, or NO_TTL."""
-        return deadline_in(self._index.get, key) if self.count else NO_TTL
+        if not self.count or (name := _name_of(key)) in self._misses:
+            return NO_TTL
+        row = self._index.get(_BY_KEY + name)
+        if row is None:
+            if len(self._misses) >= MISSES_MAX:
+                self._misses.clear()
+            self._misses.add(name)
+        return int.from_bytes(row or b"")
 
     def is_hidden(self, key: bytes) -> bool:
         """Return whether a key has expired, and awaits its deletion."""
@@ -82,8 +92,10 @@ class Expiry:
         If the key is hidden, delete its pair first. A prepared transaction passes the watermark of its PREPARE; no
         other writer can meet a pinned key.
         """
+        old = self.stored_deadline(key)
+        if not old and not deadline:
+            return
         index, name = self._index, _name_of(key)
-        old = int.from_bytes(index.get(_BY_KEY + name) or b"") if self.count else NO_TTL
         if old:
             index.delete(_BY_DEADLINE + old.to_bytes(8) + name)
             self.count -= 1
@@ -93,9 +105,10 @@ class Expiry:
             row_key = _BY_DEADLINE + deadline.to_bytes(8) + name
             index.put(row_key, b"" if name is key else key)
             index.put(_BY_KEY + name, deadline.to_bytes(8))
+            self._misses.discard(name)
             self.count += 1
             self._rewind(row_key)
-        elif old:
+        else:
             index.delete(_BY_KEY + name)
             if not self.count:
                 self._seek(_END)
@@ -154,6 +167,7 @@ class Expiry:
     def restore(self, state: State) -> None:
         """Install a decoded state. The indexes must already belong to it."""
         self.count, self.watermark_ms, cursor = self._stored = state
+        self._misses.clear()
         self._seek(cursor)
         self.on_earlier()
 

@@ -216,3 +216,16 @@ def test_check_finds_inconsistent_indexes(tmp_path: Path, pairs: Any, rows: Any,
     report = identify(tmp_path)
     check_data(tmp_path, report, lambda node: ServerRows(), lambda *_: None)
     assert bool(report.damage) == bool(found) and found in " ".join(map(str, report.damage.values()))
+
+
+def test_a_key_without_a_ttl_is_looked_up_once_until_it_gets_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("madkv.state.expiry.MISSES_MAX", 2)
+    group = Machine()
+    group.apply(put_for(b"other"))
+    expiry, looked_up = group.machine.expiry, []
+    get = expiry._index.get
+    monkeypatch.setattr(type(expiry._index), "get", lambda _, row_key: looked_up.append(row_key) or get(row_key))
+    assert not any(map(expiry.stored_deadline, (b"a", b"a", b"b", b"a", b"c", b"a")))
+    assert looked_up == [b"~ka", b"~kb", b"~kc", b"~ka"]
+    group.apply(put_for(b"a"))
+    assert expiry.stored_deadline(b"a")
