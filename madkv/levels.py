@@ -40,6 +40,8 @@ STEPPED_EXPIRY_LEVEL = 5
 """The lowest level at which leases expire in steps, as keys with a TTL do at level 4."""
 EXPIRY_LEVEL = 5
 """The lowest level at which keys have exact deadlines, which are indexed on disk (`madkv.state.expiry`)."""
+RIGHTS_LEVEL = 5
+"""The lowest level at which a log may contain the rights table (`madkv.rights`)."""
 
 
 @attrs.frozen

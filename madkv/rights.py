@@ -114,13 +114,13 @@ class Row:
     write: tuple[bytes, ...] = ()
     keys: frozenset[bytes] = frozenset()
     """The hashes of its public keys."""
-    was_revoked: bool = False
-    """Whether the name was ever revoked. From then on only listed keys count for it, also in an open store."""
+    revocations: int = 0
+    """How often the name was revoked. After the first time, only listed keys count for it, also in an open store."""
 
     @property
     def is_revoked(self) -> bool:
         """Return whether it was revoked, and has not received rights since."""
-        return self.was_revoked and not self.read and not self.write
+        return self.revocations > 0 and not self.read and not self.write
 
 
 def checked_prefixes(prefixes: Iterable[bytes]) -> tuple[bytes, ...]:
@@ -172,12 +172,12 @@ class Table:
         if row.is_revoked:
             return Rights(name, refusal=f"program {name} was revoked")
         if key is not None and self._compares_keys(row) and key not in row.keys:
-            why = "was revoked" if row.was_revoked else "is not listed"
+            why = "was revoked, or is not listed" if row.revocations else "is not listed"
             return Rights(name, refusal=f"this key of program {name} {why}: `madkv invite {name}` admits a new one")
         return Rights(name, row.read + row.write, row.write)
 
     def _compares_keys(self, row: Row) -> bool:
-        return self.lists_keys and (self.is_closed or row.was_revoked)
+        return self.lists_keys and (self.is_closed or row.revocations > 0)
 
     def takes_from(self, before: "Table", name: str) -> bool:
         """Return whether a program, or one of its keys, may do less under this table than under an earlier one."""
@@ -188,12 +188,12 @@ class Table:
             return True
         old, new = before.programs.get(name, Row()), self.programs.get(name, Row())
         # A group may skip versions, and so see a revocation only together with the next invitation.
-        return new.was_revoked > old.was_revoked or not old.keys <= new.keys
+        return new.revocations > old.revocations or not old.keys <= new.keys
 
     def encode(self) -> bytes:
         """Encode the table as JSON, with bytes in hexadecimal. Raises Rejected if it exceeds TABLE_BYTES_MAX."""
         programs = {
-            name: [*(sorted(map(bytes.hex, each)) for each in (row.read, row.write, row.keys)), row.was_revoked]
+            name: [*(sorted(map(bytes.hex, each)) for each in (row.read, row.write, row.keys)), row.revocations]
             for name, row in self.programs.items()
         }
         fields = attrs.asdict(self, recurse=False) | {
@@ -218,9 +218,9 @@ class Table:
                     checked_prefixes(map(bytes.fromhex, read)),
                     checked_prefixes(map(bytes.fromhex, write)),
                     frozenset(map(bytes.fromhex, keys)),
-                    bool(was_revoked),
+                    int(revocations),
                 )
-                for name, (read, write, keys, was_revoked) in fields["programs"].items()
+                for name, (read, write, keys, revocations) in fields["programs"].items()
             }
             table = cls(
                 int(fields["version"]),

@@ -50,14 +50,14 @@ def test_keys_count_in_a_closed_store_and_for_revoked_names():
     other = program("web", b"k2")
     assert "is not listed" in CLOSED.rights_of(other).refusal
     assert UPGRADED.rights_of(other).write == FOREIGN.rights_of(other).write == (b"web/",)
-    assert "was revoked" in with_row(UPGRADED, was_revoked=True).rights_of(other).refusal
-    assert with_row(FOREIGN, was_revoked=True).rights_of(other).write == (b"web/",)
+    assert "was revoked" in with_row(UPGRADED, revocations=1).rights_of(other).refusal
+    assert with_row(FOREIGN, revocations=1).rights_of(other).write == (b"web/",)
 
 
 def test_a_second_name_does_not_escape_a_row():
     both = Identity(frozenset({"madkv://client/a", "madkv://client/web"}), b"k1")
     assert UPGRADED.rights_of(both).write == (b"web/",)
-    assert attrs.evolve(UPGRADED, programs={"a": WEB, "web": Row(was_revoked=True)}).rights_of(both).refusal
+    assert attrs.evolve(UPGRADED, programs={"a": WEB, "web": Row(revocations=1)}).rights_of(both).refusal
 
 
 def test_operators_count_if_the_newest_ca_signed_them_or_their_key_is_listed():
@@ -74,7 +74,7 @@ def test_operators_count_if_the_newest_ca_signed_them_or_their_key_is_listed():
         (CLOSED, with_row(CLOSED, read=(b"",), keys=frozenset({b"k1", b"k2"})), False),
         (CLOSED, with_row(CLOSED, read=(b"web/", b"config/"), write=()), True),
         (CLOSED, with_row(CLOSED, read=()), True),
-        (CLOSED, with_row(CLOSED, keys=frozenset({b"k2"}), was_revoked=True), True),
+        (CLOSED, with_row(CLOSED, keys=frozenset({b"k2"}), revocations=1), True),
         (OPEN, UPGRADED, True),
         (UPGRADED, CLOSED, False),
         (Table(1, is_closed=True), FOREIGN, False),

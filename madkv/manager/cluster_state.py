@@ -19,6 +19,7 @@ from madkv.manager.slot import Slot
 from madkv.partitions import MANAGERS, PartitionMap, group_name
 from madkv.raft.configuration import Configuration, Member
 from madkv.ranges import KeyRange, Ownership
+from madkv.rights import OPEN
 from madkv.settings import Settings, check_ports
 from madkv.state.operations import (
     SINCE,
@@ -67,6 +68,8 @@ class ClusterState:
         """The partition map's epoch: 1 after bootstrap, incremented when a node moves or a machine joins or leaves."""
         self.level = 1
         """The managers' format level. It never decreases."""
+        self.rights = OPEN
+        """The rights table, which the groups copy."""
 
     # --- Queries ------------------------------------------------------------------------------------------------------
 

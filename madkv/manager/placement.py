@@ -29,6 +29,7 @@ from madkv.manager.cluster_state import ClusterState
 from madkv.manager.slot import Slot
 from madkv.partitions import MANAGERS
 from madkv.raft.configuration import DISK_ID_BYTES, Configuration, Member
+from madkv.rights import OPEN, Table
 from madkv.state.operations import (
     Appoint,
     Dismiss,
@@ -42,13 +43,14 @@ from madkv.state.operations import (
     RaiseLevel,
     Register,
     Remove,
+    SetRights,
     Vacate,
     decode,
     encode,
 )
 from madkv.state.session_rows import TIME_KEY, decode_time, encode_time
 
-_FOUND_KEY = b"f"
+_FOUND_KEY, _RIGHTS_KEY = b"f", b"g"
 _SLOT_KEY = struct.Struct(">cHH")
 _FIRST_KEY = struct.Struct(">cH")
 _EPOCH = struct.Struct(">Q")
@@ -74,13 +76,15 @@ class ClusterFSM(ClusterState):
         """Apply the operation at `index`, which must follow `last_applied`. Return the error if it is refused."""
         self.skip(index)
         self.time_ms = max(self.time_ms, time_ms)
-        if self.founded is None and not isinstance(operation, (RaiseLevel, Found)):
+        if self.founded is None and not isinstance(operation, (RaiseLevel, SetRights, Found)):
             return Rejected("the cluster is not bootstrapped yet")
         try:
             match operation:
                 case RaiseLevel():
                     self.level = max(self.level, operation.level)
                     self._changed[LEVEL_KEY] = encode_level(self.level)
+                case SetRights():
+                    return self._set_rights(operation.table)
                 case Found():
                     self._found(operation)
                 case Register() | FillManager():
@@ -135,12 +139,15 @@ class ClusterFSM(ClusterState):
         self.founded, self.epoch, self.time_ms, self.level = None, 0, 0, 1
         self.slots, self.first_configurations, self.addresses, self._changed = {}, {}, {}, {}
         self.left, self.removed, self.former, self.former_addresses = set(), set(), set(), set()
+        self.rights = OPEN
         moved: dict[tuple[int, int], Address] = {}
         for key, row in rows:
             if key == TIME_KEY:
                 self.time_ms = decode_time(row)
             elif key == LEVEL_KEY:
                 self.level = decode_level(row)
+            elif key == _RIGHTS_KEY:
+                self.rights = Table.decode(row)
             elif key == _FOUND_KEY:
                 _, founded = decode(row)
                 if not isinstance(founded, Found):
@@ -184,6 +191,12 @@ class ClusterFSM(ClusterState):
         for member in found.managers.voters:
             self._set_slot(MANAGERS, member.replica, Slot(member.disk))
         self._set_first(MANAGERS, found.managers)
+
+    def _set_rights(self, table: Table) -> bool:
+        """Return whether this is the table now. An edit of an outdated version is not, but a retry is."""
+        if table.version > self.rights.version:
+            self.rights, self._changed[_RIGHTS_KEY] = table, table.encode()
+        return table == self.rights
 
     def _set_founded(self, found: Found) -> None:
         self.founded, self.addresses = found, found.settings.addresses

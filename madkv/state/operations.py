@@ -10,11 +10,12 @@ import attrs
 
 from madkv.addresses import Address, parse_address, show_address
 from madkv.errors import InvalidArgument, MadKVError
-from madkv.levels import ENTRY_VERSION, EXPIRY_LEVEL, LEASE_LIMITS, RAISE_KIND, decode_raise
+from madkv.levels import ENTRY_VERSION, EXPIRY_LEVEL, LEASE_LIMITS, RAISE_KIND, RIGHTS_LEVEL, decode_raise
 from madkv.limits import CLIENT_ID_BYTES, EXPIRY_EVENTS_MAX
 from madkv.partitions import MANAGERS
 from madkv.raft.configuration import DISK_ID_BYTES, Configuration
 from madkv.ranges import Ownership
+from madkv.rights import Table
 from madkv.settings import Settings
 from madkv.wire.two_phase import Step, decode_steps, encode_steps
 from madkv.wire.writes import DELETE, PUT, Writes, decode_writes, single
@@ -164,6 +165,13 @@ class RaiseLevel:
 
 
 @attrs.frozen
+class SetRights:
+    """Replace the rights table, unless the current one has the same or a higher version."""
+
+    table: Table
+
+
+@attrs.frozen
 class Tick:
     """A no-op that only carries the group time, so that it advances in an idle group."""
 
@@ -209,6 +217,7 @@ Operation = (
     | Dismiss
     | GoAlone
     | RaiseLevel
+    | SetRights
     | Tick
     | Expire
     | Settle
@@ -219,6 +228,7 @@ SINCE: dict[type[Operation], int] = {
     Tick: 3,
     **dict.fromkeys((Join, Appoint, Remove, Dismiss, GoAlone, Settle), 4),
     Expire: EXPIRY_LEVEL,
+    SetRights: RIGHTS_LEVEL,
 }
 """The lowest format level at which an operation may appear in a log. Unlisted operations have level 1."""
 
@@ -247,7 +257,7 @@ _FIXED: dict[type[Operation], tuple[int, struct.Struct]] = {
 """Fixed-size operations: their kind in the encoding, and the layout of their attributes."""
 _FIXED_BY_KIND = {kind: (operation, layout) for operation, (kind, layout) in _FIXED.items()}
 _OWN, _FOUND_KIND, _REGISTER_KIND, _MOVE_KIND, _BATCH, _JOIN_KIND, _APPOINT_KIND = 18, 19, 20, 24, 25, 27, 28
-_SETTLE_KIND = 29
+_SETTLE_KIND, _RIGHTS_KIND = 29, 40
 _FOUND = struct.Struct(">IH")  # lengths of the settings and of the managers' configuration
 _RANGE = struct.Struct(">HH")  # partition, length of the start
 _REGISTER = struct.Struct(f">HH{DISK_ID_BYTES}s?B")  # partition, replica, disk, is voter, port count
@@ -334,6 +344,8 @@ def _encode_rare(operation: Any) -> tuple[int, bytes]:
         return _APPOINT_KIND, _APPOINT.pack(operation.partition, len(replicas)) + _shorts(replicas)
     if isinstance(operation, Settle):
         return _SETTLE_KIND, operation.data
+    if isinstance(operation, SetRights):
+        return _RIGHTS_KIND, operation.table.encode()
     assert isinstance(operation, Found)
     settings, managers = operation.settings.encode(), operation.managers.encode()
     parts = [_FOUND.pack(len(settings), len(managers)), settings, managers]
@@ -366,6 +378,8 @@ def _decode_rare(kind: int, rest: bytes) -> Operation:
         return Appoint(partition, struct.unpack(f">{count}H", rest[_APPOINT.size :]))
     if kind == _SETTLE_KIND:
         return Settle(tuple(decode_steps(rest)))
+    if kind == _RIGHTS_KIND:
+        return SetRights(Table.decode(rest))
     if kind != _FOUND_KIND:
         raise ValueError(f"an operation has the unknown kind {kind}")
     settings_bytes, managers_bytes = _FOUND.unpack_from(rest)
