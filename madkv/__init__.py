@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from madkv.errors import (
         Abandoned,
         Busy,
+        Denied,
         InternalError,
         InUse,
         InvalidArgument,
@@ -80,6 +81,7 @@ __all__ = [
     "Busy",
     "Change",
     "DeferredTransaction",
+    "Denied",
     "InUse",
     "InternalError",
     "InvalidArgument",

@@ -17,6 +17,13 @@ class InvalidArgument(MadKVError):
     code = b"INVALID_ARGUMENT"
 
 
+class Denied(InvalidArgument):
+    """The program lacks a right that the call needs, or was revoked. The call was not executed.
+
+    It has the code of InvalidArgument, at which clients of all versions give up, and the field `denied`.
+    """
+
+
 class Refused(MadKVError):
     """The base class of transient errors. The call was not executed, and can be retried unchanged."""
 

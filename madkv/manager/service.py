@@ -29,10 +29,10 @@ class ManagerProtocol(RPCServerProtocol):
         self._responders |= {
             codec.GET_MAP: partial(self._start, self._get_map, service.times["get_map"]),
             codec.REGISTER: partial(self._start, self._register, service.times["register"]),
-            codec.REPLACE_DISK: partial(self._start_for_operator, self._replace_disk, service.times["replace_disk"]),
-            codec.MOVE: partial(self._start_for_operator, self._move, service.times["move"]),
+            codec.REPLACE_DISK: partial(self._start, self._replace_disk, service.times["replace_disk"]),
+            codec.MOVE: partial(self._start, self._move, service.times["move"]),
             codec.JOIN: partial(self._start, self._join, service.times["join"]),
-            codec.REMOVE: partial(self._start_for_operator, self._remove, service.times["remove"]),
+            codec.REMOVE: partial(self._start, self._remove, service.times["remove"]),
         }
 
     async def _get_map(self, box: Box) -> bytes:

@@ -22,6 +22,7 @@ from zope.interface import implementer
 
 from madkv.errors import ProtocolError
 from madkv.limits import BOX_BYTES_MAX, BOX_SECONDS_MAX, LONG_BOX_BYTES, UNSENT_BYTES_MAX
+from madkv.rights import Identity
 from madkv.rpc.admission import Admission
 from madkv.wire.boxes import Box, Rest, parse_boxes
 
@@ -105,6 +106,8 @@ class BoxProtocol(Protocol):
         self._is_busy = False  # whether it used up its last time slice with boxes still queued
         self._partial_box_timer: IDelayedCall | None = None
         self.open = False
+        self.identity: Identity | None = None
+        """What the TLS handshake proved about the remote side; None without TLS."""
 
     # --- For subclasses ---------------------------------------------------------------------------------------------
 
@@ -223,6 +226,8 @@ class BoxProtocol(Protocol):
     def connectionMade(self) -> None:
         """Set up the socket, and register the connection."""
         self.open = True
+        if (names := self.certified) is not None:
+            self.identity = getattr(self.transport, "identity", None) or Identity(names)
         if ITCPTransport.providedBy(self.transport):
             self.transport.setTcpNoDelay(True)
             self.transport.setTcpKeepAlive(True)

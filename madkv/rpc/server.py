@@ -16,15 +16,16 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from madkv import __version__
-from madkv.errors import Busy, InternalError, MadKVError, ProtocolError, Rejected, VersionMismatch
+from madkv.errors import Busy, Denied, InternalError, MadKVError, ProtocolError, Rejected, VersionMismatch
 from madkv.histogram import Histogram
 from madkv.levels import LATEST
 from madkv.limits import CONNECTIONS_MAX, PEER_REFUSALS_KEPT
+from madkv.rights import OPEN, UNLIMITED, Rights, Table
 from madkv.rpc.admission import Admission
 from madkv.rpc.backpressure import InFlightRequests, Quota, Throttled
-from madkv.rpc.log_throttle import DeduplicatedLog
+from madkv.rpc.log_throttle import DeduplicatedLog, ThrottledLog
+from madkv.rpc.needs import Need, Responders, check_need
 from madkv.rpc.protocol import BoxProtocol
-from madkv.tls import check_operator
 from madkv.wire import codec
 from madkv.wire.boxes import ASK, COMMAND, Box, blob, field
 from madkv.wire.codec import take_integer
@@ -34,13 +35,11 @@ if TYPE_CHECKING:  # at run time, OpenSSL is imported only with TLS
 
 Handler = Callable[[Box], Coroutine[Deferred[Any], Any, bytes]]
 """A coroutine function that returns a response's encoded fields, or raises the error to respond with."""
+_UNCHECKED_HERE = Need.KEYS, Need.NOTHING
 
 
 class RPCServerProtocol(BoxProtocol):
-    """One client's connection. Subclasses add their commands to `_responders`.
-
-    A responder takes a request's tag and box. It responds, immediately or later, or raises an error.
-    """
+    """One client's connection. Subclasses add their commands to `_responders`, and declare them in `needs.py`."""
 
     log = Logger()
 
@@ -50,17 +49,27 @@ class RPCServerProtocol(BoxProtocol):
         self._quota = Quota(service.in_flight, self)
         self.accepts_pushes = False
         """Whether the client accepts unsolicited messages."""
-        self._responders: dict[bytes, Callable[[bytes, Box], None]] = {
+        self._table: Table | None = None  # the table from which `_rights` was computed
+        self._rights = UNLIMITED
+        self._responders = Responders()
+        self._responders |= {
             codec.HELLO: self._hello,
             codec.STATUS: self._status,
-            codec.TRANSFER_LEADER: partial(self._start_for_operator, self._transfer_leader, None),
-            codec.RAISE_LEVEL: partial(self._start_for_operator, self._raise_level, None),
+            codec.TRANSFER_LEADER: partial(self._start, self._transfer_leader, None),
+            codec.RAISE_LEVEL: partial(self._start, self._raise_level, None),
         }
 
     @property
     def has_requests(self) -> bool:
         """Return whether a request is in flight."""
         return self._quota.count > 0
+
+    def rights(self) -> Rights:
+        """Return what the client may do, according to the table that this node has applied."""
+        table = self._service.table()
+        if table is not self._table:
+            self._table, self._rights = table, table.rights_of(self.identity)
+        return self._rights
 
     def connectionMade(self) -> None:
         """Register the connection."""
@@ -79,19 +88,37 @@ class RPCServerProtocol(BoxProtocol):
         if command is None:
             raise ProtocolError("a box is not a command")
         tag = box.get(ASK, b"")
-        responder = self._responders.get(command)
-        if responder is None:
+        entry = self._responders.get(command)
+        if entry is None:
             shown = command[:40].decode("ascii", "backslashreplace")
             line = f"this {self._service.kind} has no command {shown!r}"
             self._respond(tag, codec.answer_error_code(tag, codec.UNHANDLED, line))
             return
+        responder, need = entry
         try:
+            if self.identity is not None and need not in _UNCHECKED_HERE:
+                self._authorise(need, command)
             responder(tag, box)
         except Throttled:
             self._boxes.appendleft(box)
             self.hold()
         except Exception as error:
             self._respond(tag, self._error_response(tag, error))
+
+    def _authorise(self, need: Need, command: bytes) -> None:
+        """Raise Rejected, and log it, unless the client is the node or operator that a command needs."""
+        assert self.identity is not None
+        try:
+            check_need(need, command.decode(), self.identity, self.rights())
+        except Rejected as refusal:
+            self._service.refusals.emit(str(refusal), f"refused a request from {self.peer}: {refusal}")
+            raise
+
+    def _note_error(self, error: MadKVError) -> None:
+        """Count an error that the client receives, and log a denial."""
+        self._service.errors[type(error).__name__] += 1
+        if isinstance(error, Denied):
+            self._service.denials.emit(f"denied a call from {self.peer}: {error}")
 
     def _respond(self, tag: bytes, box: bytes) -> None:
         if tag:  # an untagged request expects no response
@@ -101,7 +128,7 @@ class RPCServerProtocol(BoxProtocol):
         if not isinstance(error, MadKVError):
             self.log.failure("a request failed unexpectedly", Failure(error))
             error = InternalError(f"the {self._service.kind} failed: see its log")
-        self._service.errors[type(error).__name__] += 1
+        self._note_error(error)
         return codec.answer_error(tag, error)
 
     def _hello(self, tag: bytes, box: Box) -> None:
@@ -140,15 +167,6 @@ class RPCServerProtocol(BoxProtocol):
         Deferred.fromCoroutine(self._finish(handler, times, tag, box)).addErrback(
             lambda failure: self.log.failure("a response failed unexpectedly", failure)
         )
-
-    def _start_for_operator(self, handler: Handler, times: Histogram | None, tag: bytes, box: Box) -> None:
-        """Start an operator-only request. For any other client, log the refusal and raise Rejected."""
-        try:
-            check_operator(self.certified, box[COMMAND].decode())
-        except Rejected as refusal:
-            self._service.refusals.emit(str(refusal), f"refused a request from {self.peer}: {refusal}")
-            raise
-        self._start(handler, times, tag, box)
 
     async def _finish(self, handler: Handler, times: Histogram | None, tag: bytes, box: Box) -> None:
         started_at = self._clock.seconds()
@@ -189,6 +207,10 @@ class RPCServerFactory(Factory):
         self.in_flight = InFlightRequests(clock, self.kind)
         self.refusals = DeduplicatedLog(clock, self.log, PEER_REFUSALS_KEPT)
         """The log of requests that a client's certificate does not authorise."""
+        self.denials = ThrottledLog(clock, self.log)
+        """The log of calls that a program's rights do not cover."""
+        self.table: Callable[[], Table] = lambda: OPEN
+        """A function that returns the rights table that this node has applied."""
         self.transfer_leader: Callable[[int], Coroutine[Deferred[Any], Any, int]] = self._no_group_yet
         """A hook that transfers the group's leadership to the given replica, and returns the new term."""
         self.raise_level: Callable[[int], Coroutine[Deferred[Any], Any, int]] = self._no_group_yet

@@ -30,6 +30,7 @@ from madkv.addresses import Address
 from madkv.alternative_names import URI, alternative_names, texts
 from madkv.errors import TLSError
 from madkv.limits import TLS_HANDSHAKE_SECONDS_MAX, TLS_REFUSALS_KEPT, TLS_UNVERIFIED_MAX
+from madkv.rights import Identity, key_hash
 from madkv.rpc.log_throttle import DeduplicatedLog
 from madkv.rpc.protocol import send_now, unsent_in
 from madkv.rpc.tls_context import ExpectedPeer, read_context, reason_of
@@ -108,6 +109,10 @@ class Credentials:
 # --- One connection ---------------------------------------------------------------------------------------------------
 
 
+def _key_hash_of(certificate: crypto.X509) -> bytes:
+    return key_hash(crypto.dump_publickey(crypto.FILETYPE_ASN1, certificate.get_pubkey()))
+
+
 @implementer(IHandshakeListener)
 class _Handshake(Protocol):
     """A placeholder protocol, used until the handshake completes."""
@@ -140,6 +145,9 @@ class _Transport(TLSMemoryBIOProtocol):
         self._protocol = wrapped
         self.certified_names: frozenset[str] = frozenset()
         """The names in the remote certificate."""
+        self.identity = Identity(frozenset())
+        """The names and the key in the remote certificate, and the key that signed it."""
+        self._issuer = b""
         self._is_enrolling = False
         self._has_received = False
         self._fault = ""
@@ -166,6 +174,8 @@ class _Transport(TLSMemoryBIOProtocol):
             return code in (0, SELF_SIGNED)
         if not is_good:
             self._fault = self._fault or certificate_error(code)
+        elif depth == 1:
+            self._issuer = _key_hash_of(certificate)
         elif depth == 0:
             try:
                 alternatives = alternative_names(crypto.dump_certificate(crypto.FILETYPE_ASN1, certificate))
@@ -174,6 +184,7 @@ class _Transport(TLSMemoryBIOProtocol):
                 self._fault = "its certificate cannot be read"
             else:
                 self.certified_names = identities_among(texts(alternatives, URI))
+                self.identity = Identity(self.certified_names, _key_hash_of(certificate), self._issuer)
         return not self._fault
 
     # --- For Twisted --------------------------------------------------------------------------------------------------

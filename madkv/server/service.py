@@ -19,6 +19,7 @@ from madkv.levels import EXPIRY_LEVEL
 from madkv.limits import SCAN_PAGE_PAIRS, VALUE_BYTES_MAX
 from madkv.ranges import EVERYTHING, KeyRange
 from madkv.replica.interfaces import READS_SLICE_SECONDS
+from madkv.rpc.needs import Need
 from madkv.server.context import ServerContext
 from madkv.server.pages import Pairs, read_page
 from madkv.server.txn.lock_waits import STARVATION_WAITS, Blocked, check_free
@@ -59,7 +60,7 @@ class ServerProtocol(WritingProtocol):
             codec.PAGE: self._page,
             codec.WATCH: self._watch,
             codec.TURN: self._take_turn,
-            codec.BACKUP: partial(self._start_for_operator, self._backup, None),
+            codec.BACKUP: partial(self._start, self._backup, None),
         }
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
@@ -385,6 +386,8 @@ class ServerProtocol(WritingProtocol):
     # --- Backups ------------------------------------------------------------------------------------------------------
 
     async def _backup(self, box: Box) -> bytes:
+        if self.identity is not None:
+            self._authorise(Need.OPERATOR, codec.BACKUP)
         backups = self._service.backups
         if backups is None:
             if self._service.ownership is None:

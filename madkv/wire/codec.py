@@ -9,6 +9,7 @@ import struct
 
 from madkv.addresses import Address, parse_addresses
 from madkv.errors import (
+    Denied,
     InvalidArgument,
     MadKVError,
     NotLeader,
@@ -229,6 +230,8 @@ def answer_error(tag: bytes, error: MadKVError) -> bytes:
         hint = integer(b"leader", error.leader)
     elif isinstance(error, WrongPartition):
         hint = integer(b"epoch", error.epoch)
+    elif isinstance(error, Denied):
+        hint = field(b"denied", b"True")
     return answer_error_code(tag, error.code, str(error), hint)
 
 
@@ -255,6 +258,8 @@ def raise_if_error(box: Box | Exception, command: bytes) -> Box:
             error.leader = take_answer_integer(box, b"leader")
         elif isinstance(error, WrongPartition) and b"epoch" in box:
             error.epoch = take_answer_integer(box, b"epoch")
+        elif isinstance(error, InvalidArgument) and b"denied" in box:
+            error = Denied(description)
         raise error
     return box
 

@@ -1,0 +1,75 @@
+"""What each command needs of its caller. A command that is not listed here cannot be served. No I/O.
+
+docs/access.md has the same table for users, and tests/server/test_access_matrix.py compares the two.
+"""
+
+from collections.abc import Callable, Mapping
+from enum import Enum, auto
+
+from madkv.errors import Rejected
+from madkv.rights import Identity, Rights
+from madkv.tls import check_operator
+from madkv.wire import codec
+from madkv.wire.boxes import Box
+
+Responder = Callable[[bytes, Box], None]
+"""A function that takes a request's tag and box. It responds, immediately or later, or raises an error."""
+
+
+class Need(Enum):
+    """What a caller needs beyond a certificate of the store's CA."""
+
+    NOTHING = auto()
+    """It reveals no pair, and changes nothing."""
+    KEYS = auto()
+    """Rights on its keys, which `madkv.server.checks` verifies when a write is proposed or a read is answered."""
+    NODE = auto()
+    """A certificate that still counts, and whose names the handler compares with those in the request."""
+    OPERATOR = auto()
+    """An operator's certificate that still counts."""
+
+
+NEEDS: dict[bytes, Need] = {
+    **dict.fromkeys((codec.HELLO, codec.STATUS, codec.GET_MAP), Need.NOTHING),
+    **dict.fromkeys((codec.OPEN_SESSION, codec.CLOSE_SESSION, codec.SETTLE, *codec.WRITES), Need.KEYS),
+    **dict.fromkeys((codec.GET, codec.READ, codec.TIME_LEFT, codec.TURN), Need.KEYS),
+    **dict.fromkeys((codec.SCAN, codec.PAGE, codec.WATCH, codec.BACKUP), Need.KEYS),
+    codec.REGISTER: Need.NODE,
+    codec.JOIN: Need.NODE,
+    codec.TRANSFER_LEADER: Need.OPERATOR,
+    codec.RAISE_LEVEL: Need.OPERATOR,
+    codec.REPLACE_DISK: Need.OPERATOR,
+    codec.MOVE: Need.OPERATOR,
+    codec.REMOVE: Need.OPERATOR,
+}
+
+
+def check_need(need: Need, command: str, identity: Identity, rights: Rights) -> None:
+    """Raise Rejected unless the caller may send a command that is for nodes or for operators."""
+    if need is Need.OPERATOR:
+        check_operator(identity.names, command)
+    if rights.refusal:
+        raise Rejected(f"{command} is refused: {rights.refusal}")
+
+
+class Responders:
+    """The commands that one connection serves. Add them with `|=`."""
+
+    def __init__(self) -> None:
+        self._entries: dict[bytes, tuple[Responder, Need]] = {}
+        self.get = self._entries.get
+        """Return the responder and the need of a command, or None."""
+
+    def __ior__(self, responders: Mapping[bytes, Responder]) -> "Responders":
+        for command, responder in responders.items():
+            if command not in NEEDS:
+                raise AssertionError(f"declare in madkv/rpc/needs.py what {command.decode()} needs of its caller")
+            self._entries[command] = responder, NEEDS[command]
+        return self
+
+    def __delitem__(self, command: bytes) -> None:
+        del self._entries[command]
+
+    def commands(self) -> list[bytes]:
+        """Return the commands."""
+        return list(self._entries)
