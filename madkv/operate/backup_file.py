@@ -27,7 +27,10 @@ import os
 import stat
 import struct
 import zlib
+from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import compress
+from operator import ge
 from pathlib import Path
 from typing import Any, BinaryIO, Self
 
@@ -141,6 +144,20 @@ def gap_in(ranges: Sequence[KeyRange]) -> bytes | None:
     return at
 
 
+def _first_unsorted(previous: bytes, keys: Sequence[bytes]) -> bytes | None:
+    """Return the first key that is not above its predecessor."""
+    return next(compress(keys, map(ge, (previous, *keys), keys)), None)
+
+
+def _first_outside(ranges: Sequence[KeyRange], keys: Sequence[bytes]) -> bytes | None:
+    """Return the first key that is in none of the ranges. Keys and ranges are sorted."""
+    at = 0
+    for each in ranges:
+        if at < len(keys) and keys[at] in each:
+            at = len(keys) if each.end is None else bisect_left(keys, each.end)
+    return keys[at] if at < len(keys) else None
+
+
 # --- Writing ----------------------------------------------------------------------------------------------------------
 
 
@@ -197,9 +214,9 @@ class BackupWriter:
         if not records:
             return
         keys, values, ttls = zip(*records, strict=True)
-        if any(one >= other for one, other in zip([self._last_key, *keys], keys, strict=False)):
+        if (key := _first_unsorted(self._last_key, keys)) is not None:
             raise MadKVError(
-                f"{self._point and self._point.group} returned keys that are not sorted, near {keys[0][:40]!r}"
+                f"{self._point and self._point.group} returned keys that are not sorted, near {key[:40]!r}"
             )
         self._last_key = keys[-1]
         self.pairs += len(records)
@@ -361,21 +378,22 @@ class BackupReader:
         )
         index, term, token = int(named["index"]), int(named["term"]), int(named.get("token", 0))
         point = BackupPoint(str(named["group"]), ranges, index, term, str(named["time"]), token)
-        count = size = at = 0
+        count = size = 0
         last_key = b""
         while (frame := self._frame())[0] in (TTLS, PAGE):
             records = self._records(*frame)
-            for key, value, _ in records:
-                check_key(key)
-                check_value(value)
-                if key <= last_key:
-                    raise self._damaged(f"the keys of {point.group} are not sorted, near {key[:40]!r}")
-                last_key = key
-                while at < len(ranges) and key not in ranges[at]:
-                    at += 1  # keys and ranges are both sorted
-                if at == len(ranges):
-                    raise self._damaged(f"{point.group} has the key {key[:40]!r}, but does not own it")
-                size += len(key) + len(value)
+            if not records:
+                continue
+            keys, values, _ = zip(*records, strict=True)
+            check_key(min(keys, key=len))
+            check_key(max(keys, key=len))
+            check_value(max(values, key=len))
+            if (key := _first_unsorted(last_key, keys)) is not None:
+                raise self._damaged(f"the keys of {point.group} are not sorted, near {key[:40]!r}")
+            if (key := _first_outside(ranges, keys)) is not None:
+                raise self._damaged(f"{point.group} has the key {key[:40]!r}, but does not own it")
+            last_key = keys[-1]
+            size += sum(map(len, keys)) + sum(map(len, values))
             count += len(records)
             yield records
         kind, body = frame

@@ -1,18 +1,20 @@
 """Writes many records to a store, for a restore or an import, and checks beforehand that the store can take them."""
 
 import asyncio
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from itertools import compress, islice
+from itertools import compress, islice, pairwise
 
 import attrs
 
 from madkv.arguments import check_key, check_value
 from madkv.client.aio import AsyncClient
 from madkv.client.blocking import BlockingClient
+from madkv.client.coordination.store_ops import StoreOps
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.io.fast_path import FastPath
-from madkv.errors import InvalidArgument, OutcomeUnknown, ProtocolError, Rejected, WriteTimedOut
+from madkv.errors import InvalidArgument, MadKVError, OutcomeUnknown, ProtocolError, Rejected, WriteTimedOut
 from madkv.levels import LEASE_LIMITS
 from madkv.limits import (
     EXPIRY_SECONDS_MAX,
@@ -28,12 +30,17 @@ from madkv.status.query import Status, read_status
 from madkv.wire import codec
 from madkv.wire.boxes import Box
 from madkv.wire.pages import PageRange
+from madkv.wire.transactions import Checks, decode_verdict, encode_expiring, encode_transaction
 from madkv.wire.ttls import LEASED, NO_TTL
-from madkv.wire.writes import EXPIRE, PUT_FOR, level_of
+from madkv.wire.writes import EXPIRE, PUT, PUT_FOR, TRANSACT, level_of
 
 BATCH_RECORDS_MAX = 1000
 CONCURRENT_BATCHES = 4
 """The number of batches in flight, which amounts to a few thousand calls and a few MiB."""
+TRANSACTION_RECORDS_MIN = 32
+"""For fewer records, a transaction saves too little to risk sending them twice."""
+BACKOFF_BATCHES_MAX = 32
+_TTL_MS_MIN = round(1000 * LEASE_SECONDS_MIN)
 
 
 class Precheck:
@@ -143,6 +150,75 @@ async def _proceed() -> None:
     pass
 
 
+class _BatchWriter:
+    """Writes batches of records with distinct keys.
+
+    The keys are usually new. A transaction that checks that their range is empty costs a third of as many Puts, for
+    each of which both sides keep a session record. If it fails for any reason, Puts write the records instead: they
+    work at every format level, tell which keys existed, and fail with an error that names the real problem.
+    """
+
+    def __init__(self, client: AsyncClient, guard: Callable[[], Awaitable[object]]) -> None:
+        self._calls = client._current_calls()
+        self._ops = StoreOps(self._calls)
+        self._guard = guard
+        # Exponential backoff, in batches, because a failed transaction sends its records in vain.
+        self._backoff = self._skipped = 0
+
+    async def write(self, batch: list[Record]) -> int:
+        """Write a batch that is sorted by key. Return how many of its keys existed."""
+        await self._ops.ensure_routing(batch[0][0])
+        pieces = self._ops.subranges(batch[0][0], batch[-1][0])
+        cuts = [bisect_left(batch, (begin,)) for _, begin, _ in pieces]
+        return sum([await self._write_piece(batch[at:end]) for at, end in pairwise([*cuts, len(batch)]) if at < end])
+
+    async def _write_piece(self, records: list[Record]) -> int:
+        if len(records) >= TRANSACTION_RECORDS_MIN:
+            if self._skipped < self._backoff:
+                self._skipped += 1
+            elif await self._insert(records):
+                self._backoff = 0
+                return 0
+            else:
+                self._backoff, self._skipped = min(2 * self._backoff + 1, BACKOFF_BATCHES_MAX), 0
+                await self._guard()
+        return await self._put(records)
+
+    async def _insert(self, records: list[Record]) -> bool:
+        """Write the records if the range of their keys is empty. Return whether they are known to be written."""
+        first, checks = records[0][0], Checks()
+        checks.range_check(first, records[-1][0] + b"\0", ())
+        data = encode_transaction(checks, [(key, value, 0, False, ttl_ms) for key, value, ttl_ms in records])
+        try:
+            return decode_verdict(await self._ops.write(TRANSACT, first, data)).is_done
+        except MadKVError:
+            return False
+
+    async def _put(self, records: list[Record]) -> int:
+        found = 0
+        while records:
+            writes = [
+                self._calls.write(PUT_FOR, key, encode_expiring(value, ttl_ms))
+                if ttl_ms
+                else self._calls.write(PUT, key, value)
+                for key, value, ttl_ms in records
+            ]
+            try:
+                outcomes = await asyncio.gather(*[write.waiter for write in writes], return_exceptions=True)
+            except asyncio.CancelledError:
+                for write in writes:
+                    self._calls.give_up(write)
+                raise
+            found += outcomes.count(True)
+            is_unknown = [isinstance(outcome, OutcomeUnknown) for outcome in outcomes]
+            for outcome in outcomes:
+                if isinstance(outcome, BaseException) and not isinstance(outcome, OutcomeUnknown):
+                    raise outcome
+            if records := list(compress(records, is_unknown)):  # the session has expired, so a long time has passed
+                await self._guard()
+        return found
+
+
 async def write_all(
     client: AsyncClient,
     records: Iterable[Record],
@@ -151,20 +227,13 @@ async def write_all(
     timeout: float | None = None,
     guard: Callable[[], Awaitable[object]] = _proceed,
 ) -> Count:
-    """Put all records, in any order. Each is taken from the iterable just before it is sent.
+    """Write records with distinct keys, fastest if sorted. Each is taken from the iterable just before it is sent.
 
     A TTL below the minimum is raised to it. `written` is called after each batch with the number of pairs so far.
     `guard` is awaited before each batch and each retry, and may raise to stop the writes. Raises WriteTimedOut if a
     batch takes more than `timeout` seconds, and the errors of `put`.
     """
-    count, remaining = Count(), iter(records)
-
-    async def put(key: bytes, value: bytes, ttl_ms: int) -> bool:
-        while True:
-            try:
-                return await client.put(key, value, max(LEASE_SECONDS_MIN, ttl_ms / 1000) if ttl_ms else None)
-            except OutcomeUnknown:  # the session has expired, so a long time has passed
-                await guard()
+    count, remaining, writer = Count(), iter(records), _BatchWriter(client, guard)
 
     async def put_batches() -> None:
         while True:
@@ -173,8 +242,8 @@ async def write_all(
             if not batch:
                 return
             async with asyncio.timeout(timeout):
-                found = await asyncio.gather(*(put(*record) for record in batch))
-            count.found += sum(found)
+                found = await writer.write(batch)
+            count.found += found
             count.pairs += len(batch)
             count.data_bytes += sum([len(key) + len(value) for key, value, _ in batch])
             written(count.pairs)
@@ -191,10 +260,12 @@ async def write_all(
 
 
 def _next_batch(records: Iterator[Record]) -> list[Record]:
+    """Take the next records, and sort them by key."""
     batch, size_bytes = [], 0
-    for record in records:
-        batch.append(record)
-        size_bytes += len(record[0]) + len(record[1])
-        if len(batch) == BATCH_RECORDS_MAX or size_bytes >= SCAN_PAGE_BYTES:
+    for record in islice(records, BATCH_RECORDS_MAX):
+        key, value, ttl_ms = record
+        batch.append((key, value, _TTL_MS_MIN) if 0 < ttl_ms < _TTL_MS_MIN else record)
+        size_bytes += len(key) + len(value)
+        if size_bytes >= SCAN_PAGE_BYTES:
             break
-    return batch
+    return sorted(batch)

@@ -1,6 +1,6 @@
 """`madkv restore`: loads a backup into an empty running cluster, which may be partitioned differently.
 
-The pairs are written as ordinary Puts, so they are routed by the target cluster's own ranges. Each run first writes a
+The pairs are sent as ordinary writes, so they are routed by the target cluster's own ranges. Each run first writes a
 marker key that identifies the backup, and deletes the marker last. An interrupted restore can therefore be detected and
 resumed with the same backup. Repeating a Put is harmless unless a client has written the key in between, so before each
 batch a run checks that no other run has superseded it.

@@ -45,7 +45,7 @@ from madkv.wire.changes import decode_changes
 from madkv.wire.ttls import LEASED, WITH_TTLS, take_ttls
 
 _INSERT = "INSERT INTO pairs (key, value, ttl_ms) VALUES (?, ?, ?)"
-_SELECT = "SELECT key, value, ttl_ms FROM pairs"
+_SELECT = "SELECT key, value, ttl_ms FROM pairs ORDER BY key"
 _TOO_OLD = (
     "a server is too old to report TTLs: upgrade all nodes, or use `madkv list --json --values`, in which keys with a "
     "TTL or a lease look permanent"
@@ -84,7 +84,7 @@ def export_pairs(options: Namespace, client: BlockingClient, output: BinaryIO) -
             _check_complete(client, options.prefix, partial_ranges, table)
         total, is_terminal = _count(table), output.isatty()
         clear_progress()
-        for done, record in enumerate(table.execute(f"{_SELECT} ORDER BY key")):
+        for done, record in enumerate(table.execute(_SELECT)):
             output.write(format_line(*record))
             if not is_terminal:
                 show_progress("writing", done, total)

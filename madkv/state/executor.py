@@ -179,12 +179,13 @@ class Executor:
             return Busy("the transaction has scanned many expired keys, which are still being deleted")
         if conflict is not None:
             return encode_verdict(Verdict(conflict=conflict))
-        for change in changes:
+        leased = [change for change in changes if change.lease]
+        for change in leased:
             if self._lease_is_lost(change, entry):
                 return encode_verdict(Verdict(lost_lease=change.lease))
             if change.lease == KEPT and not self._exists(change.key):
                 return encode_verdict(Verdict(lost_lease=NONE_TO_KEEP))
-        if any(change.attaches for change in changes) and self._attaches_too_many(changes):
+        if any(change.attaches for change in leased) and self._attaches_too_many(changes):
             return Busy(f"no more than {self._limits.bound_keys_max:,} keys can be attached to leases")
         return self._refuse_ttls({change.key for change in changes if change.ttl_ms})
 
@@ -200,10 +201,11 @@ class Executor:
         `watermark_ms` is the watermark of its PREPARE, if it had one.
         """
         leases, expiry, changed = self.leases, self.expiry, entry.changed
-        token = leases.next_token() if any(change.attaches for change in changes) else 0
+        token = leases.next_token() if any(change.attaches for change in changes if change.lease) else 0
         for position, (key, value, lease, is_stamped, ttl_ms) in enumerate(changes):
             if lease != KEPT:
-                leases.detach(key)
+                if leases.attached:
+                    leases.detach(key)
                 if ttl_ms or expiry.count:
                     expiry.replace(key, entry.time_ms + ttl_ms if ttl_ms else NO_TTL, watermark_ms)
             if value is not None:
@@ -491,7 +493,10 @@ def _first_not_owned(checks: Checks, changes: list[Change], ownership: Ownership
         stretch = ownership.contiguous_range_of(check.key)
         if stretch is None or (check.is_range and not _covers(stretch, check.before)):
             return check.key
-    return next((change.key for change in changes if ownership.range_of(change.key) is None), None)
+    keys = [change.key for change in changes]
+    if keys and (stretch := ownership.contiguous_range_of(min(keys))) is not None and max(keys) in stretch:
+        return None  # the usual case, without a search for each key
+    return next((key for key in keys if ownership.range_of(key) is None), None)
 
 
 def _covers(stretch: KeyRange, before: bytes) -> bool:

@@ -164,7 +164,11 @@ class Change(NamedTuple):
         return self.lease not in (0, KEPT)
 
 
-def encode_transaction(checks: Checks, changes: Sequence[Change]) -> bytes:
+ChangeFields = tuple[bytes, bytes | None, int, bool, int]
+"""A Change, or a plain tuple of its fields, which is much cheaper to create."""
+
+
+def encode_transaction(checks: Checks, changes: Sequence[ChangeFields]) -> bytes:
     """Encode the value of a TRANSACT. Its changes are applied in order if all checks hold, and otherwise not at all."""
     parts = [_HEAD.pack(len(checks), len(changes))]
     for is_range, key, before, pairs, size_bytes, digest, is_deadline in checks:
@@ -177,7 +181,7 @@ def encode_transaction(checks: Checks, changes: Sequence[Change]) -> bytes:
     for check in checks:
         parts += (check.key, check.before)
     for change in changes:
-        parts += (change.key, change.value or b"")
+        parts += (change[0], change[1] or b"")
     return b"".join(parts)
 
 
@@ -202,12 +206,15 @@ def decode_transaction(data: bytes) -> tuple[Checks, list[Change]]:
         for kind, key_bytes, value_bytes, lease in _CHANGE.iter_unpack(data[changes_at:table_end]):
             value_at = at + key_bytes
             end = value_at + value_bytes
-            is_put = kind == _PUT or (kind in (_STAMPED_PUT, _EXPIRING_PUT) and lease)
-            if not (is_put or (kind == _DELETE and not value_bytes + lease)):
+            if kind == _PUT or (kind == _STAMPED_PUT and lease):
+                fields: ChangeFields = data[at:value_at], data[value_at:end], lease, kind == _STAMPED_PUT, 0
+            elif kind == _EXPIRING_PUT and lease:
+                fields = data[at:value_at], data[value_at:end], 0, False, lease
+            elif kind == _DELETE and not value_bytes + lease:
+                fields = data[at:value_at], None, 0, False, 0
+            else:
                 raise ValueError(f"a change of kind {kind}, with {value_bytes} bytes and lease {lease}")
-            value = None if kind == _DELETE else data[value_at:end]
-            lease, ttl_ms = (0, lease) if kind == _EXPIRING_PUT else (lease, 0)
-            changes.append(Change(data[at:value_at], value, lease, kind == _STAMPED_PUT, ttl_ms))
+            changes.append(tuple.__new__(Change, fields))  # `Change(...)` would double the cost of this loop
             at = end
     except struct.error:
         raise ValueError("a transaction is truncated") from None

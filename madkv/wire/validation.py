@@ -107,8 +107,8 @@ def _check_transaction(value: bytes, checks: Checks, changes: list[Change]) -> b
             f"a transaction that has read {checks.read_bytes:,} bytes; "
             f"at most {TRANSACTION_READ_BYTES_MAX:,} are allowed"
         )
-    keys = [check.key for check in checks] + [change.key for change in changes]
-    if not all(0 < len(key) <= KEY_BYTES_MAX for key in keys):
+    lengths = {len(check.key) for check in checks} | {len(change.key) for change in changes}
+    if 0 in lengths or max(lengths) > KEY_BYTES_MAX:
         raise ValueError(f"a key that does not have 1 to {KEY_BYTES_MAX} bytes")
     for check in checks:
         if len(check.before) > KEY_BYTES_MAX + 1 or (check.before and check.before <= check.key):

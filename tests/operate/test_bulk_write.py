@@ -1,0 +1,127 @@
+"""`write_all` inserts new keys with transactions, and falls back to Puts."""
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from madkv.client.aio import AsyncClient
+from madkv.client.blocking import BlockingClient
+from madkv.client.coordination.store_ops import StoreOps
+from madkv.client.core.inflight import CallsInFlight
+from madkv.client.core.write_queue import Write
+from madkv.errors import MadKVError, OutcomeUnknown, Rejected
+from madkv.limits import VALUE_BYTES_MAX
+from madkv.operate import bulk_write
+from madkv.operate.backup_file import Record
+from madkv.operate.bulk_write import Count, write_all
+from madkv.wire.writes import PUT, TRANSACT
+from tools.harness.cluster import Cluster
+
+RECORDS = [(b"k%04d" % number, b"v%d" % number, 0) for number in range(1000)]
+
+
+class Store:
+    """An empty cluster, for which `write_all` forms one batch of 100 records at a time."""
+
+    def __init__(self, cluster: Cluster, client: BlockingClient) -> None:
+        self.cluster, self.client = cluster, client
+        self.kinds: Counter[int] = Counter()
+        """The writes that the last `write` has issued."""
+
+    def write(self, records: list[Record], **options: Any) -> Count:
+        async def work() -> Count:
+            async with AsyncClient(managers=self.cluster.address) as client:
+                return await write_all(client, records, lambda pairs: None, **options)
+
+        self.kinds.clear()
+        return asyncio.run(work())
+
+    def holds(self, records: list[Record]) -> bool:
+        return self.client.scan() == sorted(record[:2] for record in records)
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with Cluster.local(tmp_path_factory.mktemp("cluster"), 2, 1, 1) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def store(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
+    def counted(calls: CallsInFlight, kind: int, *arguments: Any) -> Write:
+        store.kinds[kind] += 1
+        return write(calls, kind, *arguments)
+
+    write = CallsInFlight.write
+    monkeypatch.setattr(CallsInFlight, "write", counted)
+    monkeypatch.setattr(bulk_write, "BATCH_RECORDS_MAX", 100)
+    monkeypatch.setattr(bulk_write, "CONCURRENT_BATCHES", 1)
+    with BlockingClient(managers=cluster.address) as client:
+        store = Store(cluster, client)
+        client.delete_range(prefix=b"")
+        yield store
+
+
+def test_new_keys_take_one_transaction_per_batch_and_partition(store: Store) -> None:
+    boundary = store.cluster.partition_map().pieces(b"a", b"z")[1][1]
+    below = boundary[:-1] + bytes([boundary[-1] - 1, 255])
+    keys = [boundary, *(prefix + b"%d" % number for prefix in (boundary, below) for number in range(40))]
+    records = [(key, key, 900_000 * (number % 2)) for number, key in enumerate(keys)]
+    assert store.write(records) == Count(81, 2 * sum(map(len, keys)), found=0)
+    assert store.kinds == {TRANSACT: 2} and store.holds(records)
+    assert store.client.seconds_left(keys[0]) is None and 600 < (store.client.seconds_left(keys[1]) or 0) <= 900
+
+
+def test_existing_keys_are_replaced_and_counted(store: Store) -> None:
+    store.client.put_many({"k0000": "first", "k0399": "last", "k0650+": "between"})
+    assert store.write(RECORDS).found == 2
+    assert store.holds([*RECORDS, (b"k0650+", b"between", 0)])
+    assert store.kinds == {TRANSACT: 7, PUT: 600}, "transactions resume after each failure"
+    assert store.write(RECORDS).found == 1000
+    assert store.kinds == {TRANSACT: 3, PUT: 1000}, "they back off while they fail"
+
+
+def test_a_batch_may_be_too_large_for_a_transaction(store: Store) -> None:
+    records = [*RECORDS[:50], (b"k0050", bytes(VALUE_BYTES_MAX), 0)]
+    assert store.write(records).pairs == 51 and store.holds(records)
+
+
+@pytest.mark.parametrize("error", [Rejected("the format level is too low"), OutcomeUnknown("the session has expired")])
+def test_puts_replace_a_failed_transaction_unless_the_guard_objects(
+    store: Store, monkeypatch: pytest.MonkeyPatch, error: MadKVError
+) -> None:
+    failures = []
+
+    async def fail(*_: object) -> None:
+        failures.append(error)
+        raise error
+
+    async def guard() -> None:
+        if failures:
+            raise MadKVError("superseded")
+
+    monkeypatch.setattr(StoreOps, "write", fail)
+    with pytest.raises(MadKVError, match="superseded"):
+        store.write(RECORDS, guard=guard)
+    assert store.holds([])
+    assert store.write(RECORDS).found == 0 and store.holds(RECORDS)
+
+
+def test_only_puts_with_an_unknown_outcome_are_repeated(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    errors = {b"k0001": OutcomeUnknown("the session has expired"), b"k0007": Rejected("too many keys with a TTL")}
+
+    def route_or_fail(calls: CallsInFlight, write: Write) -> None:
+        if write.key in errors:
+            calls.driver.fail(write.waiter, errors.pop(write.key))
+        else:
+            route(calls, write)
+
+    route = CallsInFlight.route
+    monkeypatch.setattr(CallsInFlight, "route", route_or_fail)
+    assert store.write(RECORDS[:5]).found == 0
+    assert store.kinds == {PUT: 6} and store.holds(RECORDS[:5])
+    with pytest.raises(Rejected):
+        store.write(RECORDS[5:10])
