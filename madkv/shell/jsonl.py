@@ -21,10 +21,12 @@ MEMBERS_INSPECTED = 16
 """How many members of the first object decide whether it is a record, or maps keys to values."""
 TOKEN_CHARACTERS_MAX = 6 * VALUE_BYTES_MAX + 2
 """The longest JSON string that can hold a valid value: one with a six-character escape for each byte."""
+SHORT_LINE_CHARACTERS_MAX = 4096
 
 _INVISIBLE = re.compile("[\x7f-\x9f\u2028\u2029\ufeff]")  # valid in JSON, but terminals and editors act on them
 _SPACE = re.compile("[ \t\n\ufeff]*")  # concatenated files have a byte-order mark in the middle
 _ENCODER, _DECODER = json.JSONEncoder(ensure_ascii=False), json.JSONDecoder(parse_int=float)
+_MEMBERS_DECODER = json.JSONDecoder(parse_int=float, object_pairs_hook=list)
 _UNDECODABLE = "madkv.undecodable"
 """The codec error handler for input. It substitutes NUL, which the parser reports: it is invalid anywhere in JSON."""
 codecs.register_error(_UNDECODABLE, lambda error: ("\0", cast(UnicodeDecodeError, error).end))
@@ -75,6 +77,9 @@ def parse(chunks: Iterable[bytes]) -> Iterator[Row]:
     """Yield the pairs of a file in bounded memory. Raises InvalidLine."""
     text, is_first = _Scanner(iter(chunks)), True
     while text.peek():
+        if not is_first and (row := text.short_record()) is not None:
+            yield row
+            continue
         line, members = text.line, text.members()
         head = list(islice(members, MEMBERS_INSPECTED))
         if is_first and not _is_record({member.name.lower() for member in head}):
@@ -82,7 +87,7 @@ def parse(chunks: Iterable[bytes]) -> Iterator[Row]:
             if text.peek():
                 raise InvalidLine(text.line, f'the object in line {line} lacks "key" or "value", so nothing may follow')
         else:
-            yield _row(_record, head, line)
+            yield _row(_record, [member[:2] for member in head], line)
         is_first = False
 
 
@@ -105,9 +110,9 @@ def _is_record(names: set[str]) -> bool:
     return bool(names & KEY_FIELDS) and bool(names & VALUE_FIELDS or names <= FIELDS)
 
 
-def _record(members: list[_Member]) -> tuple[bytes, bytes, int]:
+def _record(members: Iterable[tuple[str, object]]) -> tuple[bytes, bytes, int]:
     fields: dict[str, object] = {}
-    for name, value, _ in members:
+    for name, value in members:
         if name not in FIELDS:
             raise InvalidArgument(f'unknown field {name[:40]!r}: a record has "key", "value" and optionally "seconds"')
         if name in fields:
@@ -184,6 +189,22 @@ class _Scanner:
                 return self._text[self._at : self._at + 1]
             self.line += space[0].count("\n")
             self._at = space.end()
+
+    def short_record(self) -> Row | None:
+        """Fast path: take a valid record that fills the rest of a short line. Otherwise return None."""
+        end = self._text.find("\n", self._at, self._at + SHORT_LINE_CHARACTERS_MAX)
+        if end < 0 or self._text[self._at] != "{":
+            return None
+        try:
+            members = _MEMBERS_DECODER.decode(self._text[self._at : end])
+            if any(isinstance(value, list) for _, value in members):
+                return None
+            row = _row(_record, members, self.line)
+        except (ValueError, RecursionError, InvalidLine):  # `members` reports it, with its exact position
+            return None
+        self._at = end + 1
+        self.line += 1
+        return row
 
     def members(self) -> Iterator[_Member]:
         """Yield the members of the next object."""

@@ -97,3 +97,20 @@ def test_an_object_is_read_as_a_stream(monkeypatch: pytest.MonkeyPatch) -> None:
     members = (b'"%d":%b"abcdefgh",\r\n' % (number, b" " * number) for number in range(10**12))
     rows = parse(bytes([byte]) for byte in chain(b"{", chain.from_iterable(members)))
     assert list(islice(rows, 50)) == [Row(b"%d" % number, b"abcdefgh", 0, number + 1) for number in range(50)]
+
+
+def test_the_fast_path_for_short_lines_changes_no_result(monkeypatch: pytest.MonkeyPatch) -> None:
+    def result(data: bytes, characters_max: int) -> list[Row] | str:
+        monkeypatch.setattr(jsonl, "SHORT_LINE_CHARACTERS_MAX", characters_max)
+        try:
+            return list(parse([data]))
+        except InvalidLine as error:
+            return str(error)
+
+    rng = random.Random(1)
+    valid = ["{", '"key"', ":", '"a"', ",", '"value"', ":", '"\\""', ",", '"seconds"', ":", "1", "}", "\n"]
+    others = [*valid, "", " ", "[", "[]", "{}", "null", '"leased":true,', "\ufeff", "\0", '""', "[" * 2000]
+    lines = ['{"key": "a", "value": "", "leased": true, "seconds": []}\n', '[["key", "a"], ["value", ""]]\n']
+    lines += ["".join(rng.choice(others) if rng.random() < 0.1 else each for each in valid) for _ in range(500)]
+    for data in (GOOD + line.encode() + GOOD for line in lines):
+        assert result(data, 4096) == result(data, 0)
