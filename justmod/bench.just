@@ -30,6 +30,12 @@ growth *options:
 expiry *options:
     @exec {{ python }} --with=bench -m tools.bench.expiry "$@"
 
+# measure the time, CPU and memory of import, export, backup and restore with a million pairs
+[no-exit-message]
+[positional-arguments]
+backup *options:
+    @exec {{ python }} --with=bench -m tools.bench.backup "$@"
+
 # measure pipelined requests on one connection, in a closed loop or at a fixed rate
 [no-exit-message]
 [positional-arguments]

@@ -102,6 +102,7 @@ INVOCATIONS = {
     "demo": completes(HISTORY_CHECKED),
     "start": until("serving on"),
     "bench::across": completes("bound", "calls=10 seconds=0.2"),
+    "bench::backup": Invocation("pairs=100"),
     "bench::compare": Invocation("systems=madkv-rf3,pysyncobj cells=put-1 repeats=1 seconds=0.5 records=10"),
     "bench::contention": completes("bound", "clients=2 seconds=0.2 threads=2 repeats=1 rf=1"),
     "bench::counting": completes("bound", "clients=2 rf=1 seconds=0.5"),
