@@ -125,8 +125,7 @@ class LineInterface:
         if keyword == b"DELETE":
             return b"DELETE %b %b\n" % (words[1], b"found" if client.delete(words[1]) else b"not_found")
         if keyword == b"SCAN":
-            pairs = b"".join([b"  %b %b\n" % pair for pair in client.scan(words[1], words[2])])
-            return b"SCAN %b %b BEGIN\n%bSCAN END\n" % (words[1], words[2], pairs)
+            return _scan_answer(words[1], words[2], client.scan(words[1], words[2]))
         return b"STOP\n"
 
     def _answer_without_keyword(self, line: bytes, first: bytes) -> bytes:
@@ -190,6 +189,15 @@ class LineInterface:
             os.write(STDERR, f"madkv: {text}\n".encode())
         except OSError:
             pass  # stderr is closed, but stdout still works
+
+
+def _scan_answer(start: bytes, end: bytes, pairs: list[tuple[bytes, bytes]]) -> bytes:
+    """Format the answer to a SCAN, copying each value only once."""
+    parts = [b"SCAN %b %b BEGIN" % (start, end)]
+    for key, value in pairs:
+        parts += (b"\n  ", key, b" ", value)
+    parts.append(b"\nSCAN END\n")
+    return b"".join(parts)
 
 
 def _check_arity(words: list[bytes], expected: int) -> None:

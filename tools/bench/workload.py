@@ -14,7 +14,8 @@ fields: `field0=...field1=...`.
 from argparse import ArgumentTypeError
 from collections.abc import Callable, Iterator, Mapping
 from importlib import resources
-from itertools import accumulate, pairwise
+from io import BytesIO
+from itertools import accumulate, pairwise, repeat
 from pathlib import Path
 from random import Random
 from typing import NamedTuple
@@ -301,19 +302,16 @@ def check_reply(call: Call, reply: bytes) -> str | None:
 
 
 def _is_exact_scan(call: Call, reply: bytes) -> bool:
-    """Fast path: check, without splitting the reply, whether it contains exactly the known records."""
-    if not reply.startswith(call.line + b" BEGIN\n"):
+    """Fast path: check, without a loop in Python, whether the reply contains exactly the known records."""
+    lines = BytesIO(reply).readlines()  # much faster than `split` for long lines
+    if not call.records or len(lines) != len(call.records) + 2:
         return False
-    at = len(call.line) + len(b" BEGIN\n")
-    for key in call.records:
-        if not reply.startswith(b"  %b " % key, at):
-            return False
-        at += len(key) + 3
-        end = reply.find(b"\n", at)
-        if end <= at or reply.find(b" ", at, end) >= 0:
-            return False
-        at = end + 1
-    return reply[at:] == b"SCAN END"
+    heads, _, values = zip(*map(bytes.rpartition, lines[1:-1], repeat(b" ")), strict=True)
+    return (
+        (lines[0], lines[-1]) == (call.line + b" BEGIN\n", b"SCAN END")
+        and b"\n".join(heads) == b"  " + b"\n  ".join(call.records)
+        and b"\n" not in values
+    )
 
 
 def _check_scan_reply(call: Call, reply: bytes) -> str | None:

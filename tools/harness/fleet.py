@@ -169,11 +169,11 @@ class Fleet:
             completions.append(Completion(client.number, client.called_ns, now_ns, data[:-1]))
             return
         client.received.append(data)
-        if client.scanning and len(client.received) == 1 and b"\n" in data:
-            client.scanning = data.partition(b"\n")[0].endswith(b" BEGIN")  # otherwise this is not a SCAN reply
+        if client.scanning and len(client.received) == 1 and (line_end := data.find(b"\n")) >= 0:
+            client.scanning = data.endswith(b" BEGIN", 0, line_end)  # otherwise this is not a SCAN reply
         if client.scanning:
             # The end marker may arrive in two reads. Data after it stays in the reply, which is then malformed.
-            is_complete = SCAN_END in data or SCAN_END in client.tail + data[: len(SCAN_END)]
+            is_complete = data.endswith(SCAN_END) or SCAN_END in data or SCAN_END in client.tail + data[: len(SCAN_END)]
             client.tail = (client.tail + data[-len(SCAN_END) :])[-len(SCAN_END) :]
         else:
             is_complete = data.endswith(b"\n")
