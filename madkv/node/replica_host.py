@@ -223,6 +223,7 @@ class ReplicaHost:
     def status(self) -> dict[str, Any]:
         """Return the replica's state for the Status response. Numbers are log indexes, bytes or seconds."""
         core = self.replica.core
+        pairs, pair_bytes = self.pairs.totals
         return {
             "group": self.group,
             "replica": self.member.replica,
@@ -243,6 +244,9 @@ class ReplicaHost:
             "learners": sorted(str(member) for member in core.configuration.learners),
             "match": {str(member): progress.match_index for member, progress in core.progress.items()},
             "data_bytes": self.storage.file.used_bytes,
+            "pairs": pairs,
+            "pair_bytes": pair_bytes,
+            "free_bytes": self.storage.file.free_bytes,
             "log_bytes": self.storage.log_bytes,
             "stalled_seconds": int(core.stalled_ticks * TICK_SECONDS) if core.stalled_ticks >= STALLED_TICKS else 0,
             "events": self.replica.events.recent(),

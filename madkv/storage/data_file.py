@@ -20,7 +20,7 @@ from madkv.storage.environment import (
     largest_map,
     open_environment,
 )
-from madkv.storage.files import reserve
+from madkv.storage.files import free_bytes, reserve
 from madkv.storage.records import Damaged
 
 FULL_FRACTION = 0.9
@@ -101,6 +101,14 @@ class DataFile:
         """Size of the pages that are in use or free for reuse."""
         return int((self.environment.info()["last_pgno"] + 1) * self.page_bytes)
 
+    @property
+    def free_bytes(self) -> int | None:
+        """Free space of the file system; None if the path no longer leads to the file."""
+        try:
+            return free_bytes(self._path)
+        except OSError:
+            return None
+
     def commit(self, growth_max: int = SIZE_CHECK_BYTES) -> "DataFile":
         """Return a context manager for a synced transaction that grows the file by at most `growth_max` bytes.
 
@@ -173,6 +181,11 @@ class DataFile:
             os.truncate(self._path, used + FILE_AHEAD_BYTES)
 
 
+def table_bytes(stat: dict[str, int]) -> int:
+    """Return the size of a table's pages, given LMDB's statistics of it."""
+    return (stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"]) * stat["psize"]
+
+
 def _reserve(path: Path, size: int) -> None:
     """Preallocate a file that is written through a memory map, where a full disk would kill the process with a
     signal.
@@ -191,8 +204,7 @@ def room(path: Path) -> str:
     This helps because LMDB reports a page that was only partly written as a generic I/O error.
     """
     try:
-        disk = os.statvfs(path)
+        free = free_bytes(path)
     except OSError as error:
         return str(error)
-    free_bytes = disk.f_bavail * disk.f_frsize
-    return f"its disk has {free_bytes:,} bytes free" if free_bytes else "its disk is full"
+    return f"its disk has {free:,} bytes free" if free else "its disk is full"

@@ -29,7 +29,7 @@ from madkv.levels import LEVEL_KEY, decode_level
 from madkv.raft.configuration import Configuration
 from madkv.raft.messages import Entry, HardState
 from madkv.storage.batch import Batch, Table
-from madkv.storage.data_file import SIZE_CHECK_BYTES, DataFile, StoreFailed, room
+from madkv.storage.data_file import SIZE_CHECK_BYTES, DataFile, StoreFailed, room, table_bytes
 from madkv.storage.directory import DATA_FILE, IDENTITY_FILE, Directory, Identity, write_durably
 from madkv.storage.environment import MANAGER_MAP_BYTES, Unavailable, is_system_error
 from madkv.storage.files import length
@@ -91,6 +91,8 @@ class DurableStorage(StoredState):
         """Whether any pairs (those above about 2 KB) are on overflow pages. With a cold cache, even looking up the key
         of such a pair costs a disk read.
         """
+        self.stored_pairs = 0, 0
+        """The number of pairs in the table, and the size of its pages."""
         self._meta = Meta()
         self._reader: Any = None
         map_bytes = MANAGER_MAP_BYTES if directory.identity.node.partition(".")[0] == "m" else None
@@ -209,9 +211,7 @@ class DurableStorage(StoredState):
     @property
     def data_bytes(self) -> int:
         """Size of the pages that hold pairs and sessions, roughly the size of a snapshot."""
-        stats = [self._read().stat(table) for table in (self._pairs_table, self._sessions_table)]
-        pages = sum(stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"] for stat in stats)
-        return int(pages * self.file.page_bytes)
+        return sum(table_bytes(self._read().stat(table)) for table in (self._pairs_table, self._sessions_table))
 
     def open_pairs(self, start: bytes = b"") -> tuple[Iterator[tuple[bytes, bytes]], Callable[[], None]]:
         """Return the pairs from `start` on as of `applied_index` or later, and a function that closes the transaction.
@@ -325,7 +325,7 @@ class DurableStorage(StoredState):
         """Update the in-memory state for a batch. Call this on the reactor thread after `write`."""
         super().written(batch)
         if batch.applied_index is not None:
-            self._detect_long_values()
+            self._measure_pairs()
 
     def _raise_layout(self, level: int) -> None:
         """Raise the directory's layout before a commit that contains data of this format level. Raises StoreFailed."""
@@ -449,10 +449,11 @@ class DurableStorage(StoredState):
         self._log_table = self._log_tables[self._meta.log_generation]
         tables = self._state_tables[self._meta.generation]
         self._pairs_table, self._sessions_table = tables[PAIRS], tables[SESSIONS]
-        self._detect_long_values()
+        self._measure_pairs()
 
-    def _detect_long_values(self) -> None:
-        self.has_long_values = bool(self._read().stat(self._pairs_table)["overflow_pages"])
+    def _measure_pairs(self) -> None:
+        stat = self._read().stat(self._pairs_table)
+        self.has_long_values, self.stored_pairs = bool(stat["overflow_pages"]), (stat["entries"], table_bytes(stat))
         self.release_reader()
 
     def _decoded(self, decode: Callable[..., T], *arguments: Any) -> T:

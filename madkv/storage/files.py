@@ -33,6 +33,12 @@ def length(path: Path) -> int:
         return 0
 
 
+def free_bytes(path: Path) -> int:
+    """Return the free space, for an ordinary user, of the file system that holds `path`. Raises OSError."""
+    disk = os.statvfs(path)
+    return disk.f_bavail * disk.f_frsize
+
+
 def reserve(path: Path, size: int) -> None:
     """Extend a file to at least `size` bytes, and allocate disk space for all of it. Raises OSError."""
     file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)

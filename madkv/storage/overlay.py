@@ -53,6 +53,10 @@ class StoredTable(Protocol):
 class PairStore(StoredTable, Protocol):
     """The store beneath the overlays: its pairs, and the rows of its expiry indexes."""
 
+    @property
+    def stored_pairs(self) -> tuple[int, int]:
+        """The number and the size on disk of the pairs, as of the last flush that `thaw` has followed."""
+
     def row(self, key: bytes) -> bytes | None:
         """Return a row of the sessions table, or None."""
 
@@ -90,13 +94,15 @@ class _StoredIndex:
 class _Overlay:
     """Changes by key."""
 
-    __slots__ = ("_keys", "has_removed", "values")
+    __slots__ = ("_keys", "added", "added_bytes", "has_removed", "removed", "values")
 
     def __init__(self) -> None:
         self.values: dict[bytes, bytes | None] = {}
         """The changed values by key. None is a tombstone."""
         self.has_removed = False
         """Whether this overlay has ever held a tombstone."""
+        self.added = self.added_bytes = self.removed = 0
+        """The number and size of the pairs that this overlay has created, and the number that it has deleted."""
         self._keys: list[bytes] = []  # sorted; lacks the keys added since the last scan
 
     def drop(self, key: bytes) -> None:
@@ -126,8 +132,13 @@ class _Overlay:
 class OverlaidTable:
     """A table as of the last applied operation: its stored keys, overlaid with the unflushed changes."""
 
+    _counts_added = False
+
     def __init__(self, store: StoredTable) -> None:
         self._store = store
+        # The last key that was looked up in the store, and whether it existed. A Put thus needs no second lookup.
+        self._last_key: bytes | None = None
+        self._last_existed = False
         self._filling = _Overlay()
         self._frozen = _Overlay()
         self.waiting_bytes = 0
@@ -146,21 +157,34 @@ class OverlaidTable:
         for overlay in (self._filling, self._frozen):
             if key in overlay.values:
                 return overlay.values[key]
-        return self._store.get(key)
+        value = self._store.get(key)
+        self._last_key, self._last_existed = key, value is not None
+        return value
 
     def exists(self, key: bytes) -> bool:
         """Return whether `key` exists, without reading its possibly long value from the store."""
         if key in (changes := self._filling.values) or key in (changes := self._frozen.values):
             return changes[key] is not None
-        return self._store.exists(key)
+        self._last_existed = exists = self._store.exists(key)
+        self._last_key = key
+        return exists
 
     def put(self, key: bytes, value: bytes) -> None:
         """Set the value of `key`."""
-        values = self._filling.values
+        filling = self._filling
+        values = filling.values
         if key in values:
-            self.waiting_bytes += len(value) - len(values[key] or b"")
+            old = values[key]
+            self.waiting_bytes += len(value) - len(old or b"")
+            if old is None:
+                filling.removed -= 1
         else:
-            self.waiting_bytes += PAIR_OVERHEAD_BYTES + len(key) + len(value)
+            size_bytes = len(key) + len(value)
+            self.waiting_bytes += PAIR_OVERHEAD_BYTES + size_bytes
+            if self._counts_added and not (self._last_existed if key is self._last_key else self.exists(key)):
+                filling.added += 1
+                filling.added_bytes += size_bytes
+        self._last_key = None
         values[key] = value
         if self._empty.lows:
             self._empty.take_out(key)
@@ -172,12 +196,16 @@ class OverlaidTable:
         filling = self._filling
         if key in filling.values and key not in self._frozen.values and not self._store.exists(key):
             # Created and deleted since the last flush, as in a queue. A tombstone would only slow down scans.
-            self.waiting_bytes -= PAIR_OVERHEAD_BYTES + len(key) + len(filling.values[key] or b"")
+            size_bytes = len(key) + len(filling.values[key] or b"")
+            self.waiting_bytes -= PAIR_OVERHEAD_BYTES + size_bytes
+            filling.added -= 1
+            filling.added_bytes -= size_bytes
             filling.drop(key)
         else:
             self.put(key, b"")
             filling.values[key] = None
             filling.has_removed = True
+            filling.removed += 1
         return True
 
     def walk(self, start: bytes = b"", before: bytes | None = None, reverse: bool = False) -> Walk:
@@ -250,6 +278,7 @@ class OverlaidTable:
     def forget(self) -> None:
         """Drop all changes, because a snapshot has replaced the store's pairs."""
         self._filling, self._frozen = _Overlay(), _Overlay()
+        self._last_key = None
         self.waiting_bytes = 0
         self._empty = EmptyRanges()
 
@@ -258,11 +287,30 @@ class OverlaidPairs(OverlaidTable):
     """The pairs as of the last applied operation, and their expiry indexes."""
 
     _store: PairStore
+    _counts_added = True
 
     def __init__(self, store: PairStore) -> None:
         super().__init__(store)
         self.index = OverlaidTable(_StoredIndex(store))
         """The rows of the expiry indexes. The state machine freezes them together with its other rows."""
+
+    @property
+    def totals(self) -> tuple[int, int]:
+        """The number of pairs, including hidden ones, and their size on disk. Unflushed changes enter the size as an
+        estimate, since a write does not read the value that it replaces.
+        """
+        count, size_bytes = self._store.stored_pairs
+        for overlay in self._frozen, self._filling:
+            count, size_bytes = count + overlay.added, size_bytes + max(0, overlay.added_bytes)
+            if overlay.removed:
+                count, size_bytes = count - overlay.removed, size_bytes - size_bytes * overlay.removed // count
+        return count, size_bytes if count else 0
+
+    @property
+    def freed_bytes(self) -> int:
+        """An estimate of the disk space that the next flush frees."""
+        count, size_bytes = self._store.stored_pairs
+        return size_bytes * self._filling.removed // max(1, count)
 
     def read_view(self, start: bytes = b"") -> "OverlayReadView":
         """Open a point-in-time view of the pairs from `start` on. Until it is closed, LMDB cannot reuse free pages."""

@@ -22,6 +22,7 @@ class DictStore:
     def __init__(self) -> None:
         self.held: dict[bytes, bytes] = {}
         self.walked = 0
+        self.stored_pairs = 0, 0
 
     def get(self, key: bytes) -> bytes | None:
         return self.held.get(key)
@@ -151,6 +152,10 @@ class Layers(RuleBasedStateMachine):
     @initialize(held=st.dictionaries(KEYS, VALUES))
     def begin(self, held: dict[bytes, bytes]) -> None:
         self.store.held, self.model = dict(held), dict(held)
+        self.measure()
+
+    def measure(self) -> None:
+        self.store.stored_pairs = len(self.store.held), 100 * len(self.store.held)
 
     @rule(key=KEYS, value=VALUES)
     def put(self, key: bytes, value: bytes) -> None:
@@ -201,13 +206,26 @@ class Layers(RuleBasedStateMachine):
             else:
                 self.store.held[key] = value
         if done:
+            self.measure()
             self.applied.thaw()
             self.frozen = None
 
     @rule(held=st.dictionaries(KEYS, VALUES))
     def snapshot(self, held: dict[bytes, bytes]) -> None:
         self.store.held, self.model, self.frozen = dict(held), dict(held), None
+        self.measure()
         self.applied.forget()
+
+    @rule(read=KEYS, key=KEYS, value=VALUES)
+    def read_and_put(self, read: bytes, key: bytes, value: bytes) -> None:
+        """A put may reuse the result of the last lookup."""
+        self.applied.exists(read)
+        self.put(key, value)
+
+    @invariant()
+    def pairs_are_counted(self) -> None:
+        count, size_bytes = self.applied.totals
+        assert count == len(self.model) and size_bytes >= 0 and (count or not size_bytes)
 
     @invariant()
     def every_key_reads_as_applied(self) -> None:

@@ -50,6 +50,11 @@ class FakeStorage(StoredState):
         self._staged: Tables = SortedDict(), SortedDict()
         self._log, self._tables = disk.log, disk.tables
         """The replica's view of the data. After a commit it stays unchanged until `written` or `installed`."""
+        self._measure_pairs()
+
+    def _measure_pairs(self) -> None:
+        pairs = self._tables[PAIRS]
+        self.stored_pairs = len(pairs), sum(map(len, pairs)) + sum(map(len, dict.values(pairs)))
 
     def close(self) -> None:
         """Do nothing: there are no files."""
@@ -101,7 +106,7 @@ class FakeStorage(StoredState):
     @property
     def file(self) -> SimpleNamespace:
         """The part of `DataFile` that a status reports."""
-        return SimpleNamespace(used_bytes=self.data_bytes)
+        return SimpleNamespace(used_bytes=self.data_bytes, free_bytes=None)
 
     def open_pairs(self, start: bytes = b"") -> tuple[Iterator[tuple[bytes, bytes]], Callable[[], None]]:
         """Return a copy of the current pairs from `start` on, and a no-op close function."""
@@ -144,6 +149,8 @@ class FakeStorage(StoredState):
         """Make a written batch visible."""
         super().written(batch)
         self._log = self._disk.log
+        if batch.pairs:
+            self._measure_pairs()
 
     def open_snapshot(self, chunk_bytes: int | None = None) -> SnapshotReader:
         """Return a reader of the state on the disk, as of its applied index."""
@@ -187,6 +194,7 @@ class FakeStorage(StoredState):
         """Make the installed snapshot visible."""
         super().installed(head)
         self._log, self._tables = self._disk.log, self._disk.tables
+        self._measure_pairs()
 
 
 def _loaded(sessions: SortedDict) -> list[tuple[bytes, bytes]]:
