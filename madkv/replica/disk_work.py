@@ -5,7 +5,8 @@ on-disk tables were last updated, the commit updates them too; this is a *flush*
 the moment that the commit is prepared, together with their applied index.
 
 A leader commits on the disk thread, so that it can keep working. A follower has nothing else to do meanwhile, so its
-log-only commits run on the reactor thread while the disk is fast (see `DiskThread`).
+log-only commits run on the reactor thread while the disk is fast (see `DiskThread`). So do those of a sole voter,
+unless its load is mostly reads, which would wait for each commit.
 """
 
 from collections import deque
@@ -32,6 +33,8 @@ FLUSH_TICKS_MAX = 3 * STALLED_TICKS
 SLOW_SECONDS = 1.0
 """Slower commits are logged, at most once per LOG_EVERY_SECONDS."""
 LOG_EVERY_SECONDS = 600.0
+READS_PER_WRITE_MAX, READS_BURST = 2, 16
+"""The load is mostly reads once these exceed this ratio by this many."""
 
 
 @attrs.define(eq=False, slots=False)
@@ -63,6 +66,8 @@ class DiskWork:
         self.unwritten_bytes = 0
         """Bytes of proposals that are not on the local disk yet. The other replicas may have committed them already."""
         self.is_flush_due = False
+        self.excess_reads = 0
+        """A leaky bucket: the replica adds each read, and applied writes drain it."""
         # The bytes and writes applied since the last flush. Their entries cannot be compacted yet.
         self._applied_bytes = self._applied_writes = 0
         self._flush_ticks_left = 0  # the current flush's remaining allowance over an ordinary commit
@@ -76,6 +81,8 @@ class DiskWork:
         """Account for newly applied bytes and writes, and update `is_flush_due`."""
         self._applied_bytes += size_bytes
         self._applied_writes += writes
+        if self.excess_reads:
+            self.excess_reads = max(0, min(self.excess_reads, 2 * READS_BURST) - READS_PER_WRITE_MAX * writes)
         tuning, pairs = self._tuning, self._pairs
         self.is_flush_due = (
             self._applied_writes >= tuning.flush_writes
@@ -110,10 +117,12 @@ class DiskWork:
             else:
                 assert persist is not None
                 batch = Batch(persist.hard_state, persist.entries)
+            leading = self._core.leading
+            may_block = leading is None or (not leading.voting and self.excess_reads < READS_BURST)
             self._run(
                 partial(self._storage.write, batch),
                 partial(self._written, batch, persist),
-                is_short=not is_flush and self._core.led_term is None,
+                is_short=may_block and not is_flush,
             )
             return is_flush
         if self.receiver.waiting is not None:

@@ -209,6 +209,7 @@ class Replica:
         if not self._is_running:
             released(Interrupted("the server is shutting down"))
             return
+        self._disk_work.excess_reads += 1
         leading = self.core.leading
         index = None if leading is None or leading.voting else leading.reads.local_read_index
         if index is not None and index <= self.state_machine.last_applied and not self._is_in_cycle:

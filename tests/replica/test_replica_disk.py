@@ -237,9 +237,22 @@ class DiskTest(ReplicaTestCase):
 
 
 class ShortWorkTest(ReplicaTestCase):
-    """A follower's log-only commits, which may run on its reactor thread."""
+    """Log-only commits of a follower or a sole voter, which may run on the reactor thread."""
 
-    def test_only_a_followers_log_commits_are_short(self) -> None:
+    def test_a_sole_voters_commits_are_short_unless_its_load_is_mostly_reads(self) -> None:
+        group = self.make(1)
+        machine = group.machines[0]
+        machine.disk.runs_short_jobs_inline = True
+        for reads_per_write, is_short in ((0, True), (5, False), (1, True)):
+            for _ in range(40):
+                for _ in range(reads_per_write):
+                    machine.read(b"k")
+                answers = machine.propose(put(b"k", b"v"))
+                group.settle()
+                self.assertEqual(len(answers), 1)
+            self.assertEqual(machine.disk.short[-10:], [is_short] * 10)
+
+    def test_among_several_voters_only_a_followers_log_commits_are_short(self) -> None:
         """A leader accepts the next batch during its commits, and a flush is slow on any replica."""
         group = self.make(3, flush_writes=4)
         leader, follower = group.elect(0), group.machines[1]
