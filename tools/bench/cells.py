@@ -14,7 +14,7 @@ import psutil
 
 from madkv.errors import MadKVError
 from tools.bench.cpu import cpu_seconds
-from tools.bench.disk import sync_us
+from tools.bench.disk import commit_us, sync_us
 from tools.bench.peers.launch import Deployment
 from tools.bench.percentiles import merge_all, summary_of
 from tools.bench.results import Phase
@@ -127,7 +127,7 @@ class Loading:
 def measure(system: System, cell: Cell, repetition: int, settings: Settings) -> dict[str, Any]:
     """Start the store, run the cell, clean up and return the results. Raises CellFailed."""
     started = time.monotonic()
-    before_us = sync_us(settings.data)
+    disk = {"sync_us": sync_us(settings.data), "commit_us": commit_us(settings.data)}
     with tempfile.TemporaryDirectory(prefix=f"madkv-{system.name}-", dir=settings.data) as root:
         try:
             with system.start(Path(root), cell.workload == "e") as deployment:
@@ -141,7 +141,7 @@ def measure(system: System, cell: Cell, repetition: int, settings: Settings) -> 
         "cell": cell.name,
         "repetition": repetition,
         **figures,
-        "sync_us": before_us,
+        **disk,
         "whole_seconds": round(time.monotonic() - started, 1),
     }
 

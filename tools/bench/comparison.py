@@ -5,7 +5,7 @@ output is derived from it, so tables can always be regenerated.
 """
 
 import statistics
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from tools.bench.cells import CELLS, Cell
@@ -198,7 +198,7 @@ def document(record: Record) -> str:
         f"processes and fresh data, {settings['seconds']:g} s each, stores interleaved; YCSB with "
         f"{settings['records']:,} records and {settings['clients']} clients, each a process on a pipe that makes one "
         "call at a time. Every response was checked. Everything runs on this one machine:",
-        "\n".join(f"* {name}: {fact}" for name, fact in [*record["machine"].items(), sync_latency(record)]),
+        "\n".join(f"* {name}: {fact}" for name, fact in [*record["machine"].items(), *disk_latencies(record)]),
         "## The stores",
         table(["", "version", "durable when acknowledged", "settings and clients"], systems),
         *[f"* {name} was skipped: {why}" for name, why in record["skipped"].items()],
@@ -220,13 +220,11 @@ def document(record: Record) -> str:
     return "\n\n".join(lines) + "\n"
 
 
-def sync_latency(record: Record) -> tuple[str, str]:
-    """Summarise the sync latency before each run. High variance indicates disk contention and noisy results."""
-    durations = [run["sync_us"] for run in record["runs"]]
-    return (
-        "append and sync 1 KiB",
-        f"{statistics.median(durations):,.0f} us ({min(durations):,.0f} to {max(durations):,.0f})",
-    )
+def disk_latencies(record: Record) -> Iterator[tuple[str, str]]:
+    """Summarise the disk's latencies before each run. High variance indicates contention and noisy results."""
+    for figure, title in (("sync_us", "append and sync 1 KiB"), ("commit_us", "bare LMDB commit of 1 KiB")):
+        if durations := [run[figure] for run in record["runs"] if figure in run]:
+            yield title, f"{statistics.median(durations):,.0f} us ({min(durations):,.0f} to {max(durations):,.0f})"
 
 
 def floor_lines(record: Record) -> list[str]:

@@ -7,6 +7,7 @@ import tempfile
 import time
 from pathlib import Path
 
+import lmdb
 import psutil
 
 IN_MEMORY = ("tmpfs", "ramfs")
@@ -33,6 +34,18 @@ def sync_us(directory: Path) -> float:
             started_ns = time.monotonic_ns()
             file.write(bytes(SYNCED_BYTES))
             os.fdatasync(file.fileno())
+            durations.append(time.monotonic_ns() - started_ns)
+    return statistics.median(durations) / 1000
+
+
+def commit_us(directory: Path) -> float:
+    """Return the median time of a bare LMDB commit that appends 1 KiB, in microseconds."""
+    durations = []
+    with tempfile.TemporaryDirectory(dir=directory) as path, lmdb.open(path) as environment:
+        for number in range(SYNCS):
+            started_ns = time.monotonic_ns()
+            with environment.begin(write=True) as transaction:
+                transaction.put(number.to_bytes(8), bytes(SYNCED_BYTES), append=True)
             durations.append(time.monotonic_ns() - started_ns)
     return statistics.median(durations) / 1000
 

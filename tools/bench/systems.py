@@ -61,10 +61,10 @@ def _deployed(cluster: Cluster) -> Deployment:
 
 
 @contextmanager
-def _three_machines(root: Path) -> Iterator[Deployment]:
+def _machines(root: Path, count: int) -> Iterator[Deployment]:
     """Run one `madkv start` process per machine."""
-    with Machines(root, 3) as store:
-        store.grow(3)
+    with Machines(root, count) as store:
+        store.grow(count)
         yield _deployed(store)
 
 
@@ -119,13 +119,23 @@ SYSTEMS: tuple[System, ...] = (
     _of_madkv(3, 3, partitions=5),
     _of_madkv(3, 3, tls=True),
     System(
+        name="madkv-start",
+        title="MadKV, one process",
+        durability="LMDB, synced at each commit; on its one disk",
+        remarks="`madkv start`; its own line client",
+        missing=lambda: None,
+        version=lambda: f"{madkv.__version__} ({revision()})",
+        start=lambda root, ordered: _machines(root, 1),
+        is_default=False,
+    ),
+    System(
         name="madkv-start3",
         title="MadKV, three machines with one process each",
         durability="LMDB, synced at each commit; on the disks of 2 of 3",
         remarks="`madkv start` three times, of which two join the first; its own line client",
         missing=lambda: None,
         version=lambda: f"{madkv.__version__} ({revision()})",
-        start=lambda root, ordered: _three_machines(root),
+        start=lambda root, ordered: _machines(root, 3),
         is_default=False,
     ),
     System(
