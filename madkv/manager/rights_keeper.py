@@ -58,9 +58,3 @@ class RightsKeeper:
         if table.version > self._state.rights.version + 1:
             raise InvalidArgument(f"the next version of the rights table is {self._state.rights.version + 1}")
         return codec.fields(done=await result_of(self._replica.propose, SetRights(table)))
-
-    def for_group(self, box: Box) -> bytes:
-        """Return the table as a field of the response to this Register, if the server's group has an older one."""
-        table = self._state.rights
-        is_behind = b"rights" in box and codec.take_integer(box, b"rights") < table.version
-        return codec.fields(rights=table) if is_behind else b""

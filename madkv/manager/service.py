@@ -10,6 +10,7 @@ from madkv.addresses import parse_address, show_address
 from madkv.errors import Busy, InvalidArgument, Rejected
 from madkv.histogram import Histogram
 from madkv.manager.registrar import RegisterRequest, Registrar
+from madkv.manager.rights_keeper import RightsKeeper
 from madkv.raft.configuration import DISK_ID_BYTES
 from madkv.rpc.server import RPCServerFactory, RPCServerProtocol
 from madkv.state.operations import SINCE, Join, Remove
@@ -33,6 +34,8 @@ class ManagerProtocol(RPCServerProtocol):
             codec.MOVE: partial(self._start, self._move, service.times["move"]),
             codec.JOIN: partial(self._start, self._join, service.times["join"]),
             codec.REMOVE: partial(self._start, self._remove, service.times["remove"]),
+            codec.GET_RIGHTS: partial(self._start, lambda box: self._keeper.get(box), None),
+            codec.SET_RIGHTS: partial(self._start, lambda box: self._keeper.set(box), None),
         }
 
     async def _get_map(self, box: Box) -> bytes:
@@ -46,7 +49,13 @@ class ManagerProtocol(RPCServerProtocol):
         # A sole replica's certificate may carry either name.
         names = [f"s{partition}.{replica}", *([f"s{partition}"] if replica == 0 else [])]
         self._check("registration", check_claim, *names)
-        return await self._registrar.register(request)
+        return await self._registrar.register(request) + self._newer_rights(box)
+
+    def _newer_rights(self, box: Box) -> bytes:
+        """Return the rights table as a response field, if the group of the registering server has an older one."""
+        table = self._service.table()
+        is_behind = b"rights" in box and codec.take_integer(box, b"rights") < table.version
+        return codec.fields(rights=table) if is_behind else b""
 
     def _check(self, what: str, check: Callable[..., None], *nodes: str) -> None:
         """Verify that the certificate matches these nodes, and log a refusal."""
@@ -84,6 +93,12 @@ class ManagerProtocol(RPCServerProtocol):
             raise Busy("this manager is waiting for the others")
         return registrar
 
+    @property
+    def _keeper(self) -> RightsKeeper:
+        if self._service.keeper is None:
+            raise Busy("this manager is waiting for the others")
+        return self._service.keeper
+
 
 def _disk_in(box: Box) -> bytes:
     disk = take_bytes(box, b"disk")
@@ -104,6 +119,8 @@ class ManagerFactory(RPCServerFactory):
         self.times = {name: Histogram() for name in ("get_map", "register", "replace_disk", "move", "join", "remove")}
         self.registrar: Registrar | None = None
         """The request handlers; None until the managers have bootstrapped."""
+        self.keeper: RightsKeeper | None = None
+        """The handlers for the rights table; None until then, too."""
         self.why_unavailable: Callable[[], str | None] = lambda: None
         """A function that returns why a restarted manager has no partition map yet, or None."""
 

@@ -26,6 +26,7 @@ from madkv.manager.initial_ranges import initial_ranges
 from madkv.manager.logged_state import LoggedState
 from madkv.manager.placement import ClusterFSM
 from madkv.manager.registrar import Registrar, new_cluster_advice
+from madkv.manager.rights_keeper import RightsKeeper
 from madkv.manager.service import ManagerFactory
 from madkv.node.daemon import daemon
 from madkv.node.node import Node
@@ -114,6 +115,7 @@ class Manager(Node):
         super().__init__(setup, service, reactor, self._introduce)
         self._settings = settings
         self._fsm = ClusterFSM()
+        service.table = lambda: self._fsm.rights
         self._logged: LoggedState | None = None
         self._former = FormerClusters(reactor, self._fsm, self._probe)
         self._bootstrap: Bootstrap | None = None
@@ -171,6 +173,8 @@ class Manager(Node):
         host.level.is_new = lambda: self._fsm.founded is None
         self._logged = LoggedState(host, self._fsm)
         self._service.why_unavailable = self._logged.why_unavailable
+        has_tls, has_own_ca = self.tls is not None, self.tls is not None and self.tls.enrol_factory is not None
+        self._service.keeper = RightsKeeper(host.replica, self._fsm, host.level.require, has_tls, has_own_ca)
         self._service.registrar = Registrar(
             host.replica,
             self._fsm,

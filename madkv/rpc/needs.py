@@ -41,6 +41,7 @@ NEEDS: dict[bytes, Need] = {
     codec.REPLACE_DISK: Need.OPERATOR,
     codec.MOVE: Need.OPERATOR,
     codec.REMOVE: Need.OPERATOR,
+    **dict.fromkeys((codec.GET_RIGHTS, codec.SET_RIGHTS, codec.SYNC_RIGHTS, codec.LIST_PROGRAMS), Need.OPERATOR),
 }
 
 

@@ -57,6 +57,8 @@ class RPCServerProtocol(BoxProtocol):
             codec.STATUS: self._status,
             codec.TRANSFER_LEADER: partial(self._start, self._transfer_leader, None),
             codec.RAISE_LEVEL: partial(self._start, self._raise_level, None),
+            codec.SYNC_RIGHTS: partial(self._start, self._sync_rights, None),
+            codec.LIST_PROGRAMS: self._list_programs,
         }
 
     @property
@@ -156,6 +158,15 @@ class RPCServerProtocol(BoxProtocol):
     async def _raise_level(self, box: Box) -> bytes:
         return codec.integer(b"level", await self._service.raise_level(take_integer(box, b"level")))
 
+    async def _sync_rights(self, box: Box) -> bytes:
+        return codec.integer(b"version", await self._service.sync_rights(take_integer(box, b"version")))
+
+    def _list_programs(self, tag: bytes, box: Box) -> None:
+        identities = [each.identity for each in self._service.connections if each.identity is not None]
+        counts = Counter((name, identity.key.hex()) for identity in identities for name in identity.programs)
+        listed = json.dumps([[*program, count] for program, count in counts.items()])
+        self._respond(tag, codec.answer_blob(tag, b"programs", listed.encode()))
+
     # --- Asynchronous requests --------------------------------------------------------------------------------------
 
     def _start(self, handler: Handler, times: Histogram | None, tag: bytes, box: Box) -> None:
@@ -215,6 +226,8 @@ class RPCServerFactory(Factory):
         """A hook that transfers the group's leadership to the given replica, and returns the new term."""
         self.raise_level: Callable[[int], Coroutine[Deferred[Any], Any, int]] = self._no_group_yet
         """A hook that raises the group's format level, and returns the resulting level."""
+        self.sync_rights: Callable[[int], Coroutine[Deferred[Any], Any, int]] = self._no_group_yet
+        """A hook that returns the version of a partition's rights table, if it is at least the given one."""
         self.http = ""
         """The address of the node's status page, or empty."""
         self.credentials: Credentials | None = None

@@ -364,6 +364,39 @@ class Remove(amp.Command):
     arguments, response, errors = declare("disk ->", errors.Rejected)
 
 
+class GetRights(amp.Command):
+    """For the managers' leader: return the rights table (`madkv.rights`), and the managers' format level.
+
+    `own_ca` says whether this manager's machine issues certificates.
+    """
+
+    arguments, response, errors = declare("-> rights: Blob, own_ca: Boolean, level: Integer", errors.Rejected)
+
+
+class SetRights(amp.Command):
+    """For the managers' leader: replace the rights table by its next version. Idempotent.
+
+    `done` is false if another table already has that version: read that one, and edit it again.
+    """
+
+    arguments, response, errors = declare("rights: Blob -> done: Boolean", errors.Rejected)
+
+
+class SyncRights(amp.Command):
+    """For a partition's leader: return the version of the rights table that its group has applied.
+
+    If that is below `version`, the leader asks the managers for the table, and responds with Busy.
+    """
+
+    arguments, response, errors = declare("version: Integer -> version: Integer", errors.Rejected)
+
+
+class ListPrograms(amp.Command):
+    """Return the programs that are connected to a node, as a JSON list of [name, key hash, number of connections]."""
+
+    arguments, response, errors = declare("-> programs: Blob", errors.Rejected)
+
+
 class Backup(amp.Command):
     """For a partition's leader in a cluster: return all of its group's pairs as of one point in time, in pages.
 
