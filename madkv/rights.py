@@ -12,13 +12,17 @@ import attrs
 from madkv.errors import InvalidArgument, Rejected
 from madkv.limits import KEY_BYTES_MAX, KIB
 from madkv.ranges import KeyRange
-from madkv.tls import CLIENT, NODES, OPERATOR, SCHEME, holder, roles_of
+from madkv.tls import CLIENT, NODES, OPERATOR, SCHEME, roles_of
 
 PREFIXES_MAX = 64
 """The maximum number of prefixes that one program may read, and of those that it may write."""
 TABLE_BYTES_MAX = 256 * KIB
 """The maximum size of an encoded table. That exceeds an AMP value, so it travels as a `blob`."""
 HASH_BYTES = 16
+AUTHORITIES_MAX = 64
+"""How many CAs and removed machines the table remembers. OpenSSL refuses a chain of more than 100 certificates."""
+MACHINES_FILE = "machines.json"
+"""A machine's copy of the table without its programs, beside its certificate."""
 _PROGRAM = f"{SCHEME}{CLIENT}/"
 
 
@@ -35,8 +39,8 @@ class Identity:
     """The `madkv://` names in its certificate."""
     key: bytes = b""
     """The `key_hash` of its public key."""
-    issuer: bytes = b""
-    """The `key_hash` of the CA that signed its certificate."""
+    issuers: frozenset[bytes] = frozenset()
+    """The `key_hash` of each CA in its verified chain."""
 
     @property
     def programs(self) -> list[str]:
@@ -145,19 +149,31 @@ class Table:
     """Whether the store issues its own certificates. Another CA renews keys, so that only names count."""
     programs: Mapping[str, Row] = attrs.field(factory=dict)
     machines: Mapping[bytes, str] = attrs.field(factory=dict)
-    """The listed keys of machines and operators, each with a label for its holder."""
+    """The listed keys of machines, each with the name of the machine's manager."""
+    removed: tuple[bytes, ...] = ()
+    """The keys of former machines, oldest first. They only serve to tell such a machine why it is refused."""
+    certificates: tuple[bytes, ...] = ()
+    """The certificates of all CAs in DER, oldest first, if there are several (`madkv.pki.rotation`)."""
     authority: bytes = b""
     """The `key_hash` of the newest CA; empty until the CA is first replaced."""
 
+    def admits(self, identity: Identity) -> bool:
+        """Return whether a node's or operator's certificate counts.
+
+        The newest CA may also have signed it indirectly: a machine that was off does not know the later ones yet.
+        """
+        return not self.authority or self.authority in identity.issuers or identity.key in self.machines
+
+    def with_machines(self, machines: Mapping[bytes, str]) -> "Table":
+        """Return the table with these listed keys instead of the current ones."""
+        removed = [key for key in (*self.removed, *sorted(self.machines)) if key not in machines]
+        return attrs.evolve(self, machines=machines, removed=tuple(removed[-AUTHORITIES_MAX:]))
+
     def rights_of(self, identity: Identity | None) -> Rights:
         """Return what an identity may do; None stands for a connection without TLS. Callers cache the result."""
-        if identity is None:
+        # A node or operator that does not count has no connection: see `madkv.rpc.gate`.
+        if identity is None or not (programs := identity.programs):
             return UNLIMITED
-        if not (programs := identity.programs):
-            if self.authority in (b"", identity.issuer) or identity.key in self.machines:
-                return UNLIMITED
-            why = f"the certificate of {holder(identity.names)} is from a replaced CA, and its key is not listed"
-            return Rights(refusal=why)
         # A certificate with several names gets no more than one row gives, and nothing if one of them is refused.
         named = [name for name in programs if name in self.programs] or programs
         return max((self.rights_of_program(name, identity.key) for name in named), key=lambda each: bool(each.refusal))
@@ -199,6 +215,8 @@ class Table:
         fields = attrs.asdict(self, recurse=False) | {
             "programs": programs,
             "machines": {key.hex(): label for key, label in self.machines.items()},
+            "removed": [*map(bytes.hex, self.removed)],
+            "certificates": [*map(bytes.hex, self.certificates)],
             "authority": self.authority.hex(),
         }
         data = json.dumps(fields, sort_keys=True, separators=(",", ":")).encode()
@@ -228,6 +246,8 @@ class Table:
                 bool(fields["lists_keys"]),
                 programs,
                 {bytes.fromhex(key): str(label) for key, label in fields["machines"].items()},
+                tuple(map(bytes.fromhex, fields["removed"])),
+                tuple(map(bytes.fromhex, fields["certificates"])),
                 bytes.fromhex(fields["authority"]),
             )
             if table.encode() != data or not 0 <= table.version < 1 << 63:

@@ -22,6 +22,7 @@ DAYS, CA_DAYS = 365, 3650
 """The default validity of the certificates and of the CA that `madkv certificates` issues."""
 DAY_SECONDS = 86_400
 NO_TLS = "it closed the connection instead of answering in TLS, which it may not speak"
+SHUT_OUT = "this machine was removed from its cluster: to join again, start it on an empty directory"
 
 _VERIFY_ERRORS = {
     7: "has an invalid signature",

@@ -15,7 +15,7 @@ FOREIGN = attrs.evolve(CLOSED, lists_keys=False)
 
 
 def program(name: str, key: bytes = b"k1") -> Identity:
-    return Identity(frozenset({f"madkv://client/{name}"}), key, b"ca")
+    return Identity(frozenset({f"madkv://client/{name}"}), key)
 
 
 def with_row(table: Table, **changes) -> Table:
@@ -62,10 +62,13 @@ def test_a_second_name_does_not_escape_a_row():
 
 def test_operators_count_if_the_newest_ca_signed_them_or_their_key_is_listed():
     table, names = attrs.evolve(CLOSED, authority=b"new", machines={b"k1": "m.0"}), frozenset({"madkv://operator/o"})
-    assert CLOSED.rights_of(Identity(names, b"k2", b"old")) == table.rights_of(None) == UNLIMITED
-    assert table.rights_of(Identity(names, b"k2", b"new")) == table.rights_of(Identity(names, b"k1", b"old"))
-    assert table.rights_of(Identity(names, b"k1", b"old")) == UNLIMITED
-    assert not table.rights_of(Identity(names, b"k2", b"old")).read
+    listed, unlisted = (Identity(names, key, frozenset({b"old"})) for key in (b"k1", b"k2"))
+    assert CLOSED.admits(unlisted) and table.admits(listed) and not table.admits(unlisted)
+    assert table.admits(Identity(names, b"k2", frozenset({b"newer", b"new"})))
+    without = table.with_machines({})
+    assert not without.admits(listed) and without.removed == (b"k1",)
+    assert without.with_machines(table.machines) == table
+    assert table.rights_of(listed) == table.rights_of(None) == UNLIMITED
 
 
 @pytest.mark.parametrize(

@@ -19,10 +19,10 @@ from madkv.console import fail, say
 from madkv.errors import InvalidArgument, MadKVError, Rejected
 from madkv.limits import ATTEMPT_SECONDS_MAX
 from madkv.machine.decision import STARTING_SECONDS_MAX
-from madkv.pki.authority import CA, DEFAULT_CLIENT, files
+from madkv.pki.authority import CA, DEFAULT_CLIENT, EPOCH, FOREVER, files
 from madkv.pki.invitations import Secret, fingerprint
-from madkv.pki.machine_certificates import EPOCH, FOREVER, begin, own_key
-from madkv.rpc.tls_context import fetch_last_certificate
+from madkv.pki.machine_certificates import begin, own_key
+from madkv.rpc.tls_context import fetch_chain
 from madkv.storage.directory import write_durably
 from madkv.tls import TLSFiles
 from madkv.wire import codec
@@ -40,11 +40,14 @@ def redeem(staging: Path, address: Address, secret: str, *, is_machine: bool) ->
     invitation, mine = Secret.read(secret), files(staging, DEFAULT_CLIENT)
     write_self_signed(staging)
     wait_for(address)
-    authority = fetch_last_certificate(address, mine)
-    if fingerprint(authority) != invitation.authority:
+    chain = fetch_chain(address, mine)
+    authority = next((each for each in chain if fingerprint(each) == invitation.authority), None)
+    if authority is None:
         raise Rejected(
             f"{show_address(address)} is not in the store that issued this invitation, so the secret was not sent"
         )
+    if is_machine and authority != chain[-1]:
+        raise Rejected("the store has replaced its CA since this invitation: run `madkv invite` for a new one")
     write_durably(staging / f"{CA}.pem", authority.public_bytes(Encoding.PEM).decode())
     response = _ask(address, mine, codec.fields(password=invitation.password, machine=is_machine))
     path = staging / (f"{CA}.key" if is_machine else f"{DEFAULT_CLIENT}.pem")

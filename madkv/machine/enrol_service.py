@@ -1,6 +1,7 @@
 """The enrolment service, which exchanges invitations for certificates.
 
-Its clients present self-signed certificates, and are only allowed to redeem or release an invitation.
+Its clients present self-signed certificates, and are only allowed to redeem or release an invitation. A removed
+machine also ends up here, and only learns that it was removed.
 """
 
 from collections.abc import Callable
@@ -12,14 +13,13 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from twisted.internet.interfaces import IAddress, IReactorTime
 from twisted.internet.protocol import Factory
 
-from madkv.errors import MadKVError, Rejected
+from madkv.errors import MadKVError, Rejected, Removed
 from madkv.machine.certificate_renewal import Renewal
 from madkv.node.process import Process
-from madkv.pki.authority import CA, Authority
+from madkv.pki.authority import CA, EPOCH, Authority
 from madkv.pki.invitations import restore, use
-from madkv.pki.machine_certificates import EPOCH
 from madkv.rpc.protocol import BoxProtocol
-from madkv.tls import CLIENT, SCHEME
+from madkv.tls import CLIENT, SCHEME, SHUT_OUT
 from madkv.wire import codec
 from madkv.wire.boxes import ASK, COMMAND, Box, field
 
@@ -48,6 +48,8 @@ class _EnrolmentProtocol(BoxProtocol):
 
     def _pem(self, box: Box) -> bytes:
         """Return the CA key for a machine, or a certificate for a program."""
+        if self.transport.is_removed:
+            raise Removed(SHUT_OUT)
         if box.get(COMMAND) != codec.CERTIFY:
             raise Rejected("this certificate was not issued by the store's CA: enrol with `madkv invite`")
         key = self.transport.getPeerCertificate().to_cryptography().public_key()

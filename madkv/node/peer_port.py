@@ -55,6 +55,8 @@ class PeerProtocol(BoxProtocol):
     """An incoming connection that carries a peer's Raft messages or a manager's Introduce requests."""
 
     box_bytes_max = UNIDENTIFIED_BOX_BYTES_MAX
+    carries_raft = True
+    """See `madkv.rpc.gate`."""
 
     def __init__(self, factory: "PeerFactory", reactor: Any) -> None:
         super().__init__(reactor)

@@ -41,6 +41,9 @@ STORE = "m.0", "s0.0"
 NAME_CHARACTERS_MAX = 50
 COMMON_NAME_MAX = 64
 """The X.509 limit on the length of a common name."""
+EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
+FOREVER = datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC)
+"""RFC 5280's value for a certificate that does not expire."""
 ONE_DAY = datetime.timedelta(days=1)
 _CA_NAME = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "MadKV CA")])
 
@@ -69,9 +72,9 @@ class Authority:
         self.key: AuthorityKey = key
         try:  # Other tools may compute the key identifier differently than `from_issuer_public_key`.
             known = extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
-            self._key_id = x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(known)
+            self.key_id = x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(known)
         except x509.ExtensionNotFound:
-            self._key_id = x509.AuthorityKeyIdentifier.from_issuer_public_key(key.public_key())
+            self.key_id = x509.AuthorityKeyIdentifier.from_issuer_public_key(key.public_key())
 
     @classmethod
     def make(cls, directory: Path, days: int = CA_DAYS) -> "Authority":
@@ -129,7 +132,7 @@ class Authority:
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(_usage(signs=False), critical=True)
             .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
-            .add_extension(self._key_id, critical=False)
+            .add_extension(self.key_id, critical=False)
             .sign(self.key, _digest_for(self.key))
         )
 
@@ -140,15 +143,19 @@ def authority_certificate(
     ends: datetime.datetime,
     name: x509.Name = _CA_NAME,
     serial: int | None = None,
+    signer: Authority | None = None,
 ) -> x509.Certificate:
-    """Return the self-signed certificate of a CA. Its serial number is random by default."""
-    return (
+    """Return the certificate of a CA. By default it is self-signed, and its serial number is random."""
+    builder = (
         x509.CertificateBuilder(name, name, key.public_key(), serial or x509.random_serial_number(), begins, ends)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(_usage(signs=True), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
-        .sign(key, _digest_for(key))
     )
+    if signer is None:
+        return builder.sign(key, _digest_for(key))
+    # Only the key identifiers distinguish two CAs with the same name.
+    return builder.add_extension(signer.key_id, critical=False).sign(signer.key, _digest_for(signer.key))
 
 
 def _digest_for(key: AuthorityKey) -> hashes.SHA256 | None:

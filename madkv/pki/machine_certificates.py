@@ -1,6 +1,6 @@
 """The certificates that a `madkv start` machine issues for itself, in the `tls` subdirectory of its data directory.
 
-    ca.pem, ca.key           the store's CA, identical on every machine
+    ca.pem, ca.key           the store's newest CA; see `madkv.pki.rotation` for the earlier ones
     client.pem, client.key   this machine's certificate, used by its nodes and by programs running as the same user
     invitations/             see `madkv.pki.invitations`
 
@@ -12,6 +12,7 @@ invalidate them later.
 """
 
 import datetime
+import shutil
 import socket
 from collections.abc import Iterable, Sequence
 from functools import cache
@@ -27,6 +28,8 @@ from madkv.local_addresses import LOOPBACK, interface_addresses, resolve
 from madkv.pki.authority import (
     CA,
     DEFAULT_CLIENT,
+    EPOCH,
+    FOREVER,
     Authority,
     AuthorityKey,
     CertificatesError,
@@ -35,12 +38,12 @@ from madkv.pki.authority import (
     private_pem,
     write,
 )
+from madkv.pki.invitations import fingerprint
+from madkv.pki.rotation import hash_of, links_in, read_table, settle
+from madkv.rights import MACHINES_FILE
 from madkv.storage.directory import write_durably
 from madkv.tls import OPERATOR, SCHEME, TLSFiles, name_of
 
-EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
-FOREVER = datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC)
-"""RFC 5280's value for a certificate that does not expire."""
 _AUTHORITY_FILES = f"{CA}.key", f"{CA}.pem"
 
 
@@ -59,6 +62,7 @@ class MachineCertificates:
 
     def certify(self, nodes: Iterable[str] = ()) -> None:
         """Issue a new certificate for this machine and its nodes, with the existing key."""
+        settle(self.directory)
         authority, key, hosts = Authority(self.directory), own_key(self.directory), self._hosts
         ca, now = authority.certificate, datetime.datetime.now(datetime.UTC)
         # Release 846bc90 took the CA's validity period from the local clock, which may have been wrong.
@@ -66,7 +70,9 @@ class MachineCertificates:
             ca = authority_certificate(authority.key, EPOCH, FOREVER, ca.subject)
             write_durably(self.directory / f"{CA}.pem", ca.public_bytes(Encoding.PEM).decode())
         uris = [f"{SCHEME}{OPERATOR}/{ascii_host(hosts[0])}", *map(name_of, nodes)]
-        chain = authority.certify(key.public_key(), uris, hosts, since=EPOCH), ca
+        links = [link for known, link in links_in(read_table(self.directory)).items() if known != hash_of(ca)]
+        # Release 846bc90 compares an invitation with the last certificate.
+        chain = authority.certify(key.public_key(), uris, hosts, since=EPOCH), *links, ca
         text = "".join(each.public_bytes(Encoding.PEM).decode() for each in chain)
         write_durably(self.directory / f"{DEFAULT_CLIENT}.pem", text)
 
@@ -92,11 +98,25 @@ def derive_authority(secret: str) -> tuple[x509.Certificate, AuthorityKey]:
 
 
 def copy_authority(directory: Path, staging: Path) -> None:
-    """Copy a CA into a staging directory. Raises CertificatesError if it is unusable."""
+    """Copy a CA and the machine's key into a staging directory. Raises CertificatesError if the CA is unusable."""
+    settle(directory)
     authority = Authority(directory)
     for name in _AUTHORITY_FILES:
         (staging / name).unlink(missing_ok=True)
     write(staging, CA, [authority.certificate], authority.key)
+    # If the CA was replaced while the machine was off, its peers accept only its listed key.
+    for name in (f"{DEFAULT_CLIENT}.key", MACHINES_FILE):
+        (staging / name).unlink(missing_ok=True)
+        if (directory / name).exists():
+            shutil.copy(directory / name, staging)
+
+
+def has_had(directory: Path, authority: bytes, shared_secret: str | None) -> bool:
+    """Return whether the CA of an invitation, given by its fingerprint, or of a shared secret is one of the store's."""
+    links = links_in(read_table(directory))
+    if shared_secret is not None:  # It yields a self-signed certificate instead of the link.
+        return hash_of(derive_authority(shared_secret)[1]) in links
+    return authority in map(fingerprint, links.values())
 
 
 def begin(directory: Path) -> Path:

@@ -31,6 +31,7 @@ from madkv.alternative_names import URI, alternative_names, texts
 from madkv.errors import TLSError
 from madkv.limits import TLS_HANDSHAKE_SECONDS_MAX, TLS_REFUSALS_KEPT, TLS_UNVERIFIED_MAX
 from madkv.rights import Identity, key_hash
+from madkv.rpc.gate import Gate, machines_beside
 from madkv.rpc.log_throttle import DeduplicatedLog
 from madkv.rpc.protocol import send_now, unsent_in
 from madkv.rpc.tls_context import ExpectedPeer, read_context, reason_of
@@ -60,11 +61,18 @@ class Credentials:
         """The enrolment service: the only thing that a client with a self-signed certificate can reach, and only for
         TLS_HANDSHAKE_SECONDS_MAX. If None, such clients are refused.
         """
+        self.gate = Gate()
         self.reload()
 
     def reload(self) -> None:
-        """Reload the files for new connections. On InvalidArgument, the current credentials stay in use."""
-        self.context, chain = read_context(self._files, self._nodes)
+        """Reload the files for new connections, and close those whose certificates no longer count.
+
+        On InvalidArgument, the current credentials stay in use.
+        """
+        table = machines_beside(self._files)
+        self.context, chain = read_context(self._files, self._nodes, table.certificates)
+        own, *issuers = (_key_hash_of(crypto.X509.from_cryptography(each)) for each in chain[:2])
+        self.gate.update(table, Identity(frozenset(), own, frozenset(issuers)))
         validities = [(each.not_valid_before_utc.timestamp(), each.not_valid_after_utc.timestamp()) for each in chain]
         self.expires = min(expires for _, expires in validities)
         """The earliest expiry in the chain from the node's certificate to the CA's, in Unix time."""
@@ -84,7 +92,8 @@ class Credentials:
     def facts(self) -> dict[str, Any]:
         """Return the certificate's fields in a node's status."""
         left = self.seconds_left
-        return {"certificate_days": left // DAY_SECONDS, "certificate_seconds": left, "certificate_due": self.is_due}
+        expiry = {"certificate_days": left // DAY_SECONDS, "certificate_seconds": left, "certificate_due": self.is_due}
+        return expiry | self.gate.facts()
 
     def connecting(
         self, endpoint: IStreamClientEndpoint, reactor: Any, address: Address, node: str = ""
@@ -146,8 +155,8 @@ class _Transport(TLSMemoryBIOProtocol):
         self.certified_names: frozenset[str] = frozenset()
         """The names in the remote certificate."""
         self.identity = Identity(frozenset())
-        """The names and the key in the remote certificate, and the key that signed it."""
-        self._issuer = b""
+        """The names and the key in the remote certificate, and the keys of its CAs."""
+        self._issuers: set[bytes] = set()
         self._is_enrolling = False
         self._has_received = False
         self._fault = ""
@@ -174,9 +183,9 @@ class _Transport(TLSMemoryBIOProtocol):
             return code in (0, SELF_SIGNED)
         if not is_good:
             self._fault = self._fault or certificate_error(code)
-        elif depth == 1:
-            self._issuer = _key_hash_of(certificate)
-        elif depth == 0:
+        elif depth:
+            self._issuers.add(_key_hash_of(certificate))
+        else:
             try:
                 alternatives = alternative_names(crypto.dump_certificate(crypto.FILETYPE_ASN1, certificate))
                 self._fault = self._fault or self.factory.expected.fault(alternatives)
@@ -184,8 +193,20 @@ class _Transport(TLSMemoryBIOProtocol):
                 self._fault = "its certificate cannot be read"
             else:
                 self.certified_names = identities_among(texts(alternatives, URI))
-                self.identity = Identity(self.certified_names, _key_hash_of(certificate), self._issuer)
+                self.identity = Identity(self.certified_names, _key_hash_of(certificate), frozenset(self._issuers))
+                self._fault = self._fault or self._refusal()
         return not self._fault
+
+    @property
+    def is_removed(self) -> bool:
+        """Whether the remote side is a former machine that is shut out."""
+        gate = self.factory.gate
+        return gate.is_removed(self.identity) and bool(gate.fault(self.identity))
+
+    def _refusal(self) -> str:
+        # The enrolment service tells a removed machine that it was removed, which a TLS alert cannot.
+        self._is_enrolling = self.is_removed and self.factory.enrol_factory is not None
+        return "" if self._is_enrolling else self.factory.gate.fault(self.identity)
 
     # --- For Twisted --------------------------------------------------------------------------------------------------
 
@@ -211,6 +232,7 @@ class _Transport(TLSMemoryBIOProtocol):
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         """Report the closure to the protocol, as a TLSError if TLS failed."""
         self.stop_waiting()
+        self.factory.gate.closed(self)
         if self._reason is not None and self._reason.check(SSL.Error):
             self._reason = Failure(TLSError(self._fault or explain(reason_of(self._reason.value))))
         super().connectionLost(reason)
@@ -231,6 +253,10 @@ class _Transport(TLSMemoryBIOProtocol):
             self._fault = "it presented no certificate"
             self.abortConnection()
             return
+        if fault := self.factory.gate.fault(self.identity):  # The remote side can delay the end of the handshake.
+            self.give_up(fault)
+            return
+        self.factory.gate.opened(self)
         self.stop_waiting()
         self.wrappedProtocol = self._protocol
         self._protocol.makeConnection(self)
@@ -309,6 +335,7 @@ class _Factory(TLSMemoryBIOFactory):
         self.clock = clock
         self.expected = expected
         self.is_client = is_client
+        self.gate = credentials.gate
         self.enrol_factory = None if is_client else credentials.enrol_factory
         self._refusals = DeduplicatedLog(clock, self.log, TLS_REFUSALS_KEPT)
         self.unauthenticated: dict[_Transport, None] = {}

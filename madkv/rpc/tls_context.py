@@ -90,9 +90,14 @@ def _patterns(alternatives: list[tuple[int, bytes]]) -> list[CertificatePattern]
     return found
 
 
-def read_context(files: TLSFiles, nodes: Sequence[str]) -> tuple[SSL.Context, list[x509.Certificate]]:
-    """Return the context for new connections, and the certificates whose expiry matters."""
-    authorities = _certificates("tls-ca", files.ca)
+def read_context(
+    files: TLSFiles, nodes: Sequence[str], links: Sequence[bytes] = ()
+) -> tuple[SSL.Context, list[x509.Certificate]]:
+    """Return the context for new connections, and the certificates whose expiry matters, the own one first.
+
+    `links` are the certificates of further trusted CAs, in DER.
+    """
+    authorities = [*dict.fromkeys((*_certificates("tls-ca", files.ca), *map(x509.load_der_x509_certificate, links)))]
     chain: list[Any] = _certificates("tls-cert", files.certificate)
     try:
         names = _names(chain[0])
@@ -157,8 +162,8 @@ def _accepted_chain(context: SSL.Context, files: TLSFiles) -> list[x509.Certific
     return [each.to_cryptography() for each in client.get_verified_chain() or ()]
 
 
-def fetch_last_certificate(address: Address, files: TLSFiles) -> x509.Certificate:
-    """Return the last certificate in the chain of the node at an address, usually its CA's, without verifying it.
+def fetch_chain(address: Address, files: TLSFiles) -> list[x509.Certificate]:
+    """Return the certificates that the node at an address presents, its own first, without verifying them.
 
     Only our own certificate is sent. Raises OSError and TLSError.
     """
@@ -183,7 +188,7 @@ def fetch_last_certificate(address: Address, files: TLSFiles) -> x509.Certificat
         sock.sendall(connection.bio_read(_HANDSHAKE_BYTES_MAX))
     chain = connection.get_peer_cert_chain()
     assert chain, "a TLS server always presents a certificate"
-    return chain[-1].to_cryptography()
+    return [each.to_cryptography() for each in chain]
 
 
 def reason_of(error: BaseException) -> str:

@@ -11,8 +11,8 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from madkv import local_addresses
 from madkv.alternative_names import alternative_names
 from madkv.errors import Rejected
-from madkv.pki.authority import authority_certificate, write
-from madkv.pki.machine_certificates import FOREVER, MachineCertificates, derive_authority, hosts_of, make_authority
+from madkv.pki.authority import FOREVER, authority_certificate, write
+from madkv.pki.machine_certificates import MachineCertificates, derive_authority, hosts_of, make_authority
 from madkv.rpc.tls import Credentials
 from madkv.rpc.tls_context import ExpectedPeer
 from madkv.tls import NODES, check_joining, name_of

@@ -2,8 +2,8 @@
 
 from tools.mutations.mutation import Mutation
 
-SHOWN = "    authority = fetch_last_certificate(address, mine)\n"
-SENT = """    write_durably(staging / f"{CA}.pem", authority.public_bytes(Encoding.PEM).decode())
+SHOWN = "    chain = fetch_chain(address, mine)\n"
+SENT = """    write_durably(staging / f"{CA}.pem", chain[-1].public_bytes(Encoding.PEM).decode())
     _ask(address, mine, codec.fields(password=invitation.password, machine=is_machine))
 """
 PAST = "self.wrappedProtocol = self._protocol"

@@ -1,0 +1,143 @@
+"""The files with which a `madkv start` machine follows changes of its store's CA.
+
+Each CA signs the certificate of the next, under the same name. Such *links* are self-issued, so they do not count
+towards the path length. A machine presents all of them, and a program that trusts any earlier CA can follow them.
+
+    machines.json    the rights table without its programs: machines' keys, and the certificates of all CAs
+    next-HASH.key    the key of a CA that this machine has created or fetched, but does not use yet
+
+Only the managers' log decides which CA is the newest. The machine first writes `machines.json`, and then replaces
+`ca.key` and `ca.pem`. `settle` completes these steps, also after a crash. So a machine that has a key also knows who
+was removed before it.
+"""
+
+import json
+import time
+from pathlib import Path
+
+import attrs
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_pem_private_key
+
+from madkv.errors import Rejected
+from madkv.pki.authority import (
+    CA,
+    EPOCH,
+    FOREVER,
+    Authority,
+    AuthorityKey,
+    CertificatesError,
+    authority_certificate,
+    private_pem,
+)
+from madkv.pki.invitations import INVITATIONS
+from madkv.rights import MACHINES_FILE, OPEN, Table, key_hash
+from madkv.storage.directory import write_durably
+from madkv.tls import DAY_SECONDS
+
+SECRET_NEEDED = "this store derives its CA from a secret: run `madkv new-ca --secret-file FILE` with a new one"
+
+
+def hash_of(holder: x509.Certificate | AuthorityKey) -> bytes:
+    """Return the `key_hash` of a certificate or a private key."""
+    return key_hash(holder.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo))
+
+
+def links_in(table: Table) -> dict[bytes, x509.Certificate]:
+    """Return the certificates of all CAs by their keys' hashes, oldest first. Raises CertificatesError."""
+    try:
+        return {hash_of(each): each for each in map(x509.load_der_x509_certificate, table.certificates)}
+    except ValueError as error:
+        raise CertificatesError(f"the rights table has an unreadable certificate: {error}") from None
+
+
+def read_key(pem: bytes) -> AuthorityKey:
+    """Parse the key of a CA. Raises CertificatesError."""
+    try:
+        key = load_pem_private_key(pem, None)
+    except (ValueError, TypeError):
+        key = None
+    if not isinstance(key, AuthorityKey):
+        raise CertificatesError("the key of the CA cannot be read")
+    return key
+
+
+def read_table(directory: Path) -> Table:
+    """Return a machine's copy of the table. Raises CertificatesError and OSError."""
+    try:
+        return Table.decode((directory / MACHINES_FILE).read_bytes())
+    except FileNotFoundError:
+        return OPEN
+    except ValueError as error:
+        raise CertificatesError(f"{directory / MACHINES_FILE} cannot be read: {error}") from None
+
+
+def adopt(directory: Path, table: Table) -> bool:
+    """Save the managers' table if it is newer. Return whether the machines or the CAs have changed."""
+    saved = read_table(directory)
+    if table.version <= saved.version:  # A restarted manager replays its log.
+        return False
+    copy = Table(machines=table.machines, removed=table.removed)
+    # After `tls` was deleted on all machines, the table still has the CAs of the time before.
+    if hash_of(Authority(directory).key) in links_in(table):
+        copy = attrs.evolve(copy, authority=table.authority, certificates=table.certificates)
+    if copy == attrs.evolve(saved, version=0):
+        return False
+    write_durably(directory / MACHINES_FILE, attrs.evolve(copy, version=table.version).encode().decode())
+    return True
+
+
+def forget_store(directory: Path) -> None:
+    """Keep only the CAs in a `tls` directory that may have been copied from another store."""
+    if (saved := read_table(directory)) != OPEN:
+        kept = Table(authority=saved.authority, certificates=saved.certificates)
+        write_durably(directory / MACHINES_FILE, kept.encode().decode())
+
+
+def make_link(directory: Path, key: AuthorityKey | None = None) -> x509.Certificate:
+    """Create a successor of this machine's CA, with a random key by default. Raises MadKVError and OSError.
+
+    It has no effect until the managers commit it.
+    """
+    current = Authority(directory)
+    # Only derived keys are of this type. A machine that loses its disk could not derive a random successor.
+    if key is None and isinstance(current.key, ed25519.Ed25519PrivateKey):
+        raise Rejected(SECRET_NEEDED)
+    key = key or ec.generate_private_key(ec.SECP256R1())
+    keep_key(directory, key)
+    return authority_certificate(key, EPOCH, FOREVER, current.certificate.subject, signer=current)
+
+
+def keep_key(directory: Path, key: AuthorityKey) -> None:
+    """Save a key for `settle`."""
+    write_durably(_next(directory, hash_of(key)), private_pem(key).decode())
+
+
+def settle(directory: Path) -> None:
+    """Switch to the newest CA if its key is here. Raises CertificatesError and OSError."""
+    table, key_file, certificate_file = read_table(directory), directory / f"{CA}.key", directory / f"{CA}.pem"
+    if not table.authority:
+        return
+    if (path := _next(directory, table.authority)).exists():
+        _void_invitations_of_machines(directory)
+        write_durably(key_file, path.read_text())
+        key_file.chmod(0o600)
+        path.unlink()
+    for unused in directory.glob("next-*.key"):  # its command was interrupted or refused
+        if unused.stat().st_mtime < time.time() - DAY_SECONDS:
+            unused.unlink()
+    link = links_in(table).get(hash_of(read_key(key_file.read_bytes())))
+    if link is not None and certificate_file.read_bytes() != (pem := link.public_bytes(Encoding.PEM)):
+        write_durably(certificate_file, pem.decode())
+
+
+def _void_invitations_of_machines(directory: Path) -> None:
+    """They trust the old CA, with which a removed machine could intercept one, and redeem it for the new key."""
+    for path in (directory / INVITATIONS).glob("*"):
+        if not path.suffix and not json.loads(path.read_text())["program"]:
+            path.unlink()
+
+
+def _next(directory: Path, authority: bytes) -> Path:
+    return directory / f"next-{authority.hex()}.key"

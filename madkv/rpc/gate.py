@@ -1,0 +1,89 @@
+"""Decides whether a node's or operator's certificate counts, on every port and in both directions.
+
+Every machine of `madkv start` has the key of the CA, so a removed one can sign any name. Such a certificate therefore
+counts only if the newest CA signed it, or if its key is listed. Programs are checked against their rows instead.
+"""
+
+from pathlib import Path
+from typing import Any
+
+from twisted.internet.interfaces import IDelayedCall
+
+from madkv.errors import InvalidArgument
+from madkv.rights import MACHINES_FILE, OPEN, Identity, Table
+from madkv.tls import TLSFiles, holder
+
+GRACE_SECONDS = 15.0
+"""How long the open Raft connections of a removed machine survive. It learns of its removal up to 2 s late, and then
+keeps voting until it is replaced, for at most `HANDOVER_SECONDS_MAX`.
+"""
+
+
+def machines_beside(files: TLSFiles) -> Table:
+    """Return a machine's copy of the table; OPEN if the certificate is not a machine's. Raises InvalidArgument."""
+    path = Path(files.certificate).with_name(MACHINES_FILE)
+    try:
+        return Table.decode(path.read_bytes())
+    except FileNotFoundError:
+        return OPEN  # Only the newest CA is trusted then, because the earlier ones are in this file.
+    except (OSError, ValueError) as error:
+        raise InvalidArgument(f"{path} cannot be read: {error}") from None
+
+
+class Gate:
+    """The listed keys and the newest CA, and the open connections of nodes and operators."""
+
+    def __init__(self) -> None:
+        self.table = OPEN
+        self._own = Identity(frozenset())
+        self._connections: dict[Any, None] = {}
+        self._outgoing: dict[Any, IDelayedCall] = {}  # those of removed machines, until the grace period ends
+
+    def update(self, table: Table, own: Identity) -> None:
+        """Apply a table, also to open connections. `own` has this process's key, and its direct issuer."""
+        self.table, self._own = table, own
+        for transport in list(self._connections):
+            if self.fault(transport.identity):
+                self._shut_out(transport)
+
+    def fault(self, identity: Identity) -> str:
+        """Return why a certificate with a valid chain does not count, or "" if it does."""
+        # A removed machine that forces a new cluster must reach its own manager to be listed again.
+        if identity.programs or identity.key == self._own.key or self.table.admits(identity):
+            return ""
+        return f"the certificate of {holder(identity.names)} is from a replaced CA, and its key is not listed"
+
+    def is_removed(self, identity: Identity) -> bool:
+        """Return whether this is the key of a former machine."""
+        return identity.key in self.table.removed
+
+    def opened(self, transport: Any) -> None:
+        """Track a connection whose certificate counts now."""
+        if not transport.identity.programs:
+            self._connections[transport] = None
+
+    def closed(self, transport: Any) -> None:
+        """Forget a connection."""
+        self._connections.pop(transport, None)
+        if (timer := self._outgoing.pop(transport, None)) is not None and timer.active():
+            timer.cancel()
+
+    def _shut_out(self, transport: Any) -> None:
+        del self._connections[transport]
+        # Until it is replaced as a voter, its groups may need its vote, and it may lead the managers.
+        is_needed = transport.factory.is_client or getattr(transport.protocol, "carries_raft", False)
+        if is_needed and self.is_removed(transport.identity):
+            self._outgoing[transport] = transport.factory.clock.callLater(GRACE_SECONDS, transport.abortConnection)
+        else:
+            transport.abortConnection()
+
+    def facts(self) -> dict[str, Any]:
+        """Return the fields in a node's status, if its machine lists keys."""
+        if not self.table.machines:
+            return {}
+        issuer = min(self._own.issuers, default=b"")
+        return {
+            "ca": issuer.hex(),
+            "newest_ca": (self.table.authority or issuer).hex(),
+            "removed_connections": len(self._outgoing),
+        }
