@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import os
 import sys
+from functools import partial
 
 EXIT_INTERRUPTED = 130
 try:
     from madkv.addresses import ADDRESS_VARIABLE
     from madkv.arguments import check_key, check_scan, check_value
     from madkv.client.certificates import default_tls_files
-    from madkv.client.connector import connector, plain
+    from madkv.client.connector import connector
     from madkv.client.core.inflight import CallsInFlight
     from madkv.client.core.topology import KnownAddresses, Topology
+    from madkv.client.io.connection import Connection
     from madkv.client.io.event_loop import Loop, Unreachable
     from madkv.client.io.fast_path import FastPath
     from madkv.client.io.system import check_files, reports_reader_loss
@@ -38,8 +40,9 @@ if TYPE_CHECKING:
     from typing import TypeVar
 
     from madkv.addresses import Address
-    from madkv.client.io.connection import Connection
+    from madkv.client.io.event_loop import Connector
     from madkv.wire.codec import Pair
+    from madkv.wire.pending_calls import Caller
 
     Answer = TypeVar("Answer")
 
@@ -53,7 +56,7 @@ class _Client:
     def __init__(self, server: str | None, managers: str | None, abandon_fd: int | None = None) -> None:
         topology = Topology(KnownAddresses(server, managers))
         connect = connector(default_tls_files(server, managers))
-        loop = Loop(_connected if connect is plain else connect, abandon_fd)
+        loop = Loop(partial(_connected, connect), abandon_fd)
         loop.check_files = _check_files
         self.path = FastPath(loop, CallsInFlight(loop, topology, None, _notice))
         self._is_interrupted = False
@@ -92,8 +95,11 @@ class _Client:
         return self._call(self.path.scan, start, end) if start <= end else []
 
 
-async def _connected(loop: Loop, sock: socket.socket, address: Address, try_seconds: float) -> Connection:
-    connection = await plain(loop, sock, address, try_seconds)
+async def _connected(
+    connect: Connector, loop: Loop, sock: socket.socket, address: Address, try_seconds: float
+) -> Caller:
+    connection = await connect(loop, sock, address, try_seconds)
+    assert isinstance(connection, Connection)
     connection.wait_directly()
     return connection
 

@@ -13,7 +13,7 @@ import pytest
 
 from madkv.addresses import Address, parse_address
 from madkv.client.blocking import BlockingClient
-from madkv.client.io.tls import why_failed
+from madkv.client.io.cipher import why_failed
 from madkv.errors import MadKVError, Rejected, TLSError
 from madkv.limits import TLS_UNVERIFIED_MAX
 from madkv.local.cluster import twistd

@@ -16,7 +16,8 @@ from OpenSSL import SSL
 
 from madkv import cli
 from madkv.alternative_names import DNS, IP, URI, alternative_names
-from madkv.client.io.tls import names_of, ssl_context
+from madkv.client.io.cipher import names_of
+from madkv.client.io.tls import ssl_context
 from madkv.errors import InvalidArgument
 from madkv.pki import authority as making
 from madkv.pki.authority import files

@@ -403,7 +403,6 @@ REQUIRED: dict[str, tuple[str, ...]] = {
     "closing a client too much or too little": (
         "clients: a watch survives close",
         "clients: an inner with block releases locks",
-        "clients: a TLS socket cannot be shut down",
     ),
     "an exception that a transaction loses": (
         "clients: a transaction is retried after a signal handler's exception",

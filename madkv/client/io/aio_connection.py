@@ -2,14 +2,15 @@
 
 import asyncio
 import socket
-import ssl
 from typing import Any
 
 from madkv.addresses import Address, show_address
-from madkv.client.io.tls import fresh_context, names_of, why_failed, why_lost
+from madkv.client.io.cipher import Cipher, names_of
+from madkv.client.io.event_loop import READ_BYTES
+from madkv.client.io.tls import fresh_context
 from madkv.errors import ProtocolError, TLSError
 from madkv.limits import CONNECT_SECONDS_MAX, NEXT_ADDRESS_SECONDS
-from madkv.tls import TLSFiles
+from madkv.tls import NO_TLS, TLSFiles
 from madkv.wire.pending_calls import Caller
 
 
@@ -29,9 +30,11 @@ class AsyncConnection(asyncio.Protocol, Caller):
     certified: frozenset[str] | None = None
     _transport: Any
 
-    def __init__(self, try_seconds: float) -> None:
-        """See Caller."""
+    def __init__(self, try_seconds: float, cipher: Cipher | None = None) -> None:
+        """See Caller. With TLS, `cipher` has completed its handshake. Raises TLSError if the server is no node."""
         super().__init__(try_seconds)
+        self._cipher = cipher
+        self.certified = None if cipher is None else names_of(cipher.tls)
         loop = asyncio.get_running_loop()
         self._now = loop.time
         self._later = lambda seconds, do: loop.call_later(seconds, do).cancel
@@ -50,7 +53,7 @@ class AsyncConnection(asyncio.Protocol, Caller):
         return asyncio.shield(self._is_lost)
 
     def send(self, data: bytes) -> None:
-        self._transport.write(data)
+        self._transport.write(data if self._cipher is None else self._cipher.encrypt(data))
 
     def drop(self, why: str) -> None:
         if self.open:
@@ -68,7 +71,11 @@ class AsyncConnection(asyncio.Protocol, Caller):
     def data_received(self, data: bytes) -> None:
         """Dispatch the responses in this data."""
         try:
-            self.received(data)
+            plaintext = data if self._cipher is None else self._cipher.decrypt(data)
+            if plaintext:
+                self.received(plaintext)
+            elif plaintext is not None:
+                self.eof_received()
         except ProtocolError as error:
             self.drop(str(error))
 
@@ -79,8 +86,6 @@ class AsyncConnection(asyncio.Protocol, Caller):
     def connection_lost(self, why: Exception | None) -> None:
         """Fail all outstanding requests."""
         self.open = False
-        if self.certified is not None and isinstance(why, OSError):
-            why = TLSError(why_lost(why))
         self.fail_all(self._why_closed or str(why or "the connection was lost"))
         self._is_lost.set_result(None)
 
@@ -89,16 +94,13 @@ async def connect(address: Address, try_seconds: float, tls: TLSFiles | None = N
     """Connect to one of a host's addresses. Raises OSError (including TimeoutError) or TLSError."""
     try:
         async with asyncio.timeout(CONNECT_SECONDS_MAX):
-            if tls is not None:
-                return await _connect_with_tls(address, try_seconds, tls)
-            return (await _connected(address, try_seconds))[1]
+            cipher = None if tls is None else Cipher(fresh_context(tls), address[0])
+            return await _connected(address, try_seconds, cipher)
     except TimeoutError:
         raise TimeoutError(f"no connection to {show_address(address)} in time") from None
 
 
-async def _connected(
-    address: Address, try_seconds: float, tls: "ssl.SSLContext | None" = None
-) -> tuple[asyncio.Transport, AsyncConnection]:
+async def _connected(address: Address, try_seconds: float, cipher: Cipher | None) -> AsyncConnection:
     """Connect a socket, then attach the protocol to it.
 
     `create_connection` could try several addresses itself, but uvloop lacks `happy_eyeballs_delay`, and in asyncio that
@@ -112,12 +114,11 @@ async def _connected(
         found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     sock = await (_connect_socket(found[0]) if len(found) == 1 else _connect_first(found))
     try:
-        return await loop.create_connection(
-            lambda: AsyncConnection(try_seconds),
-            sock=sock,
-            ssl=tls,
-            server_hostname=None if tls is None else host.removesuffix("."),
-        )
+        if cipher is not None:
+            await _handshake(sock, cipher)
+        connection = AsyncConnection(try_seconds, cipher)
+        await loop.create_connection(lambda: connection, sock=sock)
+        return connection
     except BaseException:
         sock.close()
         raise
@@ -173,17 +174,15 @@ async def _connect_socket(resolved: Any) -> socket.socket:
     return sock
 
 
-async def _connect_with_tls(address: Address, try_seconds: float, tls: TLSFiles) -> AsyncConnection:
+async def _handshake(sock: socket.socket, cipher: Cipher) -> None:
+    """Perform the TLS handshake on this socket. Raises TLSError."""
+    received = b""
     try:
-        transport, connection = await _connected(address, try_seconds, fresh_context(tls))
-    except (ssl.SSLError, ConnectionResetError) as error:
-        raise TLSError(why_failed(error)) from None
-    try:
-        connection.certified = names_of(transport.get_extra_info("ssl_object"))
-    except TLSError:
-        await connection.abort()
-        raise
-    return connection
+        while not cipher.handshake(sock, received):
+            if not (received := await asyncio.get_running_loop().sock_recv(sock, READ_BYTES)):
+                raise TLSError(NO_TLS)
+    except ConnectionError:
+        raise TLSError(NO_TLS) from None
 
 
 def succeed(waiter: "asyncio.Future[Any]", result: object) -> None:

@@ -1,4 +1,4 @@
-"""The blocking client's connection, on a plain socket. Imports are kept light for the line client's start-up."""
+"""The blocking client's connection, with or without TLS. Imports are kept light for the line client's start-up."""
 
 from __future__ import annotations
 
@@ -8,14 +8,13 @@ import time
 
 from madkv.client.io.event_loop import READ_BYTES, Unreachable, Waiter, is_from_system
 from madkv.client.io.system import READABLE, WRITABLE
-from madkv.errors import ProtocolError
+from madkv.errors import ProtocolError, TLSError
 from madkv.wire.codec import request
 from madkv.wire.pending_calls import Caller
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Any
-
+    from madkv.client.io.cipher import Cipher
     from madkv.client.io.event_loop import Loop
     from madkv.wire.pending_calls import Answered
 
@@ -36,9 +35,17 @@ class Connection(Caller):
     _recv_blocks = False
     """Whether `recv` blocks."""
 
-    def __init__(self, loop: Loop, sock: Any, try_seconds: float) -> None:
-        """Wrap a connected socket. See Caller for the timeout."""
+    def __init__(
+        self,
+        loop: Loop,
+        sock: socket.socket,
+        try_seconds: float,
+        cipher: Cipher | None = None,
+        certified: frozenset[str] | None = None,
+    ) -> None:
+        """Wrap a connected socket. See Caller for the timeout. With TLS, `cipher` has completed its handshake."""
         super().__init__(try_seconds)
+        self._cipher, self.certified = cipher, certified
         self._now, self._later = time.monotonic, loop.call_later
         self.waiter, self.succeed, self.fail = loop.waiter, loop.succeed, loop.fail
         self._loop = loop
@@ -47,7 +54,7 @@ class Connection(Caller):
         self._poll = loop.new_poll()
         self._poll.register(self._fd, READABLE)
         self._outgoing = b""
-        self._fast_call: tuple[float, bytes, int, bytes | None] = 0.0, b"", 0, None
+        self._fast_call: tuple[float, bytes, bytes, bytes | ProtocolError | None] = 0.0, b"", b"", None
         loop.files[self._fd] = self
 
     def wait_directly(self) -> None:
@@ -87,17 +94,23 @@ class Connection(Caller):
         self._last_tag += 1
         data = request(self._last_tag, command, fields)
         began = time.monotonic()
-        sent, received = 0, None
+        cipher = self._cipher
+        unsent, received = data if cipher is None else cipher.encrypt(data), None
         try:
-            sent = self.socket.send(data, DONT_WAIT)
-            if sent == len(data) and (
+            unsent = unsent[self.socket.send(unsent, DONT_WAIT) :]
+            if not unsent and (
                 self._recv_blocks or self._loop.is_readable(self._fd, self._poll, began, self.try_seconds)
             ):
                 received = self.socket.recv(READ_BYTES)
+                if cipher is not None and received:
+                    received = cipher.decrypt(received)
         except OSError as error:
             if not is_from_system(error):
                 raise
-        self._fast_call = began, data, sent, received
+        except TLSError as error:
+            self._fast_call = began, data, unsent, error.with_traceback(None)
+            return None
+        self._fast_call = began, data, unsent, received
         if received is None:
             return None
         tag = b"%d" % self._last_tag
@@ -110,14 +123,15 @@ class Connection(Caller):
 
     def resume(self, command: bytes, answered: Answered) -> None:
         """Continue the last `call_fast`, whose response is missing or unusual. See `post` for the callback."""
-        began, data, sent, received = self._fast_call
-        self._outgoing = data[sent:]
+        began, data, self._outgoing, received = self._fast_call
         self.sent(began, data, command, answered)
-        if received is not None:
+        if isinstance(received, ProtocolError):
+            self.close(received)
+        elif received is not None:
             self._take(received)
 
     def send(self, data: bytes) -> None:
-        self._outgoing += data
+        self._outgoing += data if self._cipher is None else self._cipher.encrypt(data)
         self._send()
 
     def abort(self) -> Waiter:
@@ -154,17 +168,20 @@ class Connection(Caller):
             self._send()
         if events & ~WRITABLE:
             try:
-                received = self.socket.recv(READ_BYTES, DONT_WAIT)
+                received: bytes | None = self.socket.recv(READ_BYTES, DONT_WAIT)
+                if self._cipher is not None and received:
+                    received = self._cipher.decrypt(received)
             except BlockingIOError:
                 return
             except OSError as error:
                 if not is_from_system(error):
                     raise
                 self.close(error)
-            except ProtocolError as error:  # a TLS error
+            except TLSError as error:
                 self.close(error)
             else:
-                self._take(received)
+                if received is not None:
+                    self._take(received)
 
     def _take(self, received: bytes) -> None:
         """Dispatch received responses. Empty data means EOF."""

@@ -176,14 +176,9 @@ class FastPath(Finalised):
             return None
         group = partitions.partition_of(key)
         caller = self._connections.get(group)
-        if caller is None:
+        if caller is None or not caller.open:
             caller = self.calls.ready_connection(group)
-            if (
-                caller is None
-                or caller.certified is not None
-                or not caller.is_idle
-                or caller.takes_writes < codec.WRITES_VERSION
-            ):
+            if caller is None or not caller.is_idle or caller.takes_writes < codec.WRITES_VERSION:
                 return None
             self._connections[group] = caller
         return caller

@@ -31,11 +31,6 @@ MUTATIONS: list[Mutation] = [
         [("background.close_since(since)", "background.close_since(None)")],
     ),
     (
-        "a TLS socket cannot be shut down",
-        "io/tls.py",
-        [("        self.shutdown = plain.shutdown\n", "")],
-    ),
-    (
         "a transaction is retried after a signal handler's exception",
         "coordination/transactions.py",
         [("is_final or is_from_signal_handler(error)", "is_final")],
