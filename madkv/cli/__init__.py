@@ -13,7 +13,7 @@ from importlib import import_module
 from types import ModuleType
 
 from madkv import __version__
-from madkv.cli import client_commands, key_commands, operator_commands, store_commands
+from madkv.cli import access_commands, client_commands, key_commands, operator_commands, store_commands
 from madkv.cli.abbreviations import Parser
 from madkv.cli.local_store import locate
 from madkv.cli.options import Default, add_tls
@@ -23,7 +23,7 @@ from madkv.tls import OPTIONS, VARIABLES, tls_files
 WITHOUT_TLS = ("check", "cluster", "certificates", "invite")
 """Commands that contact no node, or only nodes whose certificates they manage themselves."""
 FOR_OPERATORS = ("replace-disk", "remove", "move", "backup", "transfer-leader", "finish-upgrade")
-_DECLARATIONS = store_commands, key_commands, client_commands, operator_commands
+_DECLARATIONS = store_commands, key_commands, client_commands, operator_commands, access_commands
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -79,7 +79,7 @@ def _parser(modules: Sequence[ModuleType] = _DECLARATIONS) -> argparse.ArgumentP
         module.add_commands(commands)
     for name, command in commands.choices.items():
         if name not in WITHOUT_TLS:
-            add_tls(command, is_operator=name in FOR_OPERATORS)
+            add_tls(command, is_operator=name in (*FOR_OPERATORS, *access_commands.NAMES))
     return parser
 
 

@@ -5,6 +5,7 @@ from ipaddress import IPv6Address
 from pathlib import Path
 
 from madkv.addresses import DEFAULT_ADDRESS, Address, parse_address
+from madkv.cli.access_commands import add_prefixes
 from madkv.cli.options import Commands, add_command
 from madkv.errors import MadKVError
 from madkv.local.options import add_certificates, add_cluster, add_nodes
@@ -91,12 +92,14 @@ def _invite(commands: Commands) -> None:
     command = add_command(
         commands,
         "invite",
-        "pki.invitations:run",
+        "operate.invite:invite",
         "invite one machine or one program to this machine's store",
-        "The printed command can be used once, within an hour.",
+        "The printed command can be used once, within an hour. Without --read and --write, a known program keeps "
+        "its rights, and a new one may write all keys.",
         "0 the invitation was printed; 1 failed, with the reason on stderr",
     )
     command.add_argument("program", nargs="?", default="", metavar="PROGRAM", help="its name; omit it for a machine")
+    add_prefixes(command)
     command.add_argument("--dir", type=Path, metavar="DIR", help="the data directory, as for `madkv start`")
 
 
@@ -104,7 +107,7 @@ def _certificates(commands: Commands) -> None:
     command = add_command(
         commands,
         "certificates",
-        "pki.authority:run",
+        "operate.invite:certificates",
         "create a CA, and issue certificates for the nodes and clients of a cluster",
         "The defaults suit a single server on this machine.",
     )

@@ -333,7 +333,11 @@ class Manager(Node):
             return
         if self._fsm.founded is None:
             if settings is not None and host.level.is_initialised(self.leadership_changed):
-                self._propose(Found(settings, self._first(), initial_ranges(settings.partitions, settings.splits)))
+                assert self._service.keeper is not None
+                if (closing := self._service.keeper.initial()) is not None:
+                    host.replica.propose(closing, self._closed)
+                else:
+                    self._propose(Found(settings, self._first(), initial_ranges(settings.partitions, settings.splits)))
             return
         self._former.start_polling()
         core, wanted = host.replica.core, self._fsm.wanted(MANAGERS)
@@ -354,6 +358,11 @@ class Manager(Node):
             change = self._fsm.to_change(MANAGERS, members["ready"].learners, members["silent"].learners)
             if change is not None:
                 self._propose(change)
+
+    def _closed(self, outcome: object) -> None:
+        """Propose `Found` as soon as the first rights table is applied."""
+        if outcome is True:
+            self.leadership_changed()
 
     def _propose(self, operation: Operation) -> None:
         """Propose an operation and ignore its outcome: the next reconciliation retries it if it is still needed."""

@@ -1,14 +1,12 @@
 """Invitations: single-use tokens from `madkv invite` that allow a machine or program to enrol within an hour.
 
 An invitation is redeemed at the machine that created it, where it is stored as a file in `tls/invitations`, named after
-the hash of its password. Redeeming it therefore needs no consensus, and survives a crash. Because the response may be
+the hash of its password. It therefore survives a crash, and no other machine knows of it. Because the response may be
 lost, redeeming is idempotent: the file records the hash of the redeemer's public key. If the new machine's start is
 then refused, that machine releases the invitation for reuse.
 """
 
-import argparse
 import json
-import os
 import re
 import secrets
 import time
@@ -20,14 +18,9 @@ import attrs
 from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 
-from madkv.addresses import parse_address, show_address
-from madkv.client.certificates import PLACES
-from madkv.console import fail, say, tell
-from madkv.errors import InvalidArgument, MadKVError, Rejected
-from madkv.local_addresses import advertised
-from madkv.pki.authority import CA, DIRECTORY, check_client_name
-from madkv.storage.directory import ADDRESSES_FILE, READERS_FILE, write_durably
-from madkv.storage.files import is_locked
+from madkv.errors import InvalidArgument, Rejected
+from madkv.pki.authority import CA
+from madkv.storage.directory import write_durably
 
 SECONDS_MAX = 3600
 """How long an invitation is valid."""
@@ -72,10 +65,14 @@ class Invitation:
     """The name of the invited program; empty for a machine."""
     key: str = ""
     """The hash of the redeemer's public key; empty while the invitation is unused."""
+    revocations: int = 0
+    """How often the program had been revoked when it was invited. A later revocation voids the invitation."""
 
     def write(self, path: Path) -> None:
         """Write the file durably."""
-        write_durably(path, json.dumps(attrs.asdict(self)) + "\n")
+        # Release 846bc90 cannot read a count of revocations, and never runs in a store that has one.
+        fields = attrs.asdict(self, filter=lambda field, value: field.name != "revocations" or bool(value))
+        write_durably(path, json.dumps(fields) + "\n")
 
 
 def fingerprint(authority: x509.Certificate) -> bytes:
@@ -83,7 +80,7 @@ def fingerprint(authority: x509.Certificate) -> bytes:
     return authority.fingerprint(SHA256())
 
 
-def invite(certificates: Path, program: str = "") -> Secret:
+def invite(certificates: Path, program: str = "", revocations: int = 0) -> Secret:
     """Create an invitation for a program, or for a machine if `program` is empty.
 
     `certificates` is the machine's `tls` directory.
@@ -95,7 +92,7 @@ def invite(certificates: Path, program: str = "") -> Secret:
         if old.stat().st_mtime < now - KEPT_SECONDS:
             old.unlink(missing_ok=True)
     secret = Secret(secrets.token_bytes(_PASSWORD_BYTES), fingerprint(authority))
-    Invitation(now + SECONDS_MAX, program).write(_path(certificates, secret.password))
+    Invitation(now + SECONDS_MAX, program, revocations=revocations).write(_path(certificates, secret.password))
     return secret
 
 
@@ -126,30 +123,3 @@ def restore(certificates: Path, password: bytes, key: bytes) -> None:
 
 def _path(certificates: Path, password: bytes) -> Path:
     return certificates / INVITATIONS / sha256(password).hexdigest()
-
-
-def run(options: argparse.Namespace) -> int:
-    """Run `madkv invite`, and return the exit status."""
-    places = [options.dir] if options.dir else [Path(place) for place in PLACES]
-    root = next((place for place in places if (place / ADDRESSES_FILE).exists()), places[0])
-    try:
-        if options.program:
-            check_client_name(options.program)
-        if not (root / ADDRESSES_FILE).exists():
-            raise Rejected(f"there is no store in {root}: run this on one of the store's machines, and pass its --dir")
-        if not (root / DIRECTORY).exists():
-            raise Rejected(f"the store in {root} does not issue its own certificates: see docs/tls.md")
-        if (root / DIRECTORY).stat().st_uid != os.geteuid():
-            raise Rejected(f"{root} belongs to another user: run this as the user of the store")
-        here = show_address(advertised(parse_address((root / ADDRESSES_FILE).read_text())))
-        secret = invite(root / DIRECTORY, options.program)
-    except (MadKVError, OSError) as error:
-        return fail("invite", error, 1)
-    if not any(map(is_locked, root.glob(f"m.*/{READERS_FILE}"))):
-        tell(f"warning: the machine in {root} is not running: start it before using this invitation")
-    what = "certificates" if options.program else "start ADDRESS"
-    tell(
-        f"valid for an hour, for one {'program' if options.program else 'machine (replace ADDRESS with its address)'}:"
-    )
-    say(f"madkv {what} --join {here} --secret {secret}")
-    return 0

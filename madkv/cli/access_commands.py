@@ -1,0 +1,86 @@
+"""The subcommands for access control: `allow`, `revoke` and `access`. `madkv.operate.access` implements them."""
+
+import argparse
+import os
+from pathlib import Path
+
+from madkv.cli.options import Commands, add_command, add_managers
+
+NAMES = "allow", "revoke", "access"
+_STATUSES = (
+    "1 refused, or not yet in force in the groups named on stderr; 2 no manager responds, or an argument is invalid"
+)
+
+
+def add_commands(commands: Commands) -> None:
+    """Declare the subcommands of this module."""
+    for add in (_allow, _revoke, _access):
+        add_managers(add(commands), "; any machine of the store will do")
+
+
+def add_prefixes(command: argparse.ArgumentParser) -> None:
+    """Add `--read` and `--write`."""
+    for name, what in (("read", "read"), ("write", "read and write")):
+        command.add_argument(
+            f"--{name}",
+            type=os.fsencode,
+            action="append",
+            default=[],
+            metavar="PREFIX",
+            help=f"the program may {what} the keys with this prefix; '' means all keys; may be repeated",
+        )
+
+
+def _allow(commands: Commands) -> argparse.ArgumentParser:
+    command = add_command(
+        commands,
+        "allow",
+        "operate.access:allow",
+        "replace the rights of a program, also while it runs",
+        "If it loses a right, its sessions are closed.",
+        f"0 in force in every group; {_STATUSES}",
+    )
+    command.add_argument("program", metavar="PROGRAM", help="the name in its certificate")
+    add_prefixes(command)
+    command.add_argument(
+        "--cert",
+        type=Path,
+        action="append",
+        default=[],
+        metavar="FILE",
+        help="also list the key of this certificate, which the program got without an invitation; may be repeated",
+    )
+    return command
+
+
+def _revoke(commands: Commands) -> argparse.ArgumentParser:
+    command = add_command(
+        commands,
+        "revoke",
+        "operate.access:revoke program managers",
+        "shut out a program, also on its open connections",
+        "All of its keys and invitations stop working. A later invitation admits only the new key.",
+        f"0 in force in every group; {_STATUSES}",
+    )
+    command.add_argument("program", metavar="PROGRAM", help="the name in its certificate")
+    return command
+
+
+def _access(commands: Commands) -> argparse.ArgumentParser:
+    command = add_command(
+        commands,
+        "access",
+        "operate.access:access",
+        "show which program may do what, and which programs are connected",
+        "Backups do not contain the rights: keep the output of --json with them.",
+        f"0 done; {_STATUSES}",
+    )
+    command.add_argument("--json", action="store_true", help="print one JSON object")
+    either = command.add_mutually_exclusive_group()
+    either.add_argument(
+        "--close",
+        action="store_true",
+        help="from now on refuse programs without a row; lists the keys of the connected ones, which all need a row",
+    )
+    either.add_argument("--load", type=Path, metavar="FILE", help="set the rows in this output of --json")
+    return command

@@ -1,0 +1,180 @@
+"""`madkv allow`, `madkv revoke` and `madkv access`: the commands for the rights table. See docs/access.md."""
+
+import argparse
+import json
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+
+import attrs
+
+from madkv.addresses import show_address
+from madkv.console import run, tell
+from madkv.errors import InvalidArgument, MadKVError, Rejected, shown
+from madkv.operate import rights, rights_file
+from madkv.operate.groups import Groups
+from madkv.operate.rights import NAME_CHARACTERS_MAX, check_name
+from madkv.partitions import group_name
+from madkv.rights import Row, Table, checked_prefixes
+from madkv.shell.words import show
+from madkv.status.query import PARALLEL_QUERIES_MAX, ask
+from madkv.wire import codec
+
+Connected = Counter[tuple[str, bytes]]
+"""The number of open connections by program and key."""
+
+
+def rights_given(options: argparse.Namespace) -> Row | None:
+    """Return the prefixes of --read and --write; None if there are none. Raises InvalidArgument."""
+    if not options.read and not options.write:
+        return None
+    return Row(checked_prefixes(options.read), checked_prefixes(options.write))
+
+
+def _prefixes(prefixes: tuple[bytes, ...]) -> str:
+    return "all keys" if b"" in prefixes else " ".join(map(show, prefixes))
+
+
+def describe(name: str, row: Row) -> str:
+    """Return a sentence with a program's rights."""
+    rights = [f"{verb} {_prefixes(each)}" for verb, each in (("write", row.write), ("read", row.read)) if each]
+    return f"{name} may {' and '.join(rights)}"
+
+
+def _warn_if_keyless(table: Table, name: str) -> None:
+    row = table.programs[name]
+    if not row.keys and not row.is_revoked and table.rights_of_program(name, key=b"").refusal:
+        tell(f"warning: no key is listed for {name}: use `madkv invite {name}`, or `madkv allow {name} --cert FILE`")
+
+
+def allow(options: argparse.Namespace) -> int:
+    """Run `madkv allow`, and return the exit status."""
+
+    def work() -> str:
+        name, given = check_name(options.program), rights_given(options)
+        if given is None and not options.cert:
+            raise InvalidArgument("give --read, --write or --cert. For all keys, write --write ''")
+        keys = [_key_in(path, name) for path in options.cert]
+
+        def edit(table: Table) -> Table:
+            row = table.programs.get(name)
+            if given is None and (row is None or row.is_revoked):
+                raise Rejected(f"{name} has no rights to keep: give --read or --write")
+            return rights.allowed(name, given, keys, table)
+
+        table = rights.change(Groups(options.managers), edit)
+        _warn_if_keyless(table, name)
+        return describe(name, table.programs[name])
+
+    return run("allow", work)
+
+
+def _key_in(path: Path, name: str) -> bytes:
+    from madkv.pki.identity import identity_in  # Only this option needs `cryptography`.
+
+    identity = identity_in(path)
+    if name not in identity.programs:
+        raise InvalidArgument(f"--cert: {path} is not a certificate of program {name}")
+    return identity.key
+
+
+def revoke(program: str, managers: str) -> int:
+    """Run `madkv revoke`, and return the exit status."""
+
+    def work() -> str:
+        name, groups = check_name(program), Groups(managers)
+        before = rights.read(groups).table
+        if not before.is_closed and name not in before.programs and name not in dict(_connected(groups).keys()):
+            tell(f"warning: no program named {name} has a row or is connected: check the name")
+        rights.change(groups, partial(rights.revoked, name))
+        return f"{name} is revoked in every group"
+
+    return run("revoke", work)
+
+
+# --- madkv access -----------------------------------------------------------------------------------------------------
+
+
+def access(options: argparse.Namespace) -> int:
+    """Run `madkv access`, and return the exit status."""
+
+    def work() -> str:
+        saved = None if options.load is None else rights_file.read(options.load)
+        groups = Groups(options.managers)
+        current, connected = rights.read(groups), _connected(groups)
+        table = current.table
+        if saved is not None:
+            table = rights.change(groups, partial(rights_file.merged, saved))
+        elif options.close:
+            table = rights.change(groups, partial(_closed, current.has_own_ca, connected))
+            for name in sorted(table.programs):
+                _warn_if_keyless(table, name)
+        if options.json:
+            return json.dumps(rights_file.to_json(table) | {"connected": _connected_json(table, connected)}, indent=1)
+        return "\n".join(_lines(table, connected))
+
+    return run("access", work)
+
+
+def _connected(groups: Groups) -> Connected:
+    """Return the programs that are connected to the servers that respond."""
+
+    def at(address: str) -> Connected:
+        try:
+            listed = json.loads(codec.take_answer_blob(ask(address, codec.LIST_PROGRAMS), b"programs"))
+            return Counter(
+                {
+                    (shown(name.encode(), NAME_CHARACTERS_MAX), bytes.fromhex(key)): int(count)
+                    for name, key, count in listed
+                }
+            )
+        except (OSError, MadKVError, ValueError, TypeError, AttributeError) as error:
+            tell(f"warning: the programs that are connected to {address} are unknown: {error}")
+            return Counter()
+
+    replicas = enumerate(groups.map.replicas)
+    servers = {f"{group_name(number)}@{show_address(each)}" for number, addresses in replicas for each in addresses}
+    with ThreadPoolExecutor(PARALLEL_QUERIES_MAX) as pool:
+        return sum(pool.map(at, sorted(servers)), Counter())
+
+
+def _closed(has_own_ca: bool, connected: Connected, table: Table) -> Table:
+    """Close a store, and list the keys that are in use. Raises Rejected if that would shut out a connected program."""
+    accepted = [(name, key) for name, key in connected if not table.rights_of_program(name, key).refusal]
+    if missing := sorted({name for name, _ in accepted} - table.programs.keys()):
+        raise Rejected(f"nothing was changed: first `madkv allow` or `madkv revoke` {', '.join(missing)}")
+    for name, key in accepted if has_own_ca else ():
+        table = rights.allowed(name, None, [key], table)
+    return attrs.evolve(table, is_closed=True, lists_keys=has_own_ca)
+
+
+def _connected_json(table: Table, connected: Connected) -> list[dict[str, object]]:
+    return [
+        {"name": name, "key": key.hex(), "connections": count, "refusal": table.rights_of_program(name, key).refusal}
+        for (name, key), count in sorted(connected.items())
+    ]
+
+
+def _lines(table: Table, connected: Connected) -> list[str]:
+    by_name: Counter[str] = Counter()
+    for (name, _), count in connected.items():
+        by_name[name] += count
+    cells = [("program", "listed keys", "connections", "rights")]
+    for name in sorted({*table.programs, *by_name}):
+        if (row := table.programs.get(name)) is None:
+            what = "none: it has no row" if table.is_closed else "everything: it has no row"
+        else:
+            what = "revoked" if row.is_revoked else describe(name, row).removeprefix(f"{name} may ")
+        cells.append((name, str(len(row.keys)) if row and table.lists_keys else "-", str(by_name[name]), what))
+    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
+    lines = [
+        "the store is closed: a program needs a row" + " and a listed key" * table.lists_keys
+        if table.is_closed
+        else "the store is open: a program without a row may do everything, until `madkv access --close`"
+    ]
+    if len(cells) > 1:
+        lines += ["  ".join(map(str.ljust, each, widths)).rstrip() for each in cells]
+    if table.machines:
+        lines.append(f"machines with a listed key: {', '.join(sorted(set(table.machines.values())))}")
+    return lines

@@ -1,0 +1,180 @@
+"""Reads and changes the rights table of a running store. All calls block."""
+
+import re
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+import attrs
+
+from madkv.addresses import WILDCARDS, parse_address, show_address
+from madkv.client.certificates import DIRECTORY, FILES
+from madkv.client.core.inflight import CallsInFlight
+from madkv.errors import InvalidArgument, MadKVError, ProtocolError, Rejected, UnknownCommand
+from madkv.levels import RIGHTS_LEVEL
+from madkv.local_addresses import LOOPBACK
+from madkv.operate.groups import Groups, at_leader
+from madkv.partitions import MANAGERS, group_name
+from madkv.rights import OPEN, Row, Table
+from madkv.storage.directory import ADDRESSES_FILE
+from madkv.storage.machine_record import read_record
+from madkv.tls import TLSFiles
+from madkv.wire import codec
+from madkv.wire.boxes import Box
+from madkv.wire.pending_calls import Caller
+
+WAIT_SECONDS_MAX = 10.0
+"""How long to wait for the managers' leader, and again for all partitions to apply a table."""
+NAME_CHARACTERS_MAX = 255
+ALL_KEYS = Row(write=(b"",))
+
+Edit = Callable[[Table], Table]
+
+
+@attrs.frozen
+class Current:
+    """The managers' response to GetRights."""
+
+    table: Table
+    has_own_ca: bool = False
+    """Whether the leader's machine issues certificates."""
+    is_supported: bool = False
+    """Whether the store's format level permits a table."""
+
+
+def groups_in(root: Path) -> Groups:
+    """Return the groups of the store that has this data directory, reached with the machine's own certificate."""
+    record = read_record(root)  # Release 846bc90 wrote none.
+    host, port = (
+        parse_address((root / ADDRESSES_FILE).read_text()) if record is None else record.listen or record.address
+    )
+    files = TLSFiles(*(str(root / DIRECTORY / name) for name in FILES))
+    return Groups(show_address((LOOPBACK if host in WILDCARDS else host, port)), files)
+
+
+def _call(groups: Groups, group: int, command: bytes, fields: bytes, seconds_max: float) -> Box | None:
+    """Send a request to a group's leader. Return None if its version of MadKV lacks the command."""
+
+    async def ask(connection: Caller) -> Box | None:
+        with suppress(UnknownCommand):
+            return await connection.call(command, fields)
+        return None
+
+    async def work(calls: CallsInFlight) -> Box | None:
+        calls.wait_timeout = seconds_max
+        return await at_leader(calls, group, ask)
+
+    return groups.run(work)
+
+
+def read(groups: Groups, seconds_max: float = WAIT_SECONDS_MAX) -> Current:
+    """Return the latest committed table. Raises MadKVError."""
+    answer = _call(groups, MANAGERS, codec.GET_RIGHTS, b"", seconds_max)
+    if answer is None:
+        return Current(OPEN)
+    try:
+        table = Table.decode(codec.take_answer_blob(answer, b"rights"))
+    except ValueError as error:
+        raise ProtocolError(str(error)) from None
+    has_own_ca = answer.get(b"own_ca") == b"True"
+    if (
+        not table.programs and not table.is_closed
+    ):  # Later it takes an operator's command to change this, not just another leader.
+        table = attrs.evolve(table, lists_keys=has_own_ca)
+    return Current(table, has_own_ca, codec.take_answer_integer(answer, b"level") >= RIGHTS_LEVEL)
+
+
+def commit(groups: Groups, edit: Edit, seconds_max: float = WAIT_SECONDS_MAX) -> Table:
+    """Replace the managers' table by `edit(table)`, and return the result. Raises MadKVError, also from `edit`.
+
+    If another change comes first, `edit` is called again with its result.
+    """
+    while True:
+        before = read(groups, seconds_max).table
+        if (after := edit(before)) == before:
+            return before
+        after = attrs.evolve(after, version=before.version + 1)
+        answer = _call(groups, MANAGERS, codec.SET_RIGHTS, codec.fields(rights=after), seconds_max)
+        if answer is None:
+            raise Rejected("this store's version of MadKV has no access control: upgrade it")
+        if answer.get(b"done") == b"True":
+            return after
+
+
+def change(groups: Groups, edit: Edit, seconds_max: float = WAIT_SECONDS_MAX) -> Table:
+    """Like `commit`, but also wait until every partition has applied the table."""
+    table = commit(groups, edit, seconds_max)
+    await_groups(groups, table.version, seconds_max)
+    return table
+
+
+def await_groups(groups: Groups, version: int, seconds_max: float = WAIT_SECONDS_MAX) -> None:
+    """Wait until every partition has applied this version or a later one. Raises MadKVError, naming the others."""
+    deadline, behind, why = time.monotonic() + seconds_max, [], ""
+    for partition in range(len(groups.map.replicas)) if version else ():
+        try:
+            # Each group gets a chance, even if an earlier one has used up the time.
+            seconds = max(deadline - time.monotonic(), seconds_max / 10)
+            if _call(groups, partition, codec.SYNC_RIGHTS, codec.fields(version=version), seconds) is None:
+                raise Rejected("its leader runs an older version of MadKV")
+        except MadKVError as error:
+            behind.append(group_name(partition))
+            why = why or str(error)
+    if behind:
+        raise MadKVError(
+            f"the managers have the change, but it is not yet in force in {', '.join(behind)} ({why}). A group applies "
+            "it by itself once it has a leader that reaches the managers"
+        )
+
+
+# --- Edits ------------------------------------------------------------------------------------------------------------
+
+
+def check_name(name: str) -> str:
+    """Return the name of a program. Raises InvalidArgument. Another CA may use more characters than `madkv invite`."""
+    if not re.fullmatch(rf"[!-~]{{1,{NAME_CHARACTERS_MAX}}}", name):
+        raise InvalidArgument(
+            f"{name[:50]!r} is not the name of a program: use up to {NAME_CHARACTERS_MAX} ASCII characters, no spaces"
+        )
+    return name
+
+
+def _with_row(table: Table, name: str, row: Row) -> Table:
+    return attrs.evolve(table, programs={**table.programs, name: row})
+
+
+def allowed(name: str, rights: Row | None, keys: Iterable[bytes], table: Table) -> Table:
+    """Give a program the prefixes of `rights`, and list these further keys.
+
+    Without `rights`, it keeps its prefixes, or gets all keys if it has none.
+    """
+    row = table.programs.get(name, Row())
+    rights = rights or (row if row.read or row.write else ALL_KEYS)
+    return _with_row(table, name, Row(rights.read, rights.write, row.keys.union(keys), row.revocations))
+
+
+def revoked(name: str, table: Table) -> Table:
+    """Take all rights and keys from a program, and void its invitations. Raises Rejected for an unknown name."""
+    if table.is_closed and name not in table.programs:
+        raise Rejected(f"this store has no program {name}: see `madkv access`")
+    row = table.programs.get(name, Row())
+    return table if row.is_revoked else _with_row(table, name, Row(revocations=row.revocations + 1))
+
+
+def _redeemed(name: str, revocations: int, key: bytes, table: Table) -> Table:
+    row = table.programs.get(name, Row())
+    if row.is_revoked or row.revocations != revocations:
+        raise Rejected(f"program {name} was revoked after this invitation: run `madkv invite` for a new one")
+    return allowed(name, None, [key], table)
+
+
+def admit(root: Path, name: str, revocations: int, key: bytes, seconds_max: float) -> None:
+    """List the key of an invited program in every group of the store in `root`. Raises MadKVError and OSError.
+
+    `revocations` is the count in the program's row when it was invited.
+    """
+    groups = groups_in(root)
+    if read(groups, seconds_max).is_supported:  # otherwise the store is open to every certificate
+        commit(groups, partial(_redeemed, name, revocations, key), seconds_max)
