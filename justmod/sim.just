@@ -13,6 +13,13 @@ default:
 run count *options:
     @exec {{ python }} -m tools.sim run "$@"
 
+# count the elections in a simulated hour with resets of single links and slow disks; minutes=N, rf=N, seed=N
+[group('tests')]
+[no-exit-message]
+[positional-arguments]
+elections *options:
+    @exec {{ python }} -m tools.sim.elections "$@"
+
 # print the trace of a seed; detail=messages: every message; page=yes: as HTML; mistake=NAME: with a known bug
 [group('learning')]
 [no-exit-message]

@@ -106,6 +106,8 @@ class PeerLinks:
         """Incoming connections that have completed PeerHello."""
         self.on_event: Callable[[str, int], None] = lambda what, replica: None
         """Called with `lost` when the connection to a peer closes, and with `back` when it is re-established."""
+        self.on_incoming: Callable[[Member, bool], None] = lambda member, is_open: None
+        """Called when a peer's incoming connection opens or closes."""
         self.on_unreachable: Callable[[], None] = lambda: None
         """Called whenever a link is left without a connection."""
         self.on_rival: Callable[[str, bool], None] = lambda where, is_older: None
@@ -315,11 +317,13 @@ class PeerLinks:
             self._close_guest_link(member)
         for link in filter(None, (self._links.get(member.replica), self._guests.get(member))):
             link.reconnect_now(addresses)
+        self.on_incoming(member, True)
 
     def peer_disconnected(self, member: Member) -> BoxProtocol:
         """Unregister a peer's incoming connection, and return it."""
         self._seen_at.pop(member, None)
         self._close_guest_link(member)
+        self.on_incoming(member, False)
         return self.incoming.pop(member)
 
     def peer_accepted(self, link: Link, by: Member) -> None:

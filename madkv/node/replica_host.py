@@ -121,6 +121,7 @@ class ReplicaHost:
         )
         self.level = GroupLevel(self.replica, group, self.links.known_level, reactor)
         self.links.on_event = lambda what, replica: self.replica.events.add(what, peer=replica)
+        self.links.on_incoming = self.replica.connection_changed
         self.links.on_removed = lambda why: node.process.leave(why)
         self.links.is_former = lambda *peer: any(each.recognise_former(*peer) for each in node.process.nodes)
         if setup.address is not None:

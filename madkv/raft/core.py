@@ -12,7 +12,8 @@ to every message while a new term or vote is unpersisted. A leader replicates en
 
 `step` checks the term and dispatches to one handler per message type, which starts with its reasons to reject the
 message. Roles change only in the `_become_` methods. state.py holds the state common to all roles, following.py the
-follower's handlers, and leadership.py the leader's state, which is discarded when it steps down.
+follower's handlers, and leadership.py the leader's state, which is discarded when it steps down. suspicion.py describes
+the election that follows a closed connection.
 """
 
 from collections.abc import Callable, Hashable, Sequence
@@ -55,6 +56,7 @@ from madkv.raft.messages import (
 )
 from madkv.raft.progress import Progress
 from madkv.raft.state import ReplicaState
+from madkv.raft.suspicion import Suspicion
 
 TERM_JUMP_MAX = 2**32
 """An election raises the term by one, so no correct replica is this far ahead. Adopting such a term could leave a
@@ -138,6 +140,8 @@ class RaftCore(ReplicaState):
         self._following = Following(self)
         self.leading: Leadership | None = None
         """The leader's state, or None in any other role."""
+        self.suspicion: Suspicion | None = None
+        """Set for a short time after the leader's connection has closed."""
         self._last_round = 0  # the last heartbeat round of earlier terms as the leader
         self._draw = draw
         self._timeout = STARTUP_ELECTION_TICKS + draw(CAMPAIGN_RETRY_TICKS)
@@ -208,13 +212,17 @@ class RaftCore(ReplicaState):
         elif self.elapsed >= self._timeout:
             self.elapsed = 0
             self.campaign()
+        if self.suspicion is not None and self.suspicion.is_expired:
+            self._lift_suspicion()
+        elif self.suspicion is not None and self.suspicion.should_retry(self._votes):
+            self._campaign_early(self.suspicion)
 
     @property
     def ticks_to_next(self) -> int | None:
         """Ticks until the next deadline, or None if there is none. Pending disk and driver work is not considered."""
         if self.leading is not None:
             return self.leading.ticks_to_next
-        return 1 if self.leader is None else max(1, COALESCED_TICKS_MAX - self.elapsed)
+        return 1 if self.leader is None or self.suspicion else max(1, COALESCED_TICKS_MAX - self.elapsed)
 
     def _draw_timeout(self) -> int:
         return ELECTION_TICKS + self._draw(ELECTION_TICKS)
@@ -303,7 +311,7 @@ class RaftCore(ReplicaState):
             return True
         if not isinstance(message, Vote) or message.transfer:
             return False
-        return self._has_live_leader()
+        return self._has_live_leader() and self.suspicion is None
 
     def _has_live_leader(self) -> bool:
         return self.leader is not None and self.elapsed < ELECTION_TICKS
@@ -360,6 +368,8 @@ class RaftCore(ReplicaState):
         was_leading, self.leading = self.leading, None
         self.role = Role.FOLLOWER
         self.leader, self.led_term = leader, None
+        if leader is not None:
+            self.suspicion = None
         if term > self.term:
             self.set_hard_state(HardState(term, None))
         if was_leading is not None or leader is not None:
@@ -414,6 +424,7 @@ class RaftCore(ReplicaState):
         assert self.role is Role.CANDIDATE and self.hard_state == self.saved_hard_state
         self.role = Role.LEADER
         self.elections_won += 1
+        self.suspicion = None
         self.leader, self.led_term = self.member, self.term
         self.elapsed = 0
         self._votes.clear()
@@ -421,15 +432,23 @@ class RaftCore(ReplicaState):
         self.leading = Leadership(self, self._step_down, self._release, self._last_round)
 
     def _step_pre_vote(self, message: PreVote) -> None:
+        suspicion = self.suspicion
+        outranks = suspicion is not None and self._may_campaign() and suspicion.outranks(message)
         granted = (
             message.campaign_term > self.term
-            and not self._has_live_leader()
+            and (suspicion is not None or not self._has_live_leader())
+            and not outranks
             # The reply would be held until the pending vote is sent, and that vote may decide the election.
             and not self._is_persisting_vote
             and not self.lost_index
             and self.log.is_up_to_date(message.last_index, message.last_term)
         )
         self.send_now(PreVoteReply, message.sender, message.campaign_term, granted)
+        if suspicion is not None and granted:
+            suspicion.deferred_term = self.term
+            self._pre_votes.clear()
+        elif suspicion is not None and outranks:
+            self._campaign_early(suspicion)  # The sender may have rejected this replica before it noticed the close.
 
     def _step_pre_vote_reply(self, message: PreVoteReply) -> None:
         if message.term > self.term:  # rejected by a replica in a newer term
@@ -471,6 +490,33 @@ class RaftCore(ReplicaState):
     def _step_timeout_now(self, message: TimeoutNow) -> None:
         if self._may_campaign():
             self._become_candidate(transfer=True)
+
+    # --- Fast failover, see suspicion.py ------------------------------------------------------------------------------
+
+    def peer_disconnected(self, peer: Member) -> None:
+        """Note that the connection on which a peer sends has closed."""
+        if self.role is Role.FOLLOWER and peer == self.leader:
+            self.suspicion = Suspicion(self, peer)
+            self._campaign_early(self.suspicion)
+
+    def peer_connected(self, peer: Member) -> None:
+        """Note that a peer has opened a new connection."""
+        if self.suspicion is not None and peer == self.suspicion.leader:
+            self._lift_suspicion()
+
+    def _lift_suspicion(self) -> None:
+        self.suspicion = None
+        if self.role is Role.FOLLOWER:
+            self._pre_votes.clear()
+
+    def _campaign_early(self, suspicion: Suspicion) -> None:
+        """Send PreVotes without changing role, leader or timer, so that a false suspicion has no effect."""
+        if suspicion.deferred_term == self.term or self._is_persisting_vote or not self._may_campaign():
+            return
+        self._pre_votes = {self.member: True}
+        # The suspect is not asked: a leader grants PreVotes while slow disks postpone its check-quorum.
+        for voter in sorted(self.configuration.voters - {self.member, suspicion.leader}):
+            self.send_now(PreVote, voter, self.term + 1, self.log.last_index, self.log.last_term)
 
     # --- Replication: the follower's side, see following.py -----------------------------------------------------------
 

@@ -322,6 +322,13 @@ class Replica:
         if wakes:
             self._wake()
 
+    def connection_changed(self, peer: Member, is_open: bool) -> None:
+        """Process the opening or closing of the connection on which a peer sends."""
+        if self._is_running:
+            self._ticks.catch_up()
+            (self.core.peer_connected if is_open else self.core.peer_disconnected)(peer)
+            self._wake()
+
     def _ticks_to_next(self) -> int | None:
         """Return the number of ticks until the next deadline, or None if there is none."""
         if self._disk_work.is_busy or self._has_work or len(self._streams):

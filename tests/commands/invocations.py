@@ -149,6 +149,7 @@ INVOCATIONS = {
     "p3::service": until(NODE, before="./justw tls::make p3"),
     "p2::crashfuzz": Invocation("ops=200", "3 1"),
     "p3::crashfuzz": Invocation("'' ops=200", "3"),
+    "sim::elections": Invocation("minutes=1"),
     "sim::lab": until("http://", options="open=no"),
     "sim::mutations": Invocation(arguments="'old-term entry committed by counting'"),
     "sim::replay": Invocation(arguments="1"),

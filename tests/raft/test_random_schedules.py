@@ -56,6 +56,7 @@ class Schedule:
             self.read: 3,
             self.restart: random.choice([0, 0.3, 1]),
             self.partition: random.choice([0, 0.4, 1]),
+            self.change_connection: random.choice([0, 1, 4]),
             self.heal: random.choice([0.2, 0.5, 1]),
             self.change_members: random.choice([0, 1]),
             self.change_voters_jointly: random.choice([0, 1, 3]),
@@ -70,6 +71,13 @@ class Schedule:
         for act in self.random.choices([*self.weights], [*self.weights.values()], k=self.steps):
             act()
         self.check_recovery()
+
+    def change_connection(self) -> None:
+        """Tell a replica that a connection has closed or reopened, preferably its leader's."""
+        core = self.random.choice([*self.group.nodes.values()]).core
+        changed = self.random.choice([core.peer_disconnected, core.peer_disconnected, core.peer_connected])
+        changed(core.leader or self.node().core.member)
+        self.group.collect()
 
     def node(self) -> Node:
         """Return a random node, choosing a leader half of the time."""

@@ -26,7 +26,7 @@ from tools.common.preload import NoCompiler
 from tools.mutations.catalogue import entries
 from tools.mutations.lessons import LESSONS, SANDBOX_SCRIPTS, Lesson
 from tools.mutations.mutation import ROOT, copy_project, mutated
-from tools.scenes import rules
+from tools.scenes import failover, rules
 from tools.scenes.sandbox import LEGEND as SANDBOX_LEGEND
 from tools.scenes.sandbox import SandboxScript, record_in_sandbox
 from tools.scenes.scene import Scene, Script
@@ -45,7 +45,7 @@ def name_of(script: Script | SandboxScript) -> str:
     return script.__name__.replace("_", "-")
 
 
-SCRIPTS = (*(lesson.shown_by for lesson in LESSONS.values()), *rules.SCRIPTS)
+SCRIPTS = (*(lesson.shown_by for lesson in LESSONS.values()), *rules.SCRIPTS, *failover.SCRIPTS)
 SCENES = {name_of(script): script for script in SCRIPTS}
 """All scenes, by name."""
 

@@ -84,6 +84,7 @@ class GroupFaults(Faults):
             (self._move_one, 5),
             (self.wipe_a_disk, 4),
             (self._hours_pass, 1),
+            (self._reset_link, 2),
             (self.upgrades.change_version, self.mixes),
             (self.upgrades.raise_level, self.mixes),
         )
@@ -171,6 +172,7 @@ class GroupFaults(Faults):
         assert isinstance(leader, Node)
         self._record_fault("disconnected", str(leader))
         self._internet.break_connections(leader.host)
+        self.group.connections.close_all_of(leader, self.group.machines)
         if self.world.rng.random() < SESSION_EXPIRY_CHANCE:
             self._hours_pass()
 

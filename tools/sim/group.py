@@ -23,6 +23,7 @@ from madkv.state.state_machine import StateMachine
 from madkv.storage.overlay import OverlaidPairs
 from madkv.storage.records import INDEX_START
 from madkv.storage.snapshot import SnapshotHead
+from tools.sim.connections import Connections
 from tools.sim.fake_storage import FakeDisk, FakeStorage
 from tools.sim.invariants import CoreState, GroupHistory, check_progress, check_state, check_step
 from tools.sim.versions import check_disk, is_readable
@@ -109,13 +110,25 @@ class Machine:
         self._committed = replica.core.commit_index
 
     def crash(self) -> None:
-        """Crash, losing all volatile state."""
+        """Lose power, and with it all volatile state. The peers are not notified."""
         assert self.replica is not None
         replica, self.replica, self.pairs = self.replica, None, None
         self.count_ttls("a crash", replica)
         self._expirer.stop()
         replica.halt()
         self.disk.crash()
+
+    def kill(self) -> None:
+        """Kill the process. Its host completes the write in progress, and closes its connections."""
+        self.disk.end_work(is_done=True)
+        self.crash()
+        self.group.connections.close_all_of(self, self.group.machines)
+
+    def connection_changed(self, peer: Member, is_open: bool) -> None:
+        """Tell the replica that a peer's connection has opened or closed. Older versions ignore that."""
+        if self.replica is not None and self.known_level == LATEST:
+            self.touch()
+            self.replica.connection_changed(peer, is_open)
 
     def count_ttls(self, event: str, replica: Replica) -> None:
         """Count an event if it strikes a replica that has keys with a TTL."""
@@ -174,6 +187,8 @@ class Machine:
     def _send(self, messages: Sequence[Message]) -> None:
         group = self.group
         for message in messages:
+            if (self.number, message.to.replica) in group.connections.closed:
+                continue
             size = MESSAGE_BYTES
             if isinstance(message, Append):
                 size += sum(entry.size_bytes for entry in message.entries)
@@ -276,6 +291,7 @@ class Group:
         self.events_max = EXPIRY_EVENTS_MAX
         """How many keys one entry may hide without restarting the watches."""
         self.network = network
+        self.connections = Connections(world, network)
         self.tuning = tuning
         self.machines = [self._machine(number) for number in range(count)]
         self.first_configuration = Configuration(frozenset(machine.member for machine in self.machines))

@@ -244,7 +244,9 @@ class Faults:
         """Return the possible faults and repairs, each with its weight."""
         return (
             (self._crash_one, 6),
-            (self._crash_leader, 4),
+            (self._crash_leader, 2),
+            (self._kill_leader, 3),
+            (self._reset_link, 3),
             (self.crash_all, 1),
             (self._restart_some, 10),
             (self._cut_one_off, 2),
@@ -283,6 +285,19 @@ class Faults:
     def _crash_leader(self) -> None:
         if leader := self.group.leader:
             self._crash(leader)
+
+    def _kill_leader(self) -> None:
+        if leader := self.group.leader:
+            self._record_fault("killed", str(leader))
+            leader.kill()
+
+    def _reset_link(self) -> None:
+        """Reset one connection, preferably from the leader."""
+        sender = self.group.leader or self.world.rng.choice(self.group.machines)
+        to = self.world.rng.choice(self.group.machines)
+        if to is not sender:
+            self._record_fault("link reset", f"{sender} to {to}")
+            self.group.connections.close(sender, to)
 
     def crash_all(self) -> None:
         """Crash all machines of the group simultaneously."""

@@ -122,6 +122,13 @@ class Node(Machine):
             replica.halt()
         self.disk.crash()
         reactor.kill()
+        if self.host not in self.group.internet.dark:
+            self.group.connections.close_all_of(self, self.group.machines)
+
+    def connection_changed(self, peer: Member, is_open: bool) -> None:
+        """Tell the replica, within its process."""
+        if self.reactor is not None:
+            self.reactor.run(super().connection_changed, peer, is_open)
 
     def stop(self) -> None:
         """Shut the process down gracefully."""

@@ -94,6 +94,7 @@ REPLICA_NOTES = {
     "snapshots sent": "starts to send a snapshot {}",
     "snapshots installed": "has installed the snapshot {}",
     "struck before it owns": "loses power before it has learnt which keys it owns",
+    "link reset": "loses its connection {}, and reconnects",
     "disconnected": "loses all its connections",
     "asked to end": "is asked to shut down",
     "stopped": "has shut down cleanly",
@@ -322,8 +323,10 @@ def objection(core: RaftCore, message: Vote | PreVote, name: NameOf) -> str:
         return f"it is already in term {core.term}"
     if is_pre and core._is_persisting_vote:
         return "it is still persisting another vote, which may decide an election"
-    if is_pre and leader is not None and core._has_live_leader():
+    if is_pre and leader is not None and core._has_live_leader() and core.suspicion is None:
         return f"it still hears from its leader, {name(leader)}"
+    if isinstance(message, PreVote) and core.suspicion and core._may_campaign() and core.suspicion.outranks(message):
+        return "it has lost its connection to the leader too, and its log or number makes it the better candidate"
     if not is_pre and core.term == campaign_term:
         voted_for = core.hard_state.voted_for
         if leader is not None:
