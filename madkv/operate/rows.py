@@ -5,10 +5,19 @@ from madkv.levels import LEVEL_KEY, PREPARE_LIMITS, decode_level
 from madkv.manager.placement import ClusterFSM
 from madkv.node_id import is_node, parse_node
 from madkv.ranges import Ownership
+from madkv.rights import Table
 from madkv.state.expiry import IndexChecker
 from madkv.state.leases import Leases, is_row
 from madkv.state.prepared import PreparedTransactions
-from madkv.state.session_rows import OWNERSHIP_KEY, TIME_KEY, decode_record, decode_session, decode_time, split_key
+from madkv.state.session_rows import (
+    OWNERSHIP_KEY,
+    RIGHTS_KEY,
+    TIME_KEY,
+    decode_record,
+    decode_session,
+    decode_time,
+    split_key,
+)
 from madkv.storage.check import RowChecker
 from madkv.storage.records import EXPIRY_KEY
 
@@ -37,6 +46,8 @@ class ServerRows:
             Ownership.decode(row)
         elif key == LEVEL_KEY:
             decode_level(row)
+        elif key == RIGHTS_KEY:
+            Table.decode(row)
         elif is_row(key):
             self._leases.append((key, row))
         elif PreparedTransactions.is_row(key):

@@ -47,6 +47,8 @@ class _Backup:
     """The size of the data file when the backup started."""
     deadline: float
     """The deadline for reading all pages. Time spent parked does not count."""
+    check: Callable[[], None]
+    """Raises Denied if the client may no longer read the backup's keys."""
 
     def close(self) -> None:
         self.view.close()
@@ -88,14 +90,22 @@ class Backups:
         return len(self._waiting) + self._starting + self._reading
 
     async def begin(
-        self, owner: BoxProtocol, watches: Watches, keys: KeyRange, *, waits: bool, with_ttls: bool
+        self,
+        owner: BoxProtocol,
+        watches: Watches,
+        keys: KeyRange,
+        check: Callable[[], None],
+        *,
+        waits: bool,
+        with_ttls: bool,
     ) -> bytes:
         """Start a backup of `keys`. Return the response fields: group, log index, term, owned ranges, log position, the
         first page, the highest fencing token, if any, and `with_ttls` the format level.
 
         With `waits`, the backup replaces this client's parked ones, and no page is returned yet. Raises the same errors
-        as a read, and Busy if there are too many backups.
+        as a read, and Busy if there are too many backups. `check` raises Denied, also before each later page.
         """
+        check()  # before it takes one of the few places
         if waits:
             self._waiting.close_all_of(owner)
         if self._is_closed or len(self) >= BACKUPS_MAX:
@@ -121,7 +131,7 @@ class Backups:
         view, token = machine.read_view(keys.start), machine.leases.token
         time_ms, level = (host.replica.now_ms(), machine.level) if with_ttls else (None, None)
         deadline = self._clock.seconds() + BACKUP_SECONDS_MAX
-        backup = _Backup(view, _walk(view, keys.end), time_ms, host.storage.file.used_bytes, deadline)
+        backup = _Backup(view, _walk(view, keys.end), time_ms, host.storage.file.used_bytes, deadline, check)
         self._start_log.emit(f"a backup of group {host.group} begins, as of entry {index}")
         head = codec.fields(
             group=host.group, index=index, term=term, ownership=ownership, token=token or None, level=level
@@ -165,6 +175,7 @@ class Backups:
             else:
                 page, is_last = await self._in_thread(backup.page)
             self._check_wanted(owner)
+            backup.check()
             if not is_last:
                 cursor = self._waiting.keep(backup, owner, self._seconds_left(backup))
         except Damaged as error:  # fail the replica so that another takes over; the operator sees the details

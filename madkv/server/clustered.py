@@ -9,6 +9,7 @@ group's leader reconciles both.
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from types import SimpleNamespace
 from typing import Any
 
 from twisted.internet.threads import deferToThread
@@ -16,6 +17,7 @@ from twisted.internet.threads import deferToThread
 from madkv.addresses import Address, show_address
 from madkv.client.api import ReactorDriver
 from madkv.errors import Interrupted, NotLeader, ProtocolError, Rejected, Removed
+from madkv.levels import RIGHTS_LEVEL
 from madkv.node.node import NO_MEMBERS, Node
 from madkv.node.options import Setup
 from madkv.node.replica_host import ReplicaHost
@@ -23,6 +25,7 @@ from madkv.partitions import group_name
 from madkv.raft.configuration import Configuration, Member
 from madkv.ranges import NOTHING, Ownership
 from madkv.replica.interfaces import FSM, TICK_SECONDS
+from madkv.rights import OPEN
 from madkv.server.backups import Backups
 from madkv.server.reachability import ReachabilityCheck
 from madkv.server.registration import AGAIN_SECONDS, Assignment, Claim, Registration
@@ -48,10 +51,16 @@ class _Starting:
     """
 
     last_applied = 0
+    leads = False
+    state_machine = SimpleNamespace(rights=OPEN)
+
+    def not_leader(self) -> NotLeader:
+        """Return the error for any request."""
+        return NotLeader("this server is starting")
 
     def read(self, what: Any, answered: Callable[[Any], None], reader: object = None) -> None:
         """Reject the read or operation."""
-        answered(NotLeader("this server is starting"))
+        answered(self.not_leader())
 
     peek = propose = read
 
@@ -181,11 +190,11 @@ class ClusteredServer(Node):
         self._service.epoch, self._accepted_at = assignment.ownership.epoch, self.reactor.seconds()
         self._update_group()
 
-    def _report(self) -> dict[str, Configuration]:
-        """Return `_member_readiness`, and remember what was reported."""
+    def _report(self) -> dict[str, Configuration | int]:
+        """Return `_member_readiness` and the version of the rights table, and remember what was reported."""
         members = self._member_readiness()
         self._reported = members.get("ready", NO_MEMBERS)
-        return members
+        return {**members, "rights": self._service.table().version}
 
     def _may_announce_map(self) -> bool:
         is_recent = self.reactor.seconds() - self._accepted_at < 2 * AGAIN_SECONDS
@@ -237,11 +246,14 @@ class ClusteredServer(Node):
         return await self._host.transfer_leader(replica)
 
     def _update_ownership(self, is_current: bool = False) -> None:
-        """As the leader, propose the ranges that the group owns. A stale assignment is harmless: epochs only
-        increase.
+        """As the leader, propose the group's rights table and ranges. A stale assignment is harmless: versions and
+        epochs only increase.
         """
         host, assignment = self._host, self._assignment
-        if host is None or assignment is None or not host.leads or assignment.ownership.epoch <= self._owned().epoch:
+        if host is None or assignment is None or not host.leads:
+            return
+        self._update_rights(assignment)
+        if assignment.ownership.epoch <= self._owned().epoch:
             return
         if not self._owned().epoch and not is_current:
             # A leader that has just restarted owns nothing until it has applied its log. If it mistook its group for a
@@ -253,9 +265,20 @@ class ClusteredServer(Node):
 
             host.replica.read(b"", on_read)
         elif self._owned().epoch or (
-            host.level.is_initialised(self._update_ownership) and self.may_begin_serving(self._reported)
+            host.level.is_initialised(self._update_ownership)
+            and self._update_rights(assignment)  # without its table, a new group would be open to every program
+            and self.may_begin_serving(self._reported)
         ):
             host.replica.propose(Own(assignment.ownership), lambda outcome: None)
+
+    def _update_rights(self, assignment: Assignment) -> bool:
+        """As the leader, propose a newer rights table. Return whether the group has it, or is too old for one."""
+        table, machine = assignment.rights, self._machine
+        assert machine is not None
+        if table is None or table.version <= machine.rights.version or machine.level < RIGHTS_LEVEL:
+            return True
+        self._service.gate.propose(table, self._update_ownership)
+        return False
 
     def _update_group(self) -> None:
         """As the leader, take one step towards the ranges and membership that the managers have just assigned.

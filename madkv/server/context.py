@@ -10,10 +10,12 @@ from madkv.limits import SCAN_PAGE_PAIRS
 from madkv.ranges import Ownership
 from madkv.replica.group_level import GroupLevel
 from madkv.replica.replica import Replica
+from madkv.rights import Table
 from madkv.rpc.server import RPCServerFactory
 from madkv.server.backups import Backups
 from madkv.server.cursors import Cursors
 from madkv.server.expirer import Expirer
+from madkv.server.gate import TableGate
 from madkv.server.txn.lock_waits import LockWaits
 from madkv.server.txn.turns import TurnQueue
 from madkv.server.watches import Watches
@@ -58,6 +60,8 @@ class ServerContext(RPCServerFactory):
         """The group's format level. It is None until the replica starts, and stays None on an in-memory server, which
         always has the latest level.
         """
+        self.table = self._applied_table
+        self.gate = TableGate(clock, lambda: self.replica)
         self.cursors = Cursors(clock)
         self.watches = Watches(clock)
         self.lock_waits = LockWaits(clock)
@@ -83,6 +87,11 @@ class ServerContext(RPCServerFactory):
         machine = self.replica.state_machine
         assert isinstance(machine, StateMachine)
         return machine
+
+    def _applied_table(self) -> Table:
+        machine: Any = self.replica.state_machine  # not `machine`, which the placeholder lacks
+        table: Table = machine.rights
+        return table
 
     def set_managers(self, managers: tuple[str, ...]) -> None:
         """Record the managers' addresses, and push them to clients if any is new.

@@ -20,6 +20,7 @@ from madkv.limits import CONNECT_SECONDS_MAX
 from madkv.partitions import MANAGERS
 from madkv.raft.configuration import Configuration
 from madkv.ranges import Ownership
+from madkv.rights import Table
 from madkv.rpc.client import RPCClientProtocol
 from madkv.rpc.endpoint import connect, endpoint_to
 from madkv.rpc.log_throttle import TransientFailureLog
@@ -58,11 +59,11 @@ class Claim:
     address: str | None = None
     """The address of its machine, as passed to `madkv start`."""
 
-    def fields(self, cluster: str, has_vote: bool, leads: bool, **members: Configuration) -> bytes:
+    def fields(self, cluster: str, has_vote: bool, leads: bool, **members: Configuration | int) -> bytes:
         """Encode the arguments of Register.
 
         `has_vote` is true if this disk is a voter of its group. A leader sets `leads` to request a reachability probe.
-        `members` is the result of `Node._member_readiness`.
+        `members` is the result of `Node._member_readiness`, and `rights`, the version of the group's rights table.
         """
         return codec.fields(cluster=cluster, **attrs.asdict(self), has_vote=has_vote, leads=leads, **members)
 
@@ -86,12 +87,14 @@ class Assignment:
     """The numbers of the other replicas that are reachable. Only set together with `missed`."""
     addresses: Mapping[str, Address] = attrs.field(factory=dict)
     """The addresses of the group's other replicas, and of managers that have moved, by node name."""
+    rights: Table | None = None
+    """The rights table, if it is newer than the one that the server has reported."""
 
     @classmethod
     def read(cls, box: Box) -> "Assignment":
         """Decode the response. Raises ProtocolError."""
         try:
-            first = box.get(b"first")
+            first, rights = box.get(b"first"), join_blob(box, b"rights")
             return cls(
                 codec.take_answer_field(box, b"cluster").decode(),
                 Ownership.decode(join_blob(box, b"ownership") or b""),
@@ -101,6 +104,7 @@ class Assignment:
                 shown(box.get(b"missed", b""), 300),
                 codec.take_ports(box, b"found") if box.get(b"found") else (),
                 parse_nodes((join_blob(box, b"addresses") or b"").decode()) if box.get(b"addresses") else {},
+                None if rights is None else Table.decode(rights),
             )
         except (ValueError, MadKVError) as error_found:
             raise ProtocolError(f"a manager's answer is malformed: {error_found}") from None
@@ -122,7 +126,7 @@ class Registration:
         accepted: Callable[[Assignment], None],
         rejected: Callable[[Exception, bool], None],
         tls: "Credentials | None" = None,
-        members: Callable[[], Mapping[str, Configuration]] = dict,
+        members: Callable[[], Mapping[str, Configuration | int]] = dict,
     ) -> None:
         """Set up the registration of `claim`. Each attempt calls `has_vote`, `leads` and `members` for `Claim.fields`.
 

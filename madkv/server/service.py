@@ -13,13 +13,15 @@ from twisted.internet.protocol import connectionDone
 from twisted.python.failure import Failure
 
 from madkv.arguments import check_key, check_scan
-from madkv.errors import InvalidArgument, MadKVError, NotLeader, WrongPartition
+from madkv.errors import Denied, InvalidArgument, MadKVError, NotLeader, WrongPartition
 from madkv.histogram import Histogram
 from madkv.levels import EXPIRY_LEVEL
 from madkv.limits import SCAN_PAGE_PAIRS, VALUE_BYTES_MAX
 from madkv.ranges import EVERYTHING, KeyRange
 from madkv.replica.interfaces import READS_SLICE_SECONDS
+from madkv.rights import Rights
 from madkv.rpc.needs import Need
+from madkv.server.checks import check_range, check_watch, read_denial, readable_parts
 from madkv.server.context import ServerContext
 from madkv.server.pages import Pairs, read_page
 from madkv.server.txn.lock_waits import STARVATION_WAITS, Blocked, check_free
@@ -43,6 +45,8 @@ from madkv.wire.writes import TRANSACT, level_of
 
 ReadEncoder = Callable[[bytes, Any], bytes]
 """A function that encodes a read's response, given its tag and the pairs at the time that the read is released."""
+ReadCheck = Callable[[Rights], None]
+"""A function that raises Denied unless a limited program with these rights may get a read's response."""
 
 
 class ServerProtocol(WritingProtocol):
@@ -60,7 +64,7 @@ class ServerProtocol(WritingProtocol):
             codec.PAGE: self._page,
             codec.WATCH: self._watch,
             codec.TURN: self._take_turn,
-            codec.BACKUP: partial(self._start, self._backup, None),
+            codec.BACKUP: self._start_backup,
         }
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
@@ -100,6 +104,8 @@ class ServerProtocol(WritingProtocol):
             return codec.answer_value(tag, resolver.value_of(key, pairs.get))
 
         is_checked = box.get(b"unchecked") != b"True"
+        if not is_checked:
+            self._latest_rights()
         self._read(tag, key, answer, len(key), self._service.times["get"], is_checked=is_checked)
 
     def _time_left(self, tag: bytes, box: Box) -> None:
@@ -123,16 +129,17 @@ class ServerProtocol(WritingProtocol):
             blocked: list[bytes] = []
             get, resolver = pairs.get, self._service.lock_waits.resolver
             if resolver.prepared.transactions:
+                readable = keys if self.identity is None else [k for k in keys if k.startswith(self.rights().read)]
                 if needs_position:  # the values must be consistent with the returned position
-                    check_free(resolver.prepared, *map(key_range, keys))
-                blocked = [key for key in keys if resolver.undecided(key) is not None]
+                    check_free(resolver.prepared, *map(key_range, readable))
+                blocked = [key for key in readable if resolver.undecided(key) is not None]
                 if len(blocked) == len(keys):
                     check_free(resolver.prepared, *map(key_range, keys))
                 get = partial(resolver.value_of, get=get)
             position = field(b"position", self._service.watches.position) if needs_position else b""
             return self._values_answer(keys, began, tag, get, position, blocked)
 
-        self._read(tag, keys[0], answer, sum(map(len, keys)), None, len(keys))
+        self._read(tag, keys[0], answer, sum(map(len, keys)), None, len(keys), check=_each_key)
 
     def _values_answer(
         self,
@@ -153,8 +160,12 @@ class ServerProtocol(WritingProtocol):
         outcomes: list[bytes | MadKVError | AskAgain | None] = []
         size_bytes = answered = 0
         deadline = self._seconds() + READS_SLICE_SECONDS
+        prefixes = None if self.identity is None else self.rights().read
         for key in keys:
-            if size_bytes >= VALUE_BYTES_MAX or (outcomes and self._seconds() >= deadline) or key in blocked:
+            if prefixes is not None and not key.startswith(prefixes):
+                outcomes.append(denied := read_denial(self.rights(), key))
+                self._note_error(denied)
+            elif size_bytes >= VALUE_BYTES_MAX or (outcomes and self._seconds() >= deadline) or key in blocked:
                 outcomes.append(ASK_AGAIN)
             elif ownership is not EVERYTHING and ownership.range_of(key) is None:
                 outcomes.append(not_owned(ownership))
@@ -174,9 +185,11 @@ class ServerProtocol(WritingProtocol):
         owner, level = (self, take_integer(box, b"turn")), self._service.level
         if b"keys" in box:
             keys, ranges = take_keys(take_blob(box, b"keys")), take_ranges(box)
+            if not (rights := self._latest_rights()).is_unlimited:
+                ranges = readable_parts(ranges, rights)
             reply = partial(self._answer_turn, tag, keys)
             is_follower = self._service.lock_waits.prepared.transactions and not self._service.replica.leads
-            if is_follower or (level is not None and level.level < level_of(TRANSACT)):
+            if is_follower or not ranges or (level is not None and level.level < level_of(TRANSACT)):
                 # Do not queue a transaction on a follower: it would wait for locks, and only a leader checks the level.
                 reply(True)
             elif box.get(b"renew") != b"True":
@@ -190,6 +203,7 @@ class ServerProtocol(WritingProtocol):
             self._respond(tag, codec.answer(tag, b""))
 
     def _answer_turn(self, tag: bytes, keys: list[bytes], may_try: bool) -> None:
+        may_try = may_try and (self.identity is None or not self._service.replica.leads or self._service.gate.is_open())
         if may_try and not self._unread_by_peer:  # otherwise the responses to many turns could buffer a gigabyte
             self._service.replica.peek(keys[0], partial(self._peeked, tag, keys, self._seconds()))
         else:
@@ -220,15 +234,17 @@ class ServerProtocol(WritingProtocol):
                 check_key(cursor)
             request = PageRange(start if cursor is None else cursor + b"\0", end + b"\0")  # \0: the next possible key
             encode = partial(self._stretch_answer, request, with_ttls)
-            self._read(tag, request.start, encode, len(start) + len(end), times)
+            check = partial(check_range, request.start, request.before)
+            self._read(tag, request.start, encode, len(start) + len(end), times, check=check)
         elif b"cursor" in box:
             began = self._seconds()
             view = self._service.cursors.take(take_integer(box, b"cursor"), self)
             self._respond(tag, self._page_answer(tag, view, with_ttls))
             times.add(self._seconds() - began)
         else:
+            first_page = partial(self._first_page_answer, start, end, with_ttls)
             self._read(
-                tag, start, partial(self._first_page_answer, start, end, with_ttls), len(start) + len(end), times
+                tag, start, first_page, len(start) + len(end), times, check=partial(check_range, start, end + b"\0")
             )
 
     def _stretch_answer(self, request: PageRange, with_ttls: bool, tag: bytes, pairs: Pairs) -> bytes:
@@ -246,7 +262,8 @@ class ServerProtocol(WritingProtocol):
         request = take_range(box)
         size_bytes = len(request.start) + len(request.before or b"")
         encode = partial(self._range_answer, request, wants_ttls(box))
-        self._read(tag, request.first_key, encode, size_bytes, self._service.times["scan"])
+        check = partial(check_range, request.start, request.before)
+        self._read(tag, request.first_key, encode, size_bytes, self._service.times["scan"], check=check)
 
     def _range_answer(self, request: PageRange, with_ttls: bool, tag: bytes, pairs: Pairs) -> bytes:
         service = self._service
@@ -302,6 +319,11 @@ class ServerProtocol(WritingProtocol):
 
     def _watch(self, tag: bytes, box: Box) -> None:
         request = take_watch(box)
+        if self.identity is not None and self._service.replica.leads:
+            try:
+                check_watch(request, self.rights())
+            except Denied:
+                request.seconds = 0  # the read confirms the denial at once
         self._service.watches.wait(request, self, partial(self._answer_watch, tag, request))
 
     def _answer_watch(self, tag: bytes, request: WatchRange, is_unchanged: bool) -> None:
@@ -311,9 +333,17 @@ class ServerProtocol(WritingProtocol):
             return
         first = service.watches.first_key(request)
         try:
-            self._read(tag, first, partial(service.watches.answer, request), 0, service.times["watch"])
+            encode, check = partial(self._watch_answer, request), partial(check_watch, request)
+            self._read(tag, first, encode, 0, service.times["watch"], check=check)
         except MadKVError as error:
             self._respond(tag, self._error_response(tag, error))
+
+    def _watch_answer(self, request: WatchRange, tag: bytes, pairs: Pairs) -> bytes:
+        if self.identity is None or (rights := self.rights()).is_unlimited:
+            return self._service.watches.answer(request, tag, None)
+        if request.keys is not None:  # it must not queue for the locks of other keys
+            request.keys = [key for key in request.keys if key.startswith(rights.read)]
+        return self._service.watches.answer(request, tag, rights.read)
 
     def _read(
         self,
@@ -324,11 +354,13 @@ class ServerProtocol(WritingProtocol):
         times: Histogram | None,
         calls: int = 1,
         is_checked: bool = True,
+        check: ReadCheck | None = None,
     ) -> None:
         """Respond to a read once `key` can be read linearizably. The read counts as `calls` requests towards the
         limits.
 
-        Its latency is added to `times`. If `times` is None, `encode` must record the latency itself.
+        Its latency is added to `times`. If `times` is None, `encode` must record the latency itself. A limited
+        program needs the right to read `key`, unless `check` decides instead.
         """
         if self._epoch != self._service.epoch:
             self.announce_new_map()
@@ -337,7 +369,7 @@ class ServerProtocol(WritingProtocol):
         self._service.expirer.reads += 1
         self._quota.begin(size_bytes, calls)
         try:
-            read = _Read(tag, key, encode, size_bytes, times, self._seconds(), calls)
+            read = _Read(tag, key, encode, size_bytes, times, self._seconds(), calls, check)
             if is_checked:
                 self._service.replica.read(key, partial(self._released, read), self)
             else:
@@ -364,6 +396,11 @@ class ServerProtocol(WritingProtocol):
             if isinstance(result, MadKVError):
                 answer = self._error_response(read.tag, self._refusal(result))
             else:
+                if self.identity is not None and not (rights := self.rights()).is_unlimited:
+                    if read.check is not None:
+                        read.check(rights)
+                    elif not read.key.startswith(rights.read):
+                        raise read_denial(rights, read.key)
                 answer = read.encode(read.tag, result)
                 if read.times is not None:
                     read.times.add(self._seconds() - read.began)
@@ -385,9 +422,20 @@ class ServerProtocol(WritingProtocol):
 
     # --- Backups ------------------------------------------------------------------------------------------------------
 
-    async def _backup(self, box: Box) -> bytes:
+    def _start_backup(self, tag: bytes, box: Box) -> None:
+        """Start a request of an operator, or of a program with a row in the table, whose range each page checks."""
         if self.identity is not None:
-            self._authorise(Need.OPERATOR, codec.BACKUP)
+            is_first = self.identity.programs and b"cursor" not in box  # a former leader may serve later pages
+            rights = self._latest_rights() if is_first else self.rights()
+            if not rights.program or not (rights.refusal or rights.program in self._service.table().programs):
+                self._authorise(Need.OPERATOR, codec.BACKUP)
+        self._start(self._backup, None, tag, box)
+
+    def _check_backup(self, keys: KeyRange) -> None:
+        if self.identity is not None:
+            check_range(keys.start, keys.end, self.rights())
+
+    async def _backup(self, box: Box) -> bytes:
         backups = self._service.backups
         if backups is None:
             if self._service.ownership is None:
@@ -398,7 +446,12 @@ class ServerProtocol(WritingProtocol):
             return await backups.resume(take_integer(box, b"cursor"), self, waits=waits)
         keys = KeyRange(box.get(b"start", b""), box.get(b"before"))
         check_scan(keys.start, b"")
-        return await backups.begin(self, self._service.watches, keys, waits=waits, with_ttls=wants_ttls(box))
+        check = partial(self._check_backup, keys)
+        return await backups.begin(self, self._service.watches, keys, check, waits=waits, with_ttls=wants_ttls(box))
+
+
+def _each_key(rights: Rights) -> None:
+    """Pass a Read, because `_values_answer` checks each of its keys."""
 
 
 @attrs.define(eq=False)
@@ -412,6 +465,7 @@ class _Read:
     times: Histogram | None
     began: float
     calls: int
+    check: ReadCheck | None
     waited_for: frozenset[TransactionId] = frozenset()
     """The cross-partition transactions whose locks it has waited for."""
 

@@ -267,8 +267,11 @@ class Watches:
         assert request.after is not None
         return codec.answer(tag, blob(b"changes", b"") + field(b"position", request.after))
 
-    def answer(self, request: WatchRange, tag: bytes, pairs: object) -> bytes:
-        """Encode the response to a watch. Call this only once its `first_key` can be read linearizably."""
+    def answer(self, request: WatchRange, tag: bytes, prefixes: tuple[bytes, ...] | None) -> bytes:
+        """Encode the response to a watch. Call this only once its `first_key` can be read linearizably.
+
+        Unless `prefixes` is None, the response omits the changes of keys that have none of them.
+        """
         replica, machine = self._replica, self._machine
         assert replica is not None and machine is not None
         index, changes = self._index_of(request.after), machine.history
@@ -280,6 +283,9 @@ class Watches:
             keys = request.keys
             check_free(machine.prepared, *([(request.start, request.before)] if keys is None else map(key_range, keys)))
         entries, scanned = changes.after(index, request.start, request.before, SCAN_PAGE_BYTES)
+        if prefixes is not None:
+            entries = [(at, [each for each in changed if each[0].startswith(prefixes)]) for at, changed in entries]
+            entries = [entry for entry in entries if entry[1]]
         position = self._position(machine.last_applied if scanned is None else scanned)
         data = encode_changes(entries)
         fields = blob(b"changes", data) + field(b"position", position)

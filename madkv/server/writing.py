@@ -1,7 +1,6 @@
 """A server's write path: from a client request to a proposal, and from its outcomes to the response."""
 
 from collections import defaultdict
-from collections.abc import Callable
 from functools import partial
 from itertools import compress
 from operator import not_
@@ -11,7 +10,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
 from madkv.arguments import check_key, check_value
-from madkv.errors import Busy, InvalidArgument, Locked, MadKVError, NotLeader, WrongPartition
+from madkv.errors import Busy, InvalidArgument, Locked, MadKVError, WrongPartition
 from madkv.limits import (
     CLIENT_ID_BYTES,
     EXPIRY_SECONDS_MAX,
@@ -20,10 +19,9 @@ from madkv.limits import (
     SESSIONS_PER_CONNECTION_MAX,
 )
 from madkv.replica.proposals import result_of
-from madkv.rpc.protocol import BATCH_RESPONSES
-from madkv.rpc.server import RPCServerProtocol
+from madkv.server.checking import NO_WRITES, CheckingProtocol, WritesEncoder
+from madkv.server.checks import NO_SESSION
 from madkv.server.context import ServerContext
-from madkv.server.stale_map import StaleMapDetector
 from madkv.server.txn.admission import admit
 from madkv.server.txn.lock_waits import Blocked
 from madkv.server.txn.turns import Deferral
@@ -63,8 +61,6 @@ from madkv.wire.writes import (
     take_writes,
 )
 
-WritesEncoder = Callable[[bytes, list[Outcome]], bytes]
-"""A function that encodes the response to writes, given their tag and outcomes."""
 NO_TURNS: dict[int, int] = {}
 TWO_PHASE_LEVEL = 4
 NEWER_KINDS = {
@@ -78,16 +74,12 @@ NEWER_KINDS = {
 _SWAPPED = encode_verdict(Verdict())
 
 
-class WritingProtocol(RPCServerProtocol):
+class WritingProtocol(CheckingProtocol):
     """The write and session commands of one client's connection. ServerProtocol adds the other commands."""
-
-    _service: ServerContext
 
     def __init__(self, service: ServerContext, clock: IReactorTime) -> None:
         super().__init__(service, clock)
-        self._seconds = clock.seconds
         self._client_ids: set[bytes] = set()  # clients that have opened sessions on this connection
-        self._map = StaleMapDetector()
         self._epoch = service.epoch  # the epoch of the map that this client probably has
         self._responders |= {
             codec.WRITE: self._write_batch,
@@ -98,8 +90,8 @@ class WritingProtocol(RPCServerProtocol):
             codec.PUT_FOR: partial(self._write_single, PUT_FOR),
             codec.EXPIRE: partial(self._write_single, EXPIRE),
             codec.COMPARE_AND_SWAP: partial(self._write_single, TRANSACT),
-            codec.OPEN_SESSION: partial(self._start, self._open_session, service.times["open_session"]),
-            codec.CLOSE_SESSION: partial(self._start, self._close_session, service.times["close_session"]),
+            codec.OPEN_SESSION: partial(self._start_checked, self._open_session, service.times["open_session"]),
+            codec.CLOSE_SESSION: partial(self._start_checked, self._close_session, service.times["close_session"]),
             codec.SETTLE: self._settle,
         }
 
@@ -114,19 +106,24 @@ class WritingProtocol(RPCServerProtocol):
             if len(self._client_ids) >= SESSIONS_PER_CONNECTION_MAX:
                 raise Busy(f"a connection opens sessions for at most {SESSIONS_PER_CONNECTION_MAX} clients")
             self._client_ids.add(client_id)
-        return codec.integer(b"session", await self._executed(OpenSession(client_id)))
+        if self.identity is not None and self.rights().refusal:
+            return codec.integer(b"session", NO_SESSION)
+        return codec.integer(b"session", await self._executed(self._owned_session(client_id)))
 
     async def _close_session(self, box: Box) -> bytes:
-        await self._executed(CloseSession(take_integer(box, b"session")))
+        session = take_integer(box, b"session")
+        await (self._executed(CloseSession(session)) if self._may_close(session) else self._confirm_leadership())
         return b""
 
     def _settle(self, tag: bytes, box: Box) -> None:
         """Resolve cross-partition transactions, or report their status."""
         steps, service = take_steps(take_blob(box, b"steps")), self._service
-        if tag or not service.lock_waits.resolver.add(steps, service.replica.propose):
-            self._start(partial(self._settle_now, steps), service.times["settle"], tag, box)
+        owner, owners = self._settling_owner(steps, box), service.lock_waits.prepared.owners
+        is_own = not owner or all(owners.get(transaction) == owner for _, transaction in steps)
+        if tag or not is_own or not service.lock_waits.resolver.add(steps, service.replica.propose):
+            self._start(partial(self._settle_now, steps, owner), service.times["settle"], tag, box)
 
-    async def _settle_now(self, steps: list[Step], _: Box) -> bytes:
+    async def _settle_now(self, steps: list[Step], owner: bytes, _: Box) -> bytes:
         """Return the result of each step. A request without steps probes whether the group supports two-phase
         commit.
         """
@@ -136,7 +133,7 @@ class WritingProtocol(RPCServerProtocol):
         for action, transaction in steps:
             if action in (QUERY_STATUS, FORGET) and (partition := transaction.partition) != service.partition:
                 raise InvalidArgument(f"partition {partition} coordinates this transaction, not {service.partition}")
-        answers = [await self._executed(Settle(batch)) for batch in service.lock_waits.prepared.divided(steps)]
+        answers = [await self._executed(Settle(batch, owner)) for batch in service.lock_waits.prepared.divided(steps)]
         return field(b"answers", b"".join(answers))
 
     async def _executed(self, operation: OpenSession | CloseSession | Settle) -> Any:
@@ -211,10 +208,12 @@ class WritingProtocol(RPCServerProtocol):
     def _execute(self, message: Writes, writes: list[Write]) -> Deferred[list[Any]]:
         """Execute a subset of a message's writes. Return an outcome or an error for each."""
         answered: Deferred[Any] = Deferred()
-        if writes:
-            self._service.replica.propose(Writes(message.session, message.floor, writes), answered.callback)
-        else:
+        if not writes:
             answered.callback([])
+        elif (busy := self._recheck(subset := Writes(message.session, message.floor, writes))) is not None:
+            answered.callback(busy)
+        else:
+            self._service.replica.propose(subset, answered.callback)
         return answered.addCallback(lambda got: [got] * len(writes) if isinstance(got, MadKVError) else got)
 
     def _write_single(self, kind: int, tag: bytes, box: Box) -> None:
@@ -241,6 +240,8 @@ class WritingProtocol(RPCServerProtocol):
         """
         if self._epoch != self._service.epoch:
             self.announce_new_map()
+        if self.identity is not None and (writes := self._permitted(tag, writes, encode, turns)) is NO_WRITES:
+            return
         turn_queue, lock_waits, blockers = self._service.turn_queue, self._service.lock_waits, None
         if turn_queue.turns or lock_waits.prepared.transactions or has_prepare:
             admitted = [admit(write, (self, turns.get(write[1], 0)), turn_queue, lock_waits) for write in writes.writes]
@@ -263,7 +264,7 @@ class WritingProtocol(RPCServerProtocol):
             return
         footprint = condensed({each: True for blocked in blockers for each in blocked.modified})
         assert blockers[0].turn is not None
-        propose = partial(self._propose_now, tag, writes, encode, now, turns)
+        propose = partial(self._propose_after_wait, tag, writes, encode, now, turns)
         blockers[0].turn.deferred.append(Deferral(footprint, now, propose))
         for _, sequence, _, _ in writes.writes:  # two transactions must not hold turns while they wait for each other
             turn_queue.release((self, turns.get(sequence, 0)), is_used=True)
@@ -280,13 +281,21 @@ class WritingProtocol(RPCServerProtocol):
         holders = [lock_waits.holder_for(write) for write in writes.writes]
         if holders[0] is None or (None in holders and tag):
             return False
-        retry = partial(self._propose_now, tag, writes, encode, began, turns)
+        retry = partial(self._propose_after_wait, tag, writes, encode, began, turns)
         claim: Footprint = {}
         for write in writes.writes:
             claim |= {each: mode or claim.get(each, False) for each, mode in lock_waits.footprint(write).items()}
         if not lock_waits.wait(holders[0], began, retry, claim):
             self._written(tag, writes, encode, began, [Blocked(each or holders[0]) for each in holders])
         return True
+
+    def _propose_after_wait(
+        self, tag: bytes, writes: Writes, encode: WritesEncoder, began: float, turns: dict[int, int]
+    ) -> None:
+        if (busy := self._recheck(writes)) is None:
+            self._propose_now(tag, writes, encode, began, turns)
+        else:
+            self._finish_call(tag, self._error_response(tag, busy), len(writes.data), len(writes.writes))
 
     def _propose_now(
         self, tag: bytes, writes: Writes, encode: WritesEncoder, began: float, turns: dict[int, int]
@@ -348,25 +357,6 @@ class WritingProtocol(RPCServerProtocol):
                 counts[write[0]] += 1
         for kind, count in counts.items():
             self._service.times[KINDS[kind]].add(seconds, count)
-
-    # --- Responses ----------------------------------------------------------------------------------------------------
-
-    def _refusal(self, refusal: MadKVError) -> MadKVError:
-        """Return the error to respond with when the replica has rejected a request."""
-        if isinstance(refusal, NotLeader) and (ownership := self._service.ownership) is not None:
-            return self._map.answer(refusal, self._seconds(), ownership().epoch, self._service.since_leader_contact)
-        return refusal
-
-    def _finish_call(self, tag: bytes, answer: bytes, size_bytes: int, calls: int) -> None:
-        """Respond to requests that `_quota` has counted. If the client has many others outstanding, batch the
-        response.
-        """
-        if tag:
-            if self._quota.count - calls < BATCH_RESPONSES - 1:
-                self.send(answer)
-            else:
-                self.send_batched(answer)
-        self._quota.end(size_bytes, calls)
 
 
 def _requirement(write: Write) -> tuple[int, str]:

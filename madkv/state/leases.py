@@ -8,8 +8,8 @@ in the same EXPIRY_STEP_MS share one such lease. They stay there when the level 
 new TTL (`madkv.state.expiry`). From level 5, other leases expire in the same steps. Turns cannot defer the expiry of a
 lease, so transactions and snapshots need the interval between two steps.
 
-Rows. Counter: `n` -> token. Lease: `g`, number -> TTL, expiry. Attached key: `b`, token, position -> lease, key. Token
-and position identify the change that attached the key, because the key itself may be too long for a row key.
+Rows. Counter: `n` -> token. Lease: `g`, number -> TTL, expiry, owner. Attached key: `b`, token, position -> lease, key.
+Token and position identify the change that attached the key, because the key itself may be too long for a row key.
 """
 
 import struct
@@ -18,6 +18,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 import attrs
 from sortedcontainers import SortedList
 
+from madkv.state.owners import checked_owner
 from madkv.wire.ttls import LEASED, NO_TTL
 
 TOKEN_KEY = b"n"
@@ -44,6 +45,8 @@ class Lease:
     """0 for an ownerless lease, which cannot be renewed."""
     expiry_ms: int
     """The group time at which the lease expires."""
+    owner: bytes = b""
+    """The owner of the session that it was granted in (`madkv.state.owners`)."""
     keys: dict[bytes, Attachment] = attrs.Factory(dict)
     """The attached keys, in the order in which they were attached."""
 
@@ -104,6 +107,17 @@ class Leases:
         self._by_expiry.add((0, number))
         self.renew(number, now_ms, is_stepped)
         return number
+
+    def set_owner(self, number: int, owner: bytes) -> None:
+        """Set the owner of a lease that has just been granted."""
+        lease = self._leases[number]
+        lease.owner = owner
+        self._note_changed(number, lease)
+
+    def owner_of(self, number: int) -> bytes | None:
+        """Return a lease's owner, which may be empty; None if there is no such lease."""
+        lease = self._leases.get(number)
+        return None if lease is None else lease.owner
 
     def is_alive(self, number: int, now_ms: int) -> bool:
         """Return whether this lease exists and has not expired. An expired lease exists until its keys are deleted."""
@@ -167,7 +181,10 @@ class Leases:
         self._by_expiry.remove((lease.expiry_ms, number))
         self._by_expiry.add((expiry_ms, number))
         lease.expiry_ms = expiry_ms
-        self.changed_rows[_LEASE_KEY.pack(b"g", number)] = _LEASE.pack(lease.ttl_ms, expiry_ms)
+        self._note_changed(number, lease)
+
+    def _note_changed(self, number: int, lease: Lease) -> None:
+        self.changed_rows[_LEASE_KEY.pack(b"g", number)] = _LEASE.pack(lease.ttl_ms, lease.expiry_ms) + lease.owner
 
     def _remove(self, number: int) -> None:
         lease = self._leases.pop(number)
@@ -241,8 +258,9 @@ class Leases:
         for key, row in rows:
             if key == TOKEN_KEY and len(row) == _TOKEN.size:
                 leases.token = _TOKEN.unpack(row)[0]
-            elif key[:1] == b"g" and len(key) == _LEASE_KEY.size and len(row) == _LEASE.size:
-                leases._leases[_LEASE_KEY.unpack(key)[1]] = Lease(*_LEASE.unpack(row))
+            elif key[:1] == b"g" and len(key) == _LEASE_KEY.size and len(row) >= _LEASE.size:
+                ttl_ms, expiry_ms = _LEASE.unpack_from(row)
+                leases._leases[_LEASE_KEY.unpack(key)[1]] = Lease(ttl_ms, expiry_ms, checked_owner(row[_LEASE.size :]))
             elif key[:1] == b"b" and len(key) == _ATTACHED_KEY.size and len(row) > _ATTACHED.size:
                 _, token, position = _ATTACHED_KEY.unpack(key)
                 attached.append(((token, position), _ATTACHED.unpack_from(row)[0], row[_ATTACHED.size :]))

@@ -17,6 +17,7 @@ from madkv.raft.configuration import DISK_ID_BYTES, Configuration
 from madkv.ranges import Ownership
 from madkv.rights import Table
 from madkv.settings import Settings
+from madkv.state.owners import checked_owner
 from madkv.wire.two_phase import Step, decode_steps, encode_steps
 from madkv.wire.writes import DELETE, PUT, Writes, decode_writes, single
 
@@ -35,6 +36,8 @@ class OpenSession:
     """Open a session for a client, whose id is 16 random bytes. Idempotent: the same id yields the same session."""
 
     client_id: bytes
+    owner: bytes = b""
+    """See `madkv.state.owners`. Since format level 5."""
 
 
 @attrs.frozen
@@ -194,6 +197,10 @@ class Settle:
     """Resolve cross-partition transactions, or query their status (`madkv.wire.two_phase`)."""
 
     steps: tuple[Step, ...]
+    owner: bytes = b""
+    """The limited program on whose behalf the steps run, if any. They then ignore the prepared transactions and
+    sessions of other owners. Since format level 5.
+    """
 
     @property
     def data(self) -> bytes:
@@ -243,7 +250,6 @@ Result = Outcome | list[Outcome]
 _HEAD = struct.Struct(">BBQ")  # version, kind, time
 _WRITE = struct.Struct(">BBQQQQH")  # as in _HEAD, then session, sequence, floor, key length
 _FIXED: dict[type[Operation], tuple[int, struct.Struct]] = {
-    OpenSession: (16, struct.Struct(f">{CLIENT_ID_BYTES}s")),
     CloseSession: (17, struct.Struct(">Q")),
     Vacate: (21, struct.Struct(">HH")),
     FillManager: (22, struct.Struct(f">H{DISK_ID_BYTES}s?")),
@@ -258,6 +264,8 @@ _FIXED: dict[type[Operation], tuple[int, struct.Struct]] = {
 _FIXED_BY_KIND = {kind: (operation, layout) for operation, (kind, layout) in _FIXED.items()}
 _OWN, _FOUND_KIND, _REGISTER_KIND, _MOVE_KIND, _BATCH, _JOIN_KIND, _APPOINT_KIND = 18, 19, 20, 24, 25, 27, 28
 _SETTLE_KIND, _RIGHTS_KIND = 29, 40
+_OPEN_KIND, _OWNED_OPEN_KIND, _OWNED_SETTLE_KIND = 16, 42, 43
+_CLIENT_ID = struct.Struct(f">{CLIENT_ID_BYTES}s")
 _FOUND = struct.Struct(">IH")  # lengths of the settings and of the managers' configuration
 _RANGE = struct.Struct(">HH")  # partition, length of the start
 _REGISTER = struct.Struct(f">HH{DISK_ID_BYTES}s?B")  # partition, replica, disk, is voter, port count
@@ -342,7 +350,12 @@ def _encode_rare(operation: Any) -> tuple[int, bytes]:
     if isinstance(operation, Appoint):
         replicas = operation.replicas
         return _APPOINT_KIND, _APPOINT.pack(operation.partition, len(replicas)) + _shorts(replicas)
+    if isinstance(operation, OpenSession):
+        kind = _OWNED_OPEN_KIND if operation.owner else _OPEN_KIND
+        return kind, _CLIENT_ID.pack(operation.client_id) + operation.owner
     if isinstance(operation, Settle):
+        if operation.owner:
+            return _OWNED_SETTLE_KIND, _shorts((len(operation.owner),)) + operation.owner + operation.data
         return _SETTLE_KIND, operation.data
     if isinstance(operation, SetRights):
         return _RIGHTS_KIND, operation.table.encode()
@@ -376,6 +389,11 @@ def _decode_rare(kind: int, rest: bytes) -> Operation:
     if kind == _APPOINT_KIND:
         partition, count = _APPOINT.unpack_from(rest)
         return Appoint(partition, struct.unpack(f">{count}H", rest[_APPOINT.size :]))
+    if kind in (_OPEN_KIND, _OWNED_OPEN_KIND):
+        return OpenSession(*_CLIENT_ID.unpack_from(rest), checked_owner(rest[CLIENT_ID_BYTES:]))
+    if kind == _OWNED_SETTLE_KIND:
+        steps_at = 2 + int.from_bytes(rest[:2])
+        return Settle(tuple(decode_steps(rest[steps_at:])), checked_owner(rest[2:steps_at]))
     if kind == _SETTLE_KIND:
         return Settle(tuple(decode_steps(rest)))
     if kind == _RIGHTS_KIND:

@@ -5,7 +5,7 @@ From its PREPARE until a `Settle` resolves it, a transaction holds shared locks 
 its write set. Prepared transactions and commit records outlive the sessions of their clients.
 
 Rows. Prepared transaction: `p`, id -> the value of its PREPARE; `w`, id -> the expiry watermark at its PREPARE, unless
-that is 0. Commit record: `d`, session, sequence -> participants.
+that is 0; `u`, id -> its owner, unless that is empty. Commit record: `d`, session, sequence -> participants.
 """
 
 from bisect import bisect_left
@@ -15,6 +15,7 @@ from sortedcontainers import SortedDict
 
 from madkv.levels import PrepareLimits
 from madkv.limits import ENTRY_BYTES_MAX
+from madkv.state.owners import checked_owner
 from madkv.wire.transactions import Change, Checks, decode_number, encode_number
 from madkv.wire.two_phase import (
     PreparedTransaction,
@@ -44,6 +45,8 @@ class PreparedTransactions:
         """The number of keys that the prepared transactions will attach to leases."""
         self.expiring = 0
         """The number of keys that the prepared transactions will give a TTL."""
+        self.owners: dict[TransactionId, bytes] = {}
+        """The owners of the transactions that have one (`madkv.state.owners`)."""
         self._watermarks: dict[TransactionId, int] = {}
         self._sizes: dict[TransactionId, int] = {}
         self._writers: SortedDict[bytes, TransactionId] = SortedDict()  # exclusive locks, by key
@@ -170,6 +173,11 @@ class PreparedTransactions:
             self._watermarks[txn.transaction] = watermark_ms
             self._change(b"w" + txn.transaction.encode(), encode_number(watermark_ms))
 
+    def set_owner(self, transaction: TransactionId, owner: bytes) -> None:
+        """Set the owner of a transaction that has just been added."""
+        self.owners[transaction] = owner
+        self._change(b"u" + transaction.encode(), owner)
+
     def _lock(self, txn: PreparedTransaction, size_bytes: int) -> None:
         transaction = txn.transaction
         self.transactions[transaction] = txn
@@ -206,6 +214,8 @@ class PreparedTransactions:
         self._change(b"p" + transaction.encode(), None)
         if self._watermarks.pop(transaction, 0):
             self._change(b"w" + transaction.encode(), None)
+        if self.owners.pop(transaction, b""):
+            self._change(b"u" + transaction.encode(), None)
         self.resolved.append(transaction)
         return txn
 
@@ -261,7 +271,7 @@ class PreparedTransactions:
     @staticmethod
     def is_row(key: bytes) -> bool:
         """Return whether this key in the session table belongs to a prepared transaction or commit record."""
-        return key[:1] in (b"p", b"w", b"d")
+        return key[:1] in (b"p", b"w", b"u", b"d")
 
     @staticmethod
     def of(rows: Iterable[tuple[bytes, bytes]], limits: PrepareLimits) -> "PreparedTransactions":
@@ -277,10 +287,14 @@ class PreparedTransactions:
                 prepared._lock(txn, len(row))
             elif key[:1] == b"w":
                 prepared._watermarks[TransactionId.decode(key[1:])] = decode_number(row)
+            elif key[:1] == b"u":
+                prepared.owners[TransactionId.decode(key[1:])] = checked_owner(row)
             elif len(key) == 1 + _NUMBERS_BYTES:
                 prepared.commit_records[int.from_bytes(key[1:9]), int.from_bytes(key[9:])] = decode_partitions(row)
             else:
                 raise ValueError(f"a transaction row has the invalid key {key!r}")
+        if not prepared.owners.keys() <= prepared.transactions.keys() or b"" in prepared.owners.values():
+            raise ValueError("the row of a transaction's owner is empty, or belongs to no prepared transaction")
         return prepared
 
 

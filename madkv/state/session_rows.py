@@ -1,8 +1,8 @@
 """The encoding of sessions as table rows, for flushes, snapshots and replica start-up.
 
-A session has the row `s`, index -> client id, floor, time of the last write, whether it has had a write. Each record
-has the row `r`, index, sequence number -> outcome and key. Three more rows hold the group time, the group's ranges and
-its format level (`madkv.levels`).
+A session has the row `s`, index -> client id, floor, time of the last write, whether it has had a write, owner. Each
+record has the row `r`, index, sequence number -> outcome and key. Four more rows hold the group time, the group's
+ranges, its rights table and its format level (`madkv.levels`).
 """
 
 import struct
@@ -10,9 +10,11 @@ import struct
 from madkv.errors import InvalidArgument, Rejected
 from madkv.limits import CLIENT_ID_BYTES
 from madkv.state.operations import Outcome
+from madkv.state.owners import checked_owner
 
 TIME_KEY = b"t"
 OWNERSHIP_KEY = b"o"
+RIGHTS_KEY = b"a"
 _SESSION_KEY = struct.Struct(">cQ")
 _RECORD_KEY = struct.Struct(">cQQ")
 _SESSION = struct.Struct(f">{CLIENT_ID_BYTES}sQQ?")
@@ -45,19 +47,25 @@ def split_key(key: bytes) -> tuple[int, int | None]:
     raise ValueError(f"a session row has the invalid key {key!r}")
 
 
-def encode_session(client_id: bytes, floor: int, last_write_ms: int, is_used: bool) -> bytes:
+def encode_session(client_id: bytes, floor: int, last_write_ms: int, is_used: bool, owner: bytes = b"") -> bytes:
     """Encode a session's row. `is_used` is true if the session has ever written."""
-    return _SESSION.pack(client_id, floor, last_write_ms, is_used)
+    return _SESSION.pack(client_id, floor, last_write_ms, is_used) + owner
 
 
 def decode_session(row: bytes) -> tuple[bytes, int, int, bool]:
     """Return the client id, the floor, the time of the last write, and whether the session has ever written. Raises
     ValueError.
     """
-    if len(row) != _SESSION.size or row[-1] > 1:
+    if len(row) < _SESSION.size or row[_SESSION.size - 1] > 1:
         raise ValueError("a session's row is invalid")
-    client_id, floor, last_write_ms, is_used = _SESSION.unpack(row)
+    decode_session_owner(row)
+    client_id, floor, last_write_ms, is_used = _SESSION.unpack_from(row)
     return client_id, floor, last_write_ms, is_used
+
+
+def decode_session_owner(row: bytes) -> bytes:
+    """Return the owner in a session's row, which may be empty. Raises ValueError."""
+    return checked_owner(row[_SESSION.size :])
 
 
 def encode_record(key: bytes, outcome: Outcome) -> bytes:

@@ -9,7 +9,7 @@ Everything here depends only on the applied operations and their timestamps, so 
 """
 
 from collections import OrderedDict, defaultdict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 import attrs
 
@@ -20,6 +20,7 @@ from madkv.state.operations import Outcome
 from madkv.state.session_rows import (
     decode_record,
     decode_session,
+    decode_session_owner,
     encode_record,
     encode_session,
     record_key,
@@ -60,6 +61,8 @@ class Session:
     floor: int
     last_write_ms: int
     """The time of the last write that was not a retry, or the opening time before the first write."""
+    owner: bytes = b""
+    """See `madkv.state.owners`."""
     records: dict[int, Record] = attrs.Factory(dict)
     record_bytes: int = 0
     stored: frozenset[int] | None = None
@@ -133,7 +136,7 @@ class Sessions:
                 rows_left -= rows
         return self.record_bytes < bytes_max
 
-    def open(self, client_id: bytes, index: int, now_ms: int) -> int | Busy:
+    def open(self, client_id: bytes, index: int, now_ms: int, owner: bytes = b"") -> int | Busy:
         """Return the client's existing session, or a new one identified by `index`. Return Busy if there are too
         many.
         """
@@ -150,7 +153,7 @@ class Sessions:
             and self._close_all_idle(limits.first_write_ms, limits.unused_ms, now_ms, 1) == 1
         ):
             return Busy(f"all {limits.sessions_max:,} sessions are in use")
-        self._unused[index] = Session(client_id, floor=1, last_write_ms=now_ms)
+        self._unused[index] = Session(client_id, floor=1, last_write_ms=now_ms, owner=owner)
         self._index_of[client_id] = index
         self._changed.add(index)
         return index
@@ -164,6 +167,19 @@ class Sessions:
             self._changed.discard(index)
             if session.stored is not None:
                 self._closed[index] = session.stored
+
+    def owner_of(self, index: int) -> bytes | None:
+        """Return a session's owner, which may be empty; None if there is no such session."""
+        session = self._by_index.get(index) or self._unused.get(index)
+        return None if session is None else session.owner
+
+    def close_owned(self, is_closed: Callable[[bytes], bool]) -> None:
+        """Close all sessions of the owners for which `is_closed` is true."""
+        owners = {index: each.owner for sessions in (self._by_index, self._unused) for index, each in sessions.items()}
+        closed = set(filter(is_closed, set(owners.values())))
+        for index, owner in owners.items():
+            if owner in closed:
+                self.close(index)
 
     def admit(self, writes: Writes, now_ms: int) -> Session | UnknownSession:
         """Return the session that these writes belong to, after raising its floor to the floor that they carry."""
@@ -258,7 +274,9 @@ class Sessions:
         for index in self._changed:
             session, is_used = self._find(index)
             assert session is not None
-            rows[session_key(index)] = encode_session(session.client_id, session.floor, session.last_write_ms, is_used)
+            rows[session_key(index)] = encode_session(
+                session.client_id, session.floor, session.last_write_ms, is_used, session.owner
+            )
             records, stored = session.records, session.stored or frozenset()
             for sequence in stored - records.keys():
                 rows[record_key(index, sequence)] = None
@@ -288,7 +306,7 @@ class Sessions:
             index, sequence = split_key(key)
             if sequence is None:
                 client_id, floor, last_write_ms, is_used = decode_session(row)
-                found[index] = Session(client_id, floor, last_write_ms), is_used
+                found[index] = Session(client_id, floor, last_write_ms, decode_session_owner(row)), is_used
             else:
                 records.append((index, sequence, Record.of(*decode_record(row))))
         sessions = Sessions(limits)

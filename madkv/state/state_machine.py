@@ -5,6 +5,7 @@ replica and after every restart.
 """
 
 from collections.abc import Iterable, Mapping
+from functools import partial
 from typing import Any
 
 from madkv.errors import InvalidArgument, Locked, MadKVError, Rejected, UnknownSession, WrongPartition
@@ -20,6 +21,7 @@ from madkv.levels import (
     encode_level,
 )
 from madkv.ranges import EVERYTHING, KeyRange, Ownership
+from madkv.rights import OPEN, Table
 from madkv.state.executor import LOCKED, Entry, Executor, not_owned
 from madkv.state.expiry import State, decode_state
 from madkv.state.leases import Leases, is_row
@@ -32,24 +34,26 @@ from madkv.state.operations import (
     Own,
     RaiseLevel,
     Result,
+    SetRights,
     Settle,
     Tick,
     WriteBatch,
 )
+from madkv.state.owners import loses_sessions
 from madkv.state.pairs import Pairs
 from madkv.state.prepared import PreparedTransactions
-from madkv.state.session_rows import OWNERSHIP_KEY, TIME_KEY, decode_time, encode_time
+from madkv.state.session_rows import OWNERSHIP_KEY, RIGHTS_KEY, TIME_KEY, decode_time, encode_time
 from madkv.state.sessions import Sessions
 from madkv.state.visible import BackupView, ScanView, VisiblePairs
 from madkv.state.watch_history import Change, WatchHistory
 from madkv.storage.records import EXPIRY_KEY
-from madkv.wire.transactions import Verdict, encode_verdict
+from madkv.wire.transactions import Verdict, decode_number, encode_verdict
 from madkv.wire.ttls import NO_TTL
-from madkv.wire.two_phase import FORGET, QUERY_STATUS, RESOLVE_COMMIT, TransactionId
-from madkv.wire.writes import COMMIT, DELETE, EXPIRE, PUT, SWAP, Writes
+from madkv.wire.two_phase import FORGET, ID_BYTES, QUERY_STATUS, RESOLVE_COMMIT, TransactionId
+from madkv.wire.writes import COMMIT, DELETE, EXPIRE, GRANT, PREPARE, PUT, SWAP, Writes
 
-Decoded = tuple[Sessions, Leases, PreparedTransactions, State, int, Ownership, int]
-"""Sessions, leases, prepared transactions, expiry state, group time, ownership and format level."""
+Decoded = tuple[Sessions, Leases, PreparedTransactions, State, int, Ownership, int, Table]
+"""Sessions, leases, prepared transactions, expiry state, group time, ownership, format level and rights."""
 _FENCED = encode_verdict(Verdict(conflict=b""))
 """The outcome of a COMMIT that was fenced because a participant's status query arrived first."""
 _DONE = encode_verdict(Verdict())[:1]
@@ -87,6 +91,9 @@ class StateMachine:
         self._first_ownership = first_ownership
         self.ownership = first_ownership
         """The ranges that the group owns, as of `last_applied`."""
+        self.rights = OPEN
+        """The rights table, as of `last_applied`. Applying a write never consults it (`madkv.server.checks`)."""
+        self._rights_changed = False
         self.time_ms = 0
         """The group time: the latest timestamp of any applied operation. It never decreases."""
         self.last_applied = 0
@@ -126,7 +133,7 @@ class StateMachine:
     def _perform(self, index: int, operation: Operation) -> Outcome:
         """Execute an operation other than a write."""
         if isinstance(operation, OpenSession):
-            return self._sessions.open(operation.client_id, index, self.time_ms)
+            return self._sessions.open(operation.client_id, index, self.time_ms, operation.owner)
         if isinstance(operation, CloseSession):
             self._sessions.close(operation.session)
             return None
@@ -140,9 +147,15 @@ class StateMachine:
                 self.history.clear(index)
             return None
         if isinstance(operation, Settle):
-            answers = bytes([self._settle(*step) for step in operation.steps])
+            answers = bytes([self._settle(*step, operation.owner) for step in operation.steps])
             self._executor.after_resolution(self._entry)
             return answers
+        if isinstance(operation, SetRights):
+            if operation.table.version > self.rights.version:
+                self._sessions.close_owned(partial(loses_sessions, self.rights, operation.table))
+                self.rights, self._rights_changed = operation.table, True
+                self.history.added(None)  # waiting watches are checked again
+            return None
         assert isinstance(operation, Own)
         if operation.ownership.epoch > self.ownership.epoch:
             self.ownership = operation.ownership
@@ -150,18 +163,20 @@ class StateMachine:
             self.history.added(None)
         return None
 
-    def _settle(self, action: int, transaction: TransactionId) -> bool:
+    def _settle(self, action: int, transaction: TransactionId, owner: bytes) -> bool:
         """Execute one step of a `Settle`. For QUERY_STATUS, return whether the transaction has committed."""
         _, session, sequence = transaction
         if action == QUERY_STATUS:
             # If the COMMIT has not executed yet, fence it: it will fail with a conflict.
             if (session, sequence) in self.prepared.commit_records:
                 return True
+            if owner and self._sessions.owner_of(session) not in (b"", owner):
+                return False  # The PREPARE has named another's session, whose write must not be fenced.
             answer = self._sessions.forbid(session, sequence, _FENCED, self.time_ms)
             return isinstance(answer, bytes) and answer[:1] == _DONE
         if action == FORGET:
             self.prepared.forget((session, sequence))
-        else:
+        elif not owner or self.prepared.owners.get(transaction) == owner:
             self._executor.resolve(transaction, action == RESOLVE_COMMIT, self._entry)
         return False
 
@@ -219,6 +234,10 @@ class StateMachine:
             return None
         return not_owned(self.ownership)
 
+    def owner_of_session(self, index: int) -> bytes | None:
+        """Return a session's owner, which may be empty; None if there is no such session."""
+        return self._sessions.owner_of(index)
+
     def recorded(self, writes: Writes) -> list[Outcome] | None:
         """Return the recorded outcomes if all these writes have already executed, otherwise None."""
         return self._sessions.recorded(writes)
@@ -236,6 +255,9 @@ class StateMachine:
         if self._ownership_changed:
             rows[OWNERSHIP_KEY] = self.ownership.encode()
             self._ownership_changed = False
+        if self._rights_changed:
+            rows[RIGHTS_KEY] = self.rights.encode()
+            self._rights_changed = False
         if self.level > 1:
             rows[LEVEL_KEY] = encode_level(self.level)
         return rows
@@ -260,19 +282,20 @@ class StateMachine:
         time_ms = 0 if time_row is None else decode_time(time_row)
         ownership = self._first_ownership if ownership_row is None else Ownership.decode(ownership_row)
         expiry = decode_state(table.pop(EXPIRY_KEY, None))
+        rights = Table.decode(table.pop(RIGHTS_KEY)) if RIGHTS_KEY in table else OPEN
         leases = Leases.of([(key, table.pop(key)) for key in list(filter(is_row, table))])
         prepared_txns = [(key, table.pop(key)) for key in list(filter(PreparedTransactions.is_row, table))]
         sessions = Sessions.of(table.items(), self._session_limits[level])
         prepared = PreparedTransactions.of(prepared_txns, self.prepared.limits)
-        return sessions, leases, prepared, expiry, time_ms, ownership, level
+        return sessions, leases, prepared, expiry, time_ms, ownership, level, rights
 
     def restore(self, decoded: Decoded, last_applied: int) -> None:
         """Install a decoded state. The pairs must already reflect `last_applied`."""
-        self._sessions, self.leases, prepared_txns, expiry, self.time_ms, self.ownership, level = decoded
+        self._sessions, self.leases, prepared_txns, expiry, self.time_ms, self.ownership, level, self.rights = decoded
         self._executor.leases = self.leases
         self.prepared.adopt(prepared_txns)
         self._set_level(level)
-        self._ownership_changed = False
+        self._ownership_changed = self._rights_changed = False
         self.last_applied = last_applied
         self.expiry.restore(expiry)
         self.history.clear(last_applied)
@@ -342,10 +365,19 @@ class StateMachine:
                 if isinstance(outcome, MadKVError) and not _is_recorded(kind, outcome):
                     outcomes.append(outcome)  # It did not execute, so the client may retry it.
                     continue
+                if kind in (GRANT, PREPARE) and session is not None and session.owner:
+                    self._pass_on_owner(kind, value, outcome, session.owner)
             if session is not None:
                 sessions.record(writes.session, session, sequence, key, outcome)
             outcomes.append(outcome)
         return outcomes
+
+    def _pass_on_owner(self, kind: int, value: bytes, outcome: Outcome, owner: bytes) -> None:
+        """Give the lease or the prepared transaction that a write has created the owner of its session."""
+        if kind == GRANT and isinstance(outcome, bytes):
+            self.leases.set_owner(decode_number(outcome), owner)
+        elif kind == PREPARE and isinstance(outcome, bytes) and outcome[:1] == _DONE:
+            self.prepared.set_owner(TransactionId.decode(value[:ID_BYTES]), owner)
 
 
 def _is_recorded(kind: int, error: MadKVError) -> bool:

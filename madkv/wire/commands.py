@@ -156,10 +156,10 @@ class Settle(amp.Command):
 
     `madkv.wire.two_phase` describes the encoding of `steps`. `answers` has one byte per step: 1 for a QUERY_STATUS
     whose transaction has committed, and otherwise 0. Steps are idempotent. An empty request succeeds if the group
-    supports two-phase commit.
+    supports two-phase commit. With `owner`, a server acts for a limited program, and touches nothing of other owners.
     """
 
-    arguments, response, errors = declare("steps: Blob -> answers", errors.Rejected)
+    arguments, response, errors = declare("steps: Blob, owner? -> answers", errors.Rejected)
 
 
 class Get(amp.Command):

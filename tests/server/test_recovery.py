@@ -32,7 +32,7 @@ class Others:
         self.asked: list[tuple[int, list[Step], Deferred[bytes]]] = []
         self.is_closed = False
 
-    async def settle(self, partition: int, steps: list[Step]) -> bytes:
+    async def settle(self, partition: int, steps: list[Step], owner: bytes = b"") -> bytes:
         answered: Deferred[bytes] = Deferred()
         self.asked.append((partition, steps, answered))
         return await answered

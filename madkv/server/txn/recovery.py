@@ -8,6 +8,7 @@ concurrently.
 
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine
+from functools import partial
 from typing import Any
 
 import attrs
@@ -24,7 +25,9 @@ from madkv.replica.proposals import result_of
 from madkv.replica.replica import Replica
 from madkv.server.txn.lock_waits import LockWaits
 from madkv.state.operations import Settle
+from madkv.state.owners import is_limited
 from madkv.state.prepared import CommitId
+from madkv.state.state_machine import StateMachine
 from madkv.wire import codec
 from madkv.wire.boxes import blob
 from madkv.wire.two_phase import FORGET, QUERY_STATUS, RESOLVE_ABORT, RESOLVE_COMMIT, Step, TransactionId, encode_steps
@@ -45,8 +48,8 @@ class OtherPartitions:
         self._managers = managers
         self._calls: CallsInFlight | None = None
 
-    async def settle(self, partition: int, steps: list[Step]) -> bytes:
-        """Send steps to a partition, retrying until it responds, and return one result per step."""
+    async def settle(self, partition: int, steps: list[Step], owner: bytes = b"") -> bytes:
+        """Send steps to a partition, retrying until it responds, and return one result per step. See `Settle.owner`."""
         calls = self._calls
         if calls is None:
             calls = self._calls = CallsInFlight(
@@ -59,7 +62,7 @@ class OtherPartitions:
         assert calls.router.map is not None
         if partition >= len(calls.router.map.replicas):
             return bytes(len(steps))  # a partition that does not exist has committed nothing
-        fields = blob(b"steps", encode_steps(steps))
+        fields = blob(b"steps", encode_steps(steps)) + codec.fields(owner=owner or None)
         answer = await calls.with_retries(partition, lambda: b"", lambda caller: caller.call(codec.SETTLE, fields))
         return codec.take_answer_field(answer, b"answers")
 
@@ -131,20 +134,27 @@ class Recovery:
         self._seen = {each: self._seen.get(each, now) for each in self._unresolved}
         if self._seen:
             self.wake()
-        queries: defaultdict[int, list[TransactionId]] = defaultdict(list)
+        queries: defaultdict[tuple[int, bytes], list[TransactionId]] = defaultdict(list)
         for transaction, txn in prepared.transactions.items():
             if now - self._seen[transaction] >= txn.recovery_seconds:
-                queries[transaction.partition].append(transaction)
+                queries[transaction.partition, self._limited_owner(transaction)].append(transaction)
         resolutions: defaultdict[int, list[CommitId]] = defaultdict(list)
         for commit_id, partitions in prepared.commit_records.items():
             if now - self._seen[commit_id] >= COMMIT_RECORD_SECONDS:
                 for partition in partitions:
                     if partition not in self._resolved[commit_id]:
                         resolutions[partition].append(commit_id)
-        for partition, transactions in queries.items():
-            self._start_task(("query", partition), self._in_batches(self._query_coordinator, partition, transactions))
+        for (partition, owner), transactions in queries.items():
+            query = partial(self._query_coordinator, owner)
+            self._start_task((f"query {owner.decode()}", partition), self._in_batches(query, partition, transactions))
         for partition, commit_ids in resolutions.items():
             self._start_task(("resolve", partition), self._in_batches(self._resolve_participant, partition, commit_ids))
+
+    def _limited_owner(self, transaction: TransactionId) -> bytes:
+        """Return the owner of a prepared transaction if it is a limited program, which may have named any session."""
+        owner, machine = self._prepared.owners.get(transaction, b""), self._replica.state_machine
+        assert isinstance(machine, StateMachine)
+        return owner if is_limited(machine.rights, owner) else b""
 
     async def _in_batches(
         self, work: Callable[[int, list[Any]], Awaitable[None]], partition: int, items: list[Any]
@@ -169,9 +179,9 @@ class Recovery:
         running.addErrback(lambda failure: self.log.failure("transaction recovery failed", failure))
         running.addBoth(finished)
 
-    async def _query_coordinator(self, partition: int, transactions: list[TransactionId]) -> None:
+    async def _query_coordinator(self, owner: bytes, partition: int, transactions: list[TransactionId]) -> None:
         """Query the coordinator for the status of prepared transactions, and resolve them accordingly."""
-        answers = await self._others.settle(partition, [(QUERY_STATUS, each) for each in transactions])
+        answers = await self._others.settle(partition, [(QUERY_STATUS, each) for each in transactions], owner)
         resolutions = [
             (RESOLVE_COMMIT if has_committed else RESOLVE_ABORT, each)
             for has_committed, each in zip(answers, transactions, strict=True)

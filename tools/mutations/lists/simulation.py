@@ -190,8 +190,8 @@ MUTATIONS: list[tuple[str, str, list[tuple[str, str]]]] = [
         "madkv/server/service.py",
         [
             (
-                'self._read(tag, first, partial(service.watches.answer, request), 0, service.times["watch"])',
-                "self._respond(tag, service.watches.answer(request, tag, first))",
+                'self._read(tag, first, encode, 0, service.times["watch"], check=check)',
+                "self._respond(tag, encode(tag, first))",
             )
         ],
     ),

@@ -9,7 +9,7 @@ MUTATIONS: list[Mutation] = [
         "server/txn/recovery.py",
         [
             (
-                "answers = await self._others.settle(partition, [(QUERY_STATUS, each) for each in transactions])",
+                "answers = await self._others.settle(partition, [(QUERY_STATUS, each) for each in transactions], owner)",
                 "answers = b'\\0'",
             )
         ],

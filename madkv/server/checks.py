@@ -1,0 +1,197 @@
+"""Compares reads and writes with the rights of a limited program. No I/O.
+
+Only a leader checks: a write before it proposes it, and a read when it answers. Replicas apply whatever is in the log,
+so they cannot decide differently. `madkv.server.gate` ensures that the leader's table is the latest.
+"""
+
+from collections.abc import Callable
+from functools import partial
+
+from madkv.errors import Denied, MadKVError, UnknownSession, shown
+from madkv.rights import Rights
+from madkv.state.owners import owner_of
+from madkv.state.state_machine import StateMachine
+from madkv.wire import writes as kinds
+from madkv.wire.changes import WatchRange
+from madkv.wire.transactions import (
+    Change,
+    Checks,
+    Verdict,
+    decode_number,
+    decode_range_delete,
+    decode_transaction,
+    encode_verdict,
+)
+from madkv.wire.turns import Footprint
+from madkv.wire.two_phase import decode_commit, decode_prepare
+from madkv.wire.writes import Writes
+
+NO_SESSION = 2**62
+"""The session that a refused certificate gets, without an entry in the log. Every write in it is denied.
+
+If OpenSession itself were denied, clients would report that error for writes whose earlier session has executed them.
+"""
+SHOWN_BYTES = 100
+
+Refusal = MadKVError | bytes | bool | None
+"""The outcome of a write that must not be proposed; None if it may be."""
+
+
+def denial(rights: Rights, what: str) -> Denied:
+    """Return the error for a program that may not do `what`."""
+    if rights.refusal:
+        return Denied(f"{rights.refusal}, so it may not {what}")
+    return Denied(f"program {rights.program} may not {what}")
+
+
+def _key(key: bytes) -> str:
+    return f"the key '{shown(key, SHOWN_BYTES)}'"
+
+
+def _range(start: bytes, before: bytes | None) -> str:
+    """Describe a range as its caller gave it: clients append a zero byte to an inclusive end."""
+    first = f"from '{shown(start, SHOWN_BYTES)}'" if start > b"\0" else "from the first"
+    if before is None:
+        return f"all keys {first} on" if start > b"\0" else "all keys"
+    if before.endswith(b"\0"):
+        return f"all keys {first} through '{shown(before[:-1], SHOWN_BYTES)}'"
+    return f"all keys {first} up to '{shown(before, SHOWN_BYTES)}'"
+
+
+# --- Reads ------------------------------------------------------------------------------------------------------------
+
+
+def read_denial(rights: Rights, key: bytes) -> Denied:
+    """Return the error for a key that a program may not read."""
+    return denial(rights, f"read {_key(key)}")
+
+
+def check_range(start: bytes, before: bytes | None, rights: Rights) -> None:
+    """Raise Denied unless a program may read all keys with start <= key < before."""
+    if not rights.may_read_range(start, before):
+        raise denial(rights, f"read {_range(start, before)}")
+
+
+def check_watch(request: WatchRange, rights: Rights) -> None:
+    """Raise Denied unless a program may read a watch's range, or its first and its last key.
+
+    `get_many` validates its keys with one watch across them. The changes of keys in between are filtered.
+    """
+    start, before = request.start, request.before
+    if not (
+        before and before.endswith(b"\0") and start.startswith(rights.read) and before[:-1].startswith(rights.read)
+    ):
+        check_range(start, before, rights)
+
+
+def readable_parts(ranges: Footprint, rights: Rights) -> Footprint:
+    """Return the parts of a turn's ranges that a program may read, and so may keep others from writing."""
+    parts: Footprint = {}
+    for (start, before), is_written in ranges.items():
+        for each in rights.readable:
+            part = max(start, each.start), before if each.end is None else min(before, each.end)
+            if part[0] < part[1]:
+                parts[part] = is_written or parts.get(part, False)
+    if len(ranges) > 1 and len(parts) > max(len(ranges), len(rights.readable)):  # overlapping ranges have multiplied
+        span = min(ranges)[0], max(before for _, before in ranges)
+        return readable_parts({span: any(ranges.values())}, rights)
+    return parts
+
+
+# --- Writes -----------------------------------------------------------------------------------------------------------
+
+
+def _write_key(rights: Rights, machine: StateMachine, key: bytes, value: bytes) -> Refusal:
+    return None if key.startswith(rights.write) else denial(rights, f"write {_key(key)}")
+
+
+def _write_range(rights: Rights, machine: StateMachine, start: bytes, value: bytes) -> Refusal:
+    before = decode_range_delete(value)[1]
+    return None if rights.may_write_range(start, before) else denial(rights, f"write {_range(start, before)}")
+
+
+def _is_foreign(rights: Rights, machine: StateMachine, number: int) -> bool:
+    """Return whether a lease is not the program's, or may still be granted to another.
+
+    A lease that has ended is nobody's. Its writes go through the log, where a retry finds its recorded outcome.
+    """
+    leases = machine.leases
+    owner = leases.owner_of(number)
+    if owner is None:
+        return number > leases.token
+    if not owner:  # it was granted in a session from before format level 5, and its holder may still be running
+        return not all(key.startswith(rights.write) for key in leases.keys_of(number))
+    return owner != owner_of(rights)
+
+
+def _own_lease(rights: Rights, machine: StateMachine, key: bytes, value: bytes) -> Refusal:
+    if rights.refusal:
+        return denial(rights, f"use the lease for {_key(key)}")
+    return False if _is_foreign(rights, machine, decode_number(value)) else None
+
+
+def _transaction(
+    decode: Callable[[bytes], tuple[Checks, list[Change]]],
+    rights: Rights,
+    machine: StateMachine,
+    key: bytes,
+    value: bytes,
+) -> Refusal:
+    """Check a read set too: whether it holds tells whether a guessed value is right."""
+    checks, changes = decode(value)
+    for check in checks:
+        if not check.is_range:
+            if not check.key.startswith(rights.read):
+                return read_denial(rights, check.key)
+        elif not rights.may_read_range(check.key, check.before or None):
+            return denial(rights, f"read {_range(check.key, check.before or None)}")
+    for change in changes:
+        if not change.key.startswith(rights.write):
+            return denial(rights, f"write {_key(change.key)}")
+    for lease in dict.fromkeys(change.lease for change in changes if change.attaches):
+        if _is_foreign(rights, machine, lease):
+            return encode_verdict(Verdict(lost_lease=lease))
+    return None
+
+
+def _write_all(rights: Rights, machine: StateMachine, key: bytes, value: bytes) -> Refusal:
+    return denial(rights, "write all keys, which this kind of write needs")
+
+
+RULES: dict[int, Callable[[Rights, StateMachine, bytes, bytes], Refusal]] = {
+    **dict.fromkeys((kinds.PUT, kinds.SWAP, kinds.DELETE, kinds.ADD, kinds.PUT_FOR, kinds.EXPIRE), _write_key),
+    kinds.DELETE_RANGE: _write_range,
+    kinds.GRANT: _write_key,
+    kinds.RENEW: _own_lease,
+    kinds.REVOKE: _own_lease,
+    kinds.TRANSACT: partial(_transaction, decode_transaction),
+    kinds.PREPARE: partial(_transaction, lambda value: decode_prepare(value)[2:]),
+    kinds.COMMIT: partial(_transaction, lambda value: decode_commit(value)[1:]),
+    kinds.RAISE_TOKEN: _write_all,
+}
+"""What each kind of write needs of a limited program."""
+if _undeclared := sorted(kinds.KINDS[kind] for kind in kinds.KINDS.keys() - RULES.keys()):
+    raise AssertionError(f"declare in madkv/server/checks.py what these kinds of write need: {_undeclared}")
+
+
+def refusals(writes: Writes, rights: Rights, machine: StateMachine) -> list[Refusal] | None:
+    """Return a refusal for each of a limited program's writes, or None if all may be proposed. Their values must be
+    valid.
+    """
+    session = writes.session
+    if rights.refusal:
+        is_known = session in (0, NO_SESSION)
+    else:
+        is_known = not session or machine.owner_of_session(session) == owner_of(rights)
+    if not is_known:  # Not Denied: it may be the retry of a write that was executed under earlier rights.
+        return [UnknownSession(f"session {session} is not open here: it has expired or was closed")] * len(
+            writes.writes
+        )
+    prefixes = rights.write
+    for kind, _, key, _ in writes.writes:
+        if kind > kinds.DELETE or not key.startswith(prefixes):
+            break
+    else:
+        return None
+    found = [RULES[kind](rights, machine, key, value) for kind, _, key, value in writes.writes]
+    return None if all(each is None for each in found) else found

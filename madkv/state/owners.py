@@ -1,0 +1,45 @@
+"""The owners of sessions, leases and prepared transactions. No I/O.
+
+From format level 5, a session that is opened over TLS belongs to the name in the certificate. Leases and prepared
+transactions take the owner of their session. Everything else has the empty owner.
+"""
+
+from madkv.rights import Rights, Table
+
+OPERATORS = b"operator"
+"""The owner that all operators and nodes share."""
+_PROGRAM = b"client/"
+
+
+def owner_of(rights: Rights) -> bytes:
+    """Return the owner of what a client with a certificate and these rights creates."""
+    return _PROGRAM + rights.program.encode() if rights.program else OPERATORS
+
+
+def checked_owner(owner: bytes) -> bytes:
+    """Return a stored owner, which may be empty. Raises ValueError if it is malformed."""
+    if owner not in (b"", OPERATORS) and not (owner.startswith(_PROGRAM) and owner.isascii()):
+        raise ValueError(f"the owner {owner[:40]!r} is malformed")
+    return owner
+
+
+def _program(owner: bytes) -> str:
+    return owner.removeprefix(_PROGRAM).decode() if owner.startswith(_PROGRAM) else ""
+
+
+def is_limited(table: Table, owner: bytes) -> bool:
+    """Return whether an owner is a program that may not write every key."""
+    name = _program(owner)
+    return bool(name) and not table.rights_of_program(name).is_unlimited
+
+
+def loses_sessions(before: Table, after: Table, owner: bytes) -> bool:
+    """Return whether a new table closes an owner's sessions.
+
+    A new right closes them too. All attempts of a write then meet the same rights, so a write that was denied cannot
+    take effect through a delayed copy, and one that has taken effect is never reported as denied.
+    """
+    name = _program(owner)
+    return bool(name) and (
+        after.takes_from(before, name) or not before.rights_of_program(name).includes(after.rights_of_program(name))
+    )
