@@ -6,6 +6,7 @@ counterparts for responses, used by clients, raise ProtocolError.
 """
 
 import struct
+from io import BytesIO
 
 from madkv.addresses import Address, parse_addresses
 from madkv.errors import (
@@ -351,16 +352,14 @@ def encode_pairs(pairs: list[Pair]) -> bytes:
 def decode_pairs(data: bytes) -> list[Pair]:
     """Decode the output of `encode_pairs`. Raises ProtocolError if the lengths do not add up."""
     pairs: list[Pair] = []
-    position, end = 0, len(data)
-    unpack = _PAIR_LENGTHS.unpack_from
-    while position < end:
-        if position + 6 > end:
-            raise ProtocolError("a list of pairs is truncated")
-        key_length, value_length = unpack(data, position)
-        key_end = position + 6 + key_length
-        value_end = key_end + value_length
-        if value_end > end:
-            raise ProtocolError("a list of pairs is truncated")
-        pairs.append((data[position + 6 : key_end], data[key_end:value_end]))
-        position = value_end
+    read = BytesIO(data).read  # faster than slicing at computed offsets
+    head_bytes, unpack = _PAIR_LENGTHS.size, _PAIR_LENGTHS.unpack
+    try:
+        while head := read(head_bytes):
+            key_length, value_length = unpack(head)
+            pairs.append((read(key_length), read(value_length)))
+    except struct.error:
+        raise ProtocolError("a list of pairs is truncated") from None
+    if pairs and len(pairs[-1][0]) + len(pairs[-1][1]) < key_length + value_length:
+        raise ProtocolError("a list of pairs is truncated")
     return pairs

@@ -13,7 +13,7 @@ from madkv.client.io.cipher import Cipher
 from madkv.client.io.connection import Connection
 from madkv.client.io.event_loop import Loop, Unreachable
 from madkv.client.io.tls import ssl_context
-from madkv.errors import TLSError
+from madkv.errors import Busy, TLSError
 from madkv.wire import codec
 from madkv.wire.boxes import field
 from tests.certified import LOOPBACK, Certificates
@@ -47,7 +47,10 @@ class Pair:
         self.send = theirs.sendall
 
     def response(self, value: bytes) -> bytes:
-        self._server.write(codec.answer(b"1", field(b"value", value)))
+        return self.records(codec.answer_value(b"1", value))
+
+    def records(self, data: bytes) -> bytes:
+        self._server.write(data)
         return self._outgoing.read()
 
     def get(self) -> bytes | None:
@@ -81,6 +84,34 @@ def test_the_event_loop_completes_a_partial_record(pair: Pair, cut: int) -> None
     assert pair.resume() == b"v" * 40_000
 
 
+def test_a_value_in_two_fields_is_not_cut_short(pair: Pair) -> None:
+    pair.send(pair.response(b"v" * 70_000))
+    assert pair.get() is None
+    assert pair.resume() == b"v" * 70_000
+
+
+PAGE = codec.answer(b"1", field(b"pairs", b"") + field(b"position", b"p"))
+
+
+@pytest.mark.parametrize(
+    ("data", "is_fast"),
+    [
+        (PAGE, True),
+        (PAGE[:-1], False),
+        (PAGE + PAGE[:3], False),
+        (PAGE + codec.unanswered(codec.NEWS, b""), False),
+        (codec.answer(b"2", field(b"pairs", b"")), False),
+        (codec.answer_error(b"1", Busy("later")), False),
+        (b"HTTP/1.1 400", False),
+    ],
+    ids=["alone", "partial", "before a partial box", "before a push", "another tag", "an error", "not a box"],
+)
+def test_only_a_page_that_arrives_alone_needs_no_event_loop(pair: Pair, data: bytes, is_fast: bool) -> None:
+    pair.send(pair.records(data))
+    expected = {b"_answer": b"1", b"pairs": b"", b"position": b"p"} if is_fast else None
+    assert pair.connection.call_fast_box(codec.SCAN, b"") == expected
+
+
 def test_a_damaged_record_fails_the_call_and_closes_the_connection(pair: Pair) -> None:
     records = pair.response(b"v")
     pair.send(records[:-1] + bytes([records[-1] ^ 1]))
@@ -107,4 +138,5 @@ def test_calls_over_tls_take_the_fast_path(certificates: Certificates, monkeypat
         monkeypatch.setattr(Connection, "call_fast", counted)
         assert client.swap(b"key", b"2") == b"1"
         assert client.get(b"key") == b"2"
-    assert commands == [codec.WRITE, codec.GET]
+        assert client.scan(b"a", b"z") == [(b"key", b"2")]
+    assert commands == [codec.WRITE, codec.GET, codec.SCAN]

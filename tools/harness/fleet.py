@@ -6,12 +6,14 @@ time from stdin and replies on stdout. A SCAN reply ends with the line `SCAN END
 A call is timed from just before its line is written until just after the last byte of the reply is read.
 """
 
+import fcntl
 import os
 import selectors
 import signal
 import subprocess
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import NamedTuple, Self
 
 from tools.common.entry_point import complain
@@ -20,8 +22,10 @@ from tools.linearizability.lines import show
 
 STOP_SECONDS = 10.0
 """Time allowed for a client to reply to STOP, and again for it to exit."""
-READ_BYTES = 1 << 16
-"""The pipe buffer size. A larger read buffer would cause page faults on every read, however short."""
+READ_BYTES = 120 * 1024
+"""The size of one read, and of the stdout pipe, which then holds any reply of YCSB. From 128 KiB on, glibc would map
+the buffer anew for each read, however short.
+"""
 STDERR_BYTES_KEPT = 4096
 SCAN_END = b"\nSCAN END\n"
 WAITING = "waiting for"
@@ -54,6 +58,8 @@ class ClientProcess:
         self.stdin_fd = self.process.stdin.fileno()
         self.stdout_fd = self.process.stdout.fileno()
         self.stderr_fd = self.process.stderr.fileno()
+        with suppress(AttributeError, OSError):  # only Linux resizes pipes, and only within the user's quota
+            fcntl.fcntl(self.stdout_fd, fcntl.F_SETPIPE_SZ, READ_BYTES)
         self.stderr_tail = b""
         self.pending = False
         self.scanning = False

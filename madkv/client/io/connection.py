@@ -9,6 +9,8 @@ import time
 from madkv.client.io.event_loop import READ_BYTES, Unreachable, Waiter, is_from_system
 from madkv.client.io.system import READABLE, WRITABLE
 from madkv.errors import ProtocolError, TLSError
+from madkv.limits import AMP_VALUE_BYTES_MAX
+from madkv.wire.boxes import ANSWER, Box, parse_boxes
 from madkv.wire.codec import request
 from madkv.wire.pending_calls import Caller
 
@@ -117,9 +119,20 @@ class Connection(Caller):
         head = b"\0\7_answer\0%c%b\0%c%b" % (len(tag), tag, len(name), name)
         at = len(head) + 2
         size = len(received) - at - 2
-        if received.startswith(head) and 0 <= size < READ_BYTES and received[at - 2 : at] == size.to_bytes(2):
+        if received.startswith(head) and 0 <= size <= AMP_VALUE_BYTES_MAX and received[at - 2 : at] == size.to_bytes(2):
             return received[at:-2]
         return None
+
+    def call_fast_box(self, command: bytes, fields: bytes) -> Box | None:
+        """Like `call_fast`, for a response with any fields. It must arrive in one `recv`, alone, and be no error."""
+        self.call_fast(command, fields, b"")
+        received = self._fast_call[3]
+        boxes: list[Box] = []
+        try:
+            is_alone = isinstance(received, bytes) and parse_boxes(received, boxes) == len(received) and len(boxes) == 1
+        except ProtocolError:  # `resume` closes the connection
+            return None
+        return boxes[0] if is_alone and boxes[0].get(ANSWER) == b"%d" % self._last_tag else None
 
     def resume(self, command: bytes, answered: Answered) -> None:
         """Continue the last `call_fast`, whose response is missing or unusual. See `post` for the callback."""

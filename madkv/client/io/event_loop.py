@@ -35,7 +35,8 @@ from madkv.client.io.system import (
 from madkv.errors import Abandoned, MadKVError, ProtocolError, TimedOut
 from madkv.limits import CONNECT_SECONDS_MAX, NEXT_ADDRESS_SECONDS
 
-READ_BYTES = 1 << 16
+READ_BYTES = 120 * 1024
+"""The size of one `recv`. From 128 KiB on, glibc would map and unmap the buffer for each one."""
 ABANDON_POLL_SECONDS = 1.0
 """How often a loop without a connection checks whether another thread has abandoned it."""
 _SOCKET_PACKAGES = "madkv", "socket", "ssl", "gevent", "eventlet"

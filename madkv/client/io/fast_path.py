@@ -104,10 +104,17 @@ class FastPath(Finalised):
         calls = self.calls
         caller = self._caller(start)
         if caller is not None and len(subranges := calls.router.subranges(start, None, end)) == 1:
-            self._connections.clear()
             read = RangeRead(*subranges[0], end)
             try:
+                response = caller.call_fast_box(*read.request())
+                if response is None:
+                    self._connections.clear()
+                    waiter = self.loop.waiter()
+                    caller.resume(codec.SCAN, partial(caller.answer, waiter, codec.SCAN))
+                    response = self.loop.wait(waiter)
+                read.take(response)
                 while not read.done:
+                    self._connections.clear()
                     read.take(self.loop.wait(caller.call(*read.request())))
                 return read.pairs
             except calls.retryable as why:  # start over on the slow path, which retries

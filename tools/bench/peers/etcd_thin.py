@@ -5,11 +5,10 @@ import sys
 from typing import Any
 
 from madkv.addresses import parse_address
+from madkv.client.io.event_loop import READ_BYTES
 from tools.bench.peers.etcd_messages import STATUS, EtcdStore, StatusRequest, StatusResponse
 from tools.bench.peers.http2 import Connection, RpcError
 from tools.bench.peers.serving import serve
-
-READ_BYTES = 1 << 16
 
 
 class Caller:
