@@ -7,6 +7,7 @@ from madkv.limits import HOST_CHARACTERS_MAX
 
 Address = tuple[str, int]
 """Host name or IP address, and TCP port."""
+PORT_MAX = 65_535
 WILDCARDS = ("0.0.0.0", "::")
 """Wildcard hosts, which bind all interfaces."""
 DEFAULT_ADDRESS = "127.0.0.1:3777"
@@ -25,7 +26,7 @@ def parse_address(text: str, *, port_min: int = 1) -> Address:
     elif ":" in host:
         host = ""
     is_number = port.isascii() and port.isdigit() and len(port) <= 5
-    if not (colon and _is_host(host) and is_number and port_min <= int(port) <= 65_535):
+    if not (colon and _is_host(host) and is_number and port_min <= int(port) <= PORT_MAX):
         shown = text if len(text) <= HOST_CHARACTERS_MAX else f"{text[:40]}…"
         raise InvalidArgument(f"{shown!r} is not an address; write HOST:PORT, such as 127.0.0.1:3777")
     return host, int(port)

@@ -4,6 +4,7 @@ import fcntl
 import os
 import random
 import socket
+from itertools import islice
 from pathlib import Path
 
 OUTGOING_PORTS = Path("/proc/sys/net/ipv4/ip_local_port_range")
@@ -37,26 +38,32 @@ def free_ports(count: int) -> list[int]:
 
     Without reservations, a second cluster could take the port of a killed node and serve its clients.
     """
-    ports: list[int] = []
-    sockets: list[socket.socket] = []
-    try:
-        for port in candidates():
-            if len(ports) == count:
-                break
-            if port in _allocated or not _reserve(port):
-                continue
-            try:
-                sockets.append(socket.create_server(("127.0.0.1", port)))
-            except OSError:
-                continue
-            ports.append(port)
-    finally:
-        for each in sockets:
-            each.close()
+    ports = list(islice(filter(_claim, candidates()), count))
     if len(ports) < count:
         raise OSError(f"fewer than {count} ports are free")
-    _allocated.update(ports)
     return ports
+
+
+def free_port_range(count: int) -> int:
+    """Return the first of `count` consecutive ports, all of which are free as for `free_ports`. Raises OSError."""
+    allowed = candidates()
+    for first in allowed:
+        ports = range(first, first + count)
+        if ports[-1] < PORT_MIN + len(allowed) and all(map(_claim, ports)):
+            return first
+    raise OSError(f"there are no {count} consecutive free ports")
+
+
+def _claim(port: int) -> bool:
+    """Reserve a port. Return False if it is in use or reserved."""
+    if port in _allocated or not _reserve(port):
+        return False
+    try:
+        socket.create_server(("127.0.0.1", port)).close()
+    except OSError:
+        return False
+    _allocated.add(port)
+    return True
 
 
 def _reserve(port: int) -> bool:

@@ -10,6 +10,7 @@ import attrs
 from madkv.addresses import Address, parse_address, show_address
 from madkv.errors import InvalidArgument, Rejected, shown
 from madkv.limits import KEY_BYTES_MAX, PARTITIONS_MAX, REPLICAS_MAX
+from madkv.partitions import MANAGERS
 
 
 @contextmanager
@@ -47,6 +48,16 @@ def check_ports(
             raise Rejected(f"{group}.{one} was started with {named[0]}, {group}.{other} {before}with {named[1]}")
 
 
+def port_offset(group: int) -> int:
+    """Return the distance from a machine's port to that of a group's node, if each partition has its own port."""
+    return 0 if group == MANAGERS else 1 + group
+
+
+def shifted(address: Address, offset: int) -> Address:
+    """Return an address whose port is higher by `offset`."""
+    return address[0], address[1] + offset
+
+
 @attrs.frozen
 class Settings:
     """The replication factor, the server addresses and the split keys.
@@ -60,6 +71,17 @@ class Settings:
     """The servers' client addresses, ordered by partition and then by replica."""
     splits: tuple[bytes, ...] = ()
     """The first key of each partition except partition 0; empty if MadKV chooses the ranges."""
+    port_per_partition: bool = False
+    """Whether each server of a machine has its own port, as with `madkv start --partitions`. This needs format level 5,
+    at which every new cluster of this version starts.
+    """
+
+    @classmethod
+    def of_machine(cls, address: Address, partitions: int, splits: tuple[bytes, ...] = ()) -> "Settings":
+        """Return the settings of a store that the machine at `address` bootstraps."""
+        if partitions == 1:
+            return cls(1, (address,), splits)
+        return cls(1, tuple(shifted(address, port_offset(each)) for each in range(partitions)), splits, True)
 
     def __attrs_post_init__(self) -> None:
         check_group_size(self.rf)
@@ -93,12 +115,25 @@ class Settings:
         """Return the servers' client addresses, keyed by partition and replica."""
         return {divmod(number, self.rf): address for number, address in enumerate(self.servers)}
 
+    def address_of(self, group: int, machine: Address) -> Address:
+        """Return the address of a group's node on the machine with this address."""
+        return shifted(machine, port_offset(group) * self.port_per_partition)
+
+    def machine_address(self, group: int, node: Address) -> Address:
+        """Return the address of the machine whose node of this group has this address."""
+        return shifted(node, -port_offset(group) * self.port_per_partition)
+
+    def addresses_on(self, machine: Address) -> list[Address]:
+        """Return the distinct addresses of the nodes on the machine with this address, starting with that one."""
+        return list(dict.fromkeys(self.address_of(group, machine) for group in (MANAGERS, *range(self.partitions))))
+
     def encode(self) -> bytes:
         """Encode the settings as JSON, with split keys in hexadecimal."""
         fields = {
             "rf": self.rf,
             "servers": [show_address(address) for address in self.servers],
             "splits": [split.hex() for split in self.splits],
+            **({"port_per_partition": True} if self.port_per_partition else {}),
         }
         return json.dumps(fields).encode()
 
@@ -110,7 +145,8 @@ class Settings:
             rf, servers, splits = fields["rf"], fields["servers"], fields["splits"]
             if type(rf) is not int:
                 raise ValueError("rf is not a number")
-            return cls(rf, tuple(map(parse_address, servers)), tuple(map(bytes.fromhex, splits)))
+            has_ports = fields.get("port_per_partition") is True
+            return cls(rf, tuple(map(parse_address, servers)), tuple(map(bytes.fromhex, splits)), has_ports)
         except (KeyError, TypeError, AttributeError, RecursionError, InvalidArgument) as error:
             raise ValueError(f"not settings of a cluster: {error}") from None
 

@@ -41,6 +41,18 @@ def _start(commands: Commands) -> None:
         "--dir", type=Path, default=STORE_DIRECTORY, metavar="DIR", help="the data directory; default: %(default)s"
     )
     command.add_argument("--new", action="store_true", help="confirm a new, empty store at a non-loopback address")
+    command.add_argument(
+        "--partitions",
+        type=int,
+        metavar="N",
+        help="give a new store N partitions, each with a process of its own, on the N ports after PORT; default: one "
+        "partition, in one process on PORT",
+    )
+    command.add_argument(
+        "--splits",
+        metavar="KEY,KEY",
+        help="the keys at which partitions 1, 2, ... of a new store start; default: equal shares of common keys",
+    )
     command.add_argument("--join", metavar="HOST:PORT", help="join that machine's store, with an empty data directory")
     _add_secret(command)
     command.add_argument(

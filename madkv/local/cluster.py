@@ -19,14 +19,13 @@ import attrs
 
 from madkv.addresses import parse_address
 from madkv.errors import InvalidArgument, MadKVError
-from madkv.local.processes import FoundProcess, find_nodes
+from madkv.local.processes import AnyProcess, FoundProcess, find_nodes, stop_processes, wait_until_unused
 from madkv.operate.groups import Groups
 from madkv.partitions import MANAGERS
 from madkv.pki import authority
 from madkv.ports import free_ports
 from madkv.status.health import leader_of, listed
 from madkv.status.query import Status, ask_map, ask_statuses
-from madkv.storage.directory import WrongDirectory, locked_for_reading
 from madkv.tls import OPERATOR, TLSFiles
 from madkv.topology import NodeId, Topology
 from madkv.wire import codec
@@ -39,7 +38,6 @@ START_SECONDS_MAX = 180.0
 STOP_SECONDS_MAX = 10.0
 """The grace period between SIGTERM and SIGKILL."""
 POLL_SECONDS = 0.1
-EXIT_POLL_SECONDS = 0.01
 LINES_SHOWN = 8
 
 
@@ -65,7 +63,7 @@ class Cluster:
         self.root = root
         self.tls = tls
         self._is_prepared = False
-        self._processes: dict[NodeId, subprocess.Popen[bytes] | FoundProcess] = {}
+        self._processes: dict[NodeId, AnyProcess] = {}
         """The processes that this object started or found, and has not stopped. They may have exited since."""
 
     @classmethod
@@ -191,19 +189,9 @@ class Cluster:
     def check_unused(self, *nodes: NodeId) -> None:
         """Raise WrongDirectory if the directory of any of these nodes is in use by a process.
 
-        `is_running` can miss such a process, for example if the root was renamed while its nodes were running. Waits up
-        to STOP_SECONDS_MAX before raising, because the kernel may take seconds to tear down an exited process.
+        `is_running` can miss such a process, for example if the root was renamed while its nodes were running.
         """
-        deadline = time.monotonic() + STOP_SECONDS_MAX
-        for directory in filter(Path.is_dir, map(self.directory, nodes)):
-            while True:
-                try:
-                    with locked_for_reading(directory):
-                        break
-                except WrongDirectory:
-                    if time.monotonic() > deadline:
-                        raise
-                time.sleep(EXIT_POLL_SECONDS)  # there is no notification when another process releases its lock
+        wait_until_unused(list(filter(Path.is_dir, map(self.directory, nodes))), STOP_SECONDS_MAX)
 
     def replace_disk(self, node: NodeId) -> str | None:
         """Report a node's disk to the managers as lost. Return None on success, or the reason for the failure.
@@ -328,28 +316,11 @@ class Cluster:
 
     def _stop_with(self, number: signal.Signals, nodes: Iterable[NodeId]) -> bool:
         stopping = [self._processes.pop(node) for node in nodes if node in self._processes]
-        for with_signal in (number, signal.SIGCONT):  # a paused process exits only once it is resumed
-            for process in stopping:
-                process.send_signal(with_signal)
-        alive = _wait(stopping)
-        for process in alive:
-            process.send_signal(signal.SIGKILL)
-        _wait(alive)
-        return not alive
+        return stop_processes(stopping, number, STOP_SECONDS_MAX)
 
     @property
     def _scratch(self) -> Path:
         return self.root / f"{STATE}.new"
-
-
-def _wait(
-    processes: Iterable[subprocess.Popen[bytes] | FoundProcess],
-) -> list[subprocess.Popen[bytes] | FoundProcess]:
-    """Wait up to STOP_SECONDS_MAX for the processes to exit. Return those that are still alive."""
-    deadline = time.monotonic() + STOP_SECONDS_MAX
-    while (alive := [process for process in processes if process.poll() is None]) and time.monotonic() < deadline:
-        time.sleep(EXIT_POLL_SECONDS)  # `wait` works only for child processes, and some nodes are not our children
-    return alive
 
 
 def _has_caught_up(statuses: Mapping[NodeId, Status | None], node: NodeId, leaders: Status, target: int) -> bool:

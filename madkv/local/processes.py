@@ -1,16 +1,20 @@
-"""Finds node processes by the data directory on their command lines.
+"""Finds and stops node processes, for `madkv cluster` and for the children of `madkv start`.
 
-This avoids pid files, which can go stale, and finds a node even if the command that started it was killed immediately
-afterwards.
+A node is found by the data directory on its command line. This avoids pid files, which can go stale, and finds a node
+even if the command that started it was killed immediately afterwards.
 """
 
 import os
 import re
 import signal
 import subprocess
-from collections.abc import Iterator
+import time
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from madkv.storage.directory import WrongDirectory, locked_for_reading
+
+EXIT_POLL_SECONDS = 0.01
 PROC = Path("/proc")
 _NODE = re.compile(r"([ \0])madkv-(?:manager|server)\1(?:.*\1)?--backer\1(.+?)(?:\1--.*)?$", re.DOTALL)
 
@@ -45,6 +49,46 @@ class FoundProcess:
                 os.kill(self.pid, number)
             except ProcessLookupError:
                 pass
+
+
+AnyProcess = subprocess.Popen[bytes] | FoundProcess
+
+
+def stop_processes(processes: Sequence[AnyProcess], number: signal.Signals, seconds: float) -> bool:
+    """Signal all processes at once, and kill those that are alive after `seconds`. Return whether there were none."""
+    for with_signal in (number, signal.SIGCONT):  # a paused process exits only once it is resumed
+        for process in processes:
+            process.send_signal(with_signal)
+    alive = _wait(processes, seconds)
+    for process in alive:
+        process.send_signal(signal.SIGKILL)
+    _wait(alive, seconds)
+    return not alive
+
+
+def _wait(processes: Sequence[AnyProcess], seconds: float) -> list[AnyProcess]:
+    """Wait up to `seconds` for the processes to exit. Return those that are still alive."""
+    deadline = time.monotonic() + seconds
+    while (alive := [process for process in processes if process.poll() is None]) and time.monotonic() < deadline:
+        time.sleep(EXIT_POLL_SECONDS)  # `wait` works only for child processes, and some nodes are not our children
+    return alive
+
+
+def wait_until_unused(directories: Sequence[Path], seconds: float) -> None:
+    """Raise WrongDirectory if a process still uses any of these node directories after `seconds`.
+
+    The kernel may take seconds to tear down an exited process.
+    """
+    deadline = time.monotonic() + seconds
+    for directory in directories:
+        while True:
+            try:
+                with locked_for_reading(directory):
+                    break
+            except WrongDirectory:
+                if time.monotonic() >= deadline:
+                    raise
+            time.sleep(EXIT_POLL_SECONDS)  # there is no notification when another process releases its lock
 
 
 def _directory(pid: int, line: str) -> str:

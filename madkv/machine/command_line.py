@@ -10,11 +10,12 @@ from twisted.internet.abstract import isIPAddress, isIPv6Address
 
 from madkv.addresses import WILDCARDS, Address, is_loopback, parse_addresses, show_address
 from madkv.errors import InvalidArgument, Rejected
-from madkv.limits import REPLICAS_MAX
+from madkv.limits import PARTITIONS_MAX, REPLICAS_MAX
 from madkv.local_addresses import advertised, is_local, resolve
 from madkv.machine.data_directory import DEFAULT_ADDRESS
 from madkv.machine.decision import Request, Secret
 from madkv.monitor.option import parse_http
+from madkv.settings import Settings, about
 from madkv.storage.machine_record import MachineRecord
 from madkv.tls import tls_files
 
@@ -43,6 +44,7 @@ def request_of(options: argparse.Namespace, record: MachineRecord | None) -> Req
     if options.address is None and record is not None and address in (None, record.address):
         address, listen, names = record.address, listen or record.listen, names or record.names
     address = address or DEFAULT_ADDRESS
+    partitions, splits = _partitioning(options)
     return Request(
         address,
         advertised(address),
@@ -60,7 +62,23 @@ def request_of(options: argparse.Namespace, record: MachineRecord | None) -> Req
         invitation=_invitation(options.secret) if options.secret and not (files or options.insecure) else None,
         shared_secret=options.secret_file and _shared_secret(options.secret_file),
         http=None if options.http is None else parse_http(options.http),
+        partitions=partitions,
+        splits=splits,
+        log_format=options.log_format,
+        log_level=options.log_level,
     )
+
+
+def _partitioning(options: argparse.Namespace) -> tuple[int | None, tuple[bytes, ...]]:
+    """Return the number of partitions, which --splits implies, and the split keys. Raises InvalidArgument."""
+    splits = () if options.splits is None else tuple(os.fsencode(options.splits).split(b","))
+    partitions = len(splits) + 1 if splits and options.partitions is None else options.partitions
+    if partitions is not None:
+        if not 1 <= partitions <= PARTITIONS_MAX:
+            raise InvalidArgument(f"--partitions: a store has 1 to {PARTITIONS_MAX} partitions, not {partitions}")
+        with about("--splits"):
+            Settings.of_machine(DEFAULT_ADDRESS, partitions, splits)
+    return partitions, splits
 
 
 def _own_among(peers: tuple[Address, ...], record: MachineRecord | None) -> Address:

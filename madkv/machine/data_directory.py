@@ -24,11 +24,14 @@ import attrs
 from madkv.addresses import Address, parse_address, show_address
 from madkv.client.certificates import DIRECTORY as CERTIFICATES
 from madkv.errors import InvalidArgument, Rejected
+from madkv.local.processes import wait_until_unused
 from madkv.local_addresses import LOOPBACK
 from madkv.machine.decision import Local, Phase
 from madkv.machine.force_new_cluster import ALONE, force_new_cluster
 from madkv.manager.logged_state import removed_machines
 from madkv.node.address_cache import AddressCache
+from madkv.node.clones import CloneGuard
+from madkv.node.process import STOP_SECONDS_MAX
 from madkv.os_errors import holder_of_lock, reason
 from madkv.storage.directory import (
     ADDRESSES_FILE,
@@ -36,7 +39,6 @@ from madkv.storage.directory import (
     IDENTITY_FILE,
     LOST_AND_FOUND,
     Identity,
-    locked_for_reading,
     make_directory,
     new_disk_id,
     parse_disk_id,
@@ -94,9 +96,10 @@ class DataDirectory:
             why = "it is a file" if root.is_file() else reason(error, root)
             raise Rejected(f"cannot use the directory {root}: {why}") from None
         self._created = missing
-        for node in self._nodes():  # Release 846bc90 locks only the node directories.
-            with locked_for_reading(root / node):
-                pass
+        # Release 846bc90 locks only the node directories. So do child processes, which exit just after their parent.
+        record = read_record(root)
+        has_children = record is not None and record.port_per_partition
+        wait_until_unused([root / node for node in self._nodes()], STOP_SECONDS_MAX * has_children)
 
     def abandon(self) -> None:
         """Clean up after a refused start: remove any empty directories that `lock` created, and release the lock."""
@@ -126,7 +129,8 @@ class DataDirectory:
         *servers, manager = names = node_names(record)
         missing = [node for node in names if node not in stores]
         # The manager's store is created first, and the cluster id is recorded only once all stores exist.
-        is_unfinished = not record.cluster and (is_joining or (record.is_founder and servers[0] in nodes))
+        is_bootstrapping = record.is_founder and (record.port_per_partition or servers[0] in nodes)
+        is_unfinished = not record.cluster and (is_joining or is_bootstrapping)
         if missing and (manager in missing or not is_unfinished):
             raise lost_node(root, missing[-1])
         # The ids differ after an --alone start that was interrupted, or that release 846bc90 ran.
@@ -144,6 +148,12 @@ class DataDirectory:
         phase = Phase.JOINING if missing and is_joining else Phase.MEMBER
         reached = tuple(cached.values())
         return attrs.evolve(local, phase=phase, record=record, is_complete=not missing, last_reached=reached)
+
+    def why_a_copy(self) -> str:
+        """Return why any node has found this directory to be a copy, or an empty string."""
+        paths = [self.root / node for node in self._nodes() if self._has_store(node)]
+        guards = [CloneGuard(path, read_identity(path), lambda error: None, is_suspect=False) for path in paths]
+        return max((guard.refusal() for guard in guards), default="")
 
     def _nodes(self) -> list[str]:
         return sorted(name for name in os.listdir(self.root) if _NODE.fullmatch(name))

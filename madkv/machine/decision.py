@@ -12,6 +12,8 @@ import attrs
 
 from madkv.addresses import Address, is_loopback, show_address
 from madkv.errors import Rejected, Removed
+from madkv.manager.cluster_state import VOTERS_MAX
+from madkv.raft.configuration import Configuration
 from madkv.storage.machine_record import MachineRecord, TLSMode
 from madkv.tls import TLSFiles
 
@@ -54,6 +56,17 @@ class Request:
     invitation: Secret | None = None
     shared_secret: Secret | None = None
     http: Address | None = None
+    partitions: int | None = None
+    """The number of partitions that the store must have; None for any, which means 1 in a new store."""
+    splits: tuple[bytes, ...] = ()
+    """The split keys for a new store."""
+    log_format: str = "text"
+    log_level: str | None = None
+
+    @property
+    def partition_ports(self) -> int:
+        """The number of ports that `partitions` needs besides the machine's own."""
+        return self.partitions if self.partitions is not None and self.partitions > 1 else 0
 
     @property
     def port(self) -> int:
@@ -152,6 +165,8 @@ class Answer:
     """The number of managers whose addresses the cluster does not know."""
     machines: int = 0
     """The number of machines that the NODE knows its cluster to have."""
+    partition_ports: int = 0
+    """The number of ports that each machine of the NODE's cluster needs besides its own."""
     is_starting: bool = False
     """Whether a SILENT peer is a machine that has not started its nodes yet."""
 
@@ -188,6 +203,7 @@ def plan(request: Request, local: Local) -> Plan:
     """Return the certificate source and the addresses to query. Raises Rejected."""
     if local.phase is Phase.MEMBER:
         assert local.record is not None
+        _check_partitions(request, local.record.partition_ports, f"the store in {local.root}")
         if request.alone and not local.is_going_alone and not local.record.peers:
             raise Rejected("this is already the store's only machine: start it without --alone")
         moved = local.last_reached if request.alone else ()
@@ -206,6 +222,26 @@ def plan(request: Request, local: Local) -> Plan:
     # No wait is needed with a new CA, because no existing replica or client would trust this store.
     awaits_members = request.new and local.phase is Phase.EMPTY and not queried and source is not Source.NEW_CA
     return Plan(source, tuple(dict.fromkeys(queried)), awaits_members)
+
+
+def _check_partitions(request: Request, partition_ports: int, store: str) -> None:
+    """Raise Rejected if the request asks for other partitions than an existing store has."""
+    if request.partitions is not None and request.partition_ports != partition_ports:
+        has = f"has {partition_ports} partitions" if partition_ports else "was created without --partitions"
+        raise Rejected(
+            f"{store} {has}, which cannot change: omit --partitions and its split keys, or restore a backup into a "
+            "new store"
+        )
+
+
+def have_peers_joined(listed: int, manager_voters: int, ready: Configuration) -> bool:
+    """Return whether the `listed` --peers have joined and vote, given the caught-up members of one partition.
+
+    Until then, the loss of the founder's disk would lose acknowledged writes, and the empty peers would bootstrap a
+    second store.
+    """
+    voters = min(listed if listed % 2 else listed - 1, VOTERS_MAX)
+    return len(ready.members) >= listed and min(len(ready.voters), manager_voters) >= voters
 
 
 def may_be_outdated(request: Request, local: Local) -> bool:
@@ -371,6 +407,7 @@ def _decide_to_join(request: Request, local: Local, answers: Answers) -> Decisio
     leaders = [answer.leader for answer in nodes.values() if answer.leader is not None]
     if not leaders:
         return Decision(Action.WAIT, f"the store at {_show(nodes)} has no leader", seconds_max)
+    _check_partitions(request, max(each.partition_ports for each in nodes.values()), f"the store at {_show(nodes)}")
     return Decision(Action.JOIN, seconds_max=seconds_max, leader=max(leaders, key=leaders.count))
 
 

@@ -75,7 +75,8 @@ def force_new_cluster(root: Path, number: int, address: Address, allow_partial: 
                     f"this machine was removed, and at format level {fsm.level} it cannot force a new cluster: use "
                     "another machine's directory, or restore a backup"
                 )
-            for_manager.append(Move(tuple((group, number, address) for group in (*range(len(servers)), MANAGERS))))
+            groups = *range(len(servers)), MANAGERS
+            for_manager.append(Move(tuple((each, number, fsm.settings.address_of(each, address)) for each in groups)))
         write_durably(marker, f"{disk.hex()}\n")
         token = encode_number(token_at(time.time()))
         for place, store in stores.items():

@@ -22,6 +22,7 @@ class Joined:
     disk: bytes
     first: bytes
     """The encoded initial configuration of the manager group."""
+    port_per_partition: bool = False
 
 
 async def join(peers: Peers, leader: Address, disk: bytes, address: Address, *, replaces: bool) -> Joined:
@@ -38,6 +39,7 @@ async def join(peers: Peers, leader: Address, disk: bytes, address: Address, *, 
         codec.take_answer_integer(response, b"partitions"),
         disk,
         codec.take_answer_field(response, b"first"),
+        response.get(b"port_per_partition") == b"True",
     )
 
 
@@ -49,10 +51,11 @@ async def publish_separate_managers(peers: Peers, leader: Address, addresses: Se
     managers: dict[str, Address] = {}
     for address in addresses:
         try:  # On a machine's shared port, the server responds rather than the manager.
-            node = parse_node((await peers.status(address, "s0")).get("node", ""))
+            status = await peers.status(address, "s0")
+            node = parse_node(status.get("node", ""))
         except MadKVError:
             continue
-        if node.partition is None:
+        if node.partition is None and not status.get("machine"):
             managers[f"m.{node.replica or 0}"] = address
     if managers:
         await peers.call(leader, codec.MOVE, codec.fields(to="m", nodes=show_nodes(managers)), 2 * ATTEMPT_SECONDS_MAX)

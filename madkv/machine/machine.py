@@ -1,4 +1,8 @@
-"""A running machine, which hosts one replica of every group on a single port and keeps its record up to date."""
+"""A running machine, which hosts one replica of every group and keeps its record up to date.
+
+All nodes share one process and one port, unless the store has a port per partition. Each server then runs in a child
+process, and only the manager runs here.
+"""
 
 from typing import Any
 
@@ -8,10 +12,12 @@ from twisted.logger import Logger
 from madkv.addresses import WILDCARDS, Address, show_address
 from madkv.errors import Rejected
 from madkv.local_addresses import LOOPBACK
+from madkv.machine.children import Child, Children
 from madkv.machine.data_directory import DataDirectory, lost_node
-from madkv.machine.decision import Action, Request
+from madkv.machine.decision import Action, Request, have_peers_joined
 from madkv.machine.join import Joined
-from madkv.manager.cluster_state import VOTERS_MAX, ClusterState
+from madkv.machine.pipe import Poll, Start
+from madkv.manager.cluster_state import ClusterState
 from madkv.manager.tap import Manager
 from madkv.monitor.option import http_port
 from madkv.monitor.probes import process_not_ready
@@ -20,10 +26,9 @@ from madkv.node.options import Setup
 from madkv.node.process import Process
 from madkv.os_errors import explain
 from madkv.partitions import MANAGERS, group_name
-from madkv.raft.configuration import Configuration
 from madkv.rpc.mux import Mux
 from madkv.server.clustered import ClusteredServer
-from madkv.settings import Settings
+from madkv.settings import Settings, port_offset, shifted
 from madkv.storage.machine_record import RecordFile
 from madkv.tls import TLSFiles
 
@@ -58,20 +63,29 @@ class Machine:
         joined_through = (record.join or ()) if directory.joining_disk() else ()
         managers = list(dict.fromkeys((request.advertised, *request.join, *joined_through)))
         self._seeds = tuple(dict.fromkeys((*managers[1:], *request.peers, *record.peers.values())))
-        self.servers = [self.create_server(self._setup(each), managers) for each in range(record.partitions)]
-        settings = Settings(1, (request.advertised,)) if record.is_founder else None
+        setups = [self._setup(each) for each in range(record.partitions)]
+        self.servers = [] if record.port_per_partition else [self.create_server(each, managers) for each in setups]
+        """The servers in this process."""
+        settings = None
+        if record.is_founder:
+            settings = Settings.of_machine(request.advertised, record.partition_ports or 1, record.splits)
         self.manager = self.create_manager(self._setup(MANAGERS), settings, None if joined is None else joined.first)
         self.manager.observe_state = self._state_observed
-        if request.peers:
+        if listed := len(request.peers):
             for server in self.servers:
-                server.may_begin_serving = self._have_peers_joined
+                server.may_begin_serving = lambda ready: have_peers_joined(listed, self._manager_voters, ready)
+        self.children: Children | None = None
+        if record.port_per_partition:
+            starts = [Start(each, managers, files, listed) for each in setups]
+            children = [Child(process, each, self._poll, self.manager.recognise_former) for each in starts]
+            self.children = Children(process, children, [request.log_format, *filter(None, [request.log_level])])
         self.nodes: list[Node] = [*self.servers, self.manager]
         """The nodes in start order. A server is first, as the port must be open before the manager bootstraps."""
         services: dict[bytes, Any] = {node.setup.group.encode(): node.client_factory for node in self.nodes}
         peers = {node.setup.group.encode(): node.peer_service for node in self.nodes}
         for node in self.nodes:
             node.client_factory = None
-        self.servers[0].client_factory = Mux(process.reactor, services, peers)
+        self.nodes[0].client_factory = Mux(process.reactor, services, peers)
 
     def create_server(self, setup: Setup, managers: list[Address]) -> ClusteredServer:
         """Return a server. Simulations override this."""
@@ -83,7 +97,8 @@ class Machine:
 
     def _setup(self, partition: int) -> Setup:
         request, number, before = self.request, self.file.record.number, self.file.record.address
-        port = request.advertised[1]
+        offset = port_offset(partition) * self.file.record.port_per_partition
+        _, port = address = shifted(request.advertised, offset)
         # Behind NAT, or before DNS has published its name, a machine cannot reach itself at its advertised address.
         is_indirect = request.listen is not None or request.peers or request.address[0] in WILDCARDS
         return Setup(
@@ -93,23 +108,29 @@ class Machine:
             port,
             backer=self._directory.root.absolute() / f"{group_name(partition)}.{number}",
             bind=request.bind,
-            address=show_address(request.advertised),
+            address=show_address(address),
             new_disk=self._disk,
-            seeds=tuple(seed for seed in self._seeds if seed != request.advertised),
-            moved_from=None if before == request.address else before,
+            seeds=tuple(shifted(seed, offset) for seed in self._seeds if seed != request.advertised),
+            moved_from=None if before == request.address else shifted(before, offset),
             listen=(request.bind or LOOPBACK, request.port) if is_indirect else None,
+            port_offset=offset,
         )
 
     def start(self) -> None:
-        """Start the nodes and the HTTP port."""
+        """Start the nodes and the HTTP port. Raises MadKVError and OSError."""
+        # The manager of a known clone must not run until a child has found the reason to exit.
+        if self.children is not None and (why := self._directory.why_a_copy()):
+            raise Rejected(why)
         self._process.host(self.nodes, self.files)
         if self.request.http is not None:
-            http_port(self.servers[0], self.request.http).setServiceParent(self._process)
+            http_port(self.nodes[0], self.request.http, self.children).setServiceParent(self._process)
+        if self.children is not None and not self._process.is_stopping:
+            self.children.setServiceParent(self._process)
 
     @property
     def cluster(self) -> str:
-        """The cluster's id; empty until the first server has a store."""
-        return str(self.servers[0].internals().service.cluster.decode())
+        """The cluster's id; empty until the first node has a store."""
+        return str(self.nodes[0].internals().service.cluster.decode())
 
     async def until_serving(self) -> bool:
         """Wait until all servers are ready, and complete the record. Return False if the process shuts down first.
@@ -118,7 +139,7 @@ class Machine:
         """
         warn_at = self._process.reactor.seconds() + QUIET_SECONDS
         while self._process.running:  # The stores may be closed once the process stops.
-            if not process_not_ready([node.internals() for node in self.nodes]):
+            if not process_not_ready([node.internals() for node in self.nodes], self.children):
                 request = self.request
                 self._directory.copy_address(request.address)
                 self.file.update(
@@ -132,17 +153,21 @@ class Machine:
             await deferLater(self._process.reactor, POLL_SECONDS)
         return False
 
-    def _have_peers_joined(self, ready: Configuration) -> bool:
-        """Return whether the --peers have joined and vote, given the caught-up members of one partition.
+    @property
+    def _manager_voters(self) -> int:
+        replica = self.manager.internals().replica
+        return len(replica.core.configuration.voters) if replica and replica.core.has_stable_configuration else 0
 
-        Until then, the loss of the founder's disk would lose acknowledged writes, and the empty peers would bootstrap a
-        second store.
-        """
-        listed, manager = len(self.request.peers), self.manager.internals().replica
-        if manager is None or not manager.core.has_stable_configuration or len(ready.members) < listed:
-            return False
-        voters = min(listed if listed % 2 else listed - 1, VOTERS_MAX)
-        return min(len(ready.voters), len(manager.core.configuration.voters)) >= voters
+    def _poll(self) -> Poll:
+        assert self.children is not None
+        manager = self.manager
+        return Poll(
+            self._manager_voters,
+            manager.is_outgoing_voter or any(child.report.is_outgoing_voter for child in self.children.all),
+            manager.former_clusters,
+            bool(self.file.record.peers),
+            manager.internals().service.http,
+        )
 
     def _state_observed(self, state: ClusterState) -> None:
         """Record the peers' addresses. They change rarely, so a blocking write is acceptable."""

@@ -117,11 +117,12 @@ class Peers:
             else None,
             unrecorded=list(managers.values()).count(""),
             machines=len(managers),
+            partition_ports=status.get("partition_ports", 0),
         )
 
 
 class StartupPort(Factory):
-    """Listens on a machine's port until its nodes exist.
+    """Listens on a machine's ports until its nodes exist.
 
     It responds only to other starting machines. That is enough for the managers' leader, which considers a joining
     machine reachable as long as its port accepts connections.
@@ -137,14 +138,16 @@ class StartupPort(Factory):
         self.expected_by = ""
         """The cluster id of the last replica that connected here expecting to find a peer."""
         self.connections: dict[BoxProtocol, None] = {}
-        self._port: Any = None
+        self._ports: dict[int, Any] = {}
 
     def listen(self, bind: str, port: int, tls: "Credentials | None") -> None:
-        """Listen on an IP address, or on all interfaces if `bind` is empty. Raises Rejected."""
+        """Listen on an IP address, or on all interfaces if `bind` is empty. Idempotent. Raises Rejected."""
+        if port in self._ports:
+            return
         factory = self if tls is None else tls.listening(self, self.reactor, ALL_ROLES)
         for interface in (bind,) if bind else (ANY_IPV6, ANY_IPV4):  # The IPv6 wildcard accepts IPv4 too.
             try:
-                self._port = self.reactor.listenTCP(port, factory, interface=interface)
+                self._ports[port] = self.reactor.listenTCP(port, factory, interface=interface)
                 return
             except error.CannotListenError as failure:
                 why: Any = failure.socketError
@@ -152,9 +155,9 @@ class StartupPort(Factory):
         raise Rejected(f"cannot listen on {show_address((interface, port))}: {why.strerror}{holder}")
 
     async def close(self) -> None:
-        """Close the port, if it is open, and its connections."""
-        port, self._port = self._port, None
-        if port is not None:
+        """Close the open ports and their connections."""
+        ports, self._ports = self._ports, {}
+        for port in ports.values():
             await maybeDeferred(port.stopListening)
         for connection in list(self.connections):
             connection.abandon()

@@ -2,11 +2,9 @@
 
 import argparse
 import secrets
-import sys
 from functools import partial
 
 from twisted.internet.defer import Deferred
-from twisted.logger import LogEvent, LogLevel, globalLogBeginner
 from twisted.python.failure import Failure
 
 from madkv.addresses import show_address
@@ -17,7 +15,7 @@ from madkv.machine.data_directory import DataDirectory
 from madkv.machine.decision import Action
 from madkv.machine.machine import Machine
 from madkv.machine.startup import Startup
-from madkv.node.logs import formatting_observer, last_line
+from madkv.node.logs import last_line, log_to_stderr
 from madkv.node.process import EXIT_FAILED, EXIT_REMOVED, Process
 from madkv.node.reactor import installed_reactor
 from madkv.os_errors import explain
@@ -31,14 +29,9 @@ def run(options: argparse.Namespace) -> int:
     reactor = installed_reactor()
     process = Process(PROGRAM, [], reactor=reactor)
     machine: Machine | None = None
-    output = formatting_observer(sys.stderr, options.log_format, "machine")
-    least = LogLevel.levelWithName(options.log_level or "warn")
 
-    def observe(event: LogEvent) -> None:
-        # By default, also log elections, unless this machine is the only candidate or is exiting.
-        is_election = {"leader", "term"} <= event.keys() and options.log_level is None and not process.is_stopping
-        if event.get("log_level", LogLevel.info) >= least or (is_election and machine and machine.file.record.peers):
-            output(event)
+    def logs_elections() -> bool:
+        return machine is not None and bool(machine.file.record.peers) and not process.is_stopping
 
     async def serve() -> None:
         nonlocal machine
@@ -58,7 +51,7 @@ def run(options: argparse.Namespace) -> int:
         process.status = EXIT_REMOVED if isinstance(error, Removed) else EXIT_FAILED
         process.shut_down()
 
-    globalLogBeginner.beginLoggingTo([observe], redirectStandardIO=False)  # type: ignore[list-item]
+    log_to_stderr(options.log_level, options.log_format, "machine", logs_elections)
     process.startService()
     reactor.addSystemEventTrigger("before", "shutdown", process.stopService)
     reactor.callLater(0, lambda: Deferred.fromCoroutine(serve()).addErrback(refused))
@@ -69,5 +62,8 @@ def run(options: argparse.Namespace) -> int:
 def _serving_lines(machine: Machine) -> str:
     where = f"{show_address(machine.request.address)}{' with TLS' if machine.files else ''}"
     line = f"{_HOW.get(machine.action, '')}cluster {machine.cluster}; serving on {where}"
-    http = machine.servers[0].internals().service.http
+    if count := machine.file.record.partition_ports:
+        port = machine.request.address[1]
+        line += f", with {count} partitions on ports {port + 1} to {port + count}"
+    http = machine.manager.internals().service.http
     return f"{line}\nstatus page at http://{http}/" if http else line

@@ -13,6 +13,7 @@ import attrs
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
+from madkv.addresses import PORT_MAX
 from madkv.errors import Busy, InvalidArgument, MadKVError, Rejected, Removed
 from madkv.limits import RETRY_SECONDS_MAX
 from madkv.machine.data_directory import DataDirectory, node_names
@@ -98,7 +99,9 @@ class Startup:
         request, local, reactor, port = self._request, self._local, self._reactor, self._port
         planned = plan(request, local)
         self._source = planned.source
-        for bind, number in ((request.bind, request.port), *filter(None, [request.http])):
+        count = local.record.partition_ports if local.record and local.phase is not Phase.EMPTY else 0
+        numbers = request.port, *_partition_ports(request, count or request.partition_ports)
+        for bind, number in (*((request.bind, each) for each in numbers), *filter(None, [request.http])):
             port.listen(bind, number, None)  # Fail early if a port is in use.
             await port.close()
         peers = Peers(reactor, await self._credentials(), port.token)
@@ -142,6 +145,9 @@ class Startup:
         request, directory, leader = self._request, self._directory, decision.leader
         assert leader is not None
         self._port.empty_among = ()
+        # Nothing is committed unless all ports are free here, and the managers' leader can reach them.
+        for number in _partition_ports(request, max(answer.partition_ports for answer in answers.values())):
+            self._port.listen(request.bind, number, peers.tls)
         is_sent = False
         try:
             await publish_separate_managers(peers, leader, [at for at in answers if answers[at].peer is Peer.NODE])
@@ -207,12 +213,16 @@ class Startup:
                 request.address, mode, listen=request.listen, names=request.names, is_insecure=insecure
             )
             if joined is None:
-                return record
+                partitions = request.partitions or 1
+                return attrs.evolve(
+                    record, partitions=partitions, port_per_partition=partitions > 1, splits=request.splits
+                )
             through = seeds(request, local)
             return attrs.evolve(
                 record,
                 number=joined.number,
                 partitions=joined.partitions,
+                port_per_partition=joined.port_per_partition,
                 is_founder=False,
                 join=through,
                 invitations=digests,
@@ -231,6 +241,16 @@ class Startup:
         if not local.is_complete:
             record = attrs.evolve(record, cluster="")
         return record
+
+
+def _partition_ports(request: Request, count: int) -> range:
+    """Return the local ports of `count` partitions. Raises Rejected if the machine cannot have them."""
+    ports = range(request.port + 1, request.port + 1 + count)
+    if max(request.port, request.advertised[1]) + count > PORT_MAX:
+        raise Rejected(f"{count} partitions need the {count} ports after the machine's: choose a lower port")
+    if request.http is not None and request.http[1] in ports:
+        raise Rejected(f"--http: the partitions need ports {ports[0]} to {ports[-1]}: choose another port")
+    return ports
 
 
 def _check_certificate(files: TLSFiles, nodes: list[str]) -> None:

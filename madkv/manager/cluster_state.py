@@ -12,7 +12,7 @@ from hashlib import sha256
 
 import attrs
 
-from madkv.addresses import Address, show_address
+from madkv.addresses import PORT_MAX, Address, show_address
 from madkv.errors import Busy, Rejected, Removed
 from madkv.limits import REPLICAS_MAX
 from madkv.manager.slot import Slot
@@ -146,6 +146,10 @@ class ClusterState:
     def number_of(self, disk: bytes) -> int | None:
         """Return the number of the machine that joined with this disk, or None."""
         return next((replica for (_, replica), slot in self.slots.items() if slot.disk == disk), None)
+
+    def machine_addresses(self) -> dict[tuple[int, int], Address]:
+        """Return `addresses`, with the address of each node's machine instead of its own."""
+        return {place: self.settings.machine_address(place[0], at) for place, at in self.addresses.items()}
 
     def ownership_of(self, partition: int) -> Ownership:
         """Return the ranges that a partition owns in the current epoch."""
@@ -286,7 +290,17 @@ class ClusterState:
         used = {replica for (_, replica), slot in self.slots.items() if not slot.is_vacant}
         if known is not None and (known not in used or (MANAGERS, known) not in self.addresses):
             raise Rejected("this machine's disk was retired: start it on an empty directory")
-        there = {place for place, address in self.addresses.items() if address == join.address and place[1] != known}
+        others = {place: address for place, address in self.machine_addresses().items() if place[1] != known}
+        there = {place for place, address in others.items() if address == join.address}
+        needed = self.settings.addresses_on(join.address)
+        if needed[-1][1] > PORT_MAX:
+            raise Rejected(f"this store needs {len(needed)} consecutive ports: choose a lower one")
+        for place in sorted(others.keys() - there):
+            if self.addresses[place] in needed:
+                raise Rejected(
+                    f"a machine of this store needs {len(needed)} consecutive ports, but {self.name_of(*place)} is at "
+                    f"{show_address(self.addresses[place])}: choose another port"
+                )
         if taken := sorted(place for place in there if known is not None or not self.slots[place].is_vacant):
             name = self.name_of(*taken[0])
             raise Rejected(

@@ -11,8 +11,9 @@ its data.
 Clients use a node's address only to locate it. `Move` changes the address and increments the partition map's epoch, so
 that clients refresh their map.
 
-A joining *machine* gets a number, and the slot with that number in every group, all on one disk and at one address. It
-starts as a *standby*: its replicas are learners. `Appoint` promotes two of a group's standbys at a time, which keeps
+A joining *machine* gets a number, and the slot with that number in every group, all on one disk and at one address, or
+at consecutive ports if the store has a port per partition. It starts as a *standby*: its replicas are learners.
+`Appoint` promotes two of a group's standbys at a time, which keeps
 the number of voters odd. `Remove` deletes all of a machine's slots, which frees its number and permanently bans its
 disks. In each group in which the machine was a voter, either a standby is promoted or `Dismiss` demotes another voter.
 """
@@ -250,7 +251,7 @@ class ClusterFSM(ClusterState):
             return
         self.epoch += 1
         for partition in (*range(self.settings.partitions), MANAGERS):
-            self._set_address(partition, number, join.address)
+            self._set_address(partition, number, self.settings.address_of(partition, join.address))
 
     def _appoint(self, appoint: Appoint) -> None:
         partition, replicas = appoint.partition, appoint.replicas
@@ -293,7 +294,7 @@ class ClusterFSM(ClusterState):
             return
         self.epoch += 1
         self.former.add(self.cluster)
-        others = {address for (_, replica), address in self.addresses.items() if replica != me.replica}
+        others = {address for (_, replica), address in self.machine_addresses().items() if replica != me.replica}
         lost = sorted(others) if self.level >= FORMER_ADDRESSES_LEVEL else []
         self.former_addresses.update(lost)
         self._changed[b"p" + self.cluster.encode()] = (

@@ -298,11 +298,13 @@ class Registrar:
         if await self._probe(address) != place or (not is_local and await self._probe(before) == place):
             return
         if state.addresses.get(place) == before:  # otherwise it was removed or moved in the meantime
-            await self._swap_addresses(before, address)
+            await self._swap_addresses(*(state.settings.machine_address(place[0], at) for at in (before, address)))
 
     async def _swap_addresses(self, one: Address, other: Address) -> None:
+        """Move all nodes of the machines at these two addresses."""
         swap = {one: other, other: one}
-        move = Move(tuple((*node, swap[at]) for node, at in sorted(self._fsm.addresses.items()) if at in swap))
+        nodes, address_of = sorted(self._fsm.machine_addresses().items()), self._fsm.settings.address_of
+        move = Move(tuple((*node, address_of(node[0], swap[at])) for node, at in nodes if at in swap))
         with suppress(Rejected):  # A concurrent change conflicts. The machine will try again.
             await self._propose(move)
 
@@ -337,6 +339,8 @@ class Registrar:
         addresses = parse_nodes(text)
         await self._read_barrier()
         state = self._founded()
+        if state.settings.port_per_partition:
+            raise Rejected("the nodes of this store move with their machine: start that with its new address")
         move = Move(tuple((*self._place_of(name), address) for name, address in addresses.items()))
         if len({(partition, replica) for partition, replica, _ in move.addresses}) < text.count(",") + 1:
             raise InvalidArgument("a node is named twice")
@@ -395,13 +399,15 @@ class Registrar:
         number = state.number_for(join)
         check(f"m.{number}")
         if state.number_of(join.disk) is None or state.addresses[MANAGERS, number] != join.address:
-            found = await self._probe(join.address)
-            if found != SLOW:
-                there = found if isinstance(found, str) else f"{state.name_of(*found)} answers there"
-                raise Rejected(f"m.{self._member.replica} cannot reach it at {show_address(join.address)}: {there}")
-            here = MANAGERS, self._member.replica
-            if self._own_address is not None and here not in state.addresses:
-                await self._propose(Move(((*here, self._own_address),)))
+            for address, answer in [(at, self._probe(at)) for at in state.settings.addresses_on(join.address)]:
+                if (found := await answer) != SLOW:
+                    there = found if isinstance(found, str) else f"{state.name_of(*found)} answers there"
+                    raise Rejected(f"m.{self._member.replica} cannot reach it at {show_address(address)}: {there}")
+            here, own = (MANAGERS, self._member.replica), self._own_address
+            if state.settings.port_per_partition:  # If this machine has just moved, all its nodes follow together.
+                own = state.machine_addresses().get((0, here[1]))
+            if own is not None and here not in state.addresses:
+                await self._propose(Move(((*here, own),)))
             await self._propose(join)
         self._changed()
         return codec.fields(
@@ -409,6 +415,7 @@ class Registrar:
             replica=state.number_of(join.disk),
             partitions=state.settings.partitions,
             first=state.first_configurations[MANAGERS],
+            port_per_partition=state.settings.port_per_partition or None,
         )
 
     async def _resume_join_at(self, known: int, address: Address, check: Callable[[str], None]) -> None:
@@ -434,7 +441,8 @@ class Registrar:
         """
         state = self._fsm
         state.check_disk(join.disk)
-        disks = {place: slot.disk for place, slot in state.slots.items() if state.addresses.get(place) == join.address}
+        machines = state.machine_addresses()
+        disks = {place: slot.disk for place, slot in state.slots.items() if machines.get(place) == join.address}
         managers = [place for place in disks if place[0] == MANAGERS]
         if managers and await self._probe(join.address) == SLOW:
             check(f"m.{managers[0][1]}")

@@ -159,8 +159,17 @@ class Manager(Node):
         """Return whether this is the id of a former cluster. Unlike other nodes, a manager keeps track of them."""
         return self._former.recognise(cluster, where)
 
+    @property
+    def former_clusters(self) -> frozenset[str]:
+        """See `ClusterState.former`."""
+        return frozenset(self._fsm.former)
+
     def known_addresses(self) -> tuple[tuple[str, ...], tuple[str, ...]]:
-        """Return the servers' addresses. Servers know the managers' client addresses, but a manager does not."""
+        """Return the servers' addresses. Servers know the managers' client addresses, but a manager does so only on a
+        machine.
+        """
+        if self.setup.address is not None:
+            return (self.setup.address, *map(show_address, self.address_cache.of("m"))), ()
         return (), () if self._settings is None else tuple(map(show_address, self._settings.servers))
 
     def create_fsm(self, pairs: OverlaidPairs) -> FSM:
@@ -386,6 +395,8 @@ class Manager(Node):
         addresses = state.addresses if registrar is None or state is not self._fsm else registrar.addresses()
         waiting = "for its log to be committed" if self._fsm.founded is None else state.waiting_message() or ""
         facts |= {"epoch": self._fsm.epoch, "server_rf": state.settings.rf, "waiting": waiting}
+        if state.settings.port_per_partition:
+            facts["partition_ports"] = state.settings.partitions
         if state.former:
             facts |= {"former": sorted(state.former), "former_running": ", ".join(self._former.running)}
         facts["nodes"] = {

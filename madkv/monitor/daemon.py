@@ -1,6 +1,6 @@
 """The components of a node that the HTTP port may inspect."""
 
-from typing import Any
+from typing import Any, Protocol
 
 import attrs
 
@@ -23,3 +23,13 @@ class NodeInternals:
     """The managers' addresses, if known. Empty on a standalone server."""
     servers: tuple[str, ...] = ()
     """The servers' addresses. Only managers know them."""
+
+
+class ChildNodes(Protocol):
+    """The servers that run in child processes: see `madkv.machine.children.Children`."""
+
+    names: list[str]
+
+    def not_ready(self) -> list[str]: ...
+    def unhealthy(self) -> list[str]: ...
+    async def metrics(self) -> dict[str, list[Any]]: ...

@@ -65,7 +65,9 @@ class Metrics:
         for collector in (ProcessCollector, PlatformCollector, GCCollector):
             collector(registry=self._registry)
         self._pauses = _Pauses()
-        for each in (self._pauses, _Daemon(node, internals)):
+        self.of_children: Mapping[str, Iterable[Metric]] = {}
+        """The latest `families` of each child process, by group."""
+        for each in (self._pauses, _Daemon(node, internals, lambda: self.of_children)):
             self._registry.register(each)
 
     def start(self) -> None:
@@ -75,6 +77,10 @@ class Metrics:
     def stop(self) -> None:
         """Stop timing garbage collections."""
         gc.callbacks.remove(self._pauses.note)
+
+    def families(self) -> list[Metric]:
+        """Return the current values, except for the names and versions, which a child shares with its parent."""
+        return [each for each in self._registry.collect() if each.name not in ("madkv", "python_info")]
 
     def text(self) -> bytes:
         """Return the exposition text, cached for METRICS_SECONDS."""
@@ -115,7 +121,13 @@ class _Pauses(Collector):
 class _Daemon(Collector):
     """Collects the metrics of the node's components."""
 
-    def __init__(self, node: str, internals: Callable[[], Sequence[NodeInternals]]) -> None:
+    def __init__(
+        self,
+        node: str,
+        internals: Callable[[], Sequence[NodeInternals]],
+        of_children: Callable[[], Mapping[str, Iterable[Metric]]],
+    ) -> None:
+        self._of_children = of_children
         self._node = node
         self._internals = internals
 
@@ -135,7 +147,10 @@ class _Daemon(Collector):
             yield _gauge("certificate_expires_timestamp_seconds", "When the node's certificate expires.", expires)
             yield _gauge("certificate_due_timestamp_seconds", "When the certificate is due for renewal.", due)
         yield from _of_node(internals, status)
-        yield from _of_colocated(colocated)
+        groups = {
+            node.service.node.decode().partition(".")[0]: _of_node(node, node.service.status()) for node in colocated
+        }
+        yield from _of_colocated({**groups, **self._of_children()})
 
 
 def _of_node(internals: NodeInternals, status: Mapping[str, Any]) -> Iterator[Metric]:
@@ -151,24 +166,23 @@ def _of_node(internals: NodeInternals, status: Mapping[str, Any]) -> Iterator[Me
         yield from _of_links(internals.links)
 
 
-def _of_colocated(nodes: Iterable[NodeInternals]) -> Iterator[Metric]:
+def _of_colocated(groups: Mapping[str, Iterable[Metric]]) -> Iterator[Metric]:
     """Yield the metrics of a machine's other nodes as `madkv_colocated_*`, with a `group` label.
 
     Exporting them under the usual names would break queries that expect one node per instance, such as a join with
     `madkv_info`. Only `madkv_disks` keeps its name, because it describes the whole cluster.
     """
     families: dict[str, Metric] = {}
-    for node in nodes:
-        group = node.service.node.decode().partition(".")[0]
-        for metric in _of_node(node, node.service.status()):
+    for group, metrics in groups.items():
+        for metric in metrics:
             if metric.name == "madkv_disks":
                 yield metric
                 continue
-            name = metric.name.replace("madkv_", COLOCATED, 1)
+            name = COLOCATED + metric.name.removeprefix("madkv_")
             family = families.setdefault(name, Metric(name, metric.documentation, metric.type))
             for sample in metric.samples:
                 family.add_sample(
-                    sample.name.replace("madkv_", COLOCATED, 1), {"group": group, **sample.labels}, sample.value
+                    COLOCATED + sample.name.removeprefix("madkv_"), {"group": group, **sample.labels}, sample.value
                 )
     yield from families.values()
 

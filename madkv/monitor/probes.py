@@ -4,12 +4,12 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from madkv.limits import READY_LAG_ENTRIES_MAX
-from madkv.monitor.daemon import NodeInternals
+from madkv.monitor.daemon import ChildNodes, NodeInternals
 from madkv.node_id import NodeId, parse_node
 from madkv.raft.bounds import ELECTION_TICKS, SLOW_TICKS_MAX
 from madkv.replica.interfaces import TICK_SECONDS
 
-_STARTING = "it is starting, and waits for other nodes"
+STARTING = "it is starting, and waits for other nodes"
 
 
 def unhealthy(internals: NodeInternals) -> list[str]:
@@ -27,7 +27,7 @@ def unhealthy(internals: NodeInternals) -> list[str]:
 def not_ready(internals: NodeInternals) -> list[str]:
     """Return the reasons why this node is not ready to serve clients."""
     if internals.replica is None:
-        return [_STARTING]
+        return [STARTING]
     core, status = internals.replica.core, internals.service.status()
     reasons = unhealthy(internals)
     if core.leader is None:
@@ -48,7 +48,7 @@ def not_ready(internals: NodeInternals) -> list[str]:
 def _lacks_vote(internals: NodeInternals) -> list[str]:
     """Return a reason if the node should vote, but its group could not yet rely on it after another failure."""
     if internals.replica is None:
-        return [_STARTING]
+        return [STARTING]
     core = internals.replica.core
     if core.lost_index:
         return ["it has lost entries that it had acknowledged: replace its disk"]
@@ -58,18 +58,20 @@ def _lacks_vote(internals: NodeInternals) -> list[str]:
     return ["its disk has no vote yet: it is catching up"]
 
 
-def process_unhealthy(nodes: Sequence[NodeInternals]) -> list[str]:
-    """Return the reasons why any node in a process is unhealthy."""
-    return _of_each(nodes, unhealthy)
+def process_unhealthy(nodes: Sequence[NodeInternals], children: ChildNodes | None = None) -> list[str]:
+    """Return the reasons why any node in a process or its children is unhealthy."""
+    return _of_each(nodes, unhealthy) + ([] if children is None else children.unhealthy())
 
 
-def process_not_ready(nodes: Sequence[NodeInternals]) -> list[str]:
+def process_not_ready(nodes: Sequence[NodeInternals], children: ChildNodes | None = None) -> list[str]:
     """Return the reasons why a process is not ready. A machine is ready once all of its servers are.
 
     Its manager needs no leader, because servers keep serving without one. It does need its vote, or replacing one ready
     machine after another would destroy the managers' majority.
     """
     first, *others = nodes
+    if children is not None:
+        return unhealthy(first) + _lacks_vote(first) + children.not_ready()
 
     def reasons_of(node: NodeInternals) -> list[str]:
         return unhealthy(node) + _lacks_vote(node) if node is not first and _id(node).group == "m" else not_ready(node)

@@ -16,7 +16,7 @@ from twisted.web import http
 
 from madkv import __version__
 from madkv.addresses import Address, is_loopback, show_address
-from madkv.monitor.daemon import NodeInternals
+from madkv.monitor.daemon import ChildNodes, NodeInternals
 from madkv.monitor.metrics import CONTENT_TYPE, Metrics
 from madkv.monitor.port import JSON, Response, Route, Site
 from madkv.monitor.probes import probe_body, process_not_ready, process_unhealthy
@@ -35,12 +35,13 @@ FILES = {
 
 
 class MonitorService(Service):
-    """Serves the HTTP routes for a node and any other nodes in the same process."""
+    """Serves the HTTP routes for a node and any other nodes in the same process or its children."""
 
     log = Logger()
 
-    def __init__(self, process: Any, address: Address) -> None:
+    def __init__(self, process: Any, address: Address, children: ChildNodes | None = None) -> None:
         self._process = process
+        self._children = children
         self._address = address
         self._port: IListeningPort | None = None
         self._site: Site | None = None
@@ -51,7 +52,8 @@ class MonitorService(Service):
         process, internals = self._process, self._process.internals()
         node = self._node = internals.service.node.decode()
         self._metrics = Metrics(node, self._internals, process.reactor.seconds)
-        self._poller = Poller(node, process, [each.service.node.decode() for each in self._internals()[1:]])
+        colocated = [each.service.node.decode() for each in self._internals()[1:]]
+        self._poller = Poller(node, process, colocated if self._children is None else self._children.names)
         routes: dict[bytes, Route] = {path: _file(*file) for path, file in FILES.items()}
         routes |= {
             b"/cluster.json": self._cluster,
@@ -88,11 +90,13 @@ class MonitorService(Service):
         return Deferred.fromCoroutine(self._stop())
 
     async def _scrape(self) -> Response:
+        if self._children is not None:
+            self._metrics.of_children = await self._children.metrics()
         return Response(CONTENT_TYPE, self._metrics.text())
 
-    async def _probe(self, reasons_of: Callable[[Sequence[NodeInternals]], list[str]]) -> Response:
+    async def _probe(self, reasons_of: Callable[[Sequence[NodeInternals], ChildNodes | None], list[str]]) -> Response:
         nodes = self._internals()
-        reasons = reasons_of(nodes)
+        reasons = reasons_of(nodes, self._children)
         body = json.dumps(probe_body(nodes[0], self._node, reasons), indent=2).encode() + b"\n"
         return Response(JSON, body, http.SERVICE_UNAVAILABLE if reasons else http.OK)
 

@@ -14,7 +14,7 @@ import attrs
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.defer import TimeoutError as DeferredTimeout
 
-from madkv.addresses import Address, show_address
+from madkv.addresses import PORT_MAX, Address, show_address
 from madkv.errors import MadKVError
 from madkv.limits import PEER_CONNECT_SECONDS_MAX, PEER_HELLO_SECONDS_MAX, RETRY_SECONDS_MIN
 from madkv.node.clones import CloneGuard
@@ -24,6 +24,7 @@ from madkv.node.peers import PeerLinks
 from madkv.node_id import parse_node
 from madkv.rpc.client import RPCClientProtocol
 from madkv.rpc.endpoint import connect, endpoint_to
+from madkv.settings import shifted
 from madkv.tls import check_hello
 from madkv.wire import codec
 from madkv.wire.boxes import Box
@@ -89,10 +90,14 @@ class Discovery:
         self._next_round = now + ROUND_SECONDS_MIN
         links.ping()  # Another machine or cluster may have taken over an address that only appears connected.
         cache = links.address_cache
-        known = [*setup.seeds, setup.moved_from, *(each for name in cache for each in cache.candidates(name))]
+        # A manager has its machine's address.
+        cached = [
+            shifted(each, setup.port_offset * name.startswith("m")) for name in cache for each in cache.candidates(name)
+        ]
+        known = [*setup.seeds, setup.moved_from, *cached]
         skipped = {links.advertised, *links.connected_addresses, *self._probes}
         for address in dict.fromkeys(known):
-            if address is not None and address not in skipped:
+            if address is not None and address not in skipped and address[1] <= PORT_MAX:
                 self._probe(address, partial(self._identified, address))
 
     def _identified(self, address: Address, hello: Box | None) -> None:

@@ -11,7 +11,7 @@ import stat
 import sys
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from types import TracebackType
 from typing import IO, Any
@@ -25,6 +25,7 @@ from twisted.logger import (
     LogLevel,
     LogLevelFilterPredicate,
     formatEvent,
+    globalLogBeginner,
     textFileLogObserver,
 )
 from twisted.python import usage
@@ -92,6 +93,21 @@ def formatting_observer(out: IO[str], log_format: str, node: str) -> FileLogObse
     global _json_node
     _json_node = node if log_format == "json" else None
     return textFileLogObserver(out) if _json_node is None else json_observer(out, node)
+
+
+def log_to_stderr(level: str | None, log_format: str, node: str, logs_elections: Callable[[], bool]) -> None:
+    """Begin the log of a process of `madkv start`.
+
+    Without a `level`, it has warnings, and elections while `logs_elections` returns true.
+    """
+    output, least = formatting_observer(sys.stderr, log_format, node), LogLevel.levelWithName(level or "warn")
+
+    def observer(event: LogEvent) -> None:
+        is_election = level is None and {"leader", "term"} <= event.keys()
+        if event.get("log_level", LogLevel.info) >= least or (is_election and logs_elections()):
+            output(event)
+
+    globalLogBeginner.beginLoggingTo([observer], redirectStandardIO=False)  # type: ignore[list-item]
 
 
 def observe(application: Any, observer: ILogObserver | None) -> None:

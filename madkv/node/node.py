@@ -251,7 +251,9 @@ class Node(Service):
         """Listen for clients and peers."""
         setup = self.setup
         if self.client_factory is not None:
-            self._listen_on(setup.port if setup.listen is None else setup.listen[1], self.client_factory)
+            self._listen_on(
+                setup.port if setup.listen is None else setup.listen[1] + setup.port_offset, self.client_factory
+            )
         if setup.p2p_port not in (None, setup.port):  # otherwise a Mux serves both
             self._listen_on(setup.p2p_port, self.peer_service, roles_of([name_of(setup.node)]))
         where = f" of {setup.bind}" if setup.bind else ""

@@ -54,7 +54,7 @@ class Setup:
     bind: str = ""
     """The address to listen on; empty for all."""
     address: str | None = None
-    """The client address shared by all nodes on this machine; None if each has its own."""
+    """The client address of a machine's node; None for a separate daemon."""
     new_disk: bytes = b""
     """The disk id for an empty directory; empty for a random one."""
     seeds: tuple[Address, ...] = ()
@@ -63,6 +63,8 @@ class Setup:
     """The machine's previous address, if it differs from `address`."""
     listen: Address | None = None
     """The local address of the machine's port, for when `address` may not be reachable from the machine itself."""
+    port_offset: int = 0
+    """The distance from the machine's port to this node's. All addresses above include it, except for `listen`."""
 
     @property
     def group(self) -> str:

@@ -100,6 +100,10 @@ class Process(MultiService):
         """The enrolment service: see `Credentials.enrol_factory`."""
         self.sign: Callable[[], object] = lambda: None
         """A hook that issues the certificate for `reload_certificates` to read, if this process signs its own."""
+        self.certificates_reloaded: Callable[[], object] = lambda: None
+        """Called after `reload_certificates` has succeeded."""
+        self.before_exit: Callable[[], object] = lambda: None
+        """Called by `exit_now`, to end the child processes."""
         self.connections_max = CONNECTIONS_MAX
         """The client connection limit, reduced if the system allows too few open files."""
         self.nodes = nodes
@@ -140,14 +144,18 @@ class Process(MultiService):
         else:
             self.log.failure("exiting after an unexpected failure", Failure(error))
             self._print_fatal(f"{self._display_name} cannot continue: {type(error).__name__}: {error}")
-        # Do not stop the reactor: it would first flush connections and run calls that are due.
+        self.exit_now(EXIT_FAILED)
+
+    def exit_now(self, status: int) -> None:
+        """Exit without stopping the reactor, which would first flush connections and run calls that are due."""
+        self.before_exit()
         for stream in (sys.__stdout__, sys.__stderr__):
             if stream is not None:
                 try:
                     stream.flush()
                 except OSError:
                     pass
-        os._exit(EXIT_FAILED)
+        os._exit(status)
 
     def _print_fatal(self, why: str) -> None:
         """Print one line on stderr, or log it if daemonised.
@@ -162,12 +170,12 @@ class Process(MultiService):
         except OSError:
             pass
 
-    def leave(self, why: str) -> None:
-        """Print one line and shut down, because this machine no longer belongs to the cluster."""
+    def leave(self, why: str, status: int = EXIT_REMOVED) -> None:
+        """Print one line and shut down; by default, because this machine no longer belongs to the cluster."""
         if self.running and not self.is_stopping:
             self.is_stopping = True
             self._print_fatal(why)
-            self.status = EXIT_REMOVED
+            self.status = status
             _arm_exit_timer(self.status)
             self.reactor.stop()
 
@@ -223,6 +231,7 @@ class Process(MultiService):
             self.log.error("cannot reload the certificates, keeping the old ones: {why}", why=str(error))
         else:
             self.log.info("reloaded the certificates")
+            self.certificates_reloaded()
             self._warn_of_expiry()
 
     def _warn_of_expiry(self) -> None:

@@ -14,7 +14,7 @@ from madkv.node_id import NodeId, parse_node
 from madkv.operate.groups import LEADERLESS_SECONDS_MAX, POLL_SECONDS, Groups
 from madkv.partitions import MANAGERS
 from madkv.status.health import Statuses, group_of, leader_of, slot_state, slots_of, why_needed
-from madkv.status.machines import spare_machines, with_outages
+from madkv.status.machines import machines_of, spare_machines, with_outages
 from madkv.status.survey import ClusterStatus, survey_cluster
 from madkv.wire import codec
 from madkv.wire.boxes import field
@@ -30,8 +30,11 @@ def remove(address: str, managers: str) -> int:
         slots = {parse_node(name): slot for name, slot in slots_of(statuses).items()}
         if not slots:
             raise ClusterUnreachable(f"no manager leads: {_way_out(statuses)}")
-        disks = {node: slot["disk"] for node, slot in slots.items() if slot["address"] == gone}
-        others = sorted({slot["address"] for slot in slots.values()} - {"", gone})
+        machines = {node: machine.address for machine in machines_of(statuses) for node in machine.nodes}
+        if not any(status and status.get("partition_ports") for status in statuses.values()):
+            machines = {node: slot["address"] for node, slot in slots.items()}
+        disks = {node: slot["disk"] for node, slot in slots.items() if machines.get(node) == gone}
+        others = sorted(set(machines.values()) - {"", gone})
         if not disks:
             raise MadKVError(f"no machine of this store is at {gone}. It has {', '.join(others)}")
         first = next(iter(disks))

@@ -5,7 +5,9 @@ from typing import Any
 
 import attrs
 
+from madkv.addresses import parse_address, show_address
 from madkv.node_id import NodeId, parse_node
+from madkv.settings import shifted
 from madkv.status.health import Statuses, StatusMap, can_vote, group_of, leader_of, voters_in
 
 DISASTER = "see docs/operations.md#recover-from-a-disaster"
@@ -28,11 +30,18 @@ def machines_of(statuses: Statuses) -> list[Machine]:
     """Return the machines of a store; empty if all of its nodes run as separate daemons."""
     addresses = _addresses(statuses)
     managers = {number: address for (partition, number), address in addresses.items() if partition < 0 and address}
+    offset = int(any(status and status.get("partition_ports") for status in statuses.values()))
+    # The address of each machine, according to that of its first server.
+    hosting = {
+        number: show_address(shifted(parse_address(address), -offset))
+        for (partition, number), address in addresses.items()
+        if partition == 0 and address
+    }
     for node, status in statuses.items():
         if node.group == "m" and status and status.get("machine") and node.place[1] not in managers:
             # Until another machine joins, only the server's address is registered.
-            managers[node.place[1]] = addresses.get((0, node.place[1]), "")
-    if not any(address and addresses.get((0, number)) == address for number, address in managers.items()):
+            managers[node.place[1]] = hosting.get(node.place[1], "")
+    if not any(address and hosting.get(number) == address for number, address in managers.items()):
         return []
     voters = {group: _voters(statuses, group) for group in _groups(statuses)}
     found = []

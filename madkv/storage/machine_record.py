@@ -60,6 +60,15 @@ class MachineRecord:
     """The digests of the invitations that came with them."""
     is_insecure: bool = attrs.field(default=False, validator=instance_of(bool))
     """Whether TLS stays off at any address."""
+    port_per_partition: bool = attrs.field(default=False, validator=instance_of(bool))
+    """Whether each partition's server runs in a child process, on a port of its own."""
+    splits: tuple[bytes, ...] = ()
+    """The split keys with which this machine bootstrapped its cluster."""
+
+    @property
+    def partition_ports(self) -> int:
+        """The number of ports that the machine needs besides its own."""
+        return self.partitions * self.port_per_partition
 
     def to_json(self) -> str:
         """Return the content of the file."""
@@ -68,6 +77,7 @@ class MachineRecord:
             "peers": {str(number): show_address(address) for number, address in sorted(self.peers.items())},
             "listen": self.listen and show_address(self.listen),
             "join": self.join and list(map(show_address, self.join)),
+            "splits": [split.hex() for split in self.splits],
         }
         return json.dumps(facts, indent=2) + "\n"
 
@@ -83,6 +93,7 @@ class MachineRecord:
                 "listen": None if facts["listen"] is None else parse_address(facts["listen"]),
                 "names": tuple(facts["names"]),
                 "invitations": tuple(facts.get("invitations", ())),
+                "splits": tuple(map(bytes.fromhex, facts.get("splits", ()))),
                 "join": None if facts["join"] is None else tuple(map(parse_address, facts["join"])),
             }
             return cls(**facts)

@@ -332,12 +332,13 @@ class Join(amp.Command):
     already accept connections at that address, but must not respond on them yet. The response contains the replica
     number of its nodes, the number of partitions, and the managers' initial configuration, encoded as in
     `madkv.raft.configuration`. With `replaces`, the disk takes the place of a lost one at the same address.
-    `known_level` is the highest format level that the machine supports, by default 4.
+    `known_level` is the highest format level that the machine supports, by default 4. With `port_per_partition`, the
+    server of partition p is at the port of `address` + 1 + p, where the machine must accept connections too.
     """
 
     arguments, response, errors = declare(
         "disk, address, replaces: Boolean?, known_level: Integer? "
-        "-> cluster, replica: Integer, partitions: Integer, first",
+        "-> cluster, replica: Integer, partitions: Integer, first, port_per_partition: Boolean?",
         errors.Rejected,
         errors.Removed,
     )

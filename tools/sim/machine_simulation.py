@@ -20,6 +20,7 @@ from madkv.limits import PEER_UNACKNOWLEDGED_SECONDS_MAX
 from madkv.machine.peer_queries import Peers
 from madkv.partitions import MANAGERS
 from madkv.replica.interfaces import Tuning
+from madkv.settings import Settings
 from madkv.storage.directory import Identity
 from madkv.wire import codec
 from tools.linearizability.checker import Verdict, check
@@ -32,6 +33,8 @@ from tools.sim.reactor import Internet, ProcessExited, Reactor
 from tools.sim.world import LocalClock, World
 
 MACHINE_COUNTS = (3, 3, 3, 3, 4)
+SPLITS = ((), (b"0b",), (), (b"0b", b"~2"), ())
+"""The split keys by seed. A store with any runs each server in a child process."""
 VOTERS = 3
 FAULT_COUNTS = range(2, 7)
 PAUSES_SECONDS = (0.01, 0.1, 0.3, 1.0, 2.0)
@@ -51,7 +54,7 @@ MUST_HAPPEN = tuple(
     for each in (
         *("bootstrap", "join", "resume", "force_new_cluster", "crash", "crash in a write", "cut off", "moved"),
         *("swapped", "all moved", "cloned", "wiped", "--new on a lost disk", "removed", "--alone by mistake"),
-        *("majority lost", "majority cut off", "disks shuffled"),
+        *("majority lost", "majority cut off", "disks shuffled", "child killed", "parent killed", "directory lost"),
     )
 )
 
@@ -97,6 +100,9 @@ class MachineSimulation:
         self.errors: list[Exception] = []
         self._has_peers = world.rng.random() < 0.4
         self._has_names = self._has_peers or world.rng.random() < 0.25
+        self._splits = SPLITS[seed % len(SPLITS)]
+        self._groups = (*range(len(self._splits) + 1), MANAGERS)
+        self._settings = Settings.of_machine(("", 0), len(self._splits) + 1)
         self._cluster = ""
         self._raft = defaultdict[tuple[str, str], GroupHistory](GroupHistory)  # by cluster and group
         self._joins: dict[Host, tuple[Address, ...]] = {}  # the --join option left on each host's command line
@@ -132,6 +138,8 @@ class MachineSimulation:
         faults = {self._crash: 5, self._crash_all: 1, self._cut_off: 3, self._move: 2, self._swap: 2, self._move_all: 2}
         faults |= {self._heal: 2, self._wipe: 3, self._clone: 1, self._alone_by_mistake: 1, self._lose_majority: 1}
         faults |= {self._wipe_and_shuffle: 2}
+        if self._splits:
+            faults |= {self._kill_process: 8, self._lose_directory: 2}
         self._run_for(rng.uniform(0, 4))
         if rng.random() < 0.2:
             self._lose_disk(rng.choice(self.hosts[1:]))  # The founder may still have the only copy.
@@ -214,7 +222,7 @@ class MachineSimulation:
 
     def _why_unhealthy(self) -> str:
         for host in self.hosts:
-            if host.process is None or not host.process.is_serving or len(host.replicas) < 2:
+            if host.process is None or not host.process.is_serving or len(host.replicas) < len(self._groups):
                 return f"{host} does not serve"
         for group in zip(*(host.replicas for host in self.hosts), strict=True):
             members = {each.member for each in group}
@@ -228,7 +236,9 @@ class MachineSimulation:
                 if not all(connected.get(other.replica) for other in members - {each.member}):
                     return f"{host} is not connected to all of {each.group}: {connected}"
         published = {
-            (group, host.replicas[0].member.replica): host.address for host in self.hosts for group in (0, MANAGERS)
+            (group, host.replicas[0].member.replica): self._settings.address_of(group, host.address)
+            for host in self.hosts
+            for group in self._groups
         }
         for host in self.hosts:
             state: Any = host.replicas[-1].fsm
@@ -241,7 +251,7 @@ class MachineSimulation:
     def _why_data_differs(self) -> str:
         if why := self._why_unhealthy():
             return why
-        copies = [dict(host.replicas[0].pairs.pairs()) for host in self.hosts]
+        copies = [host.pairs() for host in self.hosts]
         if any(each != copies[0] for each in copies):
             return "the replicas differ"
         lost = self._ledger.acknowledged - copies[0].keys()
@@ -279,10 +289,11 @@ class MachineSimulation:
         return self.world.rng.randint(1, SYNCS_MAX) if self.world.rng.random() < chance else 0
 
     def _options(self, host: Host) -> dict[str, Any]:
+        partitioning = {"partitions": len(self._splits) + 1, "splits": self._splits} if self._splits else {}
         if self._has_peers:
-            return {"peers": tuple(sorted(each.address for each in self.hosts))}
+            return {"peers": tuple(sorted(each.address for each in self.hosts)), **partitioning}
         if host is self.hosts[0] and not self._cluster:
-            return {"new": True}
+            return {"new": True, **partitioning}
         if not host.has_served:
             self._joins[host] = self._others(host)
         return {"join": self._joins.get(host, ())}
@@ -354,6 +365,17 @@ class MachineSimulation:
         self._fault("crash", "all")
         for host in self.hosts:
             self._take_down(host)
+
+    def _kill_process(self) -> None:
+        """Kill one process of a machine. The others must exit by themselves."""
+        rng, host = self.world.rng, self.world.rng.choice(self.hosts)
+        if host.children and rng.random() < 0.5:
+            self._fault("child killed", host)
+            rng.choice(host.children).kill()
+        elif host.process is not None:
+            self._fault("parent killed", host)
+            host.process.kill()
+            self.world.later(rng.choice(PAUSES_SECONDS), self._start, host)
 
     def _cut_off(self) -> None:
         host = self.world.rng.choice(self.hosts)
@@ -431,6 +453,19 @@ class MachineSimulation:
             host.name = name
         self._readdress("disks shuffled", {host: ip for host, (_, ip) in zip(self.hosts, places, strict=True)})
 
+    def _lose_directory(self) -> None:
+        """Start a machine without the directory of one partition. It must be refused."""
+        self._recover()
+        host = self.world.rng.choice(self.hosts)
+        path, away = self.world.rng.choice(sorted(host.root.glob("s*"))), self.site.root / "away"
+        self._fault("directory lost", path)
+        host.kill()
+        path.rename(away)
+        why = self._start_by_hand(host, **self._options(host))
+        assert f"{path.name} is missing" in str(why), f"{host} has not noticed the loss of {path.name}: {why}"
+        away.rename(path)
+        self._take_down(host)
+
     def _clone(self) -> None:
         """Start a copy of a running machine. It must exit, and must not take over when the original is down."""
         self._recover()
@@ -465,16 +500,16 @@ class MachineSimulation:
         for host in others if are_lost else ():
             host.kill()
         # The new store guarantees only the writes that reached the survivor.
-        applied = dict(survivor.replicas[0].pairs.pairs())
+        applied = survivor.pairs()
         survivor.kill()
         self._addresses[:] = [survivor.address]
         self._restart_clients()
         self._ledger.acknowledged &= applied.keys()
         self._check_history()
         self._keys[:] = [b"%d%c" % (self._faults, key[-1]) for key in self._keys]
-        why = self._start_by_hand(survivor, self._crash_point(0.7), alone=True)
-        if isinstance(why, ProcessExited):
-            why = self._start_by_hand(survivor, alone=True)
+        why = self._start_by_hand(survivor, self._crash_point(0.7), alone=True, allow_partial=True)
+        if isinstance(why, ProcessExited) or "was killed" in str(why):
+            why = self._start_by_hand(survivor, alone=True, allow_partial=True)
             if "start it without --alone" in str(why):
                 why = self._start_by_hand(survivor)
         assert why is None, f"{survivor} cannot force a new cluster: {why}"

@@ -1,11 +1,12 @@
 """Simulated hosts that run `madkv start`: the production start-up, nodes, peer links and multiplexer, without TLS.
 
 Data directories are real, including their locks and metadata files; only the LMDB stores are fakes. Syncing a file is a
-no-op, but serves as a crash point.
+no-op, but serves as a crash point. Child processes run the production code at both ends of a simulated pipe.
 """
 
 import copy
 import shutil
+import signal
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -18,13 +19,16 @@ from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
 from madkv.addresses import Address
-from madkv.errors import Rejected, Removed
+from madkv.errors import MadKVError, Rejected, Removed
 from madkv.limits import CONNECTIONS_MAX
 from madkv.local_addresses import LOOPBACK
+from madkv.machine.child import ParentPipe
 from madkv.machine.data_directory import DataDirectory
 from madkv.machine.decision import Request
+from madkv.machine.pipe import Exit, Pipe
 from madkv.machine.startup import Startup
 from madkv.node.node import Node
+from madkv.node.process import EXIT_REMOVED
 from madkv.node.replica_host import Dependencies, ReplicaHost
 from madkv.raft.configuration import Configuration
 from madkv.replica.disk import Done, Work
@@ -37,6 +41,10 @@ from tools.sim.world import LocalClock, SimulatedDisk, World
 
 PORT = 3777
 MEMORY = Path("/dev/shm")
+PIPE_SECONDS = 0.001
+CHILD_START_SECONDS = (0.01, 0.2, 0.2, 1.0)
+CHILD_SYNCS_MAX = 8
+"""The approximate number of syncs during a child's first start."""
 
 
 @attrs.define(eq=False)
@@ -63,6 +71,7 @@ class Site:
             TemporaryDirectory(prefix="madkv-sim-", dir=MEMORY if MEMORY.is_dir() else None) as root,
             patch("os.urandom", self.world.rng.randbytes),
             patch("madkv.storage.directory.sync", lambda descriptor: self._process.sync()),
+            patch("madkv.machine.children.spawn", ChildProcess),
             patch("madkv.machine.force_new_cluster.DurableStorage", self._open_store),
         ):
             self.root = Path(root)
@@ -92,6 +101,8 @@ class Host:
         self.stores: dict[str, FakeDisk] = {}
         """The contents of the LMDB files, by node."""
         self.process: Process | None = None
+        self.children: list[ChildProcess] = []
+        """The running child processes, by partition. They outlive `process` briefly."""
         self.has_served = False
         """Whether a process has ever become ready on this directory."""
 
@@ -103,7 +114,11 @@ class Host:
     @property
     def replicas(self) -> list[ReplicaHost]:
         """The running replicas, with the manager last."""
-        return [] if self.process is None else [node._host for node in self.process.nodes if node._host is not None]
+        return [replica for process in (*self.children, self.process) if process for replica in process.replicas]
+
+    def pairs(self) -> dict[bytes, bytes]:
+        """Return the pairs of all partitions."""
+        return {key: value for server in self.replicas[:-1] for key, value in server.pairs.pairs()}
 
     def start(self, crash_at_sync: int = 0, **options: Any) -> None:
         """Start a process. `options` are fields of `Request`.
@@ -111,14 +126,15 @@ class Host:
         If `crash_at_sync` is N, the process crashes at its Nth sync. If it is 0, no crash is injected.
         """
         assert self.process is None
+        self.kill()  # A real start would wait for the children of a parent that has just died.
         self.site.internet.dark.discard(self.ip)
         self.process = Process(self, crash_at_sync)
         self.process.start(Request(self.address, self.address, "" if self.name else self.ip, insecure=True, **options))
 
     def kill(self) -> None:
-        """Kill the process, if there is one."""
-        if self.process is not None:
-            self.process.kill()
+        """Kill all processes at once."""
+        for process in filter(None, (*self.children, self.process)):
+            process.kill()
 
     def wipe(self) -> set[bytes]:
         """Kill the process and empty the directory. Return the disk ids that are lost."""
@@ -146,6 +162,8 @@ class Process:
 
     tls = tls_files = None
     connections_max = CONNECTIONS_MAX
+    is_stopping = False
+    status = 0
 
     def __init__(self, place: Host, crash_at_sync: int) -> None:
         self.place, self.crash_at_sync = place, crash_at_sync
@@ -156,11 +174,22 @@ class Process:
         self.is_serving = False
         self._directory = DataDirectory(place.root)
         self._disks: list[_Disk] = []
+        self.pipe_ends: list[_PipeEnd] = []
 
     @property
     def running(self) -> bool:
         """Whether the process is alive."""
         return self.reactor.is_alive
+
+    @property
+    def replicas(self) -> list[ReplicaHost]:
+        """The replicas that have started."""
+        return [node._host for node in self.nodes if node._host is not None]
+
+    def addService(self, service: Any) -> None:
+        """Start a service."""
+        if self.running:
+            service.startService()
 
     def _enter(self) -> None:
         self._site.current = self
@@ -208,16 +237,26 @@ class Process:
     def kill(self) -> None:
         """Terminate the process immediately, and release its locks."""
         if self.running:
-            for replica in self.place.replicas:
+            for replica in self.replicas:
                 replica.replica.halt()
             for disk in self._disks:
                 disk.crash()
             self.reactor.kill()
-            self.place.process = None
-            self._directory.abandon()
             for node in self.nodes:
                 if node._directory is not None:
                     node._directory.close()
+            for end in self.pipe_ends:
+                end.close()
+            self._died()
+
+    def _died(self) -> None:
+        self.place.process = None
+        self._directory.abandon()
+        if children := self.place.children.copy():
+            self._site.world.later(2 * PIPE_SECONDS, self._check_orphans, children)
+
+    def _check_orphans(self, children: list["ChildProcess"]) -> None:
+        assert not any(child.running for child in children), f"a child on {self.place} has outlived its parent"
 
     def fail(self, error: BaseException) -> None:
         """Exit because of an error."""
@@ -230,9 +269,88 @@ class Process:
         self.fail(Rejected(why))
         raise ProcessExited
 
-    def leave(self, why: str) -> None:
-        """Exit because the machine was removed."""
-        self.reactor.callLater(0, self.fail, Removed(why))
+    def leave(self, why: str, status: int = EXIT_REMOVED) -> None:
+        """Exit because the machine was removed, or because a child has exited."""
+        self.reactor.callLater(0, self.fail, Removed(why) if status == EXIT_REMOVED else Rejected(why))
+
+
+class ChildProcess(Process):
+    """A fake of `madkv.machine.child.ChildProcess`, and of its `subprocess.Popen`. Construct it like `spawn`."""
+
+    def __init__(self, parent: Process, pipe: Pipe, node: str, log_options: Sequence[str]) -> None:
+        rng = parent.place.site.world.rng
+        is_crashing = parent.crash_at_sync > 0 and rng.random() < 0.5
+        super().__init__(parent.place, rng.randint(1, CHILD_SYNCS_MAX) * is_crashing)
+        self.place.children.append(self)
+        this: Any = self
+        self._pipe = ParentPipe(this)
+        ours, theirs = _PipeEnd(self, self._pipe), _PipeEnd(parent, pipe)
+        ours.other, theirs.other = theirs, ours
+        self._pipe.makeConnection(ours)
+        ours.is_reading = False
+        pipe.makeConnection(theirs)
+        self.reactor.callLater(rng.choice(CHILD_START_SECONDS), ours.start_reading)
+
+    def wait(self) -> int:
+        """Return the exit status."""
+        assert not self.running
+        return -signal.SIGKILL
+
+    def _died(self) -> None:
+        self.place.children.remove(self)
+
+    def exit_now(self, status: int) -> None:
+        """Exit without a message."""
+        self.kill()
+
+    def fail(self, error: BaseException) -> None:
+        """Exit because of an error, and tell the parent."""
+        if self.running:
+            if isinstance(error, MadKVError):
+                self._pipe.send(Exit(str(error), is_removed=False))
+            elif not isinstance(error, ProcessExited):
+                self._site.exited(self.place, error)
+            self.kill()
+
+    def leave(self, why: str, status: int = EXIT_REMOVED) -> None:
+        """Tell the parent that the machine was removed."""
+        self._pipe.send(Exit(why, is_removed=True))
+
+
+class _PipeEnd:
+    """The transport at one end of a pipe."""
+
+    other: "_PipeEnd"
+    disconnecting = False
+
+    def __init__(self, process: Process, protocol: Pipe) -> None:
+        self._process, self._protocol = process, protocol
+        process.pipe_ends.append(self)
+        self.is_reading = True
+        self._unread = b""
+
+    def write(self, data: bytes) -> None:
+        """Send data."""
+        if self._process.running:
+            self._later(self.other._receive, data)
+
+    def close(self) -> None:
+        """Close the pipe, because this end's process has exited."""
+        self._later(self.other._protocol.connectionLost)
+
+    def _later(self, work: Callable[..., None], *arguments: bytes) -> None:
+        self._process.place.site.world.later(PIPE_SECONDS, self.other._process.reactor.run, work, *arguments)
+
+    def start_reading(self) -> None:
+        """Deliver the data that has arrived while the process was starting."""
+        self.is_reading = True
+        self._receive(b"")
+
+    def _receive(self, data: bytes) -> None:
+        self._unread += data
+        if self.is_reading:
+            data, self._unread = self._unread, b""
+            self._protocol.dataReceived(data)
 
 
 class _Reactor(Reactor):

@@ -141,7 +141,10 @@ class Router:
         if len(self._managers) < 2 or partitions.epoch != FIRST_EPOCH or partitions.cluster in self._suspects:
             return False
         servers = [address for replicas in partitions.replicas for address in replicas]
-        return len(servers) == 1 and servers[0][1] in (port for _, port in self._managers)
+        (host, first), count = servers[0], len(partitions.replicas)
+        # A machine with several partitions serves them on the ports after its own.
+        is_one_machine = servers == [(host, first + each) for each in range(count)]
+        return is_one_machine and first - (count > 1) in (port for _, port in self._managers)
 
     # --- Groups and their replicas ------------------------------------------------------------------------------------
 
@@ -222,8 +225,9 @@ class Router:
         elif node not in (f"s{group}.{replica}", f"s{group}") and self.addresses(group).count(at) > 1:
             raise NotLeader(f"no machine has number {replica} now")  # the map lists another replica in its slot
         elif node not in (f"s{group}.{replica}", f"s{group}"):
-            if self.map is not None and cluster == self.map.cluster and at in codec.take_managers(hello):
-                # Sharing an address with a manager means that this is a machine, which will publish its new address.
+            machines = {at, (at[0], at[1] - 1 - group)}  # without and with a port per partition
+            if self.map is not None and cluster == self.map.cluster and machines & {*codec.take_managers(hello)}:
+                # This is a machine, since it has a manager's address. It will publish its new address.
                 raise ProtocolError(f"{node} has moved to {where}")
             raise Rejected(f"{where} is {node}, but the managers have it as s{group}.{replica}: check their --servers")
         if self.map is not None and cluster and self.map.cluster not in ("", cluster):

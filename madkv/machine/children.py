@@ -1,0 +1,179 @@
+"""The child processes of a machine with `--partitions`: starts one `child` for each partition, and supervises them.
+
+A child is never restarted. If one exits, so does the machine, and its supervisor restarts it as a whole. So a machine
+fails as a unit, and every start goes through the start-up decision.
+"""
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from twisted.application.service import Service
+from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import IDelayedCall
+from twisted.internet.protocol import Factory
+from twisted.internet.threads import deferToThread
+
+from madkv.errors import Rejected
+from madkv.local.processes import stop_processes
+from madkv.machine.pipe import Exit, Pipe, Poll, Reload, Report, Scrape, Scraped, Start
+from madkv.monitor.probes import STARTING
+from madkv.node.process import EXIT_FAILED, STOP_SECONDS_MAX, Process
+
+POLL_SECONDS = 0.5
+UNREADY_POLL_SECONDS = 0.1
+"""The pause between a report and the next poll, for a server that is ready and for one that is not."""
+SILENT_SECONDS_MAX = 5.0
+"""How long a child may take to respond to a poll before both probes fail."""
+SCRAPE_SECONDS_MAX = 1.0
+"""How long a scrape waits for a child. After that, it omits the child's metrics."""
+SIGNAL_SECONDS = 0.1
+"""How long the parent waits for a signal that has stopped a child. A terminal or systemd signals all processes."""
+
+
+def spawn(process: Process, pipe: Pipe, node: str, log_options: Sequence[str]) -> subprocess.Popen[bytes]:
+    """Start a child process, and connect `pipe` to it. Raises OSError.
+
+    The child stays in this process group, so that job control applies to the whole machine.
+    """
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        ours.setblocking(False)
+        theirs.setblocking(False)
+        child = subprocess.Popen(
+            [sys.executable, "-P", "-m", "madkv.machine.child", node, str(os.getpid()), *log_options],
+            stdin=theirs.fileno(),
+            stdout=subprocess.DEVNULL,
+            env=os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)},  # It must import the same MadKV.
+        )
+        factory = Factory.forProtocol(lambda: pipe)
+        factory.noisy = False
+        process.reactor.adoptStreamConnection(ours.fileno(), socket.AF_UNIX, factory)
+    return child
+
+
+class Child(Pipe):
+    """The parent's end of the pipe to one child."""
+
+    handle: subprocess.Popen[bytes]
+
+    def __init__(
+        self, process: Process, start: Start, poll: Callable[[], Poll], former_seen: Callable[[str, str], object]
+    ) -> None:
+        """`poll` returns the next poll, and `former_seen` receives each item of `Report.former_seen`."""
+        self.setup = start.setup
+        self.report = Report([STARTING], [])
+        """The last report."""
+        self._process = process
+        self._start = start
+        self._poll = poll
+        self._former_seen = former_seen
+        self._polled_at: float | None = None  # when the unanswered poll was sent, unless it is the first
+        self._next_poll: IDelayedCall | None = None
+        self._scrapes: list[Deferred[list[Any]]] = []
+
+    def connectionMade(self) -> None:
+        """Start the server."""
+        self.send(self._start)
+        self.send(self._poll())
+
+    def message_received(self, message: object) -> None:
+        """Handle a message."""
+        process = self._process
+        if isinstance(message, Report):
+            self.report, self._polled_at = message, None
+            for cluster, where in message.former_seen:
+                self._former_seen(cluster, where)
+            seconds = UNREADY_POLL_SECONDS if message.not_ready else POLL_SECONDS
+            self._next_poll = process.reactor.callLater(seconds, self._poll_again)
+        elif isinstance(message, Scraped):
+            scrapes, self._scrapes = self._scrapes, []
+            for scrape in scrapes:
+                if not scrape.called:  # It may have timed out.
+                    scrape.callback(message.metrics)
+        elif isinstance(message, Exit) and message.is_removed:
+            process.leave(message.why)
+        elif isinstance(message, Exit) and not process.status:  # Otherwise a reason has been printed already.
+            process.fail(Rejected(message.why))
+
+    def _poll_again(self) -> None:
+        if not self._process.is_stopping:
+            self._polled_at = self._process.reactor.seconds()
+            self.send(self._poll())
+
+    def connectionLost(self, *reason: Any) -> None:
+        """Shut the machine down, because the child has exited."""
+        process, node = self._process, self.setup.node
+        if self._next_poll is not None and self._next_poll.active():
+            self._next_poll.cancel()
+        if process.is_stopping:
+            return
+        status = self.handle.wait()
+        if status == 0:
+            process.reactor.callLater(SIGNAL_SECONDS, process.leave, f"a signal has stopped the process of {node}", 0)
+        else:
+            how = f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
+            process.leave(f"the process of {node} {how}", EXIT_FAILED)
+
+    def reasons(self, reported: list[str]) -> list[str]:
+        """Return reasons from the last report, prefixed with the node's name, unless that report is outdated."""
+        seconds = 0.0 if self._polled_at is None else self._process.reactor.seconds() - self._polled_at
+        if seconds > SILENT_SECONDS_MAX:
+            reported = [f"its process has not responded for {seconds:.0f} s"]
+        return [f"{self.setup.node}: {reason}" for reason in reported]
+
+    def scrape(self) -> Deferred[list[Any]]:
+        """Return the child's metric families; none if it does not respond in time."""
+        if not self._scrapes:  # Requests must not pile up for a child that is stuck.
+            self.send(Scrape())
+        scrape: Deferred[list[Any]] = Deferred()
+        self._scrapes = [*(each for each in self._scrapes if not each.called), scrape]
+        return scrape.addTimeout(SCRAPE_SECONDS_MAX, self._process.reactor, lambda result, seconds: [])
+
+
+class Children(Service):
+    """All children of a machine. They run while this service does."""
+
+    def __init__(self, process: Process, children: Sequence[Child], log_options: Sequence[str]) -> None:
+        """`log_options` are the last arguments of `madkv.machine.child`."""
+        self.all = children
+        self.names = [child.setup.node for child in children]
+        self._process = process
+        self._log_options = log_options
+        self._handles: list[subprocess.Popen[bytes]] = []
+
+    def startService(self) -> None:
+        """Start the children. Raises OSError."""
+        super().startService()
+        process = self._process
+        process.certificates_reloaded = self._reload
+        process.before_exit = lambda: stop_processes(self._handles, signal.SIGKILL, STOP_SECONDS_MAX)
+        for child in self.all:
+            child.handle = spawn(process, child, child.setup.node, self._log_options)
+            self._handles.append(child.handle)
+
+    def stopService(self) -> Deferred[bool]:
+        """Let the children transfer leadership and exit. Kill those that take too long."""
+        super().stopService()
+        return deferToThread(stop_processes, self._handles, signal.SIGTERM, STOP_SECONDS_MAX)
+
+    def _reload(self) -> None:
+        for child in self.all:
+            child.send(Reload())
+
+    def not_ready(self) -> list[str]:
+        """Return the reasons why any server is not ready."""
+        return [reason for child in self.all for reason in child.reasons(child.report.not_ready)]
+
+    def unhealthy(self) -> list[str]:
+        """Return the reasons why any server is unhealthy."""
+        return [reason for child in self.all for reason in child.reasons(child.report.unhealthy)]
+
+    async def metrics(self) -> dict[str, list[Any]]:
+        """Return the metric families of each child, by group."""
+        scrapes = {child.setup.group: child.scrape() for child in self.all}
+        return {group: await scrape for group, scrape in scrapes.items()}

@@ -1,0 +1,203 @@
+"""`madkv start --partitions` with real processes: a parent, and a child for each partition."""
+
+import json
+import os
+import re
+import signal
+import socket
+import ssl
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+from urllib.error import HTTPError
+from urllib.request import urlopen
+
+import pytest
+
+from madkv import cli
+from madkv.addresses import parse_address
+from madkv.client.blocking import BlockingClient
+from madkv.errors import InvalidArgument
+from madkv.machine.command_line import request_of
+from madkv.ports import free_port_range
+from tests.processes import Process, madkv, madkv_command, madkv_refusal, wait_until_it_survives
+
+WAIT_SECONDS_MAX = 60.0
+POLL_SECONDS = 0.02
+PAIRS = {b"a": b"1", b"z": b"2"}
+"""One pair in each partition of `--splits m`."""
+
+
+def start(directory: Path, *words: str) -> Process:
+    return Process(madkv_command("start", "--dir", directory, *words))
+
+
+def address_with_room() -> str:
+    return f"127.0.0.1:{free_port_range(3)}"
+
+
+def children_of(parent: Process) -> list[int]:
+    """Return the process ids of the children, by partition."""
+    listed = subprocess.run(
+        ["ps", "-A", "-ww", "-o", "ppid=,pid=,command="], capture_output=True, check=True, text=True
+    )
+    rows = [row.split(None, 2) for row in listed.stdout.splitlines()]
+    return [int(pid) for ppid, pid, _ in sorted(rows, key=lambda row: row[2]) if int(ppid) == parent.pid]
+
+
+def is_running(pid: int) -> bool:
+    state = subprocess.run(["ps", "-o", "stat=", "-p", str(pid)], capture_output=True, check=False, text=True).stdout
+    return state.strip()[:1] not in ("", "Z")
+
+
+def wait_until(holds: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + WAIT_SECONDS_MAX
+    while not holds():
+        assert time.monotonic() < deadline
+        time.sleep(POLL_SECONDS)  # Other processes send no notification.
+
+
+def get(url: str) -> str:
+    try:
+        with urlopen(url) as response:
+            return str(response.read().decode())
+    except HTTPError as error:
+        with error:
+            return error.read().decode()
+
+
+def write(address: str) -> None:
+    with BlockingClient(address) as client:
+        for key, value in PAIRS.items():
+            client.put(key, value)
+
+
+def read(address: str) -> dict[bytes, bytes | None]:
+    with BlockingClient(address) as client:
+        return {key: client.get(key) for key in PAIRS}
+
+
+def test_all_processes_exit_together(tmp_path: Path) -> None:
+    address = address_with_room()
+    port = int(address.rpartition(":")[2])
+    with start(tmp_path, address, "--splits", "m") as parent:
+        parent.wait_for(f"new cluster .*; serving on {address}, with 2 partitions on ports {port + 1} to {port + 2}")
+        write(address)
+        children = children_of(parent)
+        assert len(children) == 2
+        os.kill(children[1], signal.SIGSTOP)  # It cannot notice that its pipe closes.
+        parent.signal(signal.SIGKILL)
+        if sys.platform != "linux":
+            os.kill(children[1], signal.SIGCONT)
+    with start(tmp_path) as parent:
+        parent.wait_for("serving on")
+        assert not any(map(is_running, children))
+        assert read(address) == PAIRS
+        children = children_of(parent)
+        os.kill(children[1], signal.SIGKILL)
+        assert parent.wait() == 1
+        assert parent.output.splitlines()[1:] == ["madkv start: the process of s1.0 was killed by signal 9"]
+        assert not is_running(children[0])
+    assert "has 2 partitions, which cannot change" in madkv_refusal(1, "start", "--dir", tmp_path, "--partitions", "3")
+    assert madkv("check", tmp_path).returncode == 0
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        (["--partitions", "51"], "--partitions: a store has 1 to 50 partitions, not 51"),
+        (["--partitions", "3", "--splits", "m"], "--splits: 3 partitions need 2 split keys, not 1"),
+        (["--splits", "m,a"], "--splits: split keys must ascend"),
+    ],
+)
+def test_invalid_partitions_are_refused(words: list[str], message: str) -> None:
+    with pytest.raises(InvalidArgument, match=message):
+        request_of(cli._parser().parse_args(["start", *words]), None)
+
+
+def test_a_busy_port_is_refused_before_anything_is_written(tmp_path: Path) -> None:
+    port = free_port_range(3)
+    with socket.create_server(("127.0.0.1", port + 2)):
+        why = madkv_refusal(1, "start", str(port), "--dir", tmp_path / "new", "--partitions", "2")
+    assert f"cannot listen on 127.0.0.1:{port + 2}" in why
+    assert not (tmp_path / "new").exists()
+
+
+@pytest.mark.ci
+def test_a_failed_child_gives_the_only_line(tmp_path: Path) -> None:
+    with start(tmp_path, address_with_room(), "--partitions", "2", "--prepare") as parent:
+        assert parent.wait() == 0
+    for node in ("s0.0", "s1.0"):
+        (tmp_path / node / "data.mdb").write_bytes(b"")
+    with start(tmp_path) as parent:
+        assert parent.wait() == 1
+        (line,) = parent.output.splitlines()
+    assert line.startswith("madkv start: ")
+    assert "data.mdb" in line
+
+
+@pytest.mark.ci
+def test_http_and_certificates_cover_the_children(tmp_path: Path) -> None:
+    address = address_with_room()
+    host, port = parse_address(address)
+    with start(tmp_path, address, "--partitions", "2", "--secure", "--http", "0") as parent:
+        url = parent.wait_for(r"status page at (\S+)")[1]
+        assert json.loads(get(f"{url}readyz"))["ok"]
+        wait_until(lambda: 'madkv_colocated_raft_is_leader{group="s1"} 1.0' in get(f"{url}metrics"))
+        assert {"m", "s0", "s1"} <= set(re.findall(r'"(m|s\d)(?:\.0)?"', get(f"{url}cluster.json")))
+        if sys.platform == "linux":
+            assert 'madkv_colocated_process_cpu_seconds_total{group="s1"}' in get(f"{url}metrics")
+
+        context = ssl.create_default_context(cafile=tmp_path / "tls/ca.pem")
+        context.load_cert_chain(tmp_path / "tls/client.pem", tmp_path / "tls/client.key")
+
+        def certificates() -> set[bytes | None]:
+            found = set()
+            for each in range(port, port + 3):
+                with context.wrap_socket(socket.create_connection((host, each)), server_hostname=host) as connection:
+                    found.add(connection.getpeercert(binary_form=True))
+            return found
+
+        before = certificates()
+        parent.signal(signal.SIGHUP)
+        wait_until(lambda: certificates().isdisjoint(before))
+
+        children = children_of(parent)
+        os.kill(children[1], signal.SIGSTOP)
+        wait_until(lambda: "s1.0: its process has not responded" in get(f"{url}readyz"))
+        assert 'group="s0"' in get(f"{url}metrics")
+        assert parent.stop() == 0
+        assert not any(map(is_running, children))
+
+
+@pytest.mark.full
+def test_machines_join_move_and_leave(tmp_path: Path) -> None:
+    addresses = [address_with_room() for _ in range(4)]
+    with ExitStack() as stack:
+
+        def serve(number: int, *words: str) -> Process:
+            machine = stack.enter_context(start(tmp_path / str(number), *words))
+            machine.wait_for("serving on .* with 2 partitions")
+            return machine
+
+        first = serve(0, addresses[0], "--splits", "m")
+        write(addresses[0])
+        with socket.create_server(("127.0.0.1", parse_address(addresses[1])[1] + 2)):
+            words = "start", addresses[1], "--dir", tmp_path / "1", "--join", addresses[0]
+            assert "cannot listen" in madkv_refusal(1, *words)
+        assert not (tmp_path / "1").exists()
+        _, third = (serve(number, addresses[number], "--join", addresses[0]) for number in (1, 2))
+        wait_until_it_survives(addresses[0])
+        assert third.stop() == 0
+        serve(2, addresses[3])
+        wait_until_it_survives(addresses[0])
+        children = children_of(first)
+        removed = madkv("remove", addresses[0], "--managers", addresses[1])
+        assert f"{addresses[0]} is removed; 2 machines are left" in removed.stdout, removed.stderr
+        assert first.wait() == 3
+        assert first.output.count("madkv start: ") == 1
+        assert not any(map(is_running, children))
+        assert read(addresses[3]) == PAIRS
