@@ -10,6 +10,7 @@
 """
 
 from collections import deque
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -81,6 +82,7 @@ class BoxProtocol(Protocol):
     transport: Any
     box_bytes_max = BOX_BYTES_MAX
     """The maximum box size."""
+    _encrypt: Callable[[bytes], bytes] | None = None
 
     def __init__(self, clock: IReactorTime, admission: Admission | None = None) -> None:
         """Prepare a connection. `admission` belongs to the accepting port, and is None for outgoing connections."""
@@ -228,6 +230,7 @@ class BoxProtocol(Protocol):
         self.open = True
         if (names := self.certified) is not None:
             self.identity = getattr(self.transport, "identity", None) or Identity(names)
+        self._encrypt = getattr(self.transport, "encrypt", None)
         if ITCPTransport.providedBy(self.transport):
             self.transport.setTcpNoDelay(True)
             self.transport.setTcpKeepAlive(True)
@@ -418,10 +421,13 @@ class BoxProtocol(Protocol):
         """Write as much as the socket accepts immediately, and queue the rest in the transport."""
         if not self.open or self._is_abandoned:
             return  # earlier data may have been discarded, so nothing may follow it
-        data = send_now(self.transport, data)
+        transport = self.transport
+        if self._encrypt is not None:
+            data, transport = self._encrypt(data), transport.transport
+        data = send_now(transport, data)
         if not data:
             return
-        self.transport.write(data)
+        transport.write(data)
         self._queued_bytes += len(data)
         if self._admission is not None and (unsent_bytes := self.unsent_bytes):
             if unsent_bytes > UNSENT_BYTES_MAX:

@@ -14,15 +14,12 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import (
     IAddress,
     IDelayedCall,
-    IHandshakeListener,
-    IOpenSSLClientConnectionCreator,
-    IOpenSSLServerConnectionCreator,
     IStreamClientEndpoint,
     ITCPTransport,
 )
 from twisted.internet.protocol import Factory, Protocol, connectionDone
 from twisted.logger import Logger
-from twisted.protocols.tls import TLSMemoryBIOFactory, TLSMemoryBIOProtocol
+from twisted.protocols.policies import WrappingFactory
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
@@ -33,8 +30,8 @@ from madkv.limits import TLS_HANDSHAKE_SECONDS_MAX, TLS_REFUSALS_KEPT, TLS_UNVER
 from madkv.rights import Identity, key_hash
 from madkv.rpc.gate import Gate, machines_beside
 from madkv.rpc.log_throttle import DeduplicatedLog
-from madkv.rpc.protocol import send_now, unsent_in
 from madkv.rpc.tls_context import ExpectedPeer, read_context, reason_of
+from madkv.rpc.tls_stream import TLSStream
 from madkv.tls import DAY_SECONDS, NO_TLS, NODES, TLSFiles, certificate_error, due, explain, identities_among
 
 _HANDSHAKE_RECORD = 0x16
@@ -45,7 +42,6 @@ _TLS_REQUIRED_ALERT = b"\x15\x03\x03\x00\x02\x02\x46"
 """The fatal TLS alert "protocol version", which plaintext clients recognise."""
 
 
-@implementer(IOpenSSLClientConnectionCreator, IOpenSSLServerConnectionCreator)
 class Credentials:
     """This process's certificate and key, and the CAs that it trusts."""
 
@@ -106,14 +102,6 @@ class Credentials:
         secured: Any = _Factory(self, reactor, ExpectedPeer(roles), factory, is_client=False)
         return secured
 
-    def clientConnectionForTLS(self, tlsProtocol: "_Transport") -> SSL.Connection:  # type: ignore[override]
-        """Return an OpenSSL connection with the current credentials. Clients and servers use the same settings."""
-        connection = SSL.Connection(self.context, None)
-        connection.set_verify(SSL.VERIFY_PEER | SSL.VERIFY_FAIL_IF_NO_PEER_CERT, tlsProtocol.verify)
-        return connection
-
-    serverConnectionForTLS = clientConnectionForTLS
-
 
 # --- One connection ---------------------------------------------------------------------------------------------------
 
@@ -122,15 +110,10 @@ def _key_hash_of(certificate: crypto.X509) -> bytes:
     return key_hash(crypto.dump_publickey(crypto.FILETYPE_ASN1, certificate.get_pubkey()))
 
 
-@implementer(IHandshakeListener)
 class _Handshake(Protocol):
     """A placeholder protocol, used until the handshake completes."""
 
     transport: "_Transport"
-
-    def handshakeCompleted(self) -> None:
-        """Hand the connection over to its real protocol."""
-        self.transport.established()
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         """Report the failed handshake. The real protocol never sees this connection."""
@@ -138,16 +121,12 @@ class _Handshake(Protocol):
 
 
 @implementer(ITCPTransport)
-class _Transport(TLSMemoryBIOProtocol):
+class _Transport(TLSStream):
     """The TLS layer between a TCP connection and a BoxProtocol. After the handshake, it serves as that protocol's
     transport.
     """
 
     factory: "_Factory"
-    transport: Any
-    wrappedProtocol: Any
-    dataBuffer = None
-    """None, so that BoxProtocol does not write to the TCP socket directly."""
 
     def __init__(self, factory: "_Factory", wrapped: Protocol) -> None:
         super().__init__(factory, _Handshake())
@@ -211,12 +190,15 @@ class _Transport(TLSMemoryBIOProtocol):
     # --- For Twisted --------------------------------------------------------------------------------------------------
 
     def makeConnection(self, transport: Any) -> None:
-        """Start the handshake timeout."""
+        """Start the handshake with the current credentials, and its timeout."""
         line = f"no TLS handshake within {TLS_HANDSHAKE_SECONDS_MAX:g} seconds"
         self._timeout = self.factory.clock.callLater(TLS_HANDSHAKE_SECONDS_MAX, self.give_up, line)
         self.factory.register(self)
         transport.setTcpNoDelay(True)
-        super().makeConnection(transport)
+        connection = SSL.Connection(self.factory.credentials.context, None)
+        connection.set_verify(SSL.VERIFY_PEER | SSL.VERIFY_FAIL_IF_NO_PEER_CERT, self.verify)
+        (connection.set_connect_state if self.factory.is_client else connection.set_accept_state)()
+        self.start(transport, connection)
 
     def dataReceived(self, data: bytes) -> None:
         """Process the data, unless the remote side does not speak TLS."""
@@ -230,11 +212,9 @@ class _Transport(TLSMemoryBIOProtocol):
             super().dataReceived(data)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        """Report the closure to the protocol, as a TLSError if TLS failed."""
+        """Report the closure to the protocol."""
         self.stop_waiting()
         self.factory.gate.closed(self)
-        if self._reason is not None and self._reason.check(SSL.Error):
-            self._reason = Failure(TLSError(self._fault or explain(reason_of(self._reason.value))))
         super().connectionLost(reason)
 
     def abortConnection(self) -> None:
@@ -242,8 +222,12 @@ class _Transport(TLSMemoryBIOProtocol):
         self.stop_waiting()
         super().abortConnection()
 
+    def tls_failure(self, error: SSL.Error) -> Failure:
+        """Return a TLSError that explains the failure in one line."""
+        return Failure(TLSError(self._fault or explain(reason_of(error))))
+
     def established(self) -> None:
-        """Hand this connection over to its protocol. `_Handshake` calls either this or `refused`."""
+        """Hand this connection over to its protocol."""
         if self._is_enrolling:  # It remains unauthenticated, and its timeout keeps running.
             assert self.factory.enrol_factory is not None
             self.wrappedProtocol = self.factory.enrol_factory.buildProtocol(self.getPeer())
@@ -296,42 +280,17 @@ class _Transport(TLSMemoryBIOProtocol):
         """Return the socket."""
         return self.transport.getHandle()
 
-    def loseConnection(self) -> None:
-        """Close the connection once all output is flushed.
 
-        Twisted would also wait for the producer, which here is the protocol and never finishes, and for the remote
-        side's TLS shutdown.
-        """
-        if self.connected and not self.disconnecting:
-            self.unregisterProducer()
-            super().loseConnection()
-            self.transport.loseConnection()
-
-    @property
-    def unsent_bytes(self) -> int:
-        """Return the bytes queued because the remote side reads slowly."""
-        return unsent_in(self.transport)
-
-    def _flushSendBIO(self) -> None:
-        """Write directly to the socket if nothing is queued, as BoxProtocol does without TLS."""
-        try:
-            data = self._tlsConnection.bio_read(2**15)
-        except SSL.WantReadError:
-            return
-        if data := send_now(self.transport, data):
-            self.transport.write(data)
-
-
-class _Factory(TLSMemoryBIOFactory):
+class _Factory(WrappingFactory):
     """A factory that wraps another factory's protocols in TLS."""
 
     log = Logger()
-    protocol = _Transport
 
     def __init__(
         self, credentials: Credentials, clock: Any, expected: ExpectedPeer, wrapped: Any, is_client: bool
     ) -> None:
-        super().__init__(credentials, is_client, wrapped, clock)
+        super().__init__(wrapped)
+        self.credentials = credentials
         self.clock = clock
         self.expected = expected
         self.is_client = is_client
