@@ -15,11 +15,13 @@ from madkv.addresses import Address
 from madkv.errors import Rejected
 from madkv.levels import LATEST, REMOVED_ALONE_LEVEL
 from madkv.manager.cluster_state import cluster_id
-from madkv.manager.logged_state import state_in
+from madkv.manager.logged_state import READ_BYTES, state_in
 from madkv.partitions import MANAGERS
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.messages import Entry, EntryKind, HardState
-from madkv.state.operations import GoAlone, Move, Operation, WriteBatch, encode
+from madkv.rights import OPEN, Table
+from madkv.state.operations import GoAlone, Move, Operation, SetRights, WriteBatch, decode, encode
+from madkv.state.session_rows import RIGHTS_KEY
 from madkv.storage.batch import Batch
 from madkv.storage.directory import (
     ADDRESSES_FILE,
@@ -77,6 +79,10 @@ def force_new_cluster(root: Path, number: int, address: Address, allow_partial: 
                 )
             groups = *range(len(servers)), MANAGERS
             for_manager.append(Move(tuple((each, number, fsm.settings.address_of(each, address)) for each in groups)))
+        # The manager's log may end earlier than a server's, whose group would then ignore the managers' next tables.
+        newest = max((_rights_in(stores[place]) for place in servers), key=lambda table: table.version)
+        if newest.version >= fsm.rights.version and newest != fsm.rights:
+            for_manager.append(SetRights(attrs.evolve(newest, version=newest.version + 1)))
         write_durably(marker, f"{disk.hex()}\n")
         token = encode_number(token_at(time.time()))
         for place, store in stores.items():
@@ -108,6 +114,18 @@ def _has_caught_up(store: DurableStorage, place: Path, number: int) -> bool:
     """Return whether a replica's log has reached its own admission, and hence all writes from before it joined."""
     member = Member(number, read_identity(place).disk)
     return bool(store.last_index) and any(member in each.members for _, each in store.configurations)
+
+
+def _rights_in(store: DurableStorage) -> Table:
+    """Return a server's rights table as of the end of its log."""
+    row, index = store.row(RIGHTS_KEY), store.applied_index
+    table = OPEN if row is None else Table.decode(row)
+    while index < store.last_index:
+        for entry in store.entries(index + 1, store.last_index, READ_BYTES):
+            index, operation = entry.index, decode(entry.payload)[1] if entry.kind is EntryKind.OPERATION else None
+            if isinstance(operation, SetRights) and operation.table.version > table.version:
+                table = operation.table
+    return table
 
 
 def _identity_of(me: Member, before: Identity) -> Identity:

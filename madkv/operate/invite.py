@@ -92,7 +92,7 @@ def certificates(options: argparse.Namespace) -> int:
     try:
         if rights.read(groups := rights.groups_in(root)).is_supported:
             keys = {name: identity_in(options.dir / f"{name}.pem").key for name in names}
-            table = rights.commit(groups, partial(_with_keys, keys))
+            table = rights.change(groups, partial(_with_keys, keys))
             tell("\n".join(describe(name, table.programs[name]) for name in names))
     except (MadKVError, OSError) as error:
         tell(

@@ -177,4 +177,4 @@ def admit(root: Path, name: str, revocations: int, key: bytes, seconds_max: floa
     """
     groups = groups_in(root)
     if read(groups, seconds_max).is_supported:  # otherwise the store is open to every certificate
-        commit(groups, partial(_redeemed, name, revocations, key), seconds_max)
+        change(groups, partial(_redeemed, name, revocations, key), seconds_max)

@@ -16,7 +16,7 @@ from twisted.internet.threads import deferToThread
 
 from madkv.addresses import Address, show_address
 from madkv.client.api import ReactorDriver
-from madkv.errors import Interrupted, NotLeader, ProtocolError, Rejected, Removed
+from madkv.errors import Busy, Interrupted, NotLeader, ProtocolError, Rejected, Removed
 from madkv.levels import RIGHTS_LEVEL
 from madkv.node.node import NO_MEMBERS, Node
 from madkv.node.options import Setup
@@ -144,7 +144,7 @@ class ClusteredServer(Node):
         others = OtherPartitions(self.driver(), self._known_managers)
         self._recovery = Recovery(self.reactor, host.replica, self._service.lock_waits, self.setup.partition, others)
         self._service.backups = Backups(self.reactor, host, self._owned, self._service.lock_waits, deferToThread)
-        self._service.transfer_leader = host.transfer_leader
+        self._service.transfer_leader, self._service.sync_rights = host.transfer_leader, self._sync_rights
         self._service.raise_level, host.level.following = host.level.raise_to, self._skipped_tokens
         host.level.is_new = lambda: not self._owned().epoch
 
@@ -279,6 +279,16 @@ class ClusteredServer(Node):
             return True
         self._service.gate.propose(table, self._update_ownership)
         return False
+
+    async def _sync_rights(self, version: int) -> int:
+        """As the leader, return the version of the group's rights table. If it is lower, fetch it, and raise Busy."""
+        assert self._host is not None and self._registration is not None
+        if not self._host.leads:
+            raise self._host.replica.not_leader()
+        if (applied := self._service.table().version) < version:
+            self._registration.wake()
+            raise Busy(f"its rights table has version {applied}, not {version}")
+        return applied
 
     def _update_group(self) -> None:
         """As the leader, take one step towards the ranges and membership that the managers have just assigned.

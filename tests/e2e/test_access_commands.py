@@ -1,0 +1,204 @@
+"""`madkv invite`, `allow`, `revoke` and `access` on real stores: new, restored, upgraded, and of separate nodes."""
+
+import json
+import shlex
+import shutil
+import subprocess
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from madkv import BlockingClient, Denied
+from madkv.addresses import parse_address
+from madkv.errors import MadKVError
+from madkv.local.cluster import Cluster
+from madkv.machine.force_new_cluster import force_new_cluster
+from madkv.node_id import parse_node
+from madkv.operate import rights
+from madkv.operate.groups import Groups
+from madkv.pki.authority import files, options_of
+from tests.processes import StoreProcess, free_address, madkv, madkv_refusal
+from tests.released.machines import Machines, run
+from tools.harness import released
+
+pytestmark = pytest.mark.ci
+
+
+def succeed(*words: str | Path) -> str:
+    done = madkv(*words)
+    assert done.returncode == 0, done
+    return done.stdout
+
+
+def invitation(root: Path, *words: str) -> list[str]:
+    return shlex.split(succeed("invite", *words, "--dir", root))[1:]
+
+
+def enrol(root: Path, directory: Path, *words: str) -> Path:
+    succeed(*invitation(root, *words), "--dir", directory)
+    return directory
+
+
+def client(address: str, directory: Path, name: str = "client") -> BlockingClient:
+    return BlockingClient(address, tls=files(directory, name))
+
+
+def assert_shut_out(address: str, directory: Path, why: str) -> None:
+    with client(address, directory) as program, pytest.raises(Denied, match=why):
+        program.get("web/a")
+
+
+@pytest.fixture(scope="module")
+def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("store")
+
+
+@pytest.fixture(scope="module")
+def store(root: Path) -> Iterator[StoreProcess]:
+    with StoreProcess(root, "--secure") as store:
+        yield store
+
+
+def test_rights_change_on_an_open_connection(store: StoreProcess, root: Path, tmp_path: Path) -> None:
+    first = enrol(root, tmp_path / "first", "web", "--write", "web/", "--read", "config/")
+    with client(store.address, first) as web:
+        web.put("web/a", "1")
+        assert web.get("config/a") is None
+        with pytest.raises(Denied):
+            web.put("config/a", "1")
+        said = succeed("allow", "web", "--write", "web/", "--read", "\udcff", "--dir", root)
+        assert said == "web may write web/ and read \\xff\n"
+        assert web.get(b"\xffa") is None
+        with pytest.raises(Denied):
+            web.get("config/a")
+        facts = json.loads(succeed("access", "--json", "--dir", root))
+        assert facts["closed"] and facts["programs"]["web"]["read"] == [{"base64": "/w=="}]
+        assert [each["name"] for each in facts["connected"]] == ["web"]
+        as_web = "--address", store.address, *options_of(first, "client")
+        assert "is for operators" in madkv_refusal(1, "allow", "web", "--write", "", *as_web)
+        unused = invitation(root, "web")
+        succeed("revoke", "web", "--dir", root)
+        with pytest.raises(Denied, match="was revoked"):
+            web.get("web/a")
+    second = enrol(root, tmp_path / "second", "web", "--read", "web/")
+    assert "revoked after this invitation" in madkv_refusal(1, *unused, "--dir", tmp_path / "third")
+    assert_shut_out(store.address, first, "was revoked")
+    with client(store.address, second) as web:
+        assert web.get("web/a") == b"1"
+
+
+def test_certificates_from_the_ca_of_a_store(store: StoreProcess, root: Path, tmp_path: Path) -> None:
+    succeed("certificates", "--ca", root / "tls", "--clients", "job", "--dir", tmp_path / "listed")
+    with client(store.address, tmp_path / "listed", "job") as job:
+        job.put("job", "1")
+    shutil.copytree(root / "tls", tmp_path / "copy")
+    succeed("certificates", "--ca", tmp_path / "copy", "--dir", tmp_path / "other")
+    assert_shut_out(store.address, tmp_path / "other", "has no rights")
+    operator = "--address", store.address, *options_of(tmp_path / "other", "operator")
+    succeed("allow", "client", "--read", "job", "--cert", tmp_path / "other" / "client.pem", *operator)
+    with client(store.address, tmp_path / "other") as program:
+        assert program.get("job") == b"1"
+
+
+def test_a_restored_store_keeps_its_programs(store: StoreProcess, root: Path, tmp_path: Path) -> None:
+    kept = enrol(root, tmp_path / "kept", "kept", "--write", "kept/")
+    gone = enrol(root, tmp_path / "gone", "gone")
+    with client(store.address, kept) as program:
+        program.put("kept/a", "1")
+    succeed("revoke", "gone", "--dir", root)
+    succeed("backup", tmp_path / "backup", "--dir", root)
+    (tmp_path / "rights.json").write_text(succeed("access", "--json", "--dir", root))
+    (new := tmp_path / "new" / "tls").mkdir(parents=True, mode=0o700)
+    for name in ("ca.pem", "ca.key", "machines.json"):
+        if (root / "tls" / name).exists():
+            shutil.copy(root / "tls" / name, new)
+    with StoreProcess(new.parent) as restored:
+        assert restored.cluster != store.cluster
+        succeed("restore", tmp_path / "backup", "--dir", new.parent)
+        assert_shut_out(restored.address, gone, "has no rights")
+        succeed("access", "--load", tmp_path / "rights.json", "--dir", new.parent)
+        assert_shut_out(restored.address, gone, "was revoked")
+        assert_shut_out(restored.address, kept, "web/a")
+        with client(restored.address, kept) as program:
+            assert program.get("kept/a") == b"1"
+
+
+@pytest.mark.usefixtures("git_history")
+def test_an_upgraded_store_is_open_until_it_is_closed(tmp_path: Path) -> None:
+    old = released.install(tmp_path / "released", released.THIRD)
+    with Machines(tmp_path, [address := free_address()], tls=True) as machines:
+        machines.create(old)
+        root, web = machines.directory(0), machines.certify_program(old)
+        pending = machines.invite(old, "late")
+        assert "upgrade it" in madkv_refusal(1, "allow", "web", "--read", "", "--address", address)
+        assert "--secret" in succeed("invite", "web", "--dir", root)
+        machines.stop(0)
+        machines.start([0], None)
+        machines.wait_until_healthy()
+        assert "finish-upgrade" in madkv_refusal(1, "invite", "web", "--read", "web/", "--dir", root)
+        run(old, "certificates", "--join", address, *pending, "--dir", tmp_path / "late")
+        succeed("finish-upgrade", "--address", address)
+
+        def old_shell(line: str) -> str:
+            words = released.madkv(old, "shell", "--server", address, *options_of(web, "client"))
+            done = subprocess.run(words, input=line, capture_output=True, text=True, check=False)
+            return done.stdout + done.stderr
+
+        with client(address, web) as program:
+            program.put("other", "anything")
+            assert "everything: it has no row" in succeed("access", "--address", address)
+            assert "`madkv revoke` web" in madkv_refusal(1, "access", "--close", "--address", address)
+            succeed("allow", "web", "--write", "web/", "--address", address)
+            program.put("web/a", "allowed")
+            with client(address, tmp_path / "late") as late:
+                assert late.get("other") == b"anything"
+            succeed("access", "--close", "--address", address)
+        said = old_shell("get web/a\nget other\n")
+        assert "allowed" in said and "anything" not in said and "may not read" in said
+        assert_shut_out(address, tmp_path / "late", "has no rights")
+
+
+@pytest.mark.full
+def test_separate_nodes_know_programs_by_name(tmp_path: Path) -> None:
+    """The table also holds after a restart without managers, and a group that lacks it is named."""
+    cluster = Cluster.local(tmp_path / "cluster", 2, 1, 1, tls=True)
+    manager, first, second = map(parse_node, ("m.0", "s0.0", "s1.0"))
+    try:
+        cluster.prepare()
+        for node in (manager, first, second):
+            cluster.start(node)
+        cluster.wait_until_serving()
+        operator = "--address", cluster.address, *options_of(cluster.certificates, "operator")
+        with client(cluster.address, cluster.certificates) as program:
+            succeed("revoke", "client", *operator)
+            assert_shut_out(cluster.address, cluster.certificates, "was revoked")
+            succeed("allow", "client", "--read", "", *operator)
+            assert list(program.pairs()) == []
+            groups = Groups(cluster.address, cluster.operator)
+            cluster.kill(second)
+            with pytest.raises(MadKVError, match=r"not yet in force in s1 \("):
+                rights.change(groups, partial(rights.revoked, "client"), seconds_max=3)
+            cluster.kill(manager, first)
+            cluster.start(first)
+            with pytest.raises(Denied, match="was revoked"):
+                program.get("\0")
+    finally:
+        cluster.stop()
+
+
+def test_going_alone_keeps_a_revocation_that_only_the_server_has(tmp_path: Path) -> None:
+    root, manager, earlier = tmp_path / "store", tmp_path / "store" / "m.0", tmp_path / "earlier"
+    with StoreProcess(root, "--secure"):
+        web = enrol(root, tmp_path / "web", "web")
+    shutil.copytree(manager, earlier)
+    with StoreProcess(root) as store:
+        succeed("revoke", "web", "--dir", root)
+    shutil.rmtree(manager)
+    earlier.rename(manager)
+    force_new_cluster(root, 0, parse_address(store.address))
+    with StoreProcess(root) as store:
+        succeed("allow", "other", "--read", "a", "--dir", root)
+        succeed("allow", "other", "--read", "b", "--dir", root)
+        assert_shut_out(store.address, web, "was revoked")

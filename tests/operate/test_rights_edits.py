@@ -1,0 +1,141 @@
+"""Edits of the rights table, their compare-and-set at a manager, and the file of `madkv access --json`."""
+
+import json
+from collections import Counter
+from functools import partial
+
+import attrs
+import pytest
+
+from madkv.errors import InvalidArgument, Rejected
+from madkv.levels import LATEST
+from madkv.manager.placement import ClusterFSM
+from madkv.operate import rights, rights_file
+from madkv.operate.access import _closed, _lines
+from madkv.operate.rights import _redeemed, allowed, revoked
+from madkv.rights import OPEN, Row, Table
+from madkv.state.operations import RaiseLevel, SetRights
+from madkv.wire import codec
+from madkv.wire.boxes import join_blob
+from tools.fixtures.managers import Manager
+
+ONE, TWO = b"1" * 16, b"2" * 16
+WEB = Row((b"config/",), (b"web/",))
+CLOSED = allowed("web", WEB, [ONE], Table(1, is_closed=True, lists_keys=True))
+UPGRADED = attrs.evolve(CLOSED, is_closed=False)
+
+
+def counts(table: Table, key: bytes, name: str = "web") -> bool:
+    return not table.rights_of_program(name, key).refusal
+
+
+@pytest.mark.parametrize("table", [CLOSED, UPGRADED])
+def test_a_reused_name_does_not_revive_a_key(table):
+    again = _redeemed("web", 1, TWO, allowed("web", WEB, [], revoked("web", table)))
+    assert (counts(again, ONE), counts(again, TWO)) == (False, True)
+
+
+def test_a_revocation_voids_earlier_invitations_for_good():
+    gone = revoked("web", CLOSED)
+    for table, revocations in ((gone, 0), (gone, 1), (allowed("web", WEB, [], gone), 0)):
+        with pytest.raises(Rejected, match="was revoked after this invitation"):
+            _redeemed("web", revocations, ONE, table)
+
+
+def test_a_further_invitation_does_not_widen_the_rights():
+    assert _redeemed("web", 0, TWO, CLOSED).programs["web"] == attrs.evolve(WEB, keys={ONE, TWO})
+    assert _redeemed("new", 0, TWO, CLOSED).rights_of_program("new", TWO).is_unlimited
+
+
+def test_a_misspelt_name_is_not_revoked_in_a_closed_store():
+    with pytest.raises(Rejected, match="has no program wbe"):
+        revoked("wbe", CLOSED)
+    assert not counts(revoked("unknown", OPEN), ONE, "unknown")
+
+
+def test_closing_lists_the_connected_keys_that_count():
+    table = allowed("old", WEB, [], revoked("old", UPGRADED))
+    connected = Counter({("web", TWO): 1, ("old", ONE): 1})
+    closed = _closed(True, connected, table)
+    assert (closed.is_closed, counts(closed, TWO), counts(closed, ONE, "old")) == (True, True, False)
+    with pytest.raises(Rejected, match="first `madkv allow` or `madkv revoke` other"):
+        _closed(True, connected + Counter({("other", ONE): 1}), table)
+
+
+def test_prefixes_stay_text():
+    table = allowed("web", Row((b"\x1b[2J\n", b"a b"), (b"\xff",)), [], CLOSED)
+    assert _lines(table, Counter())[-1].endswith(r'write \xff and read \x1b[2J\n "a b"')
+
+
+# --- The file ---------------------------------------------------------------------------------------------------------
+
+
+def saved(table: Table, tmp_path, **changes) -> Table:
+    facts = rights_file.to_json(table)
+    facts["programs"]["web"] |= changes
+    (path := tmp_path / "rights.json").write_text(json.dumps(facts))
+    return rights_file.read(path)
+
+
+def test_a_new_store_takes_the_saved_rows(tmp_path):
+    for table in (CLOSED, UPGRADED):
+        table = revoked("old", allowed("old", WEB, [TWO], allowed("web", Row((b"\0\xc3\xa9", b"\xff")), [], table)))
+        assert rights_file.merged(saved(table, tmp_path), Table(1, is_closed=True, lists_keys=True)) == table
+
+
+def test_an_old_file_undoes_no_revocation_and_opens_no_store_in_use(tmp_path):
+    gone = revoked("web", CLOSED)
+    assert rights_file.merged(saved(UPGRADED, tmp_path), gone) == gone
+
+
+@pytest.mark.parametrize("change", [{"read": "web/"}, {"write": [1]}, {"keys": ["00"]}, {"read": ["x" * 512]}])
+def test_a_malformed_file_is_refused(change, tmp_path):
+    with pytest.raises(InvalidArgument, match="is not the output of"):
+        saved(CLOSED, tmp_path, **change)
+
+
+# --- At a manager -----------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def manager(monkeypatch):
+    """A manager that the functions of `rights` call in place of a store."""
+    manager = Manager()
+    manager.apply(RaiseLevel(LATEST))
+    manager.found()
+
+    def call(groups, group, command, fields, seconds_max):
+        return codec.raise_if_error(manager.client.call(command, fields), command)
+
+    monkeypatch.setattr(rights, "_call", call)
+    yield manager
+    manager.replica.stop()
+
+
+def test_concurrent_edits_are_both_kept(manager):
+    others = [partial(revoked, "old")]
+
+    def edit(table):
+        if others:
+            rights.commit(None, others.pop())
+        return allowed("web", WEB, [], table)
+
+    assert rights.commit(None, edit) == manager.machine.rights
+    assert (manager.machine.rights.version, set(manager.machine.rights.programs)) == (2, {"old", "web"})
+
+
+def test_a_table_larger_than_an_amp_value_reaches_groups_and_snapshots(manager):
+    large = Row(tuple(b"%0511d" % each for each in range(64)))
+    table = rights.commit(None, lambda table: attrs.evolve(table, programs={"a": large, "b": large}))
+    assert Table.decode(join_blob(manager.register(0, 0, rights=0), b"rights")) == table
+    assert b"rights" not in manager.register(0, 0, rights=1) | manager.register(0, 0)
+    before, after = ClusterFSM(), ClusterFSM()
+    before.apply(1, 0, SetRights(table))
+    after.restore(list(before.take_changes().items()), 1)
+    assert after.rights == table
+
+
+def test_a_version_cannot_be_skipped(manager):
+    assert (
+        b"next version" in manager.client.call(codec.SET_RIGHTS, codec.fields(rights=Table(9)))[b"_error_description"]
+    )
