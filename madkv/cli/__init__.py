@@ -22,7 +22,7 @@ from madkv.tls import OPTIONS, VARIABLES, tls_files
 
 WITHOUT_TLS = ("check", "cluster", "certificates", "invite")
 """Commands that contact no node, or only nodes whose certificates they manage themselves."""
-FOR_OPERATORS = ("replace-disk", "remove", "move", "backup", "transfer-leader", "finish-upgrade")
+FOR_OPERATORS = ("replace-disk", "remove", "new-ca", "move", "backup", "transfer-leader", "finish-upgrade")
 _DECLARATIONS = store_commands, key_commands, client_commands, operator_commands, access_commands
 
 
@@ -91,7 +91,10 @@ def _run(options: argparse.Namespace) -> int:
         where = ["--server", options.server] if options.managers is None else ["--managers", options.managers]
         return run_line_client([*words, *where])
     is_enrolment = options.command == "certificates" and options.join
-    path, *names = ("machine.enrol:run" if is_enrolment else options.handler).split()
+    handler_name = "machine.enrol:run" if is_enrolment else options.handler
+    if options.command == "certificates" and options.refresh is not None:
+        handler_name = "pki.refresh:run"
+    path, *names = handler_name.split()
     module, function = path.split(":")
     arguments = [getattr(options, name) for name in names] or [options]
     gc.disable()  # imports create little garbage, yet collection accounts for a tenth of the import time

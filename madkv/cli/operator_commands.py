@@ -10,7 +10,18 @@ FAILED = "1 failed, with the reason on stderr"
 
 def add_commands(commands: Commands) -> None:
     """Declare the subcommands of this module."""
-    for add in (_status, _backup, _restore, _check, _remove, _replace_disk, _move, _transfer_leader, _finish_upgrade):
+    for add in (
+        _status,
+        _backup,
+        _restore,
+        _check,
+        _remove,
+        _new_ca,
+        _replace_disk,
+        _move,
+        _transfer_leader,
+        _finish_upgrade,
+    ):
         add(commands)
 
 
@@ -85,11 +96,27 @@ def _remove(commands: Commands) -> None:
         "remove",
         "operate.remove:remove address managers",
         "remove a machine that is lost or no longer needed",
-        "The other machines keep serving, and must have all the data. A running machine exits with status 3.",
-        f"0 removed; 1 {UNCHANGED}; 2 no manager responds, or an argument is invalid",
+        "The other machines keep serving, and must have all the data. A running machine exits with status 3. A store "
+        "that issues its own certificates also replaces its CA, which shuts the machine out.",
+        f"0 removed; {FAILED}; 2 no manager responds, or an argument is invalid",
     )
     command.add_argument("address", metavar="HOST:PORT", help="the machine's address, as `madkv status` shows it")
     add_managers(command, "; any machine of the store will do")
+
+
+def _new_ca(commands: Commands) -> None:
+    command = add_command(
+        commands,
+        "new-ca",
+        "operate.new_ca:new_ca managers secret_file",
+        "replace the CA of a running store, which shuts out its former machines",
+        "No call fails, and programs keep their certificates. Those of operators must be issued again.",
+        f"0 every running machine uses the new CA; {FAILED}; 2 no manager responds, or an argument is invalid",
+    )
+    add_managers(command, "; any machine of the store will do")
+    command.add_argument(
+        "--secret-file", type=Path, metavar="FILE", help="the new secret, if the machines derive the CA from one"
+    )
 
 
 def _replace_disk(commands: Commands) -> None:

@@ -126,6 +126,9 @@ def _certificates(commands: Commands) -> None:
     add_nodes(command, DEFAULT_ADDRESS)
     add_certificates(command, CERTIFICATES_DIRECTORY)
     command.add_argument("--join", metavar="HOST:PORT", help="request a program's certificate from that machine")
+    command.add_argument(
+        "--refresh", metavar="HOST:PORT", help="make the program with --dir trust only that machine's newest CA"
+    )
     _add_secret(command)
 
 

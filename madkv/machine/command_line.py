@@ -19,12 +19,6 @@ from madkv.settings import Settings, about
 from madkv.storage.machine_record import MachineRecord
 from madkv.tls import tls_files
 
-SECRET_CHARACTERS = range(32, 4097)
-"""The permitted length of a shared secret.
-
-A short one could be brute-forced, because anyone who can connect sees the CA public key that is derived from it.
-"""
-
 
 def request_of(options: argparse.Namespace, record: MachineRecord | None) -> Request:
     """Build the request. The addresses and names default to the recorded ones. Raises MadKVError and OSError."""
@@ -125,13 +119,7 @@ def _invitation(text: str) -> Secret:
 
 def _shared_secret(path: Path) -> Secret:
     from madkv.pki.invitations import fingerprint
-    from madkv.pki.machine_certificates import derive_authority
+    from madkv.pki.machine_certificates import derive_authority, read_shared_secret
 
-    with path.open("rb") as file:
-        text = file.read(SECRET_CHARACTERS.stop).strip().decode("latin-1")
-    if len(text) not in SECRET_CHARACTERS:
-        raise InvalidArgument(
-            f"--secret-file: {path} must contain {SECRET_CHARACTERS.start} to {SECRET_CHARACTERS[-1]} random "
-            "characters, such as the output of `openssl rand -hex 32`"
-        )
+    text = read_shared_secret(path)
     return Secret(text, "", fingerprint(derive_authority(text)[0]))

@@ -12,12 +12,15 @@ from twisted.internet.threads import deferToThreadPool
 
 from madkv.errors import MadKVError
 from madkv.limits import REPLICAS_MAX
+from madkv.machine.ca_keeper import CAKeeper
 from madkv.machine.decision import Request, Source
 from madkv.machine.enrol import redeem, release
 from madkv.machine.enrol_service import serve_enrolment
+from madkv.machine.machine import Machine
 from madkv.node.process import Process
 from madkv.pki.authority import DIRECTORY
 from madkv.pki.machine_certificates import MachineCertificates, begin, copy_authority, hosts_of, make_authority
+from madkv.pki.rotation import forget_store
 from madkv.tls import TLSFiles
 
 T = TypeVar("T")
@@ -65,12 +68,23 @@ class StagedCertificates:
                 await self._in_thread(partial(release, self._staging, request.join[0], request.invitation.text))
         rmtree(self._staging)
 
-    def install(self, process: Process, nodes: list[str]) -> TLSFiles:
-        """Install the CA, and have the process issue and renew a certificate for these nodes. Return the TLS files."""
+    def install(self, process: Process, nodes: list[str], *, is_new: bool) -> TLSFiles:
+        """Install the CA, and have the process issue and renew a certificate for these nodes. Return the TLS files.
+
+        `is_new` says that the machine has no store yet.
+        """
         if self._source is Source.EXISTING_CA:
             rmtree(self._staging)
         else:
             self._staging.rename(self._directory)
+        if is_new:
+            forget_store(self._directory)
         own = MachineCertificates(self._directory, self._hosts)
         serve_enrolment(process, self._directory, partial(own.certify, nodes))
         return own.files
+
+    def follow(self, process: Process, machine: Machine) -> None:
+        """Have a machine that is about to start follow the changes of its store's CA."""
+        keeper = CAKeeper(process, self._directory, lambda: machine.file.record.peers.values())
+        machine.manager.serve_ca(keeper)
+        keeper.setServiceParent(process)

@@ -14,6 +14,7 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
 from madkv.addresses import PORT_MAX
+from madkv.client.certificates import DIRECTORY as CERTIFICATES
 from madkv.errors import Busy, InvalidArgument, MadKVError, Rejected, Removed
 from madkv.limits import RETRY_SECONDS_MAX
 from madkv.machine.data_directory import DataDirectory, node_names
@@ -82,6 +83,7 @@ class Startup:
             self._directory.lock()
             local = self._local = self._directory.read()
             self._request = configure(local.record)
+            self._recognise_secret()
             self._may_be_admitted = self._directory.joining_disk() is not None
             decision = await self._decide()
             await self._port.close()
@@ -93,6 +95,16 @@ class Startup:
         return machine
 
     # --- Decide ---------------------------------------------------------------------------------------------------
+
+    def _recognise_secret(self) -> None:
+        """Let a secret match if it belongs to any CA of the store. It may stay on the command line for years."""
+        shared, local = self._request.shared_secret, self._local
+        secret = self._request.invitation or shared
+        if secret is not None and local.authority not in (None, secret.authority):
+            from madkv.pki.machine_certificates import has_had
+
+            if has_had(self._directory.root / CERTIFICATES, secret.authority, shared.text if shared else None):
+                self._local = attrs.evolve(local, authority=secret.authority)
 
     async def _decide(self) -> Decision:
         """Query the peers until the decision is final. JOIN is final only once the cluster has admitted the machine."""
@@ -193,12 +205,15 @@ class Startup:
         if decision.action is Action.BOOTSTRAP:
             directory.end_join()
         if self._staged is not None:
-            files = self._staged.install(self._process, node_names(record))
+            files = self._staged.install(self._process, node_names(record), is_new=local.phase is Phase.EMPTY)
         if decision.why:
             self.log.warn("{why}", why=decision.why)
             request = attrs.evolve(request, join=())
         file = directory.save(record)
-        return self.machine_type(self._process, directory, file, request, decision.action, files, self._joined)
+        machine = self.machine_type(self._process, directory, file, request, decision.action, files, self._joined)
+        if self._staged is not None:
+            self._staged.follow(self._process, machine)
+        return machine
 
     def _record_after(self, decision: Decision) -> MachineRecord:
         """Return the record to write before the nodes start.

@@ -19,7 +19,7 @@ disks. In each group in which the machine was a voter, either a standby is promo
 """
 
 import struct
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 import attrs
 
@@ -34,6 +34,7 @@ from madkv.rights import OPEN, Table
 from madkv.state.operations import (
     Appoint,
     Dismiss,
+    Evict,
     FillManager,
     Found,
     GoAlone,
@@ -70,6 +71,8 @@ class ClusterFSM(ClusterState):
         self.time_ms = 0
         self.last_applied = 0
         self._changed: dict[bytes, bytes | None] = {}
+        self.rights_changed: Callable[[Table], None] = lambda table: None
+        """Called within the step that applies or restores a rights table."""
 
     # --- For the Replica ----------------------------------------------------------------------------------------------
 
@@ -100,6 +103,10 @@ class ClusterFSM(ClusterState):
                     self._appoint(operation)
                 case Remove():
                     self._remove(operation.disk)
+                case Evict():
+                    if operation.table.version > self.rights.version:
+                        self._remove(operation.disk)
+                    return self._set_rights(operation.table)
                 case Dismiss():
                     self._dismiss(operation.partition, operation.replica)
                 case GoAlone():
@@ -178,6 +185,7 @@ class ClusterFSM(ClusterState):
         for place in self.left:
             self.addresses.pop(place, None)  # an original member's address is stored in the Found row
         self.last_applied = last_applied
+        self.rights_changed(self.rights)
 
     # --- Transitions, which raise without changing anything if they are refused ---------------------------------------
 
@@ -197,6 +205,7 @@ class ClusterFSM(ClusterState):
         """Return whether this is the table now. An edit of an outdated version is not, but a retry is."""
         if table.version > self.rights.version:
             self.rights, self._changed[_RIGHTS_KEY] = table, table.encode()
+            self.rights_changed(table)
         return table == self.rights
 
     def _set_founded(self, found: Found) -> None:

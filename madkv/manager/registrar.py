@@ -135,7 +135,7 @@ class Registrar:
     _require_level: Callable[[int, str], Awaitable[None]]
     """The managers' `GroupLevel.require`."""
     _directory: Path
-    _changed: Callable[[], None] = lambda: None
+    changed: Callable[[], None] = lambda: None
     """Called when a machine has joined or left."""
     _own_address: Address | None = None
     """This manager's client address, if it shares one with the servers on its machine."""
@@ -409,7 +409,7 @@ class Registrar:
             if own is not None and here not in state.addresses:
                 await self._propose(Move(((*here, own),)))
             await self._propose(join)
-        self._changed()
+        self.changed()
         return codec.fields(
             cluster=state.cluster,
             replica=state.number_of(join.disk),
@@ -463,7 +463,7 @@ class Registrar:
         await self._read_barrier()
         self._founded()
         await self._propose(remove)
-        self._changed()
+        self.changed()
 
     async def replace_disk(self, name: str) -> None:
         """Retire a node's disk. Raises InvalidArgument, Rejected, NotLeader, Busy, Interrupted."""

@@ -11,10 +11,11 @@ import attrs
 from madkv.errors import InvalidArgument, Rejected
 from madkv.levels import RIGHTS_LEVEL
 from madkv.manager.cluster_state import ClusterState
+from madkv.partitions import MANAGERS
 from madkv.replica.proposals import result_of
 from madkv.replica.replica import Replica
-from madkv.rights import Table
-from madkv.state.operations import SetRights
+from madkv.rights import OPEN, Table
+from madkv.state.operations import Evict, SetRights
 from madkv.wire import codec
 from madkv.wire.boxes import Box
 
@@ -24,29 +25,34 @@ class RightsKeeper:
     """Reads and replaces the table. The `async` methods take a request, and return the response fields."""
 
     _replica: Replica
-    _state: ClusterState
+    state: ClusterState
     _require_level: Callable[[int, str], Awaitable[None]]
     _has_tls: bool
     _has_own_ca: bool
     """Whether this manager's machine issues certificates."""
+    _inherited: Table = OPEN
+    """The machine's copy of the table. In a new store, it has the CAs of a `tls` directory from another store."""
 
     def initial(self) -> SetRights | None:
         """Return the entry that closes a new store with its own CA, if it is still needed.
 
         It precedes `Found`. Otherwise a crash between the two would leave a store that looks upgraded, and is open.
         """
-        if self._has_own_ca and self._state.level >= RIGHTS_LEVEL and not self._state.rights.version:
-            return SetRights(Table(1, is_closed=True, lists_keys=True))
+        if self._has_own_ca and self.state.level >= RIGHTS_LEVEL and not self.state.rights.version:
+            return SetRights(attrs.evolve(self._inherited, version=1, is_closed=True, lists_keys=True))
         return None
 
     async def get(self, box: Box) -> bytes:
         """Handle GetRights. Raises NotLeader, Busy, Interrupted."""
         await result_of(self._replica.read, b"")
-        state = self._state
+        state = self.state
         return codec.fields(rights=state.rights, own_ca=self._has_own_ca, level=state.level)
 
-    async def set(self, box: Box) -> bytes:
-        """Handle SetRights. Raises InvalidArgument, Rejected, NotLeader, Busy, Interrupted."""
+    async def set(self, box: Box, evicted: bytes = b"") -> bytes:
+        """Handle SetRights, or a Remove of the disk `evicted` that carries a table.
+
+        Raises InvalidArgument, Rejected, NotLeader, Busy, Interrupted.
+        """
         try:
             table = Table.decode(codec.take_blob(box, b"rights"))
         except ValueError as error:
@@ -55,6 +61,27 @@ class RightsKeeper:
             raise Rejected("rights need TLS, because a program is known by its certificate: see docs/tls.md")
         await self._require_level(RIGHTS_LEVEL, "access control")
         await result_of(self._replica.read, b"")
-        if table.version > self._state.rights.version + 1:
-            raise InvalidArgument(f"the next version of the rights table is {self._state.rights.version + 1}")
-        return codec.fields(done=await result_of(self._replica.propose, SetRights(table)))
+        if table.version > self.state.rights.version + 1:
+            raise InvalidArgument(f"the next version of the rights table is {self.state.rights.version + 1}")
+        operation = Evict(evicted, table) if evicted else SetRights(table)
+        return codec.fields(done=await result_of(self._replica.propose, operation))
+
+    async def list_machine(self, place: tuple[int, int], disk: bytes, key: bytes) -> None:
+        """List the key of the machine that has this disk in this slot, and unlist machines that are gone.
+
+        Call this after a linearizable read. Raises NotLeader, Busy, Interrupted.
+        """
+        state, name = self.state, f"m.{place[1]}"
+        while self._has_own_ca and state.level >= RIGHTS_LEVEL:
+            table, slot = state.rights, state.slots.get(place)
+            present = {f"m.{number}" for group, number in state.slots if group == MANAGERS}
+            others = {each: holder for each, holder in table.machines.items() if holder in present - {name}}
+            # If two machines share a key, only one is listed, which prevents a new CA.
+            if slot is None or slot.disk != disk or key in others or table.machines == (listed := others | {key: name}):
+                return
+            after = attrs.evolve(table.with_machines(listed), version=table.version + 1, lists_keys=True)
+            try:
+                after.encode()
+            except Rejected:  # The table is full, which is no reason to refuse the machine.
+                return
+            await result_of(self._replica.propose, SetRights(after))

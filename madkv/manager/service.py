@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 from twisted.internet.interfaces import IReactorTime
 
@@ -11,13 +11,23 @@ from madkv.errors import Busy, InvalidArgument, Rejected
 from madkv.histogram import Histogram
 from madkv.manager.registrar import RegisterRequest, Registrar
 from madkv.manager.rights_keeper import RightsKeeper
+from madkv.partitions import MANAGERS
 from madkv.raft.configuration import DISK_ID_BYTES
+from madkv.rights import Identity, Table
 from madkv.rpc.server import RPCServerFactory, RPCServerProtocol
 from madkv.state.operations import SINCE, Join, Remove
 from madkv.tls import check_claim, check_joining
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field
 from madkv.wire.codec import take_bytes, take_text
+
+
+class LocalCA(Protocol):
+    """The part of `madkv.machine.ca_keeper.CAKeeper` that a manager uses."""
+
+    def table_changed(self, table: Table) -> None: ...
+    def make(self, box: Box) -> bytes: ...
+    def give_key(self, box: Box, caller: Identity) -> bytes: ...
 
 
 class ManagerProtocol(RPCServerProtocol):
@@ -36,6 +46,8 @@ class ManagerProtocol(RPCServerProtocol):
             codec.REMOVE: partial(self._start, self._remove, service.times["remove"]),
             codec.GET_RIGHTS: partial(self._start, lambda box: self._keeper.get(box), None),
             codec.SET_RIGHTS: partial(self._start, lambda box: self._keeper.set(box), None),
+            codec.MAKE_CA: partial(self._start, self._make_ca, None),
+            codec.GET_CA_KEY: partial(self._start, self._get_ca_key, None),
         }
 
     async def _get_map(self, box: Box) -> bytes:
@@ -49,7 +61,10 @@ class ManagerProtocol(RPCServerProtocol):
         # A sole replica's certificate may carry either name.
         names = [f"s{partition}.{replica}", *([f"s{partition}"] if replica == 0 else [])]
         self._check("registration", check_claim, *names)
-        return await self._registrar.register(request) + self._newer_rights(box)
+        response = await self._registrar.register(request)
+        if request.address is not None and self.identity is not None:
+            await self._keeper.list_machine((partition, replica), request.register.disk, self.identity.key)
+        return response + self._newer_rights(box)
 
     def _newer_rights(self, box: Box) -> bytes:
         """Return the rights table as a response field, if the group of the registering server has an older one."""
@@ -78,13 +93,34 @@ class ManagerProtocol(RPCServerProtocol):
         # Release 846bc90, which introduced Join, does not send its level.
         known_level = codec.take_integer(box, b"known_level") if b"known_level" in box else SINCE[Join]
         check = partial(self._check, "machine", check_joining)
-        return await self._registrar.join(
+        response = await self._registrar.join(
             join, check, replaces=box.get(b"replaces") == b"True", known_level=known_level
         )
+        # Until its key is listed, a new CA would shut the machine out.
+        if self.identity is not None and (number := self._keeper.state.number_of(join.disk)) is not None:
+            await self._keeper.list_machine((MANAGERS, number), join.disk, self.identity.key)
+        return response
 
     async def _remove(self, box: Box) -> bytes:
-        await self._registrar.remove(Remove(_disk_in(box)))
+        disk = _disk_in(box)
+        if b"rights" in box:
+            response = await self._keeper.set(box, evicted=disk)
+            self._registrar.changed()
+            return response
+        await self._registrar.remove(Remove(disk))
         return b""
+
+    async def _make_ca(self, box: Box) -> bytes:
+        return self._ca.make(box)
+
+    async def _get_ca_key(self, box: Box) -> bytes:
+        return self._ca.give_key(box, self.identity or Identity(frozenset()))
+
+    @property
+    def _ca(self) -> LocalCA:
+        if self._service.ca is None:
+            raise Rejected("this machine does not issue its own certificates: see docs/tls.md#new-certificates")
+        return self._service.ca
 
     @property
     def _registrar(self) -> Registrar:
@@ -121,6 +157,8 @@ class ManagerFactory(RPCServerFactory):
         """The request handlers; None until the managers have bootstrapped."""
         self.keeper: RightsKeeper | None = None
         """The handlers for the rights table; None until then, too."""
+        self.ca: LocalCA | None = None
+        """The CA of this manager's machine, if it issues its own certificates."""
         self.why_unavailable: Callable[[], str | None] = lambda: None
         """A function that returns why a restarted manager has no partition map yet, or None."""
 

@@ -27,7 +27,7 @@ from madkv.manager.logged_state import LoggedState
 from madkv.manager.placement import ClusterFSM
 from madkv.manager.registrar import Registrar, new_cluster_advice
 from madkv.manager.rights_keeper import RightsKeeper
-from madkv.manager.service import ManagerFactory
+from madkv.manager.service import LocalCA, ManagerFactory
 from madkv.node.daemon import daemon
 from madkv.node.node import Node
 from madkv.node.options import COMMON_OPTIONS, NodeOptions, Setup, usage_errors
@@ -37,6 +37,7 @@ from madkv.node_id import parse_node
 from madkv.partitions import MANAGERS
 from madkv.raft.configuration import Configuration, Member
 from madkv.replica.interfaces import FSM
+from madkv.rights import OPEN
 from madkv.rpc.client import RPCClientProtocol
 from madkv.rpc.endpoint import connect, endpoint_to
 from madkv.settings import Settings, check_group_size
@@ -125,6 +126,10 @@ class Manager(Node):
         self.observe_state: Callable[[ClusterState], None] = lambda state: None
         """Called with the cluster state at each reconciliation."""
 
+    def serve_ca(self, ca: LocalCA) -> None:
+        """Serve the requests for this machine's CA, and tell it of each rights table."""
+        self._service.ca, self._fsm.rights_changed = ca, ca.table_changed
+
     # --- Lifecycle ----------------------------------------------------------------------------------------------------
 
     def startService(self) -> None:
@@ -183,7 +188,8 @@ class Manager(Node):
         self._logged = LoggedState(host, self._fsm)
         self._service.why_unavailable = self._logged.why_unavailable
         has_tls, has_own_ca = self.tls is not None, self.tls is not None and self.tls.enrol_factory is not None
-        self._service.keeper = RightsKeeper(host.replica, self._fsm, host.level.require, has_tls, has_own_ca)
+        inherited = OPEN if self.tls is None else self.tls.gate.table
+        self._service.keeper = RightsKeeper(host.replica, self._fsm, host.level.require, has_tls, has_own_ca, inherited)
         self._service.registrar = Registrar(
             host.replica,
             self._fsm,

@@ -1,7 +1,7 @@
 """`madkv remove`: removes a lost or unneeded machine from a `madkv start` store.
 
 The managers commit the decision as one log entry, and each group's leader then changes its membership step by step. The
-command only observes those steps, so it is safe to interrupt.
+command only observes those steps, so it is safe to interrupt. `madkv.operate.new_ca` adds a new CA to that entry.
 """
 
 import time
@@ -12,6 +12,7 @@ from madkv.console import Progress, run, tell
 from madkv.errors import ClusterUnreachable, MadKVError
 from madkv.node_id import NodeId, parse_node
 from madkv.operate.groups import LEADERLESS_SECONDS_MAX, POLL_SECONDS, Groups
+from madkv.operate.new_ca import CAKept, announcement, await_machines, machines_in, replace_ca
 from madkv.partitions import MANAGERS
 from madkv.status.health import Statuses, group_of, leader_of, slot_state, slots_of, why_needed
 from madkv.status.machines import machines_of, spare_machines, with_outages
@@ -49,13 +50,32 @@ def remove(address: str, managers: str) -> int:
                 raise MadKVError(f"group {node.group} has no leader: {_way_out(statuses)}")
             if needed := why_needed(node, group):
                 raise MadKVError(f"group {node.group} needs {node}: {needed}")
-        groups.call(MANAGERS, codec.REMOVE, field(b"disk", bytes.fromhex(disks[first])))
+        if not _commit(groups, gone, f"m.{first.replica or 0}", bytes.fromhex(disks[first])):
+            return f"{gone} is removed"
         # A manager that runs as a separate daemon has no registered address.
         remaining = dict.fromkeys((*map(show_address, parse_addresses(managers)), *others))
         cluster = _await_reconfiguration(",".join(each for each in remaining if each != gone), disks)
         return f"{gone} is removed; {_left(cluster)}"
 
     return run("remove", work)
+
+
+def _commit(groups: Groups, gone: str, manager: str, disk: bytes) -> bool:
+    """Remove a machine, and shut it out if possible. Return whether this command's certificate still counts."""
+    statuses, why = groups.cluster_status.statuses, ""
+    if any(status and "certificate_days" in status for status in statuses.values()):  # The store has TLS.
+        staying = {name: address for name, address in machines_in(statuses).items() if name != manager}
+        try:
+            table = replace_ca(groups, staying, disk=disk) if staying else None
+        except CAKept as error:
+            table, why = None, str(error)
+        if table is not None:
+            tell(f"{gone} is being shut out: {announcement(table)}")
+            return await_machines(staying, table)
+    groups.call(MANAGERS, codec.REMOVE, field(b"disk", disk))
+    if why:
+        tell(f"warning: {gone} still has access to all data, because {why}")
+    return True
 
 
 def _way_out(statuses: Statuses) -> str:

@@ -24,6 +24,7 @@ from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
 from madkv.addresses import ascii_host
+from madkv.errors import InvalidArgument
 from madkv.local_addresses import LOOPBACK, interface_addresses, resolve
 from madkv.pki.authority import (
     CA,
@@ -44,6 +45,11 @@ from madkv.rights import MACHINES_FILE
 from madkv.storage.directory import write_durably
 from madkv.tls import OPERATOR, SCHEME, TLSFiles, name_of
 
+SECRET_CHARACTERS = range(32, 4097)
+"""The permitted length of a shared secret.
+
+A short one could be brute-forced, because anyone who can connect sees the CA public key that is derived from it.
+"""
 _AUTHORITY_FILES = f"{CA}.key", f"{CA}.pem"
 
 
@@ -87,6 +93,18 @@ def make_authority(directory: Path, secret: str | None = None) -> None:
     else:
         certificate, key = derive_authority(secret)
     write(directory, CA, [certificate], key)
+
+
+def read_shared_secret(path: Path) -> str:
+    """Return the secret in a --secret-file. Raises InvalidArgument and OSError."""
+    with path.open("rb") as file:
+        text = file.read(SECRET_CHARACTERS.stop).strip().decode("latin-1")
+    if len(text) not in SECRET_CHARACTERS:
+        raise InvalidArgument(
+            f"--secret-file: {path} must contain {SECRET_CHARACTERS.start} to {SECRET_CHARACTERS[-1]} random "
+            "characters, such as the output of `openssl rand -hex 32`"
+        )
+    return text
 
 
 @cache

@@ -15,7 +15,16 @@ from twisted.logger import Logger
 from madkv.addresses import Address, parse_nodes, show_address
 from madkv.client.core.retry import RetryState
 from madkv.client.core.router import Router
-from madkv.errors import InvalidArgument, MadKVError, NotLeader, ProtocolError, Rejected, VersionMismatch, shown
+from madkv.errors import (
+    InvalidArgument,
+    MadKVError,
+    NotLeader,
+    ProtocolError,
+    Rejected,
+    Removed,
+    VersionMismatch,
+    shown,
+)
 from madkv.limits import CONNECT_SECONDS_MAX
 from madkv.partitions import MANAGERS
 from madkv.raft.configuration import Configuration
@@ -205,7 +214,8 @@ class Registration:
         except (error.ConnectError, error.ConnectionClosed, error.DNSLookupError, MadKVError) as problem:
             if isinstance(problem, NotLeader) and self._connection is not None:
                 await self._connection.abort()  # The next handshake names the managers that have joined since.
-            return self._failed(problem, is_unverified)
+            # A machine that is shut out gets Removed in response to Hello already.
+            return self._failed(problem, is_unverified and not isinstance(problem, Removed))
         self._tries = RetryState(self._router, MANAGERS, self._tries.replica)
         # A manager on a newly joined machine may be the next leader.
         self._add_managers(address for name, address in assignment.addresses.items() if name.partition(".")[0] == "m")

@@ -138,6 +138,14 @@ class Remove:
 
 
 @attrs.frozen
+class Evict:
+    """`Remove` and `SetRights` in one entry: both take effect, or neither. The table has a new CA."""
+
+    disk: bytes
+    table: Table
+
+
+@attrs.frozen
 class Dismiss:
     """Demote this replica of a group from voter to standby."""
 
@@ -221,6 +229,7 @@ Operation = (
     | Join
     | Appoint
     | Remove
+    | Evict
     | Dismiss
     | GoAlone
     | RaiseLevel
@@ -236,6 +245,7 @@ SINCE: dict[type[Operation], int] = {
     **dict.fromkeys((Join, Appoint, Remove, Dismiss, GoAlone, Settle), 4),
     Expire: EXPIRY_LEVEL,
     SetRights: RIGHTS_LEVEL,
+    Evict: RIGHTS_LEVEL,
 }
 """The lowest format level at which an operation may appear in a log. Unlisted operations have level 1."""
 
@@ -266,6 +276,7 @@ _OWN, _FOUND_KIND, _REGISTER_KIND, _MOVE_KIND, _BATCH, _JOIN_KIND, _APPOINT_KIND
 _SETTLE_KIND, _RIGHTS_KIND = 29, 40
 _OPEN_KIND, _OWNED_OPEN_KIND, _OWNED_SETTLE_KIND = 16, 42, 43
 _CLIENT_ID = struct.Struct(f">{CLIENT_ID_BYTES}s")
+_EVICT_KIND = 41
 _FOUND = struct.Struct(">IH")  # lengths of the settings and of the managers' configuration
 _RANGE = struct.Struct(">HH")  # partition, length of the start
 _REGISTER = struct.Struct(f">HH{DISK_ID_BYTES}s?B")  # partition, replica, disk, is voter, port count
@@ -359,6 +370,8 @@ def _encode_rare(operation: Any) -> tuple[int, bytes]:
         return _SETTLE_KIND, operation.data
     if isinstance(operation, SetRights):
         return _RIGHTS_KIND, operation.table.encode()
+    if isinstance(operation, Evict):
+        return _EVICT_KIND, operation.disk + operation.table.encode()
     assert isinstance(operation, Found)
     settings, managers = operation.settings.encode(), operation.managers.encode()
     parts = [_FOUND.pack(len(settings), len(managers)), settings, managers]
@@ -398,6 +411,8 @@ def _decode_rare(kind: int, rest: bytes) -> Operation:
         return Settle(tuple(decode_steps(rest)))
     if kind == _RIGHTS_KIND:
         return SetRights(Table.decode(rest))
+    if kind == _EVICT_KIND:
+        return Evict(rest[:DISK_ID_BYTES], Table.decode(rest[DISK_ID_BYTES:]))
     if kind != _FOUND_KIND:
         raise ValueError(f"an operation has the unknown kind {kind}")
     settings_bytes, managers_bytes = _FOUND.unpack_from(rest)

@@ -359,10 +359,26 @@ class Remove(amp.Command):
     """For managers: permanently remove a machine from the cluster. `disk` is the disk id of any of its nodes.
 
     The response is sent once the removal is committed. The leaders of all groups then change their membership.
-    Idempotent.
+    Idempotent. With `rights`, the same entry replaces the rights table; if `done` is false, it has done neither.
     """
 
-    arguments, response, errors = declare("disk ->", errors.Rejected)
+    arguments, response, errors = declare("disk, rights: Blob? -> done: Boolean?", errors.Rejected)
+
+
+class MakeCA(amp.Command):
+    """For any machine's manager: create a CA, with the key `pem` or a random one, and keep its key.
+
+    `link` is its certificate in DER, `signer` that of the machine's current CA, and `maker` the hash of the machine's
+    key. The CA has no effect until it is in the rights table.
+    """
+
+    arguments, response, errors = declare("pem? -> link, signer, maker", errors.Rejected)
+
+
+class GetCAKey(amp.Command):
+    """For any machine's manager: return the key of its CA, whose hash must be `ca`, to a listed machine."""
+
+    arguments, response, errors = declare("ca -> pem", errors.Rejected)
 
 
 class GetRights(amp.Command):

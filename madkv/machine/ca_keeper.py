@@ -1,0 +1,122 @@
+"""Keeps a running machine's CA and its list of machines up to date, and passes the CA's key on to listed machines."""
+
+from collections.abc import Callable, Iterable
+from pathlib import Path
+
+from cryptography.hazmat.primitives.serialization import Encoding
+from twisted.application.service import Service
+from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import IDelayedCall
+from twisted.logger import Logger
+
+from madkv.addresses import Address
+from madkv.errors import MadKVError, Rejected
+from madkv.machine.peer_queries import QUERY_SECONDS_MAX, Peers
+from madkv.node.process import Process
+from madkv.os_errors import explain
+from madkv.pki import rotation
+from madkv.pki.authority import Authority, private_pem
+from madkv.pki.machine_certificates import own_key
+from madkv.rights import Identity, Table
+from madkv.wire import codec
+from madkv.wire.boxes import Box
+
+PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX = 0.05, 5.0
+"""The first and the longest pause between two rounds of asking the other machines for the key."""
+
+
+class CAKeeper(Service):
+    """Applies the managers' table to the `tls` directory; see `madkv.pki.rotation`."""
+
+    log = Logger()
+
+    def __init__(self, process: Process, directory: Path, peers: Callable[[], Iterable[Address]]) -> None:
+        """`peers` returns the addresses of the other machines."""
+        self._process = process
+        self._directory = directory
+        self._peers = peers
+        self._pause = PAUSE_SECONDS_MIN
+        self._next: IDelayedCall | None = None
+
+    def startService(self) -> None:
+        """Resume fetching a key, if the machine stopped before it had it."""
+        super().startService()
+        self._fetch_soon()
+
+    def stopService(self) -> None:
+        """Stop fetching."""
+        super().stopService()
+        if self._next is not None and self._next.active():
+            self._next.cancel()
+
+    def table_changed(self, table: Table) -> None:
+        """Adopt a table that the manager has applied, outside the replica's current step."""
+        self._process.reactor.callLater(0, self._adopt, table)
+
+    def _adopt(self, table: Table) -> None:
+        try:
+            if self.running and rotation.adopt(self._directory, table):
+                self._process.reload_certificates()
+                self._fetch_soon()
+        except (MadKVError, OSError) as error:  # It would go on trusting a removed machine.
+            self._process.fail(Rejected(explain(error)) if isinstance(error, OSError) else error)
+
+    # --- Fetching the key -----------------------------------------------------------------------------------------
+
+    def _fetch_soon(self) -> None:
+        self._pause = PAUSE_SECONDS_MIN
+        if self._next is None:
+            self._schedule()
+        elif self._next.active():  # Otherwise a round is in progress, and will schedule the next.
+            self._next.reset(self._pause)
+
+    def _schedule(self) -> None:
+        self._next = None
+        if self.running and self._missing():
+            self._next = self._process.reactor.callLater(self._pause, lambda: Deferred.fromCoroutine(self._fetch()))
+
+    def _missing(self) -> bytes:
+        """Return the hash of the newest CA if this machine should have its key but does not, and otherwise b""."""
+        table, directory = rotation.read_table(self._directory), self._directory
+        is_listed = rotation.hash_of(own_key(directory)) in table.machines
+        return table.authority if is_listed and table.authority != rotation.hash_of(Authority(directory).key) else b""
+
+    async def _fetch(self) -> None:
+        """Ask each other machine once."""
+        peers = Peers(self._process.reactor, self._process.tls, "")
+        for address in list(self._peers()):
+            try:
+                if self.running and (authority := self._missing()):
+                    fields = codec.fields(to="m", ca=authority)
+                    response = await peers.call(address, codec.GET_CA_KEY, fields, QUERY_SECONDS_MAX)
+                    rotation.keep_key(self._directory, rotation.read_key(codec.take_answer_field(response, b"pem")))
+                    self._process.reload_certificates()
+            except (MadKVError, OSError) as error:
+                self.log.debug("cannot fetch the key of the newest CA: {why}", why=str(error))
+        if self._pause < PAUSE_SECONDS_MAX <= 2 * self._pause and self._missing():
+            self.log.warn("no running machine has the key of the newest CA: if it is lost, run `madkv new-ca`")
+        self._pause = min(2 * self._pause, PAUSE_SECONDS_MAX)
+        self._schedule()
+
+    # --- Requests -------------------------------------------------------------------------------------------------
+
+    def make(self, box: Box) -> bytes:
+        """Handle MakeCA. Raises MadKVError."""
+        try:
+            link = rotation.make_link(self._directory, rotation.read_key(box[b"pem"]) if b"pem" in box else None)
+        except OSError as error:
+            raise Rejected(explain(error)) from None
+        return codec.fields(
+            link=link.public_bytes(Encoding.DER),
+            signer=Authority(self._directory).certificate.public_bytes(Encoding.DER),
+            maker=rotation.hash_of(own_key(self._directory)),
+        )
+
+    def give_key(self, box: Box, caller: Identity) -> bytes:
+        """Handle GetCAKey. Raises MadKVError."""
+        if caller.key not in rotation.read_table(self._directory).machines:
+            raise Rejected("only a listed machine gets the key of the CA")
+        key = Authority(self._directory).key  # never an uncommitted one
+        if rotation.hash_of(key) != codec.take_bytes(box, b"ca"):
+            raise Rejected("this machine does not have the key of that CA")
+        return codec.fields(pem=private_pem(key))

@@ -1,0 +1,192 @@
+"""`madkv new-ca`, and the part of `madkv remove` that shuts the machine out.
+
+A machine that stays creates the key and keeps it, so this command and the managers' leader, either of which may run on
+the machine that is being removed, see only its certificate. One entry of the managers' log then makes it the newest CA.
+The machines do the rest by themselves (`madkv.pki.rotation`), so the command is safe to interrupt.
+"""
+
+import time
+from collections.abc import Collection, Mapping
+from pathlib import Path
+
+import attrs
+
+from madkv.console import Progress, run, tell
+from madkv.errors import ClusterUnreachable, MadKVError, Rejected, Removed, TLSError
+from madkv.operate import rights
+from madkv.operate.groups import LEADERLESS_SECONDS_MAX, POLL_SECONDS, Groups
+from madkv.partitions import MANAGERS
+from madkv.rights import AUTHORITIES_MAX, Table
+from madkv.status.health import Statuses, slots_of
+from madkv.status.query import ask, ask_status
+from madkv.status.survey import survey_cluster
+from madkv.wire import codec
+
+
+class CAKept(Rejected):
+    """The store cannot replace its CA now. The message says why, and what to do."""
+
+
+def new_ca(managers: str, secret_file: Path | None) -> int:
+    """Replace the CA of a store, deriving the new one from `secret_file` if given. Return the exit status."""
+
+    def work() -> str:
+        from madkv.pki.authority import private_pem
+        from madkv.pki.machine_certificates import derive_authority, read_shared_secret
+
+        key = None if secret_file is None else private_pem(derive_authority(read_shared_secret(secret_file))[1])
+        groups = Groups(managers)
+        machines = machines_in(groups.cluster_status.statuses)
+        table = replace_ca(groups, machines, key=key)
+        await_machines(machines, table)
+        if key is not None:
+            tell("put the new secret into the --secret-file of every machine; none needs a restart")
+        return announcement(table)
+
+    return run("new-ca", work)
+
+
+def announcement(table: Table) -> str:
+    """Return what an operator must know after a change of the CA."""
+    return f"the new CA is {table.authority.hex()}; run `madkv certificates --refresh HOST:PORT` at each program"
+
+
+def machines_in(statuses: Statuses) -> dict[str, str]:
+    """Return the address of each machine by the name of its manager. Raises ClusterUnreachable."""
+    if not (slots := slots_of(statuses)):
+        raise ClusterUnreachable("no manager leads: see `madkv status`")
+    # A founder's manager has no address of its own until a second machine joins.
+    return {
+        name: slot["address"] or next((each["address"] for each in slots.values() if each["address"]), "")
+        for name, slot in slots.items()
+        if name.startswith("m")
+    }
+
+
+def replace_ca(groups: Groups, machines: Mapping[str, str], *, disk: bytes = b"", key: bytes | None = None) -> Table:
+    """Commit a new CA, and unlist all machines but these. Return the table. Raises CAKept and other MadKVErrors.
+
+    The same entry removes the machine with `disk`, if given. `key` is the CA's key in PEM; by default it is random.
+    """
+    while True:
+        before = _checked(rights.read(groups), machines)
+        if (table := _with_new_ca(before, machines, key)) == before:
+            return table
+        fields = codec.fields(disk=disk or None, rights=table)
+        try:
+            response = groups.call(MANAGERS, codec.REMOVE if disk else codec.SET_RIGHTS, fields)
+        except MadKVError:
+            if is_shut_out(machines.values()):  # by this very entry, before the response arrived
+                return table
+            raise
+        if response.get(b"done") == b"True":
+            return table
+        # Another change came first. It may have added or removed a machine, even the one that made the key.
+        now = machines_in(survey_cluster(",".join(machines.values()), require_all=False).statuses)
+        leaving = machines_in(groups.cluster_status.statuses).keys() - machines.keys()
+        machines = {name: address for name, address in now.items() if name not in leaving}
+
+
+def _checked(current: rights.Current, machines: Collection[str]) -> Table:
+    """Return the table. Raises CAKept if a new CA is impossible, or would shut out a program or a machine."""
+    table = current.table
+    if not current.is_supported:
+        raise CAKept("the store's format level is too low to replace its CA: see docs/access.md#shut-out-a-machine")
+    if not current.has_own_ca or not table.lists_keys:
+        raise CAKept("the store does not issue its own certificates: replace the CA as in docs/tls.md#new-certificates")
+    if not table.is_closed:
+        raise CAKept("the store is open to unlisted programs: run `madkv access --close`, and then `madkv new-ca`")
+    if unlisted := sorted(set(machines) - set(table.machines.values())):
+        raise CAKept(f"the key of {', '.join(unlisted)} is not listed yet: start or remove it, and run `madkv new-ca`")
+    return table
+
+
+def _with_new_ca(table: Table, machines: Mapping[str, str], key: bytes | None) -> Table:
+    """Have one of the machines create a CA, and return the next table. A retry with the same `key` changes nothing."""
+    from madkv.pki.rotation import hash_of, links_in, read_key
+
+    known = list(links_in(table))
+    if key is not None and hash_of(read_key(key)) == table.authority:
+        return table
+    listed = {each: name for each, name in table.machines.items() if name in machines}
+    maker = _maker(machines.values(), [each.hex() for each in known])
+    try:
+        made = ask(maker, codec.MAKE_CA, codec.fields(pem=key), seconds_max=rights.WAIT_SECONDS_MAX)
+    except Rejected as refusal:
+        raise CAKept(str(refusal)) from None
+    except OSError as error:
+        raise MadKVError(f"{maker} did not create a CA, so nothing was changed: {error or 'timed out'}") from None
+    link, signer, maker_key = (codec.take_answer_field(made, name) for name in (b"link", b"signer", b"maker"))
+    if maker_key not in listed:
+        raise MadKVError(f"the machine at {maker} is not listed, so nothing was changed: see `madkv status`")
+    (signer_hash,), (authority,) = (links_in(Table(certificates=(each,))) for each in (signer, link))
+    if authority in (*known, signer_hash):
+        raise Rejected("this store has had that secret before: use a new one")
+    certificates = (*table.certificates, link) if signer_hash in known else (signer, link)
+    if len(certificates) > AUTHORITIES_MAX:
+        tell(f"warning: programs that were invited {AUTHORITIES_MAX} or more CAs ago need a new invitation")
+    return attrs.evolve(
+        table.with_machines(listed),
+        version=table.version + 1,
+        authority=authority,
+        certificates=certificates[-AUTHORITIES_MAX:],
+    )
+
+
+def _maker(addresses: Collection[str], known: list[str]) -> str:
+    """Return the running machine with the latest CA. If the key of the newest is lost, an earlier one signs."""
+    statuses = {address: ask_status(address) for address in addresses}
+    held = {address: str(status.get("ca")) for address, status in statuses.items() if not isinstance(status, str)}
+    if not held:
+        raise ClusterUnreachable("none of the remaining machines responds")
+    return max(held, key=lambda address: known.index(held[address]) if held[address] in known else -1)
+
+
+def is_shut_out(addresses: Collection[str]) -> bool:
+    """Return whether some of these machines refuse this command's own certificate, and none accepts it."""
+    refusals = 0
+    for address in addresses:
+        try:
+            ask(address, codec.STATUS)
+            return False
+        except (Removed, TLSError):
+            refusals += 1
+        except (OSError, MadKVError):
+            pass  # it is down
+    return refusals > 0
+
+
+def await_machines(machines: Mapping[str, str], table: Table) -> bool:
+    """Wait until every running node uses the new CA or a later one, and has no connection to a removed machine.
+
+    Return False if that cannot be observed, because this command's certificate no longer counts. Raises MadKVError.
+    """
+    from madkv.pki.rotation import links_in
+
+    earlier = [None, *(each.hex() for each in links_in(table) if each != table.authority)]
+    deadline, progress = time.monotonic() + LEADERLESS_SECONDS_MAX, Progress()
+    while not is_shut_out(machines.values()):
+        try:
+            statuses = survey_cluster(",".join(machines.values()), require_all=False).statuses
+        except MadKVError:
+            statuses = {}
+        behind, running = set(), set()
+        for node, status in statuses.items():
+            if status is not None and (address := machines.get(f"m.{node.replica or 0}")):
+                running.add(address)
+                if status.get("ca") in earlier or status.get("removed_connections"):
+                    behind.add(address)
+        # A machine that still has the old CA fails verification here, as soon as the local one has the new.
+        behind |= {address for address in set(machines.values()) - running if ask_status(address) != ""}
+        if running and not behind:
+            if off := sorted(set(machines.values()) - running):
+                tell(f"warning: {', '.join(off)} is not running, and trusts the old CA until it has caught up")
+            return True
+        waiting = ", ".join(sorted(behind or machines.values()))
+        if time.monotonic() >= deadline:
+            raise MadKVError(f"the managers have the new CA, but it is not yet in force at {waiting}: see their logs")
+        if progress.is_due():
+            tell(f"waiting until the new CA is in force at {waiting}")
+        time.sleep(POLL_SECONDS)  # The machines switch in the background, and send no notification.
+    tell("the certificate of this command no longer counts: check `madkv status` on one of the store's machines")
+    return False

@@ -1,0 +1,83 @@
+"""`madkv certificates --refresh`: makes a program trust only the newest CA of its store."""
+
+import argparse
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from madkv import console
+from madkv.addresses import Address, parse_addresses, show_address
+from madkv.client.certificates import DIRECTORY_VARIABLE
+from madkv.errors import InvalidArgument, Rejected
+from madkv.pki.authority import CA, DEFAULT_CLIENT, DIRECTORY, files
+from madkv.pki.rotation import hash_of
+from madkv.rpc.tls_context import fetch_chain
+from madkv.storage.directory import write_durably
+from madkv.tls import read_pem
+
+
+def run(options: argparse.Namespace) -> int:
+    """Run `madkv certificates --refresh`, and return the exit status."""
+
+    def work() -> str:
+        if options.join or options.secret:
+            raise InvalidArgument("--refresh needs no invitation: omit --join and --secret")
+        directory = options.dir
+        if directory == Path(DIRECTORY) and not directory.exists():
+            directory = Path(os.environ.get(DIRECTORY_VARIABLE) or directory)
+        return refresh(directory, parse_addresses(options.refresh)[0])
+
+    return console.run("certificates", work)
+
+
+def refresh(directory: Path, address: Address) -> str:
+    """Replace a program's `ca.pem` by the CA of the machine at `address`. Raises MadKVError and OSError."""
+    mine, path = files(directory, DEFAULT_CLIENT), directory / f"{CA}.pem"
+    if (directory / f"{CA}.key").exists():
+        raise Rejected(f"{directory} has the key of a CA: --refresh is for programs, and machines follow by themselves")
+    if not all(map(os.path.exists, (mine.ca, mine.certificate, mine.key))):
+        raise Rejected(f"there is no program's certificate in {directory}: pass its --dir")
+    try:
+        trusted = x509.load_pem_x509_certificates(read_pem("dir", mine.ca))
+    except ValueError:
+        raise Rejected(f"{path} holds no certificate in PEM format") from None
+    leaf, *links = fetch_chain(address, mine)
+    newest = next((each for each in (*trusted, *links) if _has_signed(each, leaf)), None)
+    if newest is None or not _descends(newest, links, trusted):
+        raise Rejected(
+            f"the CA of {show_address(address)} does not descend from the one in {path}: it is in another store, or "
+            "has not caught up. Nothing was changed"
+        )
+    if trusted == [newest]:
+        return f"{path} already has the newest CA, {hash_of(newest).hex()}"
+    before = path.stat()
+    write_durably(path, newest.public_bytes(Encoding.PEM).decode())
+    path.chmod(before.st_mode)
+    if os.geteuid() == 0:  # The program must still be able to read it.
+        os.chown(path, before.st_uid, before.st_gid)
+    return f"{path} now has only the CA {hash_of(newest).hex()}; check that `madkv access` shows the same"
+
+
+def _descends(newest: x509.Certificate, links: Sequence[x509.Certificate], trusted: Sequence[x509.Certificate]) -> bool:
+    """Return whether a CA is trusted, or linked to one that is."""
+    current, left = newest, list(links)
+    while current not in trusted:
+        # A holder of an ordinary certificate could sign one too, but never has the name of the CA.
+        issuers = (each for each in (*trusted, *left) if each != current and each.subject == current.subject)
+        issuer = next((each for each in issuers if _has_signed(each, current)), None)
+        if issuer is None:
+            return False
+        current, left = issuer, [each for each in left if each != issuer]
+    return True
+
+
+def _has_signed(issuer: x509.Certificate, certificate: x509.Certificate) -> bool:
+    with suppress(ValueError, TypeError, InvalidSignature):
+        certificate.verify_directly_issued_by(issuer)
+        return True
+    return False

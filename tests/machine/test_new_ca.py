@@ -1,0 +1,174 @@
+"""Replacing the CA of running machines, and shutting out removed ones."""
+
+import shlex
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from shutil import copytree, ignore_patterns, rmtree
+
+import pytest
+
+from madkv.client.blocking import BlockingClient
+from madkv.errors import MadKVError, Removed, TLSError
+from madkv.node.process import EXIT_REMOVED
+from madkv.pki.authority import Authority, files
+from madkv.pki.machine_certificates import MachineCertificates
+from madkv.pki.rotation import hash_of
+from madkv.status.query import ask
+from madkv.tls import TLSFiles
+from madkv.wire import codec
+from tests.processes import (
+    LOOK_SECONDS,
+    SAY_SECONDS_MAX,
+    Process,
+    StoreProcess,
+    free_address,
+    madkv,
+    madkv_command,
+    madkv_refusal,
+)
+from tests.processes import wait_until_it_survives as survives
+
+pytestmark = pytest.mark.ci
+
+CALL_SECONDS_MAX = 20.0
+
+
+class Store:
+    """Machines 0, 1 and so on, in directories with these names."""
+
+    def __init__(self, root: Path, stack: ExitStack) -> None:
+        self.root, self._stack = root, stack
+        self.machines: dict[int, StoreProcess] = {}
+
+    def tls(self, number: int) -> Path:
+        return self.root / str(number) / "tls"
+
+    def ca(self, number: int) -> bytes:
+        return hash_of(Authority(self.tls(number)).key)
+
+    def start(self, number: int, *words: str) -> StoreProcess:
+        self.machines[number] = self._stack.enter_context(StoreProcess(self.root / str(number), *words))
+        return self.machines[number]
+
+    def run(self, at: int, *words: str | Path) -> str:
+        """Run a command on a machine, and return its output and its messages."""
+        done = madkv(*words, "--dir", self.root / str(at))
+        assert done.returncode == 0, done
+        return done.stdout + done.stderr
+
+    def invitation(self, at: int, *program: str) -> list[str]:
+        words = shlex.split(self.run(at, "invite", *program).partition("\n")[0])
+        return words[words.index("--join") :]
+
+    def program(self, at: int, name: str) -> TLSFiles:
+        assert madkv("certificates", *self.invitation(at, name), "--dir", self.root / name).returncode == 0
+        return files(self.root / name, "client")
+
+    def grow(self, *words: str) -> None:
+        self.start(0, *(words or ["--secure"]))
+        for number in (1, 2):
+            self.start(number, *(("--join", self.machines[0].address, *words) if words else self.invitation(0)))
+        self.await_health(0)
+
+    def await_health(self, at: int) -> None:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("MADKV_CERTIFICATES", str(self.tls(at)))
+            survives(self.machines[at].address)
+
+    def client(self, tls: TLSFiles, *numbers: int) -> BlockingClient:
+        addresses = ",".join(self.machines[number].address for number in numbers)
+        return BlockingClient(managers=addresses, tls=tls, timeout=CALL_SECONDS_MAX)
+
+    def forge(self, stolen: Path) -> TLSFiles:
+        """Sign a new key for every name of machine 0 with the CA in a directory."""
+        forged = self.root / "forged"
+        rmtree(forged, ignore_errors=True)
+        own = MachineCertificates(copytree(stolen, forged, ignore=ignore_patterns("client.*")))
+        own.certify(["m.0", "s0.0"])
+        return own.files
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Iterator[Store]:
+    with ExitStack() as stack:
+        yield Store(tmp_path, stack)
+
+
+@contextmanager
+def load(client: BlockingClient) -> Iterator[None]:
+    """Write and read in the background. No call may fail."""
+    stop, outcomes = threading.Event(), list[object]()
+
+    def work() -> None:
+        while not stop.wait(0.02):  # A modest rate keeps the test cheap.
+            try:
+                client.put(b"load", value := b"%d" % len(outcomes))
+                outcomes.append(client.get(b"load") == value)
+            except MadKVError as error:
+                outcomes.append(error)
+
+    with client:
+        (thread := threading.Thread(target=work)).start()
+        try:
+            yield
+        finally:
+            stop.set()
+            thread.join()
+    assert set(outcomes) == {True}
+
+
+def wait_until(is_so: Callable[[], bool], what: str) -> None:
+    deadline = time.monotonic() + SAY_SECONDS_MAX
+    while not is_so():
+        assert time.monotonic() < deadline, f"still waiting for {what}"
+        time.sleep(LOOK_SECONDS)  # Other processes send no notification.
+
+
+def refuses(machine: StoreProcess, tls: TLSFiles, error: type[MadKVError]) -> None:
+    with pytest.raises(error):
+        ask(machine.address, codec.STATUS, files=tls)
+
+
+def test_a_removed_leader_that_ran_the_command_is_shut_out(store: Store) -> None:
+    store.grow()
+    web, first = store.program(0, "web"), store.machines[0]
+    pending = store.invitation(1, "late")
+    with load(store.client(web, 0, 1, 2)):
+        said = store.run(0, "remove", first.address)
+        assert f"{first.address} is removed" in said and "this command no longer counts" in said
+        assert first.wait() == EXIT_REMOVED
+        wait_until(lambda: store.ca(1) == store.ca(2) != store.ca(0), "the new CA")
+    key = (store.tls(1) / "ca.key").read_bytes()
+    secret_parts = key.splitlines()[2], Authority(store.tls(1)).key.private_numbers().private_value.to_bytes(32)
+    for path in filter(Path.is_file, (*(store.root / "0").rglob("*"), *store.root.glob("[12]/[ms]*/*"))):
+        with path.open("rb") as file:
+            data = file.read(32 << 20)
+        assert not any(part in data for part in secret_parts), path
+    # A restarted machine has only its file, because the managers have no quorum.
+    for number in (1, 2):
+        store.machines[number].stop()
+    with Process(madkv_command("start", "--dir", store.root / "1")):
+        wait_until(lambda: responds(store.machines[1].address, web), "the port")
+        refuses(store.machines[1], files(store.tls(0), "client"), Removed)
+        refuses(store.machines[1], store.forge(store.tls(0)), TLSError)
+        store.start(2)
+        assert madkv("certificates", *pending, "--dir", store.root / "late").returncode == 0
+        assert store.ca(1).hex() in madkv("certificates", "--refresh", pending[1], "--dir", store.root / "web").stdout
+        for tls in (web, files(store.root / "late", "client")):
+            with store.client(tls, 1, 2) as client:
+                assert client.get(b"load")
+        with Process(madkv_command("start", "--dir", store.root / "0")) as again:
+            assert again.wait() == EXIT_REMOVED
+        copytree(store.tls(0), store.tls(3), ignore=ignore_patterns("client.*"))
+        words = "start", free_address(), "--join", pending[1], "--dir", store.root / "3"
+        assert "refuses this side's certificate" in madkv_refusal(1, *words)
+
+
+def responds(address: str, tls: TLSFiles) -> bool:
+    try:
+        return bool(ask(address, codec.STATUS, files=tls))
+    except (OSError, MadKVError):
+        return False
