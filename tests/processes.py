@@ -29,7 +29,10 @@ STOP_SECONDS_MAX = 60.0
 COMMAND_SECONDS_MAX = 120.0
 LOOK_SECONDS = 0.02
 """Poll interval for conditions that have no event to wait on. Leaves CPU time for starting processes."""
-RUN_HERE = ("status", "transfer-leader", "replace-disk", "remove", "move", "finish-upgrade", "invite")
+RUN_HERE = (
+    *("status", "transfer-leader", "replace-disk", "remove", "move", "finish-upgrade"),
+    *("invite", "allow", "revoke", "access"),
+)
 """Commands that `madkv` runs in the test process, because interpreter start-up would dominate their run time."""
 
 

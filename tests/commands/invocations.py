@@ -61,6 +61,7 @@ SUBSTITUTIONS = {
 
 SERVICES = {
     "madkv start": "serve 'serving on' madkv start",
+    "madkv start with TLS": "serve 'serving on' madkv start kv0:3777 --new\nmadkv invite web",
     "madkv cluster": "cluster madkv cluster up --partitions 1 --managers 1",
     "cluster::up": "cluster ./justw cluster::up",
     "p1": "serve 'serving clients' ./justw p1::server",
@@ -157,6 +158,8 @@ INVOCATIONS = {
     "storage::crash": Invocation(arguments="2"),
     "storage::kill": Invocation(arguments="2"),
     "storage::measure": completes("at most", "keys=1000"),
+    "madkv access": Invocation(script="madkv access --json >rights.json\n{command}", service="madkv start with TLS"),
+    "madkv allow": Invocation(arguments="web --read a", service="madkv start with TLS"),
     "madkv backup": Invocation("--force", "pairs.backup", service="madkv start"),
     "madkv check": Invocation(
         arguments="madkv-data",
@@ -171,7 +174,7 @@ INVOCATIONS = {
     "madkv import": Invocation(
         arguments="pairs.jsonl", script="""echo '{"a": "b"}' >pairs.jsonl\n{command}""", service="madkv start"
     ),
-    "madkv invite": Invocation(script="serve 'serving on' madkv start kv0:3777 --new\n{command}"),
+    "madkv invite": Invocation(service="madkv start with TLS"),
     "madkv list": Invocation(service="madkv start"),
     "madkv lock": Invocation(
         arguments="name -- true", script="ln -sf /bin/true report.sh\n{command}", service="madkv start"
@@ -189,6 +192,7 @@ INVOCATIONS = {
     "madkv restore": Invocation(
         arguments="pairs.backup", script="serve 'serving on' madkv start\nmadkv backup pairs.backup\n{command}"
     ),
+    "madkv revoke": Invocation(arguments="web", service="madkv start with TLS"),
     "madkv shell": Invocation(script="{command} <<<'get k'", service="madkv start"),
     "madkv start": until("serving on"),
     "madkv status": Invocation(service="madkv start"),
