@@ -391,7 +391,7 @@ def serial_seen(where: Address, mine: TLSFiles) -> str:
 
 
 def serial_of(connection: Dialogue) -> str:
-    return str(connection._connection.socket.tls.getpeercert()["serialNumber"])  # type: ignore[attr-defined]
+    return str(connection._connection._cipher.tls.getpeercert()["serialNumber"])  # type: ignore[attr-defined]
 
 
 class _Process:
