@@ -38,6 +38,8 @@ REMOVED_ALONE_LEVEL = 5
 """From this level on, a removed machine can force a new cluster. Earlier versions would not recreate its slots."""
 STEPPED_EXPIRY_LEVEL = 5
 """The lowest level at which leases expire in steps, as keys with a TTL do at level 4."""
+DISK_SPACE_LEVEL = 5
+"""The lowest level at which replicas report their disk space, and writes are refused for lack of it."""
 EXPIRY_LEVEL = 5
 """The lowest level at which keys have exact deadlines, which are indexed on disk (`madkv.state.expiry`)."""
 RIGHTS_LEVEL = 5

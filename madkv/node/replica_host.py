@@ -248,6 +248,7 @@ class ReplicaHost:
             "pairs": pairs,
             "pair_bytes": pair_bytes,
             "free_bytes": self.storage.file.free_bytes,
+            **self.replica.space.facts,
             "log_bytes": self.storage.log_bytes,
             "stalled_seconds": int(core.stalled_ticks * TICK_SECONDS) if core.stalled_ticks >= STALLED_TICKS else 0,
             "events": self.replica.events.recent(),

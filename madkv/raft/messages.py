@@ -160,6 +160,8 @@ class SnapshotChunk(Message):
     done: bool
     level: int = 1
     """Format level of the snapshot's state."""
+    size_bytes: int = 0
+    """The disk space that the whole snapshot takes; 0 below format level 5."""
 
 
 @value_class
@@ -168,3 +170,11 @@ class SnapshotReply(Message):
 
     stream: int
     offset: int
+
+
+@value_class
+class SpaceReport(Message):
+    """Tells the leader how much disk space the sender has to spare. The driver handles it (`madkv.replica.space`)."""
+
+    spare_bytes: int
+    declines_snapshot: bool

@@ -25,7 +25,9 @@ from madkv.replica.disk import Disk
 from madkv.replica.events import Events
 from madkv.replica.interfaces import FSM, AppliedPairs, Storage, Tuning
 from madkv.replica.snapshot_transfer import ChunkReceiver, SnapshotStreams, head_of
+from madkv.replica.space import Space
 from madkv.storage.batch import Batch
+from madkv.storage.data_file import DiskFull
 from madkv.storage.snapshot import SnapshotHead
 
 FLUSH_TICKS_MAX = 3 * STALLED_TICKS
@@ -33,6 +35,8 @@ FLUSH_TICKS_MAX = 3 * STALLED_TICKS
 SLOW_SECONDS = 1.0
 """Slower commits are logged, at most once per LOG_EVERY_SECONDS."""
 LOG_EVERY_SECONDS = 600.0
+TIGHT_LOG_SHARE = 4
+"""When space is tight, the log keeps a quarter of the reserve's size for lagging peers."""
 READS_PER_WRITE_MAX, READS_BURST = 2, 16
 """The load is mostly reads once these exceed this ratio by this many."""
 
@@ -49,6 +53,7 @@ class DiskWork:
     _fsm: FSM
     _pairs: AppliedPairs
     _streams: SnapshotStreams
+    _space: Space
     _to_apply: deque[Entry]
     """Committed entries that are waiting to be applied. Shared with the replica and its Applier."""
     _clock: IReactorTime
@@ -76,6 +81,7 @@ class DiskWork:
         self.receiver = ChunkReceiver()
         self._staged: SnapshotHead | None = None
         self.snapshots_installed = 0
+        self._blocked: tuple[Callable[[], Any], Callable[[Any], None]] | None = None  # the job that waits for space
 
     def applied(self, size_bytes: int = 0, writes: int = 0) -> None:
         """Account for newly applied bytes and writes, and update `is_flush_due`."""
@@ -83,10 +89,12 @@ class DiskWork:
         self._applied_writes += writes
         if self.excess_reads:
             self.excess_reads = max(0, min(self.excess_reads, 2 * READS_BURST) - READS_PER_WRITE_MAX * writes)
+        self._space.applied(size_bytes, writes)
         tuning, pairs = self._tuning, self._pairs
         self.is_flush_due = (
             self._applied_writes >= tuning.flush_writes
             or self._applied_bytes >= tuning.replay_bytes
+            or self._space.wants_flush
             or pairs.waiting_pairs >= tuning.flush_rows
             or pairs.waiting_bytes >= tuning.flush_bytes
             or self._fsm.has_changed(tuning.flush_rows, tuning.flush_bytes)
@@ -97,7 +105,7 @@ class DiskWork:
         if self._flush_ticks_left:
             self._flush_ticks_left -= 1
             self._core.stalled_ticks = 0
-        if self._core.stalled_ticks > SLOW_TICKS_MAX:
+        if self._core.stalled_ticks > SLOW_TICKS_MAX and not self._space.is_blocked:
             now = self._clock.seconds()
             if now - self._logged_hanging >= LOG_EVERY_SECONDS:
                 self._logged_hanging = now
@@ -133,29 +141,49 @@ class DiskWork:
             )
         return False
 
-    def _run(self, work: Callable[[], Any], then: Callable[[Any], None], *, is_short: bool = False) -> None:
+    def check_space(self) -> None:
+        """Measure the disk space. Then retry the job that waits for it, or restore the reserve of an idle store."""
+        self._space.check()
+        self.applied()
+        blocked, self._blocked = self._blocked, None
+        if blocked is not None:
+            self._run(self._storage.allocate, lambda _: self._run(*blocked), is_progress=False)
+        elif not self.is_busy and not self.is_flush_due and self._storage.lacks_allocation:
+            self._run(self._storage.allocate, lambda _: None, is_progress=False)
+
+    def _run(
+        self, work: Callable[[], Any], then: Callable[[Any], None], *, is_short: bool = False, is_progress: bool = True
+    ) -> None:
         self.is_busy = True
         self._started = self._clock.seconds()
-        self._disk.run(work, partial(self._done, then), is_short=is_short)
+        self._disk.run(work, partial(self._done, work, then, is_progress), is_short=is_short)
 
-    def _done(self, then: Callable[[Any], None], result: Any) -> None:
+    def _done(self, work: Callable[[], Any], then: Callable[[Any], None], is_progress: bool, result: Any) -> None:
         self.is_busy = False
         self._flush_ticks_left = 0
         if self.is_stopped:
             return
+        if isinstance(result, DiskFull):
+            self.is_busy, self._blocked = True, (work, then)
+            self._space.block(result)
+            return
+        if is_progress:
+            self._space.is_blocked = False
         error = result if isinstance(result, Exception) else None
         if error is None:
             try:
                 then(result)
             except Exception as failure:
                 error = failure
-        self._core.note_disk_progress()
+        if is_progress:
+            self._core.note_disk_progress()
         self._on_done(error)
 
     # --- Commits ------------------------------------------------------------------------------------------------------
 
     def _flush(self, persist: Persist | None) -> Batch:
         """Build a commit that also flushes the tables."""
+        self._space.wants_flush = False
         self._applied_bytes = self._applied_writes = 0
         # Compact only up to the applied index that is already durable, since this commit may fail.
         return Batch(
@@ -176,10 +204,14 @@ class DiskWork:
         then receive the entries that it missed, or a snapshot if that is smaller.
         """
         tuning, storage, leading = self._tuning, self._storage, self._core.leading
-        target = storage.compaction_point(tuning.log_entries_kept, tuning.log_bytes_kept)
+        space, tight_bytes = self._space, self._space.reserve_bytes // TIGHT_LOG_SHARE
+        bytes_kept = min(tuning.log_bytes_kept, tight_bytes) if space.is_tight else tuning.log_bytes_kept
+        target = storage.compaction_point(tuning.log_entries_kept, bytes_kept)
         if leading is not None:
             data_bytes = storage.data_bytes
             held_max = max(tuning.log_bytes_held_max, data_bytes // 4)
+            if not space.spare_bytes:
+                held_max = min(held_max, tight_bytes)
             for needed, bytes_max in (
                 (self._streams.oldest_index, held_max),
                 (leading.index_to_keep(ELECTION_TICKS), held_max),
@@ -203,6 +235,7 @@ class DiskWork:
         self._storage.written(batch)
         if batch.applied_index is not None:
             self._pairs.thaw()
+            self._space.measure()
             self.applied()
         if persist is not None:
             for entry in persist.entries:

@@ -6,7 +6,7 @@ entries. At format level 1 each write has its own entry.
 """
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import attrs
@@ -86,6 +86,21 @@ class Proposals:
                 known.append((callback, outcomes))
         for callback, outcomes in known:
             self._notify(callback, outcomes)
+
+    def replace_queued(self, admit: Callable[[Sequence[Writes]], list[Writes | MadKVError]]) -> None:
+        """Replace the queued writes with what `admit` returns for them, and fail those for which that is an error."""
+        queued, self.queued = self.queued, []
+        verdicts = iter(admit([writes for writes, _ in queued if isinstance(writes, Writes)]))
+        failed = []
+        for writes, callback in queued:
+            self.waiting_bytes -= len(writes.data)
+            verdict = writes if isinstance(writes, Settle) else next(verdicts)
+            if isinstance(verdict, MadKVError):
+                failed.append((callback, verdict))
+            else:
+                self.enqueue(verdict, callback)
+        for callback, error in failed:
+            self._notify(callback, error)
 
     def take_batches(self, level: int, has_long_values: bool) -> list[tuple[WriteBatch | Settle, list[Callback]]]:
         """Drain the queue into batches, one per entry at this format level. `has_long_values` is true if the store

@@ -17,6 +17,7 @@ from madkv.replica.disk_work import DiskWork
 from madkv.replica.group_time import GroupTime
 from madkv.replica.interfaces import FSM, Storage
 from madkv.replica.proposals import Callback, Proposal, Proposals
+from madkv.replica.space import Space
 from madkv.state.operations import SINCE, Operation, RaiseLevel, Tick, encode
 
 
@@ -36,6 +37,7 @@ class Proposer:
     _fsm: FSM
     _storage: Storage
     _disk_work: DiskWork
+    _space: Space
     proposals: Proposals
     time: GroupTime
     _notify: Callable[[Callback, Any], None]
@@ -74,6 +76,8 @@ class Proposer:
 
     def propose_queued(self) -> None:
         """Append all queued writes to the log."""
+        if self._space.is_limited:
+            self.proposals.replace_queued(self._space.admit)
         level, has_long_values = self._fsm.level, self._storage.has_long_values
         for batch, callers in self.proposals.take_batches(level, has_long_values):
             self.append(batch, callers)

@@ -21,7 +21,7 @@ from madkv.errors import Busy, Interrupted, NotLeader
 from madkv.raft.bounds import IDLE_HEARTBEAT_TICKS
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.core import RaftCore
-from madkv.raft.messages import Entry, Heartbeat, Message, SnapshotReply
+from madkv.raft.messages import Entry, Heartbeat, Message, SnapshotReply, SpaceReport
 from madkv.replica.applier import Applier
 from madkv.replica.broadcast_timer import BroadcastTimer
 from madkv.replica.disk import Disk
@@ -33,6 +33,7 @@ from madkv.replica.proposals import Callback, Proposals
 from madkv.replica.proposer import Proposer, not_leader
 from madkv.replica.reads import Read, Reads
 from madkv.replica.snapshot_transfer import SnapshotStreams
+from madkv.replica.space import Space
 from madkv.replica.ticks import Ticks
 from madkv.state.operations import Expire, Operation, RaiseLevel, Settle, WriteBatch
 from madkv.state.state_machine import StateMachine
@@ -94,8 +95,13 @@ class Replica:
         """Number of leader changes, including those to and from having no leader."""
         self.events = Events(clock)
         self._streams = SnapshotStreams(
-            self.core, lambda: storage.open_snapshot(self._tuning.chunk_bytes), send, self.events
+            self.core,
+            lambda: storage.open_snapshot(self._tuning.chunk_bytes),
+            send,
+            self.events,
+            lambda: storage.data_bytes,
         )
+        self.space = Space(self.core, storage, pairs, self.state_machine, clock, send, self._check_space)
         self._is_running = False
         self._has_failed = False
         self._ticks = Ticks(clock, self._tuning.tick_seconds, self._ticks_to_next, self._advance, self._tick)
@@ -115,6 +121,7 @@ class Replica:
             self.state_machine,
             pairs,
             self._streams,
+            self.space,
             self._to_apply,
             clock,
             self.events,
@@ -127,6 +134,7 @@ class Replica:
             self.state_machine,
             storage,
             self._disk_work,
+            self.space,
             self._proposals,
             GroupTime(clock, self.state_machine),
             self._notify,
@@ -149,6 +157,7 @@ class Replica:
     def start(self) -> None:
         """Start the replica. A sole voter campaigns immediately, since there is no leader to wait for."""
         self._is_running = True
+        self.space.check()
         self._ticks.plan()
         if self.core.configuration.voters == {self.core.member}:
             self.core.campaign()
@@ -171,6 +180,7 @@ class Replica:
         self._ticks.stop()
         self._broadcast_timer.stop()
         self._streams.close()
+        self.space.stop()
 
     # --- Requests -----------------------------------------------------------------------------------------------------
 
@@ -307,6 +317,11 @@ class Replica:
         try:
             if self._ticks.ahead > 1:
                 self._ticks.catch_up()
+            if type(message) is SpaceReport:
+                self.space.received(message)
+                if message.declines_snapshot:
+                    self._streams.declined(message.sender)
+                return
             wakes = core.step(message)
             if isinstance(message, SnapshotReply):
                 self._streams.replied(message)
@@ -407,7 +422,8 @@ class Replica:
         if core.led_term != self._proposer.term:
             self._note_leadership()
         for chunk in ready.chunks:
-            disk_work.receiver.add(chunk)
+            if self.space.has_room_for(chunk):
+                disk_work.receiver.add(chunk)
         for to in ready.snapshots_wanted:
             self._streams.start(to)
 
@@ -449,6 +465,14 @@ class Replica:
             self._schedule_cycle()
         if has_used_disk and self._has_work:
             self._wants_cycle = True
+
+    def _check_space(self) -> None:
+        try:
+            self._disk_work.check_space()
+        except Exception as error:
+            self.fail(error)
+        if self._has_work:
+            self._wake()
 
     def _on_disk_done(self, error: Exception | None) -> None:
         """Continue after a disk job, whose result the core has already seen."""
@@ -497,6 +521,7 @@ class Replica:
         if core.leader is not self._leader_seen[1] or (core.leader is not None and core.term != self._leader_seen[0]):
             self._leader_seen = core.term, core.leader
             self.leader_changes += 1
+            self.space.report()
             self.events.add("leader", term=core.term, leader=None if core.leader is None else core.leader.replica)
             self._notify(lambda _: self._leadership_changed(), None)
         if core.led_term != self._proposer.term:

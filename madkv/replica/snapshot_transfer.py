@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 
 import attrs
 
+from madkv.levels import DISK_SPACE_LEVEL
 from madkv.raft.configuration import Member
 from madkv.raft.core import RaftCore, Role
 from madkv.raft.messages import Message, SnapshotChunk, SnapshotReply
@@ -24,12 +25,15 @@ NO_PROGRESS_TICKS_MAX = 10_000
 """A stream is aborted after this many ticks without progress (ten minutes), even if the receiver is responsive. The
 receiver's disk is then presumed hung, and the read transaction held open here is growing stale.
 """
+DECLINED_TICKS = 100
+"""How long to wait before offering another snapshot to a peer that had no room for one."""
 
 
 @attrs.define
 class _Stream:
     number: int
     reader: SnapshotReader
+    size_bytes: int
     no_progress_ticks: int = 0
     """Ticks since the current chunk was first sent."""
     resend_at: int = RESEND_TICKS
@@ -43,9 +47,11 @@ class SnapshotStreams:
     _open_snapshot: Callable[[], SnapshotReader]
     _send: Callable[[Sequence[Message]], None]
     _events: Events
+    _data_bytes: Callable[[], int]
 
     def __attrs_post_init__(self) -> None:
         self._streams: dict[Member, _Stream] = {}
+        self._declined: dict[Member, int] = {}  # the tick of the next offer
         self.started = self.completed = self.given_up = self.sent_bytes = 0
         """Counters: streams started, completed and aborted, and bytes sent including retransmissions."""
 
@@ -61,7 +67,9 @@ class SnapshotStreams:
         """Start streaming the current state to a peer."""
         self._close(to)
         self.started += 1
-        stream = _Stream(self.started, self._open_snapshot())
+        self._declined.pop(to, None)
+        reader = self._open_snapshot()
+        stream = _Stream(self.started, reader, self._data_bytes() if reader.head.level >= DISK_SPACE_LEVEL else 0)
         self._streams[to] = stream
         self._events.add("snapshot begun", peer=to.replica, index=stream.reader.head.last_index)
         if self._core.leading is not None:
@@ -83,8 +91,20 @@ class SnapshotStreams:
         elif message.offset == 0 and reader.offset:
             self._abort(message.sender)  # The peer has lost its staged chunks, and the reader cannot rewind.
 
+    def declined(self, by: Member) -> None:
+        """Close the stream to a peer that has no room for it, so that it pins no pages here."""
+        if by in self._streams:
+            self.given_up += 1
+            self._events.add("snapshot given up", peer=by.replica)
+            self._close(by)
+            self._declined[by] = self._core.ticks + DECLINED_TICKS
+
     def tick(self) -> None:
         """Retransmit overdue chunks, and close streams that are stuck or no longer needed."""
+        for to in [to for to, tick in self._declined.items() if tick <= self._core.ticks]:
+            del self._declined[to]
+            if self._core.leading is not None:
+                self._core.leading.snapshot_aborted(to)
         for to, stream in list(self._streams.items()):
             if not self._is_wanted(to, stream):
                 self._retire(to, stream)
@@ -134,6 +154,7 @@ class SnapshotStreams:
             data=reader.chunk,
             done=reader.done,
             level=head.level,
+            size_bytes=stream.size_bytes,
         )
         self._send([chunk])
         self.sent_bytes += len(chunk.data)

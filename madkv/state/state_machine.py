@@ -50,13 +50,14 @@ from madkv.storage.records import EXPIRY_KEY
 from madkv.wire.transactions import Verdict, decode_number, encode_verdict
 from madkv.wire.ttls import NO_TTL
 from madkv.wire.two_phase import FORGET, ID_BYTES, QUERY_STATUS, RESOLVE_COMMIT, TransactionId
-from madkv.wire.writes import COMMIT, DELETE, EXPIRE, GRANT, PREPARE, PUT, SWAP, Writes
+from madkv.wire.writes import COMMIT, DELETE, EXPIRE, GRANT, PREPARE, PUT, REFUSE, SWAP, Writes
 
 Decoded = tuple[Sessions, Leases, PreparedTransactions, State, int, Ownership, int, Table]
 """Sessions, leases, prepared transactions, expiry state, group time, ownership, format level and rights."""
 _FENCED = encode_verdict(Verdict(conflict=b""))
 """The outcome of a COMMIT that was fenced because a participant's status query arrived first."""
 _DONE = encode_verdict(Verdict())[:1]
+OUT_OF_SPACE = "the store is out of disk space, so the write was not executed: delete keys, or free some space"
 TICK_MS = 1000
 """The interval at which an otherwise idle group advances its time while it has leases or keys with a TTL."""
 
@@ -333,7 +334,7 @@ class StateMachine:
             if session is not None:
                 record = session.records.get(sequence)
                 if record is not None:
-                    is_same = record.key == key or (kind == COMMIT and not record.key)  # see `_settle`
+                    is_same = record.key == key or (kind in (COMMIT, REFUSE) and not record.key)  # see `_settle`
                     outcomes.append(record.outcome if is_same else _key_mismatch(sequence))
                     continue
                 refusal = sessions.refuse(session, sequence, now_ms)
@@ -360,6 +361,8 @@ class StateMachine:
                 outcome = pairs.delete(key)
                 if outcome:
                     changed.append((key, None))
+            elif kind == REFUSE:
+                outcome = Rejected(OUT_OF_SPACE)
             else:
                 outcome = self._executor.execute(kind, key, value, self._entry, (writes.session, sequence))
                 if isinstance(outcome, MadKVError) and not _is_recorded(kind, outcome):

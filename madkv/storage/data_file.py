@@ -1,5 +1,6 @@
 """LMDB's data file: synced write transactions, and management of the file's size."""
 
+import errno
 import logging
 import os
 from pathlib import Path
@@ -31,6 +32,9 @@ therefore have been truncated.
 """
 SIZE_CHECK_BYTES = 32 << 20
 """How much the file may grow between two size checks. Its headroom is always larger than this."""
+ALLOCATION_STEP_BYTES = 512 << 10
+SHORT_WRITE_BYTES = 1 << 20
+"""LMDB reports a write that was cut short as an I/O error. With less than this free, a full disk is the cause."""
 READERS_MAX = 126
 READERS_BYTES = 8192
 """Size of LMDB's reader table for READERS_MAX readers."""
@@ -46,6 +50,13 @@ class StoreFailed(MadKVError):
     """A commit failed, and it is unknown whether it reached the disk.
 
     The replica must stop without responding to any caller. Further commits are rejected.
+    """
+
+
+class DiskFull(StoreFailed):
+    """A commit did not fit on the disk. Unlike other failures, it may be tried again.
+
+    Its pages were not part of any commit yet. Had the meta page failed, LMDB would reject all further transactions.
     """
 
 
@@ -65,6 +76,10 @@ class DataFile:
         self.commit_times, self.sync_times = Histogram(), Histogram()
         """Latency of whole commits, and of the phase in which LMDB writes and syncs pages."""
         self._growth_bytes = SIZE_CHECK_BYTES  # upper bound on the growth since the last size check
+        self.was_full = False
+        """Whether the last commit raised DiskFull."""
+        self._allocated_end = self._wanted_end = 0
+        self._is_denied = False  # whether the last allocation failed although there was free space, as under a quota
         # The current transaction.
         self._transaction: Any = None
         self._started = 0.0
@@ -109,11 +124,40 @@ class DataFile:
         except OSError:
             return None
 
+    def growth_bytes(self, used: int) -> int:
+        """Return how much the file can grow beyond `used` bytes. Raises OSError."""
+        free = 0 if self._is_denied else free_bytes(self._path)
+        return max(0, min(self._allocated_after(used) + free, int(FULL_FRACTION * self.map_bytes) - used))
+
+    def _allocated_after(self, offset: int) -> int:
+        return max(0, 512 * os.stat(self._path).st_blocks - offset)
+
+    def keep_allocated(self, size_bytes: int) -> None:
+        """Have the next commit allocate this much after the last page. Any thread may call this."""
+        self._wanted_end = -(-(self.used_bytes + size_bytes) // ALLOCATION_STEP_BYTES) * ALLOCATION_STEP_BYTES
+
+    @property
+    def lacks_allocation(self) -> bool:
+        """Whether `allocate` has anything to do."""
+        return self._wanted_end > self._allocated_end
+
+    def allocate(self) -> None:
+        """Allocate as much of the wanted space as the disk has. This counts as a commit for threading."""
+        start = max(self._allocated_end, self.used_bytes)
+        try:
+            end = min(self._wanted_end, start + self._allocated_after(start) + free_bytes(self._path))
+            if end > start:
+                reserve(self._path, end, unused_from=start)
+            self._allocated_end, self._is_denied = end, False
+        except OSError as error:  # Any other error will also fail a commit, which reports it.
+            self._is_denied = error.errno in (errno.ENOSPC, errno.EDQUOT)
+
     def commit(self, growth_max: int = SIZE_CHECK_BYTES) -> "DataFile":
         """Return a context manager for a synced transaction that grows the file by at most `growth_max` bytes.
 
-        No commit is allowed after a failure: LMDB may have written the meta page without knowing whether it is durable.
-        The file size is not checked on every commit, since the check costs about as much as a small commit.
+        No commit is allowed after a failure other than DiskFull: LMDB may have written the meta page without knowing
+        whether it is durable. The file size is not checked on every commit, since the check costs about as much as a
+        small commit.
         """
         if self._failed:
             raise StoreFailed(f"{self._path}: an earlier commit failed")
@@ -126,6 +170,8 @@ class DataFile:
         try:
             if self._growth_bytes >= SIZE_CHECK_BYTES:
                 self._ensure_headroom(self.used_bytes)
+            if self._wanted_end > self._allocated_end:
+                self.allocate()
             self._transaction = self.environment.begin(write=True)
         except (lmdb.Error, OSError) as error:
             self._fail(error)
@@ -141,7 +187,7 @@ class DataFile:
                     self._fail(error)
                 return
             self._transaction.commit()
-            finished = monotonic()
+            finished, self.was_full = monotonic(), False
             self.sync_times.add(finished - filled)
             self.commit_times.add(finished - self._started)
             if self._growth_bytes >= SIZE_CHECK_BYTES:
@@ -151,7 +197,13 @@ class DataFile:
             self._fail(failure)
 
     def _fail(self, error: Exception) -> NoReturn:
-        """Reject all further commits, and raise the reason why this one failed."""
+        """Raise the reason why this commit failed. Unless the disk is full, reject all further ones."""
+        code, free = getattr(error, "code", None), self.free_bytes  # Only LMDB's errors precede the commit point.
+        if code in (errno.ENOSPC, errno.EDQUOT) or (
+            code == errno.EIO and free is not None and free < SHORT_WRITE_BYTES
+        ):
+            self.was_full = True
+            raise DiskFull(f"{self._path}: a commit failed: {error} ({room(self._path)})") from error
         self.refuse_commits()
         if isinstance(error, lmdb.MapFullError):
             raise StoreFull(self._full(self.used_bytes)) from None

@@ -6,8 +6,7 @@ a commit once `written` has been called for it.
 
 An LMDB reader sees the state either before or after a commit. Both are correct, since the overlay holds everything
 newer, provided that a commit deletes nothing that the reactor thread may read before `written`. Compacted entries are
-therefore deleted by later commits, and tables replaced by a snapshot are emptied when the next snapshot is staged or at
-the next start.
+therefore deleted by later commits, and tables replaced by a snapshot are emptied by the next flush, snapshot or start.
 
 Tables: `meta` holds the hard state, `Meta` and the directory's identity; `log.N` the entries by index; `pairs.N` and
 `sessions.N` generation N of the replicated state. A snapshot is staged in the inactive generation and activated by
@@ -15,7 +14,7 @@ flipping the number in `Meta`. The log has a separate generation, since it may o
 """
 
 from collections.abc import Callable, Generator, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from itertools import takewhile
 from typing import Any, TypeVar
@@ -29,7 +28,7 @@ from madkv.levels import LEVEL_KEY, decode_level
 from madkv.raft.configuration import Configuration
 from madkv.raft.messages import Entry, HardState
 from madkv.storage.batch import Batch, Table
-from madkv.storage.data_file import SIZE_CHECK_BYTES, DataFile, StoreFailed, room, table_bytes
+from madkv.storage.data_file import SIZE_CHECK_BYTES, DataFile, DiskFull, StoreFailed, room, table_bytes
 from madkv.storage.directory import DATA_FILE, IDENTITY_FILE, Directory, Identity, write_durably
 from madkv.storage.environment import MANAGER_MAP_BYTES, Unavailable, is_system_error
 from madkv.storage.files import length
@@ -50,6 +49,7 @@ from madkv.storage.records import (
     seal,
     unseal,
 )
+from madkv.storage.room import MANAGER_RESERVE_BYTES_MIN, RESERVE_BYTES_MIN, Room
 from madkv.storage.snapshot import PAIRS, SESSIONS, SnapshotHead, SnapshotReader, records_of
 from madkv.storage.state import StoredState
 
@@ -96,6 +96,7 @@ class DurableStorage(StoredState):
         self._meta = Meta()
         self._reader: Any = None
         map_bytes = MANAGER_MAP_BYTES if directory.identity.node.partition(".")[0] == "m" else None
+        self._reserve_min = MANAGER_RESERVE_BYTES_MIN if map_bytes else RESERVE_BYTES_MIN
         self.file = DataFile(directory.path, sync=sync, map_bytes=map_bytes, shares=shares)
         self._env = self.file.environment
         try:
@@ -118,7 +119,8 @@ class DurableStorage(StoredState):
                 hard_state = decode_hard_state(self._sealed(txn, HARD_STATE_KEY))
                 super().__init__(hard_state, self._meta)
                 self._first_stored = self._decoded(scan_log, txn, self._log_table, self._meta, self)
-            self._drop_other_generation()
+            with suppress(DiskFull):
+                self._drop_other_generation()
         except lmdb.Error as error:
             self._env.close()
             if directory.is_new:
@@ -293,13 +295,52 @@ class DurableStorage(StoredState):
             self._reader = self._env.begin()  # py-lmdb recycles the previous transaction
         return self._reader
 
+    # --- Disk space ---------------------------------------------------------------------------------------------------
+
+    def room(self) -> Room | None:
+        """Measure the disk space. Return None if the file system does not tell. Raises Damaged."""
+        file, used = self.file, self.file.used_bytes
+        with self._reading(), self._env.begin() as txn:
+            states = [sum(table_bytes(txn.stat(table)) for table in tables) for tables in self._state_tables]
+            others = sum(table_bytes(txn.stat(table)) for table in (self._meta_table, *self._log_tables))
+        # LMDB's own pages: the meta pages, the list of tables, and the free list with 8 bytes for each page.
+        free_pages = max(0, used - sum(states) - others - COMMIT_PAGES * file.page_bytes - used // 256)
+        data, inactive = states[self._meta.generation], states[1 - self._meta.generation]
+        try:
+            return Room(file.growth_bytes(used), free_pages, data, inactive, file.page_bytes, self._reserve_min)
+        except OSError:
+            return None
+
+    def keep_allocated(self, size_bytes: int) -> None:
+        """Have the next commit, or `allocate`, preallocate this much after the last page."""
+        self.file.keep_allocated(size_bytes)
+
+    @property
+    def lacks_allocation(self) -> bool:
+        """Whether `allocate` has anything to do."""
+        return self.file.lacks_allocation
+
+    def allocate(self) -> None:
+        """Preallocate what is wanted, and make the last commit's free pages available. Blocks, like `write`.
+
+        LMDB reuses pages only two commits after they were freed, so a commit that waits for space needs others.
+        """
+        self.file.allocate()
+        if self.file.was_full:
+            with suppress(DiskFull), self.file.commit() as txn:
+                txn.put(IDENTITY_KEY, seal(IDENTITY_KEY, self._identity()), db=self._meta_table)
+
     # --- Writing ------------------------------------------------------------------------------------------------------
 
     def write(self, batch: Batch) -> None:
         """Commit a batch, and block until it is durable.
 
         Raises StoreFull or StoreFailed, after which the replica must not send anything that depends on the batch.
+        After DiskFull, it may write the same batch again.
         """
+        if batch.applied_index is not None and self._staged_head is None:
+            with suppress(DiskFull):
+                self._drop_other_generation()
         meta = self._prepare(batch)
         removed_max = max(REMOVED_ENTRIES_MAX, 2 * len(batch.entries))
         first_kept = min(self.snapshot_index + 1, self._first_stored + removed_max)
@@ -326,6 +367,14 @@ class DurableStorage(StoredState):
         super().written(batch)
         if batch.applied_index is not None:
             self._measure_pairs()
+
+    def trim_log(self, bytes_kept: int) -> None:
+        """Delete the flushed entries except for about `bytes_kept`, while no replica runs. Raises like `write`."""
+        batch = Batch(compact_to=self.compaction_target(self.compaction_point(self.last_index, bytes_kept)))
+        while batch.compact_to is not None or self._first_stored <= self.snapshot_index:
+            self.write(batch)
+            self.written(batch)
+            batch = Batch()
 
     def _raise_layout(self, level: int) -> None:
         """Raise the directory's layout before a commit that contains data of this format level. Raises StoreFailed."""

@@ -39,24 +39,27 @@ def free_bytes(path: Path) -> int:
     return disk.f_bavail * disk.f_frsize
 
 
-def reserve(path: Path, size: int) -> None:
-    """Extend a file to at least `size` bytes, and allocate disk space for all of it. Raises OSError."""
-    file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+def reserve(path: Path, size: int, unused_from: int | None = None) -> None:
+    """Extend a file to at least `size` bytes, and allocate disk space for all of it. Raises OSError.
+
+    With `unused_from`, only allocate from that offset on, where the content may be overwritten.
+    """
+    file = os.open(path, os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if unused_from is None else 0), 0o644)
     try:
         try:
-            os.posix_fallocate(file, 0, size)
+            os.posix_fallocate(file, unused_from or 0, size - (unused_from or 0))
         except AttributeError:  # macOS
-            _extend(file, size)
+            _extend(file, size, unused_from)
         except OSError as error:
             if error.errno not in (errno.EOPNOTSUPP, errno.EINVAL):  # some file systems, on a libc other than glibc
                 raise
-            _extend(file, size)
+            _extend(file, size, unused_from)
     finally:
         os.close(file)
 
 
-def _extend(file: int, size: int) -> None:
-    length = os.fstat(file).st_size
+def _extend(file: int, size: int, start: int | None) -> None:
+    length = os.fstat(file).st_size if start is None else start
     while length < size:
         length += os.pwrite(file, bytes(size - length), length)
 

@@ -88,7 +88,7 @@ class ReadView:
 class MemoryStore:
     """The pairs of an in-memory replica."""
 
-    waiting_bytes = waiting_pairs = 0
+    waiting_bytes = waiting_pairs = freed_bytes = 0
     """Unflushed changes: always 0, since there is no disk."""
 
     def __init__(self, undo_bytes_max: int = SCAN_UNDO_BYTES_MAX) -> None:

@@ -19,7 +19,7 @@ class VolatileStorage:
     snapshot_index = 0
     snapshot_term = 0
     data_bytes = 0
-    has_long_values = False
+    has_long_values = lacks_allocation = False
 
     def __init__(self, member: Member) -> None:
         """Start a new group with an empty log."""
@@ -57,11 +57,14 @@ class VolatileStorage:
     def release_reader(self) -> None:
         """Do nothing: there are no transactions."""
 
+    def room(self) -> None:
+        """Return None: there is no disk."""
+
     def close(self) -> None:
         """Do nothing: there are no files."""
 
     def entries(self, *_: Any, **__: Any) -> Any:
-        """Fail: these operations require a peer."""
-        raise AssertionError("a group of one has no peers")
+        """Fail: these operations require a peer or a disk."""
+        raise AssertionError("a group of one in memory has no peers and no disk")
 
-    term_of = open_snapshot = stage = install = installed = entries
+    term_of = open_snapshot = stage = install = installed = keep_allocated = allocate = entries

@@ -6,7 +6,8 @@ bytes each), and term (8). The attributes of its class follow in order, as 8-byt
 An Append ends with its entry count (4), a table with each entry's term, kind and length (8 + 1 + 4), and the payloads.
 Indexes are omitted, since they follow `previous_index`. A SnapshotChunk ends with the length of its configuration (4),
 the configuration and the data. Above format level 1, a chunk has a different kind, and the level (2) precedes its
-configuration, so a replica that supports only level 1 rejects it.
+configuration, so a replica that supports only level 1 rejects it. From level 5 on, the snapshot's size (8) follows the
+level.
 
 The encoding is canonical: `encode` returns exactly the bytes that `decode` accepted.
 """
@@ -19,7 +20,7 @@ from typing import Any
 import attrs
 
 from madkv.errors import ProtocolError
-from madkv.levels import LATEST, decode_raise
+from madkv.levels import DISK_SPACE_LEVEL, LATEST, decode_raise
 from madkv.raft import messages
 from madkv.raft.configuration import DISK_ID_BYTES, Configuration, Member
 from madkv.raft.messages import Append, Entry, EntryKind, Message, SnapshotChunk
@@ -33,6 +34,7 @@ _COUNT = struct.Struct(">I")
 _ENTRY = struct.Struct(">QBI")
 _NEWER_CHUNK_KIND = 13
 _LEVEL = struct.Struct(">H")
+_SIZE = struct.Struct(">Q")
 _ENTRY_KINDS = {int(kind): kind for kind in EntryKind}
 
 
@@ -46,6 +48,7 @@ class _Kind:
             each.name: "?" if each.type is bool else "Q" for each in attrs.fields(kind) if each.type in (int, bool)
         }
         names.pop("level", None)  # see `_decode_chunk`
+        names.pop("size_bytes", None)
         self.values_of: Any = attrgetter(*names) if len(names) > 1 else lambda message: (message.term,)
         self.layout = struct.Struct(f">BB{_MEMBERS.size}s{''.join(names.values())}")
         self.has_boolean = "?" in names.values()  # a boolean is always the last attribute
@@ -64,6 +67,7 @@ _NUMBERS = {
     10: messages.TimeoutNow,
     11: SnapshotChunk,
     12: messages.SnapshotReply,
+    14: messages.SpaceReport,
 }
 _BY_NUMBER = {number: _Kind(number, kind) for number, kind in _NUMBERS.items()}
 _BY_KIND = {kind.kind: kind for kind in _BY_NUMBER.values()}
@@ -95,6 +99,8 @@ class Encoder:
             level = b""
             if message.level > 1:
                 data, level = bytes((VERSION, _NEWER_CHUNK_KIND)) + data[_FIRST_BYTES:], _LEVEL.pack(message.level)
+            if message.level >= DISK_SPACE_LEVEL:
+                level += _SIZE.pack(message.size_bytes)
             return b"".join((data, _COUNT.pack(len(configuration)), level, configuration, message.data))
         return data
 
@@ -179,15 +185,20 @@ def _check_level(kind: int, payload: bytes) -> None:
 
 def _decode_chunk(data: bytes, at: int, sender: Member, to: Member, *values: Any) -> SnapshotChunk:
     (configuration_bytes,) = _COUNT.unpack_from(data, at)
-    begin, level = at + _COUNT.size, 1
+    begin, level, size = at + _COUNT.size, 1, 0
     if data[1] == _NEWER_CHUNK_KIND:
         (level,) = _LEVEL.unpack_from(data, begin)
         begin += _LEVEL.size
         if not 1 < level <= LATEST:
             raise ValueError(f"a snapshot of format level {level}; this version knows levels up to {LATEST}")
+        if level >= DISK_SPACE_LEVEL:
+            (size,) = _SIZE.unpack_from(data, begin)
+            begin += _SIZE.size
     at = begin + configuration_bytes
     configuration = Configuration.decode(data[begin:at])
     if at > len(data) or configuration.encode() != data[begin:at]:
         raise ValueError("a snapshot chunk is malformed")
     term, stream, last_index, last_term, offset, done = values
-    return SnapshotChunk(sender, to, term, stream, last_index, last_term, configuration, offset, data[at:], done, level)
+    return SnapshotChunk(
+        sender, to, term, stream, last_index, last_term, configuration, offset, data[at:], done, level, size
+    )

@@ -19,6 +19,8 @@ PREPARE, COMMIT, ADD, PUT_FOR, EXPIRE = range(10, 15)
 TRANSACT to RAISE_TOKEN were introduced in format level 3, PREPARE to PUT_FOR in level 4, and EXPIRE in level 5.
 `madkv.wire.two_phase` describes PREPARE and COMMIT, and `madkv.wire.transactions` the others.
 """
+REFUSE = 15
+"""Replaces a write in the log when the disks are full (`madkv.replica.space`). Since level 5. No client sends it."""
 _NAMES = "put swap delete transact grant renew revoke delete_range raise_token prepare commit add put_for expire"
 KINDS = dict(enumerate(_NAMES.split(), PUT))
 """The labels under which servers count writes."""
@@ -110,7 +112,7 @@ def decode_writes(data: bytes, at: int = 0) -> tuple[Writes, int]:
         at = table_at + count * WRITE_BYTES
         writes: list[Write] = []
         for kind, sequence, key_bytes, value_bytes in _WRITE.iter_unpack(data[table_at:at]):
-            if kind not in KINDS:
+            if kind not in KINDS and kind != REFUSE:
                 raise ValueError(f"a write of kind {kind}")
             value_at = at + key_bytes
             end = value_at + value_bytes
@@ -141,6 +143,7 @@ def take_writes(data: bytes) -> Writes:
             or not 0 < len(key) <= KEY_BYTES_MAX
             or (len(value) > VALUE_BYTES_MAX and (kind != PUT_FOR or len(value) > VALUE_BYTES_MAX + 8))  # 8: the TTL
             or (kind == DELETE and value)
+            or kind == REFUSE
         ):
             raise InvalidArgument(
                 f"write {sequence} is malformed: kind {kind}, floor {floor}, "

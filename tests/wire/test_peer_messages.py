@@ -6,7 +6,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from madkv.errors import ProtocolError
-from madkv.levels import LATEST
+from madkv.levels import DISK_SPACE_LEVEL, LATEST
 from madkv.raft import messages
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.messages import Append, Entry, EntryKind, Heartbeat, Message, SnapshotChunk, Vote
@@ -56,7 +56,9 @@ def messages_of(kind: type[Message]) -> st.SearchStrategy[Message]:
     values = {int: numbers, bool: st.booleans(), Member: members, bytes: st.binary(max_size=60)}
     fields = {field.name: values.get(field.type, configurations) for field in attrs.fields(kind)}
     if kind is SnapshotChunk:
-        fields["level"] = st.integers(1, LATEST)
+        fields["level"] = st.integers(1, DISK_SPACE_LEVEL - 1)
+        older = st.builds(kind, **fields | {"size_bytes": st.just(0)})
+        return older | st.builds(kind, **fields | {"level": st.integers(DISK_SPACE_LEVEL, LATEST)})
     return st.builds(kind, **fields)
 
 
@@ -173,7 +175,7 @@ def test_bit_flips_raise_only_protocol_error() -> None:
     [
         (b"", "version None"),
         (b"\2" + encode(SAMPLE)[1:], "version 2"),
-        (b"\1\x0e" + encode(SAMPLE)[2:], "kind 14"),
+        (b"\1\x0f" + encode(SAMPLE)[2:], "kind 15"),
         (encode(SAMPLE)[:-1], "do not add up"),
         (encode(SAMPLE)[:70], r"2 entries in 70 bytes|unpack"),
     ],

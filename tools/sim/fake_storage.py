@@ -14,8 +14,10 @@ from madkv.levels import LEVEL_KEY, decode_level
 from madkv.raft.configuration import Configuration
 from madkv.raft.messages import Entry, HardState
 from madkv.storage.batch import Batch, Table
+from madkv.storage.data_file import DiskFull
 from madkv.storage.overlay import Changed, Lookup, Walk
 from madkv.storage.records import INDEX_START, Damaged, Meta
+from madkv.storage.room import Room
 from madkv.storage.snapshot import PAIRS, SESSIONS, SnapshotHead, SnapshotReader, records_of
 from madkv.storage.state import StoredState
 
@@ -33,12 +35,16 @@ class FakeDisk:
         self.tables: Tables = SortedDict(), SortedDict()
         self.layout = 1
         """Highest format level ever written to this disk."""
+        self.free_bytes: int | None = None
+        """The free space, including the reserve, which writes do not change. At 0 commits fail. None means that space
+        is not simulated, and can be changed only while no replica runs.
+        """
 
 
 class FakeStorage(StoredState):
     """A fake of DurableStorage with the same contract. All methods complete immediately."""
 
-    has_long_values = False
+    has_long_values = lacks_allocation = False
 
     def __init__(self, disk: FakeDisk, configuration: Configuration) -> None:
         if disk.meta is None:
@@ -133,8 +139,23 @@ class FakeStorage(StoredState):
     def release_reader(self) -> None:
         """Do nothing: there is no read transaction to release."""
 
+    def room(self) -> Room | None:
+        """Return the simulated free space."""
+        return None if self._disk.free_bytes is None else Room(self._disk.free_bytes)
+
+    def keep_allocated(self, size_bytes: int) -> None:
+        """Do nothing: there are no files."""
+
+    def allocate(self) -> None:
+        """Do nothing: there are no files."""
+
+    def _need_space(self) -> None:
+        if self._disk.free_bytes == 0:
+            raise DiskFull("the simulated disk is full")
+
     def write(self, batch: Batch) -> None:
         """Write a batch to the disk."""
+        self._need_space()
         meta = self._prepare(batch)
         disk = self._disk
         disk.layout = max(disk.layout, self._layout_for(batch))
@@ -170,6 +191,7 @@ class FakeStorage(StoredState):
             self._staged = SortedDict(), SortedDict()
             self._staged_head, self._staged_bytes = head, 0
         if offset == self._staged_bytes:
+            self._need_space()
             records = list(records_of(chunk))
             last = [next(reversed(table), b"") for table in self._staged]
             for table, key, _ in records:
@@ -184,6 +206,7 @@ class FakeStorage(StoredState):
     def install(self, head: SnapshotHead) -> list[tuple[bytes, bytes]]:
         """Replace the state with the staged snapshot, and return its sessions table. Call `installed` afterwards."""
         assert head == self._staged_head and head.last_index > self.applied_index
+        self._need_space()
         self._disk.layout = max(self._disk.layout, head.level)
         self._disk.meta = self._meta_with(head)
         kept = self._disk.log[head.last_index - self.snapshot_index :] if self._keeps_log(head) else []

@@ -216,7 +216,7 @@ def _write_text(kind: int, sequence: int, key: bytes, value: bytes) -> str:
         value = b"%d" % number
     elif kind == PUT_FOR:
         ttl_ms, value = decode_expiring(value)
-    text = f"{KINDS[kind]} {shown(key)}" + ("" if kind == DELETE else f" {shown(value)}")
+    text = f"{KINDS.get(kind, 'refuse')} {shown(key)}" + ("" if kind == DELETE else f" {shown(value)}")
     return text + (f" for {ttl_ms / 1000:g} s" if ttl_ms else "")
 
 

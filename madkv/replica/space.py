@@ -1,0 +1,244 @@
+"""Disk space: a replica maintains its reserve (`madkv.storage.room`), and a leader admits only writes that fit.
+
+What a store has beyond its reserve is its *spare* space. Followers that have little report it to their leader, which
+refuses writes that grow the store unless a majority has room for them. The refusal is a write of its own kind in the
+log, so that the session records it: a delayed copy of the write then fails too, and the retry of an executed write
+still gets its result. Below format level 5 there are neither reports nor such records, and a leader that is out of
+space responds with Busy.
+
+The others outvote a single replica that is out of space. It uses up its reserve, and then waits with the commit that
+does not fit (`DiskWork`). To Raft that is a stalled disk, so it gives up its leadership.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import attrs
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.logger import Logger
+
+from madkv.errors import Busy, MadKVError
+from madkv.levels import DISK_SPACE_LEVEL
+from madkv.limits import KIB, MIB
+from madkv.raft.bounds import ELECTION_TICKS
+from madkv.raft.configuration import Member, quorum_value
+from madkv.raft.core import RaftCore
+from madkv.raft.messages import Message, SnapshotChunk, SpaceReport
+from madkv.replica.interfaces import FSM, AppliedPairs, Storage
+from madkv.storage.room import Room
+from madkv.wire.transactions import decode_transaction
+from madkv.wire.two_phase import decode_commit, decode_prepare
+from madkv.wire.writes import ADD, COMMIT, GRANT, PREPARE, PUT, PUT_FOR, REFUSE, SWAP, TRANSACT, Write, Writes
+
+AMPLE_BYTES = 1024 * MIB
+"""With this much spare space, any burst of writes fits, and a follower reports nothing."""
+WARNING_BYTES_MIN, WARNING_SHARE = 128 * MIB, 4
+"""Space counts as low once less than this is spare, or less than a quarter of the data's size."""
+CHECK_SECONDS, TIGHT_CHECK_SECONDS = 1.0, 0.25
+CHECK_BYTES, WRITE_CHECK_BYTES = 1 * MIB, 4 * KIB
+"""Space is also measured whenever CHECK_BYTES were applied. Each write counts as a page on top of its size."""
+REPORT_SECONDS_MAX = 3 * CHECK_SECONDS
+"""How long a report is valid. The one that announces ample space is sent only once, and may be lost."""
+WRITE_FACTOR = 3
+"""The disk space that a byte of a write may take: in the log, and in a half-empty page."""
+BATCH_SHARE = 4
+"""One batch may use a quarter of the spare space, since measurements trail by a batch or two."""
+ADJACENT_BYTES = 256 * KIB
+"""Writes up to this cost are expected to fit among the free pages, however fragmented these are."""
+FREED_BYTES_MAX = 2 * MIB
+"""Deletes that free this much are flushed at the next check, even if the group is idle from then on."""
+LOG_EVERY_SECONDS = 60.0
+
+
+def growth_of(write: Write) -> int:
+    """Return about how many bytes of disk space a write takes; 0 if it must go on when the disk is full."""
+    kind, _, key, value = write
+    if kind == TRANSACT:
+        changes = decode_transaction(value)[1]
+    elif kind == PREPARE:
+        changes = decode_prepare(value).changes
+    elif kind == COMMIT:
+        changes = decode_commit(value)[2]
+    else:
+        return WRITE_FACTOR * (len(key) + len(value)) if kind in (PUT, SWAP, ADD, PUT_FOR, GRANT) else 0
+    return WRITE_FACTOR * len(value) if any(change.value is not None for change in changes) else 0
+
+
+@attrs.define(eq=False, slots=False)
+class Space:
+    """One replica's view of its own and its followers' disk space. It does nothing for a store without a disk."""
+
+    log = Logger()
+
+    _core: RaftCore
+    _storage: Storage
+    _pairs: AppliedPairs
+    _fsm: FSM
+    _clock: IReactorTime
+    _send: Callable[[Sequence[Message]], None]
+    _on_check: Callable[[], None]
+    """Called periodically. It must call `check`."""
+
+    def __attrs_post_init__(self) -> None:
+        self._room: Room | None = None
+        self.reserve_bytes = 0
+        self.spare_bytes = AMPLE_BYTES
+        self._beyond_reserve = AMPLE_BYTES  # like `spare_bytes`, but negative while the reserve is in use
+        self.is_tight = False
+        """Whether less is spare than the size of the reserve. The replica then flushes early, and keeps little log."""
+        self.is_blocked = False
+        """Whether a commit is waiting for space."""
+        self.wants_flush = False
+        self.is_limited = False
+        """Whether `admit` has anything to do."""
+        self._unchecked_bytes = 0
+        self._timer: IDelayedCall | None = None
+        self._reported = AMPLE_BYTES
+        self._reports: dict[Member, tuple[float, int]] = {}  # expiry time and spare bytes
+        self._logged: dict[str, float] = {}  # when each warning was last logged
+
+    def check(self) -> None:
+        """Measure the space, and schedule the next check."""
+        now = self._clock.seconds()
+        self._reports = {member: report for member, report in self._reports.items() if report[0] > now}
+        self.measure()
+        if self._room is not None:
+            self.wants_flush = self.is_tight or self._pairs.freed_bytes >= FREED_BYTES_MAX
+            self._timer = self._clock.callLater(TIGHT_CHECK_SECONDS if self.is_tight else CHECK_SECONDS, self._on_check)
+
+    def stop(self) -> None:
+        """Stop measuring."""
+        if self._timer is not None and self._timer.active():
+            self._timer.cancel()
+
+    # --- The local disk -----------------------------------------------------------------------------------------------
+
+    def applied(self, size_bytes: int, writes: int) -> None:
+        """Account for newly applied bytes and writes."""
+        self._unchecked_bytes += size_bytes + writes * WRITE_CHECK_BYTES
+        if self._unchecked_bytes >= CHECK_BYTES:
+            self.measure()
+            self.wants_flush |= self.is_tight
+
+    def measure(self) -> None:
+        """Measure the local disk, and adjust the reserve."""
+        self._unchecked_bytes = 0
+        room = self._room = self._storage.room()
+        if room is None:
+            return
+        self.reserve_bytes = room.reserve(*self._unflushed())
+        self._storage.keep_allocated(room.to_preallocate(self.reserve_bytes))
+        self._beyond_reserve = room.growth + room.free_pages - self.reserve_bytes
+        # Long values and log entries need adjacent pages, which only the end of the file is certain to have.
+        spare = min(self._beyond_reserve, max(room.growth, ADJACENT_BYTES))
+        resumes_at = 0 if self.spare_bytes else room.reserve_min // 4  # or writes would stop and resume constantly
+        self.spare_bytes = spare if self._beyond_reserve > resumes_at and not self.is_blocked else 0
+        self.is_tight = self.spare_bytes < self.reserve_bytes
+        self.is_limited = self.spare_bytes < AMPLE_BYTES or bool(self._reports)
+        if not self.spare_bytes:
+            self._warn("the disk is full: delete keys, or free some space")
+        self.report()
+
+    def block(self, why: MadKVError) -> None:
+        """Note that a commit did not fit."""
+        self.is_blocked, self.spare_bytes = True, 0
+        self._warn("waiting for disk space, since even the reserve is used up: {why}", why=why)
+
+    def _unflushed(self) -> tuple[int, int]:
+        """Return upper bounds on the number and size of the rows that await a flush."""
+        rows, size_bytes = 16, 16 * KIB
+        while self._fsm.has_changed(rows, AMPLE_BYTES):
+            rows *= 2
+        while self._fsm.has_changed(AMPLE_BYTES, size_bytes):
+            size_bytes *= 2
+        return rows + self._pairs.waiting_pairs, size_bytes + self._pairs.waiting_bytes
+
+    def has_room_for(self, chunk: SnapshotChunk) -> bool:
+        """Return whether to stage a chunk: the first only if the whole snapshot fits. If not, tell its sender."""
+        self.measure()
+        if self._room is None:
+            return True
+        needed, available = len(chunk.data), max(0, self._beyond_reserve)
+        if not chunk.offset:
+            needed, available = max(needed, chunk.size_bytes), self._beyond_reserve + self._room.inactive
+        if needed <= available and not self.is_blocked:
+            return True
+        self._warn(
+            "cannot catch up: the leader's snapshot needs {needed:,.1f} MiB in addition to this replica's data, and "
+            "{available:,.1f} MiB are spare. Free some space, or replace this replica with an empty one",
+            needed=max(needed, chunk.size_bytes) / MIB,
+            available=max(0, available) / MIB,
+        )
+        if chunk.level >= DISK_SPACE_LEVEL:
+            self._send([SpaceReport(self._core.member, chunk.sender, chunk.term, 0, True)])
+        return False
+
+    def _warn(self, line: str, **facts: Any) -> None:
+        now = self._clock.seconds()
+        if now - self._logged.get(line, -LOG_EVERY_SECONDS) >= LOG_EVERY_SECONDS:
+            self._logged[line] = now
+            self.log.warn(line, **facts)
+
+    @property
+    def facts(self) -> dict[str, Any]:
+        """The fields for the Status response."""
+        if self._room is None:
+            return {}
+        spare = self.spare_bytes and self._beyond_reserve
+        is_low = spare < max(WARNING_BYTES_MIN, self._room.data // WARNING_SHARE)
+        return {
+            "spare_bytes": spare,
+            "space": "exhausted" if self.is_blocked else "full" if not spare else "low" if is_low else "ok",
+            "refuses_writes": self._core.leading is not None and not self._group_spare_bytes(),
+        }
+
+    # --- The group's disks --------------------------------------------------------------------------------------------
+
+    def report(self) -> None:
+        """As a follower, tell the leader how much is spare, unless that is and was ample."""
+        core, spare = self._core, min(self.spare_bytes, AMPLE_BYTES)
+        is_due = min(spare, self._reported) < AMPLE_BYTES and self._fsm.level >= DISK_SPACE_LEVEL
+        if is_due and core.leader is not None and core.leader != core.member:
+            self._reported = spare
+            self._send([SpaceReport(core.member, core.leader, core.term, spare, False)])
+
+    def received(self, report: SpaceReport) -> None:
+        """Record a follower's report."""
+        if report.sender in self._core.progress:
+            self._reports[report.sender] = self._clock.seconds() + REPORT_SECONDS_MAX, report.spare_bytes
+            self.is_limited = True
+
+    def _group_spare_bytes(self) -> int:
+        """Return how much is spare on a majority of the voters. One that is down cannot be part of that majority."""
+        core = self._core
+        if self._fsm.level < DISK_SPACE_LEVEL:
+            return self.spare_bytes
+        spare = {peer: self._reports.get(peer, (0, AMPLE_BYTES))[1] for peer in core.progress}
+        spare[core.member] = self.spare_bytes
+        active = [peer for peer, each in core.progress.items() if core.ticks - each.heard_tick <= ELECTION_TICKS]
+        if core.configuration.is_quorum([core.member, *active]):  # Otherwise the problem is not the disks.
+            spare = {member: spare[member] for member in (core.member, *active)}
+        return min(quorum_value([spare.get(each, 0) for each in voters]) for voters in core.configuration.voter_sets)
+
+    def admit(self, batch: Sequence[Writes]) -> list[Writes | MadKVError]:
+        """Return what to append instead of each message, or the error to respond with."""
+        spare = self._group_spare_bytes()
+        if spare >= AMPLE_BYTES:
+            return list(batch)
+        admitted: list[Writes | MadKVError] = []
+        used = 0
+        for message in batch:
+            costs = list(map(growth_of, message.writes))
+            if sum(costs) <= spare:
+                is_too_much = used and any(costs) and used + sum(costs) > spare // BATCH_SHARE
+                admitted.append(Busy("the disks are nearly full") if is_too_much else message)
+                used += 0 if is_too_much else sum(costs)
+            elif self._fsm.level < DISK_SPACE_LEVEL:
+                is_retry = self._fsm.recorded(message) is not None
+                admitted.append(message if is_retry else Busy("the leader is out of disk space"))
+            else:
+                self._warn("refusing writes that grow the store: too few replicas have disk space for them")
+                writes = zip(message.writes, costs, strict=True)
+                refused = [(REFUSE, write[1], write[2], b"") if cost else write for write, cost in writes]
+                admitted.append(Writes(message.session, message.floor, refused))
+        return admitted
