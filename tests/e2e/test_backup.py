@@ -6,8 +6,10 @@ import os
 import shlex
 import signal
 import subprocess
+import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -154,13 +156,31 @@ def test_restore_into_a_different_topology(full: Cluster, file: Path, empty: Clu
     )
 
 
+STALLING = """
+import signal, sys
+from madkv import cli
+from madkv.operate import restore
+def stop_once(*_):
+    restore.show_progress = lambda *_: None
+    signal.raise_signal(signal.SIGSTOP)
+restore.show_progress = stop_once
+sys.exit(cli.main())
+"""
+
+
+@contextmanager
+def stalled(*words: str | Path) -> Iterator[Process]:
+    """Run a restore until its first batch is written. It stops itself there: a signal from here could come too late."""
+    with Process([sys.executable, "-c", STALLING, *words]) as restoring:
+        assert os.WIFSTOPPED(os.waitpid(restoring.pid, os.WUNTRACED)[1]), restoring.output
+        yield restoring
+
+
 @pytest.mark.full
 def test_an_interrupted_restore_can_be_resumed(file: Path, empty: Cluster, tmp_path: Path) -> None:
     """An incomplete restore is detected and blocks backups. It can be resumed only with the same file."""
     words = ("restore", file, "--managers", empty.address)
-    with BlockingClient(managers=empty.address) as client, Process(madkv_command(*words)) as restoring:
-        while client.get(min(PAIRS)) is None and restoring.is_running:
-            pass
+    with BlockingClient(managers=empty.address) as client, stalled(*words) as restoring:
         restoring.signal(9)
         assert restoring.wait() == -9
         assert len(list(client.scan(RESTORING_PREFIX, RESTORING_PREFIX + b"\xff"))) == 1
@@ -184,10 +204,7 @@ def test_a_stalled_restore_stops_once_another_has_finished(file: Path, empty: Cl
     """The stalled restore does not overwrite later client writes, except with the few pages that were in flight."""
     words = ("restore", file, "--managers", empty.address)
     last = sorted(PAIRS)[-1000:]
-    with BlockingClient(managers=empty.address) as client, Process(madkv_command(*words)) as restoring:
-        while client.get(min(PAIRS)) is None and restoring.is_running:
-            pass
-        restoring.signal(signal.SIGSTOP)
+    with BlockingClient(managers=empty.address) as client, stalled(*words) as restoring:
         assert client.get(last[0]) is None, "it had not reached the last page"
         assert madkv(*words, "--resume").returncode == 0
         for key in last:
