@@ -1,5 +1,5 @@
-"""The operator commands: `status`, `backup`, `restore`, `check`, `remove`, and the smaller ones in `admin`.
+"""The operator commands: `status`, `backup`, `restore`, `check`, `remove`, `access`, `invite`, and those in `admin`.
 
 Start with `groups`, which the commands use to reach a cluster's leaders. Their options are declared in
-`madkv.cli.operator_commands`.
+`madkv.cli`.
 """

@@ -12,7 +12,7 @@ import attrs
 from madkv.addresses import WILDCARDS, parse_address, show_address
 from madkv.client.certificates import DIRECTORY, FILES
 from madkv.client.core.inflight import CallsInFlight
-from madkv.errors import InvalidArgument, MadKVError, ProtocolError, Rejected, UnknownCommand
+from madkv.errors import InvalidArgument, MadKVError, ProtocolError, Rejected, TimedOut, UnknownCommand
 from madkv.levels import RIGHTS_LEVEL
 from madkv.local_addresses import LOOPBACK
 from madkv.operate.groups import Groups, at_leader
@@ -63,7 +63,8 @@ def _call(groups: Groups, group: int, command: bytes, fields: bytes, seconds_max
         return None
 
     async def work(calls: CallsInFlight) -> Box | None:
-        calls.wait_timeout = seconds_max
+        # A short wait is normal here, and a long one ends in an error with the reason.
+        calls.wait_timeout, calls.notice = seconds_max, lambda line: None
         return await at_leader(calls, group, ask)
 
     return groups.run(work)
@@ -96,7 +97,10 @@ def commit(groups: Groups, edit: Edit, seconds_max: float = WAIT_SECONDS_MAX) ->
         if (after := edit(before)) == before:
             return before
         after = attrs.evolve(after, version=before.version + 1)
-        answer = _call(groups, MANAGERS, codec.SET_RIGHTS, codec.fields(rights=after), seconds_max)
+        try:
+            answer = _call(groups, MANAGERS, codec.SET_RIGHTS, codec.fields(rights=after), seconds_max)
+        except TimedOut as error:
+            raise MadKVError(f"{error}. The change may still take effect: see `madkv access`") from None
         if answer is None:
             raise Rejected("this store's version of MadKV has no access control: upgrade it")
         if answer.get(b"done") == b"True":

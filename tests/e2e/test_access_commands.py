@@ -68,8 +68,8 @@ def test_rights_change_on_an_open_connection(store: StoreProcess, root: Path, tm
         assert web.get("config/a") is None
         with pytest.raises(Denied):
             web.put("config/a", "1")
-        said = succeed("allow", "web", "--write", "web/", "--read", "\udcff", "--dir", root)
-        assert said == "web may write web/ and read \\xff\n"
+        done = madkv("allow", "web", "--write", "web/", "--read", "\udcff", "--dir", root)
+        assert (done.stdout, done.stderr) == ("web may write web/ and read \\xff\n", "")
         assert web.get(b"\xffa") is None
         with pytest.raises(Denied):
             web.get("config/a")

@@ -10,6 +10,7 @@ from tools.mutations.lists.membership import MUTATIONS as MEMBERSHIP
 from tools.mutations.lists.monitoring import MUTATIONS as MONITORING
 from tools.mutations.lists.nodes import MUTATIONS as NODES
 from tools.mutations.lists.raft import MUTATIONS as RAFT
+from tools.mutations.lists.rights_table import MUTATIONS as RIGHTS_TABLE
 from tools.mutations.lists.simulation import MUTATIONS as SIMULATION
 from tools.mutations.lists.storage import MUTATIONS as STORAGE
 from tools.mutations.lists.transactions import MUTATIONS as TRANSACTIONS
@@ -117,6 +118,12 @@ LISTS = (
         "madkv",
         INVITATIONS,
         (tests("tests/machine/test_decision.py"), tests("tests/machine/test_invitations.py")),
+    ),
+    MutationSuite(
+        "rights table",
+        "madkv",
+        RIGHTS_TABLE,
+        (tests("tests/operate/test_rights_edits.py"), tests("tests/e2e/test_access_commands.py")),
     ),
     MutationSuite(
         "clients",
@@ -351,6 +358,21 @@ REQUIRED: dict[str, tuple[str, ...]] = {
         "invitations: TLS lost with its directory",
         "invitations: a silent peer taken for an empty one",
         "machines: a leftover --new founds a second store",
+    ),
+    "a revoked key that works again": (
+        "rights table: a revocation keeps the keys for the next invitation",
+        "rights table: an open store compares no keys after a revocation",
+        "rights table: an invitation outlives a revocation",
+        "rights table: an old file undoes a revocation",
+        "rights table: closing lists a revoked key that is still connected",
+        "rights table: a forced cluster takes the manager's older table",
+    ),
+    "a change of rights that is lost, late or too wide": (
+        "rights table: a further invitation gives all keys",
+        "rights table: an edit overwrites a concurrent one",
+        "rights table: the managers' snapshot lacks the table",
+        "rights table: a command returns before the groups have the table",
+        "rights table: a new store begins open",
     ),
     "a secret that works twice": ("invitations: an invitation that stays new",),
     "an invitation that has expired": ("invitations: an invitation without an end",),

@@ -1,0 +1,61 @@
+"""Mutations of how the rights table is edited, stored and distributed."""
+
+from tools.mutations.mutation import Mutation
+
+MUTATIONS: list[Mutation] = [
+    (
+        "a revocation keeps the keys for the next invitation",
+        "operate/rights.py",
+        [("Row(revocations=row.revocations + 1)", "Row(keys=row.keys, revocations=row.revocations + 1)")],
+    ),
+    (
+        "an open store compares no keys after a revocation",
+        "rights.py",
+        [("(self.is_closed or row.revocations > 0)", "self.is_closed")],
+    ),
+    (
+        "an invitation outlives a revocation",
+        "operate/rights.py",
+        [("if row.is_revoked or row.revocations != revocations:", "if row.is_revoked:")],
+    ),
+    (
+        "an old file undoes a revocation",
+        "operate/rights_file.py",
+        [("if row.revocations >= programs.get(name, row).revocations:", "if True:")],
+    ),
+    (
+        "closing lists a revoked key that is still connected",
+        "operate/access.py",
+        [(" if not table.rights_of_program(name, key).refusal]", "]")],
+    ),
+    (
+        "a forced cluster takes the manager's older table",
+        "machine/force_new_cluster.py",
+        [("if newest.version >= fsm.rights.version and newest != fsm.rights:", "if False:")],
+    ),
+    (
+        "a further invitation gives all keys",
+        "operate/rights.py",
+        [("(row if row.read or row.write else ALL_KEYS)", "ALL_KEYS")],
+    ),
+    (
+        "an edit overwrites a concurrent one",
+        "manager/placement.py",
+        [("if table.version > self.rights.version:", "if table.version >= self.rights.version:")],
+    ),
+    (
+        "the managers' snapshot lacks the table",
+        "manager/placement.py",
+        [("self.rights, self._changed[_RIGHTS_KEY] = table, table.encode()", "self.rights = table")],
+    ),
+    (
+        "a command returns before the groups have the table",
+        "server/clustered.py",
+        [("if (applied := self._service.table().version) < version:", "if (applied := version) < version:")],
+    ),
+    (
+        "a new store begins open",
+        "manager/rights_keeper.py",
+        [("version=1, is_closed=True", "version=1, is_closed=False")],
+    ),
+]
