@@ -13,9 +13,9 @@ that clients refresh their map.
 
 A joining *machine* gets a number, and the slot with that number in every group, all on one disk and at one address, or
 at consecutive ports if the store has a port per partition. It starts as a *standby*: its replicas are learners.
-`Appoint` promotes two of a group's standbys at a time, which keeps
-the number of voters odd. `Remove` deletes all of a machine's slots, which frees its number and permanently bans its
-disks. In each group in which the machine was a voter, either a standby is promoted or `Dismiss` demotes another voter.
+`Appoint` promotes two of a group's standbys at a time, which keeps the number of voters odd. `Remove` deletes all of a
+machine's slots, which frees its number and permanently bans its disks. In each group in which the machine was a voter,
+either a standby is promoted or `Dismiss` demotes another voter.
 """
 
 import struct

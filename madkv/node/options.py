@@ -11,12 +11,13 @@ from typing import Any
 import attrs
 from twisted.python import usage
 
-from madkv.addresses import Address, parse_addresses, show_address
+from madkv.addresses import Address, parse_address, parse_addresses, show_address
 from madkv.errors import MadKVError
 from madkv.limits import REPLICAS_MAX
 from madkv.monitor.option import OPTION, parse_http
 from madkv.node.logs import OPTIONS, check_log_options
 from madkv.partitions import MANAGERS, group_name
+from madkv.settings import shifted
 from madkv.tls import OPTIONS as TLS_OPTIONS
 from madkv.tls import TLSFiles, tls_files
 
@@ -65,6 +66,11 @@ class Setup:
     """The local address of the machine's port, for when `address` may not be reachable from the machine itself."""
     port_offset: int = 0
     """The distance from the machine's port to this node's. All addresses above include it, except for `listen`."""
+
+    @property
+    def machine(self) -> str | None:
+        """Return the address of the node's machine; None for a separate daemon."""
+        return self.address and show_address(shifted(parse_address(self.address), -self.port_offset))
 
     @property
     def group(self) -> str:

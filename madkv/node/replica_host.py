@@ -143,7 +143,7 @@ class ReplicaHost:
                 "{node} has lost entries that it had acknowledged, so it neither votes nor serves: an old copy of its "
                 "directory may have been restored. Stop it, run `madkv {command}`, and start it on an empty directory",
                 node=self._setup.node,
-                command=f"remove {self._setup.address}" if self._setup.address else f"replace-disk {self._setup.node}",
+                command=f"remove {self._setup.machine}" if self._setup.address else f"replace-disk {self._setup.node}",
             )
 
     def start(self, peer_service: PeerFactory) -> None:

@@ -5,6 +5,7 @@ from tools.mutations.lists.clients import MUTATIONS as CLIENTS
 from tools.mutations.lists.coordination import MUTATIONS as COORDINATION
 from tools.mutations.lists.expiry import MUTATIONS as EXPIRY
 from tools.mutations.lists.invitations import MUTATIONS as INVITATIONS
+from tools.mutations.lists.machines import CHILDREN
 from tools.mutations.lists.machines import MUTATIONS as MACHINES
 from tools.mutations.lists.membership import MUTATIONS as MEMBERSHIP
 from tools.mutations.lists.monitoring import MUTATIONS as MONITORING
@@ -99,6 +100,7 @@ LISTS = (
     MutationSuite(
         "machines", "madkv", MACHINES, (), search("tools.mutations.search", "simulated seed", MACHINES_FIRST)
     ),
+    MutationSuite("children", "madkv", CHILDREN, (tests("tests/machine/test_partitions.py"),)),
     MutationSuite("liveness", "madkv", STARVATION, (tests("tests/simulation/test_liveness.py"),)),
     MutationSuite("expiry", "madkv", EXPIRY, (), search("tools.mutations.search", "simulated seed")),
     MutationSuite(
@@ -320,7 +322,15 @@ REQUIRED: dict[str, tuple[str, ...]] = {
         "addresses: a machine cannot take a published address",
         "addresses: the seeds are not probed",
         "machines: a new address is not published",
+        "machines: a new address moves only the manager",
     ),
+    "a machine that runs in part": (
+        "machines: a child outlives its parent",
+        "children: a paused child outlives its parent",
+        "machines: a parent outlives its child",
+        "machines: a partition's lost directory is not noticed",
+    ),
+    "a child that keeps an old certificate": ("children: a child keeps its old certificate",),
     "a clone that displaces its original": (
         "addresses: a clone is not remembered across restarts",
         "addresses: the previous address is not checked",

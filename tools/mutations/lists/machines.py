@@ -1,4 +1,4 @@
-"""Mutations of the `madkv start` start-up logic, which the machine simulation alone must catch."""
+"""Mutations of the `madkv start` start-up and supervision. The machine simulation alone must catch `MUTATIONS`."""
 
 from tools.mutations.mutation import Mutation
 
@@ -18,4 +18,43 @@ MUTATIONS: list[Mutation] = [
         "machine/decision.py",
         [("if request.alone and answer.peer is Peer.NODE", "if False and answer.peer is Peer.NODE")],
     ),
+    (
+        "a child outlives its parent",
+        "machine/child.py",
+        [("        self._process.exit_now(0)\n", "")],
+    ),
+    (
+        "a parent outlives its child",
+        "machine/children.py",
+        [('            process.leave(f"the process of {node} {how}", EXIT_FAILED)\n', "")],
+    ),
+    (
+        "a partition's lost directory is not noticed",
+        "machine/data_directory.py",
+        [("for node in names if node not in stores]", "for node in (names[0], manager) if node not in stores]")],
+    ),
+    (
+        "a new address moves only the manager",
+        "manager/registrar.py",
+        [
+            (
+                "for node, at in nodes if at in swap)",
+                "for node, at in nodes if at in swap and self._fsm.addresses[node] == at)",
+            )
+        ],
+    ),
 ]
+
+CHILDREN: list[Mutation] = [
+    (
+        "a child keeps its old certificate",
+        "machine/children.py",
+        [("            child.send(Reload())\n", "            pass\n")],
+    ),
+    (
+        "a paused child outlives its parent",
+        "machine/child.py",
+        [('if sys.platform == "linux":', "if False:")],
+    ),
+]
+"""Mutations that only real processes reveal."""
