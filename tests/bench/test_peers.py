@@ -19,7 +19,7 @@ from tools.bench.cells import CELLS_BY_NAME, CellFailed, Settings, measure, run_
 from tools.bench.peers import framed, http2
 from tools.bench.peers.floor import Leader
 from tools.bench.peers.launch import Deployment
-from tools.bench.systems import SYSTEMS, System
+from tools.bench.systems import BY_NAME, SYSTEMS, System
 from tools.common.checkout import ROOT
 from tools.harness.service import Service
 
@@ -61,9 +61,8 @@ SCAN END
 STOP
 """
 
-STORES = [
-    system for system in SYSTEMS if system.name not in ("floor", "madkv-rf3-p5", "madkv-rf3-slow", "madkv-rf3-tls")
-]
+_VARIANTS = "madkv-rf3-p5", "madkv-rf3-slow", "madkv-rf3-tls", "madkv-rf3-rights-tls"
+STORES = [system for system in SYSTEMS if system.name not in ("floor", *_VARIANTS)]
 """Systems with distinct line clients; MadKV's variants share one."""
 
 
@@ -102,6 +101,12 @@ def test_every_store_completes_a_short_cell(system: System, tmp_path: Path) -> N
     assert 0 < latency["p50"] <= latency["p99"] <= latency["max"]
     assert set(figures["by_kind_us"]) <= ({"INSERT"} if is_single else {"READ", "UPDATE"})
     assert list(tmp_path.iterdir()) == [], "the data directory was not removed"
+
+
+def test_the_clients_of_the_system_with_rights_are_limited(tmp_path: Path) -> None:
+    with BY_NAME["madkv-rf3-rights-tls"].start(tmp_path, True) as deployment:
+        done = subprocess.run([*deployment.client, "-e"], input=b"GET other\n", capture_output=True, timeout=60)
+    assert b"program client may not read" in done.stderr
 
 
 @pytest.mark.parametrize("name", ["madkv-rf3", "etcd-thin"])

@@ -199,7 +199,7 @@ def wait_for_line(cluster: Cluster, node: str, line: str) -> None:
 def serial_at(cluster: Cluster, address: str) -> int:
     theirs = authority.files(cluster.certificates, "client")
     with Dialogue(parse_address(address), theirs) as connection:
-        return int(str(connection._connection.socket.tls.getpeercert()["serialNumber"]), 16)
+        return int(str(connection._connection._cipher.tls.getpeercert()["serialNumber"]), 16)
 
 
 def serial_of(cluster: Cluster, node: str) -> int:

@@ -407,7 +407,7 @@ def connected(tls: TLSFiles, address: str) -> Dialogue:
 
 
 def serial_of(connection: Dialogue) -> str:
-    return str(connection._connection.socket.tls.getpeercert()["serialNumber"])
+    return str(connection._connection._cipher.tls.getpeercert()["serialNumber"])
 
 
 def refusal_of(tls: TLSFiles, address: str) -> str:

@@ -1,5 +1,6 @@
 """The stores under comparison: their settings, durability guarantees, installation checks and launchers."""
 
+import subprocess
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
@@ -8,10 +9,14 @@ from pathlib import Path
 import attrs
 
 import madkv
+from madkv.local.cluster import ClusterError
+from madkv.pki import authority
+from madkv.tls import OPERATOR
 from madkv.topology import NodeId
 from tools.bench.disk import sync_us
 from tools.bench.peers import launch
 from tools.bench.peers.launch import Deployment
+from tools.bench.run import READY
 from tools.common.checkout import revision
 from tools.harness.cluster import Cluster
 from tools.harness.machines import Machines
@@ -20,6 +25,8 @@ RF = "madkv-rf"
 TLS = "-tls"
 """Name suffix of systems that use TLS."""
 SLOWER = 50
+YCSB_PREFIX = "usertable_"
+"""The prefix of all keys in YCSB's workloads."""
 
 
 @attrs.frozen
@@ -49,6 +56,17 @@ class System:
 @contextmanager
 def _madkv(root: Path, partitions: int, rf: int, managers: int, tls: bool = False) -> Iterator[Deployment]:
     with Cluster.local(root, partitions=partitions, rf=rf, managers=managers, tls=tls) as cluster:
+        yield _deployed(cluster)
+
+
+@contextmanager
+def _madkv_with_rights(root: Path) -> Iterator[Deployment]:
+    with Cluster.local(root, partitions=1, rf=3, managers=3, tls=True) as cluster:
+        words = "allow", authority.DEFAULT_CLIENT, "--write", YCSB_PREFIX, "--read", READY.key.decode()
+        options = "--managers", cluster.address, *authority.options_of(cluster.certificates, OPERATOR)
+        done = subprocess.run([sys.executable, "-m", "madkv.cli", *words, *options], capture_output=True, text=True)
+        if done.returncode:
+            raise ClusterError(done.stderr.strip())
         yield _deployed(cluster)
 
 
@@ -112,12 +130,28 @@ def _of_madkv(rf: int, managers: int, partitions: int = 1, tls: bool = False) ->
 
 _ETCD_DURABILITY = "write-ahead log, synced before each acknowledgement; on the disks of 2 of 3"
 _SCANLESS = "a SWAP is one Put with prev_kv; reads linearizable; clients talk to the leader"
+_ETCD_THIN = System(
+    name="etcd-thin",
+    title="etcd, thin clients",
+    durability=_ETCD_DURABILITY,
+    remarks=f"the same servers; {_SCANLESS}, minimal gRPC over a plain socket, as lean as MadKV's own",
+    missing=lambda: launch.missing_program("etcd", "etcd-server") or launch.missing_module("hpack", "google.protobuf"),
+    version=launch.etcd_version,
+    start=lambda root, ordered: launch.etcd(root, "etcd_thin"),
+)
 
 SYSTEMS: tuple[System, ...] = (
     _of_madkv(3, 3),
     _of_madkv(1, 1),
     _of_madkv(3, 3, partitions=5),
     _of_madkv(3, 3, tls=True),
+    attrs.evolve(
+        _of_madkv(3, 3, tls=True),
+        name=f"{RF}3-rights{TLS}",
+        title="MadKV, rf 3, TLS, rights by prefix",
+        remarks="as rf 3 with TLS; `madkv allow` limits the clients to the keys of the benchmark",
+        start=lambda root, ordered: _madkv_with_rights(root),
+    ),
     System(
         name="madkv-start",
         title="MadKV, one process",
@@ -159,16 +193,14 @@ SYSTEMS: tuple[System, ...] = (
         version=lambda: f"{launch.etcd_version()}, grpcio {launch.module_version('grpcio')}",
         start=lambda root, ordered: launch.etcd(root, "etcd_line"),
     ),
-    System(
-        name="etcd-thin",
-        title="etcd, thin clients",
-        durability=_ETCD_DURABILITY,
-        remarks=f"the same servers; {_SCANLESS}, minimal gRPC over a plain socket, as lean as MadKV's own",
-        missing=lambda: (
-            launch.missing_program("etcd", "etcd-server") or launch.missing_module("hpack", "google.protobuf")
-        ),
-        version=launch.etcd_version,
-        start=lambda root, ordered: launch.etcd(root, "etcd_thin"),
+    _ETCD_THIN,
+    attrs.evolve(
+        _ETCD_THIN,
+        name=f"etcd-thin{TLS}",
+        title="etcd, thin clients, TLS",
+        remarks="as etcd with thin clients; TLS with certificates on both sides of every connection",
+        start=lambda root, ordered: launch.etcd(root, "etcd_thin", tls=True),
+        is_default=False,
     ),
     System(
         name="pysyncobj",

@@ -1,6 +1,10 @@
-"""Line client for etcd that is as lean as MadKV's: minimal gRPC over one blocking socket."""
+"""Line client for etcd that is as lean as MadKV's: minimal gRPC over one blocking socket.
+
+For TLS, the address is followed by the absolute path of a directory from `madkv certificates`: HOST:PORT/DIRECTORY.
+"""
 
 import socket
+import ssl
 import sys
 from typing import Any
 
@@ -15,8 +19,15 @@ class Caller:
     """A blocking gRPC connection with one call in flight at a time."""
 
     def __init__(self, address: str, timeout_seconds: float | None = None) -> None:
-        self._socket = socket.create_connection(parse_address(address), timeout_seconds)
+        address, slash, directory = address.partition("/")
+        host, port = parse_address(address)
+        self._socket = socket.create_connection((host, port), timeout_seconds)
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if slash:
+            context = ssl.create_default_context(cafile=f"/{directory}/ca.pem")
+            context.load_cert_chain(f"/{directory}/client.pem", f"/{directory}/client.key")
+            context.set_alpn_protocols(["h2"])
+            self._socket = context.wrap_socket(self._socket, server_hostname=host)
         self._connection = Connection(address)
         self._socket.sendall(self._connection.greeting())
 

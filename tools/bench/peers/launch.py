@@ -12,6 +12,7 @@ from pathlib import Path
 
 import attrs
 
+from madkv.pki import authority
 from madkv.ports import free_ports
 from tools.harness.service import START_SECONDS_MAX, Service, ServiceError, is_listening
 
@@ -93,14 +94,24 @@ def _wait_for_leader(addresses: Sequence[str], leads: Callable[[str], bool], ser
     raise ServiceError(f"no leader within {LEADER_SECONDS_MAX:g} s ({why}); node output:\n{service.said()}")
 
 
+def _etcd_tls_options(certificates: Path) -> list[str]:
+    """Issue certificates, and return the options with which a member requires them of clients and peers."""
+    authority.make(certificates, {"s0": [HOST]}, [authority.DEFAULT_CLIENT])
+    files = authority.files(certificates, "s0")
+    options = f"trusted-ca-file={files.ca}", f"cert-file={files.certificate}", f"key-file={files.key}"
+    return [f"{side}{option}" for side in ("--", "--peer-") for option in (*options, "client-cert-auth")]
+
+
 @contextmanager
-def etcd(root: Path, client: str) -> Iterator[Deployment]:
+def etcd(root: Path, client: str, tls: bool = False) -> Iterator[Deployment]:
     """Run three members, with line clients from the module `client` connected to the leader."""
     # Imported lazily: its dependencies may not be installed.
     from tools.bench.peers import etcd_thin
 
     ports = free_ports(6)
-    urls = [f"http://{HOST}:{port}" for port in ports]
+    certificates = root.absolute() / "certificates"
+    scheme, suffix, secure = ("https", certificates, _etcd_tls_options(certificates)) if tls else ("http", "", [])
+    urls = [f"{scheme}://{HOST}:{port}" for port in ports]
     cluster = ",".join(f"n{number}={urls[number + 3]}" for number in range(3))
     commands = [
         [
@@ -108,19 +119,19 @@ def etcd(root: Path, client: str) -> Iterator[Deployment]:
             *("--listen-client-urls", urls[number], "--advertise-client-urls", urls[number]),
             *("--listen-peer-urls", urls[number + 3], "--initial-advertise-peer-urls", urls[number + 3]),
             *("--initial-cluster", cluster, "--initial-cluster-state", "new"),
-            *("--logger", "zap", "--log-level", "warn"),
+            *("--logger", "zap", "--log-level", "warn", *secure),
         ]
         for number in range(3)
     ]
     with Service([], commands, ports[:3]) as service:
-        addresses = [f"{HOST}:{port}" for port in ports[:3]]
+        addresses = [f"{HOST}:{port}{suffix}" for port in ports[:3]]
         leader = _wait_for_leader(
             addresses, lambda address: etcd_thin.status(address, QUERY_TIMEOUT_SECONDS)[1], service
         )
         yield Deployment(
             client=[sys.executable, "-m", f"tools.bench.peers.{client}", leader],
             pids=service.pids,
-            pipelined=["etcd", leader] if client == "etcd_thin" else [],
+            pipelined=["etcd", leader] if client == "etcd_thin" and not tls else [],
         )
 
 
