@@ -31,7 +31,7 @@ LOOK_SECONDS = 0.02
 """Poll interval for conditions that have no event to wait on. Leaves CPU time for starting processes."""
 RUN_HERE = (
     *("status", "transfer-leader", "replace-disk", "remove", "move", "finish-upgrade"),
-    *("invite", "allow", "revoke", "access"),
+    *("invite", "allow", "revoke", "access", "new-ca"),
 )
 """Commands that `madkv` runs in the test process, because interpreter start-up would dominate their run time."""
 

@@ -12,7 +12,7 @@ from twisted.internet.interfaces import IAddress
 from twisted.internet.protocol import Factory
 
 from madkv.addresses import Address, parse_address, parse_addresses, show_address
-from madkv.errors import MadKVError, ProtocolError, Rejected, TLSError
+from madkv.errors import MadKVError, ProtocolError, Rejected, Removed, TLSError
 from madkv.limits import UNIDENTIFIED_MAX
 from madkv.machine.decision import Answer, Peer
 from madkv.node.node import ALL_ROLES, ANY_IPV4, ANY_IPV6
@@ -94,7 +94,8 @@ class Peers:
         try:
             return self._answer_in(await self.status(address, "m"), address)
         except MadKVError as failure:
-            return Answer(Peer.INCOMPATIBLE if isinstance(failure, TLSError) else Peer.SILENT, str(failure))
+            # A peer that has shut this machine out is running, so --alone must be refused.
+            return Answer(Peer.INCOMPATIBLE if isinstance(failure, (TLSError, Removed)) else Peer.SILENT, str(failure))
 
     def _answer_in(self, status: Status, address: Address) -> Answer:
         if status.get("token") == self.token:

@@ -65,14 +65,14 @@ class ClusterFSM(ClusterState):
 
     tick_due_ms = visible = None
     """Always None: nothing here expires."""
+    rights_changed: Callable[[Table], None] = staticmethod(lambda table: None)
+    """Called within the step that applies or restores a rights table."""
 
     def __init__(self) -> None:
         super().__init__()
         self.time_ms = 0
         self.last_applied = 0
         self._changed: dict[bytes, bytes | None] = {}
-        self.rights_changed: Callable[[Table], None] = lambda table: None
-        """Called within the step that applies or restores a rights table."""
 
     # --- For the Replica ----------------------------------------------------------------------------------------------
 

@@ -177,4 +177,6 @@ def _lines(table: Table, connected: Connected) -> list[str]:
         lines += ["  ".join(map(str.ljust, each, widths)).rstrip() for each in cells]
     if table.machines:
         lines.append(f"machines with a listed key: {', '.join(sorted(set(table.machines.values())))}")
+    if table.authority:
+        lines.append(f"newest CA: {table.authority.hex()}")
     return lines

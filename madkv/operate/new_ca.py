@@ -18,6 +18,7 @@ from madkv.operate.groups import LEADERLESS_SECONDS_MAX, POLL_SECONDS, Groups
 from madkv.partitions import MANAGERS
 from madkv.rights import AUTHORITIES_MAX, Table
 from madkv.status.health import Statuses, slots_of
+from madkv.status.machines import machines_of
 from madkv.status.query import ask, ask_status
 from madkv.status.survey import survey_cluster
 from madkv.wire import codec
@@ -40,7 +41,7 @@ def new_ca(managers: str, secret_file: Path | None) -> int:
         table = replace_ca(groups, machines, key=key)
         await_machines(machines, table)
         if key is not None:
-            tell("put the new secret into the --secret-file of every machine; none needs a restart")
+            tell("once every machine has caught up, put the new secret into its --secret-file; none needs a restart")
         return announcement(table)
 
     return run("new-ca", work)
@@ -55,12 +56,8 @@ def machines_in(statuses: Statuses) -> dict[str, str]:
     """Return the address of each machine by the name of its manager. Raises ClusterUnreachable."""
     if not (slots := slots_of(statuses)):
         raise ClusterUnreachable("no manager leads: see `madkv status`")
-    # A founder's manager has no address of its own until a second machine joins.
-    return {
-        name: slot["address"] or next((each["address"] for each in slots.values() if each["address"]), "")
-        for name, slot in slots.items()
-        if name.startswith("m")
-    }
+    addresses = {f"m.{machine.number}": machine.address for machine in machines_of(statuses)}
+    return {name: addresses.get(name, "") for name in slots if name.startswith("m")}
 
 
 def replace_ca(groups: Groups, machines: Mapping[str, str], *, disk: bytes = b"", key: bytes | None = None) -> Table:

@@ -16,6 +16,7 @@ from madkv.operate.new_ca import CAKept, announcement, await_machines, machines_
 from madkv.partitions import MANAGERS
 from madkv.status.health import Statuses, group_of, leader_of, slot_state, slots_of, why_needed
 from madkv.status.machines import machines_of, spare_machines, with_outages
+from madkv.status.query import ask_status
 from madkv.status.survey import ClusterStatus, survey_cluster
 from madkv.wire import codec
 from madkv.wire.boxes import field
@@ -31,9 +32,9 @@ def remove(address: str, managers: str) -> int:
         slots = {parse_node(name): slot for name, slot in slots_of(statuses).items()}
         if not slots:
             raise ClusterUnreachable(f"no manager leads: {_way_out(statuses)}")
-        machines = {node: machine.address for machine in machines_of(statuses) for node in machine.nodes}
-        if not any(status and status.get("partition_ports") for status in statuses.values()):
-            machines = {node: slot["address"] for node, slot in slots.items()}
+        machines = {node: slot["address"] for node, slot in slots.items()}
+        if any(status and status.get("partition_ports") for status in statuses.values()):
+            machines = {node: machine.address for machine in machines_of(statuses) for node in machine.nodes}
         disks = {node: slot["disk"] for node, slot in slots.items() if machines.get(node) == gone}
         others = sorted(set(machines.values()) - {"", gone})
         if not disks:
@@ -71,7 +72,12 @@ def _commit(groups: Groups, gone: str, manager: str, disk: bytes) -> bool:
             table, why = None, str(error)
         if table is not None:
             tell(f"{gone} is being shut out: {announcement(table)}")
-            return await_machines(staying, table)
+            if await_machines(staying, table):
+                return True
+            deadline = time.monotonic() + LEADERLESS_SECONDS_MAX
+            while not isinstance(ask_status(gone), str) and time.monotonic() < deadline:
+                time.sleep(POLL_SECONDS)  # The command runs on that machine, which exits once it has been replaced.
+            return False
     groups.call(MANAGERS, codec.REMOVE, field(b"disk", disk))
     if why:
         tell(f"warning: {gone} still has access to all data, because {why}")

@@ -117,8 +117,6 @@ def keep_key(directory: Path, key: AuthorityKey) -> None:
 def settle(directory: Path) -> None:
     """Switch to the newest CA if its key is here. Raises CertificatesError and OSError."""
     table, key_file, certificate_file = read_table(directory), directory / f"{CA}.key", directory / f"{CA}.pem"
-    if not table.authority:
-        return
     if (path := _next(directory, table.authority)).exists():
         _void_invitations_of_machines(directory)
         write_durably(key_file, path.read_text())
@@ -127,7 +125,7 @@ def settle(directory: Path) -> None:
     for unused in directory.glob("next-*.key"):  # its command was interrupted or refused
         if unused.stat().st_mtime < time.time() - DAY_SECONDS:
             unused.unlink()
-    link = links_in(table).get(hash_of(read_key(key_file.read_bytes())))
+    link = links_in(table).get(hash_of(read_key(key_file.read_bytes()))) if table.certificates else None
     if link is not None and certificate_file.read_bytes() != (pem := link.public_bytes(Encoding.PEM)):
         write_durably(certificate_file, pem.decode())
 

@@ -6,10 +6,12 @@ from madkv.manager.address_order import SLOW
 from madkv.manager.cluster_state import cluster_id
 from madkv.partitions import MANAGERS
 from madkv.raft.configuration import Configuration, Member
+from madkv.rights import Table
 from madkv.settings import Settings
 from madkv.state.operations import (
     Appoint,
     Dismiss,
+    Evict,
     FillManager,
     GoAlone,
     Join,
@@ -17,6 +19,7 @@ from madkv.state.operations import (
     RaiseLevel,
     Register,
     Remove,
+    SetRights,
     Vacate,
 )
 from madkv.wire import codec
@@ -61,6 +64,16 @@ class RemovalTest(GrowingTestCase):
         rows = dict(self.group.rows)
         self.remove(2)
         self.assertEqual(self.group.rows, rows, "a repeated call changes nothing")
+
+    def test_a_removal_and_its_new_ca_take_effect_together_or_not_at_all(self) -> None:
+        machine, other, table = self.group.machine, Table(1), Table(2, authority=b"new")
+        self.assertIs(self.group.apply(SetRights(other)), True)
+        self.assertIs(self.group.apply(Evict(disk("kv2"), Table(1, authority=b"outdated"))), False)
+        self.assertIn("no such machine", self.refusal(Evict(disk("kv7"), table)))
+        self.assertEqual((machine.rights, machine.numbers_left(0)), (other, ()))
+        for _ in range(2):  # The first response may have been lost.
+            self.assertIs(self.group.apply(Evict(disk("kv2"), table)), True)
+            self.assertEqual((machine.rights, machine.numbers_left(0)), (table, (2,)))
 
     def test_the_number_of_voters_becomes_odd_again(self) -> None:
         self.remove(2)

@@ -8,11 +8,13 @@ from madkv.levels import LATEST
 from madkv.manager.initial_ranges import initial_ranges
 from madkv.raft.configuration import Configuration, Member
 from madkv.ranges import KeyRange, Ownership
+from madkv.rights import Table
 from madkv.settings import Settings
 from madkv.state.operations import (
     Appoint,
     CloseSession,
     Dismiss,
+    Evict,
     FillManager,
     Found,
     GoAlone,
@@ -71,6 +73,7 @@ OPERATIONS = st.one_of(
     st.builds(Appoint, SHORT, st.lists(SHORT, max_size=9).map(tuple)),
     st.builds(Settle, st.lists(STEPS, max_size=3).map(tuple)),
     st.builds(Remove, SIXTEEN),
+    st.builds(Evict, SIXTEEN, st.builds(Table, certificates=st.lists(SIXTEEN, max_size=2).map(tuple))),
     st.builds(Dismiss, SHORT, SHORT),
     st.builds(GoAlone, SHORT, SIXTEEN),
 )
@@ -83,7 +86,7 @@ KINDS = dict(
         (*range(16, 25), *range(27, 33)),
         strict=True,
     )
-)
+) | {Evict: 41}
 
 
 class OperationsTest(SynchronousTestCase):

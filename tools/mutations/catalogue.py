@@ -9,6 +9,7 @@ from tools.mutations.lists.machines import CHILDREN
 from tools.mutations.lists.machines import MUTATIONS as MACHINES
 from tools.mutations.lists.membership import MUTATIONS as MEMBERSHIP
 from tools.mutations.lists.monitoring import MUTATIONS as MONITORING
+from tools.mutations.lists.new_ca import MUTATIONS as NEW_CA
 from tools.mutations.lists.nodes import MUTATIONS as NODES
 from tools.mutations.lists.raft import MUTATIONS as RAFT
 from tools.mutations.lists.rights_table import MUTATIONS as RIGHTS_TABLE
@@ -126,6 +127,15 @@ LISTS = (
         "madkv",
         RIGHTS_TABLE,
         (tests("tests/operate/test_rights_edits.py"), tests("tests/e2e/test_access_commands.py")),
+    ),
+    MutationSuite(
+        "new-ca",
+        "madkv",
+        NEW_CA,
+        (
+            tests("tests/machine/test_rotation.py", "tests/manager/test_removal.py"),
+            tests("tests/machine/test_new_ca.py"),
+        ),
     ),
     MutationSuite(
         "clients",

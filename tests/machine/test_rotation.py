@@ -1,0 +1,270 @@
+"""Changes of the CA, with real certificates and connections but without nodes."""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from shutil import copytree, ignore_patterns
+from types import SimpleNamespace
+from typing import Any
+
+import attrs
+import pytest
+import pytest_twisted
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
+from twisted.internet.defer import maybeDeferred
+from twisted.internet.error import ConnectionClosed
+from twisted.internet.protocol import Factory
+from twisted.internet.task import Clock, deferLater
+
+from madkv.errors import MadKVError, Rejected, TLSError
+from madkv.machine.ca_keeper import CAKeeper
+from madkv.machine.peer_queries import Peers
+from madkv.node.node import ALL_ROLES
+from madkv.node.reactor import installed_reactor
+from madkv.operate import rights
+from madkv.operate.new_ca import CAKept, replace_ca
+from madkv.pki import refresh, rotation
+from madkv.pki.authority import Authority, files
+from madkv.pki.invitations import invite, use
+from madkv.pki.machine_certificates import MachineCertificates, has_had, make_authority, own_key
+from madkv.pki.rotation import hash_of
+from madkv.rights import Identity, Table
+from madkv.rpc.client import RPCClientProtocol
+from madkv.rpc.endpoint import connect, endpoint_to
+from madkv.rpc.gate import GRACE_SECONDS, Gate
+from madkv.rpc.protocol import BoxProtocol
+from madkv.rpc.tls import Credentials
+from madkv.wire import codec
+from madkv.wire.boxes import ASK, Box
+
+SECONDS_MAX = 30.0
+
+
+class Store:
+    """The `tls` directories of three machines and a program, and the managers' table."""
+
+    def __init__(self, root: Path) -> None:
+        self.root, self.tls = root, [root / str(number) for number in range(3)]
+        self.tls[0].mkdir()
+        make_authority(self.tls[0])
+        for other in (*self.tls[1:], root / "web"):
+            copytree(self.tls[0], other)
+        Authority(root / "web").issue(root / "web", "client", "madkv://client/web", is_node=False)
+        (root / "web" / "ca.key").unlink()
+        self.table = Table(1, machines={hash_of(own_key(each)): f"m.{each.name}" for each in self.tls})
+        self.catch_up(0, 1, 2)
+
+    def commit(self, maker: int, without: int | None = None) -> None:
+        link, table = rotation.make_link(self.tls[maker]), self.table
+        earlier = table.certificates or (Authority(self.tls[maker]).certificate.public_bytes(Encoding.DER),)
+        self.table = attrs.evolve(
+            table.with_machines({key: name for key, name in table.machines.items() if name != f"m.{without}"}),
+            version=table.version + 1,
+            authority=hash_of(link),
+            certificates=(*earlier, link.public_bytes(Encoding.DER)),
+        )
+        self.catch_up(maker)
+
+    def catch_up(self, *numbers: int) -> None:
+        for number in numbers:
+            rotation.adopt(self.tls[number], self.table)
+            MachineCertificates(self.tls[number]).certify([f"m.{number}"])
+
+    def node(self, number: int) -> Credentials:
+        return Credentials(files(self.tls[number], "client"), f"m.{number}")
+
+    def forge(self, number: int) -> Credentials:
+        """Sign a new key as machine 0, with the CA of this machine."""
+        own = MachineCertificates(copytree(self.tls[number], self.root / "forged", ignore=ignore_patterns("client.*")))
+        own.certify(["m.0"])
+        return Credentials(own.files, "m.0")
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Store:
+    return Store(tmp_path)
+
+
+class Answering(BoxProtocol):
+    def box_received(self, box: Box) -> None:
+        self.send(codec.answer(box[ASK], b""))
+
+
+@asynccontextmanager
+async def serving(credentials: Credentials) -> AsyncIterator[tuple[str, int]]:
+    reactor = installed_reactor()
+    factory = Factory.forProtocol(lambda: Answering(reactor))
+    port = reactor.listenTCP(0, credentials.listening(factory, reactor, ALL_ROLES), interface="127.0.0.1")
+    try:
+        yield "127.0.0.1", port.getHost().port
+    finally:
+        await maybeDeferred(port.stopListening)
+        await deferLater(reactor, 0)  # Aborted connections close in the next iteration.
+
+
+async def reaches(client: Credentials, server: Credentials) -> bool:
+    async with serving(server) as address:
+        try:
+            await Peers(installed_reactor(), client, "").call(address, codec.STATUS, b"", SECONDS_MAX)
+        except TLSError:
+            return False
+    return True
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_removed_machine_is_refused_in_both_directions_under_any_name(store: Store) -> None:
+    assert await reaches(store.node(2), store.node(0))
+    store.commit(maker=0, without=2)
+    for stolen in (store.node(2), store.forge(2)):
+        assert not await reaches(stolen, store.node(0))
+        assert not await reaches(store.node(0), stolen)
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_machine_and_a_program_that_missed_two_changes_still_connect(store: Store) -> None:
+    store.commit(maker=0)
+    store.commit(maker=0)
+    newcomer = store.forge(0)  # The one that was off has never heard of its key.
+    assert await reaches(store.node(1), store.node(0))
+    assert await reaches(store.node(0), store.node(1))
+    assert await reaches(newcomer, store.node(1))
+    assert await reaches(Credentials(files(store.root / "web", "client")), store.node(0))
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_new_ca_closes_open_connections(store: Store) -> None:
+    reactor, server = installed_reactor(), store.node(0)
+    async with serving(server) as address:
+        connections = []
+        for client in (store.node(1), Credentials(files(store.root / "web", "client")), store.node(2), store.forge(2)):
+            endpoint = client.connecting(endpoint_to(address, reactor, SECONDS_MAX), reactor, address)
+            connections.append(await connect(endpoint, lambda: RPCClientProtocol(reactor, SECONDS_MAX)))
+            await connections[-1].call(codec.STATUS, b"")
+        store.commit(maker=0, without=2)
+        server.reload()
+        try:
+            for kept in connections[:2]:
+                await kept.call(codec.STATUS, b"")
+            for closed in connections[2:]:
+                with pytest.raises((ConnectionClosed, MadKVError)):
+                    await closed.call(codec.STATUS, b"")
+        finally:
+            for connection in connections:
+                await connection.abort()
+
+
+class Transport:
+    def __init__(self, key: bytes, clock: Clock) -> None:
+        self.identity = Identity(frozenset({"madkv://manager/m.2"}), key, frozenset({b"old"}))
+        self.factory, self.protocol = SimpleNamespace(is_client=False, clock=clock), SimpleNamespace(carries_raft=True)
+        self.is_open = True
+
+    def abortConnection(self) -> None:
+        self.is_open = False
+
+
+def test_only_the_removed_machine_keeps_its_raft_connections_and_only_for_the_handover() -> None:
+    clock, gate = Clock(), Gate()
+    removed, forged = Transport(b"removed", clock), Transport(b"forged", clock)
+    for transport in (removed, forged):
+        gate.opened(transport)
+    gate.update(
+        Table(2, machines={b"own": "m.0"}, removed=(b"removed",), authority=b"new"), Identity(frozenset(), b"own")
+    )
+    assert (removed.is_open, forged.is_open, gate.facts()["removed_connections"]) == (True, False, 1)
+    clock.advance(GRACE_SECONDS)
+    assert not removed.is_open
+
+
+def test_only_listed_machines_get_the_key_and_only_once_it_is_committed(store: Store) -> None:
+    process: Any = None
+    keeper, keys = CAKeeper(process, store.tls[0], list), list(store.table.machines)
+    uncommitted = hash_of(rotation.make_link(store.tls[0]))
+    with pytest.raises(Rejected, match="does not have the key"):
+        keeper.give_key({b"ca": uncommitted}, Identity(frozenset(), keys[2]))
+    store.commit(maker=0, without=2)
+    request = {b"ca": store.table.authority}
+    assert (store.tls[0] / "ca.key").read_bytes() in keeper.give_key(request, Identity(frozenset(), keys[1]))
+    for unlisted in (keys[2], b"an operator's key"):
+        with pytest.raises(Rejected, match="only a listed machine"):
+            keeper.give_key(request, Identity(frozenset(), unlisted, frozenset({store.table.authority})))
+
+
+def test_a_replayed_table_does_not_bring_a_removed_key_back(store: Store) -> None:
+    before = store.table
+    store.commit(maker=0, without=2)
+    assert not rotation.adopt(store.tls[0], before)
+    assert rotation.read_table(store.tls[0]).machines == store.table.machines
+
+
+@pytest.mark.parametrize("writes", range(4))
+def test_a_crash_at_any_write_leaves_a_usable_ca(store: Store, monkeypatch: pytest.MonkeyPatch, writes: int) -> None:
+    write, left = rotation.write_durably, iter(range(writes))
+
+    def write_or_crash(path: Path, text: str) -> None:
+        if next(left, None) is None:
+            raise SystemExit
+        write(path, text)
+
+    with monkeypatch.context() as patch, pytest.raises(SystemExit):
+        patch.setattr(rotation, "write_durably", write_or_crash)
+        store.commit(maker=0)
+    MachineCertificates(store.tls[0]).certify(["m.0"])  # the restart
+    store.node(0)
+    store.catch_up(0)
+    assert store.table.authority in (b"", hash_of(Authority(store.tls[0]).key))
+    assert not list(store.tls[0].glob("next-*"))
+
+
+def test_a_new_ca_voids_invitations_for_machines_but_not_for_programs(store: Store) -> None:
+    machine, program = invite(store.tls[0]), invite(store.tls[0], "web")
+    store.commit(maker=0)
+    assert use(store.tls[0], program.password, b"key", is_machine=False)
+    with pytest.raises(Rejected, match="did not issue"):
+        use(store.tls[0], machine.password, b"key", is_machine=True)
+    assert has_had(store.tls[0], machine.authority, None) and not has_had(store.tls[0], b"another store's", None)
+
+
+def test_the_cas_in_the_table_are_ignored_after_tls_was_deleted(store: Store) -> None:
+    store.commit(maker=0)
+    make_authority(store.tls[1])
+    store.catch_up(1)
+    assert not rotation.read_table(store.tls[1]).authority
+
+
+def test_refresh_moves_only_forwards_and_only_within_the_store(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refresh_at(machine: Path) -> str:
+        chain = x509.load_pem_x509_certificates((machine / "client.pem").read_bytes())
+        monkeypatch.setattr(refresh, "fetch_chain", lambda address, mine: chain)
+        return refresh.refresh(store.root / "web", ("127.0.0.1", 1))
+
+    assert "already has" in refresh_at(store.tls[0])
+    store.commit(maker=0)
+    store.commit(maker=0)
+    assert store.table.authority.hex() in refresh_at(store.tls[0])
+    (store.root / "other").mkdir()
+    for machine in (store.tls[1], Store(store.root / "other").tls[0]):
+        with pytest.raises(Rejected, match="does not descend"):
+            refresh_at(machine)
+    assert (store.root / "web" / "ca.pem").read_bytes() == (store.tls[0] / "ca.pem").read_bytes()
+    with pytest.raises(Rejected, match="is for programs"):
+        refresh.refresh(store.tls[1], ("127.0.0.1", 1))
+
+
+@pytest.mark.parametrize(
+    ("table", "has_own_ca", "is_supported", "advice"),
+    [
+        (Table(), True, False, "format level"),
+        (Table(1, is_closed=True), False, True, "docs/tls.md#new-certificates"),
+        (Table(1, lists_keys=True, machines={b"k": "m.0"}), True, True, "madkv access --close"),
+        (Table(1, is_closed=True, lists_keys=True), True, True, "the key of m.0 is not listed"),
+    ],
+)
+def test_the_ca_is_kept_if_a_new_one_would_shut_out_others(
+    monkeypatch: pytest.MonkeyPatch, table: Table, has_own_ca: bool, is_supported: bool, advice: str
+) -> None:
+    groups: Any = None
+    monkeypatch.setattr(rights, "read", lambda groups: rights.Current(table, has_own_ca, is_supported))
+    with pytest.raises(CAKept, match=advice):
+        replace_ca(groups, {"m.0": "127.0.0.1:1"})

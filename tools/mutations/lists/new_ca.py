@@ -1,0 +1,42 @@
+"""Mutations of how a store replaces its CA, and shuts out former machines."""
+
+from tools.mutations.mutation import Mutation
+
+FAULT = "        if identity.programs or identity.key == self._own.key or self.table.admits(identity):\n"
+LISTED = "        if caller.key not in rotation.read_table(self._directory).machines:\n"
+
+MUTATIONS: list[Mutation] = [
+    ("any CA of the store counts for nodes", "rpc/gate.py", [(FAULT, "        if True:\n")]),
+    ("open connections survive a new CA", "rpc/gate.py", [("if self.fault(transport.identity):", "if False:")]),
+    ("a removed voter cut off at once", "rpc/gate.py", [("if is_needed and self.is", "if False and self.is")]),
+    ("a removed machine's requests get the grace period", "rpc/gate.py", [("if is_needed and self.is", "if self.is")]),
+    (
+        "only incoming connections checked",
+        "rpc/tls.py",
+        [("self.gate = credentials.gate", "self.gate = Gate() if is_client else credentials.gate")],
+    ),
+    ("a replayed table brings a key back", "pki/rotation.py", [("if table.version <= saved.version:", "if False:")]),
+    ("the key of the CA given to an unlisted operator", "machine/ca_keeper.py", [(LISTED, "        if False:\n")]),
+    (
+        "a machine's invitation outlives its CA",
+        "pki/rotation.py",
+        [("        _void_invitations_of_machines(directory)\n", "")],
+    ),
+    ("only the newest link shown", "pki/machine_certificates.py", [("since=EPOCH), *links, ca", "since=EPOCH), ca")]),
+    ("--refresh trusts any CA", "pki/refresh.py", [(" or not _descends(newest, links, trusted)", "")]),
+    (
+        "a removal with an outdated table",
+        "manager/placement.py",
+        [("if operation.table.version > self.rights.version:", "if True:")],
+    ),
+    (
+        "the new key created on the machine that is removed",
+        "operate/remove.py",
+        [(".items() if name != manager}", ".items()}")],
+    ),
+    (
+        "a CA whose key is lost cannot be replaced",
+        "operate/new_ca.py",
+        [("    if not held:", "    if known and known[-1] not in held.values():")],
+    ),
+]
