@@ -48,6 +48,14 @@ groups:
         expr: '{__name__=~"madkv_(colocated_)?disk_stalled_seconds"} > 1'
         annotations:
           summary: "The disk of {{ $labels.instance }} has stalled. The node can neither lead nor follow."
+      - alert: MadKVDiskSpaceLow
+        expr: '{__name__=~"madkv_(colocated_)?disk_space_low"} == 1'
+        annotations:
+          summary: "{{ $labels.instance }} is running out of disk space. Delete keys, or enlarge the disk."
+      - alert: MadKVOutOfDisk
+        expr: '{__name__=~"madkv_(colocated_)?refuses_writes"} == 1'
+        annotations:
+          summary: "The group of {{ $labels.instance }} refuses writes for lack of disk space."
       - alert: MadKVDiskFills
         expr: predict_linear({__name__=~"madkv_(colocated_)?store_bytes"}[6h], 86400 * 7) > 100e9 and present_over_time({__name__=~"madkv_(colocated_)?store_bytes"}[1h] offset 5h) or {__name__=~"madkv_(colocated_)?store_bytes"} > 90e9 # your disk size, and 90 % of it
         annotations:

@@ -15,6 +15,7 @@ def add_commands(commands: Commands) -> None:
         _backup,
         _restore,
         _check,
+        _compact,
         _remove,
         _new_ca,
         _replace_disk,
@@ -88,6 +89,19 @@ def _check(commands: Commands) -> None:
     )
     command.add_argument("path", type=Path, metavar="PATH", help="a backup, a store's --dir, or a node's --backer")
     command.add_argument("--json", action="store_true", help="print one JSON object")
+
+
+def _compact(commands: Commands) -> None:
+    command = add_command(
+        commands,
+        "compact",
+        "operate.compact:compact path",
+        "shrink the data files of a stopped machine, server or manager, and return their free pages to the disk",
+        "It needs room for a copy of one node's live data, and is safe to interrupt.",
+        "0 compacted; 1 a node was not, with the reason on stderr; 2 nothing was changed, because it is not a node's "
+        "or machine's directory, or is in use by a running process",
+    )
+    command.add_argument("path", type=Path, metavar="DIR", help="a store's --dir, or a node's --backer")
 
 
 def _remove(commands: Commands) -> None:

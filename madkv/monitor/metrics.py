@@ -228,7 +228,7 @@ def _of_service(internals: NodeInternals) -> Iterator[Metric]:
 
 
 def _of_placement(status: Mapping[str, Any]) -> Iterator[Metric]:
-    """Yield the metrics from the node's status: partition map, leases, TTLs, transactions, watches and disks."""
+    """Yield the metrics from the node's status: partition map, leases, TTLs, transactions, space, watches, disks."""
     if "epoch" in status:
         yield _gauge("partition_map_epoch", "Epoch of the partition map that this node uses.", status["epoch"])
     if "ranges" in status:
@@ -242,6 +242,13 @@ def _of_placement(status: Mapping[str, Any]) -> Iterator[Metric]:
         yield _gauge("transactions_open", "Unresolved cross-partition transactions.", status["transactions"])
         yield _gauge("transactions_oldest_seconds", "Age of the oldest of them.", status["transaction_seconds"])
         yield _gauge("transactions_waited_for", "Requests that wait for their locks.", status["transaction_waits"])
+    if "pairs" in status:
+        yield _gauge("pairs", "Pairs of this replica.", status["pairs"])
+        yield _gauge("pair_bytes", "Their size on disk.", status["pair_bytes"])
+    if "space" in status:
+        yield _gauge("disk_spare_bytes", "How much the store can grow beyond its reserve.", status["spare_bytes"])
+        yield _gauge("disk_space_low", "1 while that is little or nothing.", status["space"] != "ok")
+        yield _gauge("refuses_writes", "1 while this leader's group is out of disk space.", status["refuses_writes"])
     if "watches" in status:
         yield _gauge("watches_waiting", "Watches that wait for a change.", status["watches"])
         yield _gauge("changes_kept", "Changes retained in the watch history.", status["changes"])

@@ -18,7 +18,7 @@ def unhealthy(internals: NodeInternals) -> list[str]:
     Only a stalled disk needs checking: any response proves that the reactor is running, and a disk failure makes the
     process exit. A disk that is merely slow does not justify a restart.
     """
-    if internals.replica is None:
+    if internals.replica is None or internals.replica.space.is_blocked:  # A restart frees no disk space.
         return []
     ticks = internals.replica.core.stalled_ticks
     return [f"the disk has done nothing for {ticks * TICK_SECONDS:.1f} s"] if ticks > SLOW_TICKS_MAX else []

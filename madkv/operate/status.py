@@ -14,6 +14,7 @@ HEALTHY, UNHEALTHY, UNREACHABLE = 0, 1, 2
 REPORTED = (
     *("role", "term", "commit", "applied", "data_bytes", "version", "level"),
     *("transactions", "transaction_seconds", "transaction_waits", "expiring_keys", "expiring_keys_max"),
+    *("pairs", "pair_bytes", "free_bytes", "spare_bytes", "space"),
 )
 """The status fields that --json copies for each node."""
 
@@ -33,6 +34,7 @@ def status(managers: str, as_json: bool = False) -> int:
         output = [
             *health.table(cluster.statuses),
             *health.owners(cluster.partition_map),
+            *health.data_lines(cluster.statuses),
             *health.expiring_lines(cluster.statuses),
             *health.level_lines(cluster.statuses),
         ]

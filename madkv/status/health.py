@@ -106,6 +106,17 @@ def expiring_lines(statuses: Statuses) -> list[str]:
     ]
 
 
+def data_lines(statuses: Statuses) -> list[str]:
+    """Return a line for each partition with the number and size of its pairs, and the size of the file."""
+    groups = {node.group: furthest_of(statuses, node.group) for node in statuses if node.group != "m"}
+    return [
+        f"{group} has {count:,} pair{'s' * (count != 1)} of {size(status['pair_bytes'])}, in a file of "
+        f"{size(status['data_bytes'])}"
+        for group, status in groups.items()
+        if (count := status.get("pairs")) is not None
+    ]
+
+
 def _row(node: NodeId, status: Status | None, group: dict[NodeId, Status | None]) -> dict[str, str]:
     row = dict.fromkeys((*COLUMNS, "version"), "-") | {"node": str(node)}
     if status is None:
@@ -192,6 +203,9 @@ def ailments(statuses: Statuses, partition_map: PartitionMap | None) -> list[str
             found.append(_leaderless(group, len(members), len([node for node in members if node in down])))
     for node, status in statuses.items():
         found += [f"{node} {fault}" for fault in _node_problems(status or {}, group_of(statuses, node.group))]
+    for node, status in statuses.items():
+        if status and status.get("refuses_writes") and node.group != "m":
+            found.append(f"{node.group} refuses writes for lack of disk space: delete keys, or free some space")
     for name, slot in slots_of(statuses).items():
         if slot["state"] == "catching up":
             found.append(f"{name} is catching up on an empty disk")
@@ -238,6 +252,8 @@ def warnings(statuses: Statuses) -> list[str]:
             f"without TLS, everyone who can reach {listed(exposed)} has access to all data: see --tls-ca, --tls-cert "
             "and --tls-key, or --bind"
         )
+    if low := {node: each["spare_bytes"] for node, each in statuses.items() if each and each.get("space") == "low"}:
+        found.append(f"disk space is low on {listed(low)}: room for {size(min(low.values()))} more")
     expiring = {node: status for node, status in statuses.items() if status and _expires_soon(status)}
     if expiring:
         first = span(min(map(_certificate_seconds, expiring.values())))
@@ -298,7 +314,11 @@ def _node_problems(status: Status, group: Statuses) -> list[str]:
         )
     elif (lag := lag_of(status, group) or 0) > TRANSFER_LAG_ENTRIES_MAX:
         faults.append(f"is {lag:,} entries behind")
-    if seconds := status.get("stalled_seconds"):
+    if status.get("space") == "full":
+        faults.append("has a full disk")
+    if status.get("space") == "exhausted":
+        faults.append("has a full disk and has used up its reserve: free some space, or replace it")
+    elif seconds := status.get("stalled_seconds"):
         faults.append(f"waits for its disk, which has done nothing for {seconds} s")
     if where := status.get("former_running"):
         faults.append(

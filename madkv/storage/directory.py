@@ -5,6 +5,7 @@
     ADDRESSES   the last known addresses of other nodes; see `madkv.node.address_cache`
     COPY        exists if this directory was found to be a copy of another machine's; see `madkv.node.clones`
     CREATING    holds the disk id while the directory is being created; if it is left over, creation is repeated
+    COMPACTING  the copy that `madkv compact` is writing; if it is left over, it is deleted
     data.mdb    the LMDB environment (lock.mdb next to it belongs to LMDB)
 
 The lock is taken on the directory itself, since an operator might delete a lock file that looks stale. An unsuitable
@@ -31,6 +32,7 @@ IDENTITY_FILE = "IDENTITY"
 ADDRESSES_FILE = "ADDRESSES"
 COPY_FILE = "COPY"
 CREATING_FILE = "CREATING"
+COMPACTING_FILE = "COMPACTING"
 DATA_FILE = "data.mdb"
 READERS_FILE = "lock.mdb"
 LOST_AND_FOUND = "lost+found"
@@ -172,8 +174,8 @@ class Directory:
         if IDENTITY_FILE in names:
             self.identity = read_identity(self.path)
             self._check(self.identity.cluster if cluster is None else cluster, node)
-            if CREATING_FILE in names:
-                (self.path / CREATING_FILE).unlink()
+            for name in names & {CREATING_FILE, COMPACTING_FILE}:
+                (self.path / name).unlink()
             return
         if names and CREATING_FILE not in names:
             raise WrongDirectory(
@@ -183,7 +185,7 @@ class Directory:
         # The directory is new or was never completed, so other nodes know at most its disk id.
         creating = self.path / CREATING_FILE
         creating.touch()
-        _sync_directory(self.path)
+        sync_directory(self.path)
         for name in names - {CREATING_FILE}:
             (self.path / name).unlink()
         self.is_new = True
@@ -262,7 +264,7 @@ def write_durably(path: Path, text: str) -> None:
     temporary = path.with_suffix(".new")
     _write(temporary, text)
     os.replace(temporary, path)
-    _sync_directory(path.parent)
+    sync_directory(path.parent)
 
 
 def _write(path: Path, text: str) -> None:
@@ -277,10 +279,11 @@ def make_directory(path: Path) -> None:
     if not path.is_dir():
         make_directory(path.parent)
         path.mkdir(exist_ok=True)
-        _sync_directory(path.parent)
+        sync_directory(path.parent)
 
 
-def _sync_directory(path: Path) -> None:
+def sync_directory(path: Path) -> None:
+    """Make the names in a directory durable."""
     directory = os.open(path, os.O_RDONLY)
     try:
         sync(directory)

@@ -1,0 +1,65 @@
+"""`madkv compact`: shrinks the data files of a stopped machine or node."""
+
+import os
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+from madkv.console import fail, say, show_progress
+from madkv.errors import MadKVError
+from madkv.operate.check import nodes_in
+from madkv.os_errors import reason
+from madkv.raft.configuration import Configuration
+from madkv.status.health import size
+from madkv.storage import compaction
+from madkv.storage.directory import IDENTITY_FILE, Directory, WrongDirectory, locked_for_reading, read_identity
+from madkv.storage.durable import DurableStorage
+
+COMPACTED, INCOMPLETE, REFUSED = 0, 1, 2
+
+
+def compact(root: Path) -> int:
+    """Compact a node's directory, or each node of a `madkv start` data directory. Return the exit status."""
+    with ExitStack() as locks:
+        try:
+            nodes = _stopped_nodes(root, locks)
+        except MadKVError as error:
+            return fail("compact", error, REFUSED)
+        status = COMPACTED
+        for node in nodes:  # One node may have room although another has not.
+            try:
+                _compact_node(node)
+            except MadKVError as error:
+                status = fail("compact", error, INCOMPLETE)
+            except OSError as error:
+                status = fail("compact", f"{node}: {reason(error, node)}", INCOMPLETE)
+        return status
+
+
+def _stopped_nodes(root: Path, locks: ExitStack) -> list[Path]:
+    """Return the nodes in `root`, and keep their machine from starting. Raises WrongDirectory if any is in use."""
+    nodes = [root]
+    if not os.path.exists(root / IDENTITY_FILE):
+        locks.enter_context(locked_for_reading(root))
+        nodes = [node for node in nodes_in(root)[0] if os.path.exists(node / IDENTITY_FILE)]
+    if not nodes:
+        raise WrongDirectory(f"{root} is neither the --dir of `madkv start` nor the directory of a node")
+    for node in nodes:
+        with locked_for_reading(node):
+            pass
+    return nodes
+
+
+def _compact_node(node: Path) -> None:
+    def show(done: int, total: int) -> None:
+        show_progress(f"{node}: copied {size(done)} of about {size(total)}", done, total)
+
+    directory = Directory(node, None, read_identity(node).node, b"")
+    try:
+        store = DurableStorage(directory, Configuration(frozenset()))
+    except BaseException:
+        directory.close()
+        raise
+    with closing(store):
+        before = compaction.disk_bytes(node)
+        compaction.compact(store, node, show)
+        say(f"{node}: from {size(before)} to {size(compaction.disk_bytes(node))}")

@@ -1,0 +1,87 @@
+"""Shrinks a stopped node's data file, by replacing it with LMDB's compacting copy.
+
+The copy is synced before it is renamed over the data file, so a crash at any step leaves one of the two intact. The
+store's identity, term, vote and last entries are unchanged, and its peers notice nothing.
+"""
+
+import os
+import stat
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import lmdb
+
+from madkv.errors import MadKVError
+from madkv.limits import KIB, MIB
+from madkv.storage.data_file import DiskFull
+from madkv.storage.directory import COMPACTING_FILE, DATA_FILE, sync_directory
+from madkv.storage.durable import DurableStorage
+from madkv.storage.files import free_bytes, sync
+
+LOG_BYTES_KEPT = 256 * KIB
+"""How much of the flushed log remains, for peers that lag slightly when this replica becomes their leader."""
+BLOCK_BYTES = 1 * MIB
+
+
+class NoRoom(MadKVError):
+    """The disk cannot hold the copy next to the data file."""
+
+
+def disk_bytes(directory: Path) -> int:
+    """Return the disk space that a node's data file takes, including its reserve."""
+    return 512 * (directory / DATA_FILE).stat().st_blocks
+
+
+def compact(store: DurableStorage, directory: Path, progress: Callable[[int, int], None]) -> None:
+    """Compact the open store in `directory`. Close it next, since its file is then gone.
+
+    `progress` receives the bytes copied, and an estimate of their total. Raises MadKVError or OSError.
+    """
+    path, temporary = directory / DATA_FILE, directory / COMPACTING_FILE
+    with suppress(DiskFull):
+        store.trim_log(LOG_BYTES_KEPT)
+    room = store.room()
+    needed = store.file.used_bytes - (0 if room is None else room.free_pages)
+    available = free_bytes(path) + max(0, disk_bytes(directory) - store.file.used_bytes)
+    if needed > available:
+        raise NoRoom(
+            f"the copy of {path} needs {needed / MIB:,.1f} MiB, and its disk has {available / MIB:,.1f} MiB: free some "
+            "space, or start the node and delete keys first"
+        )
+    if needed > free_bytes(path):
+        os.truncate(path, store.file.used_bytes)  # This releases the reserve, which the next start restores.
+    old = path.stat()
+    try:
+        with open(temporary, "wb", opener=lambda name, flags: os.open(name, flags | os.O_EXCL, 0o600)) as copy:
+            os.fchown(copy.fileno(), old.st_uid, old.st_gid)  # root may be compacting a service's directory
+            os.fchmod(copy.fileno(), stat.S_IMODE(old.st_mode))
+            _copy(store.file.environment, copy.write, lambda done: progress(done, max(done, needed)))
+            copy.flush()
+            sync(copy.fileno())
+        os.replace(temporary, path)
+    except lmdb.Error as error:
+        raise MadKVError(f"{path} cannot be copied: {error}. Run `madkv check`") from None
+    finally:
+        temporary.unlink(missing_ok=True)
+    sync_directory(directory)
+
+
+def _copy(environment: Any, write: Callable[[bytes], object], progress: Callable[[int], None]) -> None:
+    """Pass the compacting copy to `write`. It goes through a pipe, since LMDB neither reports progress nor stops."""
+    reading, writing = os.pipe()
+
+    def produce() -> None:
+        try:
+            environment.copyfd(writing, compact=True)
+        finally:
+            os.close(writing)
+
+    with ThreadPoolExecutor(1) as pool, open(reading, "rb") as pipe:
+        copying, done = pool.submit(produce), 0
+        while block := pipe.read(BLOCK_BYTES):
+            write(block)
+            progress(done := done + len(block))
+        copying.result()

@@ -1,0 +1,116 @@
+"""`madkv compact` shrinks a store without changing its content, whatever interrupts it."""
+
+import os
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from madkv.limits import MIB
+from madkv.operate.check import examine
+from madkv.operate.compact import COMPACTED, INCOMPLETE, REFUSED, compact
+from madkv.raft.messages import HardState
+from madkv.storage import compaction
+from madkv.storage.batch import Batch
+from madkv.storage.directory import COMPACTING_FILE, DATA_FILE, Directory, WrongDirectory, locked_for_reading
+from madkv.storage.durable import DurableStorage
+from tools.fixtures.stores import DISK, commit, configuration, entry
+
+
+def open_node(path: Path) -> DurableStorage:
+    return DurableStorage(Directory(path, "c", path.name, DISK), configuration(1), sync=False)
+
+
+def emptied(path: Path) -> Path:
+    """Create a store that had 4 MB of pairs and has 4 MB of log. Ten pairs and one unflushed entry remain."""
+    keys = [b"%05d" % number for number in range(4000)]
+    with closing(open_node(path)) as store:
+        log = tuple(entry(index, payload=bytes(4000)) for index in range(1, 1001))
+        commit(store, Batch(HardState(3), log, pairs=dict.fromkeys(keys, bytes(1000)), applied_index=998))
+        commit(store, Batch(pairs=dict.fromkeys(keys[10:]), applied_index=999))
+    return path
+
+
+def content(path: Path) -> tuple[Any, ...]:
+    with closing(open_node(path)) as store:
+        unflushed = store.entries(store.applied_index + 1, store.last_index, MIB)
+        return store.identity, store.hard_state, store.applied_index, unflushed, list(store.walk())
+
+
+def test_every_node_of_a_machine_shrinks_and_keeps_its_content(tmp_path: Path) -> None:
+    nodes = [emptied(tmp_path / name) for name in ("m.0", "s0.0", "s1.0")]
+    before = list(map(content, nodes))
+    (nodes[0] / DATA_FILE).chmod(0o640)
+    assert compact(tmp_path) == COMPACTED
+    assert all(compaction.disk_bytes(node) < MIB for node in nodes)
+    assert (nodes[0] / DATA_FILE).stat().st_mode & 0o777 == 0o640
+    assert [examine(node, lambda *_: None).damage for node in nodes] == [{}] * 3
+    assert list(map(content, nodes)) == before
+
+
+def test_nothing_changes_while_any_node_is_in_use(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    manager, server = emptied(tmp_path / "m.0"), emptied(tmp_path / "s0.0")
+    with closing(open_node(server)):
+        assert compact(tmp_path) == compact(server) == REFUSED
+    assert "is in use" in capsys.readouterr().err
+    assert min(map(compaction.disk_bytes, (manager, server))) > 8_000_000
+
+
+def test_other_paths_are_refused_and_not_created(tmp_path: Path) -> None:
+    assert compact(tmp_path) == compact(tmp_path / "missing") == REFUSED
+    assert not os.listdir(tmp_path)
+
+
+def test_it_checks_for_room(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    node = emptied(tmp_path / "s0.0")
+    monkeypatch.setattr(compaction, "free_bytes", lambda path: 0)
+    assert compact(node) == INCOMPLETE
+    assert "MiB: free some space" in capsys.readouterr().err
+
+
+def intercept(monkeypatch: pytest.MonkeyPatch, before: Callable[[str], None]) -> None:
+    """Call `before` ahead of each step that changes the directory."""
+
+    def wrap(owner: Any, name: str) -> None:
+        step = getattr(owner, name)
+        monkeypatch.setattr(owner, name, lambda *arguments: (before(name), step(*arguments))[1])
+
+    for owner, name in (compaction, "_copy"), (compaction, "sync"), (os, "replace"), (compaction, "sync_directory"):
+        wrap(owner, name)
+
+
+def test_the_copy_is_complete_and_durable_before_it_replaces_the_data(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = emptied(tmp_path / "s0.0")
+    steps: list[tuple[str, int]] = []
+
+    def note(name: str) -> None:
+        with pytest.raises(WrongDirectory, match="in use"), locked_for_reading(node):
+            pass
+        steps.append((name, (node / (DATA_FILE if name == "sync_directory" else COMPACTING_FILE)).stat().st_size))
+
+    intercept(monkeypatch, note)
+    assert compact(node) == COMPACTED
+    size = (node / DATA_FILE).stat().st_size
+    assert steps == [("_copy", 0), ("sync", size), ("replace", size), ("sync_directory", size)]
+
+
+@pytest.mark.parametrize("step", ["_copy", "sync", "replace", "sync_directory"])
+def test_a_crash_at_any_step_loses_nothing(step: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    node = emptied(tmp_path / "s0.0")
+    before = content(node)
+    if not (child := os.fork()):
+        try:
+            intercept(monkeypatch, lambda name: os._exit(9) if name == step else None)
+            compact(node)
+        finally:
+            os._exit(0)
+    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 9
+    assert content(node) == before
+    assert not (node / COMPACTING_FILE).exists()
+    assert compact(node) == COMPACTED
