@@ -128,7 +128,7 @@ class _Transport(TLSStream):
 
     factory: "_Factory"
 
-    def __init__(self, factory: "_Factory", wrapped: Protocol) -> None:
+    def __init__(self, factory: Any, wrapped: Protocol) -> None:
         super().__init__(factory, _Handshake())
         self._protocol = wrapped
         self.certified_names: frozenset[str] = frozenset()
