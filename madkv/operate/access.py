@@ -85,7 +85,7 @@ def revoke(program: str, managers: str) -> int:
     def work() -> str:
         name, groups = check_name(program), Groups(managers)
         before = rights.read(groups).table
-        if not before.is_closed and name not in before.programs and name not in dict(_connected(groups).keys()):
+        if not before.is_closed and name not in before.programs and all(name != each for each, _ in _connected(groups)):
             tell(f"warning: no program named {name} has a row or is connected: check the name")
         rights.change(groups, partial(rights.revoked, name))
         return f"{name} is revoked in every group"

@@ -108,19 +108,22 @@ def test_a_restored_store_keeps_its_programs(store: StoreProcess, root: Path, tm
     with client(store.address, kept) as program:
         program.put("kept/a", "1")
     succeed("revoke", "gone", "--dir", root)
+    succeed("certificates", "--ca", root / "tls", "--dir", tmp_path / "former")
+    succeed("new-ca", "--dir", root)  # Programs now depend on the link from the first CA.
     succeed("backup", tmp_path / "backup", "--dir", root)
     (tmp_path / "rights.json").write_text(succeed("access", "--json", "--dir", root))
     (new := tmp_path / "new" / "tls").mkdir(parents=True, mode=0o700)
     for name in ("ca.pem", "ca.key", "machines.json"):
-        if (root / "tls" / name).exists():
-            shutil.copy(root / "tls" / name, new)
-    with StoreProcess(new.parent) as restored:
+        shutil.copy(root / "tls" / name, new)
+    with StoreProcess(new.parent, "--partitions", "2") as restored:
         assert restored.cluster != store.cluster
         succeed("restore", tmp_path / "backup", "--dir", new.parent)
         assert_shut_out(restored.address, gone, "has no rights")
         succeed("access", "--load", tmp_path / "rights.json", "--dir", new.parent)
         assert_shut_out(restored.address, gone, "was revoked")
         assert_shut_out(restored.address, kept, "web/a")
+        former = "--address", restored.address, *options_of(tmp_path / "former", "operator")
+        assert madkv("access", *former).returncode == 2
         with client(restored.address, kept) as program:
             assert program.get("kept/a") == b"1"
 
