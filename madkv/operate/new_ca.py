@@ -57,7 +57,9 @@ def machines_in(statuses: Statuses) -> dict[str, str]:
     if not (slots := slots_of(statuses)):
         raise ClusterUnreachable("no manager leads: see `madkv status`")
     addresses = {f"m.{machine.number}": machine.address for machine in machines_of(statuses)}
-    return {name: addresses.get(name, "") for name in slots if name.startswith("m")}
+    # A sole manager's name has no number.
+    names = ["m.0" if name == "m" else name for name in slots if name.startswith("m")]
+    return {name: addresses.get(name, "") for name in names}
 
 
 def replace_ca(groups: Groups, machines: Mapping[str, str], *, disk: bytes = b"", key: bytes | None = None) -> Table:
