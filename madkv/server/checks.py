@@ -7,7 +7,7 @@ so they cannot decide differently. `madkv.server.gate` ensures that the leader's
 from collections.abc import Callable
 from functools import partial
 
-from madkv.errors import Denied, MadKVError, UnknownSession, shown
+from madkv.errors import Denied, MadKVError, UnknownSession
 from madkv.rights import Rights
 from madkv.state.owners import owner_of
 from madkv.state.state_machine import StateMachine
@@ -44,18 +44,23 @@ def denial(rights: Rights, what: str) -> Denied:
     return Denied(f"program {rights.program} may not {what}")
 
 
+def _quoted(key: bytes) -> str:
+    text = key[:SHOWN_BYTES].decode(errors="backslashreplace") + ("..." if len(key) > SHOWN_BYTES else "")
+    return f"'{text}'" if text.isprintable() else ascii(text)
+
+
 def _key(key: bytes) -> str:
-    return f"the key '{shown(key, SHOWN_BYTES)}'"
+    return f"the key {_quoted(key)}"
 
 
 def _range(start: bytes, before: bytes | None) -> str:
     """Describe a range as its caller gave it: clients append a zero byte to an inclusive end."""
-    first = f"from '{shown(start, SHOWN_BYTES)}'" if start > b"\0" else "from the first"
+    first = f"from {_quoted(start)}" if start > b"\0" else "from the first"
     if before is None:
         return f"all keys {first} on" if start > b"\0" else "all keys"
     if before.endswith(b"\0"):
-        return f"all keys {first} through '{shown(before[:-1], SHOWN_BYTES)}'"
-    return f"all keys {first} up to '{shown(before, SHOWN_BYTES)}'"
+        return f"all keys {first} through {_quoted(before[:-1])}"
+    return f"all keys {first} up to {_quoted(before)}"
 
 
 # --- Reads ------------------------------------------------------------------------------------------------------------

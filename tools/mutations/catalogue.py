@@ -1,5 +1,6 @@
 """All mutations, grouped by the class of bug, and the checks that must catch them."""
 
+from tools.mutations.lists import access
 from tools.mutations.lists.addresses import MUTATIONS as ADDRESSES
 from tools.mutations.lists.clients import MUTATIONS as CLIENTS
 from tools.mutations.lists.coordination import MUTATIONS as COORDINATION
@@ -135,6 +136,16 @@ LISTS = (
         (
             tests("tests/machine/test_rotation.py", "tests/manager/test_removal.py"),
             tests("tests/machine/test_new_ca.py"),
+        ),
+    ),
+    MutationSuite(
+        "access",
+        "madkv",
+        access.MUTATIONS,
+        (
+            tests("tests/server/test_access.py"),
+            tests("tests/server/test_access_matrix.py"),
+            tests("tests/e2e/test_limited_programs.py"),
         ),
     ),
     MutationSuite(
@@ -450,6 +461,7 @@ REQUIRED: dict[str, tuple[str, ...]] = {
         "clients: a transaction is retried after a signal handler's exception",
         "clients: StopIteration becomes RuntimeError",
     ),
+    **{bug: tuple(f"access: {each[0]}" for each in mutations) for bug, mutations in access.BY_CLASS.items()},
     "LMDB opened with sync=False": ("storage: LMDB with sync off",),
     "LMDB opened with metasync=False": ("storage: LMDB with metasync off",),
 }

@@ -1,0 +1,306 @@
+"""Every command and kind of write, called by every kind of identity, against the table in docs/access.md.
+
+The expectations come from the documented needs and from plain sets of keys, not from the code under test.
+"""
+
+import re
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+
+import pytest
+from twisted.internet.defer import succeed
+from twisted.internet.task import Clock
+
+from madkv.errors import Denied, MadKVError, Rejected, UnknownSession
+from madkv.levels import LATEST
+from madkv.ranges import EVERYTHING
+from madkv.rights import Row
+from madkv.rpc.needs import NEEDS, Responders
+from madkv.server.backups import Backups
+from madkv.server.checks import RULES
+from madkv.state.state_machine import StateMachine
+from madkv.wire import codec
+from madkv.wire import writes as kinds
+from madkv.wire.boxes import Box, blob, field
+from madkv.wire.keys import encode_keys
+from madkv.wire.transactions import Change, Checks, encode_number, encode_range_delete, encode_transaction
+from madkv.wire.two_phase import (
+    FORGET,
+    QUERY_STATUS,
+    RESOLVE_ABORT,
+    RESOLVE_COMMIT,
+    PreparedTransaction,
+    TransactionId,
+    encode_commit,
+    encode_prepare,
+)
+from tests.server.guarded import (
+    OPERATOR,
+    REVOKED,
+    WEB,
+    Program,
+    bind,
+    error_in,
+    outcomes_in,
+    raise_level,
+    reads,
+    serve,
+    steps,
+    table,
+)
+from tools.fixtures.managers import Manager, register_fields
+from tools.fixtures.replicas import Alone
+
+ROWS = {"web": WEB, "other": Row(write=(b"other/",)), "reader": Row(read=(b"",)), "all": Row(write=(b"",))}
+TABLE = table(1, gone=REVOKED, **ROWS)
+KEYS = (b"config/a", b"other/a", b"web", b"web/", b"web/a", b"web/\xff", b"web0", b"zebra")
+RANGES = (
+    *((b"web/", b"web0"), (b"web/a", b"web/b"), (b"config/", b"config0"), (b"other/", b"other0")),
+    *((b"web", b"web0"), (b"web/", b"web0\0"), (b"config/", b"web0"), (b"web/", None), (b"\0", None)),
+)
+ALL, WEB_KEYS = frozenset(KEYS), frozenset((b"web/", b"web/a", b"web/\xff"))
+TRANSACTION = TransactionId(0, 77, 1)
+
+
+class Holder(NamedTuple):
+    """The holder of a certificate, and which of KEYS it should be able to read and to write."""
+
+    name: str | None
+    read: frozenset[bytes] = ALL
+    write: frozenset[bytes] = ALL
+    is_closed: bool = True
+
+
+NODE = "madkv://server/s0.0"
+HOLDERS = {
+    "no TLS": Holder(None),
+    "operator": Holder(OPERATOR),
+    "node": Holder(NODE),
+    "program with all keys": Holder("all"),
+    "limited program": Holder("web", WEB_KEYS | {b"config/a"}, WEB_KEYS),
+    "read-only program": Holder("reader", ALL, frozenset()),
+    "revoked program": Holder("gone", frozenset(), frozenset()),
+    "no row, closed store": Holder("stranger", frozenset(), frozenset()),
+    "no row, open store": Holder("stranger", is_closed=False),
+}
+
+
+def documented() -> dict[str, str]:
+    """Return the documented need of each command and kind of write."""
+    section = (Path(__file__).parents[2] / "docs/access.md").read_text().split("## What each call needs")[1]
+    rows = re.findall(r"^\| (`.*?) \| ([^|:]+)(?::.*)? \|$", section.split("\n## ")[0], re.M)
+    pairs = [(name, need) for names, need in rows for name in re.findall(r"`(\w+)`", names)]
+    assert len(pairs) == len(dict(pairs)), "a call is documented twice"
+    return dict(pairs)
+
+
+class Store:
+    """A new partition with TABLE, and a client of one holder."""
+
+    def __init__(self, holder: Holder) -> None:
+        self.clock: Any = Clock()
+        alone = Alone(self.clock, StateMachine)
+        self.machine, self.replica = alone.machine, alone.replica
+        raise_level(self.replica)
+        self.factory = factory = serve(self.clock, self.replica)
+        storage = SimpleNamespace(file=SimpleNamespace(used_bytes=0))
+        host: Any = SimpleNamespace(group="s0", replica=self.replica, fsm=self.machine, storage=storage)
+        factory.backups = Backups(self.clock, host, lambda: EVERYTHING, factory.lock_waits, lambda do: succeed(do()))
+        factory.gate.propose(table(1, is_closed=holder.is_closed, **TABLE.programs))
+        self.other = Program(factory, "other").open(b"o" * 16)
+        self.client = Program(factory, holder.name).open()
+
+
+def allowed(outcome: object) -> bool:
+    """Return whether a call was served. Any error other than Denied means that the test has built a bad request."""
+    assert isinstance(outcome, Denied) or not isinstance(outcome, MadKVError), outcome
+    return not isinstance(outcome, Denied)
+
+
+def served(box: Box) -> bool:
+    return allowed(outcomes_in(box)[0] if b"outcomes" in box else error_in(box))
+
+
+def within(start: bytes, before: bytes | None) -> set[bytes]:
+    return {key for key in KEYS if start <= key and (before is None or key < before)}
+
+
+def bounds(start: bytes, before: bytes | None) -> bytes:
+    return codec.fields(start=start, before=before)
+
+
+ON_KEY: dict[str, Callable[[bytes], bytes]] = {
+    **dict.fromkeys(("Get", "TimeLeft", "Delete", "Expire"), partial(field, b"key")),
+    **dict.fromkeys(("Put", "Swap", "CompareAndSwap"), lambda key: codec.fields(key=key, value=b"1")),
+    "PutFor": lambda key: codec.fields(key=key, value=b"1", seconds=5),
+    "Add": lambda key: codec.fields(key=key, number=1),
+    "Read": lambda key: blob(b"keys", encode_keys([key])),
+    "Turn": lambda key: codec.fields(turn=1, keys=encode_keys([key]), ranges=codec.encode_pairs([(b"\0", b"\xff")])),
+}
+VALUES = {
+    **dict.fromkeys(("PUT", "SWAP", "ADD"), b"1"),
+    **dict.fromkeys(("PUT_FOR", "EXPIRE", "GRANT", "RAISE_TOKEN"), encode_number(5000)),
+    "DELETE": b"",
+}
+TRANSACTIONS: dict[str, Callable[[Checks, list[Change]], bytes]] = {
+    "TRANSACT": encode_transaction,
+    "PREPARE": lambda checks, changes: encode_prepare(PreparedTransaction(TRANSACTION, 1, checks, changes)),
+    "COMMIT": partial(encode_commit, [1]),
+}
+Case = tuple[object, bool, bool]
+"""A description, whether the call was served, and whether it should be."""
+
+
+def on_keys(right: str, name: str, holder: Holder) -> Iterator[Case]:
+    store = Store(holder)
+    for key in KEYS:
+        before = store.machine.last_applied
+        if name in ON_KEY:
+            was_served = served(store.client.call(name.encode(), ON_KEY[name](key)))
+            store.client.call(codec.TURN, codec.fields(turn=1))
+        else:
+            was_served = allowed(store.client.write(getattr(kinds, name), key, VALUES[name]))
+        assert was_served or store.machine.last_applied == before, "a denied write is in the log"
+        yield key, was_served, holder.write == ALL if right == "all" else key in getattr(holder, right)
+
+
+def on_ranges(right: str, name: str, holder: Holder) -> Iterator[Case]:
+    client = Store(holder).client
+    for start, before in RANGES:
+        if name == "DELETE_RANGE":
+            was_served = allowed(client.write(kinds.DELETE_RANGE, start, encode_range_delete(before)))
+        elif name == "Scan":  # its end is inclusive
+            end = b"\xff" if before is None else before[:-1] + (bytes([before[-1] - 1, 255]) if before[-1] else b"")
+            was_served = served(client.call(codec.SCAN, codec.fields(start=start, end=end)))
+        else:
+            was_served = served(client.call(name.encode(), bounds(start, before)))
+        yield (start, before), was_served, within(start, before) <= getattr(holder, right)
+
+
+def backups(name: str, holder: Holder) -> Iterator[Case]:
+    if holder.name == NODE or not holder.is_closed:
+        yield "without a row", not isinstance(error_in(Store(holder).client.call(codec.BACKUP)), Rejected), False
+    else:
+        yield from on_ranges("read", name, holder)
+
+
+def transactions(name: str, holder: Holder) -> Iterator[Case]:
+    """Put the item in question last, behind one that a limited program may use."""
+    client = Store(holder).client
+
+    def attempt(checks: Checks, changes: list[Change]) -> bool:
+        return allowed(client.write(getattr(kinds, name), b"web/a", TRANSACTIONS[name](checks, changes)))
+
+    for key in KEYS:
+        deadline = reads(b"web/a")
+        deadline.deadline_check(key, 0)
+        yield ("value", key), attempt(reads(b"web/a", key), []), key in holder.read
+        yield ("deadline", key), attempt(deadline, []), key in holder.read
+        for change in (Change(key, None), Change(key, b"v", ttl_ms=5000)):
+            yield change, attempt(Checks(), [Change(b"web/a", b"v"), change]), key in holder.write
+    for start, before in RANGES:
+        checks = reads(b"web/a")
+        checks.range_check(start, before, [])
+        yield (start, before), attempt(checks, []), within(start, before) <= holder.read
+
+
+def owners(name: str, holder: Holder) -> Iterator[Case]:
+    """Use what the program `other` owns, and if the holder can own anything, its own."""
+    for is_own in (False, True) if holder.write else (False,):
+        for action in (RESOLVE_COMMIT, RESOLVE_ABORT) if name == "Settle" else (0,):
+            store = Store(holder)
+            client, machine = store.client, store.machine
+            owner, key = (client, b"web/a") if is_own else (store.other, b"other/a")
+            expected = is_own or holder.write == ALL
+            if name == "Write":
+                client.session = owner.session
+                outcome = client.write(kinds.TRANSACT, b"web/a", encode_transaction(reads(b"web/a"), []))
+                has_worked = not isinstance(outcome, UnknownSession) and allowed(outcome)
+            elif name == "CloseSession":
+                assert served(client.call(codec.CLOSE_SESSION, codec.integer(b"session", owner.session)))
+                has_worked = machine.owner_of_session(owner.session) is None
+            elif name == "Settle":
+                owner.prepare(key, TRANSACTION)
+                assert machine.prepared.transactions
+                client.call(codec.SETTLE, steps(action, TRANSACTION))
+                has_worked = not machine.prepared.transactions
+            else:
+                lease = owner.grant(key)
+                client.write(kinds.TRANSACT, b"web/b", bind(b"web/b", lease))
+                yield ("attach", is_own), b"web/b" in machine.leases.attached, expected
+                has_worked = client.write(getattr(kinds, name), b"web/a", encode_number(lease)) is True
+            yield (action, is_own), has_worked, expected
+    for action in (QUERY_STATUS, FORGET) if name == "Settle" else ():
+        yield action, served(Store(holder).client.call(codec.SETTLE, steps(action, TRANSACTION))), holder.write == ALL
+
+
+def clients_of(name: str, holder: Holder) -> Iterator[Program]:
+    """Yield a client of each kind of node that serves a command."""
+    manager = Manager().found()
+    if name == "Join":
+        manager.register_all(0, 1)
+    raise_level(manager.replica)
+    manager.factory.table = lambda: table(1, is_closed=holder.is_closed, **TABLE.programs)
+    for client in (Store(holder).client, Program(manager.factory, holder.name)):
+        if client.protocol._responders.get(name.encode()) is not None:
+            yield client
+
+
+def is_admitted(error: MadKVError | None) -> bool:
+    """Return whether a call has passed the check of its caller. It may have failed for lack of valid arguments."""
+    is_refused = isinstance(error, Rejected) and re.search("certificate (belongs to|of)| is refused: ", str(error))
+    return not is_refused and not isinstance(error, Denied)
+
+
+def certificates(admitted: tuple[str | None, ...] | None, name: str, holder: Holder) -> Iterator[Case]:
+    fields = register_fields(Manager().settings, 0, 0) if name == "Register" else b""
+    for client in clients_of(name, holder):
+        error = error_in(client.call(name.encode(), fields))
+        yield error, is_admitted(error), admitted is None or holder.name in admitted
+
+
+def machines(name: str, holder: Holder) -> Iterator[Case]:
+    """Which machines are admitted depends on the request; tests/manager covers that."""
+    if name == "Register":
+        yield from certificates((None, NODE), name, holder)
+    elif holder.name is not None and ":" not in holder.name:
+        for client in clients_of(name, holder):
+            fields = codec.fields(disk=b"d" * 16, address="127.0.0.1:4000", known_level=LATEST)
+            yield (error := error_in(client.call(name.encode(), fields))), is_admitted(error), False
+
+
+CASES: dict[str, Callable[[str, Holder], Iterator[Case]]] = {
+    "nothing": partial(certificates, None),
+    "read on the key": partial(on_keys, "read"),
+    "read on the whole range": partial(on_ranges, "read"),
+    "read on the whole range, and a row": backups,
+    "write on the key": partial(on_keys, "write"),
+    "write on the whole range": partial(on_ranges, "write"),
+    "write on all keys": partial(on_keys, "all"),
+    "read on the read set, write on the write set": transactions,
+    "ownership": owners,
+    "a machine's certificate": machines,
+    "an operator's certificate": partial(certificates, (None, OPERATOR)),
+}
+
+
+def test_every_command_and_kind_of_write_is_documented() -> None:
+    assert RULES.keys() == kinds.KINDS.keys()
+    sent = {name.upper() for kind, name in kinds.KINDS.items() if kind <= kinds.EXPIRE}
+    assert set(documented()) == {command.decode() for command in NEEDS} | sent
+
+
+def test_a_command_without_a_declared_need_cannot_be_served() -> None:
+    responders = Responders()
+    with pytest.raises(AssertionError, match="what Dump needs"):
+        responders |= {b"Dump": lambda tag, box: None}
+
+
+@pytest.mark.parametrize("name", documented())
+def test_a_call_needs_what_is_documented(name: str) -> None:
+    cases = [(who, *case) for who, holder in HOLDERS.items() for case in CASES[documented()[name]](name, holder)]
+    assert cases
+    assert [case for case in cases if case[2] != case[3]] == []

@@ -1,0 +1,171 @@
+"""Mutations of how a partition enforces the rights table."""
+
+from tools.mutations.mutation import Mutation
+
+CHECKS, CHECKING, SERVICE = "server/checks.py", "server/checking.py", "server/service.py"
+MACHINE, GATE = "state/state_machine.py", "server/gate.py"
+NEVER = "if False:"
+
+UNCHECKED: list[Mutation] = [
+    ("a command without a declared need is served", "rpc/needs.py", [("if command not in NEEDS:", NEVER)]),
+    ("any certificate may send operators' commands", "rpc/needs.py", [("if need is Need.OPERATOR:", NEVER)]),
+    ("a token is raised without the right", CHECKS, [("RAISE_TOKEN: _write_all", "RAISE_TOKEN: _write_key")]),
+    (
+        "a counter is not checked",
+        CHECKS,
+        [("if kind > kinds.DELETE or not key", "if kind <= kinds.DELETE and not key")],
+    ),
+    ("a single read is not checked", SERVICE, [("elif not read.key.startswith(rights.read):", "elif False:")]),
+    (
+        "the keys of a Read are not checked",
+        SERVICE,
+        [("if prefixes is not None and not key.startswith(prefixes):", NEVER)],
+    ),
+    ("a program without a row makes backups", SERVICE, [("self._authorise(Need.OPERATOR, codec.BACKUP)", "pass")]),
+]
+TRANSACTIONS: list[Mutation] = [
+    ("a value in a read set escapes", CHECKS, [("if not check.key.startswith(rights.read):", NEVER)]),
+    ("a range in a read set escapes", CHECKS, [("may_read_range(check.key, check.before or None)", "read")]),
+    ("a later change escapes", CHECKS, [("    for change in changes:\n", "    for change in changes[:1]:\n")]),
+]
+RANGES: list[Mutation] = [
+    ("a range delete is checked by its start", CHECKS, [("DELETE_RANGE: _write_range", "DELETE_RANGE: _write_key")]),
+    (
+        "a range is read if its start may be",
+        CHECKS,
+        [("if not rights.may_read_range(start, before):", "if not start.startswith(rights.read):")],
+    ),
+    ("a watch shows the keys between two prefixes", "server/watches.py", [("if prefixes is not None:", NEVER)]),
+    ("a turn covers unreadable keys", SERVICE, [("ranges = readable_parts(ranges, rights)", "pass")]),
+]
+OWNERS: list[Mutation] = [
+    (
+        "another's lease is renewed or revoked",
+        CHECKS,
+        [("return False if _is_foreign(", "return None if _is_foreign(")],
+    ),
+    ("a key is attached to another's lease", CHECKS, [("if _is_foreign(rights, machine, lease):", NEVER)]),
+    ("the next lease is guessed", CHECKS, [("return number > leases.token", "return False")]),
+    ("another's session is used", CHECKS, [("machine.owner_of_session(session) == owner_of(rights)", "True")]),
+    (
+        "another's session is closed",
+        CHECKING,
+        [("self._service.machine.owner_of_session(session) == owner_of(rights)", "True")],
+    ),
+    ("another's client id opens its session", CHECKING, [("blake2b(client_id + owner,", "blake2b(client_id,")]),
+    (
+        "another's transaction is resolved",
+        MACHINE,
+        [("elif not owner or self.prepared.owners.get(transaction) == owner:", "else:")],
+    ),
+    (
+        "another's transaction is resolved one-way",
+        "server/writing.py",
+        [("if tag or not is_own or not", "if tag or not")],
+    ),
+    (
+        "a PREPARE fences another's write",
+        MACHINE,
+        [('if owner and self._sessions.owner_of(session) not in (b"", owner):', NEVER)],
+    ),
+    (
+        "a restart forgets the owner of a lease",
+        "state/leases.py",
+        [("lease.expiry_ms) + lease.owner", "lease.expiry_ms)")],
+    ),
+]
+DIVERGENCE: list[Mutation] = [
+    (
+        "replicas check writes when they apply them",
+        MACHINE,
+        [
+            (
+                "            if attached and kind <= DELETE:\n",
+                '            if not key.startswith(self.rights.rights_of_program("web").write):\n                outcomes.append(Locked(LOCKED))\n                continue\n            if attached and kind <= DELETE:\n',
+            )
+        ],
+    ),
+    ("a restart forgets the table", MACHINE, [("if self._rights_changed:", NEVER)]),
+    (
+        "an older table replaces a newer one",
+        MACHINE,
+        [("if operation.table.version > self.rights.version:", "if True:")],
+    ),
+]
+REVOCATION: list[Mutation] = [
+    (
+        "an open connection keeps its rights",
+        "rpc/server.py",
+        [("if table is not self._table:", "if self._table is None:")],
+    ),
+    ("a waiting watch outlasts its right", MACHINE, [("self.history.added(None)  # waiting", "pass  # waiting")]),
+    ("a backup outlasts its right", "server/backups.py", [("            backup.check()\n", "")]),
+    (
+        "a waiting write outlasts its right",
+        "server/writing.py",
+        [("if (busy := self._recheck(writes)) is None:", "if (busy := None) is None:")],
+    ),
+    ("a write is proposed behind the table", GATE, [("if term is None or self._proposed or", "if term is None or")]),
+    (
+        "a new leader decides by an old table",
+        GATE,
+        [(" or replica.core.log.term_of(replica.last_applied) != term", "")],
+    ),
+    (
+        "a new partition serves before it has the table",
+        "server/clustered.py",
+        [
+            (
+                "        self._update_rights(assignment)\n",
+                "        self._owned().epoch and self._update_rights(assignment)\n",
+            ),
+            ("and self._update_rights(assignment)  #", "and True  #"),
+        ],
+    ),
+]
+ANSWERS: list[Mutation] = [
+    ("one denied key fails its whole Read", SERVICE, [("None, len(keys), check=_each_key)", "None, len(keys))")]),
+    (
+        "one denied key fails its whole Write",
+        CHECKING,
+        [("[ASK_AGAIN if refusal is None else refusal for", "[refusal or found[0] for")],
+    ),
+    ("get_many across two prefixes is denied", CHECKS, [('before.endswith(b"\\0") and start', "False and start")]),
+    (
+        "the retry of an executed write is denied",
+        CHECKS,
+        [("is_known = session in (0, NO_SESSION)", "is_known = True")],
+    ),
+    ("a session outlasts a right", "state/owners.py", [("after.takes_from(before, name) or ", "")]),
+    (
+        "a delayed copy of a denied write passes",
+        "state/owners.py",
+        [(" or not before.rights_of_program(name).includes(after.rights_of_program(name))", "")],
+    ),
+    (
+        "a deposed leader denies a write",
+        CHECKING,
+        [("if (error := self._lost_leadership(read)) is None:", "if (error := None) is None:")],
+    ),
+    (
+        "a revoked holder's lock ends early",
+        MACHINE,
+        [
+            (
+                "                self.rights, self._rights_changed = operation.table, True\n",
+                "                self.rights, self._rights_changed = operation.table, True\n                for number in set(self.leases.attached.values()):\n                    self.leases.revoke(number)\n",
+            )
+        ],
+    ),
+]
+
+BY_CLASS = {
+    "a call without a check of rights": UNCHECKED,
+    "a part of a transaction that escapes its check": TRANSACTIONS,
+    "a range that reaches beyond its prefix": RANGES,
+    "a program that uses what another owns": OWNERS,
+    "replicas with different rights": DIVERGENCE,
+    "a right that outlasts its revocation": REVOCATION,
+    "a denial that harms or misleads": ANSWERS,
+}
+MUTATIONS = [mutation for mutations in BY_CLASS.values() for mutation in mutations]
