@@ -18,7 +18,7 @@ class CallLost(ConnectionError):
     """The connection was lost with a request outstanding. The request may have been executed."""
 
 
-class AsyncConnection(asyncio.Protocol, Caller):
+class AsyncConnection(asyncio.BufferedProtocol, Caller):
     """A connection to a server, whose responses are Futures.
 
     It keeps reading responses while it has requests to send. Otherwise the two sides could deadlock, because a server
@@ -39,6 +39,7 @@ class AsyncConnection(asyncio.Protocol, Caller):
         self._now = loop.time
         self._later = lambda seconds, do: loop.call_later(seconds, do).cancel
         self.waiter, self.succeed, self.fail = loop.create_future, succeed, fail
+        self._buffer = memoryview(bytearray(READ_BYTES))
         self._why_closed = ""
         self._is_lost = loop.create_future()
 
@@ -61,12 +62,20 @@ class AsyncConnection(asyncio.Protocol, Caller):
             self._why_closed = why
             self._transport.abort()
 
-    # --- asyncio.Protocol ---------------------------------------------------------------------------------------------
+    # --- asyncio.BufferedProtocol -------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Start accepting requests."""
         self._transport = transport
         self.open = True
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        """Return the read buffer. Without one, asyncio would allocate 256 KiB for each read."""
+        return self._buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        """Handle the bytes of one read."""
+        self.data_received(self._buffer[:nbytes].tobytes())
 
     def data_received(self, data: bytes) -> None:
         """Dispatch the responses in this data."""
