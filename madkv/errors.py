@@ -24,6 +24,13 @@ class Denied(InvalidArgument):
     """
 
 
+class OutOfSpace(InvalidArgument):
+    """Too few replicas have disk space for a write that grows the store. It was not executed. Reads and deletes go on.
+
+    Like Denied, it has the code of InvalidArgument, and the field `out_of_space`.
+    """
+
+
 class Refused(MadKVError):
     """The base class of transient errors. The call was not executed, and can be retried unchanged."""
 

@@ -20,7 +20,7 @@ from prometheus_client.core import (
 from prometheus_client.registry import Collector
 
 from madkv import __version__
-from madkv.errors import WIRE_ERRORS, Denied
+from madkv.errors import WIRE_ERRORS, Denied, OutOfSpace
 from madkv.histogram import Histogram
 from madkv.limits import METRICS_SECONDS
 from madkv.monitor.daemon import NodeInternals
@@ -38,7 +38,7 @@ SNAPSHOTS = {
     "snapshot_bytes_received": "Bytes of snapshots received, including retransmissions.",
     "snapshots_installed": "Snapshots that replaced this replica's own state.",
 }
-ERRORS = [error.__name__ for error in (*WIRE_ERRORS, Denied)]
+ERRORS = [error.__name__ for error in (*WIRE_ERRORS, Denied, OutOfSpace)]
 """The error classes that a request may fail with."""
 WAITING = {
     "proposals_waiting": "Proposals whose outcome is not known yet.",

@@ -7,7 +7,7 @@ ranges, its rights table and its format level (`madkv.levels`).
 
 import struct
 
-from madkv.errors import InvalidArgument, Rejected
+from madkv.errors import InvalidArgument, OutOfSpace, Rejected
 from madkv.limits import CLIENT_ID_BYTES
 from madkv.state.operations import Outcome
 from madkv.state.owners import checked_owner
@@ -20,8 +20,8 @@ _RECORD_KEY = struct.Struct(">cQQ")
 _SESSION = struct.Struct(f">{CLIENT_ID_BYTES}sQQ?")
 _RECORD = struct.Struct(">BH")  # outcome kind, key length
 _TIME = struct.Struct(">Q")
-_FALSE, _TRUE, _NONE, _BYTES, _INVALID, _REJECTED = range(6)
-_ERRORS = InvalidArgument, Rejected  # since format level 5
+_FALSE, _TRUE, _NONE, _BYTES, _INVALID, _REJECTED, _OUT_OF_SPACE = range(7)
+_ERRORS = InvalidArgument, Rejected, OutOfSpace  # since format level 5
 
 
 def session_key(index: int) -> bytes:
@@ -71,7 +71,13 @@ def decode_session_owner(row: bytes) -> bytes:
 def encode_record(key: bytes, outcome: Outcome) -> bytes:
     """Encode a record's row. Transient errors are never recorded, nor is the index of a session."""
     if isinstance(outcome, _ERRORS):
-        kind = _REJECTED if isinstance(outcome, Rejected) else _INVALID
+        kind = (
+            _REJECTED
+            if isinstance(outcome, Rejected)
+            else _OUT_OF_SPACE
+            if isinstance(outcome, OutOfSpace)
+            else _INVALID
+        )
         return _RECORD.pack(kind, len(key)) + key + str(outcome).encode()
     if isinstance(outcome, bytes):
         return _RECORD.pack(_BYTES, len(key)) + key + outcome
@@ -86,7 +92,7 @@ def decode_record(row: bytes) -> tuple[bytes, Outcome]:
         raise ValueError("a record's row is truncated")
     kind, key_length = _RECORD.unpack_from(row)
     key, rest = row[_RECORD.size : _RECORD.size + key_length], row[_RECORD.size + key_length :]
-    if len(key) != key_length or kind > _REJECTED or (rest and kind < _BYTES):
+    if len(key) != key_length or kind > _OUT_OF_SPACE or (rest and kind < _BYTES):
         raise ValueError("a record's row is invalid")
     if kind > _BYTES:
         return key, _ERRORS[kind - _INVALID](rest.decode())

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import Any
 
-from madkv.errors import InvalidArgument, Locked, MadKVError, Rejected, UnknownSession, WrongPartition
+from madkv.errors import InvalidArgument, Locked, MadKVError, OutOfSpace, Rejected, UnknownSession, WrongPartition
 from madkv.levels import (
     LEASE_LIMITS,
     LEVEL_KEY,
@@ -362,7 +362,7 @@ class StateMachine:
                 if outcome:
                     changed.append((key, None))
             elif kind == REFUSE:
-                outcome = Rejected(OUT_OF_SPACE)
+                outcome = OutOfSpace(OUT_OF_SPACE)
             else:
                 outcome = self._executor.execute(kind, key, value, self._entry, (writes.session, sequence))
                 if isinstance(outcome, MadKVError) and not _is_recorded(kind, outcome):

@@ -14,6 +14,7 @@ from madkv.errors import (
     InvalidArgument,
     MadKVError,
     NotLeader,
+    OutOfSpace,
     ProtocolError,
     StaleCall,
     UnknownSession,
@@ -239,6 +240,8 @@ def answer_error(tag: bytes, error: MadKVError) -> bytes:
         hint = integer(b"epoch", error.epoch)
     elif isinstance(error, Denied):
         hint = field(b"denied", b"True")
+    elif isinstance(error, OutOfSpace):
+        hint = field(b"out_of_space", b"True")
     return answer_error_code(tag, error.code, str(error), hint)
 
 
@@ -267,6 +270,8 @@ def raise_if_error(box: Box | Exception, command: bytes) -> Box:
             error.epoch = take_answer_integer(box, b"epoch")
         elif isinstance(error, InvalidArgument) and b"denied" in box:
             error = Denied(description)
+        elif isinstance(error, InvalidArgument) and b"out_of_space" in box:
+            error = OutOfSpace(description)
         raise error
     return box
 

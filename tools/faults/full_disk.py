@@ -13,7 +13,7 @@ from itertools import count
 from pathlib import Path
 
 from madkv.client.blocking import BlockingClient
-from madkv.errors import Rejected
+from madkv.errors import OutOfSpace
 from madkv.limits import MIB
 from madkv.local.cluster import ClusterError
 from madkv.status.survey import survey_cluster
@@ -55,8 +55,7 @@ class Load:
         key = b"load/%03d/%d" % (number * 379 % 1000, number)
         try:
             self._store.put(key, self._value)
-        except Rejected as error:
-            expect("out of disk space" in str(error), f"a write failed: {error}")
+        except OutOfSpace:
             expect(self._store.get(key) is None, f"{key!r} was refused, but exists")
             self.refused, self._refused_in_a_row = self.refused + 1, self._refused_in_a_row + 1
             return False

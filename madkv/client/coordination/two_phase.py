@@ -17,7 +17,7 @@ from typing import Any
 from madkv.client.core.driver import Driver
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.core.write_queue import Write
-from madkv.errors import Denied, MadKVError, OutcomeUnknown, Rejected, TooOld, WrongPartition
+from madkv.errors import Denied, MadKVError, OutcomeUnknown, OutOfSpace, Rejected, TooOld, WrongPartition
 from madkv.limits import SESSION_CALLS_MAX
 from madkv.wire import codec
 from madkv.wire.boxes import blob
@@ -139,7 +139,7 @@ async def _execute(
     except calls.driver.cancelled:
         calls.give_up(commit)
         raise
-    except (Rejected, Denied):  # the coordinator's level is too low, it has too many TTLs, or a right is missing
+    except (Rejected, Denied, OutOfSpace):  # Rejected: the coordinator's level is too low, or it has too many TTLs
         if not commit.uncertain:  # otherwise an earlier attempt may still arrive and succeed, so recovery must decide
             _resolve(calls, RESOLVE_ABORT, transaction, participants)
         raise
