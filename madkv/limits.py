@@ -337,10 +337,17 @@ is longer than an election: the failed machine may also have hosted a manager, a
 """
 RETRY_SECONDS_MIN = 0.05
 RETRY_SECONDS_MAX = 1.0
+ELECTION_RETRY_SECONDS_MIN = 0.01
 ELECTION_RETRY_SECONDS_MAX = 0.2
-"""The maximum backoff while replicas respond that they are not the leader. An election takes about a second, so a
-longer backoff could double the time that the client needs to find the new leader.
+"""The bounds of the backoff while replicas respond that they are not the leader. In between, it is half of the time
+waited so far: an election takes milliseconds after a crash, and about a second after a silent failure.
 """
+STALL_SECONDS = 0.5
+"""How long a request waits for a response before its client asks the other replicas who leads. This is less than the
+shortest election timeout.
+"""
+RESUBSCRIBE_SECONDS = 5.0
+"""How often the client repeats that subscription while it waits."""
 CONFLICT_SECONDS_MIN = 0.002
 CONFLICT_SECONDS_MAX = 0.1
 """A transaction's maximum backoff after its first conflict, and after many. Other clients continue meanwhile, so a

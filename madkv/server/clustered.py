@@ -235,11 +235,16 @@ class ClusteredServer(Node):
         self._service.watches.wake_all()
         self._service.expirer.wake()
         self.reactor.callLater(0, self._update_ownership)
+        self.reactor.callLater(0, self._publish_leader)  # after the replica's own messages: there may be many clients
         self._reachability.reset()
         if self._recovery is not None:
             self._recovery.wake()
         if self._host is not None and self._host.leads and self._registration is not None:
             self._registration.wake()
+
+    def _publish_leader(self) -> None:
+        if self._host is not None and (leader := self._host.replica.core.leader) is not None:
+            self._service.leader_news.publish(self._host.replica.core.term, leader.replica)
 
     async def _transfer_leader(self, replica: int) -> int:
         assert self._host is not None

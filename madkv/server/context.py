@@ -16,6 +16,7 @@ from madkv.server.backups import Backups
 from madkv.server.cursors import Cursors
 from madkv.server.expirer import Expirer
 from madkv.server.gate import TableGate
+from madkv.server.leader_news import LeaderNews
 from madkv.server.txn.lock_waits import LockWaits
 from madkv.server.txn.turns import TurnQueue
 from madkv.server.watches import Watches
@@ -64,6 +65,7 @@ class ServerContext(RPCServerFactory):
         self.gate = TableGate(clock, lambda: self.replica)
         self.cursors = Cursors(clock)
         self.watches = Watches(clock)
+        self.leader_news = LeaderNews(self.hello_fields)
         self.lock_waits = LockWaits(clock)
         self.turn_queue = TurnQueue(clock, self.lock_waits)
         self.expirer = Expirer(clock, self.turn_queue, self.watches.is_in_use)

@@ -63,6 +63,7 @@ class ServerProtocol(WritingProtocol):
             codec.SCAN: self._scan,
             codec.PAGE: self._page,
             codec.WATCH: self._watch,
+            codec.SUBSCRIBE_LEADER: self._subscribe_leader,
             codec.TURN: self._take_turn,
             codec.BACKUP: self._start_backup,
         }
@@ -71,7 +72,7 @@ class ServerProtocol(WritingProtocol):
         """Release this client's resources."""
         super().connectionLost(reason)
         service = self._service
-        for kept in (service.cursors, service.watches, service.turn_queue, service.backups):
+        for kept in (service.cursors, service.watches, service.turn_queue, service.leader_news, service.backups):
             if kept is not None:
                 kept.close_all_of(self)
         parked, self._parked = self._parked, []
@@ -88,6 +89,10 @@ class ServerProtocol(WritingProtocol):
             self._service.replica.read(read.key, partial(self._released, read), self)
         if not self._unread_by_peer:
             super().resumeProducing()
+
+    def _subscribe_leader(self, tag: bytes, box: Box) -> None:
+        self._service.leader_news.subscribe(self)
+        self._respond(tag, codec.answer(tag, b""))
 
     # --- Reads --------------------------------------------------------------------------------------------------------
 

@@ -81,6 +81,7 @@ PEER_HELLO = b"PeerHello"
 KNOWN_LEVEL = b"KnownLevel"
 INTRODUCE = b"Introduce"
 RAFT = b"Raft"
+SUBSCRIBE_LEADER = b"SubscribeLeader"
 NEWS = b"News"
 """An unsolicited message that a server pushes to its clients."""
 WRITES = (PUT, SWAP, DELETE, ADD, PUT_FOR, COMPARE_AND_SWAP, EXPIRE, WRITE)

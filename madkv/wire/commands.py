@@ -503,10 +503,19 @@ class Raft(amp.Command):
     requiresAnswer = False
 
 
-class News(amp.Command):
-    """Push the managers' addresses to a client after other machines have joined. Servers send it unsolicited."""
+class SubscribeLeader(amp.Command):
+    """Have a server push News with its group's leader: now if it knows one, and after each change. Idempotent."""
 
-    arguments = fields_of("managers")
+    arguments, response, errors = declare("->")
+
+
+class News(amp.Command):
+    """Push the managers' addresses to a client after other machines have joined. Servers send it unsolicited.
+
+    After SubscribeLeader, it may also name the replica that leads the server's group in `term`.
+    """
+
+    arguments = fields_of("managers, term: Integer?, leader: Integer?")
     requiresAnswer = False
 
 

@@ -7,7 +7,7 @@ the server, even over the slowest link, and restarts whenever any data arrives.
 from functools import partial
 
 from madkv.errors import ProtocolError
-from madkv.limits import BOX_BYTES_MAX, SLOWEST_BYTES_PER_SECOND
+from madkv.limits import BOX_BYTES_MAX, SLOWEST_BYTES_PER_SECOND, STALL_SECONDS
 from madkv.wire import codec
 from madkv.wire.boxes import ANSWER, ERROR, Box, Rest, parse_boxes
 
@@ -48,6 +48,7 @@ class Caller:
 
     told: "Callable[[Box], object] | None" = None
     """The callback for messages that the server pushes; None if it must not push any."""
+    _on_stall: "Callable[[], object] | None" = None
 
     def __init__(self, try_seconds: float) -> None:
         """The connection is closed if a response is due and no byte arrives for `try_seconds`."""
@@ -65,6 +66,21 @@ class Caller:
     def is_idle(self) -> bool:
         """Whether no request is outstanding."""
         return not self._waiting
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether a request is outstanding, and nothing has arrived for STALL_SECONDS."""
+        return bool(self._waiting) and self._silent_seconds() >= STALL_SECONDS
+
+    def report_stalls(self, on_stall: "Callable[[], object]") -> None:
+        """Call `on_stall` every STALL_SECONDS while the connection `is_stalled`."""
+        self._on_stall = on_stall
+        if self._stop_timer is not None:  # it was set for a timeout, which is later
+            self._stop_timer()
+            self._check_overdue()
+
+    def _silent_seconds(self) -> float:
+        return self._now() - max(next(iter(self._waiting.values()))[0], self._last_heard)
 
     def call(self, command: bytes, fields: bytes) -> "Any":
         """Send a request immediately. Return an awaitable that yields the response, or raises the error in it.
@@ -131,15 +147,20 @@ class Caller:
         """Close the connection if the oldest request is overdue. Otherwise schedule a check for its deadline."""
         self._stop_timer = None
         if self._waiting:
-            sent, transit_seconds, _ = next(iter(self._waiting.values()))
+            silent_seconds, transit_seconds = self._silent_seconds(), next(iter(self._waiting.values()))[1]
             # All earlier requests have been answered, so they had reached the server before the last data arrived here.
             # Only this request's bytes may still be in transit, regardless of how much was sent after it.
-            seconds_left = max(sent, self._last_heard) + transit_seconds + self.try_seconds - self._now()
-            if seconds_left > 0:
-                self._stop_timer = self._later(seconds_left, self._check_overdue)
-            else:
+            seconds_left = transit_seconds + self.try_seconds - silent_seconds
+            if seconds_left <= 0:
                 self.is_overdue = True
                 self.drop(f"no answer within {self.try_seconds:g} seconds")
+                return
+            if self._on_stall is not None:
+                seconds_left = min(seconds_left, STALL_SECONDS - silent_seconds % STALL_SECONDS)
+            # Rounding errors must not leave a delay that is too short to advance the clock.
+            self._stop_timer = self._later(max(seconds_left, 1e-6), self._check_overdue)
+            if self._on_stall is not None and silent_seconds >= STALL_SECONDS:
+                self._on_stall()
 
     def received(self, data: bytes) -> None:
         """Dispatch the responses in this data. Raises ProtocolError for invalid data.

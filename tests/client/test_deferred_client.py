@@ -13,7 +13,7 @@ from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.client.api import ReactorDriver, TwistedClient
-from madkv.client.core.groups import Link
+from madkv.client.core.link import Link
 from madkv.client.core.write_queue import Write
 from madkv.client.core.writer import Writer
 from madkv.errors import (

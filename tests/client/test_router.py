@@ -23,6 +23,7 @@ from madkv.limits import (
     ATTEMPT_SECONDS_MAX,
     BUSY_ATTEMPTS_MAX,
     ELECTION_RETRY_SECONDS_MAX,
+    ELECTION_RETRY_SECONDS_MIN,
     FIRST_ATTEMPT_SECONDS,
     RETRY_SECONDS_MAX,
     RETRY_SECONDS_MIN,
@@ -150,15 +151,15 @@ class TriesTests(SynchronousTestCase):
         """The leader was killed. The others report that there is no leader until one of them is elected."""
         tries = RetryState(self.router, 0)
         waits = []
-        for _ in range(10):
+        for _ in range(15):
             seconds = 0.0
             while not seconds:
                 dead = tries.choose() == 0
                 seconds = tries.failed(OSError() if dead else NotLeader("nobody leads"))
             waits.append(seconds)
-        self.assertEqual(waits[:2], [RETRY_SECONDS_MIN, 2 * RETRY_SECONDS_MIN])
-        self.assertEqual(set(waits[2:]), {ELECTION_RETRY_SECONDS_MAX})
-        self.assertLess(sum(waits[:7]), 1.2)
+        self.assertEqual((min(waits), max(waits)), (ELECTION_RETRY_SECONDS_MIN, ELECTION_RETRY_SECONDS_MAX))
+        self.assertLess(sum(waits[:6]), 0.12)
+        self.assertGreater(sum(waits), 1.2)
 
     def notice_after(self, group: int, *errors: Exception) -> str:
         tries = RetryState(router_of_a_cluster(), group)
@@ -217,7 +218,7 @@ class TriesTests(SynchronousTestCase):
         for why in (TimeoutError(), OSError(), NotLeader("", 0)):
             tries.choose()
             waits = tries.failed(why)
-        self.assertEqual((tries.choose(), waits), (2, RETRY_SECONDS_MIN))
+        self.assertEqual((tries.choose(), waits), (2, ELECTION_RETRY_SECONDS_MIN))
 
     def test_a_late_failure_does_not_send_other_calls_back(self) -> None:
         """Many calls fail with one connection. The first picks another replica, and the others keep that choice."""

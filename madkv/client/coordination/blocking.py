@@ -20,8 +20,9 @@ from madkv.client.coordination.semaphores import Semaphore
 from madkv.client.coordination.store_ops import StoreOps
 from madkv.client.coordination.transactions import AsyncTransaction, TransactionAdapter, transact
 from madkv.client.coordination.watches import Change, Item, Watch, WatchedRange
-from madkv.client.core.groups import FORKED, SingleFlight
+from madkv.client.core.groups import FORKED
 from madkv.client.core.inflight import CallsInFlight
+from madkv.client.core.link import SingleFlight
 from madkv.client.io.background import Background
 from madkv.client.io.fast_path import FastPath
 from madkv.client.io.pool import WatchPool

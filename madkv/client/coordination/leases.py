@@ -20,7 +20,8 @@ from madkv.arguments import check_key, check_seconds, check_value
 from madkv.client.coordination.store_ops import BackgroundJob, StoreOps
 from madkv.client.coordination.transactions import execute
 from madkv.client.coordination.waiters import Waiters
-from madkv.client.core.groups import CLOSED, call_back
+from madkv.client.core.groups import call_back
+from madkv.client.core.link import CLOSED
 from madkv.client.core.retry import Backoff
 from madkv.errors import (
     Abandoned,

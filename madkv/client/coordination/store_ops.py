@@ -15,8 +15,9 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from madkv.client.coordination.two_phase import ReadWriteSet, execute_two_phase
-from madkv.client.core.groups import SingleFlight, ignore_result
+from madkv.client.core.groups import ignore_result
 from madkv.client.core.inflight import CallsInFlight
+from madkv.client.core.link import SingleFlight
 from madkv.client.core.turns import Turns, Values
 from madkv.errors import Abandoned, TimedOut, WrongPartition
 from madkv.limits import (

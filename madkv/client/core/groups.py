@@ -1,26 +1,29 @@
 """Connection management and the retry loop: how a call reaches a group, and how the partition map is fetched.
 
-A `Driver` runs these coroutines, keeps time and opens connections. router.py and retry.py make the decisions. All calls
-to one address share a connection.
+A `Driver` runs these coroutines, keeps time and opens connections. router.py, retry.py and failover.py make the
+decisions. All calls to one address share a connection.
 """
 
 from __future__ import annotations
 
 import math
+from functools import partial
 from itertools import count
 from types import CoroutineType
 
+from madkv.client.core.failover import Failover
+from madkv.client.core.link import CLOSED, Link, SingleFlight
 from madkv.client.core.retry import RETRYABLE, RetryState
 from madkv.client.core.router import Router
 from madkv.client.core.tasks import TaskTracker
 from madkv.errors import Abandoned, Busy, MadKVError, TimedOut, WrongPartition
-from madkv.limits import ATTEMPT_SECONDS_MAX, FIRST_ATTEMPT_SECONDS, NOTICE_THROTTLE_SECONDS
+from madkv.limits import FIRST_ATTEMPT_SECONDS, NOTICE_THROTTLE_SECONDS
 from madkv.partitions import MANAGERS, group_name
 from madkv.wire import codec
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:  # importing `typing` would double the line client's start-up time
-    from collections.abc import Awaitable, Callable, Coroutine
+    from collections.abc import Awaitable, Callable
     from typing import Any, TypeVar
 
     from madkv.addresses import Address
@@ -33,7 +36,6 @@ if TYPE_CHECKING:  # importing `typing` would double the line client's start-up 
     Failed = tuple[int, Exception]
     """The replica on which an attempt failed, and the error."""
 
-CLOSED = "the client was closed before this call completed"
 FORKED = "this call was made before a fork, by the parent process"
 
 _callbacks: dict[object, TaskHandle | None] = {}
@@ -42,127 +44,6 @@ _callbacks: dict[object, TaskHandle | None] = {}
 
 class StaleAddress(MadKVError):
     """The partition map changed during a handshake, and now lists a different address for the replica."""
-
-
-class SingleFlight:
-    """An operation that runs once for all concurrent callers, using the first caller's arguments."""
-
-    def __init__(self, driver: Driver, start: Callable[..., Coroutine[Any, Any, Any]]) -> None:
-        self._driver = driver
-        self._start = start
-        self._waiting: dict[Any, None] = {}  # in arrival order
-        self._work: TaskHandle | None = None
-        self.is_running = False
-        self._is_cancelled = False
-
-    async def wait(self, *arguments: Any, seconds_max: float | None = None) -> Any:
-        """Start the operation unless it is running, and return its result, or None after `seconds_max`.
-
-        Cancelling one caller does not affect the others.
-        """
-        waiter = self._driver.waiter()
-        self._waiting[waiter] = None
-        stop = None
-        if seconds_max is not None:
-            stop = self._driver.call_later(seconds_max, lambda: self._driver.succeed(waiter, None))
-        try:
-            if not self.is_running:
-                self.is_running, self._is_cancelled = True, False
-                self._work = self._driver.start(self._start(*arguments), self._done)
-            return await waiter
-        finally:
-            self._waiting.pop(waiter, None)
-            if stop is not None:
-                stop()
-
-    async def cancel(self) -> None:
-        """Cancel the operation if it is running, and wait for it to stop. Waiting callers get Abandoned."""
-        if not self.is_running or self._work is None:
-            return
-        self._is_cancelled = True
-        self._work.cancel()
-        if self.is_running:
-            try:
-                await self.wait()
-            except Abandoned:
-                pass
-
-    def _done(self, result: Any, error: BaseException | None) -> None:
-        self.is_running = False
-        if error is not None and (self._is_cancelled or isinstance(error, self._driver.cancelled)):
-            error = Abandoned(CLOSED)
-        waiting, self._waiting = self._waiting, {}
-        for waiter in waiting:
-            if error is None:
-                self._driver.succeed(waiter, result)
-            else:
-                self._driver.fail(waiter, error)
-
-
-class Link:
-    """The connection to one address, re-established on demand.
-
-    All calls share the connection's timeout. After it expires, the next connection to the same address doubles the
-    timeout, up to ATTEMPT_SECONDS_MAX, so that a uniformly slow server can still respond.
-    """
-
-    def __init__(
-        self,
-        driver: Driver,
-        address: Address,
-        to: str,
-        first_try_seconds: float,
-        on_hello: Callable[[Box], None],
-        on_push: Callable[[Box], object],
-    ) -> None:
-        """Create a link to a replica of the group named `to`.
-
-        `on_hello` validates the handshake response, and raises if the wrong node responded. `on_push` receives the
-        node's unsolicited messages.
-        """
-        self._driver = driver
-        self._address = address
-        self._to = to
-        self._first_try_seconds = first_try_seconds
-        self._on_hello = on_hello
-        self._on_push = on_push
-        self._last: Caller | None = None  # the latest connection, even if its handshake failed
-        self.connecting = SingleFlight(driver, self._connect)
-        """The connection attempt."""
-        self.connection: Caller | None = None
-        """The latest connection that completed its handshake. It may have closed since."""
-
-    async def _connect(self) -> Caller:
-        last, seconds = self._last, self._first_try_seconds
-        if last is not None and last.is_overdue:
-            seconds = min(2 * last.try_seconds, ATTEMPT_SECONDS_MAX)
-        connection = await self._driver.connect(self._address, seconds)
-        self._last, connection.told = connection, self._on_push
-        try:
-            hello = await connection.call(codec.HELLO, codec.hello_fields(self._to) + codec.integer(b"news", 1))
-            if connection.certified is not None:
-                from madkv.tls import check_hello
-
-                check_hello(connection.certified, hello)
-            connection.takes_writes = codec.take_writes_version(hello)
-            self._on_hello(hello)
-        except BaseException:
-            await connection.abort()
-            raise
-        self.connection = connection
-        return connection
-
-    @property
-    def is_used(self) -> bool:
-        """Whether there is a connection or a connection attempt."""
-        return self.connecting.is_running or (self._last is not None and self._last.open)
-
-    async def close(self) -> None:
-        """Close the connection, or cancel the connection attempt."""
-        await self.connecting.cancel()
-        connection, self.connection = self.connection, None
-        if connection is not None and connection.open:
-            await connection.abort()
 
 
 class Groups:
@@ -182,6 +63,7 @@ class Groups:
         """Whether all calls have been terminated, because the client was closed or garbage-collected."""
         self._mark = driver.process_mark()
         self._links: dict[tuple[int, int, Address], Link] = {}  # by group, replica and address
+        self._failovers: dict[int, Failover] = {}
         self._map_fetch = SingleFlight(driver, self._fetch_map)
         self._map_refresh = SingleFlight(driver, self._refresh_map)
         self._pauses: dict[Any, None] = {}
@@ -447,12 +329,25 @@ class Groups:
                     client_id = self.driver.new_client_id() if is_alone else None
                     self.session(group).connected(boot, client_id)
 
+            def on_push(news: Box) -> None:
+                self.router.learn_managers(news)
+                if link is not None and group in self._failovers:
+                    self._failovers[group].pushed(link, news)
+
             first_try_seconds = RetryState(self.router, group).try_seconds
             to = "" if self.router.is_single else group_name(group)
             link = self._links[group, replica, address] = Link(
-                self.driver, address, to, first_try_seconds, on_hello, self.router.learn_managers
+                self.driver, address, to, first_try_seconds, on_hello, on_push
             )
+            if group != MANAGERS and not self.router.is_single:
+                failover = self._failovers.setdefault(
+                    group, Failover(self.driver, self.router, group, partial(self._link, group), self._is_closing)
+                )
+                failover.replicas[link], link.on_stall = replica, partial(failover.stalled, link)
         return link
+
+    def _is_closing(self) -> bool:
+        return self.closed or self._is_over() or self.is_forked()
 
 
 def call_back(driver: Driver, function: Callable[..., object], *arguments: object) -> None:

@@ -25,6 +25,7 @@ from madkv.limits import (
     ATTEMPT_SECONDS_MAX,
     BUSY_ATTEMPTS_MAX,
     ELECTION_RETRY_SECONDS_MAX,
+    ELECTION_RETRY_SECONDS_MIN,
     FIRST_ATTEMPT_SECONDS,
     MAP_REFRESH_SECONDS_MAX,
     MAP_REFRESH_SECONDS_MIN,
@@ -170,7 +171,8 @@ class RetryState:
         if self._backoff is None:
             self._backoff = Backoff()
         follower_responded, self._follower_responded = self._follower_responded, False
-        seconds = self._backoff.next_seconds(ELECTION_RETRY_SECONDS_MAX if follower_responded else RETRY_SECONDS_MAX)
+        election_cap = min(max(ELECTION_RETRY_SECONDS_MIN, self._waited_seconds / 2), ELECTION_RETRY_SECONDS_MAX)
+        seconds = self._backoff.next_seconds(election_cap if follower_responded else RETRY_SECONDS_MAX)
         self._waited_seconds += seconds
         return seconds * self._router.jitter
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from madkv.client.core.groups import CLOSED, SingleFlight
+from madkv.client.core.link import CLOSED, SingleFlight
 from madkv.client.core.retry import WRONG_NODE_ERRORS
 from madkv.client.core.write_queue import Write, WriteQueue
 from madkv.errors import (

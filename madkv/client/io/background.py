@@ -15,7 +15,8 @@ from types import FrameType
 from typing import Any, Protocol, TypeVar
 from weakref import WeakKeyDictionary
 
-from madkv.client.core.groups import CLOSED, ignore_result
+from madkv.client.core.groups import ignore_result
+from madkv.client.core.link import CLOSED
 from madkv.client.io.event_loop import ABANDON_POLL_SECONDS, READ_BYTES, Loop, Waiter, is_from_system, socket_class
 from madkv.client.io.fast_path import FastPath
 from madkv.client.io.inherited import close_in_children

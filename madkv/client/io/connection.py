@@ -9,7 +9,7 @@ import time
 from madkv.client.io.event_loop import READ_BYTES, Unreachable, Waiter, is_from_system
 from madkv.client.io.system import READABLE, WRITABLE
 from madkv.errors import ProtocolError, TLSError
-from madkv.limits import AMP_VALUE_BYTES_MAX
+from madkv.limits import AMP_VALUE_BYTES_MAX, STALL_SECONDS
 from madkv.wire.boxes import ANSWER, Box, parse_boxes
 from madkv.wire.codec import request
 from madkv.wire.pending_calls import Caller
@@ -100,9 +100,7 @@ class Connection(Caller):
         unsent, received = data if cipher is None else cipher.encrypt(data), None
         try:
             unsent = unsent[self.socket.send(unsent, DONT_WAIT) :]
-            if not unsent and (
-                self._recv_blocks or self._loop.is_readable(self._fd, self._poll, began, self.try_seconds)
-            ):
+            if not unsent and (self._recv_blocks or self._loop.is_readable(self._fd, self._poll, began, STALL_SECONDS)):
                 received = self.socket.recv(READ_BYTES)
                 if cipher is not None and received:
                     received = cipher.decrypt(received)

@@ -19,7 +19,8 @@ from collections import deque
 from functools import partial
 
 from madkv.client.core.driver import Driver
-from madkv.client.core.groups import CLOSED, FORKED
+from madkv.client.core.groups import FORKED
+from madkv.client.core.link import CLOSED
 from madkv.client.io.inherited import close_in_children
 from madkv.client.io.system import (
     READABLE,

@@ -14,7 +14,7 @@ from itertools import count
 from types import FrameType
 from typing import Any, TypeVar
 
-from madkv.client.core.groups import CLOSED
+from madkv.client.core.link import CLOSED
 from madkv.client.io.event_loop import clear_own_frames
 from madkv.client.io.fast_path import FastPath
 from madkv.client.io.system import is_from_signal_handler

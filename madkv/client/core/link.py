@@ -1,0 +1,182 @@
+"""A client's connection to one address, which is established on demand and once for all callers. No I/O."""
+
+from __future__ import annotations
+
+from madkv.errors import Abandoned
+from madkv.limits import ATTEMPT_SECONDS_MAX, STALL_SECONDS
+from madkv.wire import codec
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:  # importing `typing` would double the line client's start-up time
+    from collections.abc import Callable, Coroutine
+    from typing import Any
+
+    from madkv.addresses import Address
+    from madkv.client.core.driver import Driver, TaskHandle
+    from madkv.wire.boxes import Box
+    from madkv.wire.pending_calls import Caller
+
+CLOSED = "the client was closed before this call completed"
+
+
+class SingleFlight:
+    """An operation that runs once for all concurrent callers, using the first caller's arguments."""
+
+    def __init__(self, driver: Driver, start: Callable[..., Coroutine[Any, Any, Any]]) -> None:
+        self._driver = driver
+        self._start = start
+        self._waiting: dict[Any, None] = {}  # in arrival order
+        self._work: TaskHandle | None = None
+        self.is_running = False
+        self._is_cancelled = False
+
+    async def wait(self, *arguments: Any, seconds_max: float | None = None) -> Any:
+        """Start the operation unless it is running, and return its result, or None after `seconds_max`.
+
+        Cancelling one caller does not affect the others.
+        """
+        waiter = self._driver.waiter()
+        self._waiting[waiter] = None
+        stop = None
+        if seconds_max is not None:
+            stop = self._driver.call_later(seconds_max, lambda: self._driver.succeed(waiter, None))
+        try:
+            if not self.is_running:
+                self.is_running, self._is_cancelled = True, False
+                self._work = self._driver.start(self._start(*arguments), self._done)
+            return await waiter
+        finally:
+            self._waiting.pop(waiter, None)
+            if stop is not None:
+                stop()
+
+    async def cancel(self) -> None:
+        """Cancel the operation if it is running, and wait for it to stop. Waiting callers get Abandoned."""
+        if not self.is_running or self._work is None:
+            return
+        self._is_cancelled = True
+        self._work.cancel()
+        if self.is_running:
+            try:
+                await self.wait()
+            except Abandoned:
+                pass
+
+    def _done(self, result: Any, error: BaseException | None) -> None:
+        self.is_running = False
+        if error is not None and (self._is_cancelled or isinstance(error, self._driver.cancelled)):
+            error = Abandoned(CLOSED)
+        self.release(result, error)
+
+    def release(self, result: Any, error: BaseException | None) -> None:
+        """Pass a result or an error to the callers that are waiting. The operation may still be running."""
+        waiting, self._waiting = self._waiting, {}
+        for waiter in waiting:
+            if error is None:
+                self._driver.succeed(waiter, result)
+            else:
+                self._driver.fail(waiter, error)
+
+
+class Link:
+    """The connection to one address, re-established on demand.
+
+    All calls share the connection's timeout. After it expires, the next connection to the same address doubles the
+    timeout, up to ATTEMPT_SECONDS_MAX, so that a uniformly slow server can still respond.
+    """
+
+    def __init__(
+        self,
+        driver: Driver,
+        address: Address,
+        to: str,
+        first_try_seconds: float,
+        on_hello: Callable[[Box], None],
+        on_push: Callable[[Box], object],
+    ) -> None:
+        """Create a link to a replica of the group named `to`.
+
+        `on_hello` validates the handshake response, and raises if the wrong node responded. `on_push` receives the
+        node's unsolicited messages.
+        """
+        self._driver = driver
+        self.address = address
+        self._to = to
+        self._first_try_seconds = first_try_seconds
+        self._on_hello = on_hello
+        self._on_push = on_push
+        self._last: Caller | None = None  # the latest connection, even if its handshake failed
+        self.connecting = SingleFlight(driver, self._connect)
+        """The connection attempt."""
+        self.connection: Caller | None = None
+        """The latest connection that completed its handshake. It may have closed since."""
+        self.on_stall: Callable[[], None] | None = None
+        """Called when the link stalls, and periodically while a call stays unanswered. See failover.py."""
+        self.report = 0, 0
+        """The last term and leader that the replica has pushed on this connection; term 0 if none."""
+        self._is_attempt_stalled = False
+
+    async def _connect(self) -> Caller:
+        stop = self.on_stall and self._driver.call_later(STALL_SECONDS, self._attempt_stalled)
+        self.report = 0, 0
+        try:
+            connection = self.connection = await self._handshake()
+        finally:
+            self._is_attempt_stalled = False
+            if stop is not None:
+                stop()
+        if self.on_stall is not None:
+            connection.report_stalls(self.on_stall)
+        return connection
+
+    def _attempt_stalled(self) -> None:
+        assert self.on_stall is not None
+        self._is_attempt_stalled = True
+        self.on_stall()
+
+    async def _handshake(self) -> Caller:
+        last, seconds = self._last, self._first_try_seconds
+        if last is not None and last.is_overdue:
+            seconds = min(2 * last.try_seconds, ATTEMPT_SECONDS_MAX)
+        connection = await self._driver.connect(self.address, seconds)
+        self._last, connection.told = connection, self._on_push
+        try:
+            hello = await connection.call(codec.HELLO, codec.hello_fields(self._to) + codec.integer(b"news", 1))
+            if connection.certified is not None:
+                from madkv.tls import check_hello
+
+                check_hello(connection.certified, hello)
+            connection.takes_writes = codec.take_writes_version(hello)
+            self._on_hello(hello)
+        except BaseException:
+            await connection.abort()
+            raise
+        return connection
+
+    @property
+    def is_open(self) -> bool:
+        """Whether there is a connection that has completed its handshake."""
+        return self.connection is not None and self.connection.open
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether the connection attempt or a call has had no response for STALL_SECONDS."""
+        return self._is_attempt_stalled or (self.connection is not None and self.connection.is_stalled)
+
+    def abandon(self, why: Exception) -> None:
+        """Fail the calls that wait for a connection with `why`, and those that were sent as if it had broken."""
+        self.connecting.release(None, why)
+        if self.connection is not None and self.connection.open:
+            self.connection.drop(str(why))
+
+    @property
+    def is_used(self) -> bool:
+        """Whether there is a connection or a connection attempt."""
+        return self.connecting.is_running or (self._last is not None and self._last.open)
+
+    async def close(self) -> None:
+        """Close the connection, or cancel the connection attempt."""
+        await self.connecting.cancel()
+        connection, self.connection = self.connection, None
+        if connection is not None and connection.open:
+            await connection.abort()

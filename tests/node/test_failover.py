@@ -1,0 +1,91 @@
+"""Failover of whole machines in simulated time, with real peer links and real clients."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+from twisted.internet.defer import Deferred
+
+from madkv.client.api import TwistedClient
+from madkv.limits import STALL_SECONDS
+from madkv.raft.bounds import ELECTION_TICKS
+from madkv.replica.interfaces import TICK_SECONDS
+from tests.node.simulated_machines import Machine, Store
+from tools.sim.reactor import Reactor
+from tools.sim.world import LocalClock
+
+SHORTEST_TIMEOUT = ELECTION_TICKS * TICK_SECONDS
+
+
+@pytest.fixture(params=[3, 5])
+def store(request: pytest.FixtureRequest, tmp_path: Path) -> Store:
+    return Store(tmp_path, request.param)
+
+
+def leader_of(store: Store, group: int = 0) -> Machine | None:
+    """Return the leader of the servers (0) or the managers (1) that has the highest term."""
+    leaders = [each for each in store.machines if each.hosts and each.hosts[group].leads]
+    return max(leaders, key=lambda each: each.hosts[group].replica.core.term, default=None)
+
+
+def client_of(store: Store, ip: str) -> Any:
+    clock = LocalClock(store.world, lambda: None)
+    client = TwistedClient(Reactor(store.internet, ip, clock, lambda: None), managers=[store.machines[-1].address])
+    client._driver.now = clock.seconds  # type: ignore[method-assign]
+    store.retired.append(client)  # type: ignore[arg-type]
+    return client
+
+
+def start(call: Any) -> list[Any]:
+    async def run() -> Any:
+        return await call
+
+    outcome: list[Any] = []
+    Deferred.fromCoroutine(run()).addBoth(outcome.append)
+    return outcome
+
+
+def result_of(store: Store, call: Any, seconds: float = 10.0) -> Any:
+    outcome = start(call)
+    store.until(lambda: bool(outcome), seconds)
+    return outcome[0]
+
+
+def test_servers_and_managers_replace_a_killed_leader_at_once(store: Store) -> None:
+    client, leader = client_of(store, "10.1.0.1"), leader_of(store)
+    assert result_of(store, client.add("n", 1)) == 1
+    assert leader is not None and leader is leader_of(store, 1)
+    leader.kill()
+    assert result_of(store, client.add("n", 1), SHORTEST_TIMEOUT / 3) == 2
+    assert leader_of(store, 1) not in (None, leader)
+
+
+def test_resetting_the_links_one_by_one_changes_no_leader(store: Store) -> None:
+    hosts = [host for machine in store.machines for host in machine.hosts]
+    changes = [host.replica.leader_changes for host in hosts]
+    for host in hosts:
+        for member in list(host.links.incoming):
+            former = host.links.incoming[member]
+            former.transport.abortConnection()
+            store.until(lambda: host.links.incoming.get(member, former) is not former)  # noqa: B023
+    store.run(2 * SHORTEST_TIMEOUT)
+    assert [host.replica.leader_changes for host in hosts] == changes
+
+
+def test_calls_watches_and_lock_waiters_leave_a_powered_off_leader_once_it_has_a_successor(store: Store) -> None:
+    holder, waiter = client_of(store, "10.1.0.1"), client_of(store, "10.1.0.2")
+    lock, watch = holder.lock("lock", seconds=60), waiter.watch(prefix="k")
+    result_of(store, lock.acquire())
+    assert result_of(store, anext(watch)).is_start
+    changed, acquired = start(anext(watch)), start(waiter.lock("lock").acquire())
+    store.run(2)
+    leader = leader_of(store)
+    assert leader is not None
+    store.internet.dark.add(leader.ip)
+    leader.kill()
+    written, released = start(holder.put("k", "v")), start(lock.release())
+    store.until(lambda: leader_of(store) is not None)
+    store.run(0.2)
+    assert (written, changed) == ([False], [(b"k", b"v")])
+    store.run(STALL_SECONDS)  # The waiter's next attempt stalls on another connection to the former leader.
+    assert released and acquired and not hasattr(acquired[0], "trap")
