@@ -23,6 +23,9 @@ from madkv.status.query import ask, ask_status
 from madkv.status.survey import survey_cluster
 from madkv.wire import codec
 
+LISTING_SECONDS_MAX = 5.0
+"""How long to wait for the key of a machine to be listed, such as right after `madkv finish-upgrade`."""
+
 
 class CAKept(Rejected):
     """The store cannot replace its CA now. The message says why, and what to do."""
@@ -68,7 +71,7 @@ def replace_ca(groups: Groups, machines: Mapping[str, str], *, disk: bytes = b""
     The same entry removes the machine with `disk`, if given. `key` is the CA's key in PEM; by default it is random.
     """
     while True:
-        before = _checked(rights.read(groups), machines)
+        before = _ready_table(groups, machines)
         if (table := _with_new_ca(before, machines, key)) == before:
             return table
         fields = codec.fields(disk=disk or None, rights=table)
@@ -86,8 +89,9 @@ def replace_ca(groups: Groups, machines: Mapping[str, str], *, disk: bytes = b""
         machines = {name: address for name, address in now.items() if name not in leaving}
 
 
-def _checked(current: rights.Current, machines: Collection[str]) -> Table:
+def _ready_table(groups: Groups, machines: Collection[str]) -> Table:
     """Return the table. Raises CAKept if a new CA is impossible, or would shut out a program or a machine."""
+    current, deadline = rights.read(groups), time.monotonic() + LISTING_SECONDS_MAX
     table = current.table
     if not current.is_supported:
         raise CAKept("the store's format level is too low to replace its CA: see docs/access.md#shut-out-a-machine")
@@ -95,8 +99,11 @@ def _checked(current: rights.Current, machines: Collection[str]) -> Table:
         raise CAKept("the store does not issue its own certificates: replace the CA as in docs/tls.md#new-certificates")
     if not table.is_closed:
         raise CAKept("the store is open to unlisted programs: run `madkv access --close`, and then `madkv new-ca`")
-    if unlisted := sorted(set(machines) - set(table.machines.values())):
-        raise CAKept(f"the key of {', '.join(unlisted)} is not listed yet: start or remove it, and run `madkv new-ca`")
+    while unlisted := ", ".join(sorted(set(machines) - set(table.machines.values()))):
+        if time.monotonic() >= deadline:
+            raise CAKept(f"the key of {unlisted} is not listed yet: start or remove it, and run `madkv new-ca`")
+        time.sleep(POLL_SECONDS)  # A running machine registers every 2 s.
+        table = rights.read(groups).table
     return table
 
 

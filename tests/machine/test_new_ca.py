@@ -10,12 +10,13 @@ from shutil import copytree, ignore_patterns, rmtree
 
 import pytest
 
+from madkv.addresses import parse_address
 from madkv.client.blocking import BlockingClient
 from madkv.errors import MadKVError, Removed, TLSError
 from madkv.node.process import EXIT_REMOVED
 from madkv.pki.authority import Authority, files
-from madkv.pki.machine_certificates import MachineCertificates
-from madkv.pki.rotation import hash_of
+from madkv.pki.machine_certificates import MachineCertificates, own_key
+from madkv.pki.rotation import hash_of, read_table
 from madkv.status.query import ask
 from madkv.tls import TLSFiles
 from madkv.wire import codec
@@ -68,9 +69,9 @@ class Store:
         return files(self.root / name, "client")
 
     def grow(self, *words: str) -> None:
-        self.start(0, *(words or ["--secure"]))
+        self.start(0, "--secure", *words)
         for number in (1, 2):
-            self.start(number, *(("--join", self.machines[0].address, *words) if words else self.invitation(0)))
+            self.start(number, *self.invitation(0))
         self.await_health(0)
 
     def await_health(self, at: int) -> None:
@@ -172,3 +173,97 @@ def responds(address: str, tls: TLSFiles) -> bool:
         return bool(ask(address, codec.STATUS, files=tls))
     except (OSError, MadKVError):
         return False
+
+
+@pytest.mark.full
+def test_a_machine_with_partitions_returns_after_two_changes(store: Store) -> None:
+    store.grow("--partitions", "2")
+    web, words = store.program(0, "web"), store.invitation(0)
+    with load(store.client(web, 0, 1, 2)):
+        store.machines[2].stop()
+        for _ in range(2):
+            assert f"{store.machines[2].address} is not running" in store.run(1, "new-ca")
+        store.start(2)
+        wait_until(lambda: store.ca(2) == store.ca(0), "the key")
+        store.await_health(2)
+        assert "replaced its CA since" in madkv_refusal(1, "start", free_address(), "--dir", store.root / "3", *words)
+        # This one is lost, so it cannot keep a connection.
+        store.machines[0].end()
+        assert store.ca(1).hex() not in store.run(2, "remove", store.machines[0].address)
+    assert store.ca(1) == store.ca(2) and f"newest CA: {store.ca(1).hex()}" in store.run(1, "access")
+    host, port = parse_address(store.machines[1].address)
+    for tls in (files(store.tls(0), "client"), store.forge(store.tls(0))):
+        assert not any(responds(f"{host}:{each}", tls) for each in range(port, port + 3))
+    assert all(responds(f"{host}:{each}", web) for each in range(port, port + 3))
+
+
+@pytest.mark.full
+def test_a_machine_alone_replaces_a_ca_whose_key_is_lost(store: Store) -> None:
+    store.grow()
+    web, first = store.program(0, "web"), store.machines[0]
+    assert "2 machines are left" in store.run(1, "remove", first.address)
+    assert first.wait() == EXIT_REMOVED
+    assert read_table(store.tls(0)).authority == store.ca(1) != store.ca(0)
+    assert "--alone refused" in madkv_refusal(1, "start", "--alone", "--dir", store.root / "0")
+    for number in (1, 2):
+        store.machines[number].stop()
+    alone = store.start(0, "--alone")
+    assert responds(alone.address, files(store.tls(1), "client")) is False  # It trusts only the CA that is lost.
+    store.run(0, "new-ca")
+    assert read_table(store.tls(0)).authority == store.ca(0)
+    refuses(alone, TLSFiles(web.ca, *(str(store.tls(1) / name) for name in ("client.pem", "client.key"))), Removed)
+    with store.client(web, 0) as client:
+        client.put(b"k", b"v")
+
+
+@pytest.mark.full
+def test_a_shared_secret_is_replaced_without_downtime(store: Store) -> None:
+    old, new = store.root / "old", store.root / "new"
+    for path in (old, new):
+        path.write_text(path.name * 16)
+    first = store.start(0, "--secret-file", str(old))
+    for number in (1, 2, 3):
+        store.start(number, "--join", first.address, "--secret-file", str(old))
+    store.await_health(0)
+    web, stolen = store.program(0, "web"), store.ca(0)
+    with load(store.client(web, 0, 1, 2)):
+        assert "still has access to all data, because this store derives" in store.run(
+            0, "remove", store.machines[3].address
+        )
+        assert "--secret-file FILE" in madkv_refusal(1, "new-ca", "--dir", store.root / "0")
+        assert "had that secret" in madkv_refusal(1, "new-ca", "--secret-file", old, "--dir", store.root / "0")
+        for _ in range(2):  # The command may have been interrupted.
+            store.run(0, "new-ca", "--secret-file", new)
+        assert stolen != store.ca(0) == store.ca(1) == store.ca(2)
+        refuses(first, store.forge(store.tls(3)), TLSError)
+        store.machines[1].stop()
+        store.start(1, "--secret-file", str(old))  # It restarts before its file is updated.
+        store.await_health(0)
+        lost = store.machines[2]
+        lost.end()
+        rmtree(store.root / "2")
+        words = "start", lost.address, "--dir", store.root / "2", "--secret-file"
+        assert "cannot join" in madkv_refusal(1, *words, old, "--join", first.address)
+        peers = ",".join(store.machines[number].address for number in range(3))
+        with Process(madkv_command(*words, new, "--peers", peers)) as replacement:
+            replacement.wait_for("joined cluster")
+            wait_until(lambda: responds(lost.address, web), "the links")
+            assert hash_of(own_key(store.tls(2))) in read_table(store.tls(0)).machines
+        store.start(2, "--secret-file", str(new))
+
+
+@pytest.mark.full
+def test_a_restored_store_keeps_its_programs_and_its_earlier_cas_stay_void(store: Store) -> None:
+    store.start(0, "--secure")
+    web, stolen = store.program(0, "web"), copytree(store.tls(0), store.root / "stolen")
+    store.run(0, "new-ca")
+    (saved := store.root / "rights.json").write_text(store.run(0, "access", "--json"))
+    store.machines[0].stop()
+    copytree(store.tls(0), store.tls(1), ignore=ignore_patterns("client.*", "invitations"))
+    store.start(1)
+    store.run(1, "access", "--load", saved)
+    second = store.start(2, *store.invitation(1))
+    wait_until(lambda: responds(second.address, web), "the links")
+    refuses(second, files(stolen, "client"), TLSError)
+    with store.client(web, 1) as client:
+        client.put(b"k", b"v")

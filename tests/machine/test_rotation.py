@@ -265,6 +265,7 @@ def test_the_ca_is_kept_if_a_new_one_would_shut_out_others(
     monkeypatch: pytest.MonkeyPatch, table: Table, has_own_ca: bool, is_supported: bool, advice: str
 ) -> None:
     groups: Any = None
+    monkeypatch.setattr("madkv.operate.new_ca.LISTING_SECONDS_MAX", 0)
     monkeypatch.setattr(rights, "read", lambda groups: rights.Current(table, has_own_ca, is_supported))
     with pytest.raises(CAKept, match=advice):
         replace_ca(groups, {"m.0": "127.0.0.1:1"})

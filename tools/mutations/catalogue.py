@@ -462,6 +462,25 @@ REQUIRED: dict[str, tuple[str, ...]] = {
         "clients: StopIteration becomes RuntimeError",
     ),
     **{bug: tuple(f"access: {each[0]}" for each in mutations) for bug, mutations in access.BY_CLASS.items()},
+    "a former machine that keeps its access": (
+        "new-ca: any CA of the store counts for nodes",
+        "new-ca: open connections survive a new CA",
+        "new-ca: a removed machine's requests get the grace period",
+        "new-ca: only incoming connections checked",
+        "new-ca: a replayed table brings a key back",
+        "new-ca: a removal with an outdated table",
+        "new-ca: --refresh trusts any CA",
+    ),
+    "the key of a new CA in the wrong hands": (
+        "new-ca: the key of the CA given to an unlisted operator",
+        "new-ca: a machine's invitation outlives its CA",
+        "new-ca: the new key created on the machine that is removed",
+    ),
+    "a new CA that shuts out those who stay": (
+        "new-ca: a removed voter cut off at once",
+        "new-ca: only the newest link shown",
+        "new-ca: a CA whose key is lost cannot be replaced",
+    ),
     "LMDB opened with sync=False": ("storage: LMDB with sync off",),
     "LMDB opened with metasync=False": ("storage: LMDB with metasync off",),
 }
