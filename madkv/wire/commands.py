@@ -4,8 +4,8 @@ A write may carry the arguments `session`, `sequence` and `floor`, as MadKV's ow
 exactly once, even if retried. Without them, a write executes each time it arrives: if the connection breaks before the
 response, the caller cannot know whether it took effect, and a retry may apply it twice.
 
-With TLS, ReplaceDisk, Move, Join, Remove, Backup, TransferLeader and RaiseLevel require an operator certificate, and
-fail with Rejected otherwise.
+With TLS, `madkv.rpc.needs` declares what each command needs of its caller. A command for operators or machines fails
+with Rejected otherwise, and one that needs a right on a key with InvalidArgument and the field `denied`.
 
 Each command declares its arguments and, after an arrow, its response fields. A field without a type is a String. A
 field that ends with `?` is optional, and is None when absent.
@@ -298,12 +298,14 @@ class Register(amp.Command):
 
     A server that `leads` its group also learns whether clients can reach it. If it does not respond at its advertised
     address, `missed` holds that address, and `found` lists the other replicas that do respond at theirs.
+
+    `rights` is the version of the group's rights table. The response has the managers' table if that is newer.
     """
 
     arguments, response, errors = declare(
         "cluster, partition: Integer, replica: Integer, disk, api_port: Integer, p2p_port: Integer, peers, "
-        "rf: Integer, has_vote: Boolean?, leads: Boolean? "
-        "-> cluster, epoch: Integer, ownership: Blob, first?, wanted, left?, addresses?, missed?, found?",
+        "rf: Integer, has_vote: Boolean?, leads: Boolean?, rights: Integer? "
+        "-> cluster, epoch: Integer, ownership: Blob, first?, wanted, left?, addresses?, missed?, found?, rights: Blob?",
         errors.Rejected,
         errors.Removed,
     )

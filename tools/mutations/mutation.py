@@ -94,7 +94,7 @@ def mutated(original: str, changes: Iterable[tuple[str, str]]) -> str | None:
 
 def copy_project(to: Path) -> None:
     """Copy what the checks need, including bytecode caches: Python recompiles only the mutated file."""
-    for name in ("madkv", "tools", "tests"):
+    for name in ("madkv", "tools", "tests", "docs"):
         shutil.copytree(ROOT / name, to / name)
     shutil.copy(ROOT / "pyproject.toml", to)
 
