@@ -403,7 +403,7 @@ def _decode_rare(kind: int, rest: bytes) -> Operation:
         partition, count = _APPOINT.unpack_from(rest)
         return Appoint(partition, struct.unpack(f">{count}H", rest[_APPOINT.size :]))
     if kind in (_OPEN_KIND, _OWNED_OPEN_KIND):
-        return OpenSession(*_CLIENT_ID.unpack_from(rest), checked_owner(rest[CLIENT_ID_BYTES:]))
+        return OpenSession(_CLIENT_ID.unpack_from(rest)[0], checked_owner(rest[CLIENT_ID_BYTES:]))
     if kind == _OWNED_SETTLE_KIND:
         steps_at = 2 + int.from_bytes(rest[:2])
         return Settle(tuple(decode_steps(rest[steps_at:])), checked_owner(rest[2:steps_at]))

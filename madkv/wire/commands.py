@@ -305,7 +305,8 @@ class Register(amp.Command):
     arguments, response, errors = declare(
         "cluster, partition: Integer, replica: Integer, disk, api_port: Integer, p2p_port: Integer, peers, "
         "rf: Integer, has_vote: Boolean?, leads: Boolean?, rights: Integer? "
-        "-> cluster, epoch: Integer, ownership: Blob, first?, wanted, left?, addresses?, missed?, found?, rights: Blob?",
+        "-> cluster, epoch: Integer, ownership: Blob, first?, wanted, left?, addresses?, missed?, found?, "
+        "rights: Blob?",
         errors.Rejected,
         errors.Removed,
     )
