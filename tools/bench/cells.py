@@ -1,6 +1,7 @@
 """One cell of a comparison: a store and a workload, measured once with fresh processes and fresh data."""
 
 import json
+import signal
 import subprocess
 import sys
 import tempfile
@@ -15,6 +16,7 @@ import psutil
 from madkv.errors import MadKVError
 from tools.bench.cpu import cpu_seconds
 from tools.bench.disk import commit_us, sync_us
+from tools.bench.failover import FREEZE, KILL, measure_pauses
 from tools.bench.peers.launch import Deployment
 from tools.bench.percentiles import merge_all, summary_of
 from tools.bench.results import Phase
@@ -50,6 +52,8 @@ class Settings:
     data: Path
     """Parent of the stores' data directories."""
     seed: int
+    faults: int = 1
+    """Faults in each run of a failover cell."""
 
 
 @attrs.frozen
@@ -65,11 +69,15 @@ class Cell:
     """Number of clients; None uses `Settings.clients`."""
     pipelined: tuple[str, ...] = ()
     """The options of `tools.bench.pipelined`."""
+    fault: signal.Signals | None = None
+    """The signal that a failover cell sends to the leader."""
 
     def suits(self, system: System) -> bool:
         """Return whether this cell applies to the system."""
         if system.only is not None:
             return self.name in system.only
+        if self.fault is not None:
+            return system.name in FAILING_OVER
         return not self.pipelined or system.name in PIPELINED
 
     @property
@@ -80,6 +88,8 @@ class Cell:
 
 PIPELINED = ("madkv-rf3", "etcd-thin")
 """Systems with comparable durability and a client that pipelines requests on one connection."""
+FAILING_OVER = ("madkv-rf3", "madkv-rf3-tls", "madkv-start3", "etcd-thin")
+"""Systems with one replicated group, and a client that fails over."""
 _ONLY_PUTS = {
     "readproportion": "0",
     "updateproportion": "0",
@@ -93,7 +103,11 @@ CELLS: tuple[Cell, ...] = (
     Cell("pipe-write", "64 Puts in flight", pipelined=("kind=write", "in-flight=64", "size=1024")),
     Cell("pipe-read", "64 Gets in flight", pipelined=("kind=read", "in-flight=64", "size=1024")),
 )
-CELLS_BY_NAME = {cell.name: cell for cell in CELLS}
+FAILOVER_CELLS = (
+    Cell("kill", "the leader is killed", fault=KILL),
+    Cell("freeze", "the leader falls silent", fault=FREEZE),
+)
+CELLS_BY_NAME = {cell.name: cell for cell in (*CELLS, *FAILOVER_CELLS)}
 
 
 class Loading:
@@ -131,7 +145,7 @@ def measure(system: System, cell: Cell, repetition: int, settings: Settings) -> 
     with tempfile.TemporaryDirectory(prefix=f"madkv-{system.name}-", dir=settings.data) as root:
         try:
             with system.start(Path(root), cell.workload == "e") as deployment:
-                run = pipelined if cell.pipelined else run_line_clients
+                run = failover if cell.fault else pipelined if cell.pipelined else run_line_clients
                 figures = run(deployment, cell, repetition, settings)
                 figures.update(deployment.extra())
         except (BenchError, CellFailed, MadKVError, OSError) as error:
@@ -224,6 +238,14 @@ def run_phase(deployment: Deployment, fleet: Fleet, core: CoreWorkload, seconds:
 
 def _figures_of(run: Phase) -> dict[str, Any]:
     return {"calls": run.calls, "seconds": run.milliseconds / 1000, "throughput": run.throughput}
+
+
+def failover(deployment: Deployment, cell: Cell, repetition: int, settings: Settings) -> dict[str, Any]:
+    """Run a failover cell."""
+    members, seed = deployment.members, settings.seed + repetition
+    assert members is not None and cell.fault is not None
+    with Fleet(members.client, settings.clients, expected_to_wait=True) as fleet:
+        return {"pauses": measure_pauses(fleet, members, cell.fault, settings.faults, seed)}
 
 
 def pipelined(deployment: Deployment, cell: Cell, repetition: int, settings: Settings) -> dict[str, Any]:

@@ -15,7 +15,7 @@ import attrs
 
 from madkv.local.interrupts import interrupt_on_terminate
 from tools.bench.cells import CELLS_BY_NAME, Cell, CellFailed, Settings, measure
-from tools.bench.comparison import Record, document, figure_of, shown
+from tools.bench.comparison import Record, document, figure_of, measured_cells, pauses_shown, shown
 from tools.bench.comparison_plot import draw
 from tools.bench.disk import add_data
 from tools.bench.machine import machine_facts
@@ -28,6 +28,7 @@ SECONDS, QUICK_SECONDS = 20.0, 2.0
 LOAD_SECONDS, QUICK_LOAD_SECONDS = 60.0, 5.0
 RECORDS, QUICK_RECORDS = 10_000, 1000
 REPEATS, QUICK_REPEATS = 5, 1
+FAULTS, QUICK_FAULTS = 20, 2
 
 
 def interleaved_runs(
@@ -76,7 +77,8 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--seconds", type=float, help=f"duration of each run phase (default: {SECONDS:g})")
     parser.add_argument("--load-seconds", type=float, help=f"time limit of each load phase (default: {LOAD_SECONDS:g})")
     parser.add_argument("--records", type=whole, help=f"records to load (default: {RECORDS})")
-    parser.add_argument("--clients", type=whole, default=10, help="clients in YCSB cells (default: %(default)s)")
+    parser.add_argument("--faults", type=whole, help=f"faults in each run of kill and freeze (default: {FAULTS})")
+    parser.add_argument("--clients", type=whole, default=10, help="number of line clients (default: %(default)s)")
     parser.add_argument("--seed", type=whole, default=1, help="workload seed (default: %(default)s)")
     add_data(parser)
     parser.add_argument(
@@ -91,6 +93,7 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
         ("repeats", REPEATS, QUICK_REPEATS),
         ("seconds", SECONDS, QUICK_SECONDS),
         ("load_seconds", LOAD_SECONDS, QUICK_LOAD_SECONDS),
+        ("faults", FAULTS, QUICK_FAULTS),
         ("records", RECORDS, QUICK_RECORDS),
     ):
         if getattr(options, name) is None:
@@ -139,7 +142,13 @@ def compare(options: argparse.Namespace) -> int:
     for name, why in skipped.items():
         print(f"skipped: {name}: {why}", flush=True)
     settings = Settings(
-        options.seconds, options.load_seconds, options.records, options.clients, options.data, options.seed
+        options.seconds,
+        options.load_seconds,
+        options.records,
+        options.clients,
+        options.data,
+        options.seed,
+        options.faults,
     )
     todo = list(interleaved_runs(systems, [CELLS_BY_NAME[name] for name in options.cells], options.repeats))
     if not todo:
@@ -161,15 +170,17 @@ def compare(options: argparse.Namespace) -> int:
             else:
                 record["runs"].append(run)
                 unit = "us" if cell.by_latency else "calls/s"
-                print(f"{where} {shown(figure_of(cell)(run)):>8} {unit}", flush=True)
+                figure = f"{shown(figure_of(cell)(run)):>8} {unit}"
+                print(where, f"median / worst, s: {pauses_shown(run['pauses'])}" if cell.fault else figure, flush=True)
             save(record, options.out)
     except KeyboardInterrupt:
         complain(f"madkv compare: interrupted; {'partial results saved' if record['runs'] else 'nothing was measured'}")
         status = 130
     if record["runs"]:
         (options.out / "compare.md").write_text(document(record))
-        draw(record, options.out / "compare.png")
-        print(f"{options.out}/compare.md, compare.png, compare.json", flush=True)
+        if has_plot := bool(measured_cells(record)):
+            draw(record, options.out / "compare.png")
+        print(f"{options.out}/compare.md, {'compare.png, ' * has_plot}compare.json", flush=True)
     return status
 
 

@@ -8,7 +8,7 @@ import statistics
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
-from tools.bench.cells import CELLS, Cell
+from tools.bench.cells import CELLS, FAILOVER_CELLS, Cell
 
 Record = dict[str, Any]
 Run = Mapping[str, Any]
@@ -203,6 +203,35 @@ def document(record: Record) -> str:
         table(["", "version", "durable when acknowledged", "settings and clients"], systems),
         *[f"* {name} was skipped: {why}" for name, why in record["skipped"].items()],
         *[f"* failed: {why}" for why in record["failed"]],
+        *(rate_sections(record) if measured_cells(record) else ()),
+        *failover_section(record),
+    ]
+    return "\n\n".join(lines) + "\n"
+
+
+def pauses_shown(pauses: Sequence[float]) -> str:
+    """Format the median and the longest of some pauses, and their number."""
+    return f"{statistics.median(pauses):.3f} / {max(pauses):.3f} ({len(pauses)})" if pauses else NONE
+
+
+def failover_section(record: Record) -> list[str]:
+    """Tabulate the pauses of all runs together. The section is empty if no failover cell was measured."""
+    if not any("pauses" in run for run in record["runs"]):
+        return []
+
+    def value(system: str, cell: Cell) -> str:
+        return pauses_shown([pause for run in runs_of(record, system, cell.name) for pause in run["pauses"]])
+
+    rows = [[cell.title, *(value(name, cell) for name in record["systems"])] for cell in FAILOVER_CELLS]
+    return [
+        "## Pause of writes under load, median / worst, s (number of faults)",
+        table(["", *(each["title"] for each in record["systems"].values())], rows),
+    ]
+
+
+def rate_sections(record: Record) -> list[str]:
+    """Return the sections about throughput, latency and CPU time."""
+    return [
         "## Calls per second (for Put with 1 client: median latency)",
         main_table(record),
         *ratios(record),
@@ -217,7 +246,6 @@ def document(record: Record) -> str:
         *incomplete_loads(record),
         "![calls per second](compare.png)",
     ]
-    return "\n\n".join(lines) + "\n"
 
 
 def disk_latencies(record: Record) -> Iterator[tuple[str, str]]:

@@ -15,7 +15,7 @@ from madkv.tls import OPERATOR
 from madkv.topology import NodeId
 from tools.bench.disk import sync_us
 from tools.bench.peers import launch
-from tools.bench.peers.launch import Deployment
+from tools.bench.peers.launch import Deployment, Members
 from tools.bench.run import READY
 from tools.common.checkout import revision
 from tools.harness.cluster import Cluster
@@ -71,8 +71,28 @@ def _madkv_with_rights(root: Path) -> Iterator[Deployment]:
 
 
 def _deployed(cluster: Cluster) -> Deployment:
+    def leader() -> NodeId | None:
+        return cluster.leader_machine() if isinstance(cluster, Machines) else cluster.leader("s0")
+
+    def leader_pid() -> int:
+        while (node := leader()) is None:
+            cluster.wait_until(lambda: leader() is not None, "a leader")
+        return cluster.process(node).pid
+
+    def recover(pid: int, was_killed: bool) -> None:
+        (node,) = [node for node in cluster.shape.nodes() if cluster.process(node).pid == pid]
+        if was_killed:
+            cluster.kill(node)
+            cluster.start(node)
+        if isinstance(cluster, Machines):
+            cluster.grow(len(cluster.machines))
+        else:
+            cluster.wait_until_caught_up(node)
+
+    client = [sys.executable, "-m", "madkv.client", "--managers", cluster.address]
     return Deployment(
-        client=[sys.executable, "-m", "madkv.client", "--managers", cluster.address],
+        client=client,
+        members=Members(client, leader_pid, recover),
         pipelined=["madkv", cluster.address],
         pids=[pid for node in cluster.shape.nodes() if (pid := cluster.pid(node)) is not None],
     )

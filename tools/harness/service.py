@@ -34,15 +34,7 @@ class Service:
     def __enter__(self) -> Self:
         try:
             for command in self._commands:
-                self._processes.append(
-                    subprocess.Popen(
-                        command,
-                        stdin=subprocess.DEVNULL,
-                        stdout=self._output,
-                        stderr=self._output,
-                        start_new_session=True,
-                    )
-                )
+                self._processes.append(self._spawn(command))
             self._wait_until_listening()
         except OSError as error:
             self.stop()
@@ -54,6 +46,15 @@ class Service:
 
     def __exit__(self, *_: object) -> None:
         self.stop()
+
+    def _spawn(self, command: Sequence[str]) -> subprocess.Popen[bytes]:
+        output = self._output
+        return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True)
+
+    def restart(self, number: int) -> None:
+        """Wait for a killed process to exit, and start it again."""
+        self._processes[number].wait()
+        self._processes[number] = self._spawn(self._commands[number])
 
     def _wait_until_listening(self) -> None:
         deadline = time.monotonic() + START_SECONDS_MAX

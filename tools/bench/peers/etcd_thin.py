@@ -6,6 +6,7 @@ For TLS, the address is followed by the absolute path of a directory from `madkv
 import socket
 import ssl
 import sys
+from contextlib import closing
 from typing import Any
 
 from madkv.addresses import parse_address
@@ -63,6 +64,12 @@ def status(address: str, timeout_seconds: float) -> tuple[str, bool]:
     finally:
         caller.close()
     return answer.version, answer.leader != 0 and answer.leader == answer.header.member_id
+
+
+def serves(address: str, timeout_seconds: float) -> bool:
+    """Return True once a member has served a linearizable read, and so has caught up. Raises RpcError or OSError."""
+    with closing(Caller(address, timeout_seconds)) as caller:
+        return EtcdStore(caller.call).get(b"absent") is None
 
 
 if __name__ == "__main__":

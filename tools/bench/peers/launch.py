@@ -27,6 +27,17 @@ ORDERED = "/ordered"
 
 
 @attrs.frozen
+class Members:
+    """The replicas of a running store, for failover cells."""
+
+    client: Sequence[str]
+    """Command that starts a line client that fails over."""
+    leader_pid: Callable[[], int]
+    recover: Callable[[int, bool], None]
+    """Takes a process id, and whether that process was killed. Restarts it if so, and waits until it has caught up."""
+
+
+@attrs.frozen
 class Deployment:
     """A running store."""
 
@@ -38,6 +49,7 @@ class Deployment:
     """Arguments for `tools.bench.pipelined`; empty if the store has no pipelined client."""
     extra: Callable[[], Mapping[str, float]] = dict
     """Returns metrics reported by the store itself. Call it after the clients have disconnected."""
+    members: Members | None = None
 
 
 def missing_program(program: str, package: str) -> str | None:
@@ -125,13 +137,26 @@ def etcd(root: Path, client: str, tls: bool = False) -> Iterator[Deployment]:
     ]
     with Service([], commands, ports[:3]) as service:
         addresses = [f"{HOST}:{port}{suffix}" for port in ports[:3]]
-        leader = _wait_for_leader(
-            addresses, lambda address: etcd_thin.status(address, QUERY_TIMEOUT_SECONDS)[1], service
-        )
+
+        def find_leader() -> str:
+            return _wait_for_leader(addresses, lambda each: etcd_thin.status(each, QUERY_TIMEOUT_SECONDS)[1], service)
+
+        def recover(pid: int, was_killed: bool) -> None:
+            number = service.pids.index(pid)
+            if was_killed:
+                service.restart(number)
+            _wait_for_leader([addresses[number]], lambda each: etcd_thin.serves(each, QUERY_TIMEOUT_SECONDS), service)
+
+        leader = find_leader()
         yield Deployment(
             client=[sys.executable, "-m", f"tools.bench.peers.{client}", leader],
             pids=service.pids,
             pipelined=["etcd", leader] if client == "etcd_thin" and not tls else [],
+            members=Members(
+                [sys.executable, "-m", "tools.bench.peers.etcd_failover", ",".join(addresses)],
+                lambda: service.pids[addresses.index(find_leader())],
+                recover,
+            ),
         )
 
 
