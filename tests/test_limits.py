@@ -120,6 +120,7 @@ def test_every_documented_number_matches_the_code():
 QUOTED = {
     "clients": (
         f"Up to {SESSION_CALLS_MAX:,} writes per partition are in flight",
+        f"no response for {STALL_SECONDS} s",
         f"does not respond within {FIRST_ATTEMPT_SECONDS} s",
         f"in batches of up to {RANGE_DELETE_PAIRS_MAX:,} pairs",
     ),
@@ -134,7 +135,8 @@ QUOTED = {
         f"more than {EXPIRY_EVENTS_MAX:,} keys, or {BOX_BYTES_MAX // MIB} MiB of keys, expire",
         f"That limit is {UNWATCHED_EVENTS_MAX} keys after {IN_USE_SECONDS:g} s",
         f"up to {TURN_SECONDS_MAX} s for the keys of that partition. It can be {2 * TURN_SECONDS_MAX} s",
-        f"was waiting for it about {FIRST_ATTEMPT_SECONDS} s more",
+        f"calls wait about {FIRST_ATTEMPT_SECONDS} s more",
+        f"former leader loses {STALL_SECONDS} s",
         f"up to {PARTITIONS_MAX} partitions, each of up to {environment.MAP_BYTES // GIB // 1024} TiB",
     ),
     "monitoring": (

@@ -5,6 +5,7 @@ from tools.mutations.lists.addresses import MUTATIONS as ADDRESSES
 from tools.mutations.lists.clients import MUTATIONS as CLIENTS
 from tools.mutations.lists.coordination import MUTATIONS as COORDINATION
 from tools.mutations.lists.expiry import MUTATIONS as EXPIRY
+from tools.mutations.lists.failover import MUTATIONS as FAILOVER
 from tools.mutations.lists.invitations import MUTATIONS as INVITATIONS
 from tools.mutations.lists.machines import CHILDREN
 from tools.mutations.lists.machines import MUTATIONS as MACHINES
@@ -103,6 +104,16 @@ LISTS = (
         "machines", "madkv", MACHINES, (), search("tools.mutations.search", "simulated seed", MACHINES_FIRST)
     ),
     MutationSuite("children", "madkv", CHILDREN, (tests("tests/machine/test_partitions.py"),)),
+    MutationSuite(
+        "failover",
+        "madkv",
+        FAILOVER,
+        (
+            tests("tests/raft/test_failover.py"),
+            tests("tests/node/test_failover.py"),
+            tests("tests/client/test_silent_leader.py", "--timeout=30"),
+        ),
+    ),
     MutationSuite("liveness", "madkv", STARVATION, (tests("tests/simulation/test_liveness.py"),)),
     MutationSuite("expiry", "madkv", EXPIRY, (), search("tools.mutations.search", "simulated seed")),
     MutationSuite(
