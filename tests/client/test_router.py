@@ -390,6 +390,19 @@ class HelloTests(SynchronousTestCase):
         for other in ({b"managers": b"m0:1"}, {b"cluster": b"beef"}):
             self.assertRaises(Rejected, router_of_a_cluster().check_hello, 0, 0, hello | other)
 
+    def test_so_is_a_partitions_port_on_such_a_machine(self) -> None:
+        router = router_of_a_cluster()
+        router.addresses(0)[0] = "kv0", 3778
+        hello = {**self.hello(b"server", b"s0.1", b"c0ffee"), b"managers": b"kv0:3777"}
+        self.assertIs(type(self.assertRaises(MadKVError, router.check_hello, 0, 0, hello)), ProtocolError)
+
+    def test_a_new_store_with_partitions_on_one_machine_is_tried_last(self) -> None:
+        router = Router(None, "kv0:3777,kv1:3777")
+        lone = PartitionMap(1, "beef", [b"", b"m"], [0, 1], [[("kv0", 3778)], [("kv0", 3779)]])
+        response = answer(blob(b"map", lone.encode()))
+        self.assertRaises(ProtocolError, router.update_map, response)
+        router.update_map(response)
+
     def test_a_server_that_names_no_role(self) -> None:
         fields = codec.integer(b"version", codec.PROTOCOL_VERSION) + field(b"boot", b"life")
         self.assertEqual(Router("s:1", None).check_hello(0, 0, answer(fields)), b"life")

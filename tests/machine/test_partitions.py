@@ -20,7 +20,7 @@ import pytest
 from madkv import cli
 from madkv.addresses import parse_address
 from madkv.client.blocking import BlockingClient
-from madkv.errors import InvalidArgument
+from madkv.errors import Denied, InvalidArgument
 from madkv.machine.command_line import request_of
 from madkv.ports import free_port_range
 from tests.processes import Process, madkv, madkv_command, madkv_refusal, wait_until_it_survives
@@ -174,7 +174,8 @@ def test_http_and_certificates_cover_the_children(tmp_path: Path) -> None:
 
 
 @pytest.mark.full
-def test_machines_join_move_and_leave(tmp_path: Path) -> None:
+def test_machines_join_move_and_leave(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The removal replaces the CA, so the last calls succeed only if the children have the new certificates."""
     addresses = [address_with_room() for _ in range(4)]
     with ExitStack() as stack:
 
@@ -183,17 +184,28 @@ def test_machines_join_move_and_leave(tmp_path: Path) -> None:
             machine.wait_for("serving on .* with 2 partitions")
             return machine
 
-        first = serve(0, addresses[0], "--splits", "m")
+        def invitation(*words: str) -> list[str]:
+            return madkv("invite", *words, "--dir", tmp_path / "0").stdout.split()[-4:]
+
+        def act_as(directory: str) -> None:
+            monkeypatch.setenv("MADKV_CERTIFICATES", str(tmp_path / directory))
+
+        first = serve(0, addresses[0], "--splits", "m", "--secure")
+        act_as("0/tls")
         write(addresses[0])
+        joins = invitation()
         with socket.create_server(("127.0.0.1", parse_address(addresses[1])[1] + 2)):
-            words = "start", addresses[1], "--dir", tmp_path / "1", "--join", addresses[0]
-            assert "cannot listen" in madkv_refusal(1, *words)
+            assert "cannot listen" in madkv_refusal(1, "start", addresses[1], "--dir", tmp_path / "1", *joins)
         assert not (tmp_path / "1").exists()
-        _, third = (serve(number, addresses[number], "--join", addresses[0]) for number in (1, 2))
+        serve(1, addresses[1], *joins)
+        third = serve(2, addresses[2], *invitation())
         wait_until_it_survives(addresses[0])
         assert third.stop() == 0
         serve(2, addresses[3])
         wait_until_it_survives(addresses[0])
+        assert madkv("certificates", *invitation("web", "--write", "z"), "--dir", tmp_path / "web").returncode == 0
+
+        act_as("1/tls")
         children = children_of(first)
         removed = madkv("remove", addresses[0], "--managers", addresses[1])
         assert f"{addresses[0]} is removed; 2 machines are left" in removed.stdout, removed.stderr
@@ -201,3 +213,8 @@ def test_machines_join_move_and_leave(tmp_path: Path) -> None:
         assert first.output.count("madkv start: ") == 1
         assert not any(map(is_running, children))
         assert read(addresses[3]) == PAIRS
+        act_as("web")
+        with BlockingClient(addresses[1]) as client:
+            assert client.get(b"z") == PAIRS[b"z"]
+            with pytest.raises(Denied):
+                client.get(b"a")
