@@ -10,7 +10,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from urllib.error import HTTPError
 from urllib.request import urlopen
@@ -90,8 +90,12 @@ def test_all_processes_exit_together(tmp_path: Path) -> None:
         assert len(children) == 2
         os.kill(children[1], signal.SIGSTOP)  # It cannot notice that its pipe closes.
         parent.signal(signal.SIGKILL)
-        if sys.platform != "linux":
-            os.kill(children[1], signal.SIGCONT)
+        try:
+            if sys.platform == "linux":
+                wait_until(lambda: not is_running(children[1]))
+        finally:
+            with suppress(ProcessLookupError):
+                os.kill(children[1], signal.SIGCONT)
     with start(tmp_path) as parent:
         parent.wait_for("serving on")
         assert not any(map(is_running, children))

@@ -212,8 +212,8 @@ class MachineSimulation:
         self._is_calm = True
         self._heal()
         for host in self.hosts:
-            if host.process is not None:
-                host.process.crash_at_sync = 0
+            for process in filter(None, (host.process, *host.children)):
+                process.crash_at_sync = 0
         self._until(self._why_unhealthy)
         self._knows_addresses = True
         self._note("healthy", self._cluster)
