@@ -119,8 +119,8 @@ def old(backups: Backups) -> None:
     """Make a server respond like an earlier version."""
     begin = backups.begin
 
-    async def without_position(owner: Any, watches: Any, keys: Any, **ignored: bool) -> bytes:
-        return (await begin(owner, watches, keys, waits=False, with_ttls=False)).replace(
+    async def without_position(owner: Any, watches: Any, keys: Any, check: Any, **ignored: bool) -> bytes:
+        return (await begin(owner, watches, keys, check, waits=False, with_ttls=False)).replace(
             field(b"position", watches.position), b""
         )
 
