@@ -19,8 +19,16 @@ from madkv.machine.enrol_service import serve_enrolment
 from madkv.machine.machine import Machine
 from madkv.node.process import Process
 from madkv.pki.authority import DIRECTORY
-from madkv.pki.machine_certificates import MachineCertificates, begin, copy_authority, hosts_of, make_authority
+from madkv.pki.machine_certificates import (
+    MachineCertificates,
+    begin,
+    copy_authority,
+    hosts_of,
+    make_authority,
+    staging_of,
+)
 from madkv.pki.rotation import forget_store
+from madkv.storage.files import is_disk_full
 from madkv.tls import TLSFiles
 
 T = TypeVar("T")
@@ -32,7 +40,7 @@ class StagedCertificates:
     def __init__(self, reactor: Any, root: Path, request: Request, source: Source) -> None:
         self._reactor = reactor
         self._directory = root / DIRECTORY
-        self._staging = begin(self._directory)
+        self._staging = staging_of(self._directory)
         self._request = request
         self._source = source
         self._hosts: list[str] = []
@@ -45,8 +53,17 @@ class StagedCertificates:
         return self._in_thread(self._stage)
 
     def _stage(self) -> TLSFiles:
-        request, staging = self._request, self._staging
+        request = self._request
         self._hosts = hosts_of(request.advertised[0], request.bind, request.names)
+        try:
+            return self._write_files()
+        except OSError as error:
+            if not is_disk_full(error) or self._source is not Source.EXISTING_CA:
+                raise
+            return MachineCertificates(self._directory).files  # A full disk must not prevent a restart.
+
+    def _write_files(self) -> TLSFiles:
+        request, staging = self._request, begin(self._directory)
         if self._source is Source.EXISTING_CA:
             copy_authority(self._directory, staging)
         elif request.invitation is not None:
@@ -74,7 +91,7 @@ class StagedCertificates:
         `is_new` says that the machine has no store yet.
         """
         if self._source is Source.EXISTING_CA:
-            rmtree(self._staging)
+            rmtree(self._staging, ignore_errors=True)  # A full disk may have had no room for it.
         else:
             self._staging.rename(self._directory)
         if is_new:

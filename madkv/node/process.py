@@ -29,6 +29,7 @@ from madkv.errors import MadKVError
 from madkv.limits import CONNECTIONS_MAX, CONNECTIONS_MIN, FILES_RESERVED, TLS_CONNECTIONS_MAX
 from madkv.node.logs import last_line, observe
 from madkv.node.options import Setup
+from madkv.storage.files import is_disk_full
 from madkv.tls import TLSFiles, span
 
 if TYPE_CHECKING:  # at run time, OpenSSL is imported only with TLS
@@ -214,12 +215,20 @@ class Process(MultiService):
             from madkv.rpc.tls import Credentials
 
             try:
-                self.sign()
+                self._sign_unless_disk_is_full()
                 self.tls = Credentials(self.tls_files, *(node.setup.node for node in self.nodes))
                 self.tls.enrol_factory = self.enrol_factory
             except (MadKVError, OSError) as error:
                 self.refuse(str(error))
             self._warn_of_expiry()
+
+    def _sign_unless_disk_is_full(self) -> None:
+        try:
+            self.sign()
+        except OSError as error:
+            if not is_disk_full(error):
+                raise
+            self.log.warn("the disk is full: starting with the previous certificate")
 
     def reload_certificates(self) -> None:
         """Reload the certificates for new connections. Existing connections are unaffected."""

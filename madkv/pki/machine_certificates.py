@@ -137,9 +137,14 @@ def has_had(directory: Path, authority: bytes, shared_secret: str | None) -> boo
     return authority in map(fingerprint, links.values())
 
 
+def staging_of(directory: Path) -> Path:
+    """Return the path of the directory that `begin` creates."""
+    return directory.with_name(f"{directory.name}.new")
+
+
 def begin(directory: Path) -> Path:
     """Return an owner-only staging directory, which the caller fills and then renames to `directory`."""
-    new = directory.with_name(f"{directory.name}.new")
+    new = staging_of(directory)
     new.mkdir(mode=0o700, parents=True, exist_ok=True)
     return new
 

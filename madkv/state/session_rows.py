@@ -71,13 +71,7 @@ def decode_session_owner(row: bytes) -> bytes:
 def encode_record(key: bytes, outcome: Outcome) -> bytes:
     """Encode a record's row. Transient errors are never recorded, nor is the index of a session."""
     if isinstance(outcome, _ERRORS):
-        kind = (
-            _REJECTED
-            if isinstance(outcome, Rejected)
-            else _OUT_OF_SPACE
-            if isinstance(outcome, OutOfSpace)
-            else _INVALID
-        )
+        kind = _INVALID + max(at for at, error in enumerate(_ERRORS) if isinstance(outcome, error))
         return _RECORD.pack(kind, len(key)) + key + str(outcome).encode()
     if isinstance(outcome, bytes):
         return _RECORD.pack(_BYTES, len(key)) + key + outcome

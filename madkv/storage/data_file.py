@@ -21,7 +21,7 @@ from madkv.storage.environment import (
     largest_map,
     open_environment,
 )
-from madkv.storage.files import free_bytes, reserve
+from madkv.storage.files import free_bytes, is_disk_full, reserve
 from madkv.storage.records import Damaged
 
 FULL_FRACTION = 0.9
@@ -150,7 +150,7 @@ class DataFile:
                 reserve(self._path, end, unused_from=start)
             self._allocated_end, self._is_denied = end, False
         except OSError as error:  # Any other error will also fail a commit, which reports it.
-            self._is_denied = error.errno in (errno.ENOSPC, errno.EDQUOT)
+            self._is_denied = is_disk_full(error)
 
     def commit(self, growth_max: int = SIZE_CHECK_BYTES) -> "DataFile":
         """Return a context manager for a synced transaction that grows the file by at most `growth_max` bytes.

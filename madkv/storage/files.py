@@ -39,6 +39,11 @@ def free_bytes(path: Path) -> int:
     return disk.f_bavail * disk.f_frsize
 
 
+def is_disk_full(error: OSError) -> bool:
+    """Return whether an operation failed because the disk or the quota is used up."""
+    return error.errno in (errno.ENOSPC, errno.EDQUOT)
+
+
 def reserve(path: Path, size: int, unused_from: int | None = None) -> None:
     """Extend a file to at least `size` bytes, and allocate disk space for all of it. Raises OSError.
 

@@ -28,7 +28,7 @@ from tools.harness.machines import Machines
 
 COMMAND = "./justw chaos::disk"
 WRITERS = 8
-SECONDS_MAX = 120.0
+SECONDS_MAX, CALL_SECONDS_MAX = 120.0, 30.0
 REFUSALS = 100
 """How many writes in a row must be refused before the store counts as full."""
 COMPACTED_BYTES_MAX = 20 * MIB
@@ -88,7 +88,7 @@ class Load:
 def exercise(cluster: Machines, disks: Sequence[disk.SmallDisk], value_bytes: int, out: Transcript) -> None:
     """Run the case on a running store. Raises ClusterError."""
     cluster.grow(len(disks))
-    with BlockingClient(managers=cluster.address, timeout=SECONDS_MAX, notice=lambda line: None) as store:
+    with BlockingClient(managers=cluster.address, timeout=CALL_SECONDS_MAX, notice=lambda line: None) as store:
         load = Load(store, value_bytes)
         with store.lock("held"):
             load.fill()
@@ -108,6 +108,7 @@ def exercise(cluster: Machines, disks: Sequence[disk.SmallDisk], value_bytes: in
         cluster.kill(*cluster.machines)
         for machine in cluster.machines:
             cluster.start(machine)
+        cluster.wait_until_serving()
         load.check()
         out.say(f"restarted on full disks; deleted {load.delete(b'load0'):,} keys")
         cluster.wait_until(load.put, "writes to resume")

@@ -34,7 +34,7 @@ MUST_HAPPEN = (
         "hours pass",
         "handed over",
     ),
-    *("killed", "link reset"),
+    *("killed", "link reset", "disk space changed", "OutOfSpace"),
     *("ownership", "asked to end", "client killed", "dead for a while", "disconnected", "hosts cut", "probes"),
     *(
         "moved",

@@ -34,7 +34,9 @@ def _ms(seconds: float | None) -> int:
 class DirectClient:
     """Sends requests straight to the replicas, and retries them in a session."""
 
-    def __init__(self, group: Group, number: int) -> None:
+    def __init__(self, group: Group, number: int, *, repeats_late: bool = False) -> None:
+        """With `repeats_late`, a copy of each write reaches the leader some time after its response."""
+        self._repeats_late = repeats_late
         self._group = group
         self._world = group.world
         self._number = number
@@ -110,6 +112,8 @@ class DirectClient:
             raise OutcomeUnknown(str(error)) from None
         finally:
             self._pending.remove(sequence)
+            if self._repeats_late:
+                self._world.later(self._world.rng.uniform(0, 0.2), lambda: self._attempt(propose))
 
     def get(self, key: bytes) -> Awaitable[bytes | None]:
         """Read a value."""

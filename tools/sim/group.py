@@ -362,7 +362,7 @@ def _sessions_of(machine: StateMachine) -> list[tuple[Any, ...]]:
     """Return all sessions with their records."""
     sessions = machine._sessions
     return sorted(
-        (index, each.client_id, each.floor, each.last_write_ms, is_used, sorted(each.records.items()))
+        (index, each.client_id, each.floor, each.last_write_ms, is_used, repr(sorted(each.records.items())))
         for table, is_used in ((sessions._by_index, True), (sessions._unused, False))
         for index, each in table.items()
     )

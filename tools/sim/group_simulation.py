@@ -5,6 +5,7 @@ from collections.abc import Callable
 from random import Random
 
 import attrs
+from twisted.internet.defer import Deferred
 
 from madkv.levels import LATEST, SESSION_LIMITS
 from madkv.raft.bounds import Bounds
@@ -18,6 +19,7 @@ from tools.linearizability.checker import Verdict, check
 from tools.linearizability.history import Operation
 from tools.sim.clients import Client
 from tools.sim.direct_client import DirectClient
+from tools.sim.disk_space import OutOfSpaceWorkload
 from tools.sim.expiry import ExpiryWorkload
 from tools.sim.group import Group, Machine, has_ttls
 from tools.sim.upgrades import OLD_LEVELS, Upgrades
@@ -40,6 +42,8 @@ SILENCE_SECONDS = 7.0
 HEALED_SECONDS_MAX = 60.0
 SLOW_CHANCE = 0.2
 """Probability of a final phase in which all disks are slow."""
+OUT_OF_SPACE_CHANCE = 0.25
+"""Probability of a final phase in which disks fill up."""
 ENTRIES_SLOW = 5
 """Entries that must commit during that phase."""
 SLOW_COMMITS_MAX = 30
@@ -116,6 +120,8 @@ class GroupSimulation:
         self.group.check_states()
         self._check_history()
         self.expiry.check()
+        if is_upgraded and self.world.rng.random() < OUT_OF_SPACE_CHANCE:
+            self._run_out_of_space()
         return Outcome(seed, len(self.history), self.faults.count, self.world.counts)
 
     def _leave_one_behind(self, with_ttls: bool) -> None:
@@ -176,6 +182,14 @@ class GroupSimulation:
             HEALED_SECONDS_MAX,
             "after slow disks clients make no progress",
         )
+
+    def _run_out_of_space(self) -> None:
+        workload = OutOfSpaceWorkload(self.group, CLIENTS + 2, self.faults.transient, self.faults.heal)
+        finished: list[None] = []
+        running = Deferred.fromCoroutine(workload.run())
+        running.addCallbacks(finished.append, lambda why: self.world.later(0, why.raiseException))
+        self._until(lambda: bool(finished), 3 * HEALED_SECONDS_MAX, "after full disks clients make no progress")
+        self.group.check_states()
 
     def _wait(self, seconds: float) -> None:
         deadline = self.world.now + seconds
@@ -266,6 +280,12 @@ class Faults:
             (self.upgrades.change_version, self.mixes),
             (self.upgrades.raise_level, self.mixes or 4),
         )
+
+    @property
+    def transient(self) -> tuple[Callable[[], None], ...]:
+        """The crashes and network faults that `heal` undoes at once, and their repairs."""
+        repairs = self._restart_some, self._heal_network
+        return self._crash_leader, self._cut_leader_off, self._degrade_network, self._hand_over, *repairs, *repairs
 
     def _record_fault(self, kind: str, text: str) -> None:
         self.count += 1

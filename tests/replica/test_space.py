@@ -1,0 +1,207 @@
+"""Disk space: which writes are refused, and what replicas do when their disks are full."""
+
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+from twisted.internet.task import Clock
+
+from madkv.errors import Busy, InvalidArgument, OutOfSpace
+from madkv.levels import LATEST
+from madkv.limits import MIB
+from madkv.raft.configuration import Configuration
+from madkv.replica.interfaces import Tuning
+from madkv.replica.space import REPORT_SECONDS_MAX, growth_of
+from madkv.state.operations import OpenSession, RaiseLevel
+from madkv.state.state_machine import StateMachine
+from madkv.storage.compaction import disk_bytes
+from madkv.storage.directory import Directory
+from madkv.storage.durable import DurableStorage
+from madkv.storage.room import RESERVE_BYTES_MIN
+from madkv.wire import writes as kinds
+from madkv.wire.outcomes import decode_outcomes, encode_outcomes
+from madkv.wire.transactions import Change, Checks, encode_transaction
+from madkv.wire.writes import DELETE, PUT, REFUSE, Writes, single, take_writes
+from tools.fixtures.replicas import ME, Alone
+from tools.sim.disk_space import AMPLE, EXHAUSTED, FULL, LOW
+from tools.sim.fake_storage import FakeDisk, FakeStorage
+from tools.sim.group import Group, Machine
+from tools.sim.world import Network, World
+
+ALONE = Configuration(frozenset({ME}))
+
+
+class Single:
+    """A group of one with an open session."""
+
+    def __init__(self, level: int = LATEST) -> None:
+        self.clock, self.disk = Clock(), FakeDisk()
+        self.disk.free_bytes = AMPLE
+        self.restart()
+        self.call(RaiseLevel(level))
+        (self.session,) = self.call(OpenSession(bytes(16)))
+
+    def restart(self) -> None:
+        self.replica = Alone(self.clock, StateMachine, FakeStorage(self.disk, ALONE), flush_writes=1).replica
+
+    def leave(self, free_bytes: int) -> None:
+        self.disk.free_bytes = free_bytes
+        self.clock.advance(1)
+
+    def call(self, operation: Any) -> list[Any]:
+        results: list[Any] = []
+        self.replica.propose(operation, results.append)
+        return results
+
+    def write(self, *writes: tuple[int, int, bytes, bytes]) -> Any:
+        return self.call(Writes(self.session, 1, list(writes)))[0]
+
+
+def test_only_writes_that_add_data_count_as_growth() -> None:
+    def transaction(value: bytes | None) -> int:
+        return growth_of((kinds.TRANSACT, 1, b"k", encode_transaction(Checks(), [Change(b"k", value)])))
+
+    assert transaction(b"") and not transaction(None)
+    others = kinds.KINDS.keys() - {kinds.TRANSACT, kinds.PREPARE, kinds.COMMIT}
+    growing = {kinds.KINDS[kind] for kind in others if growth_of((kind, 1, b"k", b""))}
+    assert growing == {"put", "swap", "add", "put_for", "grant"}
+
+
+def test_a_refusal_is_final_and_a_retry_gets_its_result() -> None:
+    group = Single()
+    assert group.write((PUT, 1, b"a", b"1")) == [False]
+    group.leave(FULL)
+    retried, refused, deleted = group.write((PUT, 1, b"a", b"1"), (PUT, 2, b"b", b"2"), (DELETE, 3, b"a", b""))
+    assert (retried, type(refused), deleted) == (False, OutOfSpace, True)
+    group.replica.halt()
+    group.leave(AMPLE)
+    group.restart()
+    late_copy, fresh = group.write((PUT, 2, b"b", b"2"), (PUT, 4, b"b", b"4"))
+    assert (type(late_copy), fresh) == (OutOfSpace, False)
+
+
+def test_the_error_has_the_code_at_which_released_clients_give_up() -> None:
+    data = encode_outcomes([OutOfSpace("full")])
+    assert InvalidArgument.code in data and type(decode_outcomes(data, 1)[0]) is OutOfSpace
+
+
+def test_no_client_can_send_a_refusal() -> None:
+    with pytest.raises(InvalidArgument, match="malformed"):
+        take_writes(single(REFUSE, b"k", b"", 1, 1, 1).data)
+
+
+def test_below_level_5_growing_writes_wait() -> None:
+    group = Single(level=4)
+    group.write((PUT, 1, b"a", b"1"))
+    group.leave(FULL)
+    assert type(group.write((PUT, 2, b"b", b"2"))) is Busy
+    assert (group.write((PUT, 1, b"a", b"1")), group.write((DELETE, 3, b"a", b""))) == ([False], [True])
+
+
+def test_a_burst_uses_only_a_share_of_the_spare_space() -> None:
+    group = Single()
+    group.leave(LOW)
+    large, huge = single(PUT, b"k", bytes(MIB // 4)), Writes(0, 0, [(PUT, 0, b"k", bytes(MIB))] * 2)
+    first, second, third = group.replica.space.admit([large, large, huge])
+    assert first is large and type(second) is Busy
+    assert isinstance(third, Writes) and third.writes == [(REFUSE, 0, b"k", b"")] * 2
+
+
+def test_a_commit_that_does_not_fit_waits_for_space() -> None:
+    group = Single()
+    group.disk.free_bytes = EXHAUSTED
+    results = group.call(single(PUT, b"k", b"v"))
+    group.leave(EXHAUSTED)
+    assert not results and group.replica.space.facts["space"] == "exhausted"
+    group.leave(AMPLE)
+    group.leave(AMPLE)
+    assert results == [[False]] and group.replica.space.facts["space"] == "ok"
+
+
+def test_a_real_store_preallocates_its_reserve(tmp_path: Path) -> None:
+    store: Any = DurableStorage(Directory(tmp_path, "c", "s0.0", ME.disk), ALONE, sync=False)
+    with closing(store):
+        Alone(Clock(), StateMachine, store).replica.stop()
+        assert RESERVE_BYTES_MIN <= disk_bytes(tmp_path) - store.file.used_bytes <= 2 * RESERVE_BYTES_MIN
+
+
+class Three:
+    """A simulated group of three at the latest level, which keeps no log."""
+
+    def __init__(self) -> None:
+        self.world = World(1)
+        tuning = Tuning(flush_writes=1, log_entries_kept=0, restart_ticks=0)
+        self.group = Group(self.world, Network(self.world), 3, tuning)
+        for machine in self.group.machines:
+            machine.disk_image.free_bytes = AMPLE
+            machine.start()
+        self.until(lambda: self.group.leader is not None)
+        self.call(RaiseLevel(LATEST))
+        self.leader: Any = self.group.leader
+        self.followers: list[Any] = [each for each in self.group.machines if each is not self.leader]
+
+    def until(self, holds: Callable[[], object]) -> None:
+        deadline = self.world.now + 20
+        while not holds():
+            assert self.world.step() and self.world.now < deadline
+            self.group.check()
+
+    def leave(self, free_bytes: int, *machines: Machine) -> None:
+        for machine in machines:
+            machine.disk_image.free_bytes = free_bytes
+        end = self.world.now + 2 * REPORT_SECONDS_MAX
+        self.until(lambda: self.world.now >= end)
+
+    def call(self, operation: Any) -> Any:
+        leader: Any = self.group.leader
+        results: list[Any] = []
+        leader.replica.propose(operation, results.append)
+        self.until(lambda: results)
+        return results[0]
+
+    def accepts(self, value: bytes = b"v") -> bool:
+        return not isinstance(self.call(single(PUT, b"k", value))[0], OutOfSpace)
+
+
+def test_writes_need_room_on_a_majority_that_is_up() -> None:
+    three = Three()
+    three.leave(FULL, *three.followers)
+    assert not three.accepts()
+    three.leave(AMPLE, three.followers[0])
+    assert three.accepts()
+    three.followers[0].crash()
+    three.leave(FULL)
+    assert not three.accepts()
+
+
+def test_a_leader_without_space_goes_on_and_then_yields() -> None:
+    three = Three()
+    three.leave(FULL, three.leader)
+    assert three.accepts() and three.group.leader is three.leader
+    three.leave(EXHAUSTED, three.leader)
+    three.leader.replica.propose(single(PUT, b"k", b"v"), lambda result: None)
+    three.until(lambda: three.group.leader in three.followers)
+    three.leave(EXHAUSTED)
+    assert three.accepts()
+    three.leave(AMPLE, three.leader)
+    assert three.leader.state() == three.followers[0].state()
+
+
+def test_a_snapshot_is_declined_until_all_of_it_fits() -> None:
+    three = Three()
+    behind = three.followers[0]
+    behind.crash()
+    three.leave(RESERVE_BYTES_MIN + MIB * 3 // 2, behind)
+    for key in b"abc":
+        three.call(single(PUT, bytes([key]), bytes(MIB)))
+    three.leave(AMPLE)
+    three.call(single(DELETE, b"d"))
+    behind.start()
+    three.leave(AMPLE)
+    counted = three.leader.replica.counted
+    assert counted["snapshots_given_up"] and not counted["snapshots_under_way"]
+    assert not behind.staged_bytes and not behind.replica.counted["snapshots_installed"]
+    behind.disk_image.free_bytes = AMPLE
+    three.until(lambda: behind.replica.counted["snapshots_installed"])
