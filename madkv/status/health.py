@@ -325,6 +325,8 @@ def _node_problems(status: Status, group: Statuses) -> list[str]:
             f"has just seen the store from before `--alone` running at {where}, which may have writes that this one "
             "lacks: stop it there"
         )
+    if status.get("ca") != status.get("newest_ca"):
+        faults.append("lacks the key of the newest CA: if no machine has it, run `madkv new-ca`")
     if status.get("certificate_days", 0) < 0:
         faults.append("has a certificate that has expired")
     return faults

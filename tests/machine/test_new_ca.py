@@ -209,6 +209,7 @@ def test_a_machine_alone_replaces_a_ca_whose_key_is_lost(store: Store) -> None:
         store.machines[number].stop()
     alone = store.start(0, "--alone")
     assert responds(alone.address, files(store.tls(1), "client")) is False  # It trusts only the CA that is lost.
+    assert "lacks the key of the newest CA" in madkv("status", "--dir", store.root / "0").stdout
     store.run(0, "new-ca")
     assert read_table(store.tls(0)).authority == store.ca(0)
     refuses(alone, TLSFiles(web.ca, *(str(store.tls(1) / name) for name in ("client.pem", "client.key"))), Removed)

@@ -1,5 +1,6 @@
 """Changes of the CA, with real certificates and connections but without nodes."""
 
+import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -16,7 +17,9 @@ from twisted.internet.defer import maybeDeferred
 from twisted.internet.error import ConnectionClosed
 from twisted.internet.protocol import Factory
 from twisted.internet.task import Clock, deferLater
+from twisted.internet.threads import deferToThread
 
+from madkv.client.io.tls import ssl_context
 from madkv.errors import MadKVError, Rejected, TLSError
 from madkv.machine.ca_keeper import CAKeeper
 from madkv.machine.peer_queries import Peers
@@ -29,14 +32,15 @@ from madkv.pki.authority import Authority, files
 from madkv.pki.invitations import invite, use
 from madkv.pki.machine_certificates import MachineCertificates, has_had, make_authority, own_key
 from madkv.pki.rotation import hash_of
-from madkv.rights import Identity, Table
+from madkv.rights import AUTHORITIES_MAX, Identity, Table
 from madkv.rpc.client import RPCClientProtocol
 from madkv.rpc.endpoint import connect, endpoint_to
 from madkv.rpc.gate import GRACE_SECONDS, Gate
 from madkv.rpc.protocol import BoxProtocol
 from madkv.rpc.tls import Credentials
+from madkv.tls import TLSFiles
 from madkv.wire import codec
-from madkv.wire.boxes import ASK, Box
+from madkv.wire.boxes import ASK, Box, field
 
 SECONDS_MAX = 30.0
 
@@ -130,6 +134,25 @@ async def test_a_machine_and_a_program_that_missed_two_changes_still_connect(sto
     assert await reaches(store.node(0), store.node(1))
     assert await reaches(newcomer, store.node(1))
     assert await reaches(Credentials(files(store.root / "web", "client")), store.node(0))
+
+
+@pytest.mark.full
+@pytest_twisted.ensureDeferred
+async def test_a_program_follows_the_longest_chain(store: Store) -> None:
+    for _ in range(AUTHORITIES_MAX - 1):
+        store.commit(maker=0)
+    async with serving(store.node(0)) as address:
+        for holder in (store.root / "web", store.tls[0]):
+            await deferToThread(call_blocking, address, files(holder, "client"))
+
+
+def call_blocking(address: tuple[str, int], tls: TLSFiles) -> None:
+    with (
+        socket.create_connection(address) as plain,
+        ssl_context(tls).wrap_socket(plain, server_hostname=address[0]) as s,
+    ):
+        s.sendall(field(ASK, b"1") + b"\0\0")
+        assert s.recv(100)
 
 
 @pytest_twisted.ensureDeferred
