@@ -53,6 +53,9 @@ def _start(commands: Commands) -> None:
         metavar="KEY,KEY",
         help="the keys at which partitions 1, 2, ... of a new store start; default: equal shares of common keys",
     )
+    command.add_argument(
+        "--like", metavar="BACKUP", help="give the partitions of a new store equal shares of this backup's keys"
+    )
     command.add_argument("--join", metavar="HOST:PORT", help="join that machine's store, with an empty data directory")
     _add_secret(command)
     command.add_argument(

@@ -28,6 +28,8 @@ def request_of(options: argparse.Namespace, record: MachineRecord | None) -> Req
         (peers and (options.new or options.join), "--peers replaces --new and --join: omit them"),
         (len(peers) > REPLICAS_MAX, f"--peers: a store has at most {REPLICAS_MAX} machines"),
         (options.secret_file and (files or options.secret), "--secret-file replaces --secret and --tls-ca: omit them"),
+        (options.like is not None and options.splits is not None, "--like replaces --splits: omit one"),
+        (options.like is not None and (options.partitions or 0) < 2, "--like requires --partitions, of 2 or more"),
         (options.allow_partial_transactions and not options.alone, "--allow-partial-transactions requires --alone"),
     ):
         if is_wrong:
@@ -58,6 +60,7 @@ def request_of(options: argparse.Namespace, record: MachineRecord | None) -> Req
         http=None if options.http is None else parse_http(options.http),
         partitions=partitions,
         splits=splits,
+        like=options.like,
         log_format=options.log_format,
         log_level=options.log_level,
     )

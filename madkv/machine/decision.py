@@ -60,6 +60,8 @@ class Request:
     """The number of partitions that the store must have; None for any, which means 1 in a new store."""
     splits: tuple[bytes, ...] = ()
     """The split keys for a new store."""
+    like: str | None = None
+    """The path of a backup that determines `splits`. Only a start that bootstraps reads it."""
     log_format: str = "text"
     log_level: str | None = None
 

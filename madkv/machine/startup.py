@@ -7,6 +7,8 @@ simulation.
 
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import attrs
@@ -87,6 +89,8 @@ class Startup:
             self._may_be_admitted = self._directory.joining_disk() is not None
             decision = await self._decide()
             await self._port.close()
+            if decision.action is Action.BOOTSTRAP:
+                await self._choose_splits()
             machine = self._act(decision)
         except (MadKVError, OSError):
             await self._undo()
@@ -181,6 +185,15 @@ class Startup:
             return Decision(Action.WAIT, f"cannot join: {error}", decision.seconds_max)
         self._may_be_admitted = True
         return decision
+
+    async def _choose_splits(self) -> None:
+        """Derive the split keys from --like. Machines that join or restart do not need the file."""
+        request = self._request
+        if request.like is not None and request.partitions is not None:
+            from madkv.machine.backup_splits import splits_like  # it imports the operator's client
+
+            splits = await splits_like(Path(request.like), request.partitions, partial(deferLater, self._reactor, 0))
+            self._request = attrs.evolve(request, splits=splits)
 
     async def _undo(self) -> None:
         """Restore the directory, but keep the staged key for a retry if the cluster may have admitted the machine."""
