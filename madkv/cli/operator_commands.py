@@ -30,7 +30,7 @@ def _status(commands: Commands) -> None:
     command = add_command(
         commands,
         "status",
-        "operate.status:status managers json",
+        "operate.status:status managers json nodes",
         "show the state of every node of a cluster, the keys of each partition, and any problems",
         "It queries the managers and the servers registered with them.",
         "0 the cluster is healthy; 1 there are problems, each on a line that starts with `unwell:`; 2 no manager "
@@ -38,6 +38,9 @@ def _status(commands: Commands) -> None:
     )
     add_managers(command, ", all of them")
     command.add_argument("--json", action="store_true", help="print one JSON object")
+    command.add_argument(
+        "--nodes", action="store_true", help="print a row per node, even if `start --partitions` created the store"
+    )
 
 
 def _backup(commands: Commands) -> None:

@@ -6,7 +6,7 @@ from typing import Any
 from madkv.addresses import show_address
 from madkv.console import fail, say
 from madkv.errors import MadKVError
-from madkv.status import health, machines
+from madkv.status import health, machines, partitions
 from madkv.status.query import known_level
 from madkv.status.survey import ClusterStatus, survey_cluster
 
@@ -19,8 +19,8 @@ REPORTED = (
 """The status fields that --json copies for each node."""
 
 
-def status(managers: str, as_json: bool = False) -> int:
-    """Print the state of every node, each group's key ranges, problems and warnings.
+def status(managers: str, as_json: bool = False, by_node: bool = False) -> int:
+    """Print the state of every node or partition, each group's key ranges, problems and warnings.
 
     Return the exit status: HEALTHY (even with warnings), UNHEALTHY or UNREACHABLE.
     """
@@ -32,15 +32,20 @@ def status(managers: str, as_json: bool = False) -> int:
         is_printed = say(json.dumps(facts(cluster), indent=2))
     else:
         output = [
-            *health.table(cluster.statuses),
-            *health.owners(cluster.partition_map),
-            *health.data_lines(cluster.statuses),
+            *_overview(cluster, by_node),
             *health.expiring_lines(cluster.statuses),
             *health.level_lines(cluster.statuses),
         ]
         output += machines.survival(cluster.statuses)
         is_printed = say("\n".join([*output, *cluster.remarks]))
     return UNHEALTHY if cluster.ailments else HEALTHY if is_printed else UNREACHABLE
+
+
+def _overview(cluster: ClusterStatus, by_node: bool) -> list[str]:
+    statuses, partition_map = cluster.statuses, cluster.partition_map
+    if not by_node and partition_map is not None and partitions.partition_count(statuses):
+        return partitions.table(statuses, partition_map)
+    return [*health.table(statuses), *health.owners(partition_map), *health.data_lines(statuses)]
 
 
 def facts(cluster: ClusterStatus) -> dict[str, Any]:
@@ -50,10 +55,10 @@ def facts(cluster: ClusterStatus) -> dict[str, Any]:
         health.facts_of(node, statuses, REPORTED) | {"known_level": None if status is None else known_level(status)}
         for node, status in statuses.items()
     ]
-    partitions = []
+    owners = []
     if partition_map is not None:
         for partition, ranges in enumerate(partition_map.ranges()):
-            partitions.append(
+            owners.append(
                 {
                     "partition": partition,
                     "ranges": [[_text(start), None if end is None else _text(end)] for start, end in ranges],
@@ -64,7 +69,7 @@ def facts(cluster: ClusterStatus) -> dict[str, Any]:
         "cluster": None if partition_map is None else partition_map.cluster,
         "epoch": None if partition_map is None else partition_map.epoch,
         "nodes": nodes,
-        "partitions": partitions,
+        "partitions": owners,
         **machines.facts(statuses),
         "ailments": cluster.ailments,
         "warnings": cluster.warnings,

@@ -12,7 +12,7 @@ from madkv.errors import ClusterUnreachable, InvalidArgument
 from madkv.node_id import NodeId, parse_node
 from madkv.partitions import PartitionMap
 from madkv.settings import about
-from madkv.status import health, machines
+from madkv.status import health, machines, partitions
 from madkv.status.health import StatusMap, name_in, statuses_by_node
 from madkv.status.query import Status, ask_map, ask_statuses
 from madkv.tls import TLSFiles
@@ -160,7 +160,8 @@ class Survey:
                 self._map = ask_map(self._addresses[node.place], self._files) or self._map
         pages = {node: page_at(status, self._addresses[node.place]) for node, status in results.items() if status}
         ailments = machines.with_outages(results, health.ailments(results, self._map))
-        return ClusterStatus(time.monotonic(), results, self._map, ailments, health.warnings(results), pages)
+        warnings = [*health.warnings(results), *partitions.imbalances(results)]
+        return ClusterStatus(time.monotonic(), results, self._map, ailments, warnings, pages)
 
 
 def survey_cluster(text: str, files: TLSFiles | None = None, *, require_all: bool = True) -> ClusterStatus:

@@ -1,0 +1,89 @@
+"""The status of a store that `madkv start --partitions` created: a row per partition, and warnings about imbalance."""
+
+from collections.abc import Mapping
+
+from madkv.addresses import parse_address
+from madkv.limits import MIB
+from madkv.partitions import PartitionMap, group_name
+from madkv.status.health import Statuses, furthest_of, group_of, leader_of, size
+from madkv.status.machines import machines_of
+
+HEADINGS = ("partition", "leader", "copies on", "pairs", "size", "keys from")
+RIGHT_ALIGNED = ("pairs", "size")
+UNEVEN_BYTES_MIN, UNEVEN_REQUESTS_PER_SECOND_MIN = 10 * MIB, 100
+"""Below these, one partition may as well have everything."""
+REPARTITION = "see docs/start.md#partitions"
+
+
+def partition_count(statuses: Statuses) -> int:
+    """Return the number of partitions; 0 unless a manager reports that `--partitions` created the store."""
+    return max((status.get("partition_ports", 0) for status in statuses.values() if status), default=0)
+
+
+def table(statuses: Statuses, partition_map: PartitionMap) -> list[str]:
+    """Return a header and a row for each partition. It lists the copies that respond; `-` marks an unknown value."""
+    names, rows = _machine_names(statuses), [HEADINGS]
+    for partition, ranges in enumerate(partition_map.ranges()):
+        group = group_of(statuses, group_name(partition))
+        where = {node: names.get(node.place[1], str(node)) for node, status in group.items() if status}
+        leader, data = leader_of(group), furthest_of(statuses, group_name(partition))
+        rows.append(
+            (
+                group_name(partition),
+                "-" if leader is None else where[leader],
+                " ".join(where.values()) or "-",
+                f"{data['pairs']:,}" if "pairs" in data else "-",
+                size(data["pair_bytes"]) if "pair_bytes" in data else "-",
+                _quoted(ranges[0][0]) if len(ranges) == 1 else f"{len(ranges)} ranges",
+            )
+        )
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    aligns = [str.rjust if heading in RIGHT_ALIGNED else str.ljust for heading in HEADINGS]
+    return [
+        "  ".join(align(text, width) for align, text, width in zip(aligns, row, widths, strict=True)).rstrip()
+        for row in rows
+    ]
+
+
+def _machine_names(statuses: Statuses) -> dict[int, str]:
+    """Return each machine's host by its number, or its whole address if machines share a host."""
+    addresses = {machine.number: machine.address for machine in machines_of(statuses) if machine.address}
+    hosts = {number: parse_address(address)[0] for number, address in addresses.items()}
+    return hosts if len(set(hosts.values())) == len(hosts) else addresses
+
+
+def _quoted(key: bytes) -> str:
+    try:
+        return repr(key.decode())
+    except UnicodeDecodeError:
+        return repr(key)[1:]
+
+
+def imbalances(statuses: Statuses) -> list[str]:
+    """Return a warning if one partition has most of the data, and one if it has most of the requests."""
+    data = {group: furthest_of(statuses, group) for group in map(group_name, range(partition_count(statuses)))}
+    if not data or not all("pair_bytes" in status for status in data.values()):
+        return []
+    sizes = {group: status["pair_bytes"] for group, status in data.items()}
+    rates = {group: _requests_per_second(group_of(statuses, group)) for group in data}
+    return [
+        *_imbalance(sizes, UNEVEN_BYTES_MIN, "the data"),
+        *_imbalance(rates, UNEVEN_REQUESTS_PER_SECOND_MIN, "the requests since the servers started"),
+    ]
+
+
+def _requests_per_second(group: Statuses) -> float:
+    """Return a group's average request rate. Any replica may have been the leader, and each has its own uptime."""
+    return sum(
+        sum(map(sum, status.get("calls", {}).values())) / max(1.0, status.get("uptime", 0.0))
+        for status in group.values()
+        if status
+    )
+
+
+def _imbalance(amounts: Mapping[str, float], amount_min: float, what: str) -> list[str]:
+    """Warn if a partition's share is closer to everything than to an equal share: above 3/4 of two, or 2/3 of three."""
+    group, total = max(amounts, key=amounts.__getitem__), sum(amounts.values())
+    if amounts[group] < amount_min or amounts[group] <= total * (1 + 1 / len(amounts)) / 2:
+        return []
+    return [f"{group} has {amounts[group] / total:.0%} of {what}, and only one core: {REPARTITION}"]

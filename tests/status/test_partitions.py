@@ -1,0 +1,71 @@
+"""The status of a store with `--partitions`."""
+
+from collections.abc import Sequence
+
+import pytest
+
+from madkv.limits import MIB
+from madkv.monitor.view import View
+from madkv.partitions import PartitionMap
+from madkv.status import partitions
+from tests.status.test_machines import Store
+
+
+def store_of(sizes: Sequence[int], requests: Sequence[int] = ()) -> Store:
+    """Return three machines that have been up for 100 s. Machine p leads partition p."""
+    store = Store(3, 3, partitions=len(sizes))
+    for number in range(3):
+        store.change(f"m@kv{number}:1", partition_ports=len(sizes))
+        for partition, size in enumerate(sizes):
+            name, address = f"s{partition}.{number}", f"kv{number}:{2 + partition}"
+            store.slots[name]["address"] = address
+            store.responses[f"s{partition}@{address}"] = store.responses.pop(f"s{partition}@kv{number}:1")
+            store.change(
+                f"s{partition}@{address}",
+                role="leader" if number == partition else "follower",
+                leader=partition,
+                pairs=size // 128,
+                pair_bytes=size,
+                uptime=100.0,
+                calls={"get": [requests[partition] if requests and number == partition else 0]},
+            )
+    return store
+
+
+def test_each_partition_has_a_row() -> None:
+    store = store_of([11 * MIB, 1024, 0])
+    del store.responses["s2@kv2:4"]
+    partition_map = PartitionMap(1, "c", [b"", "città/".encode(), b"\xff\n"], [0, 1, 2], [[("kv0", 1)]] * 3)
+    assert partitions.table(store.poll().statuses, partition_map) == [
+        "partition  leader  copies on     pairs      size  keys from",
+        "s0         kv0     kv0 kv1 kv2  90,112  11.0 MiB  ''",
+        "s1         kv1     kv0 kv1 kv2       8   1.0 KiB  'città/'",
+        "s2         -       kv0 kv1           0       0 B  '\\xff\\n'",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("sizes", "requests", "warned"),
+    [
+        ([30 * MIB, 11 * MIB], [30_000, 11_000], []),
+        ([9 * MIB, 0], [9_000, 0], []),
+        ([MIB, 19 * MIB], [], ["s1 has 95% of the data"]),
+        ([0, 0, 0], [3_000, 14_000, 3_000], ["s1 has 70% of the requests since the servers started"]),
+    ],
+)
+def test_an_imbalance_is_a_warning(sizes: list[int], requests: list[int], warned: list[str]) -> None:
+    cluster = store_of(sizes, requests).poll()
+    assert [line.partition(",")[0] for line in cluster.warnings] == warned
+    assert not cluster.ailments
+
+
+def test_the_page_shows_the_warning(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tests.status.test_machines.MAP", PartitionMap(1, "c", [b""], [0], [[("kv0", 1)]] * 2))
+    assert "of the data" in View("m.0").update(store_of([20 * MIB, 0]).poll())["warnings"][0]
+
+
+def test_other_stores_get_no_warning() -> None:
+    store = store_of([20 * MIB, 0])
+    for number in range(3):
+        store.change(f"m@kv{number}:1", partition_ports=0)
+    assert not store.poll().warnings
