@@ -28,6 +28,7 @@ from madkv.limits import REPLICAS_MAX
 from madkv.manager.address_order import SLOW, Place, Probe, check_order
 from madkv.manager.bootstrap import IntroduceRequest, IntroduceResponse
 from madkv.manager.cluster_state import ClusterState
+from madkv.manager.preferred_leaders import preferred_leaders
 from madkv.manager.slot import Slot
 from madkv.node_id import parse_node
 from madkv.partitions import MANAGERS, PartitionMap
@@ -61,6 +62,8 @@ class RegisterRequest:
     """The unresponsive standbys. Only a leader reports this."""
     address: Address | None = None
     """The machine's address, if all of its nodes share one."""
+    successor: int | None = None
+    """The replica to which a leader is about to transfer its leadership."""
 
     @classmethod
     def read(cls, box: Box) -> "RegisterRequest":
@@ -106,6 +109,7 @@ class RegisterRequest:
             ready,
             silent.learners if silent else (),
             address,
+            codec.take_integer(box, b"successor") if b"successor" in box else None,
         )
 
 
@@ -235,7 +239,15 @@ class Registrar:
                 await self._follow_machine(place, request.address)
         elif given != published:
             await self._follow_options(place, given)
+        if request.ready is not None:
+            fields += codec.fields(preferred=await self._preferred(partition, request.successor) or None)
         return fields + await self._reachability_fields(place) if request.leads else fields
+
+    async def _preferred(self, partition: int, successor: int | None) -> tuple[int, ...]:
+        """Return a partition's preferred leaders, without the `successor` if clients cannot reach it."""
+        address = None if successor is None else self._fsm.addresses.get((partition, successor))
+        is_missed = address is not None and await self._probe(address) != (partition, successor)
+        return tuple(each for each in preferred_leaders(self._fsm, partition) if not (is_missed and each == successor))
 
     async def _adjust_voters(self, partition: int, ready: Configuration, silent: Collection[Member]) -> None:
         """Promote or demote a group's replicas as needed, based on its leader's report."""

@@ -13,6 +13,7 @@ from madkv.node_id import NodeId, is_node, parse_node
 from madkv.operate.groups import Groups, ResponseLost
 from madkv.partitions import MANAGERS, group_name
 from madkv.status.health import group_of, leading_manager, levels_of, listed, node_at, why_needed
+from madkv.status.partitions import partition_count
 from madkv.status.query import known_level
 from madkv.status.survey import ClusterStatus
 from madkv.wire import codec
@@ -80,7 +81,11 @@ def transfer_to(node: NodeId, groups: Groups) -> int:
     if node.replica is None and len(members) > 1:
         raise InvalidArgument(f"{node.group} has {len(members)} replicas: name one of them, such as {node.group}.1")
     group = MANAGERS if node.partition is None else node.partition
-    response = groups.call(group, codec.TRANSFER_LEADER, codec.integer(b"replica", node.replica or 0))
+    fields = codec.integer(b"replica", node.replica or 0)
+    response = groups.call(group, codec.TRANSFER_LEADER, fields)
+    if group != MANAGERS and partition_count(groups.cluster_status.statuses):
+        # The new leader must get the request too, or it would hand over to the preferred leader after a minute.
+        response = groups.call(group, codec.TRANSFER_LEADER, fields)
     return codec.take_answer_integer(response, b"term")
 
 

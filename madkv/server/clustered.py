@@ -27,6 +27,7 @@ from madkv.ranges import NOTHING, Ownership
 from madkv.replica.interfaces import FSM, TICK_SECONDS
 from madkv.rights import OPEN
 from madkv.server.backups import Backups
+from madkv.server.balancer import LeaderBalancer
 from madkv.server.reachability import ReachabilityCheck
 from madkv.server.registration import AGAIN_SECONDS, Assignment, Claim, Registration
 from madkv.server.service import ServerFactory
@@ -81,6 +82,7 @@ class ClusteredServer(Node):
         self._assignment: Assignment | None = None
         self._lacks_vote = False  # whether its disk was not yet a voter at the last check
         self._recovery: Recovery | None = None
+        self._balancer: LeaderBalancer | None = None
         self._reachability = ReachabilityCheck(
             reactor, setup.node, self._transfer_leader, lambda: len(service.connections)
         )
@@ -120,6 +122,8 @@ class ClusteredServer(Node):
         if self._registration is not None:
             await self._registration.stop()
         self._reachability.stop()
+        if self._balancer is not None:
+            self._balancer.stop()
         self._service.expirer.stop()
         if self._recovery is not None:
             await self._recovery.stop()
@@ -144,7 +148,8 @@ class ClusteredServer(Node):
         others = OtherPartitions(self.driver(), self._known_managers)
         self._recovery = Recovery(self.reactor, host.replica, self._service.lock_waits, self.setup.partition, others)
         self._service.backups = Backups(self.reactor, host, self._owned, self._service.lock_waits, deferToThread)
-        self._service.transfer_leader, self._service.sync_rights = host.transfer_leader, self._sync_rights
+        self._balancer = LeaderBalancer(self.reactor, host, self._service.backups)
+        self._service.transfer_leader, self._service.sync_rights = self._balancer.transfer_and_pin, self._sync_rights
         self._service.raise_level, host.level.following = host.level.raise_to, self._skipped_tokens
         host.level.is_new = lambda: not self._owned().epoch
 
@@ -191,10 +196,11 @@ class ClusteredServer(Node):
         self._update_group()
 
     def _report(self) -> dict[str, Configuration | int]:
-        """Return `_member_readiness` and the version of the rights table, and remember what was reported."""
+        """Return `_member_readiness`, the balancer's report and the rights table's version. Remember the first."""
         members = self._member_readiness()
         self._reported = members.get("ready", NO_MEMBERS)
-        return {**members, "rights": self._service.table().version}
+        balancing = self._balancer.report() if members and self._balancer is not None else {}
+        return {**members, **balancing, "rights": self._service.table().version}
 
     def _may_announce_map(self) -> bool:
         is_recent = self.reactor.seconds() - self._accepted_at < 2 * AGAIN_SECONDS
@@ -309,6 +315,8 @@ class ClusteredServer(Node):
             return
         self._reachability.answered(assignment.missed, assignment.found)
         stepped = self._reconfigure_towards(assignment.wanted, assignment.left)
+        assert self._balancer is not None
+        self._balancer.answered(() if stepped else assignment.preferred)
         # Poll frequently while a learner awaits promotion, or while the managers do not yet know that it has caught up
         # or been promoted. The learner then falls only slightly behind between polls.
         is_known = host.replica.core.configuration == self._reported

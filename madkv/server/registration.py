@@ -72,7 +72,7 @@ class Claim:
         """Encode the arguments of Register.
 
         `has_vote` is true if this disk is a voter of its group. A leader sets `leads` to request a reachability probe.
-        `members` is the result of `Node._member_readiness`, and `rights`, the version of the group's rights table.
+        `members` is the result of `ClusteredServer._report`.
         """
         return codec.fields(cluster=cluster, **attrs.asdict(self), has_vote=has_vote, leads=leads, **members)
 
@@ -98,6 +98,8 @@ class Assignment:
     """The addresses of the group's other replicas, and of managers that have moved, by node name."""
     rights: Table | None = None
     """The rights table, if it is newer than the one that the server has reported."""
+    preferred: tuple[int, ...] = ()
+    """The numbers of the voters that should lead, best first. Only a leader gets them, if leaders are balanced."""
 
     @classmethod
     def read(cls, box: Box) -> "Assignment":
@@ -114,6 +116,7 @@ class Assignment:
                 codec.take_ports(box, b"found") if box.get(b"found") else (),
                 parse_nodes((join_blob(box, b"addresses") or b"").decode()) if box.get(b"addresses") else {},
                 None if rights is None else Table.decode(rights),
+                codec.take_ports(box, b"preferred") if box.get(b"preferred") else (),
             )
         except (ValueError, MadKVError) as error_found:
             raise ProtocolError(f"a manager's answer is malformed: {error_found}") from None

@@ -300,13 +300,16 @@ class Register(amp.Command):
     address, `missed` holds that address, and `found` lists the other replicas that do respond at theirs.
 
     `rights` is the version of the group's rights table. The response has the managers' table if that is newer.
+
+    In a store with a port per partition, a leader gets the numbers of its `preferred` leaders, best first. If it names
+    a `successor`, the managers probe that replica, and omit it if it is unreachable.
     """
 
     arguments, response, errors = declare(
         "cluster, partition: Integer, replica: Integer, disk, api_port: Integer, p2p_port: Integer, peers, "
-        "rf: Integer, has_vote: Boolean?, leads: Boolean?, rights: Integer? "
+        "rf: Integer, has_vote: Boolean?, leads: Boolean?, rights: Integer?, successor: Integer? "
         "-> cluster, epoch: Integer, ownership: Blob, first?, wanted, left?, addresses?, missed?, found?, "
-        "rights: Blob?",
+        "rights: Blob?, preferred?",
         errors.Rejected,
         errors.Removed,
     )

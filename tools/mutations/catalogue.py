@@ -1,6 +1,6 @@
 """All mutations, grouped by the class of bug, and the checks that must catch them."""
 
-from tools.mutations.lists import access
+from tools.mutations.lists import access, spreading
 from tools.mutations.lists.addresses import MUTATIONS as ADDRESSES
 from tools.mutations.lists.clients import MUTATIONS as CLIENTS
 from tools.mutations.lists.coordination import MUTATIONS as COORDINATION
@@ -104,6 +104,8 @@ LISTS = (
         "machines", "madkv", MACHINES, (), search("tools.mutations.search", "simulated seed", MACHINES_FIRST)
     ),
     MutationSuite("children", "madkv", CHILDREN, (tests("tests/machine/test_partitions.py"),)),
+    MutationSuite("leaders", "madkv", spreading.LEADERS, (tests("tests/simulation/test_preferred_leaders.py"),)),
+    MutationSuite("like", "madkv", spreading.LIKE, (tests("tests/machine/test_like.py"),)),
     MutationSuite(
         "failover",
         "madkv",
@@ -362,6 +364,8 @@ REQUIRED: dict[str, tuple[str, ...]] = {
         "machines: a parent outlives its child",
         "machines: a partition's lost directory is not noticed",
     ),
+    "leaders that move needlessly, or spread unevenly": tuple(f"leaders: {name}" for name, _, _ in spreading.LEADERS),
+    "split keys that do not fit a backup": tuple(f"like: {name}" for name, _, _ in spreading.LIKE),
     "a child that keeps an old certificate": ("children: a child keeps its old certificate",),
     "a clone that displaces its original": (
         "addresses: a clone is not remembered across restarts",

@@ -1,0 +1,39 @@
+"""Ranks each partition's voters as its leader, so that leaders are spread evenly over the machines. No I/O.
+
+The ranking depends only on the slots, not on load or on which machines are up. A leader hands over only to a replica
+that ranks above it, so leadership cannot move in a circle, even if the replicas disagree about who is reachable.
+"""
+
+from collections import Counter
+from functools import lru_cache
+
+from madkv.manager.cluster_state import ClusterState
+from madkv.partitions import MANAGERS
+
+Machines = tuple[int, ...]
+
+
+def preferred_leaders(state: ClusterState, partition: int) -> Machines:
+    """Return the numbers of a partition's voters, best first; empty unless `--partitions` created the store.
+
+    A single partition has nothing to spread. With separate daemons, the managers do not know which share a machine.
+    """
+    if not state.settings.port_per_partition:
+        return ()
+    voters: list[list[int]] = [[] for _ in range(state.settings.partitions)]
+    for (group, number), slot in state.slots.items():
+        if group != MANAGERS and not slot.is_standby and not slot.is_vacant:
+            voters[group].append(number)
+    return rankings(tuple(tuple(sorted(each)) for each in voters))[partition]
+
+
+@lru_cache(maxsize=1)
+def rankings(voters: tuple[Machines, ...]) -> tuple[Machines, ...]:
+    """Rank each partition's voters. Each choice is the machine with the fewest leaders if the earlier ones are down."""
+    ranked: list[list[int]] = [[] for _ in voters]
+    for _ in range(max(map(len, voters))):
+        for candidates, chosen in zip(voters, ranked, strict=True):
+            leaders = Counter(next((each for each in other if each not in chosen), None) for other in ranked)
+            if rest := [each for each in candidates if each not in chosen]:
+                chosen.append(min(rest, key=leaders.__getitem__))
+    return tuple(map(tuple, ranked))
