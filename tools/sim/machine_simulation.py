@@ -12,10 +12,9 @@ from typing import Any
 
 from twisted.internet.defer import Deferred
 from twisted.logger import formatEvent, globalLogPublisher
-from twisted.python.failure import Failure
 
 from madkv.addresses import Address, show_address
-from madkv.errors import MadKVError, OutcomeUnknown, Removed
+from madkv.errors import MadKVError, Removed
 from madkv.limits import PEER_UNACKNOWLEDGED_SECONDS_MAX
 from madkv.machine.peer_queries import Peers
 from madkv.partitions import MANAGERS
@@ -25,9 +24,10 @@ from madkv.storage.directory import Identity
 from madkv.wire import codec
 from tools.linearizability.checker import Verdict, check
 from tools.linearizability.history import Operation
-from tools.sim.cluster_clients import ClientHost, HostedCallLoop
+from tools.sim.cluster_clients import ClientHost
 from tools.sim.group_simulation import Outcome
 from tools.sim.invariants import GroupHistory
+from tools.sim.ledger import Ledger
 from tools.sim.machines import Host, Site
 from tools.sim.reactor import Internet, ProcessExited, Reactor
 from tools.sim.world import LocalClock, World
@@ -57,32 +57,6 @@ MUST_HAPPEN = tuple(
         *("majority lost", "majority cut off", "disks shuffled", "child killed", "parent killed", "directory lost"),
     )
 )
-
-
-class Ledger(HostedCallLoop):
-    """A workload that writes each key only once, so that no later write can mask a lost one."""
-
-    def __init__(self, host: ClientHost, number: int) -> None:
-        super().__init__(host, number)
-        self.acknowledged: set[bytes] = set()
-
-    def _begin_call(self) -> None:
-        self._values += 1
-        key = self._key = b"~%d" % self._values  # outside the range that the other clients scan
-        self._wait_for(f"PUT {key!r}", key, lambda: self._host.client.put(key, key))
-
-    def _answered(self, result: Any) -> None:
-        self.acknowledged.add(self._key)
-        self._rest()
-
-    def _lost(self) -> None:
-        self._rest()
-
-    def _failed(self, why: Failure) -> None:
-        assert isinstance(why.value, Exception)
-        if not why.check(OutcomeUnknown):
-            self._host.errors.append(why.value)
-        self._rest()
 
 
 class MachineSimulation:
