@@ -39,7 +39,7 @@ def count_elections(seed: int, replicas: int, seconds: float) -> tuple[int, int]
     def change_disks() -> None:
         latency = faults.choice(LATENCIES)
         for machine in faults.sample(group.machines, faults.choice((1, replicas))):
-            machine.disk.delay_min, machine.disk.delay_max = latency / 2, latency
+            machine.disk.delay_min = machine.disk.delay_max = latency  # constant, so that versions are comparable
         world.later(DISK_SECONDS, change_disks)
 
     def campaigns() -> int:

@@ -34,6 +34,7 @@ class Failover:
         self._group = group
         self._link_to = link_to
         self._is_over = is_over
+        self._errors: tuple[type[Exception], ...] = (MadKVError, *driver.unreachable)
         self.replicas: dict[Link, int] = {}
         """Each link's replica, including links to former addresses."""
         self._subscribed_at: dict[Link, float] = {}
@@ -46,13 +47,13 @@ class Failover:
         # Only the preferred link counts, or attempts to subscribe to two silent replicas would trigger each other.
         if self._is_over() or replica != self._router.preferred(self._group):
             return
-        addresses = self._router.addresses(self._group)
-        for other in range(len(addresses)):
+        for other in range(len(self._router.addresses(self._group))):
             to = self._link_to(other)
             if other != replica and now >= self._subscribed_at.get(to, -RESUBSCRIBE_SECONDS) + RESUBSCRIBE_SECONDS:
                 self._subscribed_at[to] = now
+                # A vacant slot repeats another replica's address.
                 if to.is_used or not any(each.is_open and each.address == to.address for each in self.replicas):
-                    self._driver.start(self._subscribe(to), lambda result, error: None)  # unless its slot is vacant
+                    self._driver.start(self._subscribe(to), lambda result, error: None)
 
     async def _subscribe(self, link: Link) -> None:
         """Subscribe, or do so again, which reveals a half-open connection and keeps firewalls from forgetting it."""
@@ -60,7 +61,7 @@ class Failover:
             return
         try:
             connection = link.connection if link.is_open else await link.connecting.wait()
-        except (MadKVError, *self._driver.unreachable):
+        except self._errors:
             return  # The other replicas may do, and calls still time out.
         if connection is not None and connection.open and connection.takes_writes >= codec.TTL_VERSION:
             connection.send(codec.unanswered(codec.SUBSCRIBE_LEADER, b""))
