@@ -305,6 +305,10 @@ class _Factory(WrappingFactory):
         wrapped = self.wrappedFactory.buildProtocol(addr)
         return None if wrapped is None else _Transport(self, wrapped)
 
+    def logPrefix(self) -> str:
+        """Return the name that Twisted logs when the port opens."""
+        return f"{self.wrappedFactory.logPrefix()} (TLS)"
+
     def register(self, transport: _Transport) -> None:
         """Register a new connection. If too many are unauthenticated, close the oldest."""
         self.unauthenticated[transport] = None
