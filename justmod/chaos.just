@@ -62,6 +62,12 @@ grow *options:
 machine *options:
     @exec {{ python }} -m tools.faults.machine --just {{ just }} "$@"
 
+# fill the small disks of a store, delete keys, restart and compact (Linux, root); options: machines=3 value-bytes=1500
+[no-exit-message]
+[positional-arguments]
+disk *options:
+    @exec {{ python }} -m tools.faults.full_disk --just {{ just }} "$@"
+
 # restart, readdress, clone and wipe three machines that share one command line (Linux, root); options: seconds=60 rate=50 clients=3 seed=
 [no-exit-message]
 [positional-arguments]

@@ -20,7 +20,7 @@ from madkv.cli.options import Default, add_tls
 from madkv.errors import MadKVError
 from madkv.tls import OPTIONS, VARIABLES, tls_files
 
-WITHOUT_TLS = ("check", "cluster", "certificates", "invite")
+WITHOUT_TLS = ("check", "compact", "cluster", "certificates", "invite")
 """Commands that contact no node, or only nodes whose certificates they manage themselves."""
 FOR_OPERATORS = ("replace-disk", "remove", "new-ca", "move", "backup", "transfer-leader", "finish-upgrade")
 _DECLARATIONS = store_commands, key_commands, client_commands, operator_commands, access_commands

@@ -45,8 +45,8 @@ BATCH_SHARE = 4
 """One batch may use a quarter of the spare space, since measurements trail by a batch or two."""
 ADJACENT_BYTES = 256 * KIB
 """Writes up to this cost are expected to fit among the free pages, however fragmented these are."""
-FREED_BYTES_MAX = 2 * MIB
-"""Deletes that free this much are flushed at the next check, even if the group is idle from then on."""
+FREED_BYTES_MAX, FREED_SHARE = 2 * MIB, 8
+"""Deletes that free this much are flushed at the next check, or at once if that is also an eighth of the data."""
 LOG_EVERY_SECONDS = 60.0
 
 
@@ -119,6 +119,8 @@ class Space:
         if self._unchecked_bytes >= CHECK_BYTES:
             self.measure()
             self.wants_flush |= self.is_tight
+        if self._room is not None and (freed_bytes := self._pairs.freed_bytes) >= FREED_BYTES_MAX:
+            self.wants_flush |= freed_bytes >= self._room.data // FREED_SHARE
 
     def measure(self) -> None:
         """Measure the local disk, and adjust the reserve."""

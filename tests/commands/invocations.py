@@ -118,6 +118,7 @@ INVOCATIONS = {
     "bench::watchers": completes("bound", "count=2 rf=1 runs=1 seconds=0.2"),
     "chaos::catchup": completes(HISTORY_CHECKED, "writes=300 value-bytes=250000 clients=2"),
     "chaos::coordinate": completes("Locks: ", f"seconds=3 {SMALL_CLUSTER}"),
+    "chaos::disk": Invocation("--help"),  # It needs loop mounts; tests/e2e/test_machine.py runs it.
     "chaos::flood": completes(HISTORY_CHECKED, "seconds=1 idle=10 half=2"),
     "chaos::grow": until("meanwhile: ", options="seconds=1 clients=1"),
     "chaos::killall": completes(HISTORY_CHECKED, f"rounds=1 {SMALL_CLUSTER}"),
@@ -167,6 +168,9 @@ INVOCATIONS = {
     ),
     "madkv client": Invocation(script="{command} <<<STOP", service="madkv start"),
     "madkv cluster": Invocation(arguments="--help"),
+    "madkv compact": Invocation(
+        arguments="madkv-data", script="serve 'serving on' madkv start\nkill $!\nwait $!\n{command}"
+    ),
     "madkv delete": Invocation(arguments="colour", service="madkv start"),
     "madkv export": Invocation(service="madkv start"),
     "madkv finish-upgrade": Invocation(arguments="--managers $managers", service="madkv cluster"),

@@ -70,12 +70,6 @@ def test_all_responses_are_correct_and_every_node_recovers(done: subprocess.Comp
     ("name", "what", "line", "line_at_start"),
     [
         (
-            "full",
-            "disk full",
-            "No space left on device|Input/output error",
-            "No space left on device|Input/output error",
-        ),
-        (
             "readonly",
             "disk read-only",
             "a commit failed: .*(Read-only file system|Input/output error)",
@@ -112,7 +106,21 @@ def test_a_bad_disk(
     assert len(re.findall(rf"\] recovered after [\d.]+ s: {group}\.", said)) == 3
 
 
-@pytest.mark.parametrize("name", ["full", "readonly", "sync"])
+def test_nodes_outlive_a_full_disk(done: subprocess.CompletedProcess[str]) -> None:
+    said = case(done, "full")
+    assert re.findall(r"\] (\w+)\.\d has restarted on a full disk", said) == ["s0", "s0", "m", "m"]
+
+
+@pytest.mark.parametrize(("machines", "value_bytes"), [(1, 100_000), (3, 1500)])
+def test_a_store_recovers_from_full_disks(machines: int, value_bytes: int) -> None:
+    if why_not := disk.why_impossible():
+        unmet(why_not)
+    command = [sys.executable, "-m", "tools.faults.full_disk", f"--machines={machines}", f"--value-bytes={value_bytes}"]
+    ran = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert ran.stdout.endswith("Full disks result: PASSED\n"), ran.stdout + ran.stderr
+
+
+@pytest.mark.parametrize("name", ["readonly", "sync"])
 def test_managers_tolerate_one_bad_disk(done: subprocess.CompletedProcess[str], name: str) -> None:
     """A server can register a new disk with all three managers up, or with any one of them down."""
     said = case(done, name).partition(", manager (follower): ")[2]

@@ -143,7 +143,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser = Parser(prog=COMMAND, description=__doc__)
     parser.add_argument("--machines", type=whole, choices=(1, 3, 5), default=3, help="default: %(default)s")
     parser.add_argument("--value-bytes", type=whole, default=1500, help="default: %(default)s")
-    add_shared(parser, "log")
+    add_shared(parser, "just", "log")
     options = parser.parse_args(argv)
     if (why_not := disk.why_impossible()) is None:
         disk.enter()

@@ -5,6 +5,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Protocol
 
 import attrs
@@ -53,15 +54,26 @@ class DiskFault:
 
 
 def full(context: Context) -> None:
-    """Fill a disk, then free the space."""
-    error_pattern = r": a commit failed: .* \(its disk (is full|has [\d,]+ bytes free)\)$"
-    disks = context.disks
-    inject_everywhere(
-        context,
-        DiskFault(
-            "disk full", lambda node: disks[node].fill(), lambda node: disks[node].empty(), error_pattern, error_pattern
-        ),
-    )
+    """Fill the disk of a follower and of a leader, and restart each on it."""
+    nemesis, cluster, replacements = context.nemesis, context.cluster, Replacements(context)
+
+    def fill_and_restart(node: NodeId, load: WriteLoad) -> None:
+        context.disks[node].fill()
+        load.check_serving()
+        if not cluster.is_running(node):
+            raise ClusterError(f"{node} exited on a full disk:\n{cluster.log_tail(node)}")
+        cluster.kill(node)
+        cluster.start(node)
+        nemesis.wait_until(cluster.catching_up([node]), f"{node} to catch up on a full disk")
+        nemesis.report(f"{node} has restarted on a full disk")
+
+    for load in ClientWrites(context), replacements:
+        for role in ("follower", "leader"):
+            leader = nemesis.leader(load.group)
+            node = leader if role == "leader" else next(n for n in cluster.shape.nodes(load.group) if n != leader)
+            what = f"disk full, {load.noun} ({role})"
+            nemesis.fault(what, [node], partial(fill_and_restart, node, load), context.disks[node].empty)
+    replacements.wait_for_recovery()
 
 
 def readonly(context: Context) -> None:

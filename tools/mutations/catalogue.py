@@ -4,6 +4,7 @@ from tools.mutations.lists import access, spreading
 from tools.mutations.lists.addresses import MUTATIONS as ADDRESSES
 from tools.mutations.lists.clients import MUTATIONS as CLIENTS
 from tools.mutations.lists.coordination import MUTATIONS as COORDINATION
+from tools.mutations.lists.disk_space import MUTATIONS as DISK_SPACE
 from tools.mutations.lists.expiry import MUTATIONS as EXPIRY
 from tools.mutations.lists.failover import MUTATIONS as FAILOVER
 from tools.mutations.lists.invitations import MUTATIONS as INVITATIONS
@@ -141,6 +142,9 @@ LISTS = (
         "madkv",
         RIGHTS_TABLE,
         (tests("tests/operate/test_rights_edits.py"), tests("tests/e2e/test_access_commands.py")),
+    ),
+    MutationSuite(
+        "disk space", "madkv", DISK_SPACE, (tests("tests/storage/test_compaction.py", "tests/replica/test_space.py"),)
     ),
     MutationSuite(
         "new-ca",
@@ -495,6 +499,25 @@ REQUIRED: dict[str, tuple[str, ...]] = {
         "new-ca: a removed voter cut off at once",
         "new-ca: only the newest link shown",
         "new-ca: a CA whose key is lost cannot be replaced",
+    ),
+    "a compaction that is unsafe or frees nothing": (
+        "disk space: the rename comes before the sync",
+        "disk space: the rename is not synced",
+        "disk space: a directory in use is compacted",
+        "disk space: the log is copied too",
+    ),
+    "a refusal for lack of space that is not true": (
+        "disk space: a refusal is not recorded",
+        "disk space: the leader refuses without the log",
+    ),
+    "a store that cannot recover from a full disk": (
+        "disk space: deletes are refused",
+        "disk space: followers do not report",
+        "disk space: a voter that is down counts as having room",
+        "disk space: only the first chunk of a snapshot must fit",
+        "disk space: a declined snapshot stays open",
+        "disk space: a full disk ends the process",
+        "disk space: the reserve is not allocated",
     ),
     "LMDB opened with sync=False": ("storage: LMDB with sync off",),
     "LMDB opened with metasync=False": ("storage: LMDB with metasync off",),

@@ -1,0 +1,46 @@
+"""Mutations of the reserve, of the refusal of writes, and of `madkv compact`."""
+
+from tools.mutations.mutation import Mutation
+
+SYNCED, RENAMED = "            sync(copy.fileno())\n", "        os.replace(temporary, path)\n"
+
+MUTATIONS: list[Mutation] = [
+    ("the rename comes before the sync", "storage/compaction.py", [(SYNCED + RENAMED, f"    {RENAMED}{SYNCED}")]),
+    ("the rename is not synced", "storage/compaction.py", [("    sync_directory(directory)\n", "")]),
+    (
+        "a directory in use is compacted",
+        "operate/compact.py",
+        [("    for node in nodes:\n        with locked", "    for node in ():\n        with locked")],
+    ),
+    ("the log is copied too", "storage/compaction.py", [("store.trim_log(LOG_BYTES_KEPT)", "pass")]),
+    (
+        "a refusal is not recorded",
+        "state/state_machine.py",
+        [
+            (
+                "outcome = OutOfSpace(OUT_OF_SPACE)\n",
+                "outcomes.append(OutOfSpace(OUT_OF_SPACE))\n                continue\n",
+            )
+        ],
+    ),
+    (
+        "the leader refuses without the log",
+        "replica/space.py",
+        [("admitted.append(Writes(message.session, message.floor, refused))", "admitted.append(MadKVError())")],
+    ),
+    ("deletes are refused", "replica/space.py", [(' b"") if cost else write for', ' b"") for')]),
+    ("followers do not report", "replica/space.py", [("if is_due and core.leader", "if False and core.leader")]),
+    (
+        "a voter that is down counts as having room",
+        "replica/space.py",
+        [("for member in (core.member, *active)}", "for member in spare}")],
+    ),
+    (
+        "only the first chunk of a snapshot must fit",
+        "replica/space.py",
+        [("needed, available = max(needed, chunk.size_bytes),", "needed, available = needed,")],
+    ),
+    ("a declined snapshot stays open", "replica/replica.py", [("if message.declines_snapshot:", "if False:")]),
+    ("a full disk ends the process", "replica/disk_work.py", [("if isinstance(result, DiskFull):", "if False:")]),
+    ("the reserve is not allocated", "storage/data_file.py", [("reserve(self._path, end, unused_from=start)", "pass")]),
+]
