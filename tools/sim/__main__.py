@@ -15,9 +15,11 @@ from tools.common.entry_point import run_tool
 from tools.common.options import Parser, whole
 from tools.common.transcript import Progress
 from tools.sim.adversaries import VICTIMS
+from tools.sim.group_rights import MUST_HAPPEN as MUST_HAPPEN_TO_OWNERS
 from tools.sim.group_simulation import Outcome
 from tools.sim.machine_simulation import MUST_HAPPEN as MUST_HAPPEN_TO_MACHINES
-from tools.sim.seeds import CLUSTER_EVERY, MACHINES_FIRST, attempt, checks_liveness, silence_logs
+from tools.sim.rights import MUST_HAPPEN as MUST_HAPPEN_TO_RIGHTS
+from tools.sim.seeds import CLUSTER_EVERY, MACHINES_FIRST, RIGHTS_FIRST, attempt, checks_liveness, silence_logs
 from tools.sim.trace.output import add_options, replay_seed
 
 SEEDS_PER_TASK = 5
@@ -64,6 +66,8 @@ MUST_HAPPEN = (
     *(f"expiry: {each}" for each in ("level too low", "outcomes unknown", "probed on a healthy store")),
     *(f"expiry: {each}" for each in ("TTLs in a crash", "TTLs in a snapshot", "TTLs in a level raise")),
     "expiry: entries applied over hidden keys",
+    *MUST_HAPPEN_TO_RIGHTS,
+    *MUST_HAPPEN_TO_OWNERS,
     *("disk wiped", "disk replaced", "truncations", "snapshots sent", "snapshots installed", "retries"),
     *(
         "commits lost",
@@ -124,8 +128,8 @@ def run(first: int, count: int) -> int:
     progress.clear()
     report(outcomes, time.monotonic() - started)
     must_happen = {*MUST_HAPPEN, *(RARE if count >= 20_000 else ())}
-    if first >= MACHINES_FIRST:
-        must_happen = set(MUST_HAPPEN_TO_MACHINES)
+    if first >= RIGHTS_FIRST:
+        must_happen = set(MUST_HAPPEN_TO_MACHINES if first >= MACHINES_FIRST else MUST_HAPPEN_TO_RIGHTS)
     missing = sorted(must_happen - set(sum((each.counts for each in outcomes), Counter())))
     if count >= 1000 and missing:
         print(f"never happened: {', '.join(missing)}")
@@ -141,7 +145,7 @@ def report(outcomes: Sequence[Outcome], seconds: float) -> None:
     calls, faults = (statistics.median(values) for values in zip(*((o.calls, o.faults) for o in outcomes), strict=True))
     print(f"{len(outcomes)} simulations in {seconds:.0f} s; medians: {calls:g} calls, {faults:g} faults in each")
     total = sum((each.counts for each in outcomes), Counter[str]())
-    if seeds := [outcome.seed for outcome in outcomes if outcome.seed < MACHINES_FIRST]:
+    if seeds := [outcome.seed for outcome in outcomes if outcome.seed < RIGHTS_FIRST]:
         clusters, contended = sum(seed % CLUSTER_EVERY == 0 for seed in seeds), sum(map(checks_liveness, seeds))
         print(f"{clusters} of them simulated a whole cluster under faults, and {contended} under contention")
     print("exercised: " + ", ".join(f"{number:,} {kind}" for kind, number in sorted(total.items())))
@@ -154,7 +158,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     running = commands.add_parser("run", prog="./justw sim::run", help="run this many seeds on all cores")
     running.add_argument("count", type=whole, help="number of seeds")
     running.add_argument(
-        "--first", type=whole, help=f"the first seed (default: random); from {MACHINES_FIRST} on: `madkv start`"
+        "--first",
+        type=whole,
+        help=f"the first seed (default: random); from {RIGHTS_FIRST} on: only clusters with changing rights; "
+        f"from {MACHINES_FIRST} on: `madkv start`",
     )
     replaying = commands.add_parser("replay", prog="./justw sim::replay", help="replay one seed and print its trace")
     replaying.add_argument("seed", type=whole, help="a seed reported by `sim::run`")
@@ -165,7 +172,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         return replay_seed(options.seed, options)
     if options.count < 1:
         running.error(f"at least one seed, not {options.count}")
-    first = random.SystemRandom().randrange(MACHINES_FIRST) if options.first is None else options.first
+    first = random.SystemRandom().randrange(RIGHTS_FIRST) if options.first is None else options.first
     return run(first, options.count)
 
 

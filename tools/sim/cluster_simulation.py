@@ -181,6 +181,7 @@ class ClusterSimulation:
     """One simulated run of a cluster, its clients and their faults."""
 
     clock_error = 0.1
+    calls_min = CALLS_MIN
     group_type: type[NodeGroup] = NodeGroup
     faults_type: Callable[[Any, NodeGroup], GroupFaults] = GroupFaults
 
@@ -261,7 +262,7 @@ class ClusterSimulation:
         for node in self._nodes():
             world.later(world.rng.uniform(0, 1), self._start, node)
         for loop in self.loops:
-            loop.wanted = CALLS_MIN // len(self.loops) + 1
+            loop.wanted = self.calls_min // len(self.loops) + 1
             world.later(world.rng.uniform(0, 3), loop.resume)
         self._start_expiry()
         world.later(1.0, lambda: self.watcher.begin(self.clients[0].client))

@@ -15,6 +15,7 @@ from madkv.raft.core import RaftCore, Role
 from madkv.raft.messages import Append, Message, SnapshotChunk
 from madkv.replica.interfaces import Tuning
 from madkv.replica.replica import Replica
+from madkv.rights import OPEN
 from madkv.server.expirer import Expirer
 from madkv.server.txn.lock_waits import LockWaits
 from madkv.server.txn.turns import TurnQueue
@@ -176,7 +177,8 @@ class Machine:
         assert self.replica is not None and self.pairs is not None
         machine = self.replica.state_machine
         assert isinstance(machine, StateMachine)
-        rest = machine.ownership, machine.time_ms, machine.level
+        owners = {number: lease.owner for number, lease in machine.leases._leases.items()}, machine.prepared.owners
+        rest = machine.ownership, machine.time_ms, machine.level, machine.rights, owners
         expiry = list(self.pairs.index.pairs(INDEX_START, b"\xff")), machine.expiry.watermark_ms, machine.expiring_keys
         pairs = [(key, value, machine.deadline_of(key)) for key, value in self.pairs.pairs()]
         return pairs, _sessions_of(machine), expiry, *rest
@@ -219,6 +221,8 @@ class Machine:
                 to = self.group.machines[facts["peer"]]
                 world.note("snapshots sent", lambda: f"{self} to {to}: up to {facts['index']}")
                 self.count_ttls("a snapshot", replica)
+                if getattr(replica.state_machine, "rights", OPEN).version:
+                    world.counts["rights: table in a snapshot"] += 1
             happened(what, **facts)
 
         def propose_few_deletions(operation: Any, *arguments: Any, **named: Any) -> None:
@@ -362,7 +366,7 @@ def _sessions_of(machine: StateMachine) -> list[tuple[Any, ...]]:
     """Return all sessions with their records."""
     sessions = machine._sessions
     return sorted(
-        (index, each.client_id, each.floor, each.last_write_ms, is_used, repr(sorted(each.records.items())))
+        (index, each.client_id, each.floor, each.last_write_ms, each.owner, is_used, repr(sorted(each.records.items())))
         for table, is_used in ((sessions._by_index, True), (sessions._unused, False))
         for index, each in table.items()
     )

@@ -66,6 +66,8 @@ class Outcome:
 class GroupSimulation:
     """One simulated run of a group, its clients and their faults."""
 
+    client_type = Client
+
     def __init__(self, seed: int) -> None:
         self.world = World(seed)
         rng = self.world.rng
@@ -76,7 +78,9 @@ class GroupSimulation:
         self.groups = [self.group]
         self.history: list[Operation] = []
         keys = [b"k%d" % number for number in range(rng.choice((2, 4, 8)))]
-        self.clients = [Client(self.world, self.group, number, keys, self.history.append) for number in range(CLIENTS)]
+        self.clients = [
+            self.client_type(self.world, self.group, number, keys, self.history.append) for number in range(CLIENTS)
+        ]
         direct = [DirectClient(self.group, CLIENTS + number) for number in range(2)]
         self.expiry = ExpiryWorkload(self.world, EXPIRING, [lambda: direct[0], lambda: direct[1]])
         self.faults = Faults(self.world, self.network, self.group)

@@ -7,6 +7,7 @@ drop, duplicate and reorder messages more often than real connections do.
 from collections.abc import Callable, Sequence
 from typing import Any, NoReturn
 
+import attrs
 from twisted.internet.defer import Deferred, fail, succeed
 
 from madkv.addresses import Address
@@ -174,7 +175,7 @@ class Node(Machine):
         machine = self.replica.state_machine
         if isinstance(machine, ClusterFSM):
             founding = machine.founded, machine.slots, machine.first_configurations, machine.addresses, machine.epoch
-            return *founding, machine.time_ms, machine.level
+            return *founding, machine.time_ms, machine.level, machine.rights
         return super().state()
 
     def __str__(self) -> str:
@@ -357,6 +358,12 @@ class SimulatedManager(_Simulated, manager.Manager):
         self.place = place
         self.process: Any = _Process(place)
         super().__init__(setup, settings, reactor, place.joins)
+
+    def attach(self, host: ReplicaHost) -> None:
+        """Accept a rights table: a simulation can give connections identities without TLS."""
+        super().attach(host)
+        assert self._service.keeper is not None
+        self._service.keeper = attrs.evolve(self._service.keeper, has_tls=True)
 
 
 class NodeGroup(Group):

@@ -23,6 +23,7 @@ from twisted.internet.interfaces import IReactorPluggableNameResolver, IReactorT
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
+from madkv.rights import Identity
 from tools.sim.world import LocalClock, ScheduledCall, World
 
 RESEND_SECONDS_MIN = 0.2
@@ -52,6 +53,8 @@ class Internet:
         """Per host: seconds added to the latency of the data that it sends or receives."""
         self.connections: dict[Transport, None] = {}
         """The client sides of open connections, in order of creation."""
+        self.accepted: Callable[[Transport], None] = lambda transport: None
+        """Called with the listening side of a new connection, before it has a protocol."""
         self._ports = 0
 
     def delay(self) -> float:
@@ -261,6 +264,7 @@ class Connector:
         theirs = Transport(there, IPv4Address("TCP", *self._to), here)
         ours.other, theirs.other = theirs, ours
         internet.connections[ours] = None
+        internet.accepted(theirs)
         there.run(lambda: theirs.connect(factory.buildProtocol(here)))
         internet.world.later(internet.delay(), self._reactor.run, self._succeed, ours)
 
@@ -287,6 +291,11 @@ class Transport:
     """One side of a connection, like ITCPTransport. Unlike a real one, it never pauses its producer."""
 
     other: "Transport"
+    certified_names: frozenset[str] | None = None
+    identity: Identity | None = None
+    """These two stand for the result of a TLS handshake."""
+    sending: Callable[[bytes], None] | None = None
+    """Called with all data that this side sends."""
 
     def __init__(self, reactor: Reactor, here: IPv4Address, there: IPv4Address) -> None:
         self._reactor = reactor
@@ -328,6 +337,8 @@ class Transport:
     def write(self, data: bytes) -> None:
         """Send data."""
         if self._is_open and not self._is_closing:
+            if self.sending is not None:
+                self.sending(data)
             self._sent.append(data)
             self._transmit()
 

@@ -9,13 +9,17 @@ from twisted.logger import globalLogBeginner
 
 from tools.sim.cluster_simulation import ClusterSimulation
 from tools.sim.coordination import CoordinationSimulation
+from tools.sim.group_rights import GroupRightsSimulation
 from tools.sim.group_simulation import GroupSimulation, Outcome
 from tools.sim.growth import GrowthSimulation
 from tools.sim.liveness import LivenessSimulation
 from tools.sim.machine_simulation import MachineSimulation
+from tools.sim.rights import CoordinatedRightsSimulation, RightsSimulation
 
 CLUSTER_EVERY = 3
 LIVENESS_EVERY = 9
+RIGHTS_FIRST = 9 * 10**8
+"""The seeds from this one up to the next range all simulate clusters with changing rights."""
 MACHINES_FIRST = 10**9
 """The seeds from this one on simulate machines of `madkv start`."""
 
@@ -29,15 +33,22 @@ def simulation_for(seed: int) -> GroupSimulation | ClusterSimulation | MachineSi
     """Return the simulation for a seed.
 
     One seed in three simulates a whole cluster. A third of those add locks and transactions, another third joining
-    machines. One further seed in nine checks liveness under contention.
+    machines. One further seed in nine checks liveness under contention. Every other run of nine seeds adds changing
+    rights, except to the last two kinds.
     """
     if seed >= MACHINES_FIRST:
         return MachineSimulation(seed)
+    if seed >= RIGHTS_FIRST:
+        return (RightsSimulation if seed % 3 else CoordinatedRightsSimulation)(seed)
     if checks_liveness(seed):
         return LivenessSimulation(seed)
+    has_rights = seed // LIVENESS_EVERY % 2
     if seed % CLUSTER_EVERY:
-        return GroupSimulation(seed)
-    return (ClusterSimulation, CoordinationSimulation, GrowthSimulation)[seed // CLUSTER_EVERY % 3](seed)
+        return (GroupRightsSimulation if has_rights else GroupSimulation)(seed)
+    kinds = (
+        (RightsSimulation, CoordinatedRightsSimulation) if has_rights else (ClusterSimulation, CoordinationSimulation)
+    )
+    return (*kinds, GrowthSimulation)[seed // CLUSTER_EVERY % 3](seed)
 
 
 def attempt(seed: int) -> Outcome | tuple[int, str]:
