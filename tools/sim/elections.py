@@ -3,7 +3,7 @@
 No replica crashes, so few elections are needed: only a leader whose disk is slower than the others should yield.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from random import Random
 
 from madkv.replica.interfaces import Tuning
@@ -21,10 +21,20 @@ DISK_SECONDS = 10.0
 LATENCIES = 0.004, 0.004, 0.1, 1.0, 2.0
 
 
+class SteadyNetwork(Network):
+    """A network that draws no random numbers, so that additional messages do not change the replicas' timeouts."""
+
+    def send(
+        self, sender: int, to: int, arrive: Callable[[], None], size_bytes: int = 0, *, may_repeat: bool = True
+    ) -> None:
+        """Deliver a message after 2 ms."""
+        self._world.later(0.002, arrive)
+
+
 def count_elections(seed: int, replicas: int, seconds: float) -> tuple[int, int]:
     """Return the number of candidacies after the first election, and the number of resets."""
     world, faults = World(seed), Random(seed)  # The faults do not depend on what the replicas draw.
-    group = Group(world, Network(world), replicas, Tuning())
+    group = Group(world, SteadyNetwork(world), replicas, Tuning())
 
     def write() -> None:
         if (leader := group.leader) is not None and leader.replica is not None:
