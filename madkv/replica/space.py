@@ -125,9 +125,9 @@ class Space:
     def measure(self) -> None:
         """Measure the local disk, and adjust the reserve."""
         self._unchecked_bytes = 0
-        room = self._room = self._storage.room()
-        if room is None:
-            return
+        if (room := self._storage.room()) is None:
+            return  # An earlier measurement stays, so that the checks go on.
+        self._room = room
         self.reserve_bytes = room.reserve(*self._unflushed())
         self._storage.keep_allocated(room.to_preallocate(self.reserve_bytes))
         self._beyond_reserve = room.growth + room.free_pages - self.reserve_bytes

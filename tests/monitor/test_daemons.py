@@ -305,7 +305,8 @@ def test_status_of_a_healthy_cluster(cluster: Cluster) -> None:
     assert {row.split()[-1] for row in rows[:9]} == {__version__}
     assert sum(row.split()[1] == "leader" for row in rows[:9]) == 3
     assert [row.split(" owns ")[0] for row in rows[9:11]] == ["s0", "s1"]
-    assert rows[9:] == [*owners(cluster.partition_map()), f"format level {LATEST}"], "as every new cluster"
+    assert [row.split(" has ")[0] for row in rows if ", in a file of " in row] == ["s0", "s1"]
+    assert rows[9:11] + rows[13:] == [*owners(cluster.partition_map()), f"format level {LATEST}"], "a new cluster"
 
 
 def test_status_as_json(cluster: Cluster) -> None:

@@ -8,7 +8,7 @@ import pytest
 from madkv.node_id import parse_node
 from madkv.operate.status import facts
 from madkv.partitions import PartitionMap
-from madkv.status.health import expiring_lines, owners, warnings
+from madkv.status.health import ailments, data_lines, expiring_lines, owners, warnings
 from madkv.status.query import read_status
 from madkv.status.survey import ClusterStatus
 from tests.processes import madkv
@@ -138,3 +138,16 @@ def test_stuck_transactions_are_a_warning() -> None:
     assert warnings({parse_node("s1.0"): status}) == [
         "s1 has 1 open transaction across partitions, the oldest for 10 s, and 1 waiting call: no answer from s0, s2"
     ]
+
+
+def test_pairs_and_disk_space() -> None:
+    def statuses(space: str) -> Any:
+        sizes = {"pairs": 1200, "pair_bytes": 2048, "data_bytes": 1 << 20, "spare_bytes": 3 << 20}
+        leading = {"role": "leader", "term": 1, "applied": 9, "refuses_writes": space == "full"}
+        return {parse_node("s0.0"): {"space": space, **sizes, **leading}}
+
+    assert data_lines(statuses("ok")) == ["s0 has 1,200 pairs of 2.0 KiB, in a file of 1.0 MiB"]
+    assert warnings(statuses("ok")) == []
+    assert warnings(statuses("low")) == ["disk space is low on s0.0: room for 3.0 MiB more"]
+    full, refusing, _ = ailments(statuses("full"), None)
+    assert full == "s0.0 has a full disk" and refusing.startswith("s0 refuses writes")

@@ -8,11 +8,15 @@ This mounts a tmpfs on DIRECTORY, so it needs mount privileges, for example from
 import errno
 import subprocess
 import sys
+from contextlib import closing, suppress
 from pathlib import Path
 
 from madkv.errors import MadKVError
+from madkv.storage.batch import Batch
+from madkv.storage.data_file import DiskFull
 from madkv.storage.directory import READERS_FILE
 from tests.processes import ROOT
+from tools.fixtures import stores
 from tools.storage.crash import Expected, check_directory, check_writable, writer_command
 from tools.storage.writer import open_store
 
@@ -46,6 +50,23 @@ def opened(path: Path, how: str) -> None:
         print(f"{how}: {error}")
 
 
+def retry_a_commit(path: Path) -> None:
+    """Check that a commit that did not fit succeeds once there is room, without reopening the store."""
+    path.mkdir()
+    mount(str(path), "-o", "size=1m")
+    with closing(stores.opened(str(path / "store"), sync=True)) as store:
+        fill(path / "fill")
+        batch = Batch(entries=(stores.entry(1, payload=bytes(100_000)),))
+        for _ in range(2):
+            with suppress(DiskFull):
+                store.write(batch)
+                raise AssertionError("the disk is not full")
+            store.allocate()
+        (path / "fill").unlink()
+        stores.commit(store, batch)
+        assert tuple(stores.log_of(store)) == batch.entries
+
+
 def main(directory: str) -> int:
     """Run the check. Return the exit status."""
     mount(directory, "-o", f"size={SIZE}")
@@ -67,6 +88,7 @@ def main(directory: str) -> int:
         small.mkdir()
         mount(str(small), "-o", f"size={size}")
         opened(small / "new", f"a new one in {size}")
+    retry_a_commit(Path(directory, "retried"))
     steps = check_directory(store, Expected(SEED), acknowledged)
     check_writable(store)
     print(f"with more room: opens, holds {steps} steps, and goes on")
