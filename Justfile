@@ -36,6 +36,9 @@ mod storage 'justmod/storage.just'
 [group('tests and measurements')]
 mod bench 'justmod/bench.just'
 
+# generate the reference pages and the README's picture
+mod docs 'justmod/docs.just'
+
 python := quote(justfile_directory() / "justmod/python")
 just := quote(just_executable())
 

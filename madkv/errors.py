@@ -12,31 +12,27 @@ class MadKVError(Exception):
 
 
 class InvalidArgument(MadKVError):
-    """An argument is missing, malformed or out of bounds. The call was not executed. Do not retry it."""
+    """An argument is missing, malformed or out of bounds, or the key does not allow the call. It was not executed."""
 
     code = b"INVALID_ARGUMENT"
 
 
+# The next two cross the wire with the code of InvalidArgument, at which clients of all versions give up, and the field
+# `denied` or `out_of_space`.
 class Denied(InvalidArgument):
-    """The program lacks a right that the call needs, or was revoked. The call was not executed.
-
-    It has the code of InvalidArgument, at which clients of all versions give up, and the field `denied`.
-    """
+    """The program lacks a right that the call needs, or was revoked. The call was not executed."""
 
 
 class OutOfSpace(InvalidArgument):
-    """Too few replicas have disk space for a write that grows the store. It was not executed. Reads and deletes go on.
-
-    Like Denied, it has the code of InvalidArgument, and the field `out_of_space`.
-    """
+    """Too few replicas have disk space for a write that grows the store. It was not executed; deletes still work."""
 
 
 class Refused(MadKVError):
-    """The base class of transient errors. The call was not executed, and can be retried unchanged."""
+    """The base class of transient errors. The call was not executed. The clients retry it by themselves."""
 
 
 class Busy(Refused):
-    """There are too many calls, sessions or recorded results. The call was not executed. Back off and retry."""
+    """Backpressure: the server has too many calls, sessions or recorded results. The clients back off and retry."""
 
     code = b"BUSY"
 
@@ -64,7 +60,11 @@ class WrongPartition(Refused):
 
 
 class Rejected(MadKVError):
-    """The configuration or the request does not match this cluster. Retrying does not help."""
+    """The configuration or the request does not match this cluster. The call was not executed; do not retry it.
+
+    For example, an address belongs to another cluster or to the wrong kind of node, or the partition has reached its
+    limit of keys with a TTL.
+    """
 
     code = b"REFUSED"
 
@@ -76,7 +76,7 @@ class Removed(Rejected):
 
 
 class TooOld(Rejected):
-    """The leader's version or the group's format level does not support the request, so no replica can serve it."""
+    """The servers' version or format level lacks the call. Upgrade all nodes, and run `madkv finish-upgrade`."""
 
 
 class Interrupted(MadKVError):
@@ -102,7 +102,7 @@ class StaleCall(MadKVError):
 
 
 class ScanExpired(MadKVError):
-    """The server has discarded the read view of this scan or backup. Restart it from the beginning."""
+    """The server has discarded the read view of a scan or backup. The clients restart the scan."""
 
     code = b"SCAN_EXPIRED"
 
@@ -114,13 +114,13 @@ class VersionMismatch(MadKVError):
 
 
 class InternalError(MadKVError):
-    """The server failed unexpectedly; its log has the details. The call may or may not have taken effect."""
+    """The server failed unexpectedly; its log has the details. The outcome is unknown, and the clients retry."""
 
     code = b"INTERNAL_ERROR"
 
 
 class ProtocolError(MadKVError):
-    """The peer violated the protocol. The connection is no longer usable."""
+    """The peer violated the protocol, so the connection is no longer usable. The clients reconnect and retry."""
 
 
 class UnknownCommand(ProtocolError):
@@ -130,7 +130,7 @@ class UnknownCommand(ProtocolError):
 
 
 class TLSError(ProtocolError):
-    """One side rejected the other's certificate, or does not use TLS. A retry succeeds once this is corrected."""
+    """One side rejected the other's certificate, or does not use TLS. The clients retry until this is corrected."""
 
 
 class OutOfFiles(MadKVError):
@@ -142,7 +142,7 @@ class OutcomeUnknown(MadKVError):
 
 
 class TimedOut(MadKVError):
-    """A call exceeded the client's timeout. Unless it is a WriteTimedOut, it has no effect, now or later."""
+    """A call exceeded a blocking client's `timeout`. Unless it is a WriteTimedOut, it has no effect, now or later."""
 
 
 class WriteTimedOut(TimedOut, OutcomeUnknown):
@@ -154,7 +154,11 @@ class WriteTimedOut(TimedOut, OutcomeUnknown):
 
 
 class InUse(MadKVError):
-    """A signal handler called the client while it was in the middle of another call. Nothing was sent."""
+    """The client, or one of its iterators, locks or live copies, is already in use. Nothing was sent.
+
+    For example, a signal handler made a call while interrupting another, a finaliser would wait for its own thread, or
+    another event loop is using the asyncio client.
+    """
 
 
 class LockTaken(MadKVError):
@@ -170,11 +174,14 @@ class LeaseLost(MadKVError):
 
 
 class LockLost(LeaseLost):
-    """A lock's lease has expired, or may have. Another client may hold the lock now."""
+    """The lock was released, has expired, or may have. Another client may hold it now."""
 
 
 class Abandoned(MadKVError):
-    """The client was closed, or the reader of its output has gone away. The call may or may not have taken effect."""
+    """The client was closed before the call completed. The call may or may not have taken effect.
+
+    Also raised once the reader of a blocking client's `abandon_fd` has gone away.
+    """
 
 
 WIRE_ERRORS: tuple[type[MadKVError], ...] = (

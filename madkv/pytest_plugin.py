@@ -1,4 +1,9 @@
-"""pytest fixtures for programs that use MadKV. Installing MadKV makes them available in every test."""
+"""Installing MadKV makes these pytest fixtures available in every test.
+
+The first use starts an in-memory server on a free port, which stops after the test run. For its scope, each fixture
+sets MADKV_ADDRESS to that server and, since the server has no TLS, unsets MADKV_CERTIFICATES, MADKV_TLS_CA,
+MADKV_TLS_CERT and MADKV_TLS_KEY.
+"""
 
 import os
 import subprocess
@@ -83,7 +88,7 @@ def _madkv_server() -> Iterator[str]:
 
 @pytest.fixture
 def madkv_store(_madkv_server: str) -> "Iterator[BlockingClient]":
-    """A client of an empty MadKV store. All tests share one in-memory server."""
+    """A BlockingClient of the server, whose store is emptied before the test."""
     from madkv.client.blocking import BlockingClient
 
     with _as_default(_madkv_server), BlockingClient(_madkv_server) as store:
@@ -93,7 +98,7 @@ def madkv_store(_madkv_server: str) -> "Iterator[BlockingClient]":
 
 @pytest.fixture
 def madkv_address(madkv_store: "BlockingClient", _madkv_server: str) -> str:
-    """The HOST:PORT of the server behind `madkv_store`, for programs that create their own clients."""
+    """The server's `HOST:PORT`, for programs that create their own clients. It also empties the store."""
     return _madkv_server
 
 

@@ -56,7 +56,7 @@ _NOT_TLS = ("wrong version number", "http request", "packet length too long", "r
 
 
 class TLSFiles:
-    """The paths of three PEM files: the trusted CA, a certificate, and its key."""
+    """The paths of three PEM files, for a client's `tls`: the trusted CA, a certificate, and its private key."""
 
     __slots__ = ("ca", "certificate", "key")
 

@@ -11,11 +11,11 @@ from typing import NamedTuple, NoReturn
 
 import pytest
 
+from tools.common.browser import find_chromium
 from tools.common.preload import compiler
 from tools.harness import network, released
 
 OPEN_FILES_MIN = 2000
-CHROMIUM = ("chromium", "chromium-browser")
 
 
 class Requirement(NamedTuple):
@@ -51,7 +51,7 @@ def _allows_many_open_files() -> bool:
 
 REQUIREMENTS = {
     "compiler": Requirement(compiler, "no C compiler (on Debian, install gcc and libc6-dev)"),
-    "chromium": _program(*CHROMIUM, package="chromium"),
+    "chromium": Requirement(find_chromium, "no chromium (on Debian, install chromium)"),
     "gevent": Requirement(lambda: find_spec("gevent") and find_spec("gunicorn"), "no gevent and gunicorn modules"),
     "git": _program("git", package="git"),
     "logrotate": _program("logrotate", package="logrotate"),

@@ -137,7 +137,7 @@ def test_links_between_pages_resolve(document: Path) -> None:
         assert path.exists(), f"{document.name} links to {target}"
         if anchor:
             headings = re.findall(r"^#+ (.+)$", path.read_text(), re.M)
-            anchors = [re.sub(r"[^a-z0-9 -]", "", heading.lower()).replace(" ", "-") for heading in headings]
+            anchors = [re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings]
             assert anchor in anchors, f"{document.name} links to {target}"
 
 

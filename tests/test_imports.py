@@ -49,6 +49,7 @@ LAYERS = {
     "madkv.testing": "",
     "tools.common": "attrs",
     "tools.check": "",
+    "tools.docs": "PIL",
     "tools.recipes": "attrs psutil",
     "tools.linearizability": "attrs sortedcontainers",
     "tools.model": "attrs",

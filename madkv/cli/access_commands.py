@@ -15,7 +15,7 @@ _STATUSES = (
 def add_commands(commands: Commands) -> None:
     """Declare the subcommands of this module."""
     for add in (_allow, _revoke, _access):
-        add_managers(add(commands), "; any machine of the store will do")
+        add_managers(add(commands), ", of which one is enough")
 
 
 def add_prefixes(command: argparse.ArgumentParser) -> None:
@@ -40,7 +40,7 @@ def _allow(commands: Commands) -> argparse.ArgumentParser:
         "If it loses a right, its sessions are closed.",
         f"0 in force in every group; {_STATUSES}",
     )
-    command.add_argument("program", metavar="PROGRAM", help="the name in its certificate")
+    command.add_argument("program", metavar="PROGRAM", help="the name in the program's certificate")
     add_prefixes(command)
     command.add_argument(
         "--cert",
@@ -48,7 +48,7 @@ def _allow(commands: Commands) -> argparse.ArgumentParser:
         action="append",
         default=[],
         metavar="FILE",
-        help="also list the key of this certificate, which the program got without an invitation; may be repeated",
+        help="also accept the key of this certificate, which the program got without an invitation; may be repeated",
     )
     return command
 
@@ -62,7 +62,7 @@ def _revoke(commands: Commands) -> argparse.ArgumentParser:
         "All of its keys and invitations stop working. A later invitation admits only the new key.",
         f"0 in force in every group; {_STATUSES}",
     )
-    command.add_argument("program", metavar="PROGRAM", help="the name in its certificate")
+    command.add_argument("program", metavar="PROGRAM", help="the name in the program's certificate")
     return command
 
 
@@ -80,7 +80,8 @@ def _access(commands: Commands) -> argparse.ArgumentParser:
     either.add_argument(
         "--close",
         action="store_true",
-        help="from now on refuse programs without a row; lists the keys of the connected ones, which all need a row",
+        help="permanently refuse programs that are not in the table of rights; every connected program must be in it, "
+        "and its key is recorded",
     )
-    either.add_argument("--load", type=Path, metavar="FILE", help="set the rows in this output of --json")
+    either.add_argument("--load", type=Path, metavar="FILE", help="restore the rights from a saved output of --json")
     return command

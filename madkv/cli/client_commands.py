@@ -16,7 +16,7 @@ def _shell(commands: Commands) -> None:
         commands,
         "shell",
         "shell.prompt:run_shell server managers",
-        "an interactive prompt with history, help and completion",
+        "open an interactive prompt with history, help and completion",
         "With piped input, it runs every line, and reports errors on stderr.",
         "0 done; 1 a line of piped input failed; 2 the shell cannot run",
     )
@@ -24,7 +24,7 @@ def _shell(commands: Commands) -> None:
 
 
 def _client(commands: Commands) -> None:
-    summary = "the line interface: PUT, SWAP, GET, DELETE, SCAN and STOP on stdin, results on stdout"
+    summary = "run the line interface: PUT, SWAP, GET, DELETE, SCAN and STOP on stdin, results on stdout"
     command = add_command(commands, "client", "", summary)
     _add_positional_store(command)
     command.add_argument("-e", "--exit-on-error", action="store_true", help="exit with 4 at the first rejected line")
@@ -46,9 +46,11 @@ def _lock(commands: Commands) -> None:
     command.add_argument("name", metavar="NAME", help="the lock, which is a key of the store")
     command.add_argument("words", nargs="+", metavar="COMMAND", help="the command with its arguments")
     command.usage = "%(prog)s NAME [--seconds N] [--wait N] [--address HOST:PORT] [--dir DIR] -- COMMAND ..."
-    command.add_argument("--seconds", type=float, default=10.0, metavar="N", help="TTL of the lock; default: 10")
     command.add_argument(
-        "--wait", type=float, metavar="N", help="how long to wait for the lock and the store; default: forever"
+        "--seconds", type=float, default=10.0, metavar="N", help="the lock's TTL, in seconds; default: 10"
+    )
+    command.add_argument(
+        "--wait", type=float, metavar="N", help="seconds to wait for the lock and the store; default: no limit"
     )
     add_store(command)
 
@@ -70,5 +72,5 @@ def _watch(commands: Commands) -> None:
 def _add_positional_store(command: argparse.ArgumentParser) -> None:
     add_store(command)
     command.add_argument(
-        "server", nargs="?", default=argparse.SUPPRESS, metavar="HOST:PORT", help="the same as --address HOST:PORT"
+        "server", nargs="?", default=argparse.SUPPRESS, metavar="HOST:PORT", help="the same as --address"
     )

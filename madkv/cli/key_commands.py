@@ -5,13 +5,15 @@ import os
 from collections.abc import Sequence
 
 from madkv.cli.options import Commands, add_command, add_store
+from madkv.limits import KEY_BYTES_MAX, KEY_BYTES_MIN
 
 NAMES = "put", "get", "delete", "list", "export", "import"
 TIMEOUT_SECONDS = 10.0
 _OPERAND = "\0"
 """Marks an argument that follows `--`. No real argument can contain it."""
-_READ_STATUSES = "2 an argument or the request was refused; 3 the store is unreachable"
+_READ_STATUSES = "2 an argument or the request was refused, or the output failed; 3 the store is unreachable"
 _WRITE_STATUSES = f"{_READ_STATUSES}, and nothing was written; 4 the write may have taken effect, at least in part"
+_KEY = f"the key, of {KEY_BYTES_MIN} to {KEY_BYTES_MAX} bytes"
 _DASHES = "Write -- before arguments that may start with a dash."
 
 
@@ -50,11 +52,11 @@ def _operand(word: str) -> bytes:
 def _put(commands: Commands) -> argparse.ArgumentParser:
     statuses = f"0 written; 1 the key exists, with --if-absent; {_WRITE_STATUSES}"
     command = add_command(commands, "put", "shell.keys:put", "set the value of a key", _DASHES, statuses)
-    command.add_argument("key", type=_operand, metavar="KEY")
+    command.add_argument("key", type=_operand, metavar="KEY", help=_KEY)
     command.add_argument(
-        "value", type=_operand, nargs="?", metavar="VALUE", help="default: all of stdin, byte for byte"
+        "value", type=_operand, nargs="?", metavar="VALUE", help="the value; default: all of stdin, byte for byte"
     )
-    command.add_argument("--seconds", type=float, metavar="N", help="a TTL, after which the key is deleted")
+    command.add_argument("--seconds", type=float, metavar="N", help="delete the key after this TTL, in seconds")
     command.add_argument("--if-absent", action="store_true", help="leave an existing key unchanged")
     return command
 
@@ -68,7 +70,7 @@ def _get(commands: Commands) -> argparse.ArgumentParser:
         f"It prints the exact bytes, except on a terminal, where it escapes them and adds a newline. {_DASHES}",
         f"0 printed; 1 the key does not exist; {_READ_STATUSES}",
     )
-    command.add_argument("key", type=_operand, metavar="KEY")
+    command.add_argument("key", type=_operand, metavar="KEY", help=_KEY)
     return command
 
 
@@ -82,8 +84,10 @@ def _delete(commands: Commands) -> argparse.ArgumentParser:
         f"0 done, even if no key existed; {_WRITE_STATUSES}",
     )
     either = command.add_mutually_exclusive_group(required=True)
-    either.add_argument("key", type=_operand, nargs="?", metavar="KEY")
-    either.add_argument("--prefix", type=_operand, metavar="P", help="all keys that start with P; not atomic")
+    either.add_argument("key", type=_operand, nargs="?", metavar="KEY", help=_KEY)
+    either.add_argument(
+        "--prefix", type=_operand, metavar="P", help="all keys that start with P, which must not be empty; not atomic"
+    )
     either.add_argument("--all", action="store_true", help="all keys of the store; not atomic")
     return command
 
@@ -126,9 +130,13 @@ def _import(commands: Commands) -> argparse.ArgumentParser:
         "The whole file is validated first.",
         f"0 imported; {_WRITE_STATUSES}",
     )
-    command.add_argument("file", type=_operand, nargs="?", default="-", metavar="FILE", help="default, or -: stdin")
+    command.add_argument(
+        "file", type=_operand, nargs="?", default="-", metavar="FILE", help="the file to read; default, or -: stdin"
+    )
     return command
 
 
 def _add_prefix(command: argparse.ArgumentParser) -> None:
-    command.add_argument("prefix", type=_operand, nargs="?", default="", metavar="PREFIX", help="default: all keys")
+    command.add_argument(
+        "prefix", type=_operand, nargs="?", default="", metavar="PREFIX", help="only keys with this prefix"
+    )

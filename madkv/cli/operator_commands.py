@@ -101,8 +101,8 @@ def _compact(commands: Commands) -> None:
         "operate.compact:compact path",
         "shrink the data files of a stopped machine, server or manager, and return their free pages to the disk",
         "It needs room for a copy of one node's live data, and is safe to interrupt.",
-        "0 compacted; 1 a node was not, with the reason on stderr; 2 nothing was changed, because it is not a node's "
-        "or machine's directory, or is in use by a running process",
+        "0 compacted; 1 a node could not be compacted, with the reason on stderr; 2 nothing was changed, because it "
+        "is not a node's or machine's directory, or is in use by a running process",
     )
     command.add_argument("path", type=Path, metavar="DIR", help="a store's --dir, or a node's --backer")
 
@@ -118,7 +118,7 @@ def _remove(commands: Commands) -> None:
         f"0 removed; {FAILED}; 2 no manager responds, or an argument is invalid",
     )
     command.add_argument("address", metavar="HOST:PORT", help="the machine's address, as `madkv status` shows it")
-    add_managers(command, "; any machine of the store will do")
+    add_managers(command, ", of which one is enough")
 
 
 def _new_ca(commands: Commands) -> None:
@@ -130,7 +130,7 @@ def _new_ca(commands: Commands) -> None:
         "No call fails, and programs keep their certificates. Those of operators must be issued again.",
         f"0 every running machine uses the new CA; {FAILED}; 2 no manager responds, or an argument is invalid",
     )
-    add_managers(command, "; any machine of the store will do")
+    add_managers(command, ", of which one is enough")
     command.add_argument(
         "--secret-file", type=Path, metavar="FILE", help="the new secret, if the machines derive the CA from one"
     )

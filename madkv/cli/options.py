@@ -46,7 +46,7 @@ def add_managers(command: argparse.ArgumentParser, note: str = "") -> None:
         type=_normalise,
         default=Default(DEFAULT_ADDRESS),
         metavar="A,B,C",
-        help=f"HOST:PORT of each machine or manager{note}; {_ADDRESS_DEFAULT}",
+        help=f"HOST:PORT of machines or managers{note}; {_ADDRESS_DEFAULT}",
     )
     _add_directory(command)
 
@@ -60,7 +60,7 @@ def add_store(command: argparse.ArgumentParser) -> None:
         metavar="HOST:PORT",
         help=f"a server, or any machines or managers of a store, separated by commas; {_ADDRESS_DEFAULT}",
     )
-    command.add_argument("--managers", metavar="A,B,C", help="the same, if the store is a cluster")
+    command.add_argument("--managers", metavar="A,B,C", help="like --address, but only for a store that has managers")
     _add_directory(command)
 
 
@@ -77,10 +77,9 @@ def _add_directory(command: argparse.ArgumentParser) -> None:
 def add_tls(command: argparse.ArgumentParser, *, is_operator: bool) -> None:
     """Add `--tls-ca`, `--tls-cert` and `--tls-key`."""
     certificate = "your operator certificate" if is_operator else "your certificate"
-    for option, variable, what in zip(OPTIONS, VARIABLES, ("the trusted CA", certificate, "its key"), strict=True):
-        command.add_argument(
-            f"--{option}", metavar="FILE", help=f"PEM file with {what}; default: ${variable}, or no TLS"
-        )
+    contents = "the trusted CA", certificate, "the certificate's private key"
+    for option, variable, what in zip(OPTIONS, VARIABLES, contents, strict=True):
+        command.add_argument(f"--{option}", metavar="FILE", help=f"PEM file with {what}; default: ${variable}")
 
 
 def _normalise(addresses: str) -> str:

@@ -99,7 +99,9 @@ def _start(commands: Commands) -> None:
         choices=("debug", "info", "warn", "error", "critical"),
         help="the minimum level logged on stderr; default: warnings and elections",
     )
-    command.add_argument("--log-format", choices=("text", "json"), default="text", help="default: %(default)s")
+    command.add_argument(
+        "--log-format", choices=("text", "json"), default="text", help="the log's format; default: %(default)s"
+    )
     command.add_argument("--http", metavar="[HOST:]PORT", help="where to serve metrics, probes and a status page")
 
 
@@ -113,7 +115,9 @@ def _invite(commands: Commands) -> None:
         "its rights, and a new one may write all keys.",
         "0 the invitation was printed; 1 failed, with the reason on stderr",
     )
-    command.add_argument("program", nargs="?", default="", metavar="PROGRAM", help="its name; omit it for a machine")
+    command.add_argument(
+        "program", nargs="?", default="", metavar="PROGRAM", help="the program's name; omit it for a machine"
+    )
     add_prefixes(command)
     command.add_argument("--dir", type=Path, metavar="DIR", help="the data directory, as for `madkv start`")
 
@@ -124,13 +128,16 @@ def _certificates(commands: Commands) -> None:
         "certificates",
         "operate.invite:certificates",
         "create a CA, and issue certificates for the nodes and clients of a cluster",
-        "The defaults suit a single server on this machine.",
+        "The defaults suit a single server on this machine. With --join, it instead fetches the certificate of an "
+        "invited program, and with --refresh the newest CA.",
     )
     add_nodes(command, DEFAULT_ADDRESS)
     add_certificates(command, CERTIFICATES_DIRECTORY)
     command.add_argument("--join", metavar="HOST:PORT", help="request a program's certificate from that machine")
     command.add_argument(
-        "--refresh", metavar="HOST:PORT", help="make the program with --dir trust only that machine's newest CA"
+        "--refresh",
+        metavar="HOST:PORT",
+        help="make the program whose certificate is in --dir trust only that machine's newest CA",
     )
     _add_secret(command)
 
@@ -153,7 +160,8 @@ def _add_secret(command: argparse.ArgumentParser) -> None:
         "--secret",
         type=_secret,
         metavar="SECRET",
-        help="from `madkv invite` on the machine named by --join; @FILE reads it from a file, and - from stdin",
+        help="the secret that `madkv invite` printed on the machine named by --join; @FILE reads it from a file, and - "
+        "from stdin",
     )
 
 

@@ -53,26 +53,29 @@ _inherited: list[object] = []
 
 
 class AsyncClient(InFlightClient):
-    """An asyncio client for a single server or a cluster.
+    """An asyncio client, which works in one event loop at a time. Leaving `async with client:` closes it.
 
-    Each call is retried until it completes, and takes effect exactly once. Calls to different partitions do not block
-    each other. Up to 1,024 writes per partition are in flight; further writes are queued.
+    Each call is retried until it completes, and takes effect exactly once. Keys and values are `bytes` or `str`, which
+    is encoded as UTF-8; results are always `bytes`. A key has 1 to 511 bytes, and a value at most 1 MiB. Durations are
+    seconds or a `timedelta`. After a fork, or when copied (`copy`, `deepcopy`, `pickle`), a client becomes a new one
+    with the same settings and the addresses that it has discovered.
 
-    Keys and values are `bytes` or `str`, which is encoded as UTF-8. Results are always `bytes`. Durations are seconds
-    or a `timedelta`.
+    The constructor does not connect. It raises InvalidArgument for a missing or invalid address, or unusable TLS files.
 
-    * `server`: the `HOST:PORT` of a server, or comma-separated addresses of any machines of a store. By default,
-      the value of the environment variable MADKV_ADDRESS.
-    * `managers`: instead of `server`, the addresses of a cluster's managers, as a list or a comma-separated string.
-    * `notice`: called with one line when calls start waiting for a server. By default the line goes to the `madkv`
-      logger.
-    * `tls`: the TLS files for all connections. By default they come from the environment variables, if set.
+    * `server`: the `HOST:PORT` of a server, or comma-separated addresses of any machines of a store. By default, the
+      value of the environment variable MADKV_ADDRESS.
+    * `managers`: instead of `server`, the addresses of a cluster's managers, as a list or a comma-separated string. Any
+      one node is enough, provided that it is up when the client starts.
+    * `notice`: called with one line when calls start waiting for a server. By default the line is logged as a warning,
+      to the `madkv` logger or, by the Twisted client, to Twisted's log.
+    * `tls`: the TLS files for all connections. By default, those that MADKV_TLS_CA, MADKV_TLS_CERT and MADKV_TLS_KEY
+      name, the directory in MADKV_CERTIFICATES, or the certificate of a store on this machine.
 
     Cancelling a task, or a timeout around a call, abandons only that call. An abandoned write may have taken effect, or
     may still do so shortly afterwards.
 
-    After a fork, in a later event loop, or when copied (`copy`, `deepcopy`, `pickle`), the client becomes a new client
-    with the same settings.
+    `lock`, `semaphore` and `lease` also take `on_lost="cancel"`, which cancels the block; it then raises LockLost or
+    LeaseLost.
     """
 
     _own = ("_calls", "_loop", "_dropping")

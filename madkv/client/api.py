@@ -52,23 +52,27 @@ log = Logger()
 
 
 class TwistedClient(InFlightClient):
-    """A Twisted client for a single server or a cluster.
+    """A Twisted client. Close it before you stop the reactor.
+
+    Each call is retried until it completes, and takes effect exactly once. Keys and values are `bytes` or `str`, which
+    is encoded as UTF-8; results are always `bytes`. A key has 1 to 511 bytes, and a value at most 1 MiB. Durations are
+    seconds or a `timedelta`. After a fork, or when copied (`copy`, `deepcopy`, `pickle`), a client becomes a new one
+    with the same settings and the addresses that it has discovered.
+
+    The constructor does not connect. It raises InvalidArgument for a missing or invalid address, or unusable TLS files.
+
+    * `server`: the `HOST:PORT` of a server, or comma-separated addresses of any machines of a store. By default, the
+      value of the environment variable MADKV_ADDRESS.
+    * `managers`: instead of `server`, the addresses of a cluster's managers, as a list or a comma-separated string. Any
+      one node is enough, provided that it is up when the client starts.
+    * `notice`: called with one line when calls start waiting for a server. By default the line is logged as a warning,
+      to the `madkv` logger or, by the Twisted client, to Twisted's log.
+    * `tls`: the TLS files for all connections. By default, those that MADKV_TLS_CA, MADKV_TLS_CERT and MADKV_TLS_KEY
+      name, the directory in MADKV_CERTIFICATES, or the certificate of a store on this machine.
+    * `reactor`: any reactor that provides TCP and timers.
 
     Methods return a Deferred immediately; where their documentation says that they raise an error, the Deferred fails
-    with it. Each call is retried until it completes, and takes effect exactly once. Calls to different partitions do
-    not block each other.
-
-    Keys and values are `bytes` or `str`, which is encoded as UTF-8. Results are always `bytes`. Durations are seconds
-    or a `timedelta`.
-
-    * `reactor`: any reactor that provides TCP and timers.
-    * `server`: the `HOST:PORT` of a server, or comma-separated addresses of any machines of a store. By default,
-      the value of the environment variable MADKV_ADDRESS.
-    * `managers`: instead of `server`, the addresses of a cluster's managers, as a list or a comma-separated string.
-    * `notice`: called with one line when calls start waiting for a server. By default the line is logged.
-    * `tls`: the TLS files for all connections. By default they come from the environment variables, if set.
-
-    After a fork, or when copied (`copy`, `deepcopy`, `pickle`), the client becomes a new client with the same settings.
+    with it. Use `addTimeout` to limit a call.
     """
 
     _own = ("_calls",)

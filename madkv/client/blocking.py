@@ -61,26 +61,28 @@ Result = TypeVar("Result")
 
 
 class BlockingClient(BaseClient):
-    """A blocking client for a single server or a cluster.
+    """A blocking client, which threads and greenlets can share.
 
-    Each call is retried until it completes, and takes effect exactly once.
+    Each call is retried until it completes, and takes effect exactly once. Keys and values are `bytes` or `str`, which
+    is encoded as UTF-8; results are always `bytes`. A key has 1 to 511 bytes, and a value at most 1 MiB. Durations are
+    seconds or a `timedelta`. After a fork, or when copied (`copy`, `deepcopy`, `pickle`), a client becomes a new one
+    with the same settings and the addresses that it has discovered.
 
-    Keys and values are `bytes` or `str`, which is encoded as UTF-8. Results are always `bytes`. Durations are seconds
-    or a `timedelta`.
+    The constructor does not connect. It raises InvalidArgument for a missing or invalid address, or unusable TLS files.
 
-    * `server`: the `HOST:PORT` of a server, or comma-separated addresses of any machines of a store. By default,
-      the value of the environment variable MADKV_ADDRESS.
-    * `managers`: instead of `server`, the addresses of a cluster's managers, as a list or a comma-separated string.
-    * `notice`: called with one line when a call starts waiting for a server. By default the line is logged as a
-      warning.
+    * `server`: the `HOST:PORT` of a server, or comma-separated addresses of any machines of a store. By default, the
+      value of the environment variable MADKV_ADDRESS.
+    * `managers`: instead of `server`, the addresses of a cluster's managers, as a list or a comma-separated string. Any
+      one node is enough, provided that it is up when the client starts.
+    * `notice`: called with one line when calls start waiting for a server. By default the line is logged as a warning,
+      to the `madkv` logger or, by the Twisted client, to Twisted's log.
+    * `tls`: the TLS files for all connections. By default, those that MADKV_TLS_CA, MADKV_TLS_CERT and MADKV_TLS_KEY
+      name, the directory in MADKV_CERTIFICATES, or the certificate of a store on this machine.
     * `abandon_fd`: a file descriptor that another process reads from. Once that process closes its end, calls raise
       Abandoned.
-    * `tls`: the TLS files for all connections. By default they come from the environment variables, if set.
-    * `timeout`: the number of seconds after which a call raises TimedOut; None for no limit.
+    * `timeout`: the number of seconds, above 0, after which a call raises TimedOut; None for no limit.
 
-    The client is thread-safe but not reentrant: a call from a signal handler that has interrupted another call raises
-    InUse. After a fork, or when copied (`copy`, `deepcopy`, `pickle`), it becomes a new client with the same settings
-    and the addresses that it has discovered.
+    The client is not reentrant: a call from a signal handler that has interrupted another call raises InUse.
 
     Leaving `with client:` closes it. If the client was in use before the block, only the idle connections are closed
     and only what the block has acquired is released; other threads are not disturbed.
@@ -151,7 +153,7 @@ class BlockingClient(BaseClient):
     def get(self, key: bytes | str) -> bytes | None:
         """Return the value of a key, or None if it does not exist.
 
-        The read is linearizable. Raises the same errors as `put`, except OutcomeUnknown.
+        The read is linearizable. Raises the same errors as `put`, except OutOfSpace and OutcomeUnknown.
         """
         return self._call(FastPath.get, check_key(key))
 
@@ -159,17 +161,19 @@ class BlockingClient(BaseClient):
         """Set the value of a key, and return whether the key already existed.
 
         `seconds` is a TTL, from 1 second to ten years: once it has elapsed, the key is gone, normally within 0.1 s.
-        Any later write to the key, except `add`, clears or replaces the TTL.
+        Any later write to the key clears or replaces the TTL, except `add`, and `txn.put` with `keep_lease`.
 
         Raises:
 
-        * InvalidArgument: the key or value is too long, or neither `bytes` nor `str`. Nothing was sent.
+        * InvalidArgument: the key, the value or the TTL is out of bounds or of the wrong type. Nothing was sent.
+        * Denied: the program has no right to this key.
+        * OutOfSpace: too few replicas have disk space for the write.
         * OutcomeUnknown: the response was lost, and the client stayed disconnected until its session expired.
         * Rejected, VersionMismatch: an address belongs to a node that this client cannot use. Rejected also means that
           the store is too old for this TTL, or that the partition has reached its limit of keys with a TTL.
         * OutOfFiles: the process has no file descriptor left for a connection.
         * Abandoned: the client was closed before the response arrived.
-        * TimedOut: the client's `timeout` elapsed; WriteTimedOut if the write had already been sent.
+        * TimedOut: a blocking client's `timeout` elapsed; WriteTimedOut if the write had already been sent.
         """
         if self._process_state.lease_puts:  # saves a call on the fast path
             self.__after_lease_puts(check_key(key))
@@ -187,7 +191,7 @@ class BlockingClient(BaseClient):
         All pairs are read into memory and validated first; if a key occurs twice, its last value wins. They are then
         sent in batches, which is much faster than a `put` for each. This is not atomic: other clients can observe the
         intermediate states, and if it fails, any of the pairs may have been written. Raises the same errors as `put`.
-        The client's `timeout` covers the whole call.
+        A blocking client's `timeout` covers the whole call.
         """
         checked = check_pairs(pairs)  # outside the call, because a generator may use this client
         self.__after_lease_puts()
@@ -255,7 +259,8 @@ class BlockingClient(BaseClient):
     def get_many(self, keys: Iterable[bytes | str]) -> dict[bytes, bytes | None]:
         """Return a dict of the values of `keys`, all as of one point in time. Missing keys map to None.
 
-        Raises the same errors as `get`.
+        Its keys are `bytes`; if you passed any as `str`, you can also look them up that way. Raises the same errors as
+        `get`.
         """
         check_keys(keys)
         listed = list(keys)  # outside the call, because a generator may use this client
@@ -264,10 +269,10 @@ class BlockingClient(BaseClient):
     def scan(
         self, start: bytes | str | None = None, end: bytes | str | None = None, *, prefix: bytes | str | None = None
     ) -> list[Pair]:
-        """Return a list of the pairs with start <= key <= end, or whose keys start with `prefix`, in key order.
+        """Return a list of the pairs with `start <= key <= end`, or whose keys start with `prefix`, in key order.
 
-        They are all as of one point in time, and held in memory; use `pairs` to iterate over a large range.
-        Raises the same errors as `get`.
+        A bound that is omitted leaves the range open. The pairs are all as of one point in time, and held in memory;
+        use `pairs` to iterate over a large range. Raises the same errors as `get`.
         """
         start, end = check_scan(start, end, prefix)
         return self._call(FastPath.scan, start, end) if start <= end else []
@@ -281,13 +286,14 @@ class BlockingClient(BaseClient):
         limit: int | None = None,
         reverse: bool = False,
     ) -> PairsIterator:
-        """Return an iterator over the pairs with start <= key <= end, or whose keys start with `prefix`.
+        """Return an iterator over the pairs with `start <= key <= end`, or whose keys start with `prefix`.
 
         It yields at most `limit` pairs in key order, descending if `reverse` is true, and holds only one page in
-        memory. Pages are read at different points in time; use `scan` for a consistent snapshot. You may make other
-        calls while iterating, and stop at any point.
+        memory. Each page is read later than the one before; use `scan` for a consistent snapshot. You may make other
+        calls while iterating, including writes to the range, and stop at any point.
 
-        Raises the same errors as `get`. The client's `timeout` applies to each page.
+        Iterating raises the same errors as `get`, and can be resumed after one. A blocking client's `timeout` applies
+        to each page.
         """
         pages = Pages(start, end, prefix, limit, reverse)
         return PairsIterator(pages, lambda: self._call(FastPath.read_page, pages, user=pages))
@@ -299,14 +305,12 @@ class BlockingClient(BaseClient):
 
         Pass a `prefix`, or the inclusive bounds `start` and `end`; without arguments, all keys are watched.
 
-        Each `Change` has a `key` and its new `value`, which is None for a deletion. If `change.is_start` is true,
-        discard everything received so far: all current pairs follow. The first item is such a marker, and it recurs
-        after a gap, such as a long disconnection. Otherwise no change is skipped. Changes to one key arrive in order;
-        changes in different partitions may not. `watch(...).together()` yields lists instead: first all pairs, then
-        each set of changes that was applied atomically.
+        The first Change is a start marker: if `change.is_start` is true, discard everything received so far, because
+        all current pairs follow. The marker recurs after a gap, such as a long disconnection. Otherwise no change is
+        skipped. Changes within a partition arrive in order; changes in different partitions may not.
 
-        Raises InvalidArgument immediately, and the same errors as `get` during iteration. The client's `timeout` limits
-        the wait for a server, not the wait for a change.
+        Raises InvalidArgument immediately, and the same errors as `get` during iteration. A blocking client's `timeout`
+        limits the wait for a server, not the wait for a change.
         """
         return BlockingWatch(SingleChanges(start, end, prefix), self._timeout, self._watch_pool)
 
@@ -318,18 +322,18 @@ class BlockingClient(BaseClient):
             with store.live_copy(prefix=b"settings/") as settings:
                 colour = settings.pairs[b"settings/colour"]
 
-        `settings.pairs` is an immutable mapping, consistent within each partition. Reading it involves no request, and
-        is safe from any thread. `settings.newer_than(pairs)` waits for the next change.
+        The range is given as for `watch`, and all its pairs must fit in memory. Reading the copy involves no request.
         """
         return BlockingLiveCopy(self._in_background, BatchedChanges(start, end, prefix))
 
     def delete_range(
         self, start: bytes | str | None = None, end: bytes | str | None = None, *, prefix: bytes | str | None = None
     ) -> int:
-        """Delete the pairs with start <= key <= end, or whose keys start with `prefix`, and return their number.
+        """Delete the pairs with `start <= key <= end`, or whose keys start with `prefix`, and return their number.
 
         This is not atomic: pairs are deleted in batches of up to 1,000, and other clients can observe the intermediate
-        states. At least one argument is required; `prefix=b""` deletes everything. Raises the same errors as `put`.
+        states. If it fails, some may have been deleted. At least one argument is required; `prefix=b""` deletes
+        everything. Raises the same errors as `put`.
         """
         self.__after_lease_puts()
         return self.__run_ops(lambda ops: delete_range(ops, start, end, prefix))
@@ -337,10 +341,15 @@ class BlockingClient(BaseClient):
     def transact(self, function: Callable[[BlockingTransaction], Result]) -> Result:
         """Run `function(txn)` as a transaction, and return its result. All its reads and writes take effect atomically.
 
-        `txn` has the methods `get`, `scan`, `put`, `delete`, `expire` and `seconds_left`; `txn.put` can give a key a
-        TTL, or attach it to a lease or lock. The keys may belong to any partitions. Concurrency control is optimistic:
-        if another client modifies something that the function has read, the function is called again, so it must have
-        no side effects. If it raises an exception, nothing is written, and the exception propagates.
+        `txn` is a Transaction, and its keys may belong to any partitions. Concurrency control is optimistic: if another
+        client modifies something that the function has read, the function is called again, so it must have no side
+        effects. If it raises an exception, nothing is written, and the exception propagates.
+
+        With the asyncio and Twisted clients, pass a coroutine function. A generator function is rejected, because it
+        would run after the transaction.
+
+        Raises InvalidArgument if the transaction writes more than 1 MiB or reads more than 8 MiB, and otherwise the
+        same errors as `put`. A blocking client's `timeout` covers all attempts.
         """
 
         def attempt(txn: BlockingTransaction) -> Result:
@@ -372,14 +381,11 @@ class BlockingClient(BaseClient):
         * `seconds`: the lock's TTL, from 1 second to a day. The client renews it in the background. If no renewal
           reaches the store for this long, the lock expires and another client can acquire it. `lock.is_held` turns
           False before that.
-        * `value`: what `lock_holder` reports to other clients.
+        * `value`: what `lock_holder` reports to other clients, such as an address.
         * `wait`: how many seconds to wait for the lock; None for no limit. Entering the block then raises LockTaken, or
-          its subclass LockTimedOut if the store did not respond. One attempt may take a few seconds, even with
-          `wait=0`.
-        * `on_lost`: a function or coroutine function that is run in a separate thread if the lock is lost.
-
-        `lock.token` is a fencing token, which increases with each new holder. A resource that rejects lower tokens is
-        safe from a holder that has lost the lock without noticing.
+          its subclass LockTimedOut if the store did not respond. `wait=0` tries once, for up to five seconds.
+        * `on_lost`: a function or coroutine function that is called once, without arguments, if the lock is lost. A
+          blocking client runs it in a separate thread.
         """
         return BlockingLock(self._in_background, name, seconds, value, wait, on_lost)
 
@@ -394,8 +400,8 @@ class BlockingClient(BaseClient):
     ) -> BlockingSemaphore:
         """Return a permit, for use as `with store.semaphore(b"name", 3):`. At most `count` clients hold one at a time.
 
-        Waiting clients are served in FIFO order. Each holder and waiter owns a key under `name/`. The other arguments,
-        and the permit's methods, are the same as for `lock`.
+        Waiting clients are served in FIFO order, and all should pass the same `count`. Each holder and waiter owns a
+        key under `name/`. The other arguments are the same as for `lock`.
         """
         return BlockingSemaphore(self._in_background, name, count, seconds, value, wait, on_lost)
 
@@ -407,7 +413,7 @@ class BlockingClient(BaseClient):
         """Return a lease, for use as `with store.lease(10) as lease:`. Keys written by `lease.put` are deleted with it.
 
         The lease is revoked when the block exits. It expires if no renewal reaches the store for `seconds`, because the
-        process or its network has failed. See `lock` for `on_lost`.
+        process or its network has failed. See `lock` for the bounds of `seconds`, and for `on_lost`.
         """
         return BlockingLease(self._in_background, seconds, on_lost)
 
@@ -421,7 +427,8 @@ class BlockingClient(BaseClient):
     def close(self) -> None:
         """Release all locks and leases, stop all watches and live copies, and close all sessions and connections.
 
-        Other threads' calls have one second to complete before they raise Abandoned. A later call reconnects.
+        Running calls have one second to complete before they raise Abandoned. A blocking client reconnects on a later
+        call; the other clients raise Abandoned.
         """
         self.__state().close()
 

@@ -44,8 +44,11 @@ def add_cluster(parser: argparse.ArgumentParser, root: Path) -> Mapping[str, arg
         if name == "up":
             for size, what in (
                 ("partitions", f"number of partitions; default: {PARTITIONS_DEFAULT}"),
-                ("rf", f"replicas of each; default: {REPLICAS_DEFAULT}. 0: one manager, m, and servers s0, s1, …"),
-                ("managers", f"1 to {REPLICAS_MAX}, odd; default: {MANAGERS_DEFAULT}"),
+                (
+                    "rf",
+                    f"replicas per partition, or 0 for unreplicated nodes m, s0, s1, …; default: {REPLICAS_DEFAULT}",
+                ),
+                ("managers", f"number of managers, odd and at most {REPLICAS_MAX}; default: {MANAGERS_DEFAULT}"),
             ):
                 each.add_argument(f"--{size}", type=whole, metavar="N", help=what)
             _add_switch(each, "tls", "issue certificates, and use TLS on all connections")
@@ -58,10 +61,10 @@ def add_cluster(parser: argparse.ArgumentParser, root: Path) -> Mapping[str, arg
 def add_certificates(parser: argparse.ArgumentParser, directory: Path) -> None:
     """Add the options for new certificates, except those that name the nodes."""
     for name, kind, default, value, what in (
-        ("dir", _directory, directory, "DIR", "the directory to create for them; default: %(default)s"),
-        ("clients", str, "client", "NAMES", "names, separated by commas; default: %(default)s"),
-        ("days", _days, DAYS, "N", "how long they are valid; default: %(default)s"),
-        ("ca", _directory, None, "DIR", "a directory whose CA issues them; default: a new CA"),
+        ("dir", _directory, directory, "DIR", "the directory to create for the certificates; default: %(default)s"),
+        ("clients", str, "client", "NAMES", "the names of the clients, separated by commas; default: %(default)s"),
+        ("days", _days, DAYS, "N", "days for which the certificates are valid; default: %(default)s"),
+        ("ca", _directory, None, "DIR", "a directory whose CA issues the certificates; default: a new CA"),
     ):
         parser.add_argument(f"--{name}", type=kind, default=default, metavar=value, help=what)
 
@@ -72,9 +75,9 @@ def add_nodes(parser: argparse.ArgumentParser, server: str) -> None:
     either.add_argument("--server", default=server, metavar="HOST:PORT", help="a single server; default: %(default)s")
     either.add_argument("--managers", metavar="A,B,C", help="a cluster: HOST:PORT of each manager")
     for name, what in (
-        ("manager-p2ps", "HOST:PORT of each manager for the other managers; default: that in --managers"),
+        ("manager-p2ps", "the peer address of each manager, for the other managers; default: as in --managers"),
         ("servers", "HOST:PORT of each server, in the same order as for the managers"),
-        ("server-p2ps", "HOST:PORT of each server for the other replicas; default: that in --servers"),
+        ("server-p2ps", "the peer address of each server, for the other replicas; default: as in --servers"),
     ):
         parser.add_argument(f"--{name}", metavar="A,B,C", help=what)
     parser.add_argument(

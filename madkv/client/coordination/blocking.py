@@ -58,7 +58,12 @@ class BlockingWatch(Generic[Item]):
         pool_of(self._key)  # the watch counts as open from now on
 
     def together(self) -> "BlockingWatch[list[Change]]":
-        """Return an iterator over lists of changes that were applied atomically. See `Watch.together`."""
+        """Return an iterator over lists of changes that were applied atomically.
+
+        The first list holds a start marker and all existing pairs, which must fit in memory. Each later list holds the
+        changes that one partition applied at one moment, such as those of a transaction. If the watch has to restart,
+        it yields a list like the first.
+        """
         return BlockingWatch(self._watched.together(), self._wait_timeout, self._pool_of, self._key)
 
     def __iter__(self) -> Self:
@@ -338,7 +343,8 @@ class BlockingLease(Lease):
     def put(self, key: bytes | str, value: bytes | str) -> None:
         """Set the value of a key and attach it to this lease or lock, so that it is deleted on release or expiry.
 
-        Any later write to the key detaches it. Raises LeaseLost or LockLost if the lease or lock is no longer held.
+        Any later write to the key detaches it, except `txn.put` with `keep_lease`. Raises LeaseLost or LockLost if the
+        lease or lock is no longer held.
         """
         self.check()
         key = check_key(key)  # later writes look this one up by its key
@@ -359,7 +365,7 @@ class BlockingLock(BlockingLease, Lock):
     """A lock as a context manager."""
 
     def set_value(self, value: bytes | str) -> None:
-        """Change the value that `lock_holder` reports, keeping the token. Raises LockLost if the lock is not held."""
+        """Set the value that `lock_holder` reports, keeping the token. Raises LockLost if the lock is not held."""
         self.check()
         self._background.run(self._set_value(value))
 

@@ -46,7 +46,7 @@ CLOCK_ERROR = 0.001
 
 
 class Grant:
-    """A lease granted by one group."""
+    """A lease granted by one group. A Lease holds one for each partition in which it has keys."""
 
     def __init__(self, key: bytes, number: int, expires_at: float) -> None:
         self.key = key
@@ -59,7 +59,10 @@ class Grant:
 
 
 class Lease:
-    """One owner's lease. It holds a Grant for each partition in which it has keys."""
+    """A lease, which the client renews in the background. Keys attached to it are deleted when it is gone.
+
+    Entering its block acquires it, and leaving the block releases it.
+    """
 
     lost: type[MadKVError] = LeaseLost
 
@@ -348,7 +351,8 @@ class AsyncLease(Lease):
     async def put(self, key: bytes | str, value: bytes | str) -> None:
         """Set the value of a key and attach it to this lease or lock, so that it is deleted on release or expiry.
 
-        Any later write to the key detaches it. Raises LeaseLost or LockLost if the lease or lock is no longer held.
+        Any later write to the key detaches it, except `txn.put` with `keep_lease`. Raises LeaseLost or LockLost if the
+        lease or lock is no longer held.
         """
         await self._put(key, value)
 

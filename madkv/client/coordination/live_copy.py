@@ -22,7 +22,7 @@ Pairs = Mapping[bytes, bytes]
 
 
 class LiveCopy:
-    """The current pairs of a range."""
+    """The current pairs of a range. Entering its block loads them, and leaving it stops following changes."""
 
     def __init__(self, current_calls: Callable[[], CallsInFlight], watched: WatchedRange[Any]) -> None:
         """`current_calls` returns the client's CallsInFlight for this process and event loop."""

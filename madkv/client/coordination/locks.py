@@ -24,7 +24,7 @@ NUMBER_BYTES = len(encode_number(0))
 
 
 class Lock(Lease):
-    """A lock: a key that only one client can own at a time."""
+    """A lock: a key that only one client can own at a time. It also has all members of a Lease."""
 
     lost = LockLost
 
@@ -42,8 +42,12 @@ class Lock(Lease):
         if wait is not None:
             wait = check_seconds("wait", wait, 0, math.inf)
         self.name = name
+        """The key that represents the lock, as `bytes`."""
         self.token = 0
-        """The fencing token, which is greater than that of every earlier holder of this lock."""
+        """The fencing token: an integer that is greater than that of every earlier holder of this lock.
+
+        A resource that rejects lower tokens is safe from a holder that has lost the lock without noticing.
+        """
         self.entry = b""
         """The value stored under `name` while this client holds the lock: the token, then the lock's value."""
         self._setters: list[Waiters] = []  # the running `set_value` call, followed by those that wait for it
@@ -171,7 +175,7 @@ class AsyncLock(AsyncLease, Lock):
     """A lock as an asynchronous context manager, for the asyncio and Twisted clients."""
 
     async def set_value(self, value: bytes | str) -> None:
-        """Change the value that `lock_holder` reports, keeping the token. Raises LockLost if the lock is not held."""
+        """Set the value that `lock_holder` reports, keeping the token. Raises LockLost if the lock is not held."""
         await self._set_value(value)
 
 

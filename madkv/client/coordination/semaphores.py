@@ -25,7 +25,7 @@ SUFFIX_PATTERN = re.compile(rb"/([0-9a-f]{16})")
 
 
 class Semaphore(Lock):
-    """A semaphore permit. Its `name` is the permit's own key."""
+    """A semaphore permit. It has the members of a Lock, and its `name` is the permit's own key."""
 
     def __init__(self, name: bytes | str, count: int, *options: Any) -> None:
         """See `BlockingClient.semaphore`, and Lock for the other options. Raises InvalidArgument."""

@@ -15,10 +15,10 @@ class Lease(Protocol):
 
 
 class Transaction(ABC):
-    """The base class of the `txn` object: a transaction's view of the store, which includes its own writes.
+    """The `txn` that `transact` passes to its function: a view of the store that includes the function's own writes.
 
     Reads are repeatable: reading a key or range twice gives the same result. Like the client's own methods, they return
-    a value, a coroutine or a Deferred. Writes are buffered until the commit.
+    a value, a coroutine or a Deferred. `put` and `delete` are buffered until the commit, and are never awaited.
     """
 
     @abstractmethod
@@ -29,7 +29,7 @@ class Transaction(ABC):
     def scan(
         self, start: bytes | str | None = None, end: bytes | str | None = None, *, prefix: bytes | str | None = None
     ) -> Any:
-        """Return all pairs with start <= key <= end, or whose keys start with `prefix`, in key order."""
+        """Return all pairs with `start <= key <= end`, or whose keys start with `prefix`, in key order."""
 
     @abstractmethod
     def put(
@@ -45,6 +45,8 @@ class Transaction(ABC):
         With `lease` (a lease or a lock), the key is attached to it, and deleted on its release or expiry. With
         `keep_lease`, the key keeps its current lease or TTL; if the key no longer exists, the transaction raises
         LeaseLost. With `seconds`, it has this TTL, counted from the commit. With none of these, the key is permanent.
+
+        If `lease` is no longer held, nothing is written, and `transact` raises LeaseLost or LockLost.
         """
 
     @abstractmethod
@@ -62,5 +64,6 @@ class Transaction(ABC):
     def expire(self, key: bytes | str, seconds: float | timedelta | None) -> Any:
         """Give a key a new TTL at the commit, or none if `seconds` is None. Return whether the key exists.
 
-        This is a read, followed by a `put` of the same value. Raises InvalidArgument if the key is attached to a lease.
+        This is a read, followed by a `put` of the same value, which counts towards the transaction's size. Raises
+        InvalidArgument if the key is attached to a lease.
         """

@@ -48,8 +48,9 @@ class Change(NamedTuple):
     """An item of a watch: a key's new value, or a start marker."""
 
     key: bytes | None
+    """The key that has changed; None in a start marker."""
     value: bytes | None
-    """None if the key was deleted."""
+    """The key's new value; None if the key was deleted."""
 
     @property
     def is_start(self) -> bool:
@@ -249,7 +250,7 @@ class BatchedChanges(WatchedRange[list[Change]]):
 
 
 class Watch(Generic[Item]):
-    """An asynchronous iterator over the changes to a range, for one reader at a time.
+    """An endless iterator that yields each Change to a range, for one reader at a time.
 
     It issues requests only while the reader is waiting, so the reader can stop at any time. Cancelling a wait loses no
     changes: the next wait resumes at the same position.

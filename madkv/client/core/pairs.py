@@ -49,7 +49,7 @@ class Pages:
 
 
 class PairsIterator:
-    """The iterator returned by `BlockingClient.pairs`."""
+    """The iterator that `pairs` returns. It yields `(key, value)` tuples, to one reader at a time."""
 
     def __init__(self, pages: Pages, read_page: Callable[[], None]) -> None:
         self._pages = pages

@@ -1,0 +1,20 @@
+"""Write the reference pages from the docstrings and the argument parsers."""
+
+from pathlib import Path
+
+from tools.common.entry_point import run_tool
+from tools.docs import api, commands
+
+DIRECTORY = Path(__file__).resolve().parents[2] / "docs"
+PAGES = {DIRECTORY / "api.md": api.page, DIRECTORY / "commands.md": commands.page}
+
+
+def main() -> int:
+    for path, page in PAGES.items():
+        path.write_text(page(), encoding="utf-8")
+        print(f"wrote docs/{path.name}")
+    return 0
+
+
+if __name__ == "__main__":
+    run_tool("madkv docs::references", main)
