@@ -47,7 +47,8 @@ class Identity:
         """Return its names as a program, sorted; none for a node or an operator."""
         if not roles_of(self.names).isdisjoint((OPERATOR, *NODES)):
             return []
-        return sorted(name.removeprefix(_PROGRAM) for name in self.names if name.startswith(_PROGRAM))
+        # A bare `madkv://client` has the client role too, and must not pass for an operator.
+        return sorted(name[len(_PROGRAM) :] for name in self.names if f"{name}/".startswith(_PROGRAM))
 
 
 def _ranges(prefixes: Iterable[bytes]) -> tuple[KeyRange, ...]:
@@ -97,14 +98,6 @@ class Rights:
     def may_write_range(self, start: bytes, end: bytes | None) -> bool:
         """Like `may_read_range`, for writing."""
         return _covers(self.writable, start, end)
-
-    def includes(self, other: "Rights") -> bool:
-        """Return whether these rights allow everything that `other` does."""
-        return (
-            (self.is_unlimited or not other.is_unlimited)
-            and all(self.may_read_range(each.start, each.end) for each in other.readable)
-            and all(self.may_write_range(each.start, each.end) for each in other.writable)
-        )
 
 
 UNLIMITED = Rights("", (b"",), (b"",))
@@ -194,17 +187,6 @@ class Table:
 
     def _compares_keys(self, row: Row) -> bool:
         return self.lists_keys and (self.is_closed or row.revocations > 0)
-
-    def takes_from(self, before: "Table", name: str) -> bool:
-        """Return whether a program, or one of its keys, may do less under this table than under an earlier one."""
-        had, has = before.rights_of_program(name), self.rights_of_program(name)
-        if had.refusal:
-            return False
-        if has.refusal or not has.includes(had):
-            return True
-        old, new = before.programs.get(name, Row()), self.programs.get(name, Row())
-        # A group may skip versions, and so see a revocation only together with the next invitation.
-        return new.revocations > old.revocations or not old.keys <= new.keys
 
     def encode(self) -> bytes:
         """Encode the table as JSON, with bytes in hexadecimal. Raises Rejected if it exceeds TABLE_BYTES_MAX."""

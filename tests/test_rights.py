@@ -7,6 +7,7 @@ import pytest
 
 from madkv.errors import InvalidArgument, Rejected
 from madkv.rights import OPEN, PREFIXES_MAX, UNLIMITED, Identity, Rights, Row, Table, checked_prefixes
+from madkv.state.owners import OPERATORS, loses_sessions
 
 WEB = Row((b"config/",), (b"web/",), frozenset({b"k1"}))
 CLOSED = Table(1, is_closed=True, lists_keys=True, programs={"web": WEB})
@@ -72,19 +73,21 @@ def test_operators_count_if_the_newest_ca_signed_them_or_their_key_is_listed():
 
 
 @pytest.mark.parametrize(
-    ("before", "after", "is_taken"),
+    ("before", "after", "is_closed"),
     [
-        (CLOSED, with_row(CLOSED, read=(b"",), keys=frozenset({b"k1", b"k2"})), False),
+        (CLOSED, with_row(CLOSED, keys=frozenset({b"k1", b"k2"})), False),
+        (CLOSED, with_row(CLOSED, read=(b"",)), True),
         (CLOSED, with_row(CLOSED, read=(b"web/", b"config/"), write=()), True),
         (CLOSED, with_row(CLOSED, read=()), True),
         (CLOSED, with_row(CLOSED, keys=frozenset({b"k2"}), revocations=1), True),
         (OPEN, UPGRADED, True),
         (UPGRADED, CLOSED, False),
-        (Table(1, is_closed=True), FOREIGN, False),
+        (OPEN, Table(1, programs={"other": Row(revocations=1)}), False),
     ],
 )
-def test_takes_from(before, after, is_taken):
-    assert after.takes_from(before, "web") is is_taken
+def test_a_change_of_its_rights_closes_a_programs_sessions(before, after, is_closed):
+    assert loses_sessions(before, after, b"client/web") is is_closed
+    assert not loses_sessions(before, after, OPERATORS)
 
 
 def test_the_encoding_keeps_any_bytes():

@@ -78,19 +78,18 @@ def check_range(start: bytes, before: bytes | None, rights: Rights) -> None:
 
 
 def check_watch(request: WatchRange, rights: Rights) -> None:
-    """Raise Denied unless a program may read a watch's range, or its first and its last key.
+    """Raise Denied unless a program may read a watch's range or, if it does not wait, its first and its last key.
 
     `get_many` validates its keys with one watch across them. The changes of keys in between are filtered.
     """
     start, before = request.start, request.before
-    if not (
-        before and before.endswith(b"\0") and start.startswith(rights.read) and before[:-1].startswith(rights.read)
-    ):
+    spans_keys = before is not None and before.endswith(b"\0") and before[:-1].startswith(rights.read)
+    if request.seconds or not (spans_keys and start.startswith(rights.read)):
         check_range(start, before, rights)
 
 
 def readable_parts(ranges: Footprint, rights: Rights) -> Footprint:
-    """Return the parts of a turn's ranges that a program may read, and so may keep others from writing."""
+    """Return the parts of these ranges that a program may read, and so may keep others from writing."""
     parts: Footprint = {}
     for (start, before), is_written in ranges.items():
         for each in rights.readable:
@@ -125,14 +124,26 @@ def _is_foreign(rights: Rights, machine: StateMachine, number: int) -> bool:
     if owner is None:
         return number > leases.token
     if not owner:  # it was granted in a session from before format level 5, and its holder may still be running
-        return not all(key.startswith(rights.write) for key in leases.keys_of(number))
+        return not _may_write_lease(rights, machine, number)
     return owner != owner_of(rights)
+
+
+def _may_write_lease(rights: Rights, machine: StateMachine, number: int) -> bool:
+    return all(key.startswith(rights.write) for key in machine.leases.keys_of(number))
 
 
 def _own_lease(rights: Rights, machine: StateMachine, key: bytes, value: bytes) -> Refusal:
     if rights.refusal:
         return denial(rights, f"use the lease for {_key(key)}")
     return False if _is_foreign(rights, machine, decode_number(value)) else None
+
+
+def _renew(rights: Rights, machine: StateMachine, key: bytes, value: bytes) -> Refusal:
+    """Deny a renewal that would let a program keep a lock in a prefix that it has lost."""
+    refusal, number = _own_lease(rights, machine, key, value), decode_number(value)
+    if refusal is None and machine.leases.owner_of(number) and not _may_write_lease(rights, machine, number):
+        return denial(rights, f"write all keys of lease {number}, which its renewal needs")
+    return refusal
 
 
 def _transaction(
@@ -167,7 +178,7 @@ RULES: dict[int, Callable[[Rights, StateMachine, bytes, bytes], Refusal]] = {
     **dict.fromkeys((kinds.PUT, kinds.SWAP, kinds.DELETE, kinds.ADD, kinds.PUT_FOR, kinds.EXPIRE), _write_key),
     kinds.DELETE_RANGE: _write_range,
     kinds.GRANT: _write_key,
-    kinds.RENEW: _own_lease,
+    kinds.RENEW: _renew,
     kinds.REVOKE: _own_lease,
     kinds.TRANSACT: partial(_transaction, decode_transaction),
     kinds.PREPARE: partial(_transaction, lambda value: decode_prepare(value)[2:]),
@@ -180,18 +191,15 @@ if _undeclared := sorted(kinds.KINDS[kind] for kind in kinds.KINDS.keys() - RULE
 
 
 def refusals(writes: Writes, rights: Rights, machine: StateMachine) -> list[Refusal] | None:
-    """Return a refusal for each of a limited program's writes, or None if all may be proposed. Their values must be
-    valid.
-    """
+    """Return a refusal for each of a limited program's validated writes, or None if all may be proposed."""
     session = writes.session
     if rights.refusal:
         is_known = session in (0, NO_SESSION)
     else:
         is_known = not session or machine.owner_of_session(session) == owner_of(rights)
     if not is_known:  # Not Denied: it may be the retry of a write that was executed under earlier rights.
-        return [UnknownSession(f"session {session} is not open here: it has expired or was closed")] * len(
-            writes.writes
-        )
+        error = UnknownSession(f"session {session} is not open here: it has expired or was closed")
+        return [error] * len(writes.writes)
     prefixes = rights.write
     for kind, _, key, _ in writes.writes:
         if kind > kinds.DELETE or not key.startswith(prefixes):

@@ -19,7 +19,7 @@ from madkv.levels import EXPIRY_LEVEL
 from madkv.limits import SCAN_PAGE_PAIRS, VALUE_BYTES_MAX
 from madkv.ranges import EVERYTHING, KeyRange
 from madkv.replica.interfaces import READS_SLICE_SECONDS
-from madkv.rights import Rights
+from madkv.rights import UNLIMITED, Rights
 from madkv.rpc.needs import Need
 from madkv.server.checks import check_range, check_watch, read_denial, readable_parts
 from madkv.server.context import ServerContext
@@ -108,9 +108,8 @@ class ServerProtocol(WritingProtocol):
                 raise Blocked(transaction, [(key, key + b"\0")])
             return codec.answer_value(tag, resolver.value_of(key, pairs.get))
 
-        is_checked = box.get(b"unchecked") != b"True"
-        if not is_checked:
-            self._latest_rights()
+        # A deposed leader may lack a new right, so only a linearizable read can end in a denial.
+        is_checked = box.get(b"unchecked") != b"True" or not key.startswith(self._latest_rights().read)
         self._read(tag, key, answer, len(key), self._service.times["get"], is_checked=is_checked)
 
     def _time_left(self, tag: bytes, box: Box) -> None:
@@ -328,7 +327,8 @@ class ServerProtocol(WritingProtocol):
             try:
                 check_watch(request, self.rights())
             except Denied:
-                request.seconds = 0  # the read confirms the denial at once
+                self._answer_watch(tag, request, is_unchanged=False)  # the read confirms the denial
+                return
         self._service.watches.wait(request, self, partial(self._answer_watch, tag, request))
 
     def _answer_watch(self, tag: bytes, request: WatchRange, is_unchanged: bool) -> None:
@@ -344,11 +344,7 @@ class ServerProtocol(WritingProtocol):
             self._respond(tag, self._error_response(tag, error))
 
     def _watch_answer(self, request: WatchRange, tag: bytes, pairs: Pairs) -> bytes:
-        if self.identity is None or (rights := self.rights()).is_unlimited:
-            return self._service.watches.answer(request, tag, None)
-        if request.keys is not None:  # it must not queue for the locks of other keys
-            request.keys = [key for key in request.keys if key.startswith(rights.read)]
-        return self._service.watches.answer(request, tag, rights.read)
+        return self._service.watches.answer(request, tag, UNLIMITED if self.identity is None else self.rights())
 
     def _read(
         self,

@@ -22,7 +22,9 @@ from madkv.errors import Busy
 from madkv.limits import CALLS_PER_CONNECTION_MAX, CHANGES_RESPONSE_BYTES_MAX, SCAN_PAGE_BYTES, WATCHES_MAX
 from madkv.ranges import Ownership
 from madkv.replica.replica import Replica
+from madkv.rights import Rights
 from madkv.rpc.protocol import SLICE_SECONDS
+from madkv.server.checks import readable_parts
 from madkv.server.txn.footprints import NO_END
 from madkv.server.txn.lock_waits import check_free
 from madkv.state.state_machine import StateMachine
@@ -117,6 +119,13 @@ class Waits:
     def all(self) -> list[Waiting]:
         """Return all waiting watches."""
         return [waiting for block in self._blocks for same in block.values() for waiting in same]
+
+
+def _validated(request: WatchRange, rights: Rights) -> Iterable[Range]:
+    """Return the readable keys whose locks delay the response to a watch that does not wait for a change."""
+    if request.keys is not None:
+        return [key_range(key) for key in request.keys if key.startswith(rights.read)]
+    return readable_parts({(request.start, request.before or NO_END): False}, rights)
 
 
 def _end_of(ranges: Iterable[Range]) -> bytes:
@@ -267,10 +276,10 @@ class Watches:
         assert request.after is not None
         return codec.answer(tag, blob(b"changes", b"") + field(b"position", request.after))
 
-    def answer(self, request: WatchRange, tag: bytes, prefixes: tuple[bytes, ...] | None) -> bytes:
+    def answer(self, request: WatchRange, tag: bytes, rights: Rights) -> bytes:
         """Encode the response to a watch. Call this only once its `first_key` can be read linearizably.
 
-        Unless `prefixes` is None, the response omits the changes of keys that have none of them.
+        It ignores the changes and locks of keys that `rights` do not allow reading.
         """
         replica, machine = self._replica, self._machine
         assert replica is not None and machine is not None
@@ -280,11 +289,10 @@ class Watches:
         if machine.prepared.transactions and not request.seconds:
             # A scan is validating that its pairs form a snapshot, and a prepared transaction may already have
             # committed.
-            keys = request.keys
-            check_free(machine.prepared, *([(request.start, request.before)] if keys is None else map(key_range, keys)))
+            check_free(machine.prepared, *_validated(request, rights))
         entries, scanned = changes.after(index, request.start, request.before, SCAN_PAGE_BYTES)
-        if prefixes is not None:
-            entries = [(at, [each for each in changed if each[0].startswith(prefixes)]) for at, changed in entries]
+        if not rights.is_unlimited:
+            entries = [(at, [each for each in changed if each[0].startswith(rights.read)]) for at, changed in entries]
             entries = [entry for entry in entries if entry[1]]
         position = self._position(machine.last_applied if scanned is None else scanned)
         data = encode_changes(entries)

@@ -118,9 +118,8 @@ class WritingProtocol(CheckingProtocol):
     def _settle(self, tag: bytes, box: Box) -> None:
         """Resolve cross-partition transactions, or report their status."""
         steps, service = take_steps(take_blob(box, b"steps")), self._service
-        owner, owners = self._settling_owner(steps, box), service.lock_waits.prepared.owners
-        is_own = not owner or all(owners.get(transaction) == owner for _, transaction in steps)
-        if tag or not is_own or not service.lock_waits.resolver.add(steps, service.replica.propose):
+        owner = self._settling_owner(steps, box)
+        if tag or not service.lock_waits.resolver.add(steps, owner, service.replica.propose):
             self._start(partial(self._settle_now, steps, owner), service.times["settle"], tag, box)
 
     async def _settle_now(self, steps: list[Step], owner: bytes, _: Box) -> bytes:

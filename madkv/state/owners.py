@@ -4,7 +4,7 @@ From format level 5, a session that is opened over TLS belongs to the name in th
 transactions take the owner of their session. Everything else has the empty owner.
 """
 
-from madkv.rights import Rights, Table
+from madkv.rights import Rights, Row, Table
 
 OPERATORS = b"operator"
 """The owner that all operators and nodes share."""
@@ -18,7 +18,7 @@ def owner_of(rights: Rights) -> bytes:
 
 def checked_owner(owner: bytes) -> bytes:
     """Return a stored owner, which may be empty. Raises ValueError if it is malformed."""
-    if owner not in (b"", OPERATORS) and not (owner.startswith(_PROGRAM) and owner.isascii()):
+    if owner not in (b"", OPERATORS) and not _program(owner):
         raise ValueError(f"the owner {owner[:40]!r} is malformed")
     return owner
 
@@ -34,12 +34,18 @@ def is_limited(table: Table, owner: bytes) -> bool:
 
 
 def loses_sessions(before: Table, after: Table, owner: bytes) -> bool:
-    """Return whether a new table closes an owner's sessions.
+    """Return whether a new table closes an owner's sessions. Replicas apply this rule, so it must never change.
 
     A new right closes them too. All attempts of a write then meet the same rights, so a write that was denied cannot
     take effect through a delayed copy, and one that has taken effect is never reported as denied.
     """
-    name = _program(owner)
-    return bool(name) and (
-        after.takes_from(before, name) or not before.rights_of_program(name).includes(after.rights_of_program(name))
-    )
+    if not owner:  # It may be any program's session, and nothing would protect its writes and leases from the others.
+        return (before.is_closed, before.programs) != (after.is_closed, after.programs)
+    if not (name := _program(owner)):
+        return False
+    had, has = before.rights_of_program(name), after.rights_of_program(name)
+    if (had.readable, had.writable) != (has.readable, has.writable):
+        return True
+    old, new = before.programs.get(name, Row()), after.programs.get(name, Row())
+    # A group may skip versions, and so see a revocation only together with the next invitation.
+    return new.revocations > old.revocations or not old.keys <= new.keys

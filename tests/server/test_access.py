@@ -64,12 +64,12 @@ class OneReplicaTest(SynchronousTestCase):
         self.machine, self.replica = alone.machine, alone.replica
         self.factory = serve(self.clock, self.replica)
         self.addCleanup(self.replica.stop)
-        self.early = Program(self.factory, "web").open(b"e" * 16)
-        """A client whose session dates from before format level 5."""
         raise_level(self.replica)
         self.change(WEB)
         self.web, self.other = Program(self.factory, "web").open(), Program(self.factory, "other").open()
         self.operator = Program(self.factory, OPERATOR).open()
+        self.early = Program(self.factory, None).open()
+        """A client whose session has no owner, like those from before format level 5."""
 
     def change(self, web: Row) -> None:
         self.factory.gate.propose(table(self.machine.rights.version + 1, web=web, other=OTHER))
@@ -218,12 +218,11 @@ class OneReplicaTest(SynchronousTestCase):
         self.assertEqual((decode_verdict(outcome), self.machine.last_applied), (Verdict(lost_lease=lease), applied))
 
     def test_a_lease_from_before_owners_belongs_to_those_who_may_write_its_keys(self) -> None:
-        self.change(Row(write=(b"",)))
         lease = self.early.grant(b"web/lock")
         self.early.write(TRANSACT, b"web/lock", bind(b"web/lock", lease))
-        self.change(WEB)
-        self.assertIsInstance(self.early.write(RENEW, b"web/lock", encode_number(lease)), UnknownSession)
-        self.assertIs(self.early.open().write(RENEW, b"web/lock", encode_number(lease)), True)
+        self.assertIs(self.web.write(RENEW, b"web/lock", encode_number(lease)), True)
+        self.web.session = self.early.session
+        self.assertIsInstance(self.web.write(RENEW, b"web/lock", encode_number(lease)), UnknownSession)
         self.assertIs(self.other.write(RENEW, b"other/a", encode_number(lease)), False)
 
     def test_a_one_way_resolution_of_another_programs_transaction_is_ignored(self) -> None:
@@ -349,6 +348,13 @@ class ThreeReplicasTest(ReplicaTestCase):
         stale.send(codec.WRITE, stale.message((PUT, b"web/a", b"")))
         self.group.until(lambda: not self.leader.replica.leads)
         self.assertEqual([type(error_in(box)) for box in web.answers() + stale.answers()], [NotLeader, NotLeader])
+
+    def test_a_deposed_leader_does_not_deny_an_unchecked_read(self) -> None:
+        web = self.program(0)
+        self.group.isolated = {0}
+        web.send(codec.GET, codec.fields(key=b"flags/a", unchecked=True))
+        self.group.until(lambda: not self.leader.replica.leads)
+        self.assertEqual([type(error_in(box)) for box in web.answers()], [NotLeader])
 
     def test_held_requests_are_answered_when_the_leadership_is_lost(self) -> None:
         web = self.program(0)

@@ -96,7 +96,7 @@ class LockWaits:
         assert isinstance(machine, StateMachine)
         self._machine = machine
         self.prepared = self.resolver.prepared = machine.prepared
-        self.prepared.on_resolved = self._wake
+        self.prepared.on_resolved = self._resolved
 
     def __len__(self) -> int:
         """Return the number of waiting requests."""
@@ -149,6 +149,10 @@ class LockWaits:
         if waiters.timer is None:
             waiters.timer = self._clock.callLater(POLL_SECONDS, self._wake, [transaction])
         self.resolver.propose()
+
+    def _resolved(self, transactions: list[TransactionId]) -> None:
+        self.resolver.forget(transactions)
+        self._wake(transactions)
 
     def _wake(self, transactions: list[TransactionId]) -> None:
         requests: list[Callable[[], None]] = []

@@ -187,7 +187,8 @@ class Recovery:
             for has_committed, each in zip(answers, transactions, strict=True)
         ]
         for batch in self._prepared.divided(resolutions):
-            await result_of(self._replica.propose, Settle(batch))
+            # By now, another owner's transaction may have the same id.
+            await result_of(self._replica.propose, Settle(batch, owner))
 
     async def _resolve_participant(self, partition: int, commit_ids: list[CommitId]) -> None:
         """Tell a participant to commit, and delete the commit records that no participant needs any more."""

@@ -28,25 +28,29 @@ class Resolver:
         self._clock = clock
         self.prepared = PreparedTransactions(PREPARE_LIMITS)
         """All of the group's prepared transactions."""
-        self.waiting: dict[TransactionId, None] = {}
-        """The transactions whose resolution waits for the next write. While there are none, `propose` is a no-op."""
+        self.waiting: dict[TransactionId, bytes] = {}
+        """The transactions whose resolution waits for the next write, each with its `Settle.owner`. While there are
+        none, `propose` is a no-op.
+        """
         self._values: dict[TransactionId, dict[bytes, bytes | None]] = {}  # includes proposed resolutions
         self._propose: Propose | None = None
         self._timer: IDelayedCall | None = None
 
-    def add(self, steps: Sequence[Step], propose: Propose) -> bool:
-        """Queue these steps for `propose`, provided that each commits a transaction that is prepared here. Otherwise do
-        nothing and return False.
+    def add(self, steps: Sequence[Step], owner: bytes, propose: Propose) -> bool:
+        """Queue these steps for `propose`, provided that each commits a transaction that is prepared here, and belongs
+        to `owner` unless that is empty. Otherwise do nothing and return False.
         """
         transactions = self.prepared.transactions
         if not all(action == RESOLVE_COMMIT and each in transactions for action, each in steps):
+            return False
+        if owner and any(self.prepared.owners.get(each) != owner for _, each in steps):
             return False
         self._values = {each: values for each, values in self._values.items() if each in transactions}
         for _, each in steps:
             changes = transactions[each].changes
             if not any(change.lease for change in changes):  # otherwise the values depend on the resolving entry
                 self._values[each] = {change.key: change.value for change in changes}
-            self.waiting[each] = None
+            self.waiting[each] = owner
         self._propose = propose
         if self._timer is None:
             self._timer = self._clock.callLater(PIGGYBACK_SECONDS, self.propose)
@@ -60,8 +64,14 @@ class Resolver:
             self._timer.cancel()
         self._timer = None
         waiting, self.waiting = self.waiting, {}
-        for steps in self.prepared.divided([(RESOLVE_COMMIT, each) for each in waiting]):
-            self._propose(Settle(steps), _ignore)
+        for owner in dict.fromkeys(waiting.values()):  # By now, another owner's transaction may have the same id.
+            for steps in self.prepared.divided([(RESOLVE_COMMIT, each) for each in waiting if waiting[each] == owner]):
+                self._propose(Settle(steps, owner), _ignore)
+
+    def forget(self, resolved: Sequence[TransactionId]) -> None:
+        """Drop the values of resolved transactions, whose ids a later PREPARE may reuse."""
+        for transaction in resolved:
+            self._values.pop(transaction, None)
 
     def knows(self, transaction: TransactionId) -> bool:
         """Return whether a transaction is known to have committed, so that `value_of` can return the values that it

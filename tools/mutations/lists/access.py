@@ -35,7 +35,7 @@ RANGES: list[Mutation] = [
         CHECKS,
         [("if not rights.may_read_range(start, before):", "if not start.startswith(rights.read):")],
     ),
-    ("a watch shows the keys between two prefixes", "server/watches.py", [("if prefixes is not None:", NEVER)]),
+    ("a watch shows the keys between two prefixes", "server/watches.py", [("if not rights.is_unlimited:", NEVER)]),
     ("a turn covers unreadable keys", SERVICE, [("ranges = readable_parts(ranges, rights)", "pass")]),
 ]
 OWNERS: list[Mutation] = [
@@ -60,8 +60,8 @@ OWNERS: list[Mutation] = [
     ),
     (
         "another's transaction is resolved one-way",
-        "server/writing.py",
-        [("if tag or not is_own or not", "if tag or not")],
+        "server/txn/resolve.py",
+        [("if owner and any(", "if False and any("), ("Settle(steps, owner)", "Settle(steps)")],
     ),
     (
         "a PREPARE fences another's write",
@@ -130,17 +130,26 @@ ANSWERS: list[Mutation] = [
         CHECKING,
         [("[ASK_AGAIN if refusal is None else refusal for", "[refusal or found[0] for")],
     ),
-    ("get_many across two prefixes is denied", CHECKS, [('before.endswith(b"\\0") and start', "False and start")]),
+    ("get_many across two prefixes is denied", CHECKS, [("(spans_keys and start", "(False and start")]),
     (
         "the retry of an executed write is denied",
         CHECKS,
         [("is_known = session in (0, NO_SESSION)", "is_known = True")],
     ),
-    ("a session outlasts a right", "state/owners.py", [("after.takes_from(before, name) or ", "")]),
+    (
+        "a session outlasts a right",
+        "state/owners.py",
+        [("(had.readable, had.writable) != (has.readable, has.writable)", "False")],
+    ),
     (
         "a delayed copy of a denied write passes",
         "state/owners.py",
-        [(" or not before.rights_of_program(name).includes(after.rights_of_program(name))", "")],
+        [
+            (
+                "!= (has.readable, has.writable)",
+                "!= (has.readable, has.writable) and not set(had.write) < set(has.write)",
+            )
+        ],
     ),
     (
         "a deposed leader denies a write",
