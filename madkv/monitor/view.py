@@ -100,6 +100,8 @@ class View:
             "leader": None if leader is None else str(leader),
             "term": status.get("term"),
             "commit": status.get("commit"),
+            "pairs": status.get("pairs"),
+            "pair_bytes": status.get("pair_bytes"),
             "owns": owned,
             "owns_in_short": in_short,
             "voters": len(status.get("voters", ())),

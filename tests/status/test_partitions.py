@@ -59,9 +59,11 @@ def test_an_imbalance_is_a_warning(sizes: list[int], requests: list[int], warned
     assert not cluster.ailments
 
 
-def test_the_page_shows_the_warning(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_page_shows_the_sizes_and_the_warning(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tests.status.test_machines.MAP", PartitionMap(1, "c", [b""], [0], [[("kv0", 1)]] * 2))
-    assert "of the data" in View("m.0").update(store_of([20 * MIB, 0]).poll())["warnings"][0]
+    shown = View("m.0").update(store_of([20 * MIB, 0]).poll())
+    assert "of the data" in shown["warnings"][0]
+    assert [group["pair_bytes"] for group in shown["groups"]] == [None, 20 * MIB, 0]
 
 
 def test_other_stores_get_no_warning() -> None:

@@ -122,6 +122,8 @@ function showGroup(view, card, parts, group) {
   setText(parts.owns, all);
   setText(parts.count, short);
   setText(parts.all, all);
+  parts.pairs.hidden = isManagers || !known(group.pairs);
+  setText(parts.pairs, `${count(group.pairs)} ${group.pairs === 1 ? "pair" : "pairs"}, ${bytes(group.pair_bytes)}`);
   card.classList.toggle("headless", !group.leader);
   parts.load.hidden = isManagers;
   if (!isManagers) {
