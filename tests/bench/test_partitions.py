@@ -1,0 +1,30 @@
+"""`bench::partitions`."""
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.processes import ROOT
+from tools.bench.partitions import calculated_rate
+
+
+@pytest.mark.parametrize(
+    ("partitions", "rate"),
+    [
+        (1, 5_000),  # the leader's core
+        (3, 15_000),  # a core for each leader
+        (12, 30_000),  # 12 cores, and 400 µs in all
+        (10, 28_571),  # one machine leads 4 and follows 6
+    ],
+)
+def test_the_calculation_takes_the_lower_limit(partitions: int, rate: int) -> None:
+    assert round(calculated_rate(partitions, 200, 100)) == rate
+
+
+@pytest.mark.full
+@pytest.mark.alone
+def test_both_tables_are_printed() -> None:
+    command = [sys.executable, "-m", "tools.bench.partitions", "seconds=0.5", "clients=1", "partitions=1,2"]
+    lines = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout.splitlines()
+    assert sum(line.startswith(("| get |", "| put |")) for line in lines) == 8
