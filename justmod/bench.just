@@ -30,11 +30,17 @@ growth *options:
 expiry *options:
     @exec {{ python }} --with=bench -m tools.bench.expiry "$@"
 
-# measure the time, CPU and memory of import, export, backup and restore with a million pairs
+# measure the time, CPU and memory of import, export, backup, restore and restart, with up to a million pairs
 [no-exit-message]
 [positional-arguments]
 backup *options:
     @exec {{ python }} --with=bench -m tools.bench.backup "$@"
+
+# measure what `madkv start --partitions` gains on one machine, and each process's CPU time per call (3 minutes)
+[no-exit-message]
+[positional-arguments]
+partitions *options:
+    @exec {{ python }} --with=bench -m tools.bench.partitions "$@"
 
 # measure pipelined requests on one connection, in a closed loop or at a fixed rate
 [no-exit-message]

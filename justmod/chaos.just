@@ -56,6 +56,12 @@ rolling *options:
 grow *options:
     @exec {{ python }} -m tools.faults.growing --just {{ just }} "$@"
 
+# kill, remove and add the processes and machines of a store with partitions, under bank transfers; options: seconds=60 partitions=4 clients=2 seed=
+[no-exit-message]
+[positional-arguments]
+partitions *options:
+    @exec {{ python }} -m tools.faults.partitions --just {{ just }} "$@"
+
 # inject host faults: full or failing disks, paused leaders, clock jumps; options: cases=full,readonly,sync,frozen,clock seconds=10 clients=4
 [no-exit-message]
 [positional-arguments]

@@ -9,7 +9,7 @@ import argparse
 import datetime
 import json
 import tempfile
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -24,7 +24,7 @@ from tools.bench.percentiles import PERCENTILES, name_of
 from tools.bench.pipelined import IN_FLIGHT_MAX, KINDS, SIZE_MAX
 from tools.bench.systems import BY_NAME, System, chosen, why_no_tls
 from tools.common.entry_point import complain, run_tool
-from tools.common.options import Parser, add_shared, whole
+from tools.common.options import Parser, add_shared, numbers, whole
 from tools.recipes import certificates
 
 SYSTEM, SYSTEM_WITH_TLS = "madkv-rf3", "madkv-rf3-tls"
@@ -46,18 +46,6 @@ HEAD = [
 ]
 
 Run = dict[str, Any]
-
-
-def numbers(least: int, most: int) -> Callable[[str], list[int]]:
-    """Return an argparse type for comma-separated integers in a range."""
-
-    def read(text: str) -> list[int]:
-        found = [whole(word) for word in text.split(",")]
-        if invalid := [number for number in found if not least <= number <= most]:
-            raise argparse.ArgumentTypeError(f"{invalid[0]} is not from {least} to {most}")
-        return found
-
-    return read
 
 
 def kinds(text: str) -> list[str]:

@@ -93,7 +93,7 @@ async def measure(reactor: Any, options: argparse.Namespace) -> Figures:
     random = Random(options.seed)
     table = bytes(VALUE_CHARACTERS[octet % len(VALUE_CHARACTERS)] for octet in range(256))
     values = [random.randbytes(options.size).translate(table) for _ in range(16)]
-    count = keys_stored(options.size)
+    count = options.keys or keys_stored(options.size)
     target = target_of(options.target, reactor, options.address)
     await target.connect()
     await load_records(target, count, values)
@@ -130,6 +130,7 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("address", help="managers of MadKV, or a member of etcd")
     parser.add_argument("--kind", choices=KINDS, default="write", help="(default: %(default)s)")
     parser.add_argument("--size", type=whole, default=1024, help="value size in bytes (default: %(default)s)")
+    parser.add_argument("--keys", type=whole, help="number of records (default: depends on the size)")
     parser.add_argument("--in-flight", type=whole, default=64, help="concurrent calls (default: %(default)s)")
     parser.add_argument("--rate", type=float, default=0, help="calls per second, 0 for a closed loop (the default)")
     parser.add_argument("--seconds", type=float, default=20, help="duration (default: %(default)s)")

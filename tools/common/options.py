@@ -4,7 +4,7 @@ import argparse
 import random
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import zip_longest
 from pathlib import Path
 from typing import Any, NoReturn
@@ -100,6 +100,18 @@ SHARED: dict[str, dict[str, Any]] = {
     "managers": {"type": whole, "default": 3, "help": "default: %(default)s"},
 }
 """Options shared by several tools."""
+
+
+def numbers(least: int, most: int) -> Callable[[str], list[int]]:
+    """Return an argparse type for comma-separated integers in a range."""
+
+    def read(text: str) -> list[int]:
+        found = [whole(word) for word in text.split(",")]
+        if invalid := [number for number in found if not least <= number <= most]:
+            raise argparse.ArgumentTypeError(f"{invalid[0]} is not from {least} to {most}")
+        return found
+
+    return read
 
 
 def add_shared(parser: argparse.ArgumentParser, *names: str) -> None:

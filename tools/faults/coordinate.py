@@ -1,6 +1,7 @@
 """Injects random faults while clients use transactions and locks."""
 
 import json
+import os
 import subprocess
 import sys
 import tempfile
@@ -10,43 +11,40 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from madkv.client.blocking import BlockingClient
+from madkv.status.survey import survey_cluster
+from madkv.tls import VARIABLES
 from tools.common.checkout import ROOT
 from tools.common.transcript import Transcript
-from tools.faults.case import run_case
+from tools.faults.case import Case, run_case
 from tools.faults.chaos import Chaos
 from tools.faults.coordinators import ACCOUNTS, FIRST_BALANCE, LOCK, LOCK_SECONDS, SHARED, counted, scanned_total
 from tools.faults.nemesis import Nemesis
 from tools.harness.cluster import Cluster
 
-TELLERS, HOLDERS = 10, 20
 EXIT_SECONDS_MAX = 60.0
 RELEASE_SECONDS_MAX = LOCK_SECONDS + 2 + 1
 """How long a lock may stay held after its holder is killed, in a healthy cluster."""
 
 
-class Coordinate(Chaos):
-    """Inject random faults as chaos::run does, while ten clients transfer money between 50 accounts in transactions,
-    one takes backups, and twenty contend for a lock, sometimes pausing past its TTL. The total balance must be
-    constant, including in scans and backups. Each transfer must count exactly once, including in a shared counter. The
-    fenced resource must never accept an earlier holder after a later one. No transaction may remain open at the end.
-    """
+class Bank(Case):
+    """A mixin that runs and checks the clients of `coordinators` while the next base class injects its faults."""
 
-    command = "./justw chaos::coordinate"
-    verdict = "Coordination result: {}"
-    has_tls = False
+    tellers, holders = 10, 20
 
     def act(self, nemesis: Nemesis) -> Iterator[None]:
         """Start the clients, inject the faults, and stop the clients."""
-        managers = nemesis.cluster.address
+        managers, files = nemesis.cluster.address, nemesis.cluster.operator
+        as_operator = files and os.environ | dict(zip(VARIABLES, (files.ca, files.certificate, files.key), strict=True))
         with tempfile.TemporaryDirectory(prefix="madkv-coordinate-") as scratch:
             path = Path(scratch) / "protected"
             path.touch()
-            roles = ["teller"] * TELLERS + ["holder"] * HOLDERS + ["auditor"]
+            roles = ["teller"] * self.tellers + ["holder"] * self.holders + ["auditor"]
             clients = [
                 subprocess.Popen(
                     [sys.executable, "-m", "tools.faults.coordinators", role, managers, str(number),
                      f"{path}.backup" if role == "auditor" else str(path)],
                     cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
+                    env=as_operator if role == "auditor" else None,
                 )
                 for number, role in enumerate(roles)
             ]  # fmt: skip
@@ -69,7 +67,7 @@ class Coordinate(Chaos):
         """Read the final state, and time the lock's release after its holder is killed."""
         with BlockingClient(managers=managers) as store:
             self._total = scanned_total(store)
-            self._counted = [counted(store, number) for number in range(TELLERS)]
+            self._counted = [counted(store, number) for number in range(self.tellers)]
             self._shared = int(store.get(SHARED) or 0)
             holder = subprocess.Popen(
                 [sys.executable, "-m", "tools.faults.coordinators", "holder", managers, "99", str(path)],
@@ -89,7 +87,7 @@ class Coordinate(Chaos):
             out.say("a client failed; see its error above")
             return False
         reports = [json.loads(line) for line in self._reports]
-        tellers, holders, auditors = reports[:TELLERS], reports[TELLERS:-1], reports[-1:]
+        tellers, holders, auditors = reports[: self.tellers], reports[self.tellers : -1], reports[-1:]
         for name, group in (("Transfers", tellers), ("Locks", holders), ("Backups", auditors)):
             sums: Counter[str] = sum((Counter(each) for each in group), Counter())
             out.say(f"{name}: {', '.join(f'{number:,} {what}' for what, number in sums.items())}")
@@ -116,9 +114,22 @@ class Coordinate(Chaos):
         return not miscounted and self._total == expected and self._release_seconds <= RELEASE_SECONDS_MAX
 
 
+class Coordinate(Bank, Chaos):
+    """Inject random faults as chaos::run does, while ten clients transfer money between 50 accounts in transactions,
+    one takes backups, and twenty contend for a lock, sometimes pausing past its TTL. The total balance must be
+    constant, including in scans and backups. Each transfer must count exactly once, including in a shared counter. The
+    fenced resource must never accept an earlier holder after a later one. No transaction may remain open at the end.
+    """
+
+    command = "./justw chaos::coordinate"
+    verdict = "Coordination result: {}"
+    has_tls = False
+
+
 def _open_transactions(cluster: Cluster) -> int:
     """Return the number of prepared transactions and commit records on all servers."""
-    return sum((status or {}).get("transactions", 0) for status in cluster.statuses().values())
+    statuses = survey_cluster(cluster.address, cluster.operator).statuses
+    return sum((status or {}).get("transactions", 0) for status in statuses.values())
 
 
 if __name__ == "__main__":

@@ -1,12 +1,18 @@
 """A growable cluster for tools, in which each machine is a local `madkv start` process."""
 
+import shlex
 import subprocess
 import sys
+from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
-from madkv.local.cluster import LOOPBACK, ClusterError
+import psutil
+
+from madkv.errors import ClusterUnreachable
+from madkv.local.cluster import LOOPBACK, START_SECONDS_MAX, ClusterError
 from madkv.pki import authority as certificates
-from madkv.ports import free_ports
+from madkv.ports import free_port_range
 from madkv.status.health import group_of, leader_of, slots_of
 from madkv.status.machines import spare_machines
 from madkv.status.query import Status, ask_map
@@ -22,9 +28,14 @@ CERTIFICATE = "machines"
 class Machines(Cluster):
     """Machines are identified by manager ids: `m.1` is the second. On entry, only the first one is serving."""
 
-    def __init__(self, root: Path, count: int, tls: bool = False) -> None:
-        """Define a cluster that can grow to `count` machines."""
-        addresses = tuple(f"{LOOPBACK}:{port}" for port in free_ports(count))
+    def __init__(
+        self, root: Path, count: int, tls: bool = False, partitions: int = 1, splitting: Sequence[str] = ()
+    ) -> None:
+        """Define a cluster that can grow to `count` machines. `splitting` is `--splits` or `--like` with its value."""
+        ports = 1 + partitions * (partitions > 1)
+        addresses = tuple(f"{LOOPBACK}:{free_port_range(ports)}" for _ in range(count))
+        self.partitions = partitions
+        self._partitioning = ["--partitions", str(partitions), *splitting] if partitions > 1 else []
         super().__init__(Topology(addresses, (), count, addresses, ()), root, tls=tls)
         self.machines = self.shape.nodes("m")
         self._host = self.machines[0]
@@ -51,20 +62,31 @@ class Machines(Cluster):
         super().prepare()
         if self.tls:
             # Joining requires operator permissions.
-            operator, *nodes = f"{SCHEME}{OPERATOR}/{CERTIFICATE}", *map(name_of, map(str, self.shape.nodes()))
+            operator, groups = f"{SCHEME}{OPERATOR}/{CERTIFICATE}", (None, *range(self.partitions))
+            nodes = [name_of(str(NodeId(group, each.replica))) for group in groups for each in self.machines]
             authority = certificates.Authority(self.certificates)
             authority.issue(self.certificates, CERTIFICATE, operator, [LOOPBACK], also=nodes)
 
     def user_command(self, machine: NodeId) -> str:
         """Return a machine's start command as a user would type it, with `--join` if the machine is new."""
         directory = self.directory(machine)
-        join = "" if directory.exists() or machine == self._host else f" --join {self.shape.address(self._host)}"
-        return f"madkv start {self.shape.address(machine)} --dir {directory}{join}"
+        words = ["madkv", "start", self.shape.address(machine), "--dir", str(directory)]
+        if not directory.exists():
+            words += self._partitioning if machine == self._host else ["--join", self.shape.address(self._host)]
+        return shlex.join(words)
 
     def command(self, node: NodeId) -> list[str]:
         """Return a machine's start command for this interpreter."""
         files = certificates.options_of(self.certificates, CERTIFICATE) if self.tls else ()
-        return [sys.executable, "-m", "madkv.cli", *self.user_command(node).split()[1:], *files]
+        return [sys.executable, "-m", "madkv.cli", *shlex.split(self.user_command(node))[1:], *files]
+
+    def processes(self, *machines: NodeId) -> list[psutil.Process]:
+        """Return the running processes of these machines, or of all. Each parent precedes its children."""
+        found = []
+        for pid in filter(None, map(self.pid, machines or self.machines)):
+            with suppress(psutil.NoSuchProcess):
+                found += [parent := psutil.Process(pid), *parent.children()]
+        return found
 
     def start_all(self) -> None:
         """Start the first machine."""
@@ -82,13 +104,16 @@ class Machines(Cluster):
         self.wait_until(lambda: self.survives((size - 1) // 2), f"the cluster to grow to {size} machines")
 
     def remove(self, machine: NodeId) -> None:
-        """Remove a killed machine from the cluster, and delete its directory. Raises ClusterError."""
+        """Remove a machine from the cluster, wait for it to exit, and delete its directory. Raises ClusterError."""
         words = "remove", self.shape.address(machine), "--managers", self.address
         files = () if self.operator is None else certificates.words(self.operator)
         command = [sys.executable, "-m", "madkv.cli", *words, *files]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         if done.returncode:
             raise ClusterError(done.stderr.strip())
+        if machine in self._processes:
+            self.process(machine).wait(START_SECONDS_MAX)
+            self.kill(machine)  # mark the exit as expected
         self.wipe(machine)
         self._host = next(each for each in self.machines if self.is_running(each))
 
@@ -96,7 +121,7 @@ class Machines(Cluster):
         """Return the machine that hosts the data leader. Its replica number in the cluster may differ from its id
         here.
         """
-        statuses = self._statuses()
+        statuses = self.all_statuses()
         leader = leader_of(group_of(statuses, "s0"))
         addresses = {name: slot["address"] for name, slot in slots_of(statuses).items()}
         known = {self.shape.address(machine): machine for machine in self.machines}
@@ -104,7 +129,11 @@ class Machines(Cluster):
 
     def survives(self, count: int) -> bool:
         """Return whether the cluster tolerates exactly `count` machine failures."""
-        return spare_machines(self._statuses()) == count
+        try:
+            return spare_machines(self.all_statuses()) == count
+        except ClusterUnreachable:
+            return False
 
-    def _statuses(self) -> dict[NodeId, Status | None]:
+    def all_statuses(self) -> dict[NodeId, Status | None]:
+        """Return the statuses of all nodes, under their names in the cluster. Raises ClusterUnreachable."""
         return survey_cluster(self.address, self.operator, require_all=False).statuses
