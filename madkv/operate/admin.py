@@ -13,7 +13,7 @@ from madkv.node_id import NodeId, is_node, parse_node
 from madkv.operate.groups import Groups, ResponseLost
 from madkv.partitions import MANAGERS, group_name
 from madkv.status.health import group_of, leading_manager, levels_of, listed, node_at, why_needed
-from madkv.status.partitions import partition_count
+from madkv.status.partitions import is_partitioned
 from madkv.status.query import known_level
 from madkv.status.survey import ClusterStatus
 from madkv.wire import codec
@@ -83,7 +83,7 @@ def transfer_to(node: NodeId, groups: Groups) -> int:
     group = MANAGERS if node.partition is None else node.partition
     fields = codec.integer(b"replica", node.replica or 0)
     response = groups.call(group, codec.TRANSFER_LEADER, fields)
-    if group != MANAGERS and partition_count(groups.cluster_status.statuses):
+    if group != MANAGERS and is_partitioned(groups.cluster_status.statuses):
         # The new leader must get the request too, or it would hand over to the preferred leader after a minute.
         response = groups.call(group, codec.TRANSFER_LEADER, fields)
     return codec.take_answer_integer(response, b"term")

@@ -12,12 +12,11 @@ HEADINGS = ("partition", "leader", "copies on", "pairs", "size", "keys from")
 RIGHT_ALIGNED = ("pairs", "size")
 UNEVEN_BYTES_MIN, UNEVEN_REQUESTS_PER_SECOND_MIN = 10 * MIB, 100
 """Below these, one partition may as well have everything."""
-REPARTITION = "see docs/start.md#partitions"
 
 
-def partition_count(statuses: Statuses) -> int:
-    """Return the number of partitions; 0 unless a manager reports that `--partitions` created the store."""
-    return max((status.get("partition_ports", 0) for status in statuses.values() if status), default=0)
+def is_partitioned(statuses: Statuses) -> bool:
+    """Return whether a manager reports that `--partitions` created the store."""
+    return any(status and status.get("partition_ports") for status in statuses.values())
 
 
 def table(statuses: Statuses, partition_map: PartitionMap) -> list[str]:
@@ -61,8 +60,8 @@ def _quoted(key: bytes) -> str:
 
 def imbalances(statuses: Statuses) -> list[str]:
     """Return a warning if one partition has most of the data, and one if it has most of the requests."""
-    data = {group: furthest_of(statuses, group) for group in map(group_name, range(partition_count(statuses)))}
-    if not data or not all("pair_bytes" in status for status in data.values()):
+    data = {group: furthest_of(statuses, group) for group in {node.group for node in statuses} - {"m"}}
+    if not is_partitioned(statuses) or not data or not all("pair_bytes" in status for status in data.values()):
         return []
     sizes = {group: status["pair_bytes"] for group, status in data.items()}
     rates = {group: _requests_per_second(group_of(statuses, group)) for group in data}
@@ -86,4 +85,4 @@ def _imbalance(amounts: Mapping[str, float], amount_min: float, what: str) -> li
     group, total = max(amounts, key=amounts.__getitem__), sum(amounts.values())
     if amounts[group] < amount_min or amounts[group] <= total * (1 + 1 / len(amounts)) / 2:
         return []
-    return [f"{group} has {amounts[group] / total:.0%} of {what}, and only one core: {REPARTITION}"]
+    return [f"{group} has {amounts[group] / total:.0%} of {what}: to repartition, see docs/start.md#partitions"]

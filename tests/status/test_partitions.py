@@ -1,11 +1,15 @@
 """The status of a store with `--partitions`."""
 
 from collections.abc import Sequence
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
 from madkv.limits import MIB
 from madkv.monitor.view import View
+from madkv.node_id import parse_node
+from madkv.operate.admin import transfer_to
 from madkv.partitions import PartitionMap
 from madkv.status import partitions
 from tests.status.test_machines import Store
@@ -55,7 +59,7 @@ def test_each_partition_has_a_row() -> None:
 )
 def test_an_imbalance_is_a_warning(sizes: list[int], requests: list[int], warned: list[str]) -> None:
     cluster = store_of(sizes, requests).poll()
-    assert [line.partition(",")[0] for line in cluster.warnings] == warned
+    assert [line.partition(":")[0] for line in cluster.warnings] == warned
     assert not cluster.ailments
 
 
@@ -71,3 +75,16 @@ def test_other_stores_get_no_warning() -> None:
     for number in range(3):
         store.change(f"m@kv{number}:1", partition_ports=0)
     assert not store.poll().warnings
+
+
+@pytest.mark.parametrize(("store", "requests"), [(store_of([0, 0]), 2), (Store(3, 3), 1)])
+def test_transfer_leader_also_tells_the_new_leader_if_leaders_are_balanced(store: Store, requests: int) -> None:
+    sent: list[object] = []
+
+    def call(*request: object) -> dict[bytes, bytes]:
+        sent.append(request)
+        return {b"term": b"3"}
+
+    groups: Any = SimpleNamespace(cluster_status=store.poll(), call=call)
+    assert transfer_to(parse_node("s0.2"), groups) == 3
+    assert len(sent) == requests

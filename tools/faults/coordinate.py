@@ -34,7 +34,9 @@ class Bank(Case):
     def act(self, nemesis: Nemesis) -> Iterator[None]:
         """Start the clients, inject the faults, and stop the clients."""
         managers, files = nemesis.cluster.address, nemesis.cluster.operator
-        as_operator = files and os.environ | dict(zip(VARIABLES, (files.ca, files.certificate, files.key), strict=True))
+        as_operator = dict(os.environ)
+        if files is not None:
+            as_operator.update(zip(VARIABLES, (files.ca, files.certificate, files.key), strict=True))
         with tempfile.TemporaryDirectory(prefix="madkv-coordinate-") as scratch:
             path = Path(scratch) / "protected"
             path.touch()
