@@ -62,6 +62,12 @@ grow *options:
 partitions *options:
     @exec {{ python }} -m tools.faults.partitions --just {{ just }} "$@"
 
+# revoke a program, replace the CA and remove one of three machines, under load; options: partitions=2
+[no-exit-message]
+[positional-arguments]
+access *options:
+    @exec {{ python }} -m tools.faults.revoking "$@"
+
 # inject host faults: full or failing disks, paused leaders, clock jumps; options: cases=full,readonly,sync,frozen,clock seconds=10 clients=4
 [no-exit-message]
 [positional-arguments]

@@ -118,6 +118,7 @@ INVOCATIONS = {
     "bench::threads": completes("bound", "threads=2 calls=100 runs=1 rf=1"),
     "bench::semaphores": completes("bound", "waiters=11 rf=1 runs=1 seconds=0.2"),
     "bench::watchers": completes("bound", "count=2 rf=1 runs=1 seconds=0.2"),
+    "chaos::access": until("madkv revoke took ", options="partitions=1"),
     "chaos::catchup": completes(HISTORY_CHECKED, "writes=300 value-bytes=250000 clients=2"),
     "chaos::coordinate": completes("Locks: ", f"seconds=3 {SMALL_CLUSTER}"),
     "chaos::disk": Invocation("--help"),  # It needs loop mounts; tests/e2e/test_machine.py runs it.

@@ -30,21 +30,21 @@ def main(address: str, ca: str, certificate: str, key_file: str, *keys: str) -> 
     seconds: list[float] = []
     failures: list[str] = []
 
-    def work(key: str) -> None:
+    def work(key: bytes) -> None:
         with connect(address, TLSFiles(ca, certificate, key_file)) as kv:
             last, count = None, 0
             while not stop.wait(PAUSE_SECONDS):
                 began, value = time.monotonic(), b"%d" % count
                 try:
                     if (found := kv.swap(key, value) if count % 2 else kv.get(key)) != last:
-                        failures.append(f"{key} was {found!r}, not {last!r}")
+                        failures.append(f"{key!r} was {found!r}, not {last!r}")
                 except MadKVError as error:
                     failures.append(f"{type(error).__name__}: {error}")
                 last, count = value if count % 2 else last, count + 1
                 seconds.append(time.monotonic() - began)
 
     threading.excepthook = lambda event: failures.append(repr(event.exc_value))
-    threads = [threading.Thread(target=work, args=(key,)) for key in keys]
+    threads = [threading.Thread(target=work, args=(key.encode(),)) for key in keys]
     for thread in threads:
         thread.start()
     sys.stdin.read()

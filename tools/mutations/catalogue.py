@@ -16,12 +16,13 @@ from tools.mutations.lists.new_ca import MUTATIONS as NEW_CA
 from tools.mutations.lists.nodes import MUTATIONS as NODES
 from tools.mutations.lists.raft import MUTATIONS as RAFT
 from tools.mutations.lists.rights_table import MUTATIONS as RIGHTS_TABLE
+from tools.mutations.lists.simulated_rights import MUTATIONS as SIMULATED_RIGHTS
 from tools.mutations.lists.simulation import MUTATIONS as SIMULATION
 from tools.mutations.lists.storage import MUTATIONS as STORAGE
 from tools.mutations.lists.transactions import MUTATIONS as TRANSACTIONS
 from tools.mutations.lists.transactions import STARVATION
 from tools.mutations.mutation import Mutation, MutationSuite, search, tests
-from tools.sim.seeds import MACHINES_FIRST
+from tools.sim.seeds import MACHINES_FIRST, RIGHTS_FIRST
 
 CRASHES = ("tests/storage/test_crash.py", "tests/storage/test_damage.py")
 FAKE_PARITY = "tests/storage/test_twin.py"
@@ -154,6 +155,9 @@ LISTS = (
             tests("tests/machine/test_rotation.py", "tests/manager/test_removal.py"),
             tests("tests/machine/test_new_ca.py"),
         ),
+    ),
+    MutationSuite(
+        "rights seeds", "madkv", SIMULATED_RIGHTS, (), search("tools.mutations.search", "simulated seed", RIGHTS_FIRST)
     ),
     MutationSuite(
         "access",
@@ -481,6 +485,7 @@ REQUIRED: dict[str, tuple[str, ...]] = {
         "clients: StopIteration becomes RuntimeError",
     ),
     **{bug: tuple(f"access: {each[0]}" for each in mutations) for bug, mutations in access.BY_CLASS.items()},
+    "a wrong decision while rights change": tuple(f"rights seeds: {each[0]}" for each in SIMULATED_RIGHTS),
     "a former machine that keeps its access": (
         "new-ca: any CA of the store counts for nodes",
         "new-ca: open connections survive a new CA",
