@@ -24,7 +24,7 @@ def _shell(commands: Commands) -> None:
 
 
 def _client(commands: Commands) -> None:
-    summary = "run the line interface: PUT, SWAP, GET, DELETE, SCAN and STOP on stdin, results on stdout"
+    summary = "the line interface: PUT, SWAP, GET, DELETE, SCAN and STOP on stdin, results on stdout"
     command = add_command(commands, "client", "", summary)
     _add_positional_store(command)
     command.add_argument("-e", "--exit-on-error", action="store_true", help="exit with 4 at the first rejected line")

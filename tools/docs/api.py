@@ -163,7 +163,7 @@ def _errors() -> Iterator[str]:
 
 
 def _fixtures() -> Iterator[str]:
-    module = _module("madkv.pytest_plugin")
+    module = _source("madkv/pytest_plugin.py")
     fixtures = [node for node in module.body if isinstance(node, Function) and node.name.startswith("madkv_")]
     yield from ("## pytest fixtures", _text(module))
     yield table(("fixture", "value"), [(f"`{node.name}`", _text(node)) for node in fixtures])
@@ -219,10 +219,11 @@ def _public(name: str) -> ast.ClassDef:
 
 
 def _definition(module: str, name: str) -> ast.ClassDef:
-    (node,) = [each for each in _module(module).body if isinstance(each, ast.ClassDef) and each.name == name]
+    body = _source(module.replace(".", "/") + ".py").body
+    (node,) = [each for each in body if isinstance(each, ast.ClassDef) and each.name == name]
     return node
 
 
 @cache
-def _module(name: str) -> ast.Module:
-    return ast.parse(Path(madkv.__file__).parent.parent.joinpath(*name.split(".")).with_suffix(".py").read_bytes())
+def _source(path: str) -> ast.Module:
+    return ast.parse((Path(madkv.__file__).parent.parent / path).read_bytes())
