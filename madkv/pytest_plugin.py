@@ -88,7 +88,7 @@ def _madkv_server() -> Iterator[str]:
 
 @pytest.fixture
 def madkv_store(_madkv_server: str) -> "Iterator[BlockingClient]":
-    """A BlockingClient of the server, whose store is emptied before the test."""
+    """A client of an empty MadKV store. It is a BlockingClient, and all tests share one in-memory server."""
     from madkv.client.blocking import BlockingClient
 
     with _as_default(_madkv_server), BlockingClient(_madkv_server) as store:
