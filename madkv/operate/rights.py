@@ -80,9 +80,8 @@ def read(groups: Groups, seconds_max: float = WAIT_SECONDS_MAX) -> Current:
     except ValueError as error:
         raise ProtocolError(str(error)) from None
     has_own_ca = answer.get(b"own_ca") == b"True"
-    if (
-        not table.programs and not table.is_closed
-    ):  # Later it takes an operator's command to change this, not just another leader.
+    # Once the table is in use, only an operator's command may change `lists_keys`, and not a change of leader.
+    if not table.programs and not table.is_closed:
         table = attrs.evolve(table, lists_keys=has_own_ca)
     return Current(table, has_own_ca, codec.take_answer_integer(answer, b"level") >= RIGHTS_LEVEL)
 

@@ -27,6 +27,8 @@ COMMAND = "`madkv finish-upgrade --managers …`"
 INITIALISE_SECONDS_MAX = 3.0
 """How long a new group waits for members that are unreachable or do not support the latest level."""
 INITIALISE_RETRY_SECONDS = 0.3
+WARNING_SECONDS = 60.0
+"""The interval between the warnings of a new group that keeps waiting."""
 CACHE_SECONDS = 1.0
 """How long `require` caches the members' responses. Its callers may retry in a tight loop."""
 ANSWER_SECONDS = 0.25
@@ -54,6 +56,8 @@ class GroupLevel:
         """Returns the writes to append directly after the entry that raises the group to this level."""
         self.is_new: Callable[[], bool] = lambda: False
         """Returns whether the group is still empty, so that its initial level may be undecided."""
+        self.must_be_latest: Callable[[], bool] = lambda: False
+        """Returns whether a new group waits for its members however long they take, rather than start at its level."""
         self._is_initialised = False
         self._is_initialising = False
         # For `require`: the cached responses, their expiry, whether a query is in progress, and its waiters.
@@ -189,7 +193,11 @@ class GroupLevel:
                         return  # The next leader takes over.
                     # A leader also rejects proposals during a leadership transfer. Returning in that case would make
                     # `then` retry in a busy loop until the transfer finishes.
-                    if self._clock.seconds() >= deadline:
+                    if self._clock.seconds() >= deadline and self.must_be_latest():
+                        deadline += WARNING_SECONDS
+                        line = "the new group {group} needs format level {number} for its rights table: {why}"
+                        self.log.warn(line, group=self._group, number=LATEST, why=error)
+                    elif self._clock.seconds() >= deadline:
                         self._is_initialised = True
                         line = "the new group {group} starts at format level {number}: {why}. Run {command} later"
                         self.log.warn(line, group=self._group, number=self.level, why=error, command=COMMAND)

@@ -152,6 +152,8 @@ class ClusteredServer(Node):
         self._service.transfer_leader, self._service.sync_rights = self._balancer.transfer_and_pin, self._sync_rights
         self._service.raise_level, host.level.following = host.level.raise_to, self._skipped_tokens
         host.level.is_new = lambda: not self._owned().epoch
+        # Below the level of rights, the group would be open to every program.
+        host.level.must_be_latest = lambda: self._assignment is not None and self._assignment.rights is not None
 
     def driver(self) -> ReactorDriver:
         """Return the driver for requests to other partitions."""
@@ -296,6 +298,7 @@ class ClusteredServer(Node):
         assert self._host is not None and self._registration is not None
         if not self._host.leads:
             raise self._host.replica.not_leader()
+        await self._host.level.require(RIGHTS_LEVEL, "access control")
         if (applied := self._service.table().version) < version:
             self._registration.wake()
             raise Busy(f"its rights table has version {applied}, not {version}")

@@ -6,6 +6,9 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.levels import LATEST
+from madkv.replica.group_level import INITIALISE_SECONDS_MAX
+from madkv.rights import Table
+from madkv.state.operations import SetRights
 from tools.sim.cluster_simulation import ClusterSimulation
 
 OLD_LEVEL = 2
@@ -39,6 +42,30 @@ class InitialLevelTest(SynchronousTestCase):
         run_for(5)
         self.assertEqual(group.leader.process._owned().epoch, max(group.owned))
         self.assertEqual([node.replica.state_machine.level for node in group.nodes], [level] * 3)
+
+    def test_a_new_group_of_a_closed_store_serves_nothing_below_the_level_of_rights(self) -> None:
+        """At a lower level it could not have the table, and would be open to every certificate."""
+        simulation = next(each for each in map(ClusterSimulation, count()) if len(each.partitions[0].nodes) == 3)
+        world, group, managers = simulation.world, simulation.partitions[0], simulation.managers
+
+        def run_until(condition):
+            simulation._until(condition, 30, lambda: "timed out")
+
+        for node in simulation._nodes():
+            node.known_level = LATEST
+            node.start()
+        run_until(lambda: any(node.replica is not None for node in group.nodes))
+        stopped = next(node for node in group.nodes if node.replica is None)
+        stopped.crash()
+        table = Table(1, is_closed=True)
+        managers.leader.process.reactor.run(lambda: managers.leader.replica.propose(SetRights(table), lambda _: None))
+        run_until(lambda: group.leader is not None)
+        deadline = world.now + 2 * INITIALISE_SECONDS_MAX
+        run_until(lambda: world.now > deadline)
+        self.assertFalse(group.owned)
+        stopped.start()
+        run_until(lambda: group.owned)
+        self.assertEqual(group.leader.replica.state_machine.rights, table)
 
     def test_calls_wait_while_a_new_group_chooses_its_level(self) -> None:
         """The group is waiting for a replica that has stopped briefly. An upgrade would be the wrong advice."""

@@ -164,7 +164,7 @@ LISTS = (
         "madkv",
         access.MUTATIONS,
         (
-            tests("tests/server/test_access.py"),
+            tests("tests/server/test_access.py", "tests/server/test_access_isolation.py"),
             tests("tests/server/test_access_matrix.py"),
             tests("tests/e2e/test_limited_programs.py"),
         ),

@@ -68,6 +68,9 @@ OWNERS: list[Mutation] = [
         MACHINE,
         [('if owner and self._sessions.owner_of(session) not in (b"", owner):', NEVER)],
     ),
+    ("recovery aborts another's transaction", "server/txn/recovery.py", [("Settle(batch, owner)", "Settle(batch)")]),
+    ("a session from before owners stays open", "state/owners.py", [("if not owner:  #", "if False:  #")]),
+    ("a lock in a lost prefix is renewed", CHECKS, [("RENEW: _renew", "RENEW: _own_lease")]),
     (
         "a restart forgets the owner of a lease",
         "state/leases.py",
