@@ -210,6 +210,10 @@ class Space:
             self._reports[report.sender] = self._clock.seconds() + REPORT_SECONDS_MAX, report.spare_bytes
             self.is_limited = True
 
+    def is_full(self, follower: Member) -> bool:
+        """Return whether a follower has reported that it has nothing spare."""
+        return follower in self._reports and not self._reports[follower][1]
+
     def _group_spare_bytes(self) -> int:
         """Return how much is spare on a majority of the voters. One that is down cannot be part of that majority."""
         core = self._core

@@ -76,13 +76,13 @@ class LeaderBalancer:
         return is_steady and self._clock.seconds() >= self._pinned_until and not len(self._backups)
 
     def _best(self, preferred: Sequence[int]) -> _Candidate | None:
-        """Return the best voter that ranks above this one, responds, and has what was committed at the last check."""
+        """Return the best voter that ranks above this one, has disk space, and has kept up since the last check."""
         core = self._host.replica.core
         if core.member.replica not in preferred or not core.has_stable_configuration:
             return None
         voters = {member.replica: member for member in core.configuration.voters}
         for number in preferred[: preferred.index(core.member.replica)]:
-            if (member := voters.get(number)) is not None:
+            if (member := voters.get(number)) is not None and not self._host.replica.space.is_full(member):
                 progress = core.progress[member]
                 if core.ticks - progress.heard_tick <= ELECTION_TICKS and progress.match_index >= self._committed:
                     return _Candidate(member, core.term, self._host.links.incoming.get(member))

@@ -149,6 +149,15 @@ def test_a_replica_that_clients_cannot_reach_does_not_take_over(create: Create) 
 
 
 @pytest.mark.full
+def test_the_second_choice_leads_if_the_first_has_a_full_disk(create: Create) -> None:
+    store = create(3, 2)
+    store.hosts[1].stores["s1.1"].free_bytes = 1
+    store.restart(store.hosts[1])
+    store.run(ROUND_SECONDS)
+    assert store.leaders() == store.hosts[::2]
+
+
+@pytest.mark.full
 def test_the_operators_choice_stays_for_ten_minutes(create: Create) -> None:
     store = create(3, 2)
     for _ in range(2):  # as `madkv transfer-leader` does

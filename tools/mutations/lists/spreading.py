@@ -16,6 +16,7 @@ LEADERS: list[Mutation] = [
     ),
     ("a restart between two checks is missed", BALANCER, [("self._host.links.incoming.get(member)", "None")]),
     ("a leader hands over during a backup", BALANCER, [(" and not len(self._backups)", "")]),
+    ("a full disk takes over", BALANCER, [(" and not self._host.replica.space.is_full(member)", "")]),
     ("the operator's choice is undone", BALANCER, [(" + PINNED_SECONDS", "")]),
     (
         "an unreachable replica takes over",
