@@ -17,12 +17,13 @@ from madkv.os_errors import explain
 from madkv.pki import rotation
 from madkv.pki.authority import Authority, private_pem
 from madkv.pki.machine_certificates import own_key
-from madkv.rights import Identity, Table
+from madkv.rights import OPEN, Identity, Table
+from madkv.storage.files import is_disk_full
 from madkv.wire import codec
 from madkv.wire.boxes import Box
 
 PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX = 0.05, 5.0
-"""The first and the longest pause between two rounds of asking the other machines for the key."""
+"""The first and the longest pause between two rounds of requests for the key."""
 
 
 class CAKeeper(Service):
@@ -35,6 +36,8 @@ class CAKeeper(Service):
         self._process = process
         self._directory = directory
         self._peers = peers
+        self._table = OPEN
+        self._is_behind = False  # whether the table or a fetched key has yet to take effect
         self._pause = PAUSE_SECONDS_MIN
         self._next: IDelayedCall | None = None
 
@@ -54,12 +57,28 @@ class CAKeeper(Service):
         self._process.reactor.callLater(0, self._adopt, table)
 
     def _adopt(self, table: Table) -> None:
+        if self.running:
+            self._table = table
+            self._update_files()
+            self._fetch_soon()
+
+    def _update_files(self) -> None:
+        """Save the table, and switch to its CA if the key is here.
+
+        A full disk only delays that, and `madkv remove` reports it. If the machine exited, it could not restart, and
+        the disks of a store tend to fill up together.
+        """
         try:
-            if self.running and rotation.adopt(self._directory, table):
-                self._process.reload_certificates()
-                self._fetch_soon()
-        except (MadKVError, OSError) as error:  # It would go on trusting a removed machine.
-            self._process.fail(Rejected(explain(error)) if isinstance(error, OSError) else error)
+            if rotation.adopt(self._directory, self._table) or self._is_behind:
+                self._is_behind = not self._process.reload_certificates()
+        except MadKVError as error:  # It would go on trusting a removed machine.
+            self._process.fail(error)
+        except OSError as error:
+            if not is_disk_full(error):
+                self._process.fail(Rejected(explain(error)))
+            elif not self._is_behind:
+                self.log.error("the disk is full: trusting the previous machines and CA until there is room")
+            self._is_behind = True
 
     # --- Fetching the key -----------------------------------------------------------------------------------------
 
@@ -72,7 +91,7 @@ class CAKeeper(Service):
 
     def _schedule(self) -> None:
         self._next = None
-        if self.running and self._missing():
+        if self.running and (self._is_behind or self._missing()):
             self._next = self._process.reactor.callLater(self._pause, lambda: Deferred.fromCoroutine(self._fetch()))
 
     def _missing(self) -> bytes:
@@ -82,18 +101,21 @@ class CAKeeper(Service):
         return table.authority if is_listed and table.authority != rotation.hash_of(Authority(directory).key) else b""
 
     async def _fetch(self) -> None:
-        """Ask each other machine once."""
+        """Retry a failed update of the files, and query each other machine once."""
+        if self._is_behind:
+            self._update_files()
         peers = Peers(self._process.reactor, self._process.tls, "")
         for address in list(self._peers()):
             try:
-                if self.running and (authority := self._missing()):
+                if self.running and not self._is_behind and (authority := self._missing()):
                     fields = codec.fields(to="m", ca=authority)
                     response = await peers.call(address, codec.GET_CA_KEY, fields, QUERY_SECONDS_MAX)
                     rotation.keep_key(self._directory, rotation.read_key(codec.take_answer_field(response, b"pem")))
-                    self._process.reload_certificates()
+                    self._is_behind = True
+                    self._update_files()
             except (MadKVError, OSError) as error:
                 self.log.debug("cannot fetch the key of the newest CA: {why}", why=str(error))
-        if self._pause < PAUSE_SECONDS_MAX <= 2 * self._pause and self._missing():
+        if self._pause < PAUSE_SECONDS_MAX <= 2 * self._pause and not self._is_behind and self._missing():
             self.log.warn("no running machine has the key of the newest CA: if it is lost, run `madkv new-ca`")
         self._pause = min(2 * self._pause, PAUSE_SECONDS_MAX)
         self._schedule()

@@ -29,6 +29,7 @@ from madkv.partitions import MANAGERS, group_name
 from madkv.rpc.mux import Mux
 from madkv.server.clustered import ClusteredServer
 from madkv.settings import Settings, port_offset, shifted
+from madkv.storage.files import is_disk_full
 from madkv.storage.machine_record import RecordFile
 from madkv.tls import TLSFiles
 
@@ -178,6 +179,7 @@ class Machine:
         try:
             self.file.update(peers=peers, partitions=state.settings.partitions)
         except OSError as error:
-            self._process.fail(Rejected(explain(error)))
+            if not is_disk_full(error):  # Otherwise the next call retries. A full store must survive a join.
+                self._process.fail(Rejected(explain(error)))
         if record.partitions < state.settings.partitions:  # Release 846bc90 did not record the partition count.
             self._process.fail(lost_node(self._directory.root, f"s{record.partitions}.{record.number}"))

@@ -102,7 +102,7 @@ class Process(MultiService):
         self.sign: Callable[[], object] = lambda: None
         """A hook that issues the certificate for `reload_certificates` to read, if this process signs its own."""
         self.certificates_reloaded: Callable[[], object] = lambda: None
-        """Called after `reload_certificates` has succeeded."""
+        """Called after `reload_certificates` has read the files."""
         self.before_exit: Callable[[], object] = lambda: None
         """Called by `exit_now`, to end the child processes."""
         self.connections_max = CONNECTIONS_MAX
@@ -230,18 +230,21 @@ class Process(MultiService):
                 raise
             self.log.warn("the disk is full: starting with the previous certificate")
 
-    def reload_certificates(self) -> None:
-        """Reload the certificates for new connections. Existing connections are unaffected."""
+    def reload_certificates(self) -> bool:
+        """Reload the certificates, close the connections that they no longer admit, and return whether that worked."""
         assert self.tls is not None
         try:
-            self.sign()
-            self.tls.reload()
+            try:
+                self.sign()
+            finally:  # It may have switched to a new CA before it failed, and a removed machine must not reach that.
+                self.tls.reload()
+                self.certificates_reloaded()
         except (MadKVError, OSError) as error:
             self.log.error("cannot reload the certificates, keeping the old ones: {why}", why=str(error))
-        else:
-            self.log.info("reloaded the certificates")
-            self.certificates_reloaded()
-            self._warn_of_expiry()
+            return False
+        self.log.info("reloaded the certificates")
+        self._warn_of_expiry()
+        return True
 
     def _warn_of_expiry(self) -> None:
         assert self.tls is not None

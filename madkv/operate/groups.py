@@ -86,9 +86,13 @@ class Groups:
             else survey_cluster(managers, files, require_all=require_all)
         )
         """The result of that poll."""
-        self._files = files
+        self._managers, self._files = managers, files
         self._router = _Router(None, managers)
         self._router.map, self._router.cluster = self.cluster_status.partition_map, self.cluster_status.cluster
+
+    def survey(self) -> ClusterStatus:
+        """Poll the cluster again. Raises ClusterUnreachable."""
+        return survey_cluster(self._managers, self._files, require_all=False)
 
     @property
     def map(self) -> PartitionMap:

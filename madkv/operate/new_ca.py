@@ -13,6 +13,7 @@ import attrs
 
 from madkv.console import Progress, run, tell
 from madkv.errors import ClusterUnreachable, MadKVError, Rejected, Removed, TLSError
+from madkv.node_id import parse_node
 from madkv.operate import rights
 from madkv.operate.groups import LEADERLESS_SECONDS_MAX, POLL_SECONDS, Groups
 from madkv.partitions import MANAGERS
@@ -25,6 +26,9 @@ from madkv.wire import codec
 
 LISTING_SECONDS_MAX = 5.0
 """How long to wait for the key of a machine to be listed, such as right after `madkv finish-upgrade`."""
+
+Machines = Mapping[str, str]
+"""The address of each machine, by the name of its manager."""
 
 
 class CAKept(Rejected):
@@ -39,9 +43,7 @@ def new_ca(managers: str, secret_file: Path | None) -> int:
         from madkv.pki.machine_certificates import derive_authority, read_shared_secret
 
         key = None if secret_file is None else private_pem(derive_authority(read_shared_secret(secret_file))[1])
-        groups = Groups(managers)
-        machines = machines_in(groups.cluster_status.statuses)
-        table = replace_ca(groups, machines, key=key)
+        table, machines = replace_ca(Groups(managers), key=key)
         await_machines(machines, table)
         if key is not None:
             tell("once every machine has caught up, put the new secret into its --secret-file; none needs a restart")
@@ -55,59 +57,66 @@ def announcement(table: Table) -> str:
     return f"the new CA is {table.authority.hex()}; run `madkv certificates --refresh HOST:PORT` at each program"
 
 
-def machines_in(statuses: Statuses) -> dict[str, str]:
-    """Return the address of each machine by the name of its manager. Raises ClusterUnreachable."""
-    if not (slots := slots_of(statuses)):
-        raise ClusterUnreachable("no manager leads: see `madkv status`")
-    addresses = {f"m.{machine.number}": machine.address for machine in machines_of(statuses)}
-    # A sole manager's name has no number.
-    names = ["m.0" if name == "m" else name for name in slots if name.startswith("m")]
-    return {name: addresses.get(name, "") for name in names}
+def _machines_in(statuses: Statuses, without_disk: bytes) -> Machines:
+    """Return the machines, except the one with this disk and those whose disks were retired."""
+    slots = {parse_node(name): slot for name, slot in slots_of(statuses).items()}
+    numbers = {node.replica or 0 for node, slot in slots.items() if node.group == "m" and slot["state"] != "vacant"}
+    numbers -= {node.replica or 0 for node, slot in slots.items() if slot["disk"] == without_disk.hex()}
+    addresses = {machine.number: machine.address for machine in machines_of(statuses)}
+    return {f"m.{number}": addresses.get(number, "") for number in sorted(numbers)}
 
 
-def replace_ca(groups: Groups, machines: Mapping[str, str], *, disk: bytes = b"", key: bytes | None = None) -> Table:
-    """Commit a new CA, and unlist all machines but these. Return the table. Raises CAKept and other MadKVErrors.
+def replace_ca(groups: Groups, *, disk: bytes = b"", key: bytes | None = None) -> tuple[Table, Machines]:
+    """Commit a new CA. Return the table, and the machines that it lists. Raises CAKept and other MadKVErrors.
 
     The same entry removes the machine with `disk`, if given. `key` is the CA's key in PEM; by default it is random.
     """
-    while True:
-        before = _ready_table(groups, machines)
+    while True:  # Another change may come first. It may add or remove a machine, even the one that made the key.
+        before, machines = _ready_table(groups, disk)
         if (table := _with_new_ca(before, machines, key)) == before:
-            return table
+            return table, machines
         fields = codec.fields(disk=disk or None, rights=table)
         try:
-            response = groups.call(MANAGERS, codec.REMOVE if disk else codec.SET_RIGHTS, fields)
+            if groups.call(MANAGERS, codec.REMOVE if disk else codec.SET_RIGHTS, fields).get(b"done") == b"True":
+                return table, machines
         except MadKVError:
-            if is_shut_out(machines.values()):  # by this very entry, before the response arrived
-                return table
+            if _is_shut_out(machines.values()):  # by this very entry, before the response arrived
+                return table, machines
             raise
-        if response.get(b"done") == b"True":
-            return table
-        # Another change came first. It may have added or removed a machine, even the one that made the key.
-        now = machines_in(survey_cluster(",".join(machines.values()), require_all=False).statuses)
-        leaving = machines_in(groups.cluster_status.statuses).keys() - machines.keys()
-        machines = {name: address for name, address in now.items() if name not in leaving}
 
 
-def _ready_table(groups: Groups, machines: Collection[str]) -> Table:
-    """Return the table. Raises CAKept if a new CA is impossible, or would shut out a program or a machine."""
-    current, deadline = rights.read(groups), time.monotonic() + LISTING_SECONDS_MAX
-    table = current.table
-    if not current.is_supported:
-        raise CAKept("the store's format level is too low to replace its CA: see docs/access.md#shut-out-a-machine")
-    if not current.has_own_ca or not table.lists_keys:
-        raise CAKept("the store does not issue its own certificates: replace the CA as in docs/tls.md#new-certificates")
-    if not table.is_closed:
-        raise CAKept("the store is open to unlisted programs: run `madkv access --close`, and then `madkv new-ca`")
-    while unlisted := ", ".join(sorted(set(machines) - set(table.machines.values()))):
+def _ready_table(groups: Groups, without_disk: bytes) -> tuple[Table, Machines]:
+    """Return the table, and the machines that stay.
+
+    Raises CAKept if a new CA is impossible, or would shut out a program or one of these machines.
+    """
+    deadline = time.monotonic() + LISTING_SECONDS_MAX
+    while True:
+        table = _replaceable(rights.read(groups))
+        # Poll after the read: a machine that joins later changes the table's version, which fails the commit.
+        machines = _machines_in(groups.survey().statuses, without_disk)
+        unlisted = ", ".join(sorted(machines.keys() - table.machines.values()))
+        if machines and not unlisted:
+            return table, machines
         if time.monotonic() >= deadline:
+            if not machines:
+                raise ClusterUnreachable("no manager leads, or no other machine would be left: see `madkv status`")
             raise CAKept(f"the key of {unlisted} is not listed yet: start or remove it, and run `madkv new-ca`")
         time.sleep(POLL_SECONDS)  # A running machine registers every 2 s.
-        table = rights.read(groups).table
-    return table
 
 
-def _with_new_ca(table: Table, machines: Mapping[str, str], key: bytes | None) -> Table:
+def _replaceable(current: rights.Current) -> Table:
+    """Return the table. Raises CAKept if this kind of store cannot replace its CA."""
+    if not current.is_supported:
+        raise CAKept("the store's format level is too low to replace its CA: see docs/access.md#shut-out-a-machine")
+    if not current.has_own_ca or not current.table.lists_keys:
+        raise CAKept("the store does not issue its own certificates: replace the CA as in docs/tls.md#new-certificates")
+    if not current.table.is_closed:
+        raise CAKept("the store is open to unlisted programs: run `madkv access --close`, and then `madkv new-ca`")
+    return current.table
+
+
+def _with_new_ca(table: Table, machines: Machines, key: bytes | None) -> Table:
     """Have one of the machines create a CA, and return the next table. A retry with the same `key` changes nothing."""
     from madkv.pki.rotation import hash_of, links_in, read_key
 
@@ -148,7 +157,7 @@ def _maker(addresses: Collection[str], known: list[str]) -> str:
     return max(held, key=lambda address: known.index(held[address]) if held[address] in known else -1)
 
 
-def is_shut_out(addresses: Collection[str]) -> bool:
+def _is_shut_out(addresses: Collection[str]) -> bool:
     """Return whether some of these machines refuse this command's own certificate, and none accepts it."""
     refusals = 0
     for address in addresses:
@@ -162,7 +171,7 @@ def is_shut_out(addresses: Collection[str]) -> bool:
     return refusals > 0
 
 
-def await_machines(machines: Mapping[str, str], table: Table) -> bool:
+def await_machines(machines: Machines, table: Table) -> bool:
     """Wait until every running node uses the new CA or a later one, and has no connection to a removed machine.
 
     Return False if that cannot be observed, because this command's certificate no longer counts. Raises MadKVError.
@@ -171,7 +180,7 @@ def await_machines(machines: Mapping[str, str], table: Table) -> bool:
 
     earlier = [None, *(each.hex() for each in links_in(table) if each != table.authority)]
     deadline, progress = time.monotonic() + LEADERLESS_SECONDS_MAX, Progress()
-    while not is_shut_out(machines.values()):
+    while not _is_shut_out(machines.values()):
         try:
             statuses = survey_cluster(",".join(machines.values()), require_all=False).statuses
         except MadKVError:

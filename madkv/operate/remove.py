@@ -12,7 +12,7 @@ from madkv.console import Progress, run, tell
 from madkv.errors import ClusterUnreachable, MadKVError
 from madkv.node_id import NodeId, parse_node
 from madkv.operate.groups import LEADERLESS_SECONDS_MAX, POLL_SECONDS, Groups
-from madkv.operate.new_ca import CAKept, announcement, await_machines, machines_in, replace_ca
+from madkv.operate.new_ca import CAKept, announcement, await_machines, replace_ca
 from madkv.partitions import MANAGERS
 from madkv.status.health import Statuses, group_of, leader_of, slot_state, slots_of, why_needed
 from madkv.status.machines import machines_of, spare_machines, with_outages
@@ -51,7 +51,7 @@ def remove(address: str, managers: str) -> int:
                 raise MadKVError(f"group {node.group} has no leader: {_way_out(statuses)}")
             if needed := why_needed(node, group):
                 raise MadKVError(f"group {node.group} needs {node}: {needed}")
-        if not _commit(groups, gone, f"m.{first.replica or 0}", bytes.fromhex(disks[first])):
+        if not _commit(groups, gone, bytes.fromhex(disks[first])):
             return f"{gone} is removed"
         # A manager that runs as a separate daemon has no registered address.
         remaining = dict.fromkeys((*map(show_address, parse_addresses(managers)), *others))
@@ -61,16 +61,16 @@ def remove(address: str, managers: str) -> int:
     return run("remove", work)
 
 
-def _commit(groups: Groups, gone: str, manager: str, disk: bytes) -> bool:
+def _commit(groups: Groups, gone: str, disk: bytes) -> bool:
     """Remove a machine, and shut it out if possible. Return whether this command's certificate still counts."""
     statuses, why = groups.cluster_status.statuses, ""
-    if any(status and "certificate_days" in status for status in statuses.values()):  # The store has TLS.
-        staying = {name: address for name, address in machines_in(statuses).items() if name != manager}
+    has_tls = any(status and "certificate_days" in status for status in statuses.values())
+    if has_tls and sum(node.group == "m" for node in statuses) > 1:  # The managers refuse to remove the last machine.
         try:
-            table = replace_ca(groups, staying, disk=disk) if staying else None
+            table, staying = replace_ca(groups, disk=disk)
         except CAKept as error:
-            table, why = None, str(error)
-        if table is not None:
+            why = str(error)
+        else:
             tell(f"{gone} is being shut out: {announcement(table)}")
             if await_machines(staying, table):
                 return True

@@ -125,9 +125,10 @@ class RecordFile:
         self._lock = Lock()
 
     def update(self, **changes: Any) -> None:
-        """Update these fields durably. The write is skipped if nothing has changed. Raises OSError."""
+        """Update these fields durably. The write is skipped if nothing has changed. An OSError changes nothing."""
         with self._lock:
-            self.record = attrs.evolve(self.record, **changes)
-            if self._root is not None and self.record != self._written:
-                write_durably(self._root / RECORD_FILE, self.record.to_json())
-                self._written = self.record
+            record = attrs.evolve(self.record, **changes)
+            if self._root is not None and record != self._written:
+                write_durably(self._root / RECORD_FILE, record.to_json())
+                self._written = record
+            self.record = record

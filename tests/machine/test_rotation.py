@@ -1,8 +1,11 @@
 """Changes of the CA, with real certificates and connections but without nodes."""
 
+import errno
 import socket
+from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 from shutil import copytree, ignore_patterns
 from types import SimpleNamespace
@@ -21,13 +24,15 @@ from twisted.internet.threads import deferToThread
 
 from madkv.client.io.tls import ssl_context
 from madkv.errors import MadKVError, Rejected, TLSError
-from madkv.machine.ca_keeper import CAKeeper
+from madkv.machine.ca_keeper import PAUSE_SECONDS_MAX, CAKeeper
 from madkv.machine.peer_queries import Peers
 from madkv.node.node import ALL_ROLES
+from madkv.node.process import Process
 from madkv.node.reactor import installed_reactor
+from madkv.node_id import parse_node
 from madkv.operate import rights
 from madkv.operate.new_ca import CAKept, replace_ca
-from madkv.pki import refresh, rotation
+from madkv.pki import machine_certificates, refresh, rotation
 from madkv.pki.authority import Authority, files
 from madkv.pki.invitations import invite, use
 from madkv.pki.machine_certificates import MachineCertificates, has_had, make_authority, own_key
@@ -40,7 +45,7 @@ from madkv.rpc.protocol import BoxProtocol
 from madkv.rpc.tls import Credentials
 from madkv.tls import TLSFiles
 from madkv.wire import codec
-from madkv.wire.boxes import ASK, Box, field
+from madkv.wire.boxes import ASK, Box, field, parse_boxes
 
 SECONDS_MAX = 30.0
 
@@ -240,6 +245,37 @@ def test_a_crash_at_any_write_leaves_a_usable_ca(store: Store, monkeypatch: pyte
     assert not list(store.tls[0].glob("next-*"))
 
 
+@pytest.mark.parametrize("writes", range(4))
+def test_a_machine_with_a_full_disk_keeps_running_and_switches_once_it_has_room(
+    store: Store, monkeypatch: pytest.MonkeyPatch, writes: int
+) -> None:
+    clock, failures, tls = Clock(), list[Exception](), store.tls[0]
+    process = Process("test", [], reactor=clock)
+    process.tls, process.sign = store.node(0), partial(MachineCertificates(tls).certify, ["m.0"])
+    monkeypatch.setattr(process, "fail", failures.append)
+    (keeper := CAKeeper(process, tls, list)).startService()
+    monkeypatch.setattr(store, "catch_up", lambda number: None)
+    store.commit(maker=0, without=2)
+    write, left = rotation.write_durably, iter(range(writes))
+
+    def write_if_room(path: Path, text: str) -> None:
+        if next(left, None) is None:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        write(path, text)
+
+    with monkeypatch.context() as patch:
+        for module in (rotation, machine_certificates):
+            patch.setattr(module, "write_durably", write_if_room)
+        keeper.table_changed(store.table)
+        clock.pump([0, 1, 1])
+    assert not failures
+    # Otherwise the removed machine could have its own key signed by the new CA.
+    assert process.tls.gate.table.authority == rotation.read_table(tls).authority
+    clock.advance(PAUSE_SECONDS_MAX)
+    assert process.tls.facts()["ca"] == store.table.authority.hex()
+    assert not clock.getDelayedCalls()
+
+
 def test_a_new_ca_voids_invitations_for_machines_but_not_for_programs(store: Store) -> None:
     machine, program = invite(store.tls[0]), invite(store.tls[0], "web")
     store.commit(maker=0)
@@ -287,8 +323,45 @@ def test_refresh_moves_only_forwards_and_only_within_the_store(store: Store, mon
 def test_the_ca_is_kept_if_a_new_one_would_shut_out_others(
     monkeypatch: pytest.MonkeyPatch, table: Table, has_own_ca: bool, is_supported: bool, advice: str
 ) -> None:
-    groups: Any = None
+    groups: Any = SimpleNamespace(survey=lambda: with_slots("registered"))
     monkeypatch.setattr("madkv.operate.new_ca.LISTING_SECONDS_MAX", 0)
     monkeypatch.setattr(rights, "read", lambda groups: rights.Current(table, has_own_ca, is_supported))
     with pytest.raises(CAKept, match=advice):
-        replace_ca(groups, {"m.0": "127.0.0.1:1"})
+        replace_ca(groups)
+
+
+def with_slots(*states: str) -> SimpleNamespace:
+    """Return the status of a store whose machine N has the disk N, in these states."""
+    slots = {
+        f"{group}.{number}": {"disk": f"{number:02}", "state": state, "address": f"127.0.0.1:{number + 1}"}
+        for group in ("m", "s0")
+        for number, state in enumerate(states)
+    }
+    return SimpleNamespace(statuses={parse_node("m.0"): {"role": "leader", "term": 1, "applied": 1, "nodes": slots}})
+
+
+@pytest.mark.parametrize(
+    ("states", "disk", "listed"),
+    [
+        (["registered", "registered", "catching up"], b"", ["m.0", "m.1", "m.2"]),
+        (["registered", "registered", "catching up"], b"\1", ["m.0", "m.2"]),
+        (["registered", "vacant", "registered"], b"", ["m.0", "m.2"]),
+    ],
+)
+def test_a_new_ca_lists_a_machine_that_has_just_joined_but_no_retired_disk(
+    store: Store, monkeypatch: pytest.MonkeyPatch, states: list[str], disk: bytes, listed: list[str]
+) -> None:
+    process: Any = None
+    current = rights.Current(attrs.evolve(store.table, is_closed=True, lists_keys=True), True, True)
+    made = deque[Box]()
+    parse_boxes(codec.answer(b"1", CAKeeper(process, store.tls[0], list).make({})), made)
+    monkeypatch.setattr(rights, "read", lambda groups: current)
+    monkeypatch.setattr("madkv.operate.new_ca.ask", lambda *request, seconds_max: made[0])
+    monkeypatch.setattr("madkv.operate.new_ca.ask_status", lambda address: {})
+    groups: Any = SimpleNamespace(
+        cluster_status=with_slots("registered", "registered"),  # when the command started
+        survey=lambda: with_slots(*states),
+        call=lambda *request: {b"done": b"True"},
+    )
+    table, machines = replace_ca(groups, disk=disk)
+    assert sorted(table.machines.values()) == sorted(machines) == listed

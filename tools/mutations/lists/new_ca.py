@@ -31,8 +31,13 @@ MUTATIONS: list[Mutation] = [
     ),
     (
         "the new key created on the machine that is removed",
-        "operate/remove.py",
-        [(".items() if name != manager}", ".items()}")],
+        "operate/new_ca.py",
+        [("_ready_table(groups, disk)", '_ready_table(groups, b"")')],
+    ),
+    (
+        "a new CA unlists a machine that has just joined",
+        "operate/new_ca.py",
+        [("groups.survey().statuses", "groups.cluster_status.statuses")],
     ),
     (
         "a CA whose key is lost cannot be replaced",
