@@ -69,6 +69,14 @@ class Rejected(MadKVError):
     code = b"REFUSED"
 
 
+class Unauthorized(Rejected, Denied):
+    """The program was revoked, or is not listed, so it gets no partition map and no status.
+
+    It has the code of Rejected, and the field `denied`. Clients fetch maps while they retry a write, and only for
+    Rejected do all versions then raise OutcomeUnknown.
+    """
+
+
 class Removed(Rejected):
     """This machine was removed from its cluster. Its disks can never be used there again."""
 

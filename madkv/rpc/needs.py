@@ -6,7 +6,7 @@ docs/access.md has the same table for users, and tests/server/test_access_matrix
 from collections.abc import Callable, Mapping
 from enum import Enum, auto
 
-from madkv.errors import Rejected
+from madkv.errors import Unauthorized
 from madkv.rights import Identity, Rights
 from madkv.tls import check_operator
 from madkv.wire import codec
@@ -20,7 +20,9 @@ class Need(Enum):
     """What a caller needs beyond a certificate of the store's CA."""
 
     NOTHING = auto()
-    """It reveals no pair, and changes nothing."""
+    """It reveals only which node this is."""
+    ADMISSION = auto()
+    """A certificate that the rights table does not refuse. It reveals the store's layout, including split keys."""
     KEYS = auto()
     """Rights on its keys, which `madkv.server.checks` verifies when a write is proposed or a read is answered."""
     NODE = auto()
@@ -30,7 +32,8 @@ class Need(Enum):
 
 
 NEEDS: dict[bytes, Need] = {
-    **dict.fromkeys((codec.HELLO, codec.STATUS, codec.GET_MAP, codec.SUBSCRIBE_LEADER), Need.NOTHING),
+    codec.HELLO: Need.NOTHING,
+    **dict.fromkeys((codec.STATUS, codec.GET_MAP, codec.SUBSCRIBE_LEADER), Need.ADMISSION),
     **dict.fromkeys((codec.OPEN_SESSION, codec.CLOSE_SESSION, codec.SETTLE, *codec.WRITES), Need.KEYS),
     **dict.fromkeys((codec.GET, codec.READ, codec.TIME_LEFT, codec.TURN), Need.KEYS),
     **dict.fromkeys((codec.SCAN, codec.PAGE, codec.WATCH, codec.BACKUP), Need.KEYS),
@@ -48,11 +51,11 @@ NEEDS: dict[bytes, Need] = {
 
 
 def check_need(need: Need, command: str, identity: Identity, rights: Rights) -> None:
-    """Raise Rejected unless the caller may send a command that is for nodes or for operators."""
+    """Raise Rejected unless the caller may send a command with this need. Rights on keys are checked later."""
     if need is Need.OPERATOR:
         check_operator(identity.names, command)
     if rights.refusal:
-        raise Rejected(f"{command} is refused: {rights.refusal}")
+        raise Unauthorized(rights.refusal)
 
 
 class Responders:

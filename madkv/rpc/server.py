@@ -16,7 +16,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from madkv import __version__
-from madkv.errors import Busy, Denied, InternalError, MadKVError, ProtocolError, Rejected, VersionMismatch
+from madkv.errors import Busy, Denied, InternalError, MadKVError, ProtocolError, Rejected, Unauthorized, VersionMismatch
 from madkv.histogram import Histogram
 from madkv.levels import LATEST
 from madkv.limits import CONNECTIONS_MAX, PEER_REFUSALS_KEPT
@@ -108,17 +108,18 @@ class RPCServerProtocol(BoxProtocol):
             self._respond(tag, self._error_response(tag, error))
 
     def _authorise(self, need: Need, command: bytes) -> None:
-        """Raise Rejected, and log it, unless the client is the node or operator that a command needs."""
+        """Raise Rejected, and log it, unless the client has the certificate that a command needs."""
         assert self.identity is not None
         try:
             check_need(need, command.decode(), self.identity, self.rights())
         except Rejected as refusal:
-            self._service.refusals.emit(str(refusal), f"refused a request from {self.peer}: {refusal}")
+            if not isinstance(refusal, Denied):  # `_note_error` logs those
+                self._service.refusals.emit(str(refusal), f"refused a request from {self.peer}: {refusal}")
             raise
 
     def _note_error(self, error: MadKVError) -> None:
         """Count an error that the client receives, and log a denial."""
-        self._service.errors[type(error).__name__] += 1
+        self._service.errors[(Denied if isinstance(error, Denied) else type(error)).__name__] += 1
         if isinstance(error, Denied):
             self._service.denials.emit(f"denied a call from {self.peer}: {error}")
 
@@ -142,7 +143,11 @@ class RPCServerProtocol(BoxProtocol):
                 f"this {service.kind} speaks version {codec.PROTOCOL_VERSION}, the client version {version}"
             )
         fields = codec.integer(b"version", version) + field(b"node", service.node) + field(b"boot", service.boot)
-        fields += field(b"role", service.role) + field(b"cluster", service.cluster) + service.hello_fields()
+        fields += field(b"role", service.role) + field(b"cluster", service.cluster)
+        if not (refusal := self.rights().refusal):
+            fields += service.hello_fields()
+        elif box.get(b"to") == b"m" and service.kind == "server":  # The client needs the managers' addresses.
+            raise Unauthorized(refusal)
         if service.takes_writes:
             fields += codec.integer(b"writes", codec.TTL_VERSION)
         self._respond(tag, codec.answer(tag, fields))

@@ -104,7 +104,7 @@ class ServerContext(RPCServerFactory):
         has_new = not set(managers) <= set(self.managers)
         self.managers = managers
         for connection in list(self.connections) if has_new else ():
-            if connection.accepts_pushes:
+            if connection.accepts_pushes and not connection.rights().refusal:
                 connection.send(codec.unanswered(codec.NEWS, self.hello_fields()))
 
     def hello_fields(self) -> bytes:

@@ -214,7 +214,9 @@ class ServerProtocol(WritingProtocol):
             self._respond(tag, codec.answer(tag, b""))
 
     def _peeked(self, tag: bytes, keys: list[bytes], began: float, result: Any) -> None:
-        if isinstance(result, MadKVError):
+        if self._is_refused(result):
+            answer = self._error_response(tag, read_denial(self.rights(), keys[0]))
+        elif isinstance(result, MadKVError):
             answer = self._error_response(tag, self._refusal(result))
             if isinstance(result, NotLeader):
                 self._service.turn_queue.release_all()
@@ -394,6 +396,8 @@ class ServerProtocol(WritingProtocol):
             self._quota.park()
             return
         try:
+            if self.identity is not None and self._is_refused(result):
+                raise read_denial(self.rights(), read.key)
             if isinstance(result, MadKVError):
                 answer = self._error_response(read.tag, self._refusal(result))
             else:
@@ -416,6 +420,10 @@ class ServerProtocol(WritingProtocol):
         except Exception as error:
             answer = self._error_response(read.tag, error)
         self._finish_call(read.tag, answer, read.size_bytes, read.calls)
+
+    def _is_refused(self, result: Any) -> bool:
+        """Return whether the leader denies a read whatever its keys. WrongPartition would reveal the split keys."""
+        return bool(self.rights().refusal) and (type(result) is WrongPartition or not isinstance(result, MadKVError))
 
     def _retry_read(self, read: "_Read") -> None:
         """Retry a read after a lock wait. It was already released once, so it needs no new leadership check."""

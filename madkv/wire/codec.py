@@ -16,7 +16,9 @@ from madkv.errors import (
     NotLeader,
     OutOfSpace,
     ProtocolError,
+    Rejected,
     StaleCall,
+    Unauthorized,
     UnknownSession,
     VersionMismatch,
     WrongPartition,
@@ -269,8 +271,8 @@ def raise_if_error(box: Box | Exception, command: bytes) -> Box:
             error.leader = take_answer_integer(box, b"leader")
         elif isinstance(error, WrongPartition) and b"epoch" in box:
             error.epoch = take_answer_integer(box, b"epoch")
-        elif isinstance(error, InvalidArgument) and b"denied" in box:
-            error = Denied(description)
+        elif isinstance(error, (InvalidArgument, Rejected)) and b"denied" in box:
+            error = (Unauthorized if isinstance(error, Rejected) else Denied)(description)
         elif isinstance(error, InvalidArgument) and b"out_of_space" in box:
             error = OutOfSpace(description)
         raise error

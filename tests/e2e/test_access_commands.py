@@ -12,7 +12,7 @@ import pytest
 
 from madkv import BlockingClient, Denied
 from madkv.addresses import parse_address
-from madkv.errors import MadKVError
+from madkv.errors import MadKVError, Rejected
 from madkv.local.cluster import Cluster
 from madkv.machine.force_new_cluster import force_new_cluster
 from madkv.node_id import parse_node
@@ -85,6 +85,9 @@ def test_rights_change_on_an_open_connection(store: StoreProcess, root: Path, tm
     second = enrol(root, tmp_path / "second", "web", "--read", "web/")
     assert "revoked after this invitation" in madkv_refusal(1, *unused, "--dir", tmp_path / "third")
     assert_shut_out(store.address, first, "was revoked")
+    # It does not wait for a manager that is down. Any error but Rejected would call a retried write "not executed".
+    with client(f"{store.address},{free_address()}", first) as web, pytest.raises(Rejected, match="was revoked"):
+        web.put("web/a", "1")
     with client(store.address, second) as web:
         assert web.get("web/a") == b"1"
 
@@ -161,6 +164,8 @@ def test_an_upgraded_store_is_open_until_it_is_closed(tmp_path: Path) -> None:
         said = old_shell("get web/a\nget other\n")
         assert "allowed" in said and "anything" not in said and "may not read" in said
         assert_shut_out(address, tmp_path / "late", "has no rights")
+        succeed("revoke", "web", "--address", address)
+        assert "program web was revoked" in old_shell("put web/a 1\n")
 
 
 @pytest.mark.full

@@ -16,11 +16,12 @@ from twisted.internet.task import Clock
 
 from madkv.errors import Denied, MadKVError, Rejected, UnknownSession
 from madkv.levels import LATEST
-from madkv.ranges import EVERYTHING
+from madkv.ranges import EVERYTHING, KeyRange, Ownership
 from madkv.rights import Row
 from madkv.rpc.needs import NEEDS, Responders
 from madkv.server.backups import Backups
 from madkv.server.checks import RULES
+from madkv.state.operations import Own
 from madkv.state.state_machine import StateMachine
 from madkv.wire import codec
 from madkv.wire import writes as kinds
@@ -251,7 +252,7 @@ def clients_of(name: str, holder: Holder) -> Iterator[Program]:
 
 def is_admitted(error: MadKVError | None) -> bool:
     """Return whether a call has passed the check of its caller. It may have failed for lack of valid arguments."""
-    is_refused = isinstance(error, Rejected) and re.search("certificate (belongs to|of)| is refused: ", str(error))
+    is_refused = isinstance(error, Rejected) and re.search("certificate (belongs to|of)", str(error))
     return not is_refused and not isinstance(error, Denied)
 
 
@@ -272,8 +273,14 @@ def machines(name: str, holder: Holder) -> Iterator[Case]:
             yield (error := error_in(client.call(name.encode(), fields))), is_admitted(error), False
 
 
+def layout(name: str, holder: Holder) -> Iterator[Case]:
+    for client in clients_of(name, holder):
+        yield (error := error_in(client.call(name.encode()))), is_admitted(error), bool(holder.read)
+
+
 CASES: dict[str, Callable[[str, Holder], Iterator[Case]]] = {
     "nothing": partial(certificates, None),
+    "any rights": layout,
     "read on the key": partial(on_keys, "read"),
     "read on the whole range": partial(on_ranges, "read"),
     "read on the whole range, and a row": backups,
@@ -291,6 +298,30 @@ def test_every_command_and_kind_of_write_is_documented() -> None:
     assert RULES.keys() == kinds.KINDS.keys()
     sent = {name.upper() for kind, name in kinds.KINDS.items() if kind <= kinds.EXPIRE}
     assert set(documented()) == {command.decode() for command in NEEDS} | sent
+
+
+@pytest.mark.parametrize("name", ["Get", "Read", "TimeLeft", "Turn", "Put", "Scan", "Page", "Watch", "Backup"])
+def test_a_revoked_program_cannot_search_for_the_split_keys(name: str) -> None:
+    store = Store(HOLDERS["revoked program"])
+    store.replica.propose(Own(Ownership(2, (KeyRange(b"", b"m"),))), lambda outcome: None)
+    assert store.machine.ownership.range_of(b"z") is None
+    boxes = []
+    for key in (b"a", b"z"):
+        fields = ON_KEY[name](key) if name in ON_KEY else bounds(key, key + b"1") + field(b"end", key)
+        boxes.append(box := store.client.call(name.encode(), fields))
+        assert not served(box)
+    assert boxes[0].keys() == boxes[1].keys()
+
+
+def test_a_revoked_program_learns_no_addresses() -> None:
+    store = Store(HOLDERS["revoked program"])
+    store.factory.set_managers(("kv0:3777",))
+    hello = codec.integer(b"news", 1) + codec.hello_fields("s0")
+    assert b"managers" in store.other.call(codec.HELLO, hello)
+    assert b"managers" not in store.client.call(codec.HELLO, hello)
+    assert isinstance(error_in(store.client.call(codec.HELLO, codec.hello_fields("m"))), Denied)
+    store.factory.set_managers(("kv1:3777",))
+    assert store.other.answers() and not store.client.answers()
 
 
 def test_a_command_without_a_declared_need_cannot_be_served() -> None:

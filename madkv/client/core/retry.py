@@ -18,6 +18,7 @@ from madkv.errors import (
     Rejected,
     ScanExpired,
     TooOld,
+    Unauthorized,
     UnknownCommand,
     VersionMismatch,
 )
@@ -87,7 +88,7 @@ class RetryState:
         self._has_refreshed = False  # whether wrong-node errors have forced a map refresh
         self._wrong_nodes: set[int] | None = None  # replicas whose last error was a wrong-node error
         self._silent: frozenset[int] = frozenset()  # replicas whose last error was a connection error
-        self._last_refusal: Exception | None = None  # the last Busy error from a manager that has no map yet
+        self._last_refusal: Exception | None = None  # why the last manager that responded gave no map
         self.group = group
         self.started_at = started_at
         """When the call began. Its timeout must not include the part of an outage that preceded it."""
@@ -119,7 +120,7 @@ class RetryState:
             raise why
         replica, count = self.replica, len(self._router.addresses(self.group))
         self._silent = self._silent - {replica} if isinstance(why, MadKVError) else self._silent | {replica}
-        if isinstance(why, Busy) and self.group == MANAGERS:
+        if isinstance(why, (Busy, Unauthorized)) and self.group == MANAGERS:
             self._last_refusal = why
         if isinstance(why, WRONG_NODE_ERRORS):
             self._wrong_nodes = self._wrong_nodes or set()
@@ -143,6 +144,8 @@ class RetryState:
             return self.wait_seconds()
         self._tried.append(replica)
         all_tried = len(self._tried) >= count
+        if all_tried and isinstance(self._last_refusal, Unauthorized):  # do not wait for a manager that is down
+            raise self._last_refusal
         if isinstance(why, TimeoutError):
             self.try_seconds = min(2 * self.try_seconds, ATTEMPT_SECONDS_MAX)
         next_replica = (replica + 1) % count
