@@ -9,7 +9,7 @@ from twisted.internet.protocol import Factory, Protocol
 from twisted.python.failure import Failure
 
 from madkv.errors import MadKVError
-from madkv.manager.registrar import LOST_SECONDS
+from madkv.manager.machine_handlers import LOST_SECONDS
 from madkv.state.operations import Join
 from tests.node.simulated_machines import PORT, Store
 from tools.sim.reactor import Reactor

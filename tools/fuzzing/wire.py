@@ -4,7 +4,7 @@ from twisted.protocols import amp
 
 from madkv.errors import InvalidArgument, MadKVError, ProtocolError
 from madkv.manager.bootstrap import IntroduceRequest, IntroduceResponse
-from madkv.manager.registrar import RegisterRequest
+from madkv.manager.register_request import RegisterRequest
 from madkv.partitions import PartitionMap
 from madkv.raft.configuration import Configuration, Member
 from madkv.ranges import Ownership

@@ -15,7 +15,7 @@ MUTATIONS: list[Mutation] = [
     ),
     (
         "a machine cannot take a published address",
-        "manager/registrar.py",
+        "manager/address_handlers.py",
         [("swap = {one: other, other: one}", "swap = {one: other}")],
     ),
     ("the seeds are not probed", "node/discovery.py", [("*setup.seeds, ", "")]),

@@ -19,7 +19,7 @@ MUTATIONS: list[Mutation] = [
         "manager/service.py",
         [('        self._check("registration", check_claim, *names)\n', "")],
     ),
-    ("any certificate may join", "manager/registrar.py", [('        check(f"m.{number}")\n', "")]),
+    ("any certificate may join", "manager/machine_handlers.py", [('        check(f"m.{number}")\n', "")]),
     (
         "an invitation that stays new",
         "pki/invitations.py",

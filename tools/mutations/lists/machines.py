@@ -35,7 +35,7 @@ MUTATIONS: list[Mutation] = [
     ),
     (
         "a new address moves only the manager",
-        "manager/registrar.py",
+        "manager/address_handlers.py",
         [
             (
                 "for node, at in nodes if at in swap)",

@@ -1,0 +1,135 @@
+"""A manager's handlers for adding and removing machines, and for retiring disks."""
+
+from collections.abc import Callable
+
+from madkv.addresses import (
+    WILDCARDS,
+    Address,
+    is_loopback,
+    show_address,
+)
+from madkv.errors import Busy, Rejected
+from madkv.levels import LATEST
+from madkv.manager.address_handlers import AddressHandlers
+from madkv.manager.address_order import SLOW
+from madkv.node_id import parse_node
+from madkv.partitions import MANAGERS
+from madkv.raft.configuration import Member
+from madkv.replica.interfaces import TICK_SECONDS
+from madkv.state.operations import SINCE, Join, Move, Remove, Vacate
+from madkv.wire import codec
+
+LOST_SECONDS = 5.0
+"""How long a disk must be silent before an empty one replaces it. Peer discovery finds a moved machine sooner."""
+
+
+class MachineHandlers(AddressHandlers):
+    """The handlers that change which disks the cluster has."""
+
+    async def join(
+        self, join: Join, check: Callable[[str], None], *, replaces: bool = False, known_level: int = LATEST
+    ) -> bytes:
+        """Add a machine, and return the response fields. The machine's port must already accept connections, although
+        no node responds on it yet.
+
+        `check` receives the name that the machine's manager will have, and raises Rejected if the machine's certificate
+        does not match. With `replaces`, any other disk at the same address is assumed to be lost. `known_level` is the
+        highest format level that the machine supports.
+
+        Raises Rejected, NotLeader, Busy, Interrupted.
+        """
+        await self._require_level(SINCE[Join], "adding a machine")
+        await self._read_barrier()
+        state = self._founded()
+        if waiting := state.waiting_message():  # The bootstrap is still in progress.
+            raise Busy(waiting)
+        if known_level < state.level:
+            raise Rejected(
+                f"this store has format level {state.level}, but the joining machine's version of MadKV knows levels "
+                f"up to {known_level}: upgrade it"
+            )
+        for place, address in state.addresses.items():
+            if address[0] in WILDCARDS or (is_loopback(address[0]) and not is_loopback(join.address[0])):
+                raise Rejected(
+                    f"other machines cannot find {state.name_of(*place)} at {show_address(address)}: start it there "
+                    "with the address of its machine first, such as `madkv start kv0:3777`"
+                )
+        if (known := state.number_of(join.disk)) is not None:
+            await self._resume_join_at(known, join.address, check)
+        elif replaces:
+            await self._retire_disks_at(join, check)
+        number = state.number_for(join)
+        check(f"m.{number}")
+        if state.number_of(join.disk) is None or state.addresses[MANAGERS, number] != join.address:
+            for address, answer in [(at, self._probe(at)) for at in state.settings.addresses_on(join.address)]:
+                if (found := await answer) != SLOW:
+                    there = found if isinstance(found, str) else f"{state.name_of(*found)} answers there"
+                    raise Rejected(f"m.{self._member.replica} cannot reach it at {show_address(address)}: {there}")
+            here, own = (MANAGERS, self._member.replica), self._own_address
+            if state.settings.port_per_partition:  # If this machine has just moved, all its nodes follow together.
+                own = state.machine_addresses().get((0, here[1]))
+            if own is not None and here not in state.addresses:
+                await self._propose(Move(((*here, own),)))
+            await self._propose(join)
+        self.changed()
+        return codec.fields(
+            cluster=state.cluster,
+            replica=state.number_of(join.disk),
+            partitions=state.settings.partitions,
+            first=state.first_configurations[MANAGERS],
+            port_per_partition=state.settings.port_per_partition or None,
+        )
+
+    async def _resume_join_at(self, known: int, address: Address, check: Callable[[str], None]) -> None:
+        """Let a machine whose join was interrupted take an address at which another machine is still published.
+
+        Otherwise two such machines that have swapped addresses would wait for each other.
+        """
+        state, place = self._fsm, (MANAGERS, known)
+        before = state.addresses.get(place)
+        is_taken = address != before and address in state.addresses.values()
+        if before is None or not is_taken or state.slots[place].is_vacant:
+            return
+        check(f"m.{known}")
+        has_moved = await self._probe(address) == SLOW and await self._probe(before) != place
+        if has_moved and state.addresses.get(place) == before:
+            await self._swap_addresses(before, address)
+
+    async def _retire_disks_at(self, join: Join, check: Callable[[str], None]) -> None:
+        """Retire the disks that are registered at a joining machine's address, if they are lost. Raises Busy.
+
+        The joining machine then takes over the old machine's number and vote, so the groups never shrink to a single
+        copy.
+        """
+        state = self._fsm
+        state.check_disk(join.disk)
+        machines = state.machine_addresses()
+        disks = {place: slot.disk for place, slot in state.slots.items() if machines.get(place) == join.address}
+        managers = [place for place in disks if place[0] == MANAGERS]
+        if managers and await self._probe(join.address) == SLOW:
+            check(f"m.{managers[0][1]}")
+            # The disk may be running at an address that is not published yet. If it has been silent since before the
+            # read barrier, the other voters have also proved to be a quorum without it.
+            core, old = self._replica.core, Member(managers[0][1], disks[managers[0]])
+            progress = core.progress.get(old)
+            if old == self._member or (progress and (core.ticks - progress.heard_tick) * TICK_SECONDS < LOST_SECONDS):
+                raise Busy(f"m.{old.replica}, which was at this address, may still be running elsewhere")
+            for place in (*managers, *sorted(disks.keys() - managers)):
+                slot = state.slots.get(place)  # A concurrent retry of this request may have replaced it already.
+                if slot is not None and slot.disk == disks[place] and not slot.is_vacant:
+                    await self._propose(Vacate(*place))
+
+    async def remove(self, remove: Remove) -> None:
+        """Remove a machine. Raises Rejected, NotLeader, Busy, Interrupted."""
+        await self._require_level(SINCE[Remove], "removing a machine")
+        await self._read_barrier()
+        self._founded()
+        await self._propose(remove)
+        self.changed()
+
+    async def replace_disk(self, name: str) -> None:
+        """Retire a node's disk. Raises InvalidArgument, Rejected, NotLeader, Busy, Interrupted."""
+        parse_node(name)
+        await self._read_barrier()
+        self._founded()
+        await self._propose(Vacate(*self._place_of(name)))

@@ -1,0 +1,85 @@
+"""The arguments of the Register command, and their validation. No I/O."""
+
+from collections.abc import Collection
+
+import attrs
+
+from madkv.addresses import (
+    Address,
+    parse_address,
+    parse_addresses,
+)
+from madkv.errors import InvalidArgument
+from madkv.limits import REPLICAS_MAX
+from madkv.raft.configuration import DISK_ID_BYTES, Configuration, Member
+from madkv.state.operations import Register
+from madkv.wire import codec
+from madkv.wire.boxes import Box
+
+
+@attrs.frozen
+class RegisterRequest:
+    """The arguments of the Register command."""
+
+    cluster: str
+    """The id of the cluster that the server's disk belongs to; empty if the disk is empty."""
+    api_port: int
+    p2p_port: int
+    register: Register
+    leads: bool = False
+    """Whether the server is its group's leader."""
+    ready: Configuration | None = None
+    """The group's voters and, listed as learners, the standbys that have caught up. Only a leader reports this."""
+    silent: Collection[Member] = ()
+    """The unresponsive standbys. Only a leader reports this."""
+    address: Address | None = None
+    """The machine's address, if all of its nodes share one."""
+    successor: int | None = None
+    """The replica to which a leader is about to transfer its leadership."""
+
+    @classmethod
+    def read(cls, box: Box) -> "RegisterRequest":
+        """Decode the arguments. Raises InvalidArgument."""
+        disk, peers_text = codec.take_bytes(box, b"disk"), codec.take_bytes(box, b"peers")
+        if len(disk) != DISK_ID_BYTES:
+            raise InvalidArgument(f"a disk id has {DISK_ID_BYTES} bytes; this one has {len(disk)}")
+        if peers_text.count(b",") >= REPLICAS_MAX:
+            raise InvalidArgument(f"a group has at most {REPLICAS_MAX} replicas")
+        try:
+            cluster = codec.take_bytes(box, b"cluster").decode()
+            peers = parse_addresses(peers_text.decode()) if peers_text else []
+        except UnicodeDecodeError:
+            raise InvalidArgument("the arguments 'cluster' and 'peers' must be UTF-8 text") from None
+        if codec.take_integer(box, b"rf") != len(peers) + 1:
+            raise InvalidArgument(f"the argument 'rf' must be {len(peers) + 1} for a server with {len(peers)} peers")
+        replica = codec.take_integer(box, b"replica")
+        p2p_port = codec.take_integer(box, b"p2p_port")
+        ports = [port for _, port in peers]
+        if peers:
+            ports.insert(replica, p2p_port)
+            if not 0 < ports[min(replica, len(peers))] < 65_536:
+                raise InvalidArgument("the argument 'p2p_port' must be from 1 to 65535")
+        register = Register(
+            codec.take_integer(box, b"partition"),
+            replica,
+            disk,
+            tuple(ports),
+            has_vote=box.get(b"has_vote") == b"True",
+        )
+        try:
+            ready, silent = (Configuration.decode(box[name]) if name in box else None for name in (b"ready", b"silent"))
+        except ValueError as error:
+            raise InvalidArgument(f"the argument 'ready' or 'silent' is malformed: {error}") from None
+        leads = box.get(b"leads") == b"True"
+        address = parse_address(codec.take_text(box, b"address")) if b"address" in box else None
+        return cls(
+            cluster,
+            codec.take_integer(box, b"api_port"),
+            p2p_port,
+            register,
+            leads,
+            ready,
+            silent.learners if silent else (),
+            address,
+            codec.take_integer(box, b"successor") if b"successor" in box else None,
+        )
