@@ -33,6 +33,11 @@ class RightsKeeper:
     _inherited: Table = OPEN
     """The machine's copy of the table. In a new store, it has the CAs of a `tls` directory from another store."""
 
+    @property
+    def is_current(self) -> bool:
+        """Whether this manager has a leader, and has applied what it knows to be committed."""
+        return self._replica.core.leader is not None and not self._replica.core.lag_entries
+
     def initial(self) -> SetRights | None:
         """Return the entry that closes a new store with its own CA, if it is still needed.
 

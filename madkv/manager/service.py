@@ -7,13 +7,15 @@ from typing import Any, Protocol
 from twisted.internet.interfaces import IReactorTime
 
 from madkv.addresses import parse_address, show_address
-from madkv.errors import Busy, InvalidArgument, Rejected
+from madkv.errors import Busy, InvalidArgument, Rejected, Unauthorized
 from madkv.histogram import Histogram
-from madkv.manager.registrar import RegisterRequest, Registrar
+from madkv.manager.register_request import RegisterRequest
+from madkv.manager.registrar import Registrar
 from madkv.manager.rights_keeper import RightsKeeper
 from madkv.partitions import MANAGERS
 from madkv.raft.configuration import DISK_ID_BYTES
 from madkv.rights import Identity, Table
+from madkv.rpc.needs import Need
 from madkv.rpc.server import RPCServerFactory, RPCServerProtocol
 from madkv.state.operations import SINCE, Join, Remove
 from madkv.tls import check_claim, check_joining
@@ -49,6 +51,15 @@ class ManagerProtocol(RPCServerProtocol):
             codec.MAKE_CA: partial(self._start, self._make_ca, None),
             codec.GET_CA_KEY: partial(self._start, self._get_ca_key, None),
         }
+
+    def _authorise(self, need: Need, command: bytes) -> None:
+        """Do not refuse a program for good by a table that may predate its invitation."""
+        try:
+            super()._authorise(need, command)
+        except Unauthorized as refusal:
+            if need is Need.ADMISSION and not self._keeper.is_current:
+                raise Busy(f"this manager has no leader, or is catching up. As far as it knows, {refusal}") from None
+            raise
 
     async def _get_map(self, box: Box) -> bytes:
         if why := self._service.why_unavailable():

@@ -14,7 +14,7 @@ import pytest
 from twisted.internet.defer import succeed
 from twisted.internet.task import Clock
 
-from madkv.errors import Denied, MadKVError, Rejected, UnknownSession
+from madkv.errors import Busy, Denied, MadKVError, Rejected, Unauthorized, UnknownSession
 from madkv.levels import LATEST
 from madkv.ranges import EVERYTHING, KeyRange, Ownership
 from madkv.rights import Row
@@ -322,6 +322,13 @@ def test_a_revoked_program_learns_no_addresses() -> None:
     assert isinstance(error_in(store.client.call(codec.HELLO, codec.hello_fields("m"))), Denied)
     store.factory.set_managers(("kv1:3777",))
     assert store.other.answers() and not store.client.answers()
+
+
+def test_a_manager_without_a_leader_gives_no_map_and_no_final_refusal(monkeypatch: pytest.MonkeyPatch) -> None:
+    (client,) = clients_of("GetMap", HOLDERS["no row, closed store"])
+    assert type(error_in(client.call(codec.GET_MAP))) is Unauthorized
+    monkeypatch.setattr(client.protocol._service.keeper._replica.core, "leader", None)
+    assert type(error_in(client.call(codec.GET_MAP))) is Busy
 
 
 def test_a_command_without_a_declared_need_cannot_be_served() -> None:

@@ -50,6 +50,10 @@ CALLS_PER_STEP = 20
 WAIT_SECONDS_MAX = 60.0
 
 
+def _name_of(error: Exception) -> str:
+    return (Denied if isinstance(error, Denied) else type(error)).__name__
+
+
 def require(holds: object, otherwise: str) -> None:
     """End the run unless a condition holds."""
     if not holds:
@@ -81,7 +85,7 @@ class Victim:
                 try:
                     client.put(f"{prefix}key", repr(began)) if writes else client.get(f"{prefix}key")
                 except MadKVError as error:
-                    outcome = type(error).__name__
+                    outcome = _name_of(error)
                 self.outcomes.append((began, outcome))
                 self.answered[prefix, writes] += 1
 
@@ -92,7 +96,7 @@ class Victim:
                 for _ in client.watch(prefix=f"{prefix}idle/"):
                     self.watches[prefix] = None
             except MadKVError as error:
-                self.watches[prefix] = time.monotonic(), type(error).__name__
+                self.watches[prefix] = time.monotonic(), _name_of(error)
 
     def more_answers(self) -> Callable[[], bool]:
         """Return a predicate that holds once every caller has had further answers."""

@@ -503,6 +503,7 @@ REQUIRED: dict[str, tuple[str, ...]] = {
     "a new CA that shuts out those who stay": (
         "new-ca: a removed voter cut off at once",
         "new-ca: only the newest link shown",
+        "new-ca: a new CA unlists a machine that has just joined",
         "new-ca: a CA whose key is lost cannot be replaced",
     ),
     "a compaction that is unsafe or frees nothing": (

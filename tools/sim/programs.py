@@ -8,7 +8,7 @@ from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
 from madkv.client.coordination.leases import CLOCK_ERROR
-from madkv.errors import Denied, LockTaken, OutcomeUnknown, Rejected
+from madkv.errors import Denied, LockTaken, OutcomeUnknown, Rejected, Unauthorized
 from tools.linearizability.history import Kind, Operation
 from tools.sim.cluster_clients import ClientHost, HostedCallLoop
 from tools.sim.coordination import LEASE_SECONDS, are_ttls_reliable
@@ -92,7 +92,9 @@ class Program(HostedCallLoop):
     def _denied(self, error: Exception) -> None:
         """Check a denial. Its writes stay out of the history, which is not linearizable if one takes effect."""
         model, call = self._model, (self._holder, self._needs, self._floors)
-        if not model.may_deny(*call):
+        # A manager refuses a map by its own table, which partitions do not wait for.
+        floors = (0,) * len(self._floors) if isinstance(error, Unauthorized) else self._floors
+        if not model.may_deny(self._holder, self._needs, floors):
             self._host.errors.append(AssertionError(f"{self._holder} had the rights for its {self._name}: {error}"))
         model.denied |= {value: key for _, key, value in self._writes if value is not None}
         self._count(f"{self._name} denied")

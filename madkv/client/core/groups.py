@@ -16,7 +16,7 @@ from madkv.client.core.link import CLOSED, Link, SingleFlight
 from madkv.client.core.retry import RETRYABLE, RetryState
 from madkv.client.core.router import Router
 from madkv.client.core.tasks import TaskTracker
-from madkv.errors import Abandoned, Busy, MadKVError, TimedOut, WrongPartition
+from madkv.errors import Abandoned, Busy, MadKVError, TimedOut, Unauthorized, WrongPartition
 from madkv.limits import FIRST_ATTEMPT_SECONDS, NOTICE_THROTTLE_SECONDS
 from madkv.partitions import MANAGERS, group_name
 from madkv.wire import codec
@@ -295,6 +295,8 @@ class Groups:
         manager = RetryState(self.router, MANAGERS).choose()
         try:
             await self._request_map(await self._link(MANAGERS, manager).connecting.wait())
+        except Unauthorized:
+            raise  # without a new map, the call might wait forever
         except self.retryable:
             self.router.fail_over(MANAGERS, manager, (manager + 1) % len(self.router.addresses(MANAGERS)))
 
