@@ -59,7 +59,8 @@ def _revoke(commands: Commands) -> argparse.ArgumentParser:
         "revoke",
         "operate.access:revoke program managers",
         "shut out a program, also on its open connections",
-        "All of its keys and invitations stop working. A later invitation admits only the new key.",
+        "All of its keys and invitations stop working. A later invitation needs --read or --write, and admits only "
+        "the new key.",
         f"0 in force in every group; {_STATUSES}",
     )
     command.add_argument("program", metavar="PROGRAM", help="the name in the program's certificate")

@@ -112,7 +112,7 @@ def _invite(commands: Commands) -> None:
         "operate.invite:invite",
         "invite one machine or one program to this machine's store",
         "The printed command can be used once, within an hour. Without --read and --write, a known program keeps "
-        "its rights, and a new one may write all keys.",
+        "its rights, a new one may write all keys, and a revoked one is refused.",
         "0 the invitation was printed; 1 failed, with the reason on stderr",
     )
     command.add_argument(

@@ -39,7 +39,7 @@ def _prefixes(prefixes: tuple[bytes, ...]) -> str:
 def describe(name: str, row: Row) -> str:
     """Return a sentence with a program's rights."""
     rights = [f"{verb} {_prefixes(each)}" for verb, each in (("write", row.write), ("read", row.read)) if each]
-    return f"{name} may {' and '.join(rights)}"
+    return f"{name} may {' and '.join(rights) or 'do nothing'}"
 
 
 def _warn_if_keyless(table: Table, name: str) -> None:
@@ -58,8 +58,7 @@ def allow(options: argparse.Namespace) -> int:
         keys = [_key_in(path, name) for path in options.cert]
 
         def edit(table: Table) -> Table:
-            row = table.programs.get(name)
-            if given is None and (row is None or row.is_revoked):
+            if given is None and name not in table.programs:
                 raise Rejected(f"{name} has no rights to keep: give --read or --write")
             return rights.allowed(name, given, keys, table)
 

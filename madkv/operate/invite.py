@@ -75,6 +75,8 @@ def _make_row(root: Path, name: str, given: Row | None) -> Row | None:
     try:
         if _is_running(root) and rights.read(groups := rights.groups_in(root)).is_supported:
             return rights.commit(groups, edit).programs[name]
+    except rights.WasRevoked:
+        raise
     except MadKVError as error:
         tell(f"warning: this invitation works only once the managers do: {error}")
     return None
@@ -82,24 +84,29 @@ def _make_row(root: Path, name: str, given: Row | None) -> Row | None:
 
 def certificates(options: argparse.Namespace) -> int:
     """Run `madkv certificates`, and return the exit status. If --ca belongs to a store, list the clients there."""
-    status = authority.run(options)
     root = options.ca and options.ca.resolve().parent
-    if status or not root or not (root / ADDRESSES_FILE).exists() or not (root / DIRECTORY).is_dir():
-        return status
+    if not root or not (root / ADDRESSES_FILE).exists() or not (root / DIRECTORY).is_dir():
+        return authority.run(options)
     names = [each.strip() for each in options.clients.split(",") if each.strip()]
-    if not names or not (root / DIRECTORY).samefile(options.ca):
-        return status
+    if not names or (root / DIRECTORY).resolve() != options.ca.resolve():
+        return authority.run(options)
+    status = None
     try:
-        if rights.read(groups := rights.groups_in(root)).is_supported:
+        current = rights.read(groups := rights.groups_in(root))
+        for name in names:  # before any file is written
+            rights.check_not_revoked(name, current.table)
+        if not (status := authority.run(options)) and current.is_supported:
             keys = {name: identity_in(options.dir / f"{name}.pem").key for name in names}
             table = rights.change(groups, partial(_with_keys, keys))
             tell("\n".join(describe(name, table.programs[name]) for name in names))
+    except rights.WasRevoked as error:
+        return fail("certificates", error, 1)
     except (MadKVError, OSError) as error:
         tell(
             f"warning: cannot list the clients in the store: {error}. If it refuses one, run "
-            f"`madkv allow NAME --write '' --cert {options.dir}/NAME.pem`"
+            f"`madkv allow NAME --cert {options.dir}/NAME.pem`, with --read or --write for a new program"
         )
-    return status
+    return authority.run(options) if status is None else status
 
 
 def _with_keys(keys: dict[str, bytes], table: Table) -> Table:

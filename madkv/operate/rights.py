@@ -135,6 +135,10 @@ def await_groups(groups: Groups, version: int, seconds_max: float = WAIT_SECONDS
 # --- Edits ------------------------------------------------------------------------------------------------------------
 
 
+class WasRevoked(Rejected):
+    """A command that names no prefixes was given a revoked program."""
+
+
 def check_name(name: str) -> str:
     """Return the name of a program. Raises InvalidArgument. Another CA may use more characters than `madkv invite`."""
     if not re.fullmatch(rf"[!-~]{{1,{NAME_CHARACTERS_MAX}}}", name):
@@ -148,13 +152,23 @@ def _with_row(table: Table, name: str, row: Row) -> Table:
     return attrs.evolve(table, programs={**table.programs, name: row})
 
 
+def check_not_revoked(name: str, table: Table) -> None:
+    """Raise WasRevoked if a program has no rights because it was revoked."""
+    if table.programs.get(name, Row()).is_revoked:
+        raise WasRevoked(
+            f"{name} was revoked, and has no rights to keep: give --read or --write to `madkv invite` or `madkv allow`"
+        )
+
+
 def allowed(name: str, rights: Row | None, keys: Iterable[bytes], table: Table) -> Table:
     """Give a program the prefixes of `rights`, and list these further keys.
 
-    Without `rights`, it keeps its prefixes, or gets all keys if it has none.
+    Without `rights`, it keeps its prefixes, and only one without a row gets all keys. Raises WasRevoked.
     """
+    if rights is None:
+        check_not_revoked(name, table)
+        rights = table.programs.get(name, ALL_KEYS)
     row = table.programs.get(name, Row())
-    rights = rights or (row if row.read or row.write else ALL_KEYS)
     return _with_row(table, name, Row(rights.read, rights.write, row.keys.union(keys), row.revocations))
 
 

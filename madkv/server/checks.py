@@ -124,12 +124,8 @@ def _is_foreign(rights: Rights, machine: StateMachine, number: int) -> bool:
     if owner is None:
         return number > leases.token
     if not owner:  # it was granted in a session from before format level 5, and its holder may still be running
-        return not _may_write_lease(rights, machine, number)
+        return not leases.is_within(number, rights.write)
     return owner != owner_of(rights)
-
-
-def _may_write_lease(rights: Rights, machine: StateMachine, number: int) -> bool:
-    return all(key.startswith(rights.write) for key in machine.leases.keys_of(number))
 
 
 def _own_lease(rights: Rights, machine: StateMachine, key: bytes, value: bytes) -> Refusal:
@@ -141,7 +137,7 @@ def _own_lease(rights: Rights, machine: StateMachine, key: bytes, value: bytes) 
 def _renew(rights: Rights, machine: StateMachine, key: bytes, value: bytes) -> Refusal:
     """Deny a renewal that would let a program keep a lock in a prefix that it has lost."""
     refusal, number = _own_lease(rights, machine, key, value), decode_number(value)
-    if refusal is None and machine.leases.owner_of(number) and not _may_write_lease(rights, machine, number):
+    if refusal is None and machine.leases.owner_of(number) and not machine.leases.is_within(number, rights.write):
         return denial(rights, f"write all keys of lease {number}, which its renewal needs")
     return refusal
 

@@ -49,6 +49,10 @@ class Lease:
     """The owner of the session that it was granted in (`madkv.state.owners`)."""
     keys: dict[bytes, Attachment] = attrs.Factory(dict)
     """The attached keys, in the order in which they were attached."""
+    prefixes: tuple[bytes, ...] | None = None
+    """The prefixes that `Leases.is_within` last compared the keys with. This cache is not replicated state."""
+    outside: bytes | None = None
+    """A key outside `prefixes`, which may have been detached since; None if there is none."""
 
     @property
     def deadline(self) -> int:
@@ -133,6 +137,17 @@ class Leases:
     def keys_of(self, number: int) -> Collection[bytes]:
         """Return the keys attached to a lease."""
         return self._leases[number].keys
+
+    def is_within(self, number: int, prefixes: tuple[bytes, ...]) -> bool:
+        """Return whether all keys of a lease start with one of these prefixes.
+
+        Every renewal asks, so the keys are scanned again only if the prefixes differ or the key outside is gone.
+        """
+        lease = self._leases[number]
+        if lease.prefixes != prefixes or (lease.outside is not None and lease.outside not in lease.keys):
+            lease.prefixes = prefixes
+            lease.outside = next((key for key in lease.keys if not key.startswith(prefixes)), None)
+        return lease.outside is None
 
     def revoke(self, number: int) -> None:
         """Revoke a lease. Its keys are deleted before those of expired leases."""
@@ -227,6 +242,8 @@ class Leases:
         lease = self._leases[number]
         self.attached[key] = number
         lease.keys[key] = attachment
+        if lease.prefixes is not None and not key.startswith(lease.prefixes):
+            lease.outside = key
         self.expiring += not lease.ttl_ms
         self.changed_rows[_ATTACHED_KEY.pack(b"b", *attachment)] = _ATTACHED.pack(number) + key
 

@@ -3,18 +3,22 @@
 import json
 from collections import Counter
 from functools import partial
+from types import SimpleNamespace
 
 import attrs
 import pytest
 
+from madkv.cli import main
 from madkv.errors import InvalidArgument, Rejected
 from madkv.levels import LATEST
 from madkv.manager.placement import ClusterFSM
-from madkv.operate import rights, rights_file
+from madkv.operate import invite, rights, rights_file
 from madkv.operate.access import _closed, _lines
 from madkv.operate.rights import _redeemed, allowed, revoked
+from madkv.pki import authority
 from madkv.rights import OPEN, Row, Table
 from madkv.state.operations import RaiseLevel, SetRights
+from madkv.storage.directory import ADDRESSES_FILE
 from madkv.wire import codec
 from madkv.wire.boxes import join_blob
 from tools.fixtures.managers import Manager
@@ -45,6 +49,14 @@ def test_a_revocation_voids_earlier_invitations_for_good():
 def test_a_further_invitation_does_not_widen_the_rights():
     assert _redeemed("web", 0, TWO, CLOSED).programs["web"] == attrs.evolve(WEB, keys={ONE, TWO})
     assert _redeemed("new", 0, TWO, CLOSED).rights_of_program("new", TWO).is_unlimited
+
+
+def test_a_row_without_prefixes_is_not_widened():
+    """`madkv access --load` can make such a row."""
+    table = attrs.evolve(UPGRADED, programs={"web": Row()})
+    for after in (_redeemed("web", 0, ONE, table), _closed(True, Counter({("web", ONE): 1}), table)):
+        assert after.programs["web"] == Row(keys=frozenset([ONE]))
+    assert _lines(table, Counter())[-1].endswith("do nothing")
 
 
 def test_a_misspelt_name_is_not_revoked_in_a_closed_store():
@@ -122,6 +134,19 @@ def test_concurrent_edits_are_both_kept(manager):
 
     assert rights.commit(None, edit) == manager.machine.rights
     assert (manager.machine.rights.version, set(manager.machine.rights.programs)) == (2, {"old", "web"})
+
+
+@pytest.mark.parametrize("command", ["invite web --dir .", "certificates --ca tls --clients job,web --dir new"])
+def test_a_revoked_program_gets_no_rights_by_default(command, manager, monkeypatch, tmp_path, capsys):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(rights, "groups_in", lambda root: SimpleNamespace(map=SimpleNamespace(replicas=[])))
+    monkeypatch.setattr(invite, "_is_running", lambda root: True)
+    authority.make(tmp_path / "tls", {"solo": ["127.0.0.1"]}, [], 1, None)
+    (tmp_path / ADDRESSES_FILE).write_text("127.0.0.1:1")
+    before, files = rights.commit(None, lambda _: revoked("web", CLOSED)), set(tmp_path.rglob("*"))
+    assert main(command.split()) == 1
+    assert "web was revoked, and has no rights to keep" in capsys.readouterr().err
+    assert (manager.machine.rights, set(tmp_path.rglob("*"))) == (before, files)
 
 
 def test_a_table_larger_than_an_amp_value_reaches_groups_and_snapshots(manager):

@@ -118,6 +118,39 @@ class IsolationTest(SynchronousTestCase):
         self.assertIsInstance(self.web.open().write(RENEW, b"web/static/a", encode_number(lease)), Denied)
         self.assertIs(self.web.write(REVOKE, b"web/lock", encode_number(lease)), True, "it may release the lock")
 
+    def test_a_lease_in_a_lost_prefix_runs_out_at_its_usual_time(self) -> None:
+        lease = self.web.grant(b"web/lock")
+        self.web.write(TRANSACT, b"web/lock", bind(b"web/lock", lease))
+        self.assertIs(self.web.write(RENEW, b"web/lock", encode_number(lease)), True)
+        expiry_ms = self.machine.leases.next_expiry_ms
+        self.change(OTHER)
+        self.clock.advance(0.5)
+        self.assertIsInstance(self.web.open().write(RENEW, b"web/lock", encode_number(lease)), Denied)
+        self.assertEqual(self.machine.leases.next_expiry_ms, expiry_ms)
+        self.change(WEB)
+        self.assertIs(self.web.open().write(RENEW, b"web/lock", encode_number(lease)), True)
+
+    def test_renewals_do_not_scan_the_keys_of_a_lease_again(self) -> None:
+        compared = []
+
+        class Key(bytes):
+            def startswith(self, *prefixes: Any) -> bool:
+                compared.append(self)
+                return super().startswith(*prefixes)
+
+        def renew() -> object:
+            return self.web.write(RENEW, b"web/a", encode_number(lease))
+
+        leases, lease = self.machine.leases, self.web.grant(b"web/a")
+        for position in range(100):
+            leases.attach(Key(b"web/%d" % position), lease, (lease, position))
+        self.assertEqual([renew() for _ in range(5)], [True] * 5)
+        leases.attach(b"other/a", lease, (lease, 100))  # as a transaction that was prepared under earlier rights does
+        self.assertEqual([type(renew()) for _ in range(5)], [Denied] * 5)
+        self.assertEqual(len(compared), 100)
+        leases.detach(b"other/a")
+        self.assertIs(renew(), True)
+
     def test_a_session_from_before_owners_is_closed_before_a_program_can_fence_its_writes(self) -> None:
         query = ((QUERY_STATUS, TransactionId(0, self.early.session, 1)),)
         self.replica.propose(Settle(query, b"client/web"), lambda _: None)

@@ -36,7 +36,7 @@ MUTATIONS: list[Mutation] = [
     (
         "a further invitation gives all keys",
         "operate/rights.py",
-        [("(row if row.read or row.write else ALL_KEYS)", "ALL_KEYS")],
+        [("table.programs.get(name, ALL_KEYS)", "ALL_KEYS")],
     ),
     (
         "an edit overwrites a concurrent one",
