@@ -96,6 +96,8 @@ class Leadership:
             self._transfer_elapsed += 1
             if self._transfer_elapsed >= self._transfer_ticks:
                 self.successor = None  # The transfer timed out: remain the leader.
+            elif self._transfer_elapsed % ELECTION_TICKS == 0:
+                self._finish_transfer(self.successor)  # Slow commits extend the timeout, and TimeoutNow may be lost.
         if state.elapsed >= ELECTION_TICKS and not state.peers_may_be_writing:
             state.elapsed = 0
             if not state.configuration.is_quorum({*self._active_peers(), state.member}):

@@ -92,6 +92,17 @@ class TransferTest(SynchronousTestCase):
         self.group.run(ELECTION_TICKS, lambda message: not isinstance(message, TimeoutNow))
         self.assertEqual(self.leader.core.propose(b"value"), 2)
 
+    def test_a_lost_message_is_repeated_if_slow_commits_extend_the_timeout(self) -> None:
+        """Otherwise the leader would reject proposals for twice as long as the slow commit took."""
+        self.leader.core.propose(b"value")
+        self.group.run(5 * ELECTION_TICKS, lambda message: not isinstance(message, Append))
+        self.group.run(2 * HEARTBEAT_TICKS)
+        self.assertEqual(self.leader.payloads, [b"value"])
+        self.leader.core.transfer_leadership(member(2))
+        self.group.settle(lambda message: not isinstance(message, TimeoutNow))
+        self.group.run(ELECTION_TICKS)
+        self.assertEqual(self.group.leader.core.member, member(2))
+
     def test_invalid_targets_are_rejected(self) -> None:
         """The target cannot be a learner, a non-member or the leader itself, and only a leader can transfer."""
         group = Group(4, learners=[4])
