@@ -12,7 +12,7 @@ from typing import Any
 from madkv.addresses import parse_address
 from madkv.client.connector import connector
 from madkv.client.io.event_loop import Loop, Unreachable
-from madkv.errors import MadKVError, ProtocolError, TimedOut
+from madkv.errors import InvalidArgument, MadKVError, ProtocolError, TimedOut
 from madkv.node_id import is_node
 from madkv.partitions import PartitionMap
 from madkv.tls import TLSFiles, check_hello
@@ -129,6 +129,7 @@ def _is_status(reported: Status) -> bool:
         texts += [name if is_node(name) else None, *(slot.get(part) if type(slot) is dict else None for part in _SLOT)]
     return (
         all(type(text) is str and text.isprintable() for text in texts)
+        and all(_is_address(slot["address"]) for slot in slots.values() if slot["address"])
         and type(reported.get("leader")) in (int, type(None))
         and ("term" in reported or reported.get("role") != "leader")
         and ("applied" in reported or not slots)
@@ -136,6 +137,14 @@ def _is_status(reported: Status) -> bool:
         and all(type(member) is str and _MEMBER.fullmatch(member) for member in reported.get("voters", ()))
         and all(map(_is_event, reported.get("events", ())))
     )
+
+
+def _is_address(text: str) -> bool:
+    try:
+        parse_address(text)
+    except InvalidArgument:
+        return False
+    return True
 
 
 def _is_event(reported: Any) -> bool:
