@@ -44,7 +44,8 @@ class Leading:
         self.server._targets, self.server._reported = {}, NO_MEMBERS
         self.server._host = SimpleNamespace(leads=True, fsm=machine, replica=replica)
         wanted = Configuration(frozenset((A, B, NEW)))
-        self.server._assignment = SimpleNamespace(ownership=NOTHING, wanted=wanted, left=(), missed="", found=())
+        self.server._assignment = Assignment("cluster", NOTHING, None, wanted)
+        self.server._balancer = SimpleNamespace(answered=lambda preferred: None)
         self.server._reachability = SimpleNamespace(answered=lambda missed, found: None)
         self.server._registration = SimpleNamespace(hurry=False)
         self.server.may_begin_serving = lambda ready: True

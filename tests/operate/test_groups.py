@@ -85,6 +85,9 @@ class FakeConnection:
     def is_quiet(self) -> bool:
         return True
 
+    def report_stalls(self, on_stall: Callable[[], object]) -> None:
+        """It responds immediately, so it never stalls."""
+
     async def abort(self) -> None:
         self.open = False
 

@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
-from madkv.errors import InvalidArgument, Rejected
+from madkv.errors import InvalidArgument, OutOfSpace, Rejected
 from madkv.state import session_rows as rows
 from madkv.state.operations import Outcome
 
@@ -41,10 +41,10 @@ class SessionRowsTest(SynchronousTestCase):
         self.assertRaises(ValueError, rows.decode_record, row[: rows._RECORD.size + len(key) - 1])
         if not isinstance(outcome, bytes):
             self.assertRaises(ValueError, rows.decode_record, row + b"x")
-        self.assertRaises(ValueError, rows.decode_record, b"\x06" + row[1:])
+        self.assertRaises(ValueError, rows.decode_record, b"\x07" + row[1:])
 
     def test_records_of_errors(self) -> None:
-        for error in (InvalidArgument("it is on a lease"), Rejected("it is full")):
+        for error in (InvalidArgument("it is on a lease"), Rejected("it is full"), OutOfSpace("no room")):
             self.assertEqual(repr(rows.decode_record(rows.encode_record(b"k", error))), repr((b"k", error)))
 
     @given(NUMBERS)

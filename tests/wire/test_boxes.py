@@ -270,7 +270,7 @@ def assert_same(left: bytes, right: bytes) -> None:
 
 def test_codec_names_every_command() -> None:
     named = {value for value in vars(codec).values() if isinstance(value, bytes)}
-    assert {name for name in named if re.fullmatch(rb"([A-Z][a-z]+)+", name)} == {
+    assert {name for name in named if re.fullmatch(rb"[A-Z][a-z][A-Za-z]*", name)} == {
         command.commandName for command in COMMANDS
     }
 
@@ -283,7 +283,7 @@ def test_infrequent_messages_match_their_declarations() -> None:
     introducing = IntroduceRequest(member, (1, 2), 5, Settings(1, (("host", 3777),)))
     introduced = IntroduceResponse(member, first, first)
     for declared, fields in (
-        (commands.Register.arguments, claim.fields("c", True, False)),
+        (commands.Register.arguments, claim.fields("c", True, False, rights=3, successor=2)),
         (commands.Introduce.arguments, introducing.fields()),
         (commands.Introduce.response, introduced.fields()),
         (commands.PeerHello.arguments, hello_fields(address="host:3777") + Incarnation(b"id", 1.0).fields(2.0)),

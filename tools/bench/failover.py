@@ -50,7 +50,8 @@ def measure_pauses(fleet: Fleet, members: Members, fault: signal.Signals, count:
 
     After each fault, the member is restarted or resumed, and catches up. Raises BenchError.
     """
-    rng, pauses = Random(seed), []
+    rng = Random(seed)
+    pauses: list[float] = []
     write_until(fleet, time.monotonic())
     while len(pauses) < count:
         pid = members.leader_pid()

@@ -525,6 +525,28 @@ REQUIRED: dict[str, tuple[str, ...]] = {
         "disk space: a full disk ends the process",
         "disk space: the reserve is not allocated",
     ),
+    "an election that a healthy leader did not need": (
+        "failover: any closed connection raises suspicion",
+        "failover: the suspect is asked for its PreVote",
+        "failover: a reconnected leader stays a suspect",
+        "failover: the next leader inherits the suspicion",
+        "failover: reconnections do not reach Raft",
+    ),
+    "a failover that waits for a timeout": (
+        "failover: votes are ignored while the suspect's timer runs",
+        "failover: a follower grants a PreVote to a lower rank",
+        "failover: the highest rank does not ask again",
+        "failover: a learner outranks voters",
+        "failover: a suspicion never expires",
+        "failover: a split vote waits for a timeout",
+        "failover: a candidate gives up on outstanding votes",
+        "failover: closed connections do not reach Raft",
+    ),
+    "a client that follows the wrong leader": (
+        "failover: a new leader is not pushed",
+        "failover: a client leaves a leader that is only slow",
+        "failover: a client acts on one report repeatedly",
+    ),
     "LMDB opened with sync=False": ("storage: LMDB with sync off",),
     "LMDB opened with metasync=False": ("storage: LMDB with metasync off",),
 }

@@ -1,7 +1,7 @@
 """Simulated programs that call inside and outside their rights, and compare each outcome with `RightsModel`."""
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
@@ -12,11 +12,12 @@ from madkv.errors import Denied, LockTaken, OutcomeUnknown, Rejected, Unauthoriz
 from tools.linearizability.history import Kind, Operation
 from tools.sim.cluster_clients import ClientHost, HostedCallLoop
 from tools.sim.coordination import LEASE_SECONDS, are_ttls_reliable
-from tools.sim.rights_model import Holder, Need
+from tools.sim.nodes import NodeGroup
+from tools.sim.rights_model import Holder, Need, RightsModel
+from tools.sim.watchers import KeyHistory
 
 if TYPE_CHECKING:
     from madkv.client.api import DeferredTransaction, TwistedClient
-    from tools.sim.rights import RightsSimulation
 
 PREFIXES = b"8/", b"P/", b"q/"
 """The units in which rights change. They usually fall into different partitions."""
@@ -25,12 +26,24 @@ OWN_PREFIX_CHANCE = 0.75
 """Probability that a program chooses among the keys that it is meant to write."""
 
 
+class Simulation(Protocol):
+    """What programs use of `tools.sim.rights.RightsSimulation`."""
+
+    model: RightsModel
+    holders: dict[str, Holder]
+    managers: NodeGroup
+    key_history: KeyHistory
+
+    def writing(self, host: ClientHost) -> None:
+        """Note that a program is about to write."""
+
+
 class Program(HostedCallLoop):
     """Reads, writes, scans, runs transactions and takes locks."""
 
     rest_chance = 0.4
 
-    def __init__(self, simulation: "RightsSimulation", host: ClientHost, number: int) -> None:
+    def __init__(self, simulation: Simulation, host: ClientHost, number: int) -> None:
         super().__init__(host, number)
         self._simulation = simulation
         self._model = simulation.model
