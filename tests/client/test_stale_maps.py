@@ -2,12 +2,13 @@
 
 from typing import Any
 
+import pytest
 import pytest_twisted  # type: ignore[import-untyped]
 from twisted.internet.defer import gatherResults
 from twisted.internet.threads import deferToThread
 
 from madkv.addresses import parse_address, show_address
-from madkv.errors import Busy, OutcomeUnknown, Rejected
+from madkv.errors import Busy, Denied, OutcomeUnknown, Rejected, Unauthorized
 from madkv.node_id import parse_node
 from madkv.operate.admin import transfer_to
 from madkv.operate.groups import Groups
@@ -165,6 +166,30 @@ async def test_a_write_whose_answer_was_lost_with_its_range_is_unknown(face: str
                 assert isinstance(await put, OutcomeUnknown)
                 assert await store.get(b"g") is None
                 assert await store.put(b"g", b"2") is False
+                proxy.decide = always_pass
+
+
+@FACES
+@pytest_twisted.ensureDeferred
+async def test_a_revoked_client_that_needs_a_new_map_gives_up(
+    face: str, impatient: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its partition may have moved, so it would wait forever. The write that was executed must not count as denied."""
+
+    def refuse() -> PartitionMap:
+        raise Unauthorized("program web was revoked")
+
+    monkeypatch.setattr("madkv.client.core.retry.MAP_REFRESH_SECONDS_MIN", 0.01)
+    async with Cluster(*THREE, replicas=1) as cluster:
+        losing = LoseOnce(b"Put", "reply", Fate.CUT_FOR_LONG)
+        with proxy_before(cluster, 0, 0, losing) as proxy:
+            cluster.cut(*THREE)
+            async with ClientOf(face, managers=cluster.managers_text) as store:
+                assert await store.get(b"g") is None
+                monkeypatch.setattr(cluster.managers[0], "partition_map", refuse)
+                assert isinstance(await failure_of(store.put(b"g", b"1")), OutcomeUnknown)
+                assert isinstance(await failure_of(store.get(b"g")), Denied)
+                proxy.refuse.clear()
                 proxy.decide = always_pass
 
 
