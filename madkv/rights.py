@@ -182,7 +182,7 @@ class Table:
             return Rights(name, refusal=f"program {name} was revoked")
         if key is not None and self._compares_keys(row) and key not in row.keys:
             why = "was revoked, or is not listed" if row.revocations else "is not listed"
-            return Rights(name, refusal=f"this key of program {name} {why}: see `madkv access`")
+            return Rights(name, refusal=f"this key of program {name} {why}")
         return Rights(name, row.read + row.write, row.write)
 
     def _compares_keys(self, row: Row) -> bool:

@@ -42,7 +42,7 @@ def invite(options: argparse.Namespace) -> int:
             raise Rejected(f"{root} belongs to another user: run this as the user of the store")
         here = show_address(advertised(parse_address((root / ADDRESSES_FILE).read_text())))
         row = _make_row(root, options.program, given) if options.program else None
-        secret = invitations.invite(root / DIRECTORY, options.program, row.revocations if row else 0)
+        secret = invitations.invite(root / DIRECTORY, options.program, row.revocations if row else None)
     except (MadKVError, OSError) as error:
         return fail("invite", error, 1)
     if not _is_running(root):

@@ -65,13 +65,16 @@ class Invitation:
     """The name of the invited program; empty for a machine."""
     key: str = ""
     """The hash of the redeemer's public key; empty while the invitation is unused."""
-    revocations: int = 0
-    """How often the program had been revoked when it was invited. A later revocation voids the invitation."""
+    revocations: int | None = None
+    """How often the program had been revoked when it was invited; None if it had no row.
+
+    A later revocation voids the invitation.
+    """
 
     def write(self, path: Path) -> None:
         """Write the file durably."""
         # Release 846bc90 cannot read a count of revocations, and never runs in a store that has one.
-        fields = attrs.asdict(self, filter=lambda field, value: field.name != "revocations" or bool(value))
+        fields = attrs.asdict(self, filter=lambda field, value: field.name != "revocations" or value is not None)
         write_durably(path, json.dumps(fields) + "\n")
 
 
@@ -80,7 +83,7 @@ def fingerprint(authority: x509.Certificate) -> bytes:
     return authority.fingerprint(SHA256())
 
 
-def invite(certificates: Path, program: str = "", revocations: int = 0) -> Secret:
+def invite(certificates: Path, program: str = "", revocations: int | None = None) -> Secret:
     """Create an invitation for a program, or for a machine if `program` is empty.
 
     `certificates` is the machine's `tls` directory.

@@ -41,14 +41,20 @@ def test_a_reused_name_does_not_revive_a_key(table):
 
 def test_a_revocation_voids_earlier_invitations_for_good():
     gone = revoked("web", CLOSED)
-    for table, revocations in ((gone, 0), (gone, 1), (allowed("web", WEB, [], gone), 0)):
+    for table, revocations in ((gone, None), (gone, 0), (gone, 1), (allowed("web", WEB, [], gone), 0)):
         with pytest.raises(Rejected, match="was revoked after this invitation"):
             _redeemed("web", revocations, ONE, table)
 
 
 def test_a_further_invitation_does_not_widen_the_rights():
-    assert _redeemed("web", 0, TWO, CLOSED).programs["web"] == attrs.evolve(WEB, keys={ONE, TWO})
-    assert _redeemed("new", 0, TWO, CLOSED).rights_of_program("new", TWO).is_unlimited
+    for revocations in (0, None):
+        assert _redeemed("web", revocations, TWO, CLOSED).programs["web"] == attrs.evolve(WEB, keys={ONE, TWO})
+    assert _redeemed("new", None, TWO, CLOSED).rights_of_program("new", TWO).is_unlimited
+
+
+def test_an_invitation_whose_row_was_lost_gives_no_rights():
+    with pytest.raises(Rejected, match="has lost the rights of program web"):
+        _redeemed("web", 0, ONE, Table(1, is_closed=True, lists_keys=True))
 
 
 def test_a_row_without_prefixes_is_not_widened():

@@ -16,7 +16,7 @@ MUTATIONS: list[Mutation] = [
     (
         "an invitation outlives a revocation",
         "operate/rights.py",
-        [("if row.is_revoked or row.revocations != revocations:", "if row.is_revoked:")],
+        [("if row.is_revoked or row.revocations != (revocations or 0):", "if row.is_revoked:")],
     ),
     (
         "an old file undoes a revocation",
