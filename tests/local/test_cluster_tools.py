@@ -126,20 +126,20 @@ def _bare(address: str) -> str:
     [
         # A group bootstrapped in the wrong order.
         (
-            {"a:0": "s0.0", "a:1": "s0.2", "a:2": "s0.1"},
+            {"a:10": "s0.0", "a:11": "s0.2", "a:12": "s0.1"},
             ["s0.1 answers at the address of s0.2", "s0.2 answers at the address of s0.1"],
         ),
         # As above, but with one node down, and another that also responds at a second address.
-        ({"a:0": "s0.0", "a:1": "s0.2"}, ["s0.2 answers at the address of s0.1"]),
-        ({"a:0": "s0.0", "a:1": "s0.2", "a:2": "s0.2"}, ["s0.2 answers at the address of s0.1"]),
-        ({"a:0": "s0.0", "a:1": "s7.2", "a:2": "s0.2"}, ["s0.1 does not answer"]),
+        ({"a:10": "s0.0", "a:11": "s0.2"}, ["s0.2 answers at the address of s0.1"]),
+        ({"a:10": "s0.0", "a:11": "s0.2", "a:12": "s0.2"}, ["s0.2 answers at the address of s0.1"]),
+        ({"a:10": "s0.0", "a:11": "s7.2", "a:12": "s0.2"}, ["s0.1 does not answer"]),
     ],
 )
 def test_servers_at_each_others_addresses_are_reported(
     answering: dict[str, str], said: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leads = status("leader", 1, 0, 1, 1)
-    slots = {f"s0.{number}": {"disk": "d", "state": "registered", "address": f"a:{number}"} for number in range(3)}
+    slots = {f"s0.{number}": {"disk": "d", "state": "registered", "address": f"a:1{number}"} for number in range(3)}
     slots["m"] = {"disk": "d", "state": "registered", "address": ""}
     found = {address: (leads if name == "s0.0" else status("follower", 1, 0, 1, 1)) | {"node": name}
              for address, name in answering.items()}  # fmt: skip
