@@ -4,7 +4,7 @@ What a store has beyond its reserve is its *spare* space. Followers that have li
 refuses writes that grow the store unless a majority has room for them. The refusal is a write of its own kind in the
 log, so that the session records it: a delayed copy of the write then fails too, and the retry of an executed write
 still gets its result. Below format level 5 there are neither reports nor such records, and a leader that is out of
-space responds with Busy.
+space responds with Busy and transfers its leadership, in case the others have room.
 
 The others outvote a single replica that is out of space. It uses up its reserve, and then waits with the commit that
 does not fit (`DiskWork`). To Raft that is a stalled disk, so it gives up its leadership.
@@ -24,6 +24,7 @@ from madkv.raft.bounds import ELECTION_TICKS
 from madkv.raft.configuration import Member, quorum_value
 from madkv.raft.core import RaftCore
 from madkv.raft.messages import Message, SnapshotChunk, SpaceReport
+from madkv.raft.progress import Flow
 from madkv.replica.interfaces import FSM, AppliedPairs, Storage
 from madkv.storage.room import Room
 from madkv.wire.transactions import decode_transaction
@@ -48,6 +49,8 @@ ADJACENT_BYTES = 256 * KIB
 FREED_BYTES_MAX, FREED_SHARE = 2 * MIB, 8
 """Deletes that free this much are flushed at the next check, or at once if that is also an eighth of the data."""
 LOG_EVERY_SECONDS = 60.0
+YIELD_EVERY_SECONDS = 60.0
+"""Limits leadership transfers below format level 5, where the successor may be full too."""
 
 
 def growth_of(write: Write) -> int:
@@ -95,6 +98,8 @@ class Space:
         self._timer: IDelayedCall | None = None
         self._reported = AMPLE_BYTES
         self._reports: dict[Member, tuple[float, int]] = {}  # expiry time and spare bytes
+        self._needed_bytes = 1  # the cost of the last message that was refused, until another one fits
+        self._yields_at = 0.0
         self._logged: dict[str, float] = {}  # when each warning was last logged
 
     def check(self) -> None:
@@ -191,7 +196,7 @@ class Space:
         return {
             "spare_bytes": spare,
             "space": "exhausted" if self.is_blocked else "full" if not spare else "low" if is_low else "ok",
-            "refuses_writes": self._core.leading is not None and not self._group_spare_bytes(),
+            "refuses_writes": self._core.leading is not None and self._group_spare_bytes() < self._needed_bytes,
         }
 
     # --- The group's disks --------------------------------------------------------------------------------------------
@@ -215,13 +220,17 @@ class Space:
         return follower in self._reports and not self._reports[follower][1]
 
     def _group_spare_bytes(self) -> int:
-        """Return how much is spare on a majority of the voters. One that is down cannot be part of that majority."""
+        """Return how much is spare on a majority of the voters. One that is down or needs a snapshot is excluded."""
         core = self._core
         if self._fsm.level < DISK_SPACE_LEVEL:
             return self.spare_bytes
         spare = {peer: self._reports.get(peer, (0, AMPLE_BYTES))[1] for peer in core.progress}
         spare[core.member] = self.spare_bytes
-        active = [peer for peer, each in core.progress.items() if core.ticks - each.heard_tick <= ELECTION_TICKS]
+        active = [
+            peer
+            for peer, each in core.progress.items()
+            if core.ticks - each.heard_tick <= ELECTION_TICKS and each.flow is not Flow.SNAPSHOT
+        ]
         if core.configuration.is_quorum([core.member, *active]):  # Otherwise the problem is not the disks.
             spare = {member: spare[member] for member in (core.member, *active)}
         return min(quorum_value([spare.get(each, 0) for each in voters]) for voters in core.configuration.voter_sets)
@@ -235,13 +244,18 @@ class Space:
         used = 0
         for message in batch:
             costs = list(map(growth_of, message.writes))
-            if sum(costs) <= spare:
-                is_too_much = used and any(costs) and used + sum(costs) > spare // BATCH_SHARE
+            needed = sum(costs)
+            if needed:
+                self._needed_bytes = needed if needed > spare else 1
+            if needed <= spare:
+                is_too_much = used and needed and used + needed > spare // BATCH_SHARE
                 admitted.append(Busy("the disks are nearly full") if is_too_much else message)
-                used += 0 if is_too_much else sum(costs)
+                used += 0 if is_too_much else needed
             elif self._fsm.level < DISK_SPACE_LEVEL:
                 is_retry = self._fsm.recorded(message) is not None
                 admitted.append(message if is_retry else Busy("the leader is out of disk space"))
+                if (now := self._clock.seconds()) >= self._yields_at and self._core.transfer_leadership():
+                    self._yields_at = now + YIELD_EVERY_SECONDS
             else:
                 self._warn("refusing writes that grow the store: too few replicas have disk space for them")
                 writes = zip(message.writes, costs, strict=True)

@@ -109,6 +109,14 @@ def test_a_burst_uses_only_a_share_of_the_spare_space() -> None:
     assert isinstance(third, Writes) and third.writes == [(REFUSE, 0, b"k", b"")] * 2
 
 
+def test_status_shows_refusals_while_a_little_is_still_spare() -> None:
+    group = Single()
+    group.leave(LOW)
+    assert type(group.write((PUT, 1, b"a", bytes(MIB)), (PUT, 2, b"b", bytes(MIB)))[0]) is OutOfSpace
+    assert group.replica.space.facts["refuses_writes"]
+    assert group.write((PUT, 3, b"a", b"1")) == [False] and not group.replica.space.facts["refuses_writes"]
+
+
 def test_a_commit_that_does_not_fit_waits_for_space() -> None:
     group = Single()
     group.disk.free_bytes = EXHAUSTED
@@ -128,9 +136,9 @@ def test_a_real_store_preallocates_its_reserve(tmp_path: Path) -> None:
 
 
 class Three:
-    """A simulated group of three at the latest level, which keeps no log."""
+    """A simulated group of three, which keeps no log."""
 
-    def __init__(self) -> None:
+    def __init__(self, level: int = LATEST) -> None:
         self.world = World(1)
         tuning = Tuning(flush_writes=1, log_entries_kept=0, restart_ticks=0)
         self.group = Group(self.world, Network(self.world), 3, tuning)
@@ -138,7 +146,7 @@ class Three:
             machine.disk_image.free_bytes = AMPLE
             machine.start()
         self.until(lambda: self.group.leader is not None)
-        self.call(RaiseLevel(LATEST))
+        self.call(RaiseLevel(level))
         self.leader: Any = self.group.leader
         self.followers: list[Any] = [each for each in self.group.machines if each is not self.leader]
 
@@ -189,8 +197,21 @@ def test_a_leader_without_space_goes_on_and_then_yields() -> None:
     assert three.leader.state() == three.followers[0].state()
 
 
-def test_a_snapshot_is_declined_until_all_of_it_fits() -> None:
-    three = Three()
+def test_below_level_5_a_leader_without_space_yields_but_not_in_a_loop() -> None:
+    three = Three(level=4)
+    three.leave(FULL, three.leader)
+    assert type(three.call(single(PUT, b"k", b"v"))) is Busy
+    three.until(lambda: three.group.leader in three.followers)
+    assert three.call(single(PUT, b"k", b"v")) == [False]
+    three.leave(FULL, *three.followers)
+    for _ in range(5):
+        assert type(three.call(single(PUT, b"k", b"v"))) is Busy
+        three.leave(FULL)
+    assert three.leader.replica.core.elections_won <= 2 and three.leader.replica.core.term <= 5
+
+
+def leave_behind(three: Three) -> Any:
+    """Return a follower that needs a snapshot, and has some spare space but not enough for it."""
     behind = three.followers[0]
     behind.crash()
     three.leave(RESERVE_BYTES_MIN + MIB * 3 // 2, behind)
@@ -200,6 +221,19 @@ def test_a_snapshot_is_declined_until_all_of_it_fits() -> None:
     three.call(single(DELETE, b"d"))
     behind.start()
     three.leave(AMPLE)
+    return behind
+
+
+def test_a_follower_that_needs_a_snapshot_does_not_count_as_having_room() -> None:
+    three = Three()
+    leave_behind(three)
+    three.leave(FULL, three.followers[1])
+    assert not three.accepts()
+
+
+def test_a_snapshot_is_declined_until_all_of_it_fits() -> None:
+    three = Three()
+    behind = leave_behind(three)
     counted = three.leader.replica.counted
     assert counted["snapshots_given_up"] and not counted["snapshots_under_way"]
     assert not behind.staged_bytes and not behind.replica.counted["snapshots_installed"]
