@@ -23,7 +23,7 @@ import attrs
 
 from madkv.addresses import Address, parse_address, show_address
 from madkv.client.certificates import DIRECTORY as CERTIFICATES
-from madkv.errors import InvalidArgument, Rejected
+from madkv.errors import InvalidArgument, MadKVError, Rejected
 from madkv.local.processes import wait_until_unused
 from madkv.local_addresses import LOOPBACK
 from madkv.machine.decision import Local, Phase
@@ -33,12 +33,14 @@ from madkv.node.address_cache import AddressCache
 from madkv.node.clones import CloneGuard
 from madkv.node.process import STOP_SECONDS_MAX
 from madkv.os_errors import holder_of_lock, reason
+from madkv.storage.data_file import release_reserve
 from madkv.storage.directory import (
     ADDRESSES_FILE,
     CREATING_FILE,
     IDENTITY_FILE,
     LOST_AND_FOUND,
     Identity,
+    locked_for_reading,
     make_directory,
     new_disk_id,
     parse_disk_id,
@@ -74,7 +76,7 @@ class DataDirectory:
     # --- Lock -----------------------------------------------------------------------------------------------------
 
     def lock(self) -> None:
-        """Lock the directory exclusively, creating it if necessary."""
+        """Lock the directory exclusively, creating it if necessary. On a full disk, make room for its small files."""
         root = self.root
         try:
             if (root / IDENTITY_FILE).exists():
@@ -100,6 +102,9 @@ class DataDirectory:
         record = read_record(root)
         has_children = record is not None and record.port_per_partition
         wait_until_unused([root / node for node in self._nodes()], STOP_SECONDS_MAX * has_children)
+        for node in reversed(self._nodes()):  # Servers come first, since their reserves are larger.
+            with suppress(MadKVError, OSError), locked_for_reading(root / node):  # The node reports any damage.
+                release_reserve(root / node)
 
     def abandon(self) -> None:
         """Clean up after a refused start: remove any empty directories that `lock` created, and release the lock."""

@@ -19,7 +19,7 @@ from madkv.limits import KIB, MIB
 from madkv.storage.data_file import DiskFull
 from madkv.storage.directory import COMPACTING_FILE, DATA_FILE, sync_directory
 from madkv.storage.durable import DurableStorage
-from madkv.storage.files import free_bytes, sync
+from madkv.storage.files import sync
 
 LOG_BYTES_KEPT = 256 * KIB
 """How much of the flushed log remains, for peers that lag slightly when this replica becomes their leader."""
@@ -43,15 +43,14 @@ def compact(store: DurableStorage, directory: Path, progress: Callable[[int, int
     path, temporary = directory / DATA_FILE, directory / COMPACTING_FILE
     with suppress(DiskFull):
         store.trim_log(LOG_BYTES_KEPT)
-    room = store.room()
+    room, free = store.room(), store.file.free_bytes
     needed = store.file.used_bytes - (0 if room is None else room.free_pages)
-    available = free_bytes(path) + max(0, disk_bytes(directory) - store.file.used_bytes)
-    if needed > available:
-        raise NoRoom(
-            f"the copy of {path} needs {needed / MIB:,.1f} MiB, and its disk has {available / MIB:,.1f} MiB: free some "
-            "space, or start the node and delete keys first"
-        )
-    if needed > free_bytes(path):
+    if free is not None and needed > free:
+        if needed > (available := free + max(0, disk_bytes(directory) - store.file.used_bytes)):
+            raise NoRoom(
+                f"the copy of {path} needs {needed / MIB:,.1f} MiB, and its disk has {available / MIB:,.1f} MiB: free "
+                "some space, or start the node and delete keys first"
+            )
         os.truncate(path, store.file.used_bytes)  # This releases the reserve, which the next start restores.
     old = path.stat()
     try:

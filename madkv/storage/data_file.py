@@ -33,6 +33,10 @@ therefore have been truncated.
 SIZE_CHECK_BYTES = 32 << 20
 """How much the file may grow between two size checks. Its headroom is always larger than this."""
 ALLOCATION_STEP_BYTES = 512 << 10
+SMALL_FILES_BYTES = 256 << 10
+"""The reserve leaves this much of the disk free, for new versions of certificates, addresses and IDENTITY."""
+RESERVE_KEPT_BYTES = 1 << 20
+"""`release_reserve` leaves this much, since another process may take whatever each restart releases."""
 SHORT_WRITE_BYTES = 1 << 20
 """LMDB reports a write that was cut short as an I/O error. With less than this free, a full disk is the cause."""
 READERS_MAX = 126
@@ -118,7 +122,7 @@ class DataFile:
 
     @property
     def free_bytes(self) -> int | None:
-        """Free space of the file system; None if the path no longer leads to the file."""
+        """Free space of the file system; None if it does not tell, or if the path no longer leads to the file."""
         try:
             return free_bytes(self._path)
         except OSError:
@@ -126,8 +130,11 @@ class DataFile:
 
     def growth_bytes(self, used: int) -> int:
         """Return how much the file can grow beyond `used` bytes. Raises OSError."""
-        free = 0 if self._is_denied else free_bytes(self._path)
+        free = 0 if self._is_denied else self._usable_bytes()
         return max(0, min(self._allocated_after(used) + free, int(FULL_FRACTION * self.map_bytes) - used))
+
+    def _usable_bytes(self) -> int:
+        return max(0, free_bytes(self._path) - SMALL_FILES_BYTES)
 
     def _allocated_after(self, offset: int) -> int:
         return max(0, 512 * os.stat(self._path).st_blocks - offset)
@@ -145,7 +152,7 @@ class DataFile:
         """Allocate as much of the wanted space as the disk has. This counts as a commit for threading."""
         start = max(self._allocated_end, self.used_bytes)
         try:
-            end = min(self._wanted_end, start + self._allocated_after(start) + free_bytes(self._path))
+            end = min(self._wanted_end, start + self._allocated_after(start) + self._usable_bytes())
             if end > start:
                 reserve(self._path, end, unused_from=start)
             self._allocated_end, self._is_denied = end, False
@@ -231,6 +238,19 @@ class DataFile:
         """
         if os.path.getsize(self._path) < used + FILE_AHEAD_BYTES // 2:
             os.truncate(self._path, used + FILE_AHEAD_BYTES)
+
+
+def release_reserve(directory: Path) -> None:
+    """If a stopped node's disk has no room for small files, free a little of its reserve. Raises like DataFile."""
+    path = directory / DATA_FILE
+    stat = path.stat()
+    if free_bytes(path) >= SMALL_FILES_BYTES // 2 or 512 * stat.st_blocks <= RESERVE_KEPT_BYTES:
+        return
+    file = DataFile(directory, sync=True)
+    with file.environment:
+        end = max(file.used_bytes + RESERVE_KEPT_BYTES, 512 * stat.st_blocks - SMALL_FILES_BYTES)
+    if end < stat.st_size:
+        os.truncate(path, end)
 
 
 def table_bytes(stat: dict[str, int]) -> int:

@@ -31,7 +31,7 @@ from madkv.storage.batch import Batch, Table
 from madkv.storage.data_file import SIZE_CHECK_BYTES, DataFile, DiskFull, StoreFailed, room, table_bytes
 from madkv.storage.directory import DATA_FILE, IDENTITY_FILE, Directory, Identity, write_durably
 from madkv.storage.environment import MANAGER_MAP_BYTES, Unavailable, is_system_error
-from madkv.storage.files import length
+from madkv.storage.files import is_disk_full, length
 from madkv.storage.log_scan import scan_log
 from madkv.storage.overlay import Changed, Lookup, Walk
 from madkv.storage.records import (
@@ -381,8 +381,11 @@ class DurableStorage(StoredState):
         try:
             self._directory.raise_layout(level)
         except OSError as error:
+            why = f"{self._directory.path}: its layout cannot be raised: {error.strerror}"
+            if is_disk_full(error):
+                raise DiskFull(why) from error
             self.file.refuse_commits()
-            raise StoreFailed(f"{self._directory.path}: its layout cannot be raised: {error.strerror}") from error
+            raise StoreFailed(why) from error
 
     def _replace_entries(self, txn: Any, entries: tuple[Entry, ...]) -> None:
         with txn.cursor(db=self._log_table) as cursor:

@@ -36,6 +36,8 @@ def length(path: Path) -> int:
 def free_bytes(path: Path) -> int:
     """Return the free space, for an ordinary user, of the file system that holds `path`. Raises OSError."""
     disk = os.statvfs(path)
+    if not disk.f_blocks:  # ramfs, and some FUSE file systems
+        raise OSError(errno.ENOTSUP, "its file system does not report its size")
     return disk.f_bavail * disk.f_frsize
 
 

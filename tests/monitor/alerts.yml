@@ -168,3 +168,34 @@ tests:
         exp_alerts:
           - exp_labels: {cluster: aaaa, group: m}
             exp_annotations: {summary: "Group m has no leader. Its keys can be neither read nor written."}
+
+  - name: disks run low, and then a partition refuses writes
+    interval: 5s
+    input_series:
+      - series: madkv_disk_space_low{job="madkv", instance="a:1"}
+        values: 0 1x4
+      - series: madkv_colocated_disk_space_low{job="madkv", instance="a:1", group="s1"}
+        values: 0 1x4
+      - series: madkv_disk_space_low{job="madkv", instance="b:1"}
+        values: 0x5
+      - series: madkv_refuses_writes{job="madkv", instance="a:1"}
+        values: 0 0 1 1 0 0
+      - series: madkv_colocated_refuses_writes{job="madkv", instance="a:1", group="s1"}
+        values: 0 0 0 1 0 0
+    alert_rule_test:
+      - eval_time: 5s
+        alertname: MadKVDiskSpaceLow
+        exp_alerts:
+          - exp_labels: {job: madkv, instance: "a:1"}
+            exp_annotations: {summary: "a:1 is running out of disk space. Delete keys, or enlarge the disk."}
+          - exp_labels: {job: madkv, instance: "a:1", group: s1}
+            exp_annotations: {summary: "a:1 is running out of disk space. Delete keys, or enlarge the disk."}
+      - eval_time: 15s
+        alertname: MadKVOutOfDisk
+        exp_alerts:
+          - exp_labels: {job: madkv, instance: "a:1"}
+            exp_annotations: {summary: "The group of a:1 refuses writes for lack of disk space."}
+          - exp_labels: {job: madkv, instance: "a:1", group: s1}
+            exp_annotations: {summary: "The group of a:1 refuses writes for lack of disk space."}
+      - eval_time: 20s
+        alertname: MadKVOutOfDisk

@@ -12,9 +12,12 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from madkv.errors import MadKVError
+from madkv.machine.data_directory import DataDirectory
 from madkv.storage.batch import Batch
+from madkv.storage.compaction import compact
 from madkv.storage.data_file import DiskFull
 from madkv.storage.directory import READERS_FILE
+from madkv.storage.room import RESERVE_BYTES_MIN
 from tests.processes import ROOT
 from tools.fixtures import stores
 from tools.storage.crash import Expected, check_directory, check_writable, writer_command
@@ -67,6 +70,33 @@ def retry_a_commit(path: Path) -> None:
         assert tuple(stores.log_of(store)) == batch.entries
 
 
+def write_small_files(path: Path) -> None:
+    """Check that the reserve leaves room for small files, and yields some at a start on a completely full disk."""
+    path.mkdir()
+    mount(str(path), "-o", "size=4m")
+    node = str(path / "s0.0")
+    with closing(stores.opened(node, sync=True)) as store:
+        stores.commit(store, batch := Batch(entries=(stores.entry(1, payload=bytes(100_000)),)))
+        store.keep_allocated(RESERVE_BYTES_MIN)
+        store.allocate()
+        DataDirectory(path).copy_address(("127.0.0.1", 1))
+    fill(path / "fill")
+    directory = DataDirectory(path)
+    directory.lock()
+    directory.copy_address(("127.0.0.1", 2))
+    with closing(stores.opened(node, sync=True)) as store:
+        assert tuple(stores.log_of(store)) == batch.entries
+
+
+def use_a_disk_without_a_size(path: Path) -> None:
+    """Check that a file system that reports no blocks at all does not count as full."""
+    path.mkdir()
+    mount(str(path), "-o", "size=0")
+    with closing(stores.opened(str(path / "store"), sync=True)) as store:
+        assert store.room() is None
+        compact(store, path / "store", lambda done, total: None)
+
+
 def main(directory: str) -> int:
     """Run the check. Return the exit status."""
     mount(directory, "-o", f"size={SIZE}")
@@ -89,6 +119,8 @@ def main(directory: str) -> int:
         mount(str(small), "-o", f"size={size}")
         opened(small / "new", f"a new one in {size}")
     retry_a_commit(Path(directory, "retried"))
+    write_small_files(Path(directory, "machine"))
+    use_a_disk_without_a_size(Path(directory, "unlimited"))
     steps = check_directory(store, Expected(SEED), acknowledged)
     check_writable(store)
     print(f"with more room: opens, holds {steps} steps, and goes on")

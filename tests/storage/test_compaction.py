@@ -67,7 +67,7 @@ def test_it_checks_for_room(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     node = emptied(tmp_path / "s0.0")
-    monkeypatch.setattr(compaction, "free_bytes", lambda path: 0)
+    monkeypatch.setattr("madkv.storage.data_file.free_bytes", lambda path: 0)
     assert compact(node) == INCOMPLETE
     assert "MiB: free some space" in capsys.readouterr().err
 

@@ -13,7 +13,7 @@ from madkv.raft.messages import Entry, EntryKind
 from madkv.state.operations import RaiseLevel, encode
 from madkv.storage import directory as directories
 from madkv.storage.batch import Batch
-from madkv.storage.data_file import DataFile, StoreFailed
+from madkv.storage.data_file import DataFile, DiskFull, StoreFailed
 from madkv.storage.directory import IDENTITY_FILE
 from tools.fixtures.stores import commit, entries, fresh_path, install, log_of, opened, pieces_of
 
@@ -87,11 +87,19 @@ class LayoutTest(SynchronousTestCase):
         self.assertEqual(reader.head.level, 1)
         reader.close()
 
-    def test_a_full_disk_fails_before_anything_is_written(self) -> None:
+    def test_the_commit_can_be_retried_after_a_full_disk(self) -> None:
         full = OSError(errno.ENOSPC, "No space left on device")
         with patch.object(directories, "write_durably", side_effect=full):
-            error = self.assertRaises(StoreFailed, self.store.write, Batch(entries=(RAISING,)))
+            error = self.assertRaises(DiskFull, self.store.write, Batch(entries=(RAISING,)))
         self.assertIn("No space left on device", str(error))
+        self.assertEqual((self.layout(), self.store.last_index), (1, 2))
+        commit(self.store, Batch(entries=(RAISING,)))
+        self.assertEqual((self.layout(), self.store.last_index), (2, 3))
+
+    def test_a_disk_error_fails_before_anything_is_written(self) -> None:
+        with patch.object(directories, "write_durably", side_effect=OSError(errno.EIO, "Input/output error")):
+            error = self.assertRaises(StoreFailed, self.store.write, Batch(entries=(RAISING,)))
+        self.assertIn("Input/output error", str(error))
         self.assertRaises(StoreFailed, self.store.write, Batch(entries=entries(3, 3)))
         self.reopen()
         self.assertEqual((self.layout(), self.store.last_index), (1, 2))
