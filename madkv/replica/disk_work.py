@@ -60,8 +60,8 @@ class DiskWork:
     _events: Events
     _tuning: Tuning
     _on_done: Callable[[Exception | None], None]
-    """Called once a job and its follow-up have finished, possibly before `begin` returns. The argument is None on
-    success, and otherwise the fatal error.
+    """Called once a job and its follow-up have finished, possibly before `begin` returns, and after `check_space`. The
+    argument is None on success, and otherwise the fatal error.
     """
 
     def __attrs_post_init__(self) -> None:
@@ -143,13 +143,18 @@ class DiskWork:
 
     def check_space(self) -> None:
         """Measure the disk space. Then retry the job that waits for it, or restore the reserve of an idle store."""
-        self._space.check()
-        self.applied()
-        blocked, self._blocked = self._blocked, None
-        if blocked is not None:
-            self._run(self._storage.allocate, lambda _: self._run(*blocked), is_progress=False)
-        elif not self.is_busy and not self.is_flush_due and self._storage.lacks_allocation:
-            self._run(self._storage.allocate, lambda _: None, is_progress=False)
+        try:
+            self._space.check()
+            self.applied()
+            blocked, self._blocked = self._blocked, None
+            if blocked is not None:
+                self._run(self._storage.allocate, lambda _: self._run(*blocked), is_progress=False)
+            elif not self.is_busy and not self.is_flush_due and self._storage.lacks_allocation:
+                self._run(self._storage.allocate, lambda _: None, is_progress=False)
+        except Exception as error:
+            self._on_done(error)
+        else:
+            self._on_done(None)
 
     def _run(
         self, work: Callable[[], Any], then: Callable[[Any], None], *, is_short: bool = False, is_progress: bool = True

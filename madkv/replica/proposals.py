@@ -11,6 +11,7 @@ from typing import Any
 
 import attrs
 from twisted.internet.defer import Deferred
+from twisted.logger import Logger
 
 from madkv.errors import MadKVError
 from madkv.limits import ENTRY_BYTES_MAX, ENTRY_LONG_WRITES_MAX, ENTRY_READS_MAX, ENTRY_WRITES_MAX
@@ -25,6 +26,16 @@ kinds weigh _READ_WEIGHT.
 """
 Callback = Callable[[Any], None]
 """Receives an operation's result (a list of outcomes for Writes), or the error that prevented it."""
+
+_log = Logger()
+
+
+def notify(callback: Callback, what: Any) -> None:
+    """Invoke a caller's callback. An exception in it is logged, and does not stop the replica."""
+    try:
+        callback(what)
+    except Exception:
+        _log.failure("unexpected error in the callback of a call")
 
 
 async def result_of(call: Callable[..., None], *arguments: Any) -> Any:
@@ -51,9 +62,7 @@ class Proposal:
 class Proposals:
     """The pending proposals of one term as the leader, in arrival order."""
 
-    def __init__(self, notify: Callable[[Callback, Any], None]) -> None:
-        """`notify` invokes a caller's callback."""
-        self._notify = notify
+    def __init__(self) -> None:
         self.queued: list[tuple[Writes | Settle, Callback]] = []
         """Writes and transaction resolutions that are not in an entry yet."""
         self.entries: deque[Proposal] = deque()
@@ -85,7 +94,7 @@ class Proposals:
                 self.waiting_bytes -= len(writes.data)
                 known.append((callback, outcomes))
         for callback, outcomes in known:
-            self._notify(callback, outcomes)
+            notify(callback, outcomes)
 
     def replace_queued(self, admit: Callable[[Sequence[Writes]], list[Writes | MadKVError]]) -> None:
         """Replace the queued writes with what `admit` returns for them, and fail those for which that is an error."""
@@ -100,7 +109,7 @@ class Proposals:
             else:
                 self.enqueue(verdict, callback)
         for callback, error in failed:
-            self._notify(callback, error)
+            notify(callback, error)
 
     def take_batches(self, level: int, has_long_values: bool) -> list[tuple[WriteBatch | Settle, list[Callback]]]:
         """Drain the queue into batches, one per entry at this format level. `has_long_values` is true if the store
@@ -144,13 +153,13 @@ class Proposals:
         """Hand each caller its share of an applied entry's result."""
         self.waiting_bytes -= proposal.size_bytes
         if not isinstance(proposal.operation, WriteBatch):
-            self._notify(proposal.callers[0], result)
+            notify(proposal.callers[0], result)
             return
         assert isinstance(result, list)
         at = 0
         for writes, callback in zip(proposal.operation, proposal.callers, strict=True):
             end = at + len(writes.writes)
-            self._notify(callback, result[at:end])
+            notify(callback, result[at:end])
             at = end
 
     def fail_all(self, not_logged: MadKVError, unknown: MadKVError) -> None:
@@ -163,9 +172,9 @@ class Proposals:
         self.waiting_bytes = 0
         for proposal in entries:
             for callback in proposal.callers:
-                self._notify(callback, unknown)
+                notify(callback, unknown)
         for _, callback in queued:
-            self._notify(callback, not_logged)
+            notify(callback, not_logged)
 
 
 def _split(message: Writes, callback: Callback, count: int) -> list[tuple[Writes, Callback]]:

@@ -5,7 +5,6 @@ one entry per write at format level 1.
 """
 
 from collections.abc import Callable
-from typing import Any
 
 import attrs
 
@@ -14,9 +13,9 @@ from madkv.limits import FIRST_ATTEMPT_SECONDS
 from madkv.raft.core import RaftCore
 from madkv.raft.messages import EntryKind
 from madkv.replica.disk_work import DiskWork
-from madkv.replica.group_time import GroupTime
+from madkv.replica.group_time import CLOCK_TICKS_MAX, GroupTime
 from madkv.replica.interfaces import FSM, Storage
-from madkv.replica.proposals import Callback, Proposal, Proposals
+from madkv.replica.proposals import Callback, Proposal, Proposals, notify
 from madkv.replica.space import Space
 from madkv.state.operations import SINCE, Operation, RaiseLevel, Tick, encode
 
@@ -40,7 +39,6 @@ class Proposer:
     _space: Space
     proposals: Proposals
     time: GroupTime
-    _notify: Callable[[Callback, Any], None]
     _schedule_cycle: Callable[[], None]
 
     def __attrs_post_init__(self) -> None:
@@ -92,7 +90,7 @@ class Proposer:
         index = self._core.propose(payload, EntryKind.LEVEL if is_level else EntryKind.OPERATION)
         if index is None:
             for callback in callers:
-                self._notify(callback, not_leader(self._core))
+                notify(callback, not_leader(self._core))
             return
         proposals = self.proposals
         proposals.entries.append(Proposal(index, len(payload), time_ms, operation, callers))
@@ -104,6 +102,12 @@ class Proposer:
         now_ms, due_ms = self.time.now_ms(), self._fsm.tick_due_ms
         if due_ms is not None and now_ms >= due_ms and not self.proposals.entries:
             self.append(Tick(), [lambda result: None])
+
+    def ticks_to_next(self, ticks: int | None) -> int | None:
+        """Shorten the ticks until the core's next deadline, if `tick` is needed earlier."""
+        if self.term is None or (due_ms := self._fsm.tick_due_ms) is None:
+            return ticks
+        return min(ticks or CLOCK_TICKS_MAX, CLOCK_TICKS_MAX if due_ms > self._fsm.time_ms else 1)
 
     def interrupt_callers(self) -> None:
         """Fail all pending proposals: queued ones with NotLeader, appended ones with Interrupted."""

@@ -15,7 +15,6 @@ from functools import partial
 from typing import Any
 
 from twisted.internet.interfaces import IReactorTime
-from twisted.logger import Logger
 
 from madkv.errors import Busy, Interrupted, NotLeader
 from madkv.raft.bounds import IDLE_HEARTBEAT_TICKS
@@ -27,9 +26,9 @@ from madkv.replica.broadcast_timer import BroadcastTimer
 from madkv.replica.disk import Disk
 from madkv.replica.disk_work import DiskWork
 from madkv.replica.events import Events
-from madkv.replica.group_time import CLOCK_TICKS_MAX, GroupTime
+from madkv.replica.group_time import GroupTime
 from madkv.replica.interfaces import FSM, AppliedPairs, Storage, Tuning
-from madkv.replica.proposals import Callback, Proposals
+from madkv.replica.proposals import Callback, Proposals, notify
 from madkv.replica.proposer import Proposer, not_leader
 from madkv.replica.reads import Read, Reads
 from madkv.replica.snapshot_transfer import SnapshotStreams
@@ -39,13 +38,9 @@ from madkv.state.operations import Expire, Operation, RaiseLevel, Settle, WriteB
 from madkv.state.state_machine import StateMachine
 from madkv.wire.writes import Writes
 
-Soon = Callable[[Callable[[], None]], Any]
-
 
 class Replica:
     """One replica of a group. Call `start` once, and `stop` to shut it down."""
-
-    log = Logger()
 
     def __init__(
         self,
@@ -86,7 +81,7 @@ class Replica:
         self._pairs = pairs
         self._clock = clock
         self._is_immediate = disk.is_immediate
-        self._soon: Soon = getattr(clock, "soon", None) or partial(clock.callLater, 0)
+        self._soon: Callable[[Callable[[], None]], Any] = getattr(clock, "soon", None) or partial(clock.callLater, 0)
         self._send = send
         self._failed = failed
         self._leadership_changed = leadership_changed
@@ -94,14 +89,10 @@ class Replica:
         self.leader_changes = 0
         """Number of leader changes, including those to and from having no leader."""
         self.events = Events(clock)
-        self._streams = SnapshotStreams(
-            self.core,
-            lambda: storage.open_snapshot(self._tuning.chunk_bytes),
-            send,
-            self.events,
-            lambda: storage.data_bytes,
+        self._streams = SnapshotStreams(self.core, storage, self._tuning.chunk_bytes, send, self.events)
+        self.space: Space = Space(
+            self.core, storage, pairs, self.state_machine, clock, send, lambda: self._disk_work.check_space()
         )
-        self.space = Space(self.core, storage, pairs, self.state_machine, clock, send, self._check_space)
         self._is_running = False
         self._has_failed = False
         self._ticks = Ticks(clock, self._tuning.tick_seconds, self._ticks_to_next, self._advance, self._tick)
@@ -114,7 +105,7 @@ class Replica:
         # Consumers of the core's output.
         self._reads = Reads(self.state_machine, clock, self._tuning.reads_slice_seconds)
         self._to_apply: deque[Entry] = deque()
-        self._disk_work = DiskWork(
+        self._disk_work: DiskWork = DiskWork(
             self.core,
             storage,
             disk,
@@ -128,7 +119,7 @@ class Replica:
             self._tuning,
             self._on_disk_done,
         )
-        self._proposals = Proposals(self._notify)
+        self._proposals = Proposals()
         self._proposer = Proposer(
             self.core,
             self.state_machine,
@@ -137,7 +128,6 @@ class Replica:
             self.space,
             self._proposals,
             GroupTime(clock, self.state_machine),
-            self._notify,
             self._schedule_cycle,
         )
         self._applier = Applier(
@@ -149,7 +139,7 @@ class Replica:
             clock,
             self._tuning,
             self._schedule_cycle,
-            lambda: self._notify(lambda _: members_changed(), None),
+            lambda: notify(lambda _: members_changed(), None),
         )
 
     # --- Start and stop -----------------------------------------------------------------------------------------------
@@ -171,7 +161,7 @@ class Replica:
         self._proposer.interrupt_callers()
         for read in [*self.core.drain_reads(), *self._reads.take_all()]:
             assert isinstance(read, Read)
-            self._notify(read.released, Interrupted("the server is shutting down"))
+            notify(read.released, Interrupted("the server is shutting down"))
 
     def halt(self) -> None:
         """Stop immediately without notifying any caller, as a power loss would."""
@@ -266,16 +256,11 @@ class Replica:
     @property
     def counted(self) -> dict[str, int]:
         """Counters and gauges for pending proposals and snapshot transfer."""
-        streams = self._streams
         return {
             "proposals_waiting": len(self._proposals),
             "proposal_bytes_waiting": self._proposals.waiting_bytes,
             "applied_bytes_waiting": self._pairs.waiting_bytes,
-            "snapshots_under_way": len(streams),
-            "snapshots_begun": streams.started,
-            "snapshots_sent": streams.completed,
-            "snapshots_given_up": streams.given_up,
-            "snapshot_bytes_sent": streams.sent_bytes,
+            **self._streams.counted,
             "snapshot_bytes_received": self._disk_work.receiver.received_bytes,
             "snapshots_installed": self._disk_work.snapshots_installed,
         }
@@ -348,10 +333,7 @@ class Replica:
         """Return the number of ticks until the next deadline, or None if there is none."""
         if self._disk_work.is_busy or self._has_work or len(self._streams):
             return 1
-        ticks, machine = self.core.ticks_to_next, self.state_machine
-        if self._proposer.term is None or machine.tick_due_ms is None:
-            return ticks
-        return min(ticks or CLOCK_TICKS_MAX, CLOCK_TICKS_MAX if machine.tick_due_ms > machine.time_ms else 1)
+        return self._proposer.ticks_to_next(self.core.ticks_to_next)
 
     def _advance(self, ticks: int) -> None:
         for _ in range(ticks):
@@ -459,20 +441,12 @@ class Replica:
             self._schedule_cycle()
         for request in ready.refused_reads:
             assert isinstance(request, Read)
-            self._notify(request.released, self.not_leader())
+            notify(request.released, self.not_leader())
 
         if core.leading is not None and core.leading.has_more_to_send:
             self._schedule_cycle()
         if has_used_disk and self._has_work:
             self._wants_cycle = True
-
-    def _check_space(self) -> None:
-        try:
-            self._disk_work.check_space()
-        except Exception as error:
-            self.fail(error)
-        if self._has_work:
-            self._wake()
 
     def _on_disk_done(self, error: Exception | None) -> None:
         """Continue after a disk job, whose result the core has already seen."""
@@ -506,13 +480,6 @@ class Replica:
             self._is_cycle_scheduled = True
             self._soon(self._run_cycle)
 
-    def _notify(self, callback: Callable[[Any], None], what: Any) -> None:
-        """Invoke a caller's callback. An exception in it is logged, and does not stop the replica."""
-        try:
-            callback(what)
-        except Exception:
-            self.log.failure("unexpected error in the callback of a call")
-
     # --- Leadership ---------------------------------------------------------------------------------------------------
 
     def _note_leadership(self) -> None:
@@ -523,7 +490,7 @@ class Replica:
             self.leader_changes += 1
             self.space.report()
             self.events.add("leader", term=core.term, leader=None if core.leader is None else core.leader.replica)
-            self._notify(lambda _: self._leadership_changed(), None)
+            notify(lambda _: self._leadership_changed(), None)
         if core.led_term != self._proposer.term:
             self._proposer.change_term()
 

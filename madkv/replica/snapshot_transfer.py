@@ -15,6 +15,7 @@ from madkv.raft.core import RaftCore, Role
 from madkv.raft.messages import Message, SnapshotChunk, SnapshotReply
 from madkv.raft.progress import Flow
 from madkv.replica.events import Events
+from madkv.replica.interfaces import Storage
 from madkv.storage.snapshot import SnapshotHead, SnapshotReader
 
 RESEND_TICKS = 4
@@ -44,10 +45,10 @@ class SnapshotStreams:
     """A leader's outgoing streams. Each holds a read transaction open, so none may last forever."""
 
     _core: RaftCore
-    _open_snapshot: Callable[[], SnapshotReader]
+    _storage: Storage
+    _chunk_bytes: int
     _send: Callable[[Sequence[Message]], None]
     _events: Events
-    _data_bytes: Callable[[], int]
 
     def __attrs_post_init__(self) -> None:
         self._streams: dict[Member, _Stream] = {}
@@ -63,13 +64,25 @@ class SnapshotStreams:
         """Last index of the oldest snapshot in transfer, or None. Its receiver will need the entries after it."""
         return min((stream.reader.head.last_index for stream in self._streams.values()), default=None)
 
+    @property
+    def counted(self) -> dict[str, int]:
+        """The counters, under their names in the metrics."""
+        return {
+            "snapshots_under_way": len(self),
+            "snapshots_begun": self.started,
+            "snapshots_sent": self.completed,
+            "snapshots_given_up": self.given_up,
+            "snapshot_bytes_sent": self.sent_bytes,
+        }
+
     def start(self, to: Member) -> None:
         """Start streaming the current state to a peer."""
         self._close(to)
         self.started += 1
         self._declined.pop(to, None)
-        reader = self._open_snapshot()
-        stream = _Stream(self.started, reader, self._data_bytes() if reader.head.level >= DISK_SPACE_LEVEL else 0)
+        reader = self._storage.open_snapshot(self._chunk_bytes)
+        size_bytes = self._storage.data_bytes if reader.head.level >= DISK_SPACE_LEVEL else 0
+        stream = _Stream(self.started, reader, size_bytes)
         self._streams[to] = stream
         self._events.add("snapshot begun", peer=to.replica, index=stream.reader.head.last_index)
         if self._core.leading is not None:
