@@ -27,16 +27,6 @@ kinds weigh _READ_WEIGHT.
 Callback = Callable[[Any], None]
 """Receives an operation's result (a list of outcomes for Writes), or the error that prevented it."""
 
-_log = Logger()
-
-
-def notify(callback: Callback, what: Any) -> None:
-    """Invoke a caller's callback. An exception in it is logged, and does not stop the replica."""
-    try:
-        callback(what)
-    except Exception:
-        _log.failure("unexpected error in the callback of a call")
-
 
 async def result_of(call: Callable[..., None], *arguments: Any) -> Any:
     """Call a replica's `propose` or `read` and await its callback. Return the result, or raise it if it is an error."""
@@ -62,6 +52,8 @@ class Proposal:
 class Proposals:
     """The pending proposals of one term as the leader, in arrival order."""
 
+    log = Logger()
+
     def __init__(self) -> None:
         self.queued: list[tuple[Writes | Settle, Callback]] = []
         """Writes and transaction resolutions that are not in an entry yet."""
@@ -73,6 +65,13 @@ class Proposals:
     def __len__(self) -> int:
         """Return the number of waiting callers."""
         return len(self.queued) + sum(len(each.callers) for each in self.entries)
+
+    def notify(self, callback: Callback, what: Any) -> None:
+        """Invoke a caller's callback. An exception in it is logged, and does not stop the replica."""
+        try:
+            callback(what)
+        except Exception:
+            self.log.failure("unexpected error in the callback of a call")
 
     def enqueue(self, writes: Writes | Settle, callback: Callback) -> None:
         """Queue writes until the next `take_batches`."""
@@ -94,7 +93,7 @@ class Proposals:
                 self.waiting_bytes -= len(writes.data)
                 known.append((callback, outcomes))
         for callback, outcomes in known:
-            notify(callback, outcomes)
+            self.notify(callback, outcomes)
 
     def replace_queued(self, admit: Callable[[Sequence[Writes]], list[Writes | MadKVError]]) -> None:
         """Replace the queued writes with what `admit` returns for them, and fail those for which that is an error."""
@@ -109,7 +108,7 @@ class Proposals:
             else:
                 self.enqueue(verdict, callback)
         for callback, error in failed:
-            notify(callback, error)
+            self.notify(callback, error)
 
     def take_batches(self, level: int, has_long_values: bool) -> list[tuple[WriteBatch | Settle, list[Callback]]]:
         """Drain the queue into batches, one per entry at this format level. `has_long_values` is true if the store
@@ -153,13 +152,13 @@ class Proposals:
         """Hand each caller its share of an applied entry's result."""
         self.waiting_bytes -= proposal.size_bytes
         if not isinstance(proposal.operation, WriteBatch):
-            notify(proposal.callers[0], result)
+            self.notify(proposal.callers[0], result)
             return
         assert isinstance(result, list)
         at = 0
         for writes, callback in zip(proposal.operation, proposal.callers, strict=True):
             end = at + len(writes.writes)
-            notify(callback, result[at:end])
+            self.notify(callback, result[at:end])
             at = end
 
     def fail_all(self, not_logged: MadKVError, unknown: MadKVError) -> None:
@@ -172,9 +171,9 @@ class Proposals:
         self.waiting_bytes = 0
         for proposal in entries:
             for callback in proposal.callers:
-                notify(callback, unknown)
+                self.notify(callback, unknown)
         for _, callback in queued:
-            notify(callback, not_logged)
+            self.notify(callback, not_logged)
 
 
 def _split(message: Writes, callback: Callback, count: int) -> list[tuple[Writes, Callback]]:

@@ -15,7 +15,7 @@ from madkv.raft.messages import EntryKind
 from madkv.replica.disk_work import DiskWork
 from madkv.replica.group_time import CLOCK_TICKS_MAX, GroupTime
 from madkv.replica.interfaces import FSM, Storage
-from madkv.replica.proposals import Callback, Proposal, Proposals, notify
+from madkv.replica.proposals import Callback, Proposal, Proposals
 from madkv.replica.space import Space
 from madkv.state.operations import SINCE, Operation, RaiseLevel, Tick, encode
 
@@ -90,7 +90,7 @@ class Proposer:
         index = self._core.propose(payload, EntryKind.LEVEL if is_level else EntryKind.OPERATION)
         if index is None:
             for callback in callers:
-                notify(callback, not_leader(self._core))
+                self.proposals.notify(callback, not_leader(self._core))
             return
         proposals = self.proposals
         proposals.entries.append(Proposal(index, len(payload), time_ms, operation, callers))

@@ -28,7 +28,7 @@ from madkv.replica.disk_work import DiskWork
 from madkv.replica.events import Events
 from madkv.replica.group_time import GroupTime
 from madkv.replica.interfaces import FSM, AppliedPairs, Storage, Tuning
-from madkv.replica.proposals import Callback, Proposals, notify
+from madkv.replica.proposals import Callback, Proposals
 from madkv.replica.proposer import Proposer, not_leader
 from madkv.replica.reads import Read, Reads
 from madkv.replica.snapshot_transfer import SnapshotStreams
@@ -139,7 +139,7 @@ class Replica:
             clock,
             self._tuning,
             self._schedule_cycle,
-            lambda: notify(lambda _: members_changed(), None),
+            lambda: self._proposals.notify(lambda _: members_changed(), None),
         )
 
     # --- Start and stop -----------------------------------------------------------------------------------------------
@@ -161,7 +161,7 @@ class Replica:
         self._proposer.interrupt_callers()
         for read in [*self.core.drain_reads(), *self._reads.take_all()]:
             assert isinstance(read, Read)
-            notify(read.released, Interrupted("the server is shutting down"))
+            self._proposals.notify(read.released, Interrupted("the server is shutting down"))
 
     def halt(self) -> None:
         """Stop immediately without notifying any caller, as a power loss would."""
@@ -441,7 +441,7 @@ class Replica:
             self._schedule_cycle()
         for request in ready.refused_reads:
             assert isinstance(request, Read)
-            notify(request.released, self.not_leader())
+            self._proposals.notify(request.released, self.not_leader())
 
         if core.leading is not None and core.leading.has_more_to_send:
             self._schedule_cycle()
@@ -490,7 +490,7 @@ class Replica:
             self.leader_changes += 1
             self.space.report()
             self.events.add("leader", term=core.term, leader=None if core.leader is None else core.leader.replica)
-            notify(lambda _: self._leadership_changed(), None)
+            self._proposals.notify(lambda _: self._leadership_changed(), None)
         if core.led_term != self._proposer.term:
             self._proposer.change_term()
 

@@ -104,7 +104,7 @@ class Machine:
 
     def _begin(self, replica: Replica, storage: FakeStorage) -> None:
         """Instrument a replica that is about to start."""
-        replica.log = _Strict()  # type: ignore[assignment]
+        replica._proposals.log = _Strict()  # type: ignore[assignment]
         self._watch(replica, storage)
         self.replica, self._storage = replica, storage
         self._seen, self._known, self._role = CoreState.of(replica.core), (), Role.FOLLOWER
