@@ -37,7 +37,7 @@ def _allow(commands: Commands) -> argparse.ArgumentParser:
         "allow",
         "operate.access:allow",
         "replace the rights of a program, also while it runs",
-        "If it loses a right, its sessions are closed.",
+        "A change closes its sessions, and its clients open new ones.",
         f"0 in force in every group; {_STATUSES}",
     )
     command.add_argument("program", metavar="PROGRAM", help="the name in the program's certificate")

@@ -3,6 +3,10 @@
 It owns the topology, the connection pools, and the background thread with its locks, leases and live copies. Like
 `madkv.client.io.pool`, it uses no mutex: singletons are published with `dict.setdefault`, and any thread that loses the
 race discards its own instance.
+
+The pools shrink to two calls' worth of connections within four seconds after a burst. After an interrupted `lease.put`,
+the next write to its key waits for it, and so does any transaction, `put_many` or `delete_range`. Concurrent
+`set_value` calls on one lock run one at a time, and each gets the whole timeout.
 """
 
 from __future__ import annotations

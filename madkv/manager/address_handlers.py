@@ -1,4 +1,12 @@
-"""A manager's handlers for the partition map and for changed addresses. `registrar` says which manager serves what."""
+"""A manager's handlers for the partition map and for changed addresses. `registrar` says which manager serves what.
+
+If the leader has a different address for a server in `--servers`, it probes that address too, and proposes a Move if
+the server responds only there. Format level 1 has no Move: the leader then keeps the address in memory, and the other
+managers serve no map until `madkv finish-upgrade`.
+
+Until a removed machine's number is taken again, the map lists another replica's address in its place, because a client
+may be about to use it.
+"""
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

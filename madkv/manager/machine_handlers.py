@@ -1,4 +1,8 @@
-"""A manager's handlers for adding and removing machines, and for retiring disks."""
+"""A manager's handlers for adding and removing machines, and for retiring disks.
+
+Until every replica of a group has registered, its disks hold no data, and several may be retired at a time.
+`madkv replace-disk` never retries: after a broken connection, a second request could retire the new disk.
+"""
 
 from collections.abc import Callable
 

@@ -16,6 +16,17 @@ at consecutive ports if the store has a port per partition. It starts as a *stan
 `Appoint` promotes two of a group's standbys at a time, which keeps the number of voters odd. `Remove` deletes all of a
 machine's slots, which frees its number and permanently bans its disks. In each group in which the machine was a voter,
 either a standby is promoted or `Dismiss` demotes another voter.
+
+The applied state occupies the table that servers use for sessions. The managers' own group is partition 65,535. Rows:
+
+    f                       the Found entry: settings, the managers' first configuration, initial ranges
+    s, partition, replica   a slot: disk id, p2p ports, vacant and catching-up flags; one more byte for a standby
+    c, partition            a group's first configuration
+    a, partition, replica   a moved node's address and the epoch of the move; only the epoch if its machine was removed
+    r, disk id              the disk of a removed machine
+    p, cluster id           a cluster that this one was forced from
+    g                       the rights table
+    t                       the group time
 """
 
 import struct

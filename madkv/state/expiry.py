@@ -12,6 +12,11 @@ the watermark has reached its deadline, and stays visible until the transaction 
 Rows. State: `~` -> key count, watermark, sweep cursor. By deadline: `~d`, deadline, name -> the key, if it is not the
 name. By key: `~k`, name -> deadline. The name of a key is the key itself, shortened if a row key cannot hold it. The
 two indexes are never loaded into memory.
+
+A write to a hidden key deletes it first. A scan counts hidden keys towards the size of a page, which may thus be empty.
+The transactions of one entry skip at most 4,096 hidden keys in the ranges that they have read; beyond that, they delete
+up to 1,000 of them and are retried. Keys that got their TTL at level 4 stay in memory, and expire in steps of 0.5 s,
+until they get a new TTL.
 """
 
 import struct

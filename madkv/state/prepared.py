@@ -6,6 +6,8 @@ its write set. Prepared transactions and commit records outlive the sessions of 
 
 Rows. Prepared transaction: `p`, id -> the value of its PREPARE; `w`, id -> the expiry watermark at its PREPARE, unless
 that is 0; `u`, id -> its owner, unless that is empty. Commit record: `d`, session, sequence -> participants.
+
+A participant can attach keys to a lease of its own group. If the lease expires first, resolution deletes these keys.
 """
 
 from bisect import bisect_left

@@ -53,7 +53,7 @@ class Rule:
 
 @attrs.frozen
 class Exercise:
-    """One exercise, as defined by its TOML file. docs/exercises.md describes the fields."""
+    """One exercise, as defined by its TOML file. The package's docstring describes the fields."""
 
     number: int
     name: str

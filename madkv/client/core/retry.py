@@ -3,6 +3,10 @@
 If a replica refuses a request, is unreachable, or turns out to be the wrong node, the call is retried immediately on
 the leader that the replica named, or else on the next replica. Only after trying every replica does it back off,
 exponentially and with jitter. A busy leader causes an immediate backoff. `Groups.with_retries` runs the loop.
+
+A call without any response is resent on a new connection after 5 s; in a cluster initially after 1.5 s, and later if
+the call is large. If a session's oldest call gets Busy, the waiting calls are renumbered so that they do not pin the
+floor.
 """
 
 from madkv.client.core.router import Router

@@ -6,6 +6,13 @@ a read checks for locks in the state that it would return.
 A waiting request *claims* its keys, and the leader refuses new PREPAREs that conflict with a claim. Otherwise a chain
 of overlapping transactions could keep a key locked forever. PREPARE and COMMIT never wait, because they treat locks and
 claims as conflicts. Transactions therefore cannot deadlock.
+
+A read claims its keys only once it has waited for one transaction; an expired key whose deletion waits is claimed too.
+A transaction is *stalled* 3 s after the leader first saw it, which is whenever a request meets a new one, and otherwise
+within 1 s of the PREPARE or the election. Claims then lapse, and turns ignore its locks.
+
+`get_many` waits only for locks on its own keys, unless it has more than 65,535 or 1 MiB of them. If it needs a turn for
+more than 16 keys in a group, a lock between them delays it by up to 0.5 s.
 """
 
 from collections.abc import Callable, Iterator, Sequence

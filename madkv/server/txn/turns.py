@@ -12,6 +12,12 @@ turn can succeed.
 A cross-partition transaction takes a turn in each group, in partition order, and extends its turns while it waits for
 other groups. The client releases them all after the COMMIT. Meanwhile, conflicting PREPAREs and COMMITs of other
 transactions fail: if they waited, they would keep their keys in other groups locked.
+
+Across partitions, or after a smaller turn has failed, a client's turn covers all that it accesses, if necessary as one
+range per group; from the third conflict, whole partitions if the key was new in that attempt. If taking its turns took
+a while, it renews all at once, so that they start together. If a group is unreachable, it releases them.
+
+Leases expire during a turn, but in steps of 0.5 s, so that an attempt fits between two.
 """
 
 from collections.abc import Callable, Collection, Hashable
