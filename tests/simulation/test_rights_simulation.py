@@ -2,6 +2,8 @@
 
 import pytest
 
+from madkv.operate.rights import allowed, revoked
+from madkv.rights import Row, Table
 from tools.sim.group_rights import GroupRightsSimulation
 from tools.sim.rights import RightsSimulation
 from tools.sim.rights_model import Grant, Holder, Need, RightsModel
@@ -31,6 +33,34 @@ def test_a_value_written_after_the_loss_of_a_right_must_not_be_sent(model: Right
     assert model.check_sent(WEB, b"\0" + earlier + model.new_value(b"a/1")) == 2
     with pytest.raises(AssertionError, match="was sent"):
         model.check_sent(WEB, model.new_value(b"b/1"))
+
+
+@pytest.mark.parametrize("is_closed", [False, True])
+def test_model_and_table_agree_on_the_keys_that_count(is_closed: bool) -> None:
+    model, table = RightsModel(1, lambda key: 0), Table(is_closed=is_closed, lists_keys=True)
+    model.is_closed = is_closed
+    for invited, valid in (0, [0] if is_closed else [0, 1, 2]), (None, []), (1, [1]), (None, []), (2, [2]):
+        if invited is None:
+            table, grant = revoked("web", table), Grant()
+        else:
+            table = allowed("web", Row(write=(b"a/",)), [bytes([invited])], table)
+            grant = Grant((), (b"a/",), frozenset([invited]))
+        model.versions.append({"web": grant})
+        model.acknowledged[0] += 1
+        assert [key for key in range(3) if table.rights_of_program("web", bytes([key])).write] == valid
+        for verdict in model.must_deny, model.may_deny:
+            assert [key for key in range(3) if not verdict(Holder("web", key), WRITE, model.floors)] == valid
+
+
+def test_a_new_key_has_the_old_rights_until_an_open_partition_applies_the_revocation(model: RightsModel) -> None:
+    model.is_closed = False
+    model.versions += [{"web": Grant()}, {"web": Grant((), (b"a/",), frozenset([1]))}]
+    model.acknowledged = [4, 1]
+    assert model.check_sent(Holder("web", key=1), model.new_value(b"b/1")) == 1
+    model.acknowledged = [4, 3]
+    for key in 0, 1:
+        with pytest.raises(AssertionError, match="was sent"):
+            model.check_sent(Holder("web", key), model.new_value(b"b/1"))
 
 
 @pytest.mark.full

@@ -206,7 +206,8 @@ class RightsSimulation(ClusterSimulation):
     async def _operate(self) -> None:
         """Change the table again and again, without waiting for the partitions, which may thus skip versions."""
         rng = self.world.rng
-        table = Table(is_closed=rng.random() < 0.5, lists_keys=True)
+        self.model.is_closed = rng.random() < 0.5
+        table = Table(is_closed=self.model.is_closed, lists_keys=True)
         grants = {STEADY: STEADY_GRANT} | {name: self._draw_grant(frozenset([0])) for name in NAMES}
         for name, grant in grants.items():
             table = edits.allowed(name, Row(grant.read, grant.write), [_key_of(Holder(name))], table)
@@ -246,7 +247,10 @@ class RightsSimulation(ClusterSimulation):
         return edits.allowed(name, Row(grant.read, grant.write), new, self._table), grant
 
     def _restart(self, holder: Holder) -> None:
-        """Replace a program's process by one with a new certificate."""
+        """Replace a program's process by one with a new certificate.
+
+        Unlike an invitation, this does not wait for the partitions, so the key also meets tables from before it.
+        """
         host = self._hosts[holder.name]
         self.holders[host.host] = holder
         host.kill()

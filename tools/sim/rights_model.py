@@ -17,7 +17,7 @@ Floors = tuple[int, ...]
 
 @attrs.frozen
 class Grant:
-    """The rights of one program. `keys` numbers its valid certificates."""
+    """The rights of one program. `keys` numbers its listed certificates; a revoked program has none."""
 
     read: tuple[bytes, ...] = ()
     write: tuple[bytes, ...] = ()
@@ -48,6 +48,7 @@ class RightsModel:
         self._partition_of = partition_of
         self.versions: list[dict[str, Grant]] = [{}]
         """Every table that the operator has sent. A name without a grant may do everything."""
+        self.is_closed = True
         self.acknowledged = [0] * partitions
         self._values: dict[bytes, tuple[bytes, Floors]] = {}
         self.denied: dict[bytes, bytes] = {}
@@ -58,14 +59,19 @@ class RightsModel:
         """The versions that are acknowledged now."""
         return tuple(self.acknowledged)
 
+    def _accepts_key(self, holder: Holder, version: int) -> bool:
+        """Return whether a certificate counts. An open store knows a program by name until it is first revoked."""
+        grants = [each[holder.name] for each in self.versions[: version + 1] if holder.name in each]
+        return holder.key in grants[-1].keys or (not self.is_closed and all(grant.keys for grant in grants))
+
     def _verdicts(self, holder: Holder, need: Need, floors: Floors) -> Iterator[bool]:
         partition = self._partition_of(need.key)
-        for grants in self.versions[min(floors) if partition is None else floors[partition] :]:
-            if (grant := grants.get(holder.name)) is None:
+        for version in range(min(floors) if partition is None else floors[partition], len(self.versions)):
+            if (grant := self.versions[version].get(holder.name)) is None:
                 yield True
             else:
                 prefixes = grant.write if need.writes else grant.read + grant.write
-                yield holder.key in grant.keys and need.key.startswith(prefixes)
+                yield need.key.startswith(prefixes) and self._accepts_key(holder, version)
 
     def must_deny(self, holder: Holder, needs: Iterable[Need], floors: Floors) -> bool:
         """Return whether one of the rights was missing throughout a call that began at `floors`."""
