@@ -56,6 +56,10 @@ groups:
         expr: '{__name__=~"madkv_(colocated_)?refuses_writes"} == 1'
         annotations:
           summary: "The group of {{ $labels.instance }} refuses writes for lack of disk space."
+      - alert: MadKVReplicaWaitsForSpace
+        expr: '{__name__=~"madkv_(colocated_)?waits_for_space"} == 1'
+        annotations:
+          summary: "{{ $labels.instance }} cannot follow its group, which may not survive another failure. Free space on its disk."
       - alert: MadKVDiskFills
         expr: predict_linear({__name__=~"madkv_(colocated_)?store_bytes"}[6h], 86400 * 7) > 100e9 and present_over_time({__name__=~"madkv_(colocated_)?store_bytes"}[1h] offset 5h) or {__name__=~"madkv_(colocated_)?store_bytes"} > 90e9 # your disk size, and 90 % of it
         annotations:

@@ -24,7 +24,7 @@ from madkv.operate.groups import Groups
 from madkv.partitions import MANAGERS
 from madkv.pki import authority
 from madkv.ports import free_ports
-from madkv.status.health import leader_of, listed
+from madkv.status.health import can_vote, leader_of, listed
 from madkv.status.query import Status, ask_map, ask_statuses
 from madkv.tls import OPERATOR, TLSFiles
 from madkv.topology import NodeId, Topology
@@ -325,7 +325,7 @@ class Cluster:
 
 def _has_caught_up(statuses: Mapping[NodeId, Status | None], node: NodeId, leaders: Status, target: int) -> bool:
     mine = statuses[node]
-    if mine is None:
+    if mine is None or not can_vote(mine):
         return False
     all_vote = all(len(each.get("voters", ())) == len(statuses) for each in (mine, leaders))
     return all_vote and mine.get("applied", -1) >= target and mine.get("term") == leaders["term"]

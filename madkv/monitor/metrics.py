@@ -248,6 +248,7 @@ def _of_placement(status: Mapping[str, Any]) -> Iterator[Metric]:
     if "space" in status:
         yield _gauge("disk_spare_bytes", "How much the store can grow beyond its reserve.", status["spare_bytes"])
         yield _gauge("disk_space_low", "1 while that is little or nothing.", status["space"] != "ok")
+        yield _gauge("waits_for_space", "1 while a commit or a snapshot does not fit.", status["waits_for_space"])
         yield _gauge("refuses_writes", "1 while this leader's group is out of disk space.", status["refuses_writes"])
     if "watches" in status:
         yield _gauge("watches_waiting", "Watches that wait for a change.", status["watches"])

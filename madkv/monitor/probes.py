@@ -52,6 +52,8 @@ def _lacks_vote(internals: NodeInternals) -> list[str]:
     core = internals.replica.core
     if core.lost_index:
         return ["it has lost entries that it had acknowledged: replace its disk"]
+    if internals.replica.space.is_waiting:
+        return ["it waits for disk space"]
     # A joint configuration also needs a majority of the old voters, to which an entering voter does not belong.
     if (core.is_voter and core.member not in core.configuration.entering) or internals.service.status().get("standby"):
         return []

@@ -4,7 +4,7 @@ import os
 from contextlib import ExitStack, closing
 from pathlib import Path
 
-from madkv.console import fail, say, show_progress
+from madkv.console import fail, say, show_progress, tell
 from madkv.errors import MadKVError
 from madkv.operate.check import nodes_in
 from madkv.os_errors import reason
@@ -53,13 +53,22 @@ def _compact_node(node: Path) -> None:
     def show(done: int, total: int) -> None:
         show_progress(f"{node}: copied {size(done)} of about {size(total)}", done, total)
 
+    store = _open(node)
+    try:
+        with closing(store):
+            before = compaction.disk_bytes(node)
+            compaction.compact(store, node, show)
+    finally:
+        with closing(_open(node)) as store:  # The old file's blocks are free only once it is closed.
+            if not compaction.restore_reserve(store):
+                tell(f"warning: {node} has no room for its whole reserve: free some space before you start it")
+    say(f"{node}: from {size(before)} to {size(compaction.disk_bytes(node))}, including its reserve")
+
+
+def _open(node: Path) -> DurableStorage:
     directory = Directory(node, None, read_identity(node).node, b"")
     try:
-        store = DurableStorage(directory, Configuration(frozenset()))
+        return DurableStorage(directory, Configuration(frozenset()))
     except BaseException:
         directory.close()
         raise
-    with closing(store):
-        before = compaction.disk_bytes(node)
-        compaction.compact(store, node, show)
-        say(f"{node}: from {size(before)} to {size(compaction.disk_bytes(node))}")

@@ -14,7 +14,7 @@ HEALTHY, UNHEALTHY, UNREACHABLE = 0, 1, 2
 REPORTED = (
     *("role", "term", "commit", "applied", "data_bytes", "version", "level"),
     *("transactions", "transaction_seconds", "transaction_waits", "expiring_keys", "expiring_keys_max"),
-    *("pairs", "pair_bytes", "free_bytes", "spare_bytes", "space"),
+    *("pairs", "pair_bytes", "free_bytes", "spare_bytes", "space", "waits_for_space"),
 )
 """The status fields that --json copies for each node."""
 

@@ -91,6 +91,7 @@ class Space:
         """Whether less is spare than the size of the reserve. The replica then flushes early, and keeps little log."""
         self.is_blocked = False
         """Whether a commit is waiting for space."""
+        self._declined = 0, 0  # the last index of a snapshot that did not fit, and the bytes that were lacking
         self.wants_flush = False
         self.is_limited = False
         """Whether `admit` has anything to do."""
@@ -143,7 +144,7 @@ class Space:
         self.is_tight = self.spare_bytes < self.reserve_bytes
         self.is_limited = self.spare_bytes < AMPLE_BYTES or bool(self._reports)
         if not self.spare_bytes:
-            self._warn("the disk is full: delete keys, or free some space")
+            self._warn("the disk is full: free some space, or delete keys of this partition")
         self.report()
 
     def block(self, why: MadKVError) -> None:
@@ -169,7 +170,10 @@ class Space:
         if not chunk.offset:
             needed, available = max(needed, chunk.size_bytes), self._beyond_reserve + self._room.inactive
         if needed <= available and not self.is_blocked:
+            if chunk.size_bytes:  # Below format level 5 the size is unknown, and a later chunk may be declined again.
+                self._declined = 0, 0
             return True
+        self._declined = chunk.last_index, max(0, needed - available)
         self._warn(
             "cannot catch up: the leader's snapshot needs {needed:,.1f} MiB in addition to this replica's data, and "
             "{available:,.1f} MiB are spare. Free some space, or replace this replica with an empty one",
@@ -187,6 +191,16 @@ class Space:
             self.log.warn(line, **facts)
 
     @property
+    def _snapshot_lacks_bytes(self) -> int:
+        index, lacking = self._declined
+        return lacking if self._core.commit_index < index else 0  # Another leader may still have had the entries.
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether this replica can acknowledge no entries until it gets room for a commit or a snapshot."""
+        return self.is_blocked or self._snapshot_lacks_bytes > 0
+
+    @property
     def facts(self) -> dict[str, Any]:
         """The fields for the Status response."""
         if self._room is None:
@@ -196,6 +210,8 @@ class Space:
         return {
             "spare_bytes": spare,
             "space": "exhausted" if self.is_blocked else "full" if not spare else "low" if is_low else "ok",
+            "waits_for_space": self.is_waiting,
+            "snapshot_lacks_bytes": self._snapshot_lacks_bytes,
             "refuses_writes": self._core.leading is not None and self._group_spare_bytes() < self._needed_bytes,
         }
 

@@ -57,7 +57,10 @@ Decoded = tuple[Sessions, Leases, PreparedTransactions, State, int, Ownership, i
 _FENCED = encode_verdict(Verdict(conflict=b""))
 """The outcome of a COMMIT that was fenced because a participant's status query arrived first."""
 _DONE = encode_verdict(Verdict())[:1]
-OUT_OF_SPACE = "the store is out of disk space, so the write was not executed: delete keys, or free some space"
+OUT_OF_SPACE = (
+    "the store is out of disk space, so the write was not executed: free some space, or delete keys in this partition "
+    "(deletes in others help only after `madkv compact`)"
+)
 TICK_MS = 1000
 """The interval at which an otherwise idle group advances its time while it has leases or keys with a TTL."""
 

@@ -203,9 +203,12 @@ def ailments(statuses: Statuses, partition_map: PartitionMap | None) -> list[str
             found.append(_leaderless(group, len(members), len([node for node in members if node in down])))
     for node, status in statuses.items():
         found += [f"{node} {fault}" for fault in _node_problems(status or {}, group_of(statuses, node.group))]
+    advice = "delete keys, or free some space"
+    if any(node.partition for node in statuses):
+        advice = "delete some of its keys, or free some space. Deletes in other partitions need `madkv compact` to help"
     for node, status in statuses.items():
         if status and status.get("refuses_writes") and node.group != "m":
-            found.append(f"{node.group} refuses writes for lack of disk space: delete keys, or free some space")
+            found.append(f"{node.group} refuses writes for lack of disk space: {advice}")
     for name, slot in slots_of(statuses).items():
         if slot["state"] == "catching up":
             found.append(f"{name} is catching up on an empty disk")
@@ -232,7 +235,7 @@ def can_vote(status: Status | None) -> bool:
     """Return whether a node is fit to count towards a quorum: it responds, and has an intact, working disk."""
     if status is None or status.get("role") == "starting":
         return False
-    return not status.get("forgotten") and not status.get("stalled_seconds")
+    return not status.get("forgotten") and not status.get("stalled_seconds") and not status.get("waits_for_space")
 
 
 def _leaderless(group: str, replicas: int, down: int) -> str:
@@ -314,7 +317,9 @@ def _node_problems(status: Status, group: Statuses) -> list[str]:
         )
     elif (lag := lag_of(status, group) or 0) > TRANSFER_LAG_ENTRIES_MAX:
         faults.append(f"is {lag:,} entries behind")
-    if status.get("space") == "full":
+    if lacking := status.get("snapshot_lacks_bytes"):
+        faults.append(f"has no room to catch up by snapshot: free at least {size(lacking)} on its disk, or replace it")
+    elif status.get("space") == "full":
         faults.append("has a full disk")
     if status.get("space") == "exhausted":
         faults.append("has a full disk and has used up its reserve: free some space, or replace it")

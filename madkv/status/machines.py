@@ -181,9 +181,9 @@ def _has_lost_quorum(statuses: Statuses, group: str) -> bool:
     """Return whether a group has lost its quorum.
 
     As long as any member knows of a leader, the missing voters may merely be unreachable from here. But a replica
-    that has lost entries keeps a leader in office without letting it commit.
+    that has lost entries, or waits for disk space, keeps a leader in office without letting it commit.
     """
     members = [status for status in group_of(statuses, group).values() if status]
     knows_leader = any(status.get("leader") is not None for status in members)
-    may_commit = knows_leader and not any(status.get("forgotten") for status in members)
+    may_commit = knows_leader and not any(each.get("forgotten") or each.get("waits_for_space") for each in members)
     return not may_commit and bool(_silent_voters(statuses, group)) and _spare_voters(statuses, group) < 0

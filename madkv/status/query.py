@@ -32,7 +32,7 @@ _KINDS = {
     **dict.fromkeys(("leaderless_seconds", "stalled_seconds", "certificate_days", "certificate_seconds"), int),
     **dict.fromkeys(("level", "known_level", "connections", "in_flight", "expiring_keys", "expiring_keys_max"), int),
     **dict.fromkeys(("transactions", "transaction_seconds", "transaction_waits"), int),
-    **dict.fromkeys(("pairs", "pair_bytes", "partition_ports"), int),
+    **dict.fromkeys(("pairs", "pair_bytes", "partition_ports", "snapshot_lacks_bytes"), int),
     "uptime": float,
     "voters": list,
     "events": list,

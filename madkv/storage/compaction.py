@@ -36,7 +36,7 @@ def disk_bytes(directory: Path) -> int:
 
 
 def compact(store: DurableStorage, directory: Path, progress: Callable[[int, int], None]) -> None:
-    """Compact the open store in `directory`. Close it next, since its file is then gone.
+    """Compact the open store in `directory`. Even after a failure, reopen it next and call `restore_reserve`.
 
     `progress` receives the bytes copied, and an estimate of their total. Raises MadKVError or OSError.
     """
@@ -51,7 +51,7 @@ def compact(store: DurableStorage, directory: Path, progress: Callable[[int, int
                 f"the copy of {path} needs {needed / MIB:,.1f} MiB, and its disk has {available / MIB:,.1f} MiB: free "
                 "some space, or start the node and delete keys first"
             )
-        os.truncate(path, store.file.used_bytes)  # This releases the reserve, which the next start restores.
+        os.truncate(path, store.file.used_bytes)  # This releases the reserve, until `restore_reserve`.
     old = path.stat()
     try:
         with open(temporary, "wb", opener=lambda name, flags: os.open(name, flags | os.O_EXCL, 0o600)) as copy:
@@ -66,6 +66,16 @@ def compact(store: DurableStorage, directory: Path, progress: Callable[[int, int
     finally:
         temporary.unlink(missing_ok=True)
     sync_directory(directory)
+
+
+def restore_reserve(store: DurableStorage) -> bool:
+    """Preallocate a stopped node's reserve, so that no other process takes it. Return whether the disk had room."""
+    if (room := store.room()) is None:
+        return True
+    reserve = room.reserve(0, 0)
+    store.keep_allocated(room.to_preallocate(reserve))
+    store.allocate()
+    return room.growth + room.free_pages >= reserve
 
 
 def _copy(environment: Any, write: Callable[[bytes], object], progress: Callable[[int], None]) -> None:

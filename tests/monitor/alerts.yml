@@ -199,3 +199,19 @@ tests:
             exp_annotations: {summary: "The group of a:1 refuses writes for lack of disk space."}
       - eval_time: 20s
         alertname: MadKVOutOfDisk
+
+  - name: a replica waits for disk space
+    interval: 5s
+    input_series:
+      - series: madkv_waits_for_space{job="madkv", instance="a:1"}
+        values: 0x2
+      - series: madkv_colocated_waits_for_space{job="madkv", instance="a:1", group="s1"}
+        values: 0 1 0
+    alert_rule_test:
+      - eval_time: 5s
+        alertname: MadKVReplicaWaitsForSpace
+        exp_alerts:
+          - exp_labels: {job: madkv, instance: "a:1", group: s1}
+            exp_annotations: {summary: "a:1 cannot follow its group, which may not survive another failure. Free space on its disk."}
+      - eval_time: 10s
+        alertname: MadKVReplicaWaitsForSpace

@@ -11,9 +11,13 @@ from twisted.internet.task import Clock
 from madkv.errors import Busy, InvalidArgument, OutOfSpace
 from madkv.levels import LATEST
 from madkv.limits import MIB
+from madkv.monitor.daemon import NodeInternals
+from madkv.monitor.metrics import Metrics
+from madkv.monitor.probes import not_ready
 from madkv.raft.configuration import Configuration
 from madkv.replica.interfaces import Tuning
 from madkv.replica.space import REPORT_SECONDS_MAX, growth_of
+from madkv.server.service import ServerFactory
 from madkv.state.operations import OpenSession, RaiseLevel
 from madkv.state.state_machine import StateMachine
 from madkv.storage.compaction import disk_bytes
@@ -239,3 +243,47 @@ def test_a_snapshot_is_declined_until_all_of_it_fits() -> None:
     assert not behind.staged_bytes and not behind.replica.counted["snapshots_installed"]
     behind.disk_image.free_bytes = AMPLE
     three.until(lambda: behind.replica.counted["snapshots_installed"])
+
+
+def readiness(machine: Any) -> list[str]:
+    return not_ready(NodeInternals(ServerFactory(Clock(), machine.replica, b"s0.0", b""), machine.replica))
+
+
+@pytest.mark.parametrize("level", [4, LATEST])
+def test_a_replica_that_declines_a_snapshot_says_so_until_it_has_room(level: int) -> None:
+    three = Three(level)
+    behind = leave_behind(three)
+    if level < LATEST:  # The snapshot's size is unknown, so only a chunk that does not fit is declined.
+        behind.crash()
+        three.leave(FULL, behind)
+        three.call(single(DELETE, b"a"))
+        three.call(single(DELETE, b"b"))
+        three.leave(AMPLE)
+        three.call(single(DELETE, b"d"))
+        behind.start()
+    for _ in range(4):  # The leader tries again meanwhile.
+        three.leave(AMPLE)
+        assert readiness(behind) == ["it waits for disk space"]
+        facts = behind.replica.space.facts
+        assert facts["waits_for_space"] and facts["snapshot_lacks_bytes"] > MIB
+    behind.disk_image.free_bytes = AMPLE
+    three.until(lambda: behind.replica.counted["snapshots_installed"])
+    assert not readiness(behind) and not behind.replica.space.facts["snapshot_lacks_bytes"]
+
+
+def test_a_replica_that_has_used_up_its_reserve_is_not_ready() -> None:
+    group = Single()
+    group.disk.free_bytes = EXHAUSTED
+    group.call(single(PUT, b"k", b"v"))
+    assert readiness(group) == ["it waits for disk space"]
+    service = ServerFactory(Clock(), None, b"s0", b"", lambda: group.replica.space.facts)  # type: ignore[arg-type]
+    assert b"\nmadkv_waits_for_space 1.0" in Metrics("s0", lambda: [NodeInternals(service)], lambda: 0).text()
+    group.leave(AMPLE)
+    assert not readiness(group)
+
+
+def test_the_error_says_whose_keys_to_delete() -> None:
+    group = Single()
+    group.leave(FULL)
+    (error,) = group.write((PUT, 1, b"a", b"1"))
+    assert "in this partition" in str(error) and "`madkv compact`" in str(error)

@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from madkv.local.cluster import _has_caught_up
 from madkv.monitor.view import View
 from madkv.node_id import parse_node
 from madkv.operate.admin import why_not
@@ -105,7 +106,9 @@ def test_a_machine_that_refuses_the_connection_is_not_called_down() -> None:
     assert cluster.ailments[0] == "kv2:1 is unreachable; the store survives no further loss"
 
 
-@pytest.mark.parametrize("fault", [{"forgotten": 61}, {"stalled_seconds": 7}, {"role": "starting"}])
+@pytest.mark.parametrize(
+    "fault", [{"forgotten": 61}, {"stalled_seconds": 7}, {"role": "starting"}, {"waits_for_space": True}]
+)
 def test_a_voter_that_cannot_vote_is_no_survivor(fault: dict[str, Any]) -> None:
     store = Store(3, 3)
     store.change("s0@kv2:1", **fault)
@@ -117,6 +120,25 @@ def test_a_voter_that_cannot_vote_is_no_survivor(fault: dict[str, Any]) -> None:
     servers = health.group_of(cluster.statuses, "s0")
     assert str(health.why_needed(parse_node("s0.1"), servers)).endswith("without it only s0.0 can")
     assert health.why_needed(parse_node("s0.2"), servers) is None
+
+
+def test_a_replica_without_room_for_a_snapshot_is_a_problem_and_no_part_of_a_majority() -> None:
+    store = Store(3, 3)
+    store.change("s0@kv2:1", waits_for_space=True, snapshot_lacks_bytes=3 << 20)
+    view = View("s0").update(store.poll())
+    assert (view["well"], view["survives"]) == (False, 0)
+    assert view["ailments"] == [
+        "s0.2 has no room to catch up by snapshot: free at least 3.0 MiB on its disk, or replace it"
+    ]
+    assert store.poll([1]).ailments[0] == "kv1:1 is down; the store has no majority: start kv1:1" + ALONE
+
+
+def test_a_rolling_restart_does_not_rely_on_a_replica_that_waits_for_space() -> None:
+    store, node = Store(3, 3), parse_node("s0.2")
+    for waits in (False, True):
+        store.change("s0@kv2:1", waits_for_space=waits, disk="d")
+        group = health.group_of(store.poll().statuses, "s0")
+        assert _has_caught_up(group, node, group[parse_node("s0.0")] or {}, 9) != waits
 
 
 def test_a_leader_and_an_old_copy_are_no_majority() -> None:

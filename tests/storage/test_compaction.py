@@ -1,8 +1,9 @@
 """`madkv compact` shrinks a store without changing its content, whatever interrupts it."""
 
+import errno
 import os
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ from madkv.storage import compaction
 from madkv.storage.batch import Batch
 from madkv.storage.directory import COMPACTING_FILE, DATA_FILE, Directory, WrongDirectory, locked_for_reading
 from madkv.storage.durable import DurableStorage
+from madkv.storage.room import MANAGER_RESERVE_BYTES_MIN, RESERVE_BYTES_MIN
 from tools.fixtures.stores import DISK, commit, configuration, entry
 
 
@@ -44,7 +46,10 @@ def test_every_node_of_a_machine_shrinks_and_keeps_its_content(tmp_path: Path) -
     before = list(map(content, nodes))
     (nodes[0] / DATA_FILE).chmod(0o640)
     assert compact(tmp_path) == COMPACTED
-    assert all(compaction.disk_bytes(node) < MIB for node in nodes)
+    for node, reserve in zip(nodes, (MANAGER_RESERVE_BYTES_MIN, RESERVE_BYTES_MIN, RESERVE_BYTES_MIN), strict=True):
+        with closing(open_node(node)) as store:
+            assert store.file.used_bytes < MIB
+        assert reserve < compaction.disk_bytes(node) <= reserve * 3 // 2 + MIB
     assert (nodes[0] / DATA_FILE).stat().st_mode & 0o777 == 0o640
     assert [examine(node, lambda *_: None).damage for node in nodes] == [{}] * 3
     assert list(map(content, nodes)) == before
@@ -72,6 +77,36 @@ def test_it_checks_for_room(
     assert "MiB: free some space" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize("error", [OSError(errno.EIO, "I/O error"), KeyboardInterrupt()])
+def test_a_reserve_that_was_released_for_a_failed_copy_is_restored(
+    error: BaseException, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = emptied(tmp_path / "s0.0")
+    with closing(open_node(node)) as store:
+        store.keep_allocated(RESERVE_BYTES_MIN)
+        store.allocate()
+    before = compaction.disk_bytes(node)
+
+    def fail(*_: object) -> None:
+        assert compaction.disk_bytes(node) < before - RESERVE_BYTES_MIN // 2
+        raise error
+
+    monkeypatch.setattr("madkv.storage.data_file.DataFile.free_bytes", 0)
+    monkeypatch.setattr(compaction, "_copy", fail)
+    with suppress(KeyboardInterrupt):
+        assert compact(node) == INCOMPLETE
+    assert compaction.disk_bytes(node) >= before
+
+
+def test_it_warns_if_the_reserve_does_not_fit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    node = emptied(tmp_path / "s0.0")
+    monkeypatch.setattr("madkv.storage.data_file.free_bytes", lambda path: 2 * MIB)
+    assert compact(node) == COMPACTED
+    assert "no room for its whole reserve" in capsys.readouterr().err
+
+
 def intercept(monkeypatch: pytest.MonkeyPatch, before: Callable[[str], None]) -> None:
     """Call `before` ahead of each step that changes the directory."""
 
@@ -96,7 +131,8 @@ def test_the_copy_is_complete_and_durable_before_it_replaces_the_data(
 
     intercept(monkeypatch, note)
     assert compact(node) == COMPACTED
-    size = (node / DATA_FILE).stat().st_size
+    with closing(open_node(node)) as store:
+        size = store.file.used_bytes
     assert steps == [("_copy", 0), ("sync", size), ("replace", size), ("sync_directory", size)]
 
 

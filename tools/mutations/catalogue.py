@@ -511,6 +511,7 @@ REQUIRED: dict[str, tuple[str, ...]] = {
         "disk space: the rename is not synced",
         "disk space: a directory in use is compacted",
         "disk space: the log is copied too",
+        "disk space: compaction drops the reserve",
     ),
     "a refusal for lack of space that is not true": (
         "disk space: a refusal is not recorded",

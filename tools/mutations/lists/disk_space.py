@@ -12,6 +12,7 @@ MUTATIONS: list[Mutation] = [
         "operate/compact.py",
         [("    for node in nodes:\n        with locked", "    for node in ():\n        with locked")],
     ),
+    ("compaction drops the reserve", "storage/compaction.py", [("    store.allocate()\n", "")]),
     ("the log is copied too", "storage/compaction.py", [("store.trim_log(LOG_BYTES_KEPT)", "pass")]),
     (
         "a refusal is not recorded",
