@@ -9,6 +9,23 @@ To add a level, increase LATEST, add its session limits, and list its new operat
 
 This module also decodes the entry that raises a level and the table row that stores it, because the storage and peer
 layers read them too.
+
+What each level adds on disk, and since which commit it is complete:
+
+* Level 2 (eb1366b): LEVEL entries, which raise a group's level; entries with several writes; the level's row `l` in the
+  sessions table; on managers, Move entries and the addresses of moved nodes.
+* Level 3 (a7c5634): entries with transactions, leases and range deletes; rows for leases, their attached keys and the
+  highest fencing token.
+* Level 4 (846bc90): entries with Add, PutFor, PREPARE, COMMIT and Settle; rows for prepared transactions, commit
+  records, and the ownerless leases of keys with a TTL; on managers, entries for machines that join and leave, standby
+  slots, and the disks of removed machines. One outcome also changes: an attached key can be modified while the group is
+  at its limit of attached keys.
+* Level 5 (version 0.2.0): joint configurations, in the log and in snapshots; more than two leases expire in steps of
+  0.5 s; Expire entries, writes and transactions that set or check a TTL, and rows for deadlines and the expiry
+  watermark; session records of rejected writes; refusals for lack of disk space; the rights table as an entry and as
+  row `a`, and with TLS the owners of sessions, leases and prepared transactions; on managers, Evict entries, the
+  setting of a port per partition, the addresses of the machines that `--alone` left behind, and the slots that it
+  recreates for a removed machine.
 """
 
 import struct
