@@ -20,11 +20,17 @@ class InvalidArgument(MadKVError):
 # The next two cross the wire with the code of InvalidArgument, at which clients of all versions give up, and the field
 # `denied` or `out_of_space`.
 class Denied(InvalidArgument):
-    """The program lacks a right that the call needs, or was revoked. The call was not executed."""
+    """The program lacks a right that the call needs, or was revoked. The call was not executed.
+
+    Only `put_many` and `delete_range` may have changed other keys, which the message then says.
+    """
 
 
 class OutOfSpace(InvalidArgument):
-    """Too few replicas have disk space for a write that grows the store. It was not executed; deletes still work."""
+    """Too few replicas have disk space for a write that grows the store. It was not executed; deletes still work.
+
+    Only `put_many` may have written other pairs, which the message then says.
+    """
 
 
 class Refused(MadKVError):

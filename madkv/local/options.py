@@ -62,7 +62,13 @@ def add_certificates(parser: argparse.ArgumentParser, directory: Path) -> None:
     """Add the options for new certificates, except those that name the nodes."""
     for name, kind, default, value, what in (
         ("dir", _directory, directory, "DIR", "the directory to create for the certificates; default: %(default)s"),
-        ("clients", str, "client", "NAMES", "the names of the clients, separated by commas; default: %(default)s"),
+        (
+            "clients",
+            str,
+            "client",
+            "NAMES",
+            "the clients' names, separated by commas; '' for none; default: %(default)s",
+        ),
         ("days", _days, DAYS, "N", "days for which the certificates are valid; default: %(default)s"),
         ("ca", _directory, None, "DIR", "a directory whose CA issues the certificates; default: a new CA"),
     ):

@@ -21,7 +21,7 @@ from madkv.machine.certificate_renewal import Renewal
 from madkv.node.process import Process
 from madkv.operate.rights import admit
 from madkv.pki.authority import CA, EPOCH, Authority
-from madkv.pki.invitations import Invitation, restore, use
+from madkv.pki.invitations import Invitation, has_pending_row, restore, use
 from madkv.rights import key_hash
 from madkv.rpc.protocol import BoxProtocol
 from madkv.tls import CLIENT, SCHEME, SHUT_OUT
@@ -81,12 +81,12 @@ class _EnrolmentProtocol(BoxProtocol):
         self.log.info("{peer} redeemed an invitation", peer=self.peer)
         if is_machine:
             return (self._certificates / f"{CA}.key").read_bytes()
-        await self._list(invitation, key_hash(encoded))
+        await self._list(invitation, key_hash(encoded), has_pending_row(self._certificates, password))
         uri = f"{SCHEME}{CLIENT}/{invitation.program}"
         certificate = Authority(self._certificates).certify(key, [uri], days=PROGRAM_DAYS, is_node=False, since=EPOCH)
         return certificate.public_bytes(Encoding.PEM)
 
-    async def _list(self, invitation: Invitation, key: bytes) -> None:
+    async def _list(self, invitation: Invitation, key: bytes, is_row_pending: bool) -> None:
         """List a program's key in the rights table of every group. Raises MadKVError and OSError."""
         if self._is_admitting:
             raise Rejected("an enrolment is in progress on this connection")
@@ -96,7 +96,9 @@ class _EnrolmentProtocol(BoxProtocol):
             if not self.open:
                 raise Rejected("the connection timed out")
             root, pool = self._certificates.parent, self._reactor.getThreadPool()
-            work = partial(admit, root, invitation.program, invitation.revocations, key, ADMIT_SECONDS_MAX)
+            work = partial(
+                admit, root, invitation.program, invitation.revocations, key, is_row_pending, ADMIT_SECONDS_MAX
+            )
             await deferToThreadPool(self._reactor, pool, work)
         except MadKVError as error:  # Clients would retry some kinds, or not know them.
             raise Rejected(str(error)) from None

@@ -3,6 +3,7 @@
 import argparse
 import json
 from collections import Counter
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -18,6 +19,7 @@ from madkv.operate.rights import NAME_CHARACTERS_MAX, check_name
 from madkv.partitions import group_name
 from madkv.rights import Row, Table, checked_prefixes
 from madkv.shell.words import show
+from madkv.status.health import Statuses
 from madkv.status.query import PARALLEL_QUERIES_MAX, ask
 from madkv.wire import codec
 
@@ -99,21 +101,41 @@ def access(options: argparse.Namespace) -> int:
     """Run `madkv access`, and return the exit status."""
 
     def work() -> str:
-        saved = None if options.load is None else rights_file.read(options.load)
+        saved, saved_authorities = (None, []) if options.load is None else rights_file.read(options.load)
         groups = Groups(options.managers)
         current, connected = rights.read(groups), _connected(groups)
-        table = current.table
+        table, authorities = current.table, _authorities(current.table, groups.cluster_status.statuses)
         if saved is not None:
             table = rights.change(groups, partial(rights_file.merged, saved))
+            if missing := set(saved_authorities).difference(authorities):
+                tell(
+                    f"warning: this store lacks {len(missing)} of the saved store's {len(saved_authorities)} CAs, so "
+                    "programs that were invited under those cannot connect. Invite them again, or repeat the recovery "
+                    "with the saved `tls` files on every machine: see docs/access.md#disaster-recovery"
+                )
         elif options.close:
             table = rights.change(groups, partial(_closed, current.has_own_ca, connected))
             for name in sorted(table.programs):
                 _warn_if_keyless(table, name)
         if options.json:
-            return json.dumps(rights_file.to_json(table) | {"connected": _connected_json(table, connected)}, indent=1)
-        return "\n".join(_lines(table, connected))
+            facts = rights_file.to_json(table, authorities)
+            return json.dumps(facts | {"connected": _connected_json(table, connected)}, indent=1)
+        return "\n".join(_lines(table, connected, authorities))
 
     return run("access", work)
+
+
+def _authorities(table: Table, statuses: Statuses) -> list[str]:
+    """Return the hashes of the store's own CAs, oldest first."""
+    in_use = {str(status["ca"]) for status in statuses.values() if status is not None and status.get("ca")}
+    if table.certificates:
+        from madkv.pki.rotation import links_in  # It needs `cryptography`.
+
+        chain = [each.hex() for each in links_in(table)]
+        # After `tls` was deleted on all machines, the table still has the CAs of the time before.
+        if not in_use or not in_use.isdisjoint(chain):
+            return chain
+    return sorted(in_use)
 
 
 def _connected(groups: Groups) -> Connected:
@@ -155,7 +177,7 @@ def _connected_json(table: Table, connected: Connected) -> list[dict[str, object
     ]
 
 
-def _lines(table: Table, connected: Connected) -> list[str]:
+def _lines(table: Table, connected: Connected, authorities: Sequence[str] = ()) -> list[str]:
     by_name: Counter[str] = Counter()
     for (name, _), count in connected.items():
         by_name[name] += count
@@ -176,6 +198,6 @@ def _lines(table: Table, connected: Connected) -> list[str]:
         lines += ["  ".join(map(str.ljust, each, widths)).rstrip() for each in cells]
     if table.machines:
         lines.append(f"machines with a listed key: {', '.join(sorted(set(table.machines.values())))}")
-    if table.authority:
-        lines.append(f"newest CA: {table.authority.hex()}")
+    if authorities:
+        lines.append(f"newest CA: {authorities[-1]}")
     return lines

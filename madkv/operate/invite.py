@@ -41,14 +41,17 @@ def invite(options: argparse.Namespace) -> int:
         if (root / DIRECTORY).stat().st_uid != os.geteuid():
             raise Rejected(f"{root} belongs to another user: run this as the user of the store")
         here = show_address(advertised(parse_address((root / ADDRESSES_FILE).read_text())))
-        row = _make_row(root, options.program, given) if options.program else None
-        secret = invitations.invite(root / DIRECTORY, options.program, row.revocations if row else None)
+        row, is_pending = _make_row(root, options.program, given) if options.program else (None, False)
+        revocations = row.revocations if row else None
+        secret = invitations.invite(root / DIRECTORY, options.program, revocations, is_row_pending=is_pending)
     except (MadKVError, OSError) as error:
         return fail("invite", error, 1)
     if not _is_running(root):
         tell(f"warning: the machine in {root} is not running: start it before using this invitation")
     if row is not None:
         tell(describe(options.program, row))
+    elif is_pending:
+        tell(f"{options.program} keeps its rights or, if it has none yet, may write all keys")
     what = "certificates" if options.program else "start ADDRESS"
     tell(
         f"valid for an hour, for one {'program' if options.program else 'machine (replace ADDRESS with its address)'}:"
@@ -61,25 +64,26 @@ def _is_running(root: Path) -> bool:
     return any(map(is_locked, root.glob(f"m.*/{READERS_FILE}")))
 
 
-def _make_row(root: Path, name: str, given: Row | None) -> Row | None:
-    """Give an invited program its row, and return it. Raises MadKVError.
+def _make_row(root: Path, name: str, given: Row | None) -> tuple[Row | None, bool]:
+    """Give an invited program its row, if the store has a table. Raises MadKVError.
 
-    An invitation without prefixes needs no running store. If there is no row then, redeeming it makes one.
+    Return the row, and whether it is left to the enrolment: an invitation without prefixes needs no running store.
     """
 
     def edit(table: Table) -> Table:
         return attrs.evolve(rights.allowed(name, given, (), table), lists_keys=True)
 
     if given is not None:
-        return rights.change(rights.groups_in(root), edit).programs[name]
+        return rights.change(rights.groups_in(root), edit).programs[name], False
     try:
-        if _is_running(root) and rights.read(groups := rights.groups_in(root)).is_supported:
-            return rights.commit(groups, edit).programs[name]
+        if _is_running(root):
+            is_supported = rights.read(groups := rights.groups_in(root)).is_supported
+            return rights.commit(groups, edit).programs[name] if is_supported else None, False
     except rights.WasRevoked:
         raise
     except MadKVError as error:
         tell(f"warning: this invitation works only once the managers do: {error}")
-    return None
+    return None, True
 
 
 def certificates(options: argparse.Namespace) -> int:
@@ -99,6 +103,8 @@ def certificates(options: argparse.Namespace) -> int:
             keys = {name: identity_in(options.dir / f"{name}.pem").key for name in names}
             table = rights.change(groups, partial(_with_keys, keys))
             tell("\n".join(describe(name, table.programs[name]) for name in names))
+            if names == [authority.DEFAULT_CLIENT] and names[0] not in current.table.programs:
+                tell(f"if you need only the operator's, run `madkv revoke {names[0]}`, and next time pass --clients ''")
     except rights.WasRevoked as error:
         return fail("certificates", error, 1)
     except (MadKVError, OSError) as error:

@@ -180,20 +180,23 @@ def revoked(name: str, table: Table) -> Table:
     return table if row.is_revoked else _with_row(table, name, Row(revocations=row.revocations + 1))
 
 
-def _redeemed(name: str, revocations: int | None, key: bytes, table: Table) -> Table:
+def _redeemed(name: str, revocations: int | None, key: bytes, table: Table, *, is_row_pending: bool = False) -> Table:
     if revocations is not None and name not in table.programs:  # after a recovery; it must not get all keys instead
         raise Rejected(f"this store has lost the rights of program {name}: invite it again, with --read or --write")
     row = table.programs.get(name, Row())
     if row.is_revoked or row.revocations != (revocations or 0):
         raise Rejected(f"program {name} was revoked after this invitation: run `madkv invite` for a new one")
+    if table.is_closed and revocations is None and not is_row_pending and key not in row.keys:
+        raise Rejected("this invitation is for an open store, and this one is closed: run `madkv invite` for a new one")
     return allowed(name, None, [key], table)
 
 
-def admit(root: Path, name: str, revocations: int | None, key: bytes, seconds_max: float) -> None:
+def admit(root: Path, name: str, revocations: int | None, key: bytes, is_row_pending: bool, seconds_max: float) -> None:
     """List the key of an invited program in every group of the store in `root`. Raises MadKVError and OSError.
 
-    `revocations` is the count in the program's row when it was invited; None if it had no row.
+    `revocations` is the count in the program's row when it was invited; None if it had no row. Such an invitation
+    predates the table, and is void once the store is closed, unless it was made without the managers: `is_row_pending`.
     """
     groups = groups_in(root)
     if read(groups, seconds_max).is_supported:  # otherwise the store is open to every certificate
-        change(groups, partial(_redeemed, name, revocations, key), seconds_max)
+        change(groups, partial(_redeemed, name, revocations, key, is_row_pending=is_row_pending), seconds_max)

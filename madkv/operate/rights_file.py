@@ -2,6 +2,7 @@
 
 import json
 from base64 import b64decode, b64encode
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -23,8 +24,8 @@ def _prefix_json(prefix: bytes) -> str | dict[str, str]:
         return {"base64": b64encode(prefix).decode()}
 
 
-def to_json(table: Table) -> dict[str, Any]:
-    """Describe a table. A prefix is a string or, if it is not UTF-8, an object with its `base64`."""
+def to_json(table: Table, authorities: Sequence[str]) -> dict[str, Any]:
+    """Describe a table, and the store's CAs. A prefix is a string or, if not UTF-8, an object with its `base64`."""
     programs = {
         name: {
             "read": list(map(_prefix_json, row.read)),
@@ -36,7 +37,7 @@ def to_json(table: Table) -> dict[str, Any]:
     }
     machines = {key.hex(): label for key, label in sorted(table.machines.items())}
     facts = {"version": table.version, "closed": table.is_closed, "lists_keys": table.lists_keys}
-    return facts | {"programs": programs, "machines": machines}
+    return facts | {"programs": programs, "machines": machines, "cas": list(authorities)}
 
 
 def _of_type(kind: type, value: Any) -> Any:
@@ -61,8 +62,8 @@ def _row(fields: Any) -> Row:
     return Row(_prefixes(fields["read"]), _prefixes(fields["write"]), keys, revocations)
 
 
-def read(path: Path) -> Table:
-    """Return the rows in a file, and whether its store was closed. Raises InvalidArgument and OSError."""
+def read(path: Path) -> tuple[Table, list[str]]:
+    """Return the rows in a file with whether its store was closed, and its CAs. Raises InvalidArgument and OSError."""
     with path.open("rb") as file:
         text = file.read(FILE_BYTES_MAX + 1)
     try:
@@ -70,7 +71,8 @@ def read(path: Path) -> Table:
             raise ValueError(f"it has more than {FILE_BYTES_MAX // MIB} MiB")
         facts = _of_type(dict, json.loads(text))
         programs = {check_name(name): _row(row) for name, row in _of_type(dict, facts["programs"]).items()}
-        return Table(is_closed=_of_type(bool, facts["closed"]), programs=programs)
+        authorities = [_of_type(str, each) for each in _of_type(list, facts.get("cas", []))]
+        return Table(is_closed=_of_type(bool, facts["closed"]), programs=programs), authorities
     except (ValueError, TypeError, KeyError, RecursionError, InvalidArgument) as error:
         why = f"{error} is missing" if isinstance(error, KeyError) else error
         raise InvalidArgument(f"{path} is not the output of `madkv access --json`: {why}") from None

@@ -4,6 +4,9 @@ An invitation is redeemed at the machine that created it, where it is stored as 
 the hash of its password. It therefore survives a crash, and no other machine knows of it. Because the response may be
 lost, redeeming is idempotent: the file records the hash of the redeemer's public key. If the new machine's start is
 then refused, that machine releases the invitation for reuse.
+
+An empty file beside it marks an invitation whose program still needs its row, because the managers were unavailable.
+That is no field, because release 846bc90 refuses unknown ones, and may be the next to start.
 """
 
 import json
@@ -27,6 +30,7 @@ SECONDS_MAX = 3600
 KEPT_SECONDS = 7 * 86_400
 """How long an invitation's file is retained, so that a rejection can give the precise reason."""
 INVITATIONS = "invitations"
+_ROW_PENDING = ".row"
 _PASSWORD_BYTES = 16
 _SECRET = re.compile(r"1([\w-]{64})", re.ASCII)
 """A version digit, then the password and the CA fingerprint in base64."""
@@ -83,7 +87,9 @@ def fingerprint(authority: x509.Certificate) -> bytes:
     return authority.fingerprint(SHA256())
 
 
-def invite(certificates: Path, program: str = "", revocations: int | None = None) -> Secret:
+def invite(
+    certificates: Path, program: str = "", revocations: int | None = None, *, is_row_pending: bool = False
+) -> Secret:
     """Create an invitation for a program, or for a machine if `program` is empty.
 
     `certificates` is the machine's `tls` directory.
@@ -95,6 +101,8 @@ def invite(certificates: Path, program: str = "", revocations: int | None = None
         if old.stat().st_mtime < now - KEPT_SECONDS:
             old.unlink(missing_ok=True)
     secret = Secret(secrets.token_bytes(_PASSWORD_BYTES), fingerprint(authority))
+    if is_row_pending:
+        write_durably(_path(certificates, secret.password).with_suffix(_ROW_PENDING), "")
     Invitation(now + SECONDS_MAX, program, revocations=revocations).write(_path(certificates, secret.password))
     return secret
 
@@ -116,6 +124,11 @@ def use(certificates: Path, password: bytes, key: bytes, *, is_machine: bool) ->
     if not invitation.key:
         attrs.evolve(invitation, key=key_hash).write(path)
     return invitation
+
+
+def has_pending_row(certificates: Path, password: bytes) -> bool:
+    """Return whether the invitation with this password was created with `is_row_pending`."""
+    return _path(certificates, password).with_suffix(_ROW_PENDING).exists()
 
 
 def restore(certificates: Path, password: bytes, key: bytes) -> None:

@@ -18,7 +18,8 @@ from madkv.machine.force_new_cluster import force_new_cluster
 from madkv.node_id import parse_node
 from madkv.operate import rights
 from madkv.operate.groups import Groups
-from madkv.pki.authority import files, options_of
+from madkv.pki.authority import Authority, files, options_of
+from madkv.pki.rotation import hash_of
 from tests.processes import StoreProcess, free_address, madkv, madkv_refusal
 from tests.released.machines import Machines, run
 from tools.harness import released
@@ -122,7 +123,8 @@ def test_a_restored_store_keeps_its_programs(store: StoreProcess, root: Path, tm
         assert restored.cluster != store.cluster
         succeed("restore", tmp_path / "backup", "--dir", new.parent)
         assert_shut_out(restored.address, gone, "has no rights")
-        succeed("access", "--load", tmp_path / "rights.json", "--dir", new.parent)
+        done = madkv("access", "--load", tmp_path / "rights.json", "--dir", new.parent)
+        assert (done.returncode, done.stderr) == (0, "")
         assert_shut_out(restored.address, gone, "was revoked")
         assert_shut_out(restored.address, kept, "web/a")
         former = "--address", restored.address, *options_of(tmp_path / "former", "operator")
@@ -131,13 +133,36 @@ def test_a_restored_store_keeps_its_programs(store: StoreProcess, root: Path, tm
             assert program.get("kept/a") == b"1"
 
 
+def test_a_store_that_has_lost_its_cas_says_so(tmp_path: Path) -> None:
+    root, saved = tmp_path / "store", tmp_path / "rights.json"
+    with StoreProcess(root, "--secure"):
+        succeed("new-ca", "--dir", root)
+        saved.write_text(succeed("access", "--json", "--dir", root))
+    shutil.rmtree(root / "tls")
+    with StoreProcess(root, "--secure"):
+        done = madkv("access", "--load", saved, "--dir", root)
+    assert "lacks 2 of the saved store's 2 CAs" in done.stderr
+    assert f"newest CA: {hash_of(Authority(root / 'tls').key).hex()}" in done.stdout
+
+
+def test_an_invitation_for_a_stopped_store_works_although_it_is_closed(tmp_path: Path) -> None:
+    root = tmp_path / "store"
+    with StoreProcess(root, "--secure"):
+        pass
+    secret = invitation(root, "web")[-2:]
+    with StoreProcess(root) as store:
+        succeed("certificates", "--join", store.address, *secret, "--dir", tmp_path / "web")
+        with client(store.address, tmp_path / "web") as web:
+            assert web.get("a") is None
+
+
 @pytest.mark.usefixtures("git_history")
 def test_an_upgraded_store_is_open_until_it_is_closed(tmp_path: Path) -> None:
     old = released.install(tmp_path / "released", released.THIRD)
     with Machines(tmp_path, [address := free_address()], tls=True) as machines:
         machines.create(old)
         root, web = machines.directory(0), machines.certify_program(old)
-        pending = machines.invite(old, "late")
+        pending, too_late = machines.invite(old, "late"), machines.invite(old, "too_late")
         assert "upgrade it" in madkv_refusal(1, "allow", "web", "--read", "", "--address", address)
         assert "--secret" in succeed("invite", "web", "--dir", root)
         machines.stop(0)
@@ -161,6 +186,8 @@ def test_an_upgraded_store_is_open_until_it_is_closed(tmp_path: Path) -> None:
             with client(address, tmp_path / "late") as late:
                 assert late.get("other") == b"anything"
             succeed("access", "--close", "--address", address)
+        words = "certificates", "--join", address, *too_late, "--dir", tmp_path / "too_late"
+        assert "is for an open store" in madkv_refusal(1, *words)
         said = old_shell("get web/a\nget other\n")
         assert "allowed" in said and "anything" not in said and "may not read" in said
         assert_shut_out(address, tmp_path / "late", "has no rights")

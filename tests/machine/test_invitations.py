@@ -114,7 +114,8 @@ def test_invite_warns_if_the_machine_is_stopped(store: StoreProcess, root: Path,
 def expire(certificates: Path) -> None:
     """Make all of a machine's invitations expire now."""
     for path in (certificates / "invitations").iterdir():
-        attrs.evolve(Invitation(**json.loads(path.read_text())), ends=time.time()).write(path)
+        if not path.suffix:
+            attrs.evolve(Invitation(**json.loads(path.read_text())), ends=time.time()).write(path)
 
 
 def test_an_invitation_is_for_a_machine_or_a_program(tmp_path: Path) -> None:

@@ -1,8 +1,11 @@
 """Edits of the rights table, their compare-and-set at a manager, and the file of `madkv access --json`."""
 
 import json
+import re
+import shlex
 from collections import Counter
 from functools import partial
+from pathlib import Path
 from types import SimpleNamespace
 
 import attrs
@@ -48,8 +51,17 @@ def test_a_revocation_voids_earlier_invitations_for_good():
 
 def test_a_further_invitation_does_not_widen_the_rights():
     for revocations in (0, None):
-        assert _redeemed("web", revocations, TWO, CLOSED).programs["web"] == attrs.evolve(WEB, keys={ONE, TWO})
-    assert _redeemed("new", None, TWO, CLOSED).rights_of_program("new", TWO).is_unlimited
+        after = _redeemed("web", revocations, TWO, CLOSED, is_row_pending=revocations is None)
+        assert after.programs["web"] == attrs.evolve(WEB, keys={ONE, TWO})
+    assert _redeemed("new", None, TWO, CLOSED, is_row_pending=True).rights_of_program("new", TWO).is_unlimited
+
+
+@pytest.mark.parametrize("name", ["web", "new"])
+def test_closing_voids_invitations_that_predate_the_table(name):
+    with pytest.raises(Rejected, match="is for an open store"):
+        _redeemed(name, None, TWO, CLOSED)
+    closed_after_use = attrs.evolve(_redeemed(name, None, TWO, UPGRADED), is_closed=True)
+    assert _redeemed(name, None, TWO, closed_after_use) == closed_after_use, "the response may have been lost"
 
 
 def test_an_invitation_whose_row_was_lost_gives_no_rights():
@@ -89,10 +101,10 @@ def test_prefixes_stay_text():
 
 
 def saved(table: Table, tmp_path, **changes) -> Table:
-    facts = rights_file.to_json(table)
+    facts = rights_file.to_json(table, [])
     facts["programs"]["web"] |= changes
     (path := tmp_path / "rights.json").write_text(json.dumps(facts))
-    return rights_file.read(path)
+    return rights_file.read(path)[0]
 
 
 def test_a_new_store_takes_the_saved_rows(tmp_path):
@@ -153,6 +165,23 @@ def test_a_revoked_program_gets_no_rights_by_default(command, manager, monkeypat
     assert main(command.split()) == 1
     assert "web was revoked, and has no rights to keep" in capsys.readouterr().err
     assert (manager.machine.rights, set(tmp_path.rglob("*"))) == (before, files)
+
+
+def test_reissuing_certificates_widens_no_rights(manager, monkeypatch, tmp_path, capsys):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(rights, "groups_in", lambda root: SimpleNamespace(map=SimpleNamespace(replicas=[])))
+    authority.make(tmp_path / "tls", {"solo": ["127.0.0.1"]}, [], 1, None)
+    (tmp_path / ADDRESSES_FILE).write_text("127.0.0.1:1")
+    before = rights.commit(None, lambda _: CLOSED)
+    documented = re.search("`madkv (certificates --ca .*?)`", (Path(__file__).parents[2] / "docs/tls.md").read_text())
+    assert main(shlex.split(documented[1].replace("DIR/tls", "tls"))) == 0
+    assert manager.machine.rights == before and len(list(tmp_path.glob("*/operator.pem"))) == 2
+    assert main(["certificates", "--ca", "tls", "--dir", "released"]) == 0
+    assert manager.machine.rights.rights_of_program("client").is_unlimited
+    assert "--clients ''" in capsys.readouterr().err
+    rights.commit(None, partial(allowed, "client", WEB, []))
+    assert main(["certificates", "--ca", "tls", "--dir", "again"]) == 0
+    assert manager.machine.rights.programs["client"].write == WEB.write
 
 
 def test_a_table_larger_than_an_amp_value_reaches_groups_and_snapshots(manager):

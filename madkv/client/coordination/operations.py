@@ -9,7 +9,7 @@ from madkv.client.coordination.store_ops import StoreOps
 from madkv.client.coordination.transactions import execute
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.core.write_queue import Write
-from madkv.errors import InvalidArgument, MadKVError
+from madkv.errors import InvalidArgument, MadKVError, OutcomeUnknown, OutOfFiles, Rejected
 from madkv.wire.transactions import (
     Change,
     Checks,
@@ -26,6 +26,8 @@ Key = TypeVar("Key", bound=bytes | str)
 FIRST_KEY = b"\0"
 PUT_MANY_PAIRS = 1000
 """The number of pairs that `put_many` has in flight. They fit into one session."""
+_NOT_EXECUTED = InvalidArgument, Rejected, OutOfFiles
+"""The errors which say that a call had no effect. A call of several writes adds what the others did."""
 
 
 async def add(calls: CallsInFlight, key: bytes | str, number: int, seconds: float | timedelta | None) -> int:
@@ -56,7 +58,7 @@ async def put_many(
             for key, value in checked[at : at + PUT_MANY_PAIRS]
         ]
         try:
-            await _all_finished(writes)
+            await _all_finished(writes, has_written=at > 0)
         except calls.driver.cancelled:
             if at or any(write.queue is None and write.writer is None for write in writes):  # some have finished
                 calls.partial_effect = "some of the pairs may have been written"
@@ -65,7 +67,7 @@ async def put_many(
             raise
 
 
-async def _all_finished(writes: list[Write]) -> None:
+async def _all_finished(writes: list[Write], *, has_written: bool) -> None:
     """Wait for all writes, even if some fail, so that none takes effect after the call. Raises the first error."""
     errors: list[MadKVError] = []
     try:
@@ -74,6 +76,9 @@ async def _all_finished(writes: list[Write]) -> None:
                 await write.waiter
             except MadKVError as error:
                 errors.append(error)
+        has_written |= len(errors) < len(writes) or any(isinstance(each, OutcomeUnknown) for each in errors)
+        if errors and has_written and isinstance(errors[0], _NOT_EXECUTED):
+            raise type(errors[0])(f"{errors[0]}; other pairs may have been written")
         if errors:
             raise errors[0]
     finally:
@@ -123,6 +128,10 @@ async def delete_range(
         except ops.cancelled:
             if deleted:
                 ops.note_partial_effect(f"{deleted:,} pairs of the range were deleted")
+            raise
+        except _NOT_EXECUTED as error:
+            if deleted:
+                raise type(error)(f"{error}; {deleted:,} pairs of the range were deleted") from None
             raise
         count, following = decode_deleted(outcome)
         deleted += count
