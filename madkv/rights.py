@@ -164,7 +164,7 @@ class Table:
 
     def rights_of(self, identity: Identity | None) -> Rights:
         """Return what an identity may do; None stands for a connection without TLS. Callers cache the result."""
-        # A node or operator that does not count has no connection: see `madkv.rpc.gate`.
+        # A node or operator that does not count has no connection: see `madkv.rpc.node_trust`.
         if identity is None or not (programs := identity.programs):
             return UNLIMITED
         # A certificate with several names gets no more than one row gives, and nothing if one of them is refused.

@@ -188,7 +188,7 @@ class Manager(Node):
         self._logged = LoggedState(host, self._fsm)
         self._service.why_unavailable = self._logged.why_unavailable
         has_tls, has_own_ca = self.tls is not None, self.tls is not None and self.tls.enrol_factory is not None
-        inherited = OPEN if self.tls is None else self.tls.gate.table
+        inherited = OPEN if self.tls is None else self.tls.trust.table
         self._service.keeper = RightsKeeper(host.replica, self._fsm, host.level.require, has_tls, has_own_ca, inherited)
         self._service.registrar = Registrar(
             host.replica,

@@ -56,7 +56,7 @@ class PeerProtocol(BoxProtocol):
 
     box_bytes_max = UNIDENTIFIED_BOX_BYTES_MAX
     carries_raft = True
-    """See `madkv.rpc.gate`."""
+    """See `madkv.rpc.node_trust`."""
 
     def __init__(self, factory: "PeerFactory", reactor: Any) -> None:
         super().__init__(reactor)

@@ -28,8 +28,8 @@ from madkv.alternative_names import URI, alternative_names, texts
 from madkv.errors import TLSError
 from madkv.limits import TLS_HANDSHAKE_SECONDS_MAX, TLS_REFUSALS_KEPT, TLS_UNVERIFIED_MAX
 from madkv.rights import Identity, key_hash
-from madkv.rpc.gate import Gate, machines_beside
 from madkv.rpc.log_throttle import DeduplicatedLog
+from madkv.rpc.node_trust import NodeTrust, machines_beside
 from madkv.rpc.tls_context import ExpectedPeer, read_context, reason_of
 from madkv.rpc.tls_stream import TLSStream
 from madkv.tls import DAY_SECONDS, NO_TLS, NODES, TLSFiles, certificate_error, due, explain, identities_among
@@ -57,7 +57,7 @@ class Credentials:
         """The enrolment service: the only thing that a client with a self-signed certificate can reach, and only for
         TLS_HANDSHAKE_SECONDS_MAX. If None, such clients are refused.
         """
-        self.gate = Gate()
+        self.trust = NodeTrust()
         self.reload()
 
     def reload(self) -> None:
@@ -68,7 +68,7 @@ class Credentials:
         table = machines_beside(self._files)
         self.context, chain = read_context(self._files, self._nodes, table.certificates)
         own, *issuers = (_key_hash_of(crypto.X509.from_cryptography(each)) for each in chain[:2])
-        self.gate.update(table, Identity(frozenset(), own, frozenset(issuers)))
+        self.trust.update(table, Identity(frozenset(), own, frozenset(issuers)))
         validities = [(each.not_valid_before_utc.timestamp(), each.not_valid_after_utc.timestamp()) for each in chain]
         self.expires = min(expires for _, expires in validities)
         """The earliest expiry in the chain from the node's certificate to the CA's, in Unix time."""
@@ -89,7 +89,7 @@ class Credentials:
         """Return the certificate's fields in a node's status."""
         left = self.seconds_left
         expiry = {"certificate_days": left // DAY_SECONDS, "certificate_seconds": left, "certificate_due": self.is_due}
-        return expiry | self.gate.facts()
+        return expiry | self.trust.facts()
 
     def connecting(
         self, endpoint: IStreamClientEndpoint, reactor: Any, address: Address, node: str = ""
@@ -179,13 +179,13 @@ class _Transport(TLSStream):
     @property
     def is_removed(self) -> bool:
         """Whether the remote side is a former machine that is shut out."""
-        gate = self.factory.gate
-        return gate.is_removed(self.identity) and bool(gate.fault(self.identity))
+        trust = self.factory.trust
+        return trust.is_removed(self.identity) and bool(trust.fault(self.identity))
 
     def _refusal(self) -> str:
         # The enrolment service tells a removed machine that it was removed, which a TLS alert cannot.
         self._is_enrolling = self.is_removed and self.factory.enrol_factory is not None
-        return "" if self._is_enrolling else self.factory.gate.fault(self.identity)
+        return "" if self._is_enrolling else self.factory.trust.fault(self.identity)
 
     # --- For Twisted --------------------------------------------------------------------------------------------------
 
@@ -214,7 +214,7 @@ class _Transport(TLSStream):
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         """Report the closure to the protocol."""
         self.stop_waiting()
-        self.factory.gate.closed(self)
+        self.factory.trust.closed(self)
         super().connectionLost(reason)
 
     def abortConnection(self) -> None:
@@ -237,10 +237,10 @@ class _Transport(TLSStream):
             self._fault = "it presented no certificate"
             self.abortConnection()
             return
-        if fault := self.factory.gate.fault(self.identity):  # The remote side can delay the end of the handshake.
+        if fault := self.factory.trust.fault(self.identity):  # The remote side can delay the end of the handshake.
             self.give_up(fault)
             return
-        self.factory.gate.opened(self)
+        self.factory.trust.opened(self)
         self.stop_waiting()
         self.wrappedProtocol = self._protocol
         self._protocol.makeConnection(self)
@@ -294,7 +294,7 @@ class _Factory(WrappingFactory):
         self.clock = clock
         self.expected = expected
         self.is_client = is_client
-        self.gate = credentials.gate
+        self.trust = credentials.trust
         self.enrol_factory = None if is_client else credentials.enrol_factory
         self._refusals = DeduplicatedLog(clock, self.log, TLS_REFUSALS_KEPT)
         self.unauthenticated: dict[_Transport, None] = {}

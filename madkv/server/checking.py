@@ -48,11 +48,11 @@ class CheckingProtocol(RPCServerProtocol):
         if self.identity is None:
             return UNLIMITED
         service = self._service
-        if service.gate.is_open():
+        if service.barrier.is_open():
             return self.rights()
         if not service.replica.leads:
             raise self._refusal(service.replica.not_leader())
-        raise service.gate.hold(self)
+        raise service.barrier.hold(self)
 
     def _start_checked(self, handler: Handler, times: Histogram | None, tag: bytes, box: Box) -> None:
         """Start a handler that consults `rights` before it first waits."""
@@ -140,7 +140,7 @@ class CheckingProtocol(RPCServerProtocol):
         service = self._service
         if self.identity is None or not service.replica.leads:  # a follower proposes nothing
             return None
-        if service.gate.is_open():
+        if service.barrier.is_open():
             rights = self.rights()
             if rights.is_unlimited or refusals(writes, rights, service.machine) is None:
                 return None

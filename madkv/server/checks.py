@@ -1,7 +1,7 @@
 """Compares reads and writes with the rights of a limited program. No I/O.
 
 Only a leader checks: a write before it proposes it, and a read when it answers. Replicas apply whatever is in the log,
-so they cannot decide differently. `madkv.server.gate` ensures that the leader's table is the latest.
+so they cannot decide differently. `madkv.server.rights_barrier` ensures that the leader's table is the latest.
 """
 
 from collections.abc import Callable

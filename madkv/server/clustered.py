@@ -290,7 +290,7 @@ class ClusteredServer(Node):
         assert machine is not None
         if table is None or table.version <= machine.rights.version or machine.level < RIGHTS_LEVEL:
             return True
-        self._service.gate.propose(table, self._update_ownership)
+        self._service.barrier.propose(table, self._update_ownership)
         return False
 
     async def _sync_rights(self, version: int) -> int:

@@ -15,8 +15,8 @@ from madkv.rpc.server import RPCServerFactory
 from madkv.server.backups import Backups
 from madkv.server.cursors import Cursors
 from madkv.server.expirer import Expirer
-from madkv.server.gate import TableGate
 from madkv.server.leader_news import LeaderNews
+from madkv.server.rights_barrier import RightsBarrier
 from madkv.server.txn.lock_waits import LockWaits
 from madkv.server.txn.turns import TurnQueue
 from madkv.server.watches import Watches
@@ -62,7 +62,7 @@ class ServerContext(RPCServerFactory):
         always has the latest level.
         """
         self.table = self._applied_table
-        self.gate = TableGate(clock, lambda: self.replica)
+        self.barrier = RightsBarrier(clock, lambda: self.replica)
         self.cursors = Cursors(clock)
         self.watches = Watches(clock)
         self.leader_news = LeaderNews(self.hello_fields)

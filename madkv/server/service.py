@@ -207,7 +207,9 @@ class ServerProtocol(WritingProtocol):
             self._respond(tag, codec.answer(tag, b""))
 
     def _answer_turn(self, tag: bytes, keys: list[bytes], may_try: bool) -> None:
-        may_try = may_try and (self.identity is None or not self._service.replica.leads or self._service.gate.is_open())
+        may_try = may_try and (
+            self.identity is None or not self._service.replica.leads or self._service.barrier.is_open()
+        )
         if may_try and not self._unread_by_peer:  # otherwise the responses to many turns could buffer a gigabyte
             self._service.replica.peek(keys[0], partial(self._peeked, tag, keys, self._seconds()))
         else:

@@ -40,7 +40,7 @@ from madkv.pki.rotation import hash_of
 from madkv.rights import AUTHORITIES_MAX, Identity, Table
 from madkv.rpc.client import RPCClientProtocol
 from madkv.rpc.endpoint import connect, endpoint_to
-from madkv.rpc.gate import GRACE_SECONDS, Gate
+from madkv.rpc.node_trust import GRACE_SECONDS, NodeTrust
 from madkv.rpc.protocol import BoxProtocol
 from madkv.rpc.tls import Credentials
 from madkv.tls import TLSFiles
@@ -193,14 +193,14 @@ class Transport:
 
 
 def test_only_the_removed_machine_keeps_its_raft_connections_and_only_for_the_handover() -> None:
-    clock, gate = Clock(), Gate()
+    clock, trust = Clock(), NodeTrust()
     removed, forged = Transport(b"removed", clock), Transport(b"forged", clock)
     for transport in (removed, forged):
-        gate.opened(transport)
-    gate.update(
+        trust.opened(transport)
+    trust.update(
         Table(2, machines={b"own": "m.0"}, removed=(b"removed",), authority=b"new"), Identity(frozenset(), b"own")
     )
-    assert (removed.is_open, forged.is_open, gate.facts()["removed_connections"]) == (True, False, 1)
+    assert (removed.is_open, forged.is_open, trust.facts()["removed_connections"]) == (True, False, 1)
     clock.advance(GRACE_SECONDS)
     assert not removed.is_open
 
@@ -270,7 +270,7 @@ def test_a_machine_with_a_full_disk_keeps_running_and_switches_once_it_has_room(
         clock.pump([0, 1, 1])
     assert not failures
     # Otherwise the removed machine could have its own key signed by the new CA.
-    assert process.tls.gate.table.authority == rotation.read_table(tls).authority
+    assert process.tls.trust.table.authority == rotation.read_table(tls).authority
     clock.advance(PAUSE_SECONDS_MAX)
     assert process.tls.facts()["ca"] == store.table.authority.hex()
     assert not clock.getDelayedCalls()

@@ -72,7 +72,7 @@ class OneReplicaTest(SynchronousTestCase):
         """A client whose session has no owner, like those from before format level 5."""
 
     def change(self, web: Row) -> None:
-        self.factory.gate.propose(table(self.machine.rights.version + 1, web=web, other=OTHER))
+        self.factory.barrier.propose(table(self.machine.rights.version + 1, web=web, other=OTHER))
         self.clock.advance(0)
 
     def test_a_denial_names_the_program_the_key_and_the_right(self) -> None:
@@ -257,7 +257,7 @@ class OneReplicaTest(SynchronousTestCase):
 
     def test_an_older_table_is_ignored(self) -> None:
         self.change(REVOKED)
-        self.factory.gate.propose(table(1, web=WEB))
+        self.factory.barrier.propose(table(1, web=WEB))
         self.assertIsInstance(self.web.get(b"web/a"), Denied)
 
     def test_replicas_apply_writes_without_consulting_the_table(self) -> None:
@@ -283,7 +283,7 @@ class ThreeReplicasTest(ReplicaTestCase):
         self.addCleanup(self.disconnect)
         raise_level(self.leader.replica)
         group.settle()
-        self.factories[0].gate.propose(table(1, web=WEB, other=OTHER))
+        self.factories[0].barrier.propose(table(1, web=WEB, other=OTHER))
         group.tick(3)
 
     def disconnect(self) -> None:
@@ -297,7 +297,7 @@ class ThreeReplicasTest(ReplicaTestCase):
 
     def test_a_write_is_not_proposed_behind_a_table_that_is_not_applied(self) -> None:
         web, other = self.program(0), self.program(0, "other")
-        self.factories[0].gate.propose(table(2, web=REVOKED, other=OTHER))
+        self.factories[0].barrier.propose(table(2, web=REVOKED, other=OTHER))
         web.send(codec.PUT, put(b"web/a"))
         other.send(codec.PUT, put(b"other/a"))
         self.group.tick(2)
@@ -306,7 +306,7 @@ class ThreeReplicasTest(ReplicaTestCase):
 
     def test_a_read_that_arrives_before_the_table_is_applied_is_checked_when_it_is_answered(self) -> None:
         web = self.program(0)
-        self.factories[0].gate.propose(table(2, web=REVOKED))
+        self.factories[0].barrier.propose(table(2, web=REVOKED))
         self.group.clock.advance(0)
         web.send(codec.GET, field(b"key", b"web/a"))
         self.group.tick(2)
@@ -314,7 +314,7 @@ class ThreeReplicasTest(ReplicaTestCase):
 
     def test_a_new_leader_waits_until_it_has_applied_the_committed_table(self) -> None:
         group, successor = self.group, self.group.machines[1]
-        self.factories[0].gate.propose(table(2, web=REVOKED))
+        self.factories[0].barrier.propose(table(2, web=REVOKED))
         while self.leader.replica.state_machine.rights.version < 2:  # type: ignore[attr-defined]
             self.step()
         group.isolated = {0}
@@ -359,7 +359,7 @@ class ThreeReplicasTest(ReplicaTestCase):
     def test_held_requests_are_answered_when_the_leadership_is_lost(self) -> None:
         web = self.program(0)
         self.group.isolated = {0}
-        self.factories[0].gate.propose(table(2, web=NARROWED))
+        self.factories[0].barrier.propose(table(2, web=NARROWED))
         web.send(codec.PUT, put(b"web/a"))
         self.group.until(lambda: not self.leader.replica.leads)
         self.assertEqual([type(error_in(box)) for box in web.answers()], [NotLeader])

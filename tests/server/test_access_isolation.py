@@ -43,13 +43,13 @@ class IsolationTest(SynchronousTestCase):
         self.early = Program(self.factory, "early").open()
         """A client whose session dates from before format level 5."""
         raise_level(self.replica)
-        self.factory.gate.propose(Table(1, machines={b"key": "m.0"}))
+        self.factory.barrier.propose(Table(1, machines={b"key": "m.0"}))
         self.assertEqual(self.machine.owner_of_session(self.early.session), b"", "no program is limited yet")
         self.change(WEB)
         self.web, self.other = Program(self.factory, "web").open(), Program(self.factory, "other").open()
 
     def change(self, web: Row) -> None:
-        self.factory.gate.propose(table(self.machine.rights.version + 1, is_closed=False, web=web, other=OTHER))
+        self.factory.barrier.propose(table(self.machine.rights.version + 1, is_closed=False, web=web, other=OTHER))
         self.clock.advance(0)
 
     # --- A PREPARE may take the id that another program's transaction will have ---------------------------------------
@@ -163,6 +163,6 @@ class IsolationTest(SynchronousTestCase):
         self.assertEqual(operations.decode(operations.encode(7, operation, 5)), (7, operation))
 
     def test_a_client_certificate_without_a_name_has_no_rights_in_a_closed_store(self) -> None:
-        self.factory.gate.propose(table(9))
+        self.factory.barrier.propose(table(9))
         for uri in ("madkv://client", "madkv://client/"):
             self.assertIsInstance(Program(self.factory, uri).get(b"a"), Denied)

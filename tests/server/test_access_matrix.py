@@ -110,7 +110,7 @@ class Store:
         storage = SimpleNamespace(file=SimpleNamespace(used_bytes=0))
         host: Any = SimpleNamespace(group="s0", replica=self.replica, fsm=self.machine, storage=storage)
         factory.backups = Backups(self.clock, host, lambda: EVERYTHING, factory.lock_waits, lambda do: succeed(do()))
-        factory.gate.propose(table(1, is_closed=holder.is_closed, **TABLE.programs))
+        factory.barrier.propose(table(1, is_closed=holder.is_closed, **TABLE.programs))
         self.other = Program(factory, "other").open(b"o" * 16)
         self.client = Program(factory, holder.name).open()
 

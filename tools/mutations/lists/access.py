@@ -3,7 +3,7 @@
 from tools.mutations.mutation import Mutation
 
 CHECKS, CHECKING, SERVICE = "server/checks.py", "server/checking.py", "server/service.py"
-MACHINE, GATE = "state/state_machine.py", "server/gate.py"
+MACHINE, BARRIER = "state/state_machine.py", "server/rights_barrier.py"
 NEVER = "if False:"
 
 UNCHECKED: list[Mutation] = [
@@ -108,10 +108,10 @@ REVOCATION: list[Mutation] = [
         "server/writing.py",
         [("if (busy := self._recheck(writes)) is None:", "if (busy := None) is None:")],
     ),
-    ("a write is proposed behind the table", GATE, [("if term is None or self._proposed or", "if term is None or")]),
+    ("a write is proposed behind the table", BARRIER, [("if term is None or self._proposed or", "if term is None or")]),
     (
         "a new leader decides by an old table",
-        GATE,
+        BARRIER,
         [(" or replica.core.log.term_of(replica.last_applied) != term", "")],
     ),
     (

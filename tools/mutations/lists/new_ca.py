@@ -6,14 +6,18 @@ FAULT = "        if identity.programs or identity.key == self._own.key or self.t
 LISTED = "        if caller.key not in rotation.read_table(self._directory).machines:\n"
 
 MUTATIONS: list[Mutation] = [
-    ("any CA of the store counts for nodes", "rpc/gate.py", [(FAULT, "        if True:\n")]),
-    ("open connections survive a new CA", "rpc/gate.py", [("if self.fault(transport.identity):", "if False:")]),
-    ("a removed voter cut off at once", "rpc/gate.py", [("if is_needed and self.is", "if False and self.is")]),
-    ("a removed machine's requests get the grace period", "rpc/gate.py", [("if is_needed and self.is", "if self.is")]),
+    ("any CA of the store counts for nodes", "rpc/node_trust.py", [(FAULT, "        if True:\n")]),
+    ("open connections survive a new CA", "rpc/node_trust.py", [("if self.fault(transport.identity):", "if False:")]),
+    ("a removed voter cut off at once", "rpc/node_trust.py", [("if is_needed and self.is", "if False and self.is")]),
+    (
+        "a removed machine's requests get the grace period",
+        "rpc/node_trust.py",
+        [("if is_needed and self.is", "if self.is")],
+    ),
     (
         "only incoming connections checked",
         "rpc/tls.py",
-        [("self.gate = credentials.gate", "self.gate = Gate() if is_client else credentials.gate")],
+        [("self.trust = credentials.trust", "self.trust = NodeTrust() if is_client else credentials.trust")],
     ),
     ("a replayed table brings a key back", "pki/rotation.py", [("if table.version <= saved.version:", "if False:")]),
     ("the key of the CA given to an unlisted operator", "machine/ca_keeper.py", [(LISTED, "        if False:\n")]),

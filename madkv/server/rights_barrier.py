@@ -17,7 +17,7 @@ from madkv.rpc.protocol import BoxProtocol
 from madkv.state.operations import SetRights
 
 
-class TableGate:
+class RightsBarrier:
     """The connections of one server that wait for the latest table."""
 
     def __init__(self, clock: IReactorTime, replica: Callable[[], Replica]) -> None:
@@ -40,7 +40,7 @@ class TableGate:
         return True
 
     def hold(self, connection: BoxProtocol) -> Throttled:
-        """Return the exception that holds a connection until the gate opens, or the leadership is lost."""
+        """Return the exception that holds a connection until the barrier opens, or the leadership is lost."""
         is_first = not self._held
         self._held[connection] = None
         if is_first and not self._proposed:

@@ -30,7 +30,7 @@ def machines_beside(files: TLSFiles) -> Table:
         raise InvalidArgument(f"{path} cannot be read: {error}") from None
 
 
-class Gate:
+class NodeTrust:
     """The listed keys and the newest CA, and the open connections of nodes and operators."""
 
     def __init__(self) -> None:
