@@ -3,10 +3,6 @@
 Crashes, network partitions and address changes can be injected at any time. Faults that MadKV tolerates only one at a
 time, such as a lost disk, are injected only once the store is healthy again. Each wait for recovery doubles as a
 liveness check, and there is a final one at the end of the run.
-
-The store is founded by `--new` and `--join`, or by one `--peers` command line, in any start order. `--alone` must keep
-what the survivor had applied, be refused while a member answers, and stop the former cluster's machines. Within 60 s of
-the last fault, all machines must serve at their published addresses, and three of them must vote.
 """
 
 import gc
