@@ -42,6 +42,10 @@ HINTS_MAX = 4
 """The maximum number of addresses reported by other nodes that are tried for one peer."""
 CHALLENGE_SECONDS_MAX = 30.0
 """How long a stalled peer whose host is up keeps its connection when another process claims its disk id."""
+WORKED_SECONDS_MIN = 0.1
+"""A connection that lasted this long resets the backoff. Otherwise repeated resets of single links would keep all of a
+leader's links down at the same time, and cause an election.
+"""
 CONNECTION_ERRORS = (MadKVError, ConnectError, ConnectingCancelledError, ConnectionLost, DNSLookupError)
 
 
@@ -342,8 +346,9 @@ class Link:
         why = await protocol.disconnected
         self._was_lost = True
         links.on_event("lost", self._replica)
-        if self._reactor.seconds() - since >= RETRY_SECONDS_MAX:
+        if (lasted := self._reactor.seconds() - since) >= WORKED_SECONDS_MIN:
             self._delay = RETRY_SECONDS_MIN
+        if lasted >= RETRY_SECONDS_MAX:
             self._failures.recovered()
         return why
 

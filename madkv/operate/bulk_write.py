@@ -190,7 +190,12 @@ class _BatchWriter:
         checks.range_check(first, records[-1][0] + b"\0", ())
         data = encode_transaction(checks, [(key, value, 0, False, ttl_ms) for key, value, ttl_ms in records])
         try:
-            return decode_verdict(await self._ops.write(TRANSACT, first, data)).is_done
+            write = self._calls.write(TRANSACT, first, data)
+            write.fails_if_busy = True  # the range may contain a locked key, for which Puts need not wait
+            return decode_verdict(await write.waiter).is_done
+        except asyncio.CancelledError:
+            self._calls.give_up(write)
+            raise
         except MadKVError:
             return False
 

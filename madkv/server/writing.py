@@ -80,7 +80,7 @@ class WritingProtocol(CheckingProtocol):
     def __init__(self, service: ServerContext, clock: IReactorTime) -> None:
         super().__init__(service, clock)
         self._client_ids: set[bytes] = set()  # clients that have opened sessions on this connection
-        self._epoch = service.epoch  # the epoch of the map that this client probably has
+        self._epoch = service.epoch  # the epoch of this client's map; a guess unless its Hello has one
         self._responders |= {
             codec.WRITE: self._write_batch,
             codec.SWAP: partial(self._write_single, SWAP),
@@ -144,6 +144,11 @@ class WritingProtocol(CheckingProtocol):
 
     # --- Map changes --------------------------------------------------------------------------------------------------
 
+    def _hello(self, tag: bytes, box: Box) -> None:
+        if b"epoch" in box and self._service.managers:
+            self._epoch = take_integer(box, b"epoch")
+        super()._hello(tag, box)
+
     def announce_new_map(self) -> None:
         """Raise WrongPartition once, so that the client refreshes its map while this server is still reachable.
 
@@ -153,7 +158,7 @@ class WritingProtocol(CheckingProtocol):
         if self._epoch and not service.may_announce_map():
             return
         known, self._epoch = self._epoch, service.epoch
-        if known:
+        if 0 < known < service.epoch:
             raise WrongPartition("nodes have moved or joined: ask a manager for the partition map", service.epoch)
 
     # --- Writes -------------------------------------------------------------------------------------------------------

@@ -35,11 +35,11 @@ class Hello(amp.Command):
 
     `writes` is absent if the server does not support Write and Read, and at least 4 if it also supports Turn.
     `managers` lists the new addresses of managers that have moved, separated by commas. With `news`, the server may
-    later push News.
+    later push News. `epoch` is that of the client's map; if it is old, the leader responds once with WRONG_PARTITION.
     """
 
     arguments, response, errors = declare(
-        "version: Integer, news: Integer?, to? -> "
+        "version: Integer, news: Integer?, to?, epoch: Integer? -> "
         "version: Integer, node, boot, role?, cluster?, writes: Integer?, managers?",
         errors.VersionMismatch,
     )

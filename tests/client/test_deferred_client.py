@@ -602,9 +602,8 @@ class AttemptTimeoutTests(SynchronousTestCase):
         reactor = MemoryReactorClock()
         reactor.running = True
         greetings: list[Box] = []
-        link = Link(
-            ReactorDriver(reactor), ("127.0.0.1", 3777), "s0", FIRST_ATTEMPT_SECONDS, greetings.append, self.fail
-        )
+        driver, address = ReactorDriver(reactor), ("127.0.0.1", 3777)
+        link = Link(driver, address, codec.hello_fields, lambda: FIRST_ATTEMPT_SECONDS, greetings.append, self.fail)
         for seconds in (FIRST_ATTEMPT_SECONDS, 2 * FIRST_ATTEMPT_SECONDS, ATTEMPT_SECONDS_MAX, ATTEMPT_SECONDS_MAX):
             connecting = Deferred.fromCoroutine(link.connecting.wait())
             protocol, transport = self.connection(reactor)

@@ -22,7 +22,7 @@ async def test_a_leader_has_moved(face: str, is_told_only: bool, monkeypatch: py
     """The other replicas redirect to the leader and report a stale map. Older clients refresh their map only then."""
     monkeypatch.setattr(retry, "FIRST_ATTEMPT_SECONDS", 60.0)  # otherwise the client might retry on a loaded host
     if is_told_only:
-        monkeypatch.setattr(RetryState, "should_refresh_map", lambda self: False)
+        monkeypatch.setattr(RetryState, "should_refresh_map", lambda self, now: False)
     async with Cluster(*THREE, replicas=3) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         assert await store.put(b"a", b"1") is False
         await cluster.move(0, 1)

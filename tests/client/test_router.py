@@ -264,6 +264,10 @@ class TriesTests(SynchronousTestCase):
                 asked.append(int(waited))
         self.assertEqual(asked, [3, 7, 15, 25, 35, 45, 55])
 
+    def test_attempts_that_time_out_count_towards_the_map_refresh(self) -> None:
+        tries = RetryState(self.router, 0)
+        self.assertEqual([tries.should_refresh_map(now) for now in (100, 102, 105)], [False, False, True])
+
     def test_one_notice_for_each_wrong_node(self) -> None:
         tries = [RetryState(self.router, 0) for _ in range(3)]
         for each in tries:

@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 from twisted.internet.defer import Deferred
 
+from madkv.addresses import show_address
 from madkv.client.api import TwistedClient
 from madkv.limits import STALL_SECONDS
 from madkv.raft.bounds import ELECTION_TICKS
@@ -28,9 +29,10 @@ def leader_of(store: Store, group: int = 0) -> Machine | None:
     return max(leaders, key=lambda each: each.hosts[group].replica.core.term, default=None)
 
 
-def client_of(store: Store, ip: str) -> Any:
+def client_of(store: Store, ip: str, address: str = "") -> Any:
     clock = LocalClock(store.world, lambda: None)
-    client = TwistedClient(Reactor(store.internet, ip, clock, lambda: None), managers=[store.machines[-1].address])
+    given: Any = {"server": address} if address else {"managers": [store.machines[-1].address]}
+    client = TwistedClient(Reactor(store.internet, ip, clock, lambda: None), **given)
     client._driver.now = clock.seconds  # type: ignore[method-assign]
     store.retired.append(client)  # type: ignore[arg-type]
     return client
@@ -89,3 +91,78 @@ def test_calls_watches_and_lock_waiters_leave_a_powered_off_leader_once_it_has_a
     assert (written, changed) == ([False], [(b"k", b"v")])
     store.run(STALL_SECONDS)  # The waiter's next attempt stalls on another connection to the former leader.
     assert released and acquired and not hasattr(acquired[0], "trap")
+
+
+def power_off(store: Store, machine: Machine) -> None:
+    store.internet.dark.add(machine.ip)
+    machine.kill()
+
+
+def address_of(*machines: Machine) -> str:
+    return ",".join(show_address(machine.address) for machine in machines)
+
+
+def test_a_client_that_was_given_one_address_leaves_a_powered_off_leader(store: Store) -> None:
+    founder = store.machines[0]
+    client = client_of(store, "10.1.0.1", address_of(founder))
+    assert result_of(store, client.add("n", 1)) == 1 and leader_of(store) is founder
+    power_off(store, founder)
+    added = start(client.add("n", 1))
+    store.until(lambda: leader_of(store) is not None)
+    store.run(0.2)
+    assert added == [2]
+
+
+def grown_while_idle(root: Path) -> tuple[Store, Any]:
+    """Return a store of three machines, and a client that last used it when it had one."""
+    store = Store(root, 1)
+    founder = store.machines[0]
+    client = client_of(store, "10.1.0.1", address_of(founder))
+    assert result_of(store, client.add("n", 1)) == 1
+    for number in (1, 2):
+        store.machines.append(Machine(store, number, f"10.0.0.{number + 1}"))
+        store.join(store.machines[-1], founder)
+    store.until_healthy()
+    store.run(5)
+    assert leader_of(store) is founder
+    return store, client
+
+
+@pytest.mark.parametrize("is_silent", [False, True])
+def test_an_idle_client_finds_the_machines_that_joined_when_its_own_fails(tmp_path: Path, is_silent: bool) -> None:
+    store, client = grown_while_idle(tmp_path)
+    power_off(store, store.machines[0]) if is_silent else store.machines[0].kill()
+    added = start(client.add("n", 1))
+    store.until(lambda: leader_of(store) is not None)
+    store.run(STALL_SECONDS)
+    assert added == [2]
+
+
+def test_a_new_connection_of_an_idle_client_learns_the_machines_that_joined(tmp_path: Path) -> None:
+    store, client = grown_while_idle(tmp_path)
+    result_of(store, client.lock("lock").acquire())
+    assert set(client._calls.for_locks.router.addresses(0)) == {machine.address for machine in store.machines}
+
+
+@pytest.mark.parametrize("silent", [1, 2])
+def test_a_new_client_loses_one_stall_time_to_silent_addresses(tmp_path: Path, silent: int) -> None:
+    store = Store(tmp_path, 5)
+    for machine in store.machines[:silent]:
+        power_off(store, machine)
+    store.until(lambda: leader_of(store) is not None)
+    client = client_of(store, "10.1.0.1", address_of(*store.machines))
+    assert result_of(store, client.add("n", 1), STALL_SECONDS + 0.25) == 1
+
+
+def test_alternating_resets_of_the_leaders_links_change_no_leader(tmp_path: Path) -> None:
+    store = Store(tmp_path, 3)
+    store.run(2)
+    hosts = [machine.hosts[0] for machine in store.machines]
+    assert hosts[0].leads
+    changes = [host.replica.leader_changes for host in hosts]
+    for number in range(24):
+        for connection in list(hosts[1 + number % 2].links.incoming.values()):
+            connection.transport.abortConnection()
+        store.run(0.35)
+        assert all(hosts[0].links.connected.values())
+    assert [host.replica.leader_changes for host in hosts] == changes

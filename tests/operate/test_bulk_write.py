@@ -9,7 +9,6 @@ import pytest
 
 from madkv.client.aio import AsyncClient
 from madkv.client.blocking import BlockingClient
-from madkv.client.coordination.store_ops import StoreOps
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.core.write_queue import Write
 from madkv.errors import MadKVError, OutcomeUnknown, Rejected
@@ -17,7 +16,11 @@ from madkv.limits import VALUE_BYTES_MAX
 from madkv.operate import bulk_write
 from madkv.operate.backup_file import Record
 from madkv.operate.bulk_write import Count, write_all
-from madkv.wire.writes import PUT, TRANSACT
+from madkv.wire import codec
+from madkv.wire.boxes import blob
+from madkv.wire.transactions import Change, Checks, decode_verdict
+from madkv.wire.two_phase import RESOLVE_ABORT, PreparedTransaction, TransactionId, encode_prepare, encode_steps
+from madkv.wire.writes import PREPARE, PUT, TRANSACT
 from tools.harness.cluster import Cluster
 
 RECORDS = [(b"k%04d" % number, b"v%d" % number, 0) for number in range(1000)]
@@ -84,6 +87,19 @@ def test_existing_keys_are_replaced_and_counted(store: Store) -> None:
     assert store.kinds == {TRANSACT: 3, PUT: 1000}, "they back off while they fail"
 
 
+def test_a_lock_between_the_keys_does_not_hold_up_a_batch(store: Store) -> None:
+    key = b"k0050+"
+    transaction = TransactionId(1 - store.cluster.partition_map().partition_of(key), 1, 1)
+    prepare = encode_prepare(PreparedTransaction(transaction, 60, Checks(), [Change(key, b"locked")]))
+    abort = blob(b"steps", encode_steps([(RESOLVE_ABORT, transaction)]))
+    assert decode_verdict(store.client._call(lambda path: path.write(PREPARE, key, prepare))).is_done
+    try:
+        assert store.write(RECORDS[:100], timeout=20).found == 0
+    finally:
+        store.client._call(lambda path: path.run(path.calls.read(codec.SETTLE, key, abort, dict)))
+    assert store.kinds == {TRANSACT: 1, PUT: 100} and store.holds(RECORDS[:100])
+
+
 def test_a_batch_may_be_too_large_for_a_transaction(store: Store) -> None:
     records = [*RECORDS[:50], (b"k0050", bytes(VALUE_BYTES_MAX), 0)]
     assert store.write(records).pairs == 51 and store.holds(records)
@@ -95,15 +111,19 @@ def test_puts_replace_a_failed_transaction_unless_the_guard_objects(
 ) -> None:
     failures = []
 
-    async def fail(*_: object) -> None:
-        failures.append(error)
-        raise error
+    def fail_transactions(calls: CallsInFlight, write: Write) -> None:
+        if write.kind == TRANSACT:
+            failures.append(error)
+            calls.driver.fail(write.waiter, error)
+        else:
+            route(calls, write)
 
     async def guard() -> None:
         if failures:
             raise MadKVError("superseded")
 
-    monkeypatch.setattr(StoreOps, "write", fail)
+    route = CallsInFlight.route
+    monkeypatch.setattr(CallsInFlight, "route", fail_transactions)
     with pytest.raises(MadKVError, match="superseded"):
         store.write(RECORDS, guard=guard)
     assert store.holds([])

@@ -16,8 +16,8 @@ from madkv.client.core.link import CLOSED, Link, SingleFlight
 from madkv.client.core.retry import RETRYABLE, RetryState
 from madkv.client.core.router import Router
 from madkv.client.core.tasks import TaskTracker
-from madkv.errors import Abandoned, Busy, MadKVError, TimedOut, Unauthorized, WrongPartition
-from madkv.limits import FIRST_ATTEMPT_SECONDS, NOTICE_THROTTLE_SECONDS
+from madkv.errors import Abandoned, Busy, MadKVError, ProtocolError, TimedOut, Unauthorized, WrongPartition
+from madkv.limits import FIRST_ATTEMPT_SECONDS, NOTICE_THROTTLE_SECONDS, STALL_SECONDS
 from madkv.partitions import MANAGERS, group_name
 from madkv.wire import codec
 
@@ -222,8 +222,10 @@ class Groups:
         except self.driver.cancelled:
             tries.note_abandoned(self.driver.now())
             raise
-        if tries.should_refresh_map() and not self._is_over():
+        if tries.should_refresh_map(self.driver.now()) and not self._is_over():
             await self._map_refresh.wait()
+        elif tries.group != MANAGERS:
+            self._look_for_new_machines(ignore_result)
 
     async def pause(self, seconds: float, note_pause: Callable[[Any], object] = lambda pause: None) -> None:
         """Sleep, waking early if the client is closed."""
@@ -283,22 +285,64 @@ class Groups:
         router, old = self.router, self.router.map
         if router.catch_up():
             return
+        stop = self.driver.call_later(STALL_SECONDS, self._hedge)
         try:  # `with_retries` catches up after each failure
             await self.with_retries(MANAGERS, lambda: b"" if router.map is old else None, self._request_map)
         except Abandoned:
             if router.map is old or self._is_over() or self.is_forked():
                 raise
             self._waited_for.pop(MANAGERS, None)
+        finally:
+            stop()
 
     async def _refresh_map(self) -> None:
-        """Query one manager for the map, and keep the current map if it does not respond."""
-        manager = RetryState(self.router, MANAGERS).choose()
+        """Query one manager for the map. If it does not respond, keep the current map and leave it to the others."""
+        manager, old = self.router.preferred(MANAGERS), self.router.map
+        stop = self.driver.call_later(STALL_SECONDS, self._hedge)
         try:
-            await self._request_map(await self._link(MANAGERS, manager).connecting.wait())
+            await self._query(manager)
         except Unauthorized:
             raise  # without a new map, the call might wait forever
         except self.retryable:
+            if self.router.map is old:
+                self._query_others(manager)
             self.router.fail_over(MANAGERS, manager, (manager + 1) % len(self.router.addresses(MANAGERS)))
+        finally:
+            stop()
+
+    def _look_for_new_machines(self, then: Callable[[object, BaseException | None], None]) -> None:
+        """Refresh the map in the background if machines have joined since it was fetched, and call `then`."""
+        self.router.catch_up()
+        if not self._is_closing() and self.router.take_new_machines():
+            self.driver.start(self._map_refresh.wait(), then)
+
+    def _hedge(self) -> None:
+        """Query the other managers too, if one has stalled. It keeps its request, because all of them may be slow."""
+        manager = self.router.preferred(MANAGERS)
+        if self._link(MANAGERS, manager).is_used and not self.router.doubts_first_map:
+            self._query_others(manager)
+
+    def _query_others(self, manager: int) -> None:
+        """Query all other managers in the background. The first map ends the wait for those that have not responded."""
+        links = [self._link(MANAGERS, each) for each in range(len(self.router.addresses(MANAGERS)))]
+        pending = dict(enumerate(links))
+
+        def on_done(other: int, _: object, error: BaseException | None) -> None:
+            if error is None and pending and not self._is_over():
+                del pending[other]
+                self.router.avoid([link.address for link in pending.values()], in_use=self._failovers)
+                pending.clear()
+                links[manager].abandon(ProtocolError("another manager has responded first"))
+
+        for other, link in enumerate(links):
+            if other != manager and not link.connecting.is_running and not self._is_over() and not self.is_forked():
+                self.driver.start(self._query(other), partial(on_done, other))
+
+    async def _query(self, manager: int) -> None:
+        if self._is_over():  # the client was closed before this task started
+            raise self._abandoned()
+        link = self._link(MANAGERS, manager)
+        await self._request_map(link.connection if link.connection and link.is_open else await link.connecting.wait())
 
     async def _request_map(self, connection: Caller) -> None:
         try:
@@ -336,17 +380,34 @@ class Groups:
                 if link is not None and group in self._failovers:
                     self._failovers[group].pushed(link, news)
 
-            first_try_seconds = RetryState(self.router, group).try_seconds
-            to = "" if self.router.is_single else group_name(group)
+            def first_try_seconds() -> float:
+                return RetryState(self.router, group).try_seconds
+
             link = self._links[group, replica, address] = Link(
-                self.driver, address, to, first_try_seconds, on_hello, on_push
+                self.driver, address, partial(self._hello_fields, group), first_try_seconds, on_hello, on_push
             )
-            if group != MANAGERS and not self.router.is_single:
-                failover = self._failovers.setdefault(
-                    group, Failover(self.driver, self.router, group, partial(self._link, group), self._is_closing)
-                )
-                failover.replicas[link], link.on_stall = replica, partial(failover.stalled, link)
+        # The link may date from the placeholder map.
+        if link.on_stall is None and group != MANAGERS and not self.router.is_single:
+            failover = self._failovers.setdefault(
+                group, Failover(self.driver, self.router, group, partial(self._link, group), self._is_closing)
+            )
+            failover.replicas[link], link.on_stall = replica, partial(self._stalled, failover, link)
         return link
+
+    def _hello_fields(self, group: int) -> bytes:
+        router = self.router
+        fields = codec.hello_fields("" if router.is_single else group_name(group))
+        return fields + codec.integer(b"epoch", router.map.epoch) if router.map and router.map.epoch else fields
+
+    def _stalled(self, failover: Failover, link: Link) -> None:
+        """Start a failover, for which the client must know the other replicas."""
+
+        def again(result: object, error: BaseException | None) -> None:
+            if link.is_stalled:
+                failover.stalled(link)
+
+        self._look_for_new_machines(again)
+        failover.stalled(link)
 
     def _is_closing(self) -> bool:
         return self.closed or self._is_over() or self.is_forked()

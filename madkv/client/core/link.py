@@ -89,19 +89,20 @@ class Link:
         self,
         driver: Driver,
         address: Address,
-        to: str,
-        first_try_seconds: float,
+        hello_fields: Callable[[], bytes],
+        first_try_seconds: Callable[[], float],
         on_hello: Callable[[Box], None],
         on_push: Callable[[Box], object],
     ) -> None:
-        """Create a link to a replica of the group named `to`.
+        """Create a link to a replica.
 
+        `hello_fields` and `first_try_seconds` are called for each connection, because they depend on the map.
         `on_hello` validates the handshake response, and raises if the wrong node responded. `on_push` receives the
         node's unsolicited messages.
         """
         self._driver = driver
         self.address = address
-        self._to = to
+        self._hello_fields = hello_fields
         self._first_try_seconds = first_try_seconds
         self._on_hello = on_hello
         self._on_push = on_push
@@ -135,13 +136,13 @@ class Link:
         self.on_stall()
 
     async def _handshake(self) -> Caller:
-        last, seconds = self._last, self._first_try_seconds
+        last, seconds = self._last, self._first_try_seconds()
         if last is not None and last.is_overdue:
             seconds = min(2 * last.try_seconds, ATTEMPT_SECONDS_MAX)
         connection = await self._driver.connect(self.address, seconds)
         self._last, connection.told = connection, self._on_push
         try:
-            hello = await connection.call(codec.HELLO, codec.hello_fields(self._to) + codec.integer(b"news", 1))
+            hello = await connection.call(codec.HELLO, self._hello_fields() + codec.integer(b"news", 1))
             if connection.certified is not None:
                 from madkv.tls import check_hello
 

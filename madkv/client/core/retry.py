@@ -77,7 +77,7 @@ class RetryState:
     __slots__ = (
         *("_backoff", "_busy_responses", "_follower_responded", "_has_refreshed", "_refresh_after", "_router"),
         *("_tried", "_waited_seconds", "_wrong_nodes", "group", "is_unreachable", "replica", "try_seconds"),
-        *("_last_refusal", "_silent", "started_at"),
+        *("_last_refusal", "_silent", "_waiting_since", "started_at"),
     )
 
     def __init__(self, router: Router, group: int, replica: int = 0, started_at: float = 0.0) -> None:
@@ -88,7 +88,8 @@ class RetryState:
         self._follower_responded = False  # since the last backoff
         self._busy_responses = 0
         self._waited_seconds = 0.0
-        self._refresh_after = MAP_REFRESH_SECONDS_MIN  # total backoff before a map refresh
+        self._waiting_since: float | None = None  # when the first backoff ended
+        self._refresh_after = MAP_REFRESH_SECONDS_MIN  # total wait before a map refresh
         self._has_refreshed = False  # whether wrong-node errors have forced a map refresh
         self._wrong_nodes: set[int] | None = None  # replicas whose last error was a wrong-node error
         self._silent: frozenset[int] = frozenset()  # replicas whose last error was a connection error
@@ -183,13 +184,15 @@ class RetryState:
         self._waited_seconds += seconds
         return seconds * self._router.jitter
 
-    def should_refresh_map(self) -> bool:
+    def should_refresh_map(self, now: float = 0.0) -> bool:
         """Return whether to refresh the map before the next attempt, in case the replicas have moved.
 
-        This is first True after a few seconds of backoff, then at growing intervals, because a group may be down for a
-        long time.
+        This is first True after a few seconds of backoff and attempts that time out, then at growing intervals, because
+        a group may be down for a long time.
         """
-        waited = self._waited_seconds
+        if self._waiting_since is None:
+            self._waiting_since = now
+        waited = max(self._waited_seconds, now - self._waiting_since)
         if waited < self._refresh_after or self.group == MANAGERS or self._router.is_single:
             return False
         self._refresh_after = waited + min(max(waited, MAP_REFRESH_SECONDS_MIN), MAP_REFRESH_SECONDS_MAX)

@@ -5,10 +5,11 @@ one leader, and so are the managers. A call goes to the group's last known leade
 fails.
 
 The client fetches the map before its first call, and again when a group refuses a key because of a newer map. It also
-refreshes the map periodically while a call waits for a group, because the replicas may have new addresses.
+refreshes the map periodically while a call waits for a group, because the replicas may have new addresses, and at once
+if it has heard of new machines.
 """
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 
 from madkv.addresses import Address, show_address
 from madkv.client.core.topology import KnownAddresses, Topology
@@ -53,6 +54,7 @@ class Router:
         self.abandoned_since: dict[int, float] = {}
         """For each group, when a call to it was first abandoned since the group or a manager last responded."""
         self._epoch_needed = 0
+        self._managers_at_refresh = 0  # see `take_new_machines`
         self._suspects: set[str] = set()  # see `_is_suspect`
         self._preferred: dict[int, int] = {}  # per group: the replica to try first
         self._wrong_nodes: dict[tuple[int, int], str] = {}  # per replica: the last wrong-node error
@@ -110,6 +112,13 @@ class Router:
         del self.abandoned_since[group]
         return True
 
+    def take_new_machines(self) -> bool:
+        """Return True, once, if nodes have named managers since the map arrived: machines have joined or moved."""
+        if self.map is None or not self.map.epoch:
+            return False
+        known, self._managers_at_refresh = self._managers_at_refresh, len(self._managers)
+        return max(known, self.topology.managers_at_map) < len(self._managers)
+
     def update_map(self, response: Box) -> None:
         """Adopt the map in a manager's response.
 
@@ -130,7 +139,12 @@ class Router:
             partitions.replicas[0][0] = self._known.sole_address
         self.map = partitions
         if self.topology.map is None or self.topology.map.epoch <= partitions.epoch:
-            self.topology.map = partitions
+            self.topology.map, self.topology.managers_at_map = partitions, len(self._managers)
+
+    @property
+    def doubts_first_map(self) -> bool:
+        """Whether a suspect map has been refused, and would be accepted the next time. See `_is_suspect`."""
+        return self.map is None and bool(self._suspects)
 
     def _is_suspect(self, partitions: PartitionMap) -> bool:
         """Return whether the first map may come from a machine that lost its disk and bootstrapped an empty store.
@@ -169,6 +183,16 @@ class Router:
         """Redirect calls from the failed `replica` to replica `to`, unless they have been redirected already."""
         if self._preferred.get(group, 0) == replica:
             self._preferred[group] = self.topology.leaders[group] = to
+
+    def avoid(self, silent: list[Address], in_use: Container[int]) -> None:
+        """Make each group that is not `in_use` start with a replica away from these addresses and their hosts."""
+        assert self.map is not None
+        hosts = {host for host, _ in silent}
+        for group in (MANAGERS, *range(len(self.map.replicas))):
+            first = self.preferred(group)
+            ranks = [(at in silent, at[0] in hosts, each != first) for each, at in enumerate(self.addresses(group))]
+            if group not in in_use:
+                self.fail_over(group, first, ranks.index(min(ranks)))
 
     def is_new_wrong_node(self, group: int, replica: int, what: str) -> bool:
         """Record a wrong-node error for this replica, and return whether it has not been reported yet."""

@@ -45,6 +45,8 @@ class Topology:
         self.addresses = addresses
         self.map: PartitionMap | None = None
         """The newest map that a manager has sent."""
+        self.managers_at_map = 0
+        """How many managers' addresses were known when that map arrived."""
         self.leaders: dict[int, int] = {}
         """Per group: the replica to which a router last failed over."""
 

@@ -28,6 +28,7 @@ class Write(Call):
     """An outstanding write and its caller's waiter."""
 
     __slots__ = (
+        "fails_if_busy",
         "is_given_up",
         "is_urgent",
         "key",
@@ -49,6 +50,8 @@ class Write(Call):
         self.value = value
         self.is_urgent = is_urgent
         """Whether the write jumps the queue."""
+        self.fails_if_busy = False
+        """Whether Busy is final, as after a lock wait that timed out. An earlier attempt may have taken effect."""
         self.turn = 0
         """The turn in which a transaction executes; 0 for none."""
         self.waiter: Any = None

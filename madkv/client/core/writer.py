@@ -271,6 +271,9 @@ class Writer(WriteQueue):
                     if write.kind in TWO_PHASE_KINDS and isinstance(outcome, Busy) and write.sent_in is None:
                         self._finish_unexecuted(write)
                         continue
+                    if write.fails_if_busy and isinstance(outcome, Busy):
+                        self._fail(write, outcome)
+                        continue
                     is_floor_blocked = is_floor_blocked or (isinstance(outcome, Busy) and write.sequence == floor)
                 left.append(write)
                 why = why or outcome
