@@ -1,44 +1,67 @@
-"""Run the commands of docs/deploy.md and the runbooks of docs/operations.md verbatim, with namespaces as machines:
+"""Run the commands of docs/deploy.md and then one of the `RUNBOOKS` verbatim, with namespaces as machines:
 
-    python -m tests.e2e.played DIRECTORY INSTALLATION
+    python -m tests.e2e.played RUNBOOK DIRECTORY INSTALLATION
 
 The prompt names the machine, as in `kv0$ madkv invite`. A `…` in a command stands for the last invitation's secret.
 Lines without a prompt are expected output, up to a `…`. All machines and processes are cleaned up on exit.
 """
 
+import json
+import os
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
 from shlex import quote
+from textwrap import indent
 
+from madkv import __version__
+from madkv.levels import LATEST
 from tests.processes import ROOT
 from tools.harness import network
 
 MACHINES = "kv0", "kv1", "kv2", "app"
 HOME = "/var/lib/madkv"
+SMALL_DISK_MIB = 64
+PAGES = "".join((ROOT / "docs" / name).read_text() for name in ("deploy.md", "operations.md", "access.md"))
+SECTIONS = dict(re.findall(r"^#+ (.*?)\n(.*?)(?=^#|\Z)", PAGES, re.M | re.S))
 LINE = re.compile(r"^ {4}(?:(\w+)[$#] )?(.*?)(?:  +# .*)?$", re.M)
 SYSTEMCTL = """#!/bin/sh
-# Does what systemd does with the unit.
+# Does what systemd does with the unit. Like systemd, it keeps its own files off the data disk.
+pid=/opt/pid
 value() { sed -n "s/^$1=//p" UNIT; }
 cd "$(value WorkingDirectory)" || exit
-case $1 in stop | restart) kill "$(cat pid)" && while kill -0 "$(cat pid)" 2>/dev/null; do sleep 0.1; done ;; esac
+case $1 in stop | restart) kill "$(cat $pid)" && while kill -0 "$(cat $pid)" 2>/dev/null; do sleep 0.1; done ;; esac
 [ "$1" = stop ] && exit
-setsid $(value ExecStart) >>madkv.log 2>&1 &
-echo $! >pid
+setsid $(value ExecStart) >>"$(dirname "$0")/$(hostname).log" 2>&1 &
+echo $! >$pid
 """
 SETUP = """
 hostname $0 && mount -t tmpfs none /var/lib && mount -t tmpfs none /opt && mkdir $HOME /opt/madkv &&
-mount --bind "$1" $HOME && mount --bind "$2" /opt/madkv && cd $HOME && exec bash --norc
+mount --bind "$1" $HOME && mount --bind "$1-venv" "$2" && mount --bind "$2" /opt/madkv &&
+ln -s "$2-source" /opt/checkout && cd $HOME && exec bash --norc
+"""
+FILL = """import time
+from madkv.errors import OutOfSpace
+number = refusals = 0
+while refusals < 12:
+    try:
+        store.put(b"cache/%d" % number, bytes(100_000))
+        number, refusals = number + 1, 0
+    except OutOfSpace:
+        refusals += 1
+        time.sleep(0.25)  # The replicas' periodic flushes free a little more space, so the first refusal is not final.
 """
 
 
 class Machine:
-    """A shell on a machine."""
+    """A shell on a machine, which has its own copy of the installation."""
 
     def __init__(self, name: str, root: Path, installation: str, net: network.Network) -> None:
         home = root / name
         home.mkdir()
+        shutil.copytree(installation, f"{home}-venv", symlinks=True, copy_function=os.link)
         apart = ["unshare", "--mount", "--uts", "--pid", "--fork", "--kill-child", "--mount-proc"]
         self._shell = subprocess.Popen(
             [*net.command(name), *apart, "sh", "-c", SETUP, name, str(home), installation],
@@ -49,9 +72,9 @@ class Machine:
             text=True,
         )
 
-    def run(self, command: str) -> str:
-        """Run a command, which must succeed, and return its output."""
-        self._shell.stdin.write(f'{command}\necho "ended $?"\n')
+    def run(self, command: str, status: int = 0) -> str:
+        """Run a command, which must exit with `status`, and return its output."""
+        self._shell.stdin.write(f'{command}\necho -e "\\nended $?"\n')  # `madkv get` does not end its line
         self._shell.stdin.flush()
         output = ""
         while not (ended := re.search(r"^ended (\d+)$", output, re.M)):
@@ -59,8 +82,8 @@ class Machine:
             assert line, f"the shell exited: {output}"
             output += line
         print(output, flush=True)
-        assert ended[1] == "0", command
-        return output
+        assert int(ended[1]) == status, command
+        return output[: ended.start()]
 
     def close(self) -> None:
         """Kill the shell, and with it all of the machine's processes."""
@@ -68,9 +91,12 @@ class Machine:
         self._shell.wait()
 
 
-def play(section: str, machines: dict[str, Machine], secret: str = "") -> str:
-    """Run a section's commands and check their output. Return the last secret."""
-    output, position = "", 0
+Machines = dict[str, Machine]
+
+
+def play(section: str, machines: Machines) -> str:
+    """Run a section's commands and check their output. Return that of the last one."""
+    output, position, secret = "", 0, ""
     for name, text in LINE.findall(section):
         if name:
             command = text.replace("…", secret)
@@ -81,12 +107,144 @@ def play(section: str, machines: dict[str, Machine], secret: str = "") -> str:
         else:
             position = output.find(text.removesuffix("…"), position)
             assert position >= 0, f"missing from the output: {text}"
-    return secret
+    return output
+
+
+def program(code: str) -> str:
+    """Return a command that runs `code` with `store`, the client of docs/deploy.md."""
+    (client,) = re.findall(r"`(BlockingClient\(.*?\))`", SECTIONS["Connect clients"])
+    text = f"from madkv.client.blocking import BlockingClient\nwith {client} as store:\n{indent(code, '    ')}"
+    return f"python -c {quote(text)}"
+
+
+def deploy(machines: Machines) -> None:
+    first, rest = SECTIONS["Start the machines"].split("Each other machine needs")
+    joining, status = rest.split("Do the same for `kv2`.")
+    play(first, machines)
+    play(joining, machines)
+    play(joining.replace("kv1", "kv2"), machines)
+    machines["kv1"].run("until madkv status >said && grep 'survives the loss of 1 machine' said; do sleep 0.2; done")
+    play(status, machines)
+
+
+def connect(machines: Machines) -> None:
+    play(SECTIONS["Connect clients"], machines)
+    machines["app"].run(program("store.put(b'k', b'v')"))
+
+
+def recover(machines: Machines) -> None:
+    """Restart a machine, replace one, lose the majority, and restore a backup."""
+    deploy(machines)
+    connect(machines)
+    play(SECTIONS["Restart machines"], machines)
+    machines["kv2"].run("madkv backup pairs.backup")
+    machines["kv1"].close()
+    machines["app"].run(program("store.put(b'k', b'v')"))
+    machines["kv2"].run("madkv put k newer --timeout 60")  # kv2 is needed for the quorum, so it has this write
+    play(SECTIONS["Replace a machine"], machines)
+    machines["kv0"].close()
+    play(SECTIONS["Force a new cluster"], machines)
+    machines["app"].run('test "$(madkv get k --address kv2:3777 --timeout 60)" = newer')
+    play(SECTIONS["Restore into a new store"], machines)
+    machines["kv2"].run('test "$(madkv get k)" = v')
+
+
+def upgrade(machines: Machines) -> None:
+    """Upgrade an installation of an older release. The program keeps that release."""
+
+    def reported(field: str) -> set[object]:
+        return {node[field] for node in json.loads(machines["kv0"].run("madkv status --json"))["nodes"]}
+
+    deploy(machines)
+    connect(machines)
+    assert __version__ not in reported("version")
+    backup, one_machine, finish = re.split("Stop it first|You can roll back", SECTIONS["Upgrade to another version"])
+    play(backup, machines)
+    for count, name in enumerate(("kv1", "kv2", "kv0"), 1):
+        # There is no package index here. pip reads the 0 as "do not isolate", and builds with the installed setuptools.
+        machines[name].run("export PIP_NO_INDEX=1 PIP_NO_BUILD_ISOLATION=0")
+        play(one_machine.replace("kv1", name), machines)
+        machines["app"].run(program(f"assert store.add(b'upgraded', 1) == {count}"))
+    assert reported("version") == {__version__}
+    assert LATEST not in reported("level")
+    play(finish, machines)
+    machines["app"].run(program("assert store.swap(b'k', b'newer') == b'v'"))
+    machines["kv0"].run("madkv check pairs.backup")
+
+
+def rotate_ca(machines: Machines) -> None:
+    """Replace the CA. The program keeps its access, and an operator needs a new certificate."""
+    kv0, app = machines["kv0"], machines["app"]
+    issue = "madkv certificates --ca madkv-data/tls --clients '' --dir ops"
+    files = "--tls-ca ops/ca.pem --tls-cert ops/operator.pem --tls-key ops/operator.key"
+    as_operator = f"madkv get k --address kv1:3777 {files}"
+    deploy(machines)
+    connect(machines)
+    kv0.run(f"{issue} && {as_operator}")
+    on_machine, at_program = re.findall(r"^ {4}\w+\$ .*", SECTIONS["Shut out a machine"], re.M)
+    newest = re.search(r"the new CA is (\w+)", play(on_machine, machines))[1]
+    app.run(program("assert store.swap(b'k', b'before the refresh') == b'v'"))
+    assert f"now has only the CA {newest}" in play(at_program, machines)
+    assert newest in kv0.run("madkv access")
+    play(SECTIONS["Restart machines"], machines)
+    app.run(program("assert store.swap(b'k', b'after') == b'before the refresh'"))
+    kv0.run(f"! {as_operator}")
+    kv0.run(f"rm -r ops && {issue} && {as_operator}")
+
+
+def restrict(machines: Machines) -> None:
+    """Give a program prefixes, change them, and revoke it."""
+    kv0, app = machines["kv0"], machines["app"]
+
+    def check(*, allowed: list[str], denied: list[str]) -> None:
+        for call in allowed:
+            app.run(program(f"store.{call}"))
+        for call in denied:
+            assert re.search("Denied|Unauthorized", app.run(program(f"store.{call}"), status=1)), call
+
+    write, read_config, read_flags = "put(b'web/k', b'v')", "get(b'config/k')", "get(b'flags/k')"
+    invite, allow, access, revoke = re.findall(r"^(madkv .*?) +#", SECTIONS["Access control"], re.M)
+    deploy(machines)
+    play(SECTIONS["Connect clients"].replace("madkv invite web", invite), machines)
+    check(allowed=[write, read_config], denied=[read_flags, "put(b'config/k', b'v')"])
+    kv0.run(allow)
+    check(allowed=[write, read_flags], denied=[read_config])
+    assert re.search("web/.*flags/", kv0.run(access))
+    kv0.run(revoke)
+    check(allowed=[], denied=[write])
+
+
+def run_out_of_disk(machines: Machines) -> None:
+    """Fill the small disks of all machines, delete keys, and return the space."""
+    servers, app = MACHINES[:3], machines["app"]
+
+    def used_mib(name: str) -> int:
+        return int(machines[name].run("df -m --output=used .").split()[-1])
+
+    for name in servers:
+        machines[name].run(f"mount -t tmpfs -o size={SMALL_DISK_MIB}m none $HOME && cd")
+    deploy(machines)
+    connect(machines)
+    machines["kv0"].run("madkv status | grep 'warning: disk space is low'")
+    app.run(program(FILL))
+    app.run(program("assert store.get(b'k') == b'v'"))
+    delete, compact = SECTIONS["Out of disk"].split("Deletes leave free pages")
+    play(delete, machines)
+    machines["kv0"].run("until madkv status; do sleep 0.2; done")  # The replicas measure their space periodically.
+    app.run(program("store.put(b'large', bytes(100_000))"))
+    for name in servers:
+        assert used_mib(name) > SMALL_DISK_MIB / 2
+        play(compact.replace("kv1", name), machines)
+        assert used_mib(name) < SMALL_DISK_MIB / 2
+    app.run(program("assert (store.swap(b'k', b'newer'), store.get(b'large')) == (b'v', bytes(100_000))"))
+
+
+RUNBOOKS = {each.__name__: each for each in (recover, upgrade, rotate_ca, restrict, run_out_of_disk)}
 
 
 def main() -> None:
     network.enter()
-    root = Path(sys.argv[1])
+    runbook, root, installation = RUNBOOKS[sys.argv[1]], Path(sys.argv[2]), sys.argv[3]
     net = network.Network(MACHINES)
     hosts = root / "hosts"
     hosts.write_text("127.0.0.1 localhost\n" + "".join(f"{net.host(name)} {name}\n" for name in MACHINES))
@@ -94,35 +252,9 @@ def main() -> None:
     systemctl = root / "systemctl"
     systemctl.write_text(SYSTEMCTL.replace("UNIT", str(ROOT / "contrib/systemd/madkv.service")))
     systemctl.chmod(0o755)
-    pages = "".join((ROOT / "docs" / name).read_text() for name in ("deploy.md", "operations.md"))
-    sections = dict(re.findall(r"^##+ (.*?)\n(.*?)(?=^#|\Z)", pages, re.M | re.S))
-    machines = {name: Machine(name, root, sys.argv[2], net) for name in MACHINES}
+    machines = {name: Machine(name, root, installation, net) for name in MACHINES}
     try:
-        first, rest = sections["Start the machines"].split("Each other machine needs")
-        joining, status = rest.split("Do the same for `kv2`.")
-        play(first, machines)
-        play(joining, machines)
-        play(joining.replace("kv1", "kv2"), machines)
-        machines["kv1"].run(
-            "until madkv status >said && grep 'survives the loss of 1 machine' said; do sleep 0.2; done"
-        )
-        play(status, machines)
-        programs = sections["Connect clients"]
-        play(programs, machines)
-        (client,) = re.findall(r"`(BlockingClient\(.*?\))`", programs)
-        program = f"from madkv.client.blocking import BlockingClient\nwith {client} as store: store.put(b'k', b'v')"
-        machines["app"].run(f"python -c {quote(program)}")
-        play(sections["Restart machines"], machines)
-        machines["kv2"].run("madkv backup pairs.backup")
-        machines["kv1"].close()
-        machines["app"].run(f"python -c {quote(program)}")
-        machines["kv2"].run("madkv put k newer --timeout 60")  # kv2 is needed for the quorum, so it has this write
-        play(sections["Replace a machine"], machines)
-        machines["kv0"].close()
-        play(sections["Force a new cluster"], machines)
-        machines["app"].run('test "$(madkv get k --address kv2:3777 --timeout 60)" = newer')
-        play(sections["Restore into a new store"], machines)
-        machines["kv2"].run('test "$(madkv get k)" = v')
+        runbook(machines)
     finally:
         for machine in machines.values():
             machine.close()

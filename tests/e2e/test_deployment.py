@@ -1,4 +1,4 @@
-"""The commands in docs/deploy.md produce a store on which the runbooks of docs/operations.md work."""
+"""The commands in docs/deploy.md produce a store on which the runbooks of docs/operations.md and access.md work."""
 
 import subprocess
 import sys
@@ -6,18 +6,43 @@ from pathlib import Path
 
 import pytest
 
-from tests.commands.installation import pip_install
+from tests.commands.installation import pip_install, run
 from tests.needs import need
 from tests.processes import ROOT
-
-pytestmark = pytest.mark.ci
+from tools.harness import released
 
 SECONDS_MAX = 200
 
 
-def test_the_documented_commands_work(tmp_path: Path) -> None:
+def play(runbook: str, root: Path) -> None:
+    # `timeout` kills the whole process group, and so also a machine whose shell still waits for a healthy store.
+    limit = ["timeout", "--signal=KILL", str(SECONDS_MAX)]
+    command = [*limit, sys.executable, "-m", "tests.e2e.played", runbook, str(root), str(root / "venv")]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.parametrize(
+    "runbook",
+    [
+        pytest.param("recover", marks=pytest.mark.ci),
+        pytest.param("rotate_ca", marks=pytest.mark.full),
+        pytest.param("restrict", marks=pytest.mark.full),
+        pytest.param("run_out_of_disk", marks=pytest.mark.full),
+    ],
+)
+def test_the_documented_commands_work(runbook: str, tmp_path: Path) -> None:
     need("git", "network namespaces")
     pip_install(tmp_path / "venv")
-    command = [sys.executable, "-m", "tests.e2e.played", str(tmp_path), str(tmp_path / "venv")]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=SECONDS_MAX)
-    assert done.returncode == 0, done.stdout + done.stderr
+    play(runbook, tmp_path)
+
+
+@pytest.mark.full
+def test_the_documented_upgrade_works(tmp_path: Path) -> None:
+    need("git", "history", "network namespaces")
+    old = tmp_path / "released"
+    run("git", "archive", f"--output={old}.tar", released.THIRD, cwd=ROOT)
+    run("tar", "-xf", f"{old}.tar", "--one-top-level", cwd=tmp_path)
+    for requirement in ("pip", "setuptools>=70.1", str(old)):  # The machines build the new version themselves.
+        pip_install(tmp_path / "venv", requirement)
+    play("upgrade", tmp_path)
