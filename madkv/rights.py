@@ -99,6 +99,11 @@ class Rights:
         """Like `may_read_range`, for writing."""
         return _covers(self.writable, start, end)
 
+    def includes(self, other: "Rights") -> bool:
+        """Return whether it may read and write every key that `other` may."""
+        may_read = all(self.may_read_range(each.start, each.end) for each in other.readable)
+        return may_read and all(self.may_write_range(each.start, each.end) for each in other.writable)
+
 
 UNLIMITED = Rights("", (b"",), (b"",))
 
@@ -167,9 +172,13 @@ class Table:
         # A node or operator that does not count has no connection: see `madkv.rpc.node_trust`.
         if identity is None or not (programs := identity.programs):
             return UNLIMITED
-        # A certificate with several names gets no more than one row gives, and nothing if one of them is refused.
+        # A certificate with several names gets no more than any of its rows gives, and nothing if one is refused.
         named = [name for name in programs if name in self.programs] or programs
-        return max((self.rights_of_program(name, identity.key) for name in named), key=lambda each: bool(each.refusal))
+        given = [self.rights_of_program(name, identity.key) for name in named]
+        for rights in sorted(given, key=lambda each: not each.refusal):
+            if all(other.includes(rights) for other in given):
+                return rights
+        return Rights(named[0], refusal=f"one certificate names programs {' and '.join(named)}, whose rights conflict")
 
     def rights_of_program(self, name: str, key: bytes | None = None) -> Rights:
         """Return what a program may do with this key, or by default with a key that counts."""

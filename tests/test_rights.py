@@ -61,6 +61,22 @@ def test_a_second_name_does_not_escape_a_row():
     assert attrs.evolve(UPGRADED, programs={"a": WEB, "web": Row(revocations=1)}).rights_of(both).refusal
 
 
+@pytest.mark.parametrize("names", [("a", "web"), ("web", "a")])
+def test_two_names_get_no_more_than_either_row(names):
+    both = Identity(frozenset({"madkv://client/a", "madkv://client/web"}), b"k1")
+
+    def rights(*rows):
+        return Table(1, programs=dict(zip(names, rows, strict=True))).rights_of(both)
+
+    narrow = Row(write=(b"web/",))
+    assert rights(Row(write=(b"",)), narrow).write == rights(narrow, narrow).write == (b"web/",)
+    assert rights(Row(read=(b"web/",)), narrow) == Rights(names[0], (b"web/",))
+    for other in Row(write=(b"shop/",)), Row(read=(b"",)):
+        assert rights(other, narrow) == Rights("a", refusal=rights(other, narrow).refusal)
+        assert "conflict" in rights(other, narrow).refusal
+    assert "was revoked" in rights(Row(), Row(revocations=1)).refusal
+
+
 def test_operators_count_if_the_newest_ca_signed_them_or_their_key_is_listed():
     table, names = attrs.evolve(CLOSED, authority=b"new", machines={b"k1": "m.0"}), frozenset({"madkv://operator/o"})
     listed, unlisted = (Identity(names, key, frozenset({b"old"})) for key in (b"k1", b"k2"))

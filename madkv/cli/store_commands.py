@@ -1,7 +1,9 @@
 """The subcommands that run a store and issue its certificates: `start`, `invite`, `certificates` and `cluster`."""
 
 import argparse
+import io
 from ipaddress import IPv6Address
+from itertools import takewhile
 from pathlib import Path
 
 from madkv.addresses import DEFAULT_ADDRESS, Address, parse_address
@@ -11,7 +13,7 @@ from madkv.errors import MadKVError
 from madkv.local.options import add_certificates, add_cluster, add_nodes
 
 STORE_DIRECTORY, CLUSTER_DIRECTORY, CERTIFICATES_DIRECTORY = Path("madkv-data"), Path("madkv-cluster"), Path("tls")
-SECRET_LINE_BYTES_MAX = 1024
+SECRET_LINES_MAX, SECRET_LINE_CHARACTERS_MAX = 100, 1024
 
 
 def add_commands(commands: Commands) -> None:
@@ -169,15 +171,21 @@ def _secret(text: str) -> str:
     """Return an invitation's secret. A file or stdin may also hold the whole line that `madkv invite` printed."""
     if text != "-" and not text.startswith("@"):
         return text
+    from json import detect_encoding  # as `madkv import` does; other commands start faster without it
+
     source = "stdin" if text == "-" else text[1:]
     try:
-        with open(0 if text == "-" else source, "rb", closefd=text != "-") as file:
-            words = file.readline(SECRET_LINE_BYTES_MAX).split()
+        with (
+            open(0 if text == "-" else source, "rb", closefd=text != "-") as file,
+            io.TextIOWrapper(file, detect_encoding(file.peek(4)[:4]), "replace") as decoded,
+        ):
+            lines = (decoded.readline(SECRET_LINE_CHARACTERS_MAX) for _ in range(SECRET_LINES_MAX))
+            words = next(filter(None, map(str.split, takewhile(bool, lines))), [])
     except OSError as error:
         raise argparse.ArgumentTypeError(f"cannot read {source}: {error.strerror}") from None
     if not words:
         raise argparse.ArgumentTypeError(f"{source} does not start with a secret")
-    return words[-1].decode("latin-1")
+    return words[-1]
 
 
 def _own_address(text: str) -> Address:

@@ -2,6 +2,7 @@
 
 import argparse
 import json
+import shlex
 from collections import Counter
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -104,7 +105,8 @@ def access(options: argparse.Namespace) -> int:
         saved, saved_authorities = (None, []) if options.load is None else rights_file.read(options.load)
         groups = Groups(options.managers)
         current, connected = rights.read(groups), _connected(groups)
-        table, authorities = current.table, _authorities(current.table, groups.cluster_status.statuses)
+        table = current.table  # After a move to the operator's CA, it still has the CAs of the time before.
+        authorities = _authorities(table, groups.cluster_status.statuses) if current.has_own_ca else []
         if saved is not None:
             table = rights.change(groups, partial(rights_file.merged, saved))
             if missing := set(saved_authorities).difference(authorities):
@@ -164,7 +166,8 @@ def _closed(has_own_ca: bool, connected: Connected, table: Table) -> Table:
     """Close a store, and list the keys that are in use. Raises Rejected if that would shut out a connected program."""
     accepted = [(name, key) for name, key in connected if not table.rights_of_program(name, key).refusal]
     if missing := sorted({name for name, _ in accepted} - table.programs.keys()):
-        raise Rejected(f"nothing was changed: first `madkv allow` or `madkv revoke` {', '.join(missing)}")
+        names = ", ".join(map(shlex.quote, missing))
+        raise Rejected(f"nothing was changed: first `madkv allow` or `madkv revoke` {names}")
     for name, key in accepted if has_own_ca else ():
         table = rights.allowed(name, None, [key], table)
     return attrs.evolve(table, is_closed=True, lists_keys=has_own_ca)

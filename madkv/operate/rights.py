@@ -141,9 +141,9 @@ class WasRevoked(Rejected):
 
 def check_name(name: str) -> str:
     """Return the name of a program. Raises InvalidArgument. Another CA may use more characters than `madkv invite`."""
-    if not re.fullmatch(rf"[!-~]{{1,{NAME_CHARACTERS_MAX}}}", name):
+    if not re.fullmatch(rf"[ -~]{{1,{NAME_CHARACTERS_MAX}}}", name):
         raise InvalidArgument(
-            f"{name[:50]!r} is not the name of a program: use up to {NAME_CHARACTERS_MAX} ASCII characters, no spaces"
+            f"{name[:50]!r} is not the name of a program: use up to {NAME_CHARACTERS_MAX} printable ASCII characters"
         )
     return name
 

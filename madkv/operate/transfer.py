@@ -20,7 +20,7 @@ from madkv.client.core.inflight import CallsInFlight
 from madkv.client.core.router import Router
 from madkv.client.core.scan import GroupRead, RangeRead, read_atomically
 from madkv.console import clear_progress, fail, show_progress, tell
-from madkv.errors import ClusterUnreachable, InvalidArgument, MadKVError, Rejected
+from madkv.errors import ClusterUnreachable, Denied, InvalidArgument, MadKVError, Rejected
 from madkv.limits import KEY_BYTES_MAX
 from madkv.operate.backup_file import BackupPoint, Record
 from madkv.operate.bulk_write import Count, Precheck, write_all
@@ -74,7 +74,13 @@ def _pairs(count: int) -> str:
 def export_pairs(options: Namespace, client: BlockingClient, output: BinaryIO) -> int:
     """Implement `madkv export`. It prints nothing until it has read everything."""
     keys = KeyRange(*range_of(None, None, options.prefix))
-    client.get(keys.start or b"\0")  # waits for the store, up to the timeout
+    try:
+        client.get(keys.start or b"\0")  # waits for the store, up to the timeout
+    except Denied as error:
+        denial, names_key, _ = str(error).rpartition(" the key ")
+        if keys.start or not names_key:
+            raise
+        raise Denied(f"{denial} all keys") from None  # The user never asked for the zero byte.
     with _temporary_table() as table:
         partial_ranges = _read_views(options.server or options.managers, keys, table)
         if partial_ranges is None:
@@ -194,6 +200,8 @@ def import_pairs(options: Namespace, client: BlockingClient, output: BinaryIO) -
         _precheck(client, table)
         try:
             count = asyncio.run(_write(options, table))
+        except Denied as error:
+            return fail("import", f"not complete: {error}; see `madkv access` for its rights", OUTCOME_UNKNOWN)
         except (MadKVError, OSError, sqlite3.OperationalError) as error:
             return fail("import", f"not complete: {error}; import the file again", OUTCOME_UNKNOWN)
         except KeyboardInterrupt:

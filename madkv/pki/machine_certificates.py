@@ -11,6 +11,7 @@ All of these certificates are valid from 1970, and the CA never expires, so an i
 invalidate them later.
 """
 
+import codecs
 import datetime
 import shutil
 import socket
@@ -24,6 +25,7 @@ from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
 from madkv.addresses import ascii_host
+from madkv.console import tell
 from madkv.errors import InvalidArgument
 from madkv.local_addresses import LOOPBACK, interface_addresses, resolve
 from madkv.pki.authority import (
@@ -98,7 +100,11 @@ def make_authority(directory: Path, secret: str | None = None) -> None:
 def read_shared_secret(path: Path) -> str:
     """Return the secret in a --secret-file. Raises InvalidArgument and OSError."""
     with path.open("rb") as file:
-        text = file.read(SECRET_CHARACTERS.stop).strip().decode("latin-1")
+        data = file.read(SECRET_CHARACTERS.stop).strip()
+    if data.startswith((codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        # Removing it would change the CA of an existing store.
+        tell(f"warning: {path} starts with a byte-order mark, which is part of the secret: every machine needs it")
+    text = data.decode("latin-1")
     if len(text) not in SECRET_CHARACTERS:
         raise InvalidArgument(
             f"--secret-file: {path} must contain {SECRET_CHARACTERS.start} to {SECRET_CHARACTERS[-1]} random "

@@ -192,6 +192,7 @@ INVOCATIONS = {
         script="address=localhost:$(grep -oP 'serves on port \\K[0-9]+' madkv-cluster/s0.1.log)\n{command}",
         service="madkv cluster",
     ),
+    "madkv new-ca": Invocation(script=f"{SERVICES['madkv start with TLS']}\n{{command}}"),
     "madkv put": Invocation(arguments="colour green", service="madkv start"),
     "madkv replace-disk": Invocation(
         arguments="s0.1 --managers $managers",
@@ -226,12 +227,16 @@ TWO_STOPPED_MACHINES = """serve 'serving on' madkv start kv0:3777 --new
 madkv start kv0:3778 --join kv0:3777 $(madkv invite | grep -o -- '--secret [^ ]*') --dir other --prepare
 kill $!
 wait $!"""
+STORE_FROM_A_SECRET = """printf %064d 1 >old.secret
+serve 'serving on' madkv start kv0:3777 --new --secret-file old.secret"""
 VARIANTS = {
     r" --help$": Invocation(),
     r"^madkv start --tls-ca": until("serving on", before="madkv certificates"),
     r"^madkv shell --tls-ca": Invocation(script=f"madkv certificates\n{TLS_STORE}\n{{command}} <<<'get k'"),
     r"^madkv start --secure": until("serving on", before=f"{STOPPED_STORE}\nrm -r madkv-data/tls"),
     r"^madkv start --alone": until("serving on", before=TWO_STOPPED_MACHINES),
+    r"^madkv new-ca --secret-file": Invocation(script=f"{STORE_FROM_A_SECRET}\nprintf %064d 2 >{{last}}\n{{command}}"),
+    r"^madkv certificates --ca": Invocation(service="madkv start with TLS"),
     r"^madkv cluster down": Invocation(script="madkv cluster up --partitions 1 --rf 1 --managers 1\n{command}"),
     r"^madkv cluster up": Invocation("--partitions 1 --rf 1 --managers 1"),
     r"scene=x$": Invocation(script="({command} || true) 2>&1 | grep figure-8"),

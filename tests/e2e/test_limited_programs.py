@@ -128,6 +128,8 @@ def test_a_read_only_program_makes_backups_and_exports(store: Store, tmp_path: P
     (tmp_path / "export").write_text(whole.stdout)
     imported = madkv("import", tmp_path / "export", *store.options("nightly"))
     assert imported.returncode and "program nightly may not write" in imported.stderr, imported
+    assert "again" not in imported.stderr
+    assert madkv("export", *store.options()).stderr.endswith("program web may not read all keys\n")
 
 
 def test_a_new_partition_has_its_table_before_it_owns_a_key(tmp_path: Path) -> None:

@@ -5,12 +5,14 @@ import os
 import pytest
 
 from madkv.cli import _parser
+from madkv.pki.machine_certificates import read_shared_secret
 
 
 @pytest.mark.parametrize("command", ["start", "certificates"])
-@pytest.mark.parametrize("text", ["1abc\n", "madkv certificates --join kv0:3777 --secret 1abc\r\n"])
-def test_the_secret_comes_from_a_file_or_stdin(command, text, tmp_path):
-    (path := tmp_path / "secret").write_text(text)
+@pytest.mark.parametrize("text", ["1abc\n", "\r\n \n1abc", "madkv certificates --join kv0:3777 --secret 1abc\r\n"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be"])
+def test_the_secret_comes_from_a_file_or_stdin(command, text, encoding, tmp_path):
+    (path := tmp_path / "secret").write_text(text, encoding)
     assert _parser().parse_args([command, "--secret", f"@{path}"]).secret == "1abc"
     stdin = os.dup(0)
     try:
@@ -28,3 +30,10 @@ def test_a_missing_secret_is_a_usage_error(name, why, tmp_path, capsys):
     with pytest.raises(SystemExit):
         _parser().parse_args(["start", "--secret", f"@{tmp_path / name}"])
     assert why in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_a_byte_order_mark_stays_in_a_shared_secret_with_a_warning(encoding, tmp_path, capfd):
+    (path := tmp_path / "secret").write_text("a" * 64, encoding)
+    assert read_shared_secret(path).encode("latin-1") == path.read_bytes()
+    assert ("byte-order mark" in capfd.readouterr().err) == (encoding != "utf-8")

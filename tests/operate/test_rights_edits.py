@@ -15,7 +15,7 @@ from madkv.cli import main
 from madkv.errors import InvalidArgument, Rejected
 from madkv.levels import LATEST
 from madkv.manager.placement import ClusterFSM
-from madkv.operate import invite, rights, rights_file
+from madkv.operate import access, invite, rights, rights_file
 from madkv.operate.access import _closed, _lines
 from madkv.operate.rights import _redeemed, allowed, revoked
 from madkv.pki import authority
@@ -199,3 +199,23 @@ def test_a_version_cannot_be_skipped(manager):
     assert (
         b"next version" in manager.client.call(codec.SET_RIGHTS, codec.fields(rights=Table(9)))[b"_error_description"]
     )
+
+
+def test_a_name_with_a_space_can_be_limited_and_revoked(manager, monkeypatch):
+    monkeypatch.setattr(access, "Groups", lambda _: SimpleNamespace(map=SimpleNamespace(replicas=[])))
+    with pytest.raises(Rejected, match="`madkv revoke` 'my app'"):
+        _closed(False, Counter({("my app", ONE): 1}), OPEN)
+    assert main(["allow", "my app", "--write", "a/", "--address", "127.0.0.1:1"]) == 0
+    assert manager.machine.rights.rights_of_program("my app").write == (b"a/",)
+    assert main(["revoke", "my app", "--address", "127.0.0.1:1"]) == 0
+    assert manager.machine.rights.programs["my app"].is_revoked
+
+
+@pytest.mark.parametrize("has_own_ca", [True, False])
+def test_only_a_store_that_issues_certificates_shows_a_newest_ca(has_own_ca, monkeypatch, capsys):
+    status = SimpleNamespace(statuses={"m.0": {"ca": "ab12"}})
+    groups = SimpleNamespace(map=SimpleNamespace(replicas=[]), cluster_status=status)
+    monkeypatch.setattr(access, "Groups", lambda _: groups)
+    monkeypatch.setattr(rights, "read", lambda _: rights.Current(CLOSED, has_own_ca))
+    assert main(["access", "--address", "127.0.0.1:1"]) == 0
+    assert ("newest CA: ab12" in capsys.readouterr().out) == has_own_ca
