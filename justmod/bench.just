@@ -18,6 +18,12 @@ cpu *options:
 compare *options:
     @exec {{ python }} --with=peers -m tools.bench.compare "$@"
 
+# measure the throughput of stores relative to each other, in short alternating rounds
+[no-exit-message]
+[positional-arguments]
+ratios *options:
+    @exec {{ python }} --with=peers -m tools.bench.ratios "$@"
+
 # compare performance with a million records and with ten thousand
 [no-exit-message]
 [positional-arguments]

@@ -106,6 +106,7 @@ INVOCATIONS = {
     "bench::across": completes("bound", "calls=10 seconds=0.2"),
     "bench::backup": Invocation("pairs=100"),
     "bench::compare": Invocation("systems=madkv-rf3,pysyncobj cells=put-1 repeats=1 seconds=0.5 records=10"),
+    "bench::ratios": Invocation("systems=madkv-start,madkv-rf1 cells=a rounds=2 seconds=0.1 records=10 clients=1"),
     "bench::contention": completes("bound", "clients=2 seconds=0.2 threads=2 repeats=1 rf=1"),
     "bench::counting": completes("bound", "clients=2 rf=1 seconds=0.5"),
     "bench::cpu": completes("bound", "calls=1000 runs=1 starts=1"),
