@@ -25,7 +25,7 @@ from madkv.client.coordination.transaction_base import Lease as Lease
 from madkv.client.coordination.transaction_base import Transaction as Transaction
 from madkv.client.coordination.two_phase import ReadWriteSet
 from madkv.client.io.system import is_from_signal_handler
-from madkv.errors import InvalidArgument, LeaseLost, Rejected, shown
+from madkv.errors import Denied, InvalidArgument, LeaseLost, Rejected, shown
 from madkv.limits import (
     CONFLICT_SECONDS_MAX,
     CONFLICT_SECONDS_MIN,
@@ -386,6 +386,8 @@ async def _execute_two_phase(ops: StoreOps, rw_sets: dict[int, ReadWriteSet], re
         check_participant(checks)
     try:
         return await ops.execute_two_phase(rw_sets, recovery_seconds)
+    except Denied:  # also a Rejected if the managers refused the map while a group was unreachable
+        raise
     except Rejected as why:
         for checks, changes in rw_sets.values():
             if any(check.is_deadline for check in checks) or any(change.ttl_ms for change in changes):
