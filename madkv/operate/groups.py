@@ -17,13 +17,14 @@ from madkv.errors import (
     InternalError,
     Interrupted,
     MadKVError,
+    NotLeader,
     ProtocolError,
     Rejected,
     UnknownCommand,
     shown,
 )
 from madkv.limits import ATTEMPT_SECONDS_MAX, KEY_BYTES_MAX
-from madkv.partitions import PartitionMap
+from madkv.partitions import MANAGERS, PartitionMap
 from madkv.status.survey import ClusterStatus, survey_cluster
 from madkv.tls import TLSFiles
 from madkv.wire.boxes import Box
@@ -161,6 +162,10 @@ async def at_leader(calls: CallsInFlight, group: int, work: Callable[[Caller], A
             return await work(connection)
         except Rejected as error:  # the other replicas would reject it too
             raise MadKVError(str(error)) from error
+        except NotLeader:
+            if group == MANAGERS:  # The leader may have moved, and managers name new addresses only in the handshake.
+                await connection.abort()
+            raise
 
     return await calls.with_retries(group, lambda: b"", attempt)
 

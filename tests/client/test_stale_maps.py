@@ -8,11 +8,11 @@ from twisted.internet.defer import gatherResults
 from twisted.internet.threads import deferToThread
 
 from madkv.addresses import parse_address, show_address
-from madkv.errors import Busy, Denied, OutcomeUnknown, Rejected, Unauthorized
+from madkv.errors import Busy, Denied, NotLeader, OutcomeUnknown, Rejected, Unauthorized
 from madkv.node_id import parse_node
 from madkv.operate.admin import transfer_to
 from madkv.operate.groups import Groups
-from madkv.partitions import PartitionMap
+from madkv.partitions import MANAGERS, PartitionMap
 from madkv.status.survey import Survey, survey_cluster
 from madkv.wire import codec
 from madkv.wire.boxes import field
@@ -191,6 +191,42 @@ async def test_a_revoked_client_that_needs_a_new_map_gives_up(
                 assert isinstance(await failure_of(store.get(b"g")), Denied)
                 proxy.refuse.clear()
                 proxy.decide = always_pass
+
+
+@pytest.mark.parametrize("down", [0, 2], ids=["coordinator", "participant"])
+@pytest_twisted.ensureDeferred
+async def test_a_revoked_client_is_denied_in_a_two_phase_commit(down: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse() -> PartitionMap:
+        raise Unauthorized("program web was revoked")
+
+    monkeypatch.setattr("madkv.client.core.retry.MAP_REFRESH_SECONDS_MIN", 0.01)
+    async with Cluster(*THREE) as cluster, ClientOf("deferred", managers=cluster.managers_text) as store:
+        assert await store.get(b"i") is None
+        monkeypatch.setattr(cluster.managers[0], "partition_map", refuse)
+        await cluster.groups[down].servers[0].down()
+        assert isinstance(await failure_of(store.transact(lambda txn: txn.put("a", "1") or txn.put("q", "1"))), Denied)
+
+
+@pytest_twisted.ensureDeferred
+async def test_an_operator_finds_a_leading_manager_that_moved_after_the_handshake(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with Cluster(*THREE, managers=2) as cluster:
+        follower, leader = cluster.managers
+        executed: list[str] = []
+
+        async def refuse(nodes: str) -> None:
+            follower.moved = [leader.address]
+            raise NotLeader("replica 1 leads", 1)
+
+        async def execute(nodes: str) -> None:
+            executed.append(nodes)
+
+        monkeypatch.setattr(follower, "move", refuse, raising=False)
+        monkeypatch.setattr(leader, "move", execute, raising=False)
+        groups = await deferToThread(Groups, show_address(follower.address))
+        await deferToThread(groups.call, MANAGERS, codec.MOVE, field(b"nodes", b"s0"), repeats=False)
+        assert executed == ["s0"]
 
 
 @FACES
