@@ -5,9 +5,14 @@ import sys
 
 from twisted.trial.unittest import SynchronousTestCase
 
+from madkv.raft.configuration import Configuration
+from madkv.raft.messages import HardState
+from madkv.storage.batch import Batch
 from tests import SEED
 from tests.processes import ROOT
+from tools.sim.fake_storage import FakeDisk, FakeStorage
 from tools.sim.group_simulation import GroupSimulation
+from tools.sim.world import SimulatedDisk, World
 
 
 def simulate(seed: int) -> tuple[GroupSimulation, list[tuple[object, ...]]]:
@@ -37,3 +42,11 @@ class SimulationTest(SynchronousTestCase):
         self.assertEqual(first.world.counts, second.world.counts)
         self.assertEqual(notes, same)
         self.assertNotEqual(notes, others)
+
+    def test_a_crash_loses_the_commit_that_a_full_disk_refuses(self) -> None:
+        image = FakeDisk()
+        storage, disk = FakeStorage(image, Configuration(frozenset())), SimulatedDisk(World(0), lambda: None)
+        disk.run(lambda: storage.write(Batch(HardState(term=1))), self.fail)
+        image.free_bytes = 0
+        disk.end_work(is_done=True)
+        self.assertEqual(image.hard_state, HardState())

@@ -8,11 +8,13 @@ import heapq
 import random
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import attrs
 
 from madkv.replica.disk import Done, Work, outcome_of
+from madkv.storage.data_file import DiskFull
 
 INLINE_CHANCE = 0.3
 """Probability that a short job completes before the disk's `run` returns."""
@@ -243,7 +245,8 @@ class SimulatedDisk:
             call.cancel()
             self._job = None
             if is_done:
-                work()
+                with suppress(DiskFull):  # The job then has no effect, as without a crash.
+                    work()
             self._world.counts["commits done, not told" if is_done else "commits lost"] += 1
 
     def close(self) -> None:
