@@ -74,6 +74,7 @@ class Proposer:
 
     def propose_queued(self) -> None:
         """Append all queued writes to the log."""
+        self._space.refresh()
         if self._space.is_limited:
             self.proposals.replace_queued(self._space.admit)
         level, has_long_values = self._fsm.level, self._storage.has_long_values

@@ -315,6 +315,7 @@ class Replica:
             if isinstance(message, Heartbeat) and core.outbox and self._is_running and not self._is_in_cycle:
                 # Fast path: a heartbeat usually changes nothing, so it needs neither a cycle nor a new timer.
                 self._send(core.take_messages())
+                self.space.refresh()
                 wakes = self._ticks.ahead <= IDLE_HEARTBEAT_TICKS or self._has_work
         except Exception as error:
             self.fail(error)

@@ -8,8 +8,11 @@ space responds with Busy and transfers its leadership, in case the others have r
 
 The others outvote a single replica that is out of space. It uses up its reserve, and then waits with the commit that
 does not fit (`DiskWork`). To Raft that is a stalled disk, so it gives up its leadership.
+
+An idle store with room has no timer: writes, heartbeats and status requests refresh a stale measurement.
 """
 
+import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -35,10 +38,13 @@ AMPLE_BYTES = 1024 * MIB
 """With this much spare space, any burst of writes fits, and a follower reports nothing."""
 WARNING_BYTES_MIN, WARNING_SHARE = 128 * MIB, 4
 """Space counts as low once less than this is spare, or less than a quarter of the data's size."""
+STALE_SECONDS = 0.75
+"""The age at which `refresh` replaces a measurement. An idle follower's next heartbeat arrives within the second."""
 CHECK_SECONDS, TIGHT_CHECK_SECONDS = 1.0, 0.25
+"""The delay of a check that has disk work to start, and the poll interval while space is tight."""
 CHECK_BYTES, WRITE_CHECK_BYTES = 1 * MIB, 4 * KIB
 """Space is also measured whenever CHECK_BYTES were applied. Each write counts as a page on top of its size."""
-REPORT_SECONDS_MAX = 3 * CHECK_SECONDS
+REPORT_SECONDS_MAX = 3.0
 """How long a report is valid. The one that announces ample space is sent only once, and may be lost."""
 WRITE_FACTOR = 3
 """The disk space that a byte of a write may take: in the log, and in a half-empty page."""
@@ -80,7 +86,7 @@ class Space:
     _clock: IReactorTime
     _send: Callable[[Sequence[Message]], None]
     _on_check: Callable[[], None]
-    """Called periodically. It must call `check`."""
+    """Called when a scheduled check is due. It must call `check`, and may start disk work."""
 
     def __attrs_post_init__(self) -> None:
         self._room: Room | None = None
@@ -96,7 +102,9 @@ class Space:
         self.is_limited = False
         """Whether `admit` has anything to do."""
         self._unchecked_bytes = 0
+        self._stale_at = math.inf
         self._timer: IDelayedCall | None = None
+        self._is_stopped = False
         self._reported = AMPLE_BYTES
         self._reports: dict[Member, tuple[float, int]] = {}  # expiry time and spare bytes
         self._needed_bytes = 1  # the cost of the last message that was refused, until another one fits
@@ -104,18 +112,26 @@ class Space:
         self._logged: dict[str, float] = {}  # when each warning was last logged
 
     def check(self) -> None:
-        """Measure the space, and schedule the next check."""
-        now = self._clock.seconds()
-        self._reports = {member: report for member, report in self._reports.items() if report[0] > now}
+        """Measure the space, and decide whether a flush would gain some."""
+        self._timer = None
         self.measure()
         if self._room is not None:
             self.wants_flush = self.is_tight or self._pairs.freed_bytes >= FREED_BYTES_MAX
-            self._timer = self._clock.callLater(TIGHT_CHECK_SECONDS if self.is_tight else CHECK_SECONDS, self._on_check)
+
+    def refresh(self) -> None:
+        """Measure the space if the last measurement is stale. This starts no disk work, so it is safe in a cycle."""
+        if self._clock.seconds() >= self._stale_at and not self._is_stopped:
+            self.measure()
 
     def stop(self) -> None:
         """Stop measuring."""
+        self._is_stopped = True
         if self._timer is not None and self._timer.active():
             self._timer.cancel()
+
+    def _schedule_check(self) -> None:
+        if self._timer is None and not self._is_stopped:
+            self._timer = self._clock.callLater(TIGHT_CHECK_SECONDS if self.is_tight else CHECK_SECONDS, self._on_check)
 
     # --- The local disk -----------------------------------------------------------------------------------------------
 
@@ -125,15 +141,20 @@ class Space:
         if self._unchecked_bytes >= CHECK_BYTES:
             self.measure()
             self.wants_flush |= self.is_tight
+        else:
+            self.refresh()
         if self._room is not None and (freed_bytes := self._pairs.freed_bytes) >= FREED_BYTES_MAX:
             self.wants_flush |= freed_bytes >= self._room.data // FREED_SHARE
+            self._schedule_check()
 
     def measure(self) -> None:
         """Measure the local disk, and adjust the reserve."""
-        self._unchecked_bytes = 0
-        if (room := self._storage.room()) is None:
-            return  # An earlier measurement stays, so that the checks go on.
-        self._room = room
+        now = self._clock.seconds()
+        self._unchecked_bytes, self._stale_at = 0, now + STALE_SECONDS
+        self._reports = {member: report for member, report in self._reports.items() if report[0] > now}
+        room = self._room = self._storage.room() or self._room
+        if room is None:
+            return
         self.reserve_bytes = room.reserve(*self._unflushed())
         self._storage.keep_allocated(room.to_preallocate(self.reserve_bytes))
         self._beyond_reserve = room.growth + room.free_pages - self.reserve_bytes
@@ -145,11 +166,16 @@ class Space:
         self.is_limited = self.spare_bytes < AMPLE_BYTES or bool(self._reports)
         if not self.spare_bytes:
             self._warn("the disk is full: free some space, or delete keys of this partition")
+        if self.is_tight or self._storage.lacks_allocation:
+            self._schedule_check()
         self.report()
 
     def block(self, why: MadKVError) -> None:
         """Note that a commit did not fit."""
-        self.is_blocked, self.spare_bytes = True, 0
+        self.is_blocked = True
+        if self._room is not None:  # Otherwise no measurement would ever raise it again.
+            self.spare_bytes = 0
+        self._schedule_check()
         self._warn("waiting for disk space, since even the reserve is used up: {why}", why=why)
 
     def _unflushed(self) -> tuple[int, int]:
@@ -203,6 +229,7 @@ class Space:
     @property
     def facts(self) -> dict[str, Any]:
         """The fields for the Status response."""
+        self.refresh()
         if self._room is None:
             return {}
         spare = self.spare_bytes and self._beyond_reserve
@@ -233,6 +260,7 @@ class Space:
 
     def is_full(self, follower: Member) -> bool:
         """Return whether a follower has reported that it has nothing spare."""
+        self.refresh()
         return follower in self._reports and not self._reports[follower][1]
 
     def _group_spare_bytes(self) -> int:

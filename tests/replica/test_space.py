@@ -107,6 +107,7 @@ def test_below_level_5_growing_writes_wait() -> None:
 def test_a_burst_uses_only_a_share_of_the_spare_space() -> None:
     group = Single()
     group.leave(LOW)
+    group.replica.space.refresh()
     large, huge = single(PUT, b"k", bytes(MIB // 4)), Writes(0, 0, [(PUT, 0, b"k", bytes(MIB))] * 2)
     first, second, third = group.replica.space.admit([large, large, huge])
     assert first is large and type(second) is Busy
@@ -130,6 +131,31 @@ def test_a_commit_that_does_not_fit_waits_for_space() -> None:
     group.leave(AMPLE)
     group.leave(AMPLE)
     assert results == [[False]] and group.replica.space.facts["space"] == "ok"
+
+
+def test_a_commit_is_retried_on_a_file_system_that_does_not_report_its_size(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(FakeStorage, "room", lambda self: None)
+    group = Single()
+    group.disk.free_bytes = EXHAUSTED
+    results = group.call(single(PUT, b"k", b"v"))
+    group.leave(EXHAUSTED)
+    assert not results
+    group.leave(AMPLE)
+    assert results == [[False]] and not group.replica.space.is_waiting and group.replica.space.spare_bytes
+
+
+def test_an_idle_store_polls_only_while_space_is_tight() -> None:
+    group = Single()
+    group.write((PUT, 1, b"a", b"1"))
+    group.leave(AMPLE)
+    assert not group.clock.getDelayedCalls()
+    group.leave(FULL)
+    assert group.replica.space.facts["space"] == "full" and group.clock.getDelayedCalls()
+    group.leave(AMPLE)
+    assert not group.clock.getDelayedCalls()
+    group.replica.stop()
+    group.leave(FULL)
+    assert group.replica.space.facts["space"] == "ok" and not group.clock.getDelayedCalls()
 
 
 def test_a_real_store_preallocates_its_reserve(tmp_path: Path) -> None:
@@ -186,6 +212,16 @@ def test_writes_need_room_on_a_majority_that_is_up() -> None:
     three.followers[0].crash()
     three.leave(FULL)
     assert not three.accepts()
+
+
+def test_idle_followers_report_a_full_disk_within_a_second() -> None:
+    three = Three()
+    three.leave(AMPLE)
+    for follower in three.followers:
+        follower.disk_image.free_bytes = FULL
+    filled = three.world.now
+    three.until(lambda: all(three.leader.replica.space.is_full(each.replica.core.member) for each in three.followers))
+    assert three.world.now - filled <= 1 and not three.accepts()
 
 
 def test_a_leader_without_space_goes_on_and_then_yields() -> None:
