@@ -24,12 +24,15 @@ def compact(root: Path) -> int:
             nodes = _stopped_nodes(root, locks)
         except MadKVError as error:
             return fail("compact", error, REFUSED)
-        status = COMPACTED
-        for node in nodes:  # One node may have room although another has not.
+        status, last = COMPACTED, len(nodes) - 1
+        for position, node in enumerate(nodes):
             try:
                 _compact_node(node)
             except MadKVError as error:
-                status = fail("compact", error, INCOMPLETE)
+                if isinstance(error, compaction.NoRoom) and position < last:
+                    nodes.append(node)  # Try once more, since the remaining nodes may free enough.
+                else:
+                    status = fail("compact", error, INCOMPLETE)
             except OSError as error:
                 status = fail("compact", f"{node}: {reason(error, node)}", INCOMPLETE)
         return status

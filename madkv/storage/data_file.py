@@ -206,9 +206,8 @@ class DataFile:
     def _fail(self, error: Exception) -> NoReturn:
         """Raise the reason why this commit failed. Unless the disk is full, reject all further ones."""
         code, free = getattr(error, "code", None), self.free_bytes  # Only LMDB's errors precede the commit point.
-        if code in (errno.ENOSPC, errno.EDQUOT) or (
-            code == errno.EIO and free is not None and free < SHORT_WRITE_BYTES
-        ):
+        has_run_out = self._is_denied or (free is not None and free < SHORT_WRITE_BYTES)
+        if code in (errno.ENOSPC, errno.EDQUOT) or (code == errno.EIO and has_run_out):
             self.was_full = True
             raise DiskFull(f"{self._path}: a commit failed: {error} ({room(self._path)})") from error
         self.refuse_commits()

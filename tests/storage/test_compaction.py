@@ -150,3 +150,15 @@ def test_a_crash_at_any_step_loses_nothing(step: str, tmp_path: Path, monkeypatc
     assert content(node) == before
     assert not (node / COMPACTING_FILE).exists()
     assert compact(node) == COMPACTED
+
+
+def test_a_node_uses_the_room_that_a_later_one_frees(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    nodes = [tmp_path / "s0.0", emptied(tmp_path / "s1.0")]
+    with closing(open_node(nodes[0])) as store:
+        commit(store, Batch(HardState(1), (entry(1),), pairs={b"k": bytes(MIB), b"l": bytes(MIB)}, applied_index=1))
+    capacity = sum(map(compaction.disk_bytes, nodes)) + MIB
+    monkeypatch.setattr(
+        "madkv.storage.data_file.free_bytes", lambda _: capacity - sum(map(compaction.disk_bytes, nodes))
+    )
+    monkeypatch.setattr(compaction, "restore_reserve", lambda store: True)  # It would dwarf these small stores.
+    assert compact(tmp_path) == COMPACTED
