@@ -26,7 +26,7 @@ from madkv.client.aio import AsyncClient
 from madkv.client.blocking import BlockingClient
 from madkv.client.io.system import monotonic_seconds
 from madkv.console import fail, say, show_progress, tell
-from madkv.errors import MadKVError, OutcomeUnknown, Rejected
+from madkv.errors import Denied, MadKVError, OutcomeUnknown, Rejected
 from madkv.operate.backup import byte_progress
 from madkv.operate.backup_file import BackupReader, Record, Summary, verify
 from madkv.operate.bulk_write import Count, Precheck, write_all
@@ -255,7 +255,7 @@ async def _skip_tokens(client: AsyncClient, last: int, starts: Sequence[bytes]) 
     refusals = [each for each in await asyncio.gather(*calls, return_exceptions=True) if each is not True]
     for refusal in refusals:
         assert isinstance(refusal, BaseException)
-        if last > by_time or not isinstance(refusal, Rejected):
+        if last > by_time or isinstance(refusal, Denied) or not isinstance(refusal, Rejected):
             raise refusal
     if refusals:
         tell(f"clients cannot use locks yet: {refusals[0]}")

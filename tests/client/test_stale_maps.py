@@ -1,5 +1,7 @@
 """All clients with a stale partition map, or one whose addresses now belong to other nodes."""
 
+import asyncio
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -12,6 +14,7 @@ from madkv.errors import Busy, Denied, NotLeader, OutcomeUnknown, Rejected, Unau
 from madkv.node_id import parse_node
 from madkv.operate.admin import transfer_to
 from madkv.operate.groups import Groups
+from madkv.operate.restore import _skip_tokens
 from madkv.partitions import MANAGERS, PartitionMap
 from madkv.status.survey import Survey, survey_cluster
 from madkv.wire import codec
@@ -205,6 +208,15 @@ async def test_a_revoked_client_is_denied_in_a_two_phase_commit(down: int, monke
         monkeypatch.setattr(cluster.managers[0], "partition_map", refuse)
         await cluster.groups[down].servers[0].down()
         assert isinstance(await failure_of(store.transact(lambda txn: txn.put("a", "1") or txn.put("q", "1"))), Denied)
+
+
+def test_a_restore_does_not_mistake_a_revocation_for_an_old_format_level() -> None:
+    async def refuse(*_: object) -> None:
+        raise Unauthorized("program web was revoked")
+
+    client: Any = SimpleNamespace(_written=refuse)
+    with pytest.raises(Denied):
+        asyncio.run(_skip_tokens(client, 0, [b""]))
 
 
 @pytest_twisted.ensureDeferred
