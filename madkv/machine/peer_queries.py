@@ -145,7 +145,8 @@ class StartupPort(Factory):
         """Listen on an IP address, or on all interfaces if `bind` is empty. Idempotent. Raises Rejected."""
         if port in self._ports:
             return
-        factory = self if tls is None else tls.listening(self, self.reactor, ALL_ROLES)
+        # Replicas connect as soon as the machine is admitted, and reject its temporary certificate.
+        factory = self if tls is None else tls.listening(self, self.reactor, ALL_ROLES, logs=False)
         for interface in (bind,) if bind else (ANY_IPV6, ANY_IPV4):  # The IPv6 wildcard accepts IPv4 too.
             try:
                 self._ports[port] = self.reactor.listenTCP(port, factory, interface=interface)

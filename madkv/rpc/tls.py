@@ -97,9 +97,10 @@ class Credentials:
         """Return a TLS endpoint for `node` or, if that is empty, for any node at the address."""
         return TLSEndpoint(self, endpoint, reactor, ExpectedPeer(frozenset(NODES), node, address[0]))
 
-    def listening(self, factory: Factory, reactor: Any, roles: frozenset[str]) -> Factory:
-        """Wrap a factory in TLS, accepting certificates with one of these roles."""
+    def listening(self, factory: Factory, reactor: Any, roles: frozenset[str], *, logs: bool = True) -> Factory:
+        """Wrap a factory in TLS, accepting certificates with one of these roles. With `logs`, refusals are logged."""
         secured: Any = _Factory(self, reactor, ExpectedPeer(roles), factory, is_client=False)
+        secured.logs = logs
         return secured
 
 
@@ -294,6 +295,7 @@ class _Factory(WrappingFactory):
         self.clock = clock
         self.expected = expected
         self.is_client = is_client
+        self.logs = not is_client  # A failed connection attempt reports the reason to its caller.
         self.trust = credentials.trust
         self.enrol_factory = None if is_client else credentials.enrol_factory
         self._refusals = DeduplicatedLog(clock, self.log, TLS_REFUSALS_KEPT)
@@ -325,9 +327,9 @@ class _Factory(WrappingFactory):
                 transport.abortConnection()
 
     def refused(self, peer: Any, why: str) -> None:
-        """Log a refusal, once per host and reason."""
-        if self.is_client:
-            return  # the failed connection attempt reports it
+        """Log a refusal, once per host and reason. A connection that merely closes, such as a probe, is none."""
+        if not self.logs or why == NO_TLS:
+            return
         host = str(getattr(peer, "host", peer))
         self._refusals.emit((host, why), f"refused a connection from {host}:{peer.port}: {why}")
 
