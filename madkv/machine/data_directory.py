@@ -28,7 +28,7 @@ from madkv.local.processes import wait_until_unused
 from madkv.local_addresses import LOOPBACK
 from madkv.machine.decision import Local, Phase
 from madkv.machine.force_new_cluster import ALONE, force_new_cluster
-from madkv.manager.logged_state import removed_machines
+from madkv.manager.logged_state import removed_machines, stopped_state
 from madkv.node.address_cache import AddressCache
 from madkv.node.clones import CloneGuard
 from madkv.node.process import STOP_SECONDS_MAX
@@ -169,7 +169,7 @@ class DataDirectory:
         return IDENTITY_FILE in names or (bool(names) and CREATING_FILE not in names)
 
     def _infer_record(self, stores: dict[str, Identity]) -> MachineRecord | None:
-        """Reconstruct the record of a directory written by release 846bc90. Return None if it never held a store."""
+        """Reconstruct a lost record, or one for release 846bc90. Return None if there has never been a store."""
         address = self._copied_address()
         if not stores and address is None:
             return None
@@ -178,7 +178,7 @@ class DataDirectory:
         # All nodes of a joined machine share one disk id.
         disks = [identity.disk for identity in stores.values()]
         has_joined = (self.root / JOINING).exists() or len(set(disks)) < len(disks) or number > 0
-        return MachineRecord(
+        record = MachineRecord(
             address or DEFAULT_ADDRESS,
             TLSMode.MANAGED if (self.root / CERTIFICATES).exists() else TLSMode.OFF,
             # That release wrote the address file only once the machine was serving.
@@ -189,6 +189,13 @@ class DataDirectory:
             is_founder=not has_joined,
             join=None if has_joined else (),
         )
+        with suppress(MadKVError, OSError):  # The manager reports an unreadable store when it starts.
+            state, _ = stopped_state(self.root / f"m.{number}")
+            if state.founded is not None and (settings := state.settings).port_per_partition:
+                return attrs.evolve(
+                    record, partitions=settings.partitions, port_per_partition=True, splits=settings.splits
+                )
+        return record
 
     def _cached_peers(self, number: int, *groups: str) -> dict[int, Address]:
         """Return the peers found in the nodes' address caches.

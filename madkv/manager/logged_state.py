@@ -32,22 +32,30 @@ def state_in(store: Any) -> ClusterFSM:
     return fsm
 
 
-def removed_machines(directory: Path) -> set[int]:
-    """Return the numbers of the removed machines, according to a stopped manager's store. No file is modified.
-
-    A machine that still votes is not included, because its removal may be uncommitted. The result is empty if the store
-    is unreadable; the manager reports that when it starts.
-    """
+def stopped_state(directory: Path) -> tuple[ClusterFSM, Configuration]:
+    """Return a stopped manager's state and configuration. No file is modified. Raises MadKVError and OSError."""
     fsm = ClusterFSM()
     try:
         meta, sessions, entries = read_stopped_manager(directory)
         fsm.restore(sessions, meta.applied_index)
         _replay(fsm, entries)
         changes = [Configuration.decode(entry.payload) for entry in entries if entry.kind is EntryKind.CONFIGURATION]
-    except (MadKVError, OSError, ValueError):
+    except ValueError as error:
+        raise MadKVError(f"{directory} cannot be read: {error}") from None
+    return fsm, [meta.applied_configuration, *changes][-1]
+
+
+def removed_machines(directory: Path) -> set[int]:
+    """Return the numbers of the removed machines, according to a stopped manager's store.
+
+    A machine that still votes is not included, because its removal may be uncommitted. The result is empty if the store
+    is unreadable; the manager reports that when it starts.
+    """
+    try:
+        fsm, configuration = stopped_state(directory)
+    except (MadKVError, OSError):
         return set()
-    voters = [meta.applied_configuration, *changes][-1].voters
-    return set(fsm.numbers_left(MANAGERS)) - {voter.replica for voter in voters}
+    return set(fsm.numbers_left(MANAGERS)) - {voter.replica for voter in configuration.voters}
 
 
 def _replay(fsm: ClusterFSM, entries: Iterable[Entry]) -> None:

@@ -23,6 +23,7 @@ from madkv.client.blocking import BlockingClient
 from madkv.errors import Denied, InvalidArgument
 from madkv.machine.command_line import request_of
 from madkv.ports import free_port_range
+from madkv.storage.machine_record import RECORD_FILE
 from tests.processes import Process, madkv, madkv_command, madkv_refusal, wait_until_it_survives
 
 WAIT_SECONDS_MAX = 60.0
@@ -96,8 +97,11 @@ def test_all_processes_exit_together(tmp_path: Path) -> None:
         finally:
             with suppress(ProcessLookupError):
                 os.kill(children[1], signal.SIGCONT)
+    record = (tmp_path / RECORD_FILE).read_text()
+    (tmp_path / RECORD_FILE).unlink()  # The partitions must not be taken for those of a released directory.
     with start(tmp_path) as parent:
         parent.wait_for("serving on")
+        assert (tmp_path / RECORD_FILE).read_text() == record
         assert not any(map(is_running, children))
         assert read(address) == PAIRS
         children = children_of(parent)

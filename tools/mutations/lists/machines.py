@@ -56,5 +56,10 @@ CHILDREN: list[Mutation] = [
         "machine/child.py",
         [('if sys.platform == "linux":', "if False:")],
     ),
+    (
+        "a lost record puts the partitions on one port",
+        "machine/data_directory.py",
+        [("port_per_partition=True", "port_per_partition=False")],
+    ),
 ]
 """Mutations that only real processes reveal."""
