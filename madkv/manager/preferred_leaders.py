@@ -2,8 +2,6 @@
 
 The ranking depends only on the slots, not on load or on which machines are up. A leader hands over only to a replica
 that ranks above it, so leadership cannot move in a circle, even if the replicas disagree about who is reachable.
-
-Separate daemons do not take part, because the managers do not know which of them share a machine.
 """
 
 from collections import Counter

@@ -13,7 +13,7 @@ from madkv.node_id import NodeId, is_node, parse_node
 from madkv.operate.groups import Groups, ResponseLost
 from madkv.partitions import MANAGERS, group_name
 from madkv.status.health import group_of, leading_manager, levels_of, listed, node_at, why_needed
-from madkv.status.partitions import is_partitioned
+from madkv.status.machines import is_partitioned
 from madkv.status.query import known_level
 from madkv.status.survey import ClusterStatus
 from madkv.wire import codec

@@ -171,16 +171,39 @@ def _is_shut_out(addresses: Collection[str]) -> bool:
     return refusals > 0
 
 
-def await_machines(machines: Machines, table: Table) -> bool:
+def _is_off(address: str) -> bool:
+    """Return whether no machine is at an address. A stopped container may not even have a DNS name."""
+    try:
+        ask(address, codec.STATUS)
+    except (OSError, MadKVError) as error:
+        # A running machine closes this command's connection if the new CA shuts it out.
+        is_closed = isinstance(error, ConnectionError) and not isinstance(error, ConnectionRefusedError)
+        return isinstance(error, OSError) and not is_closed
+    return False
+
+
+def await_machines(machines: Machines, table: Table, shut_out: str = "any machine with the old CA") -> bool:
     """Wait until every running node uses the new CA or a later one, and has no connection to a removed machine.
 
-    Return False if that cannot be observed, because this command's certificate no longer counts. Raises MadKVError.
+    Warn at once about each machine that is off, and so still trusts `shut_out`. Return False if the others cannot be
+    observed, because this command's certificate no longer counts. Raises MadKVError.
     """
     from madkv.pki.rotation import links_in
 
     earlier = [None, *(each.hex() for each in links_in(table) if each != table.authority)]
     deadline, progress = time.monotonic() + LEADERLESS_SECONDS_MAX, Progress()
-    while not _is_shut_out(machines.values()):
+    warned: set[str] = set()
+    while True:
+        off = set(filter(_is_off, machines.values()))
+        for each in sorted(off - warned):
+            tell(
+                f"warning: {each} is not running, and trusts {shut_out} until it has caught up. Before you start it "
+                f"again, block that machine in its firewall, or run `madkv remove {each}` and empty its directory"
+            )
+        warned |= off
+        if _is_shut_out(machines.values()):
+            tell("the certificate of this command no longer counts: check `madkv status` on a machine of the store")
+            return False
         try:
             statuses = survey_cluster(",".join(machines.values()), require_all=False).statuses
         except MadKVError:
@@ -192,10 +215,8 @@ def await_machines(machines: Machines, table: Table) -> bool:
                 if status.get("ca") in earlier or status.get("removed_connections"):
                     behind.add(address)
         # A machine that still has the old CA fails verification here, as soon as the local one has the new.
-        behind |= {address for address in set(machines.values()) - running if ask_status(address) != ""}
+        behind |= set(machines.values()) - running - off
         if running and not behind:
-            if off := sorted(set(machines.values()) - running):
-                tell(f"warning: {', '.join(off)} is not running, and trusts the old CA until it has caught up")
             return True
         waiting = ", ".join(sorted(behind or machines.values()))
         if time.monotonic() >= deadline:
@@ -203,5 +224,3 @@ def await_machines(machines: Machines, table: Table) -> bool:
         if progress.is_due():
             tell(f"waiting until the new CA is in force at {waiting}")
         time.sleep(POLL_SECONDS)  # The machines switch in the background, and send no notification.
-    tell("the certificate of this command no longer counts: check `madkv status` on one of the store's machines")
-    return False

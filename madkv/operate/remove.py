@@ -15,7 +15,7 @@ from madkv.operate.groups import LEADERLESS_SECONDS_MAX, POLL_SECONDS, Groups
 from madkv.operate.new_ca import CAKept, announcement, await_machines, replace_ca
 from madkv.partitions import MANAGERS
 from madkv.status.health import Statuses, group_of, leader_of, slot_state, slots_of, why_needed
-from madkv.status.machines import machines_of, spare_machines, with_outages
+from madkv.status.machines import is_partitioned, machines_of, spare_machines, with_outages
 from madkv.status.query import ask_status
 from madkv.status.survey import ClusterStatus, survey_cluster
 from madkv.wire import codec
@@ -33,7 +33,7 @@ def remove(address: str, managers: str) -> int:
         if not slots:
             raise ClusterUnreachable(f"no manager leads: {_way_out(statuses)}")
         machines = {node: slot["address"] for node, slot in slots.items()}
-        if any(status and status.get("partition_ports") for status in statuses.values()):
+        if is_partitioned(statuses):
             machines = {node: machine.address for machine in machines_of(statuses) for node in machine.nodes}
         disks = {node: slot["disk"] for node, slot in slots.items() if machines.get(node) == gone}
         others = sorted(set(machines.values()) - {"", gone})
@@ -72,7 +72,7 @@ def _commit(groups: Groups, gone: str, disk: bytes) -> bool:
             why = str(error)
         else:
             tell(f"{gone} is being shut out: {announcement(table)}")
-            if await_machines(staying, table):
+            if await_machines(staying, table, gone):
                 return True
             deadline = time.monotonic() + LEADERLESS_SECONDS_MAX
             while not isinstance(ask_status(gone), str) and time.monotonic() < deadline:

@@ -43,7 +43,7 @@ def status(managers: str, as_json: bool = False, by_node: bool = False) -> int:
 
 def _overview(cluster: ClusterStatus, by_node: bool) -> list[str]:
     statuses, partition_map = cluster.statuses, cluster.partition_map
-    if not by_node and partition_map is not None and partitions.is_partitioned(statuses):
+    if not by_node and partition_map is not None and machines.is_partitioned(statuses):
         return partitions.table(statuses, partition_map)
     return [*health.table(statuses), *health.owners(partition_map), *health.data_lines(statuses)]
 

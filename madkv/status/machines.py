@@ -26,11 +26,16 @@ class Machine:
     """Whether any of its nodes is a voter."""
 
 
+def is_partitioned(statuses: Statuses) -> bool:
+    """Return whether a manager reports that `--partitions` created the store."""
+    return any(status and status.get("partition_ports") for status in statuses.values())
+
+
 def machines_of(statuses: Statuses) -> list[Machine]:
     """Return the machines of a store; empty if all of its nodes run as separate daemons."""
     addresses = _addresses(statuses)
     managers = {number: address for (partition, number), address in addresses.items() if partition < 0 and address}
-    offset = int(any(status and status.get("partition_ports") for status in statuses.values()))
+    offset = int(is_partitioned(statuses))
     # The address of each machine, according to that of its first server.
     hosting = {
         number: show_address(shifted(parse_address(address), -offset))

@@ -6,17 +6,12 @@ from madkv.addresses import parse_address
 from madkv.limits import MIB
 from madkv.partitions import PartitionMap, group_name
 from madkv.status.health import Statuses, furthest_of, group_of, leader_of, size
-from madkv.status.machines import machines_of
+from madkv.status.machines import is_partitioned, machines_of
 
 HEADINGS = ("partition", "leader", "copies on", "pairs", "size", "keys from")
 RIGHT_ALIGNED = ("pairs", "size")
 UNEVEN_BYTES_MIN, UNEVEN_REQUESTS_PER_SECOND_MIN = 10 * MIB, 100
 """Below these, one partition may as well have everything."""
-
-
-def is_partitioned(statuses: Statuses) -> bool:
-    """Return whether a manager reports that `--partitions` created the store."""
-    return any(status and status.get("partition_ports") for status in statuses.values())
 
 
 def table(statuses: Statuses, partition_map: PartitionMap) -> list[str]:

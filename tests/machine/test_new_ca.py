@@ -136,10 +136,12 @@ def refuses(machine: StoreProcess, tls: TLSFiles, error: type[MadKVError]) -> No
 def test_a_removed_leader_that_ran_the_command_is_shut_out(store: Store) -> None:
     store.grow()
     web, first = store.program(0, "web"), store.machines[0]
+    assert not [each.output for each in store.machines.values() if "refused a connection" in each.output]
     pending = store.invitation(1, "late")
     with load(store.client(web, 0, 1, 2)):
         said = store.run(0, "remove", first.address)
         assert f"{first.address} is removed" in said and "this command no longer counts" in said
+        assert "is not running" not in said
         assert first.wait() == EXIT_REMOVED
         wait_until(lambda: store.ca(1) == store.ca(2) != store.ca(0), "the new CA")
     key = (store.tls(1) / "ca.key").read_bytes()
@@ -268,3 +270,12 @@ def test_a_restored_store_keeps_its_programs_and_its_earlier_cas_stay_void(store
     refuses(second, files(stolen, "client"), TLSError)
     with store.client(web, 1) as client:
         client.put(b"k", b"v")
+
+
+@pytest.mark.full
+def test_a_removal_names_the_machine_that_is_off_and_still_trusts_the_removed_one(store: Store) -> None:
+    store.grow()
+    store.start(3, *store.invitation(0))  # a standby, so the others keep their quorum without it
+    gone, off = store.machines[0].address, store.machines[3].address
+    store.machines[3].stop()
+    assert f"{off} is not running, and trusts {gone} until" in store.run(0, "remove", gone)

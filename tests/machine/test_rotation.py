@@ -4,7 +4,7 @@ import errno
 import socket
 from collections import deque
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from shutil import copytree, ignore_patterns
@@ -23,7 +23,7 @@ from twisted.internet.task import Clock, deferLater
 from twisted.internet.threads import deferToThread
 
 from madkv.client.io.tls import ssl_context
-from madkv.errors import MadKVError, Rejected, TLSError
+from madkv.errors import MadKVError, Rejected, Removed, TLSError
 from madkv.machine.ca_keeper import PAUSE_SECONDS_MAX, CAKeeper
 from madkv.machine.peer_queries import Peers
 from madkv.node.node import ALL_ROLES
@@ -31,7 +31,7 @@ from madkv.node.process import Process
 from madkv.node.reactor import installed_reactor
 from madkv.node_id import parse_node
 from madkv.operate import rights
-from madkv.operate.new_ca import CAKept, replace_ca
+from madkv.operate.new_ca import CAKept, await_machines, replace_ca
 from madkv.pki import machine_certificates, refresh, rotation
 from madkv.pki.authority import Authority, files
 from madkv.pki.invitations import invite, use
@@ -365,3 +365,29 @@ def test_a_new_ca_lists_a_machine_that_has_just_joined_but_no_retired_disk(
     )
     table, machines = replace_ca(groups, disk=disk)
     assert sorted(table.machines.values()) == sorted(machines) == listed
+
+
+@pytest.mark.parametrize("off", [ConnectionRefusedError(), TimeoutError(), socket.gaierror(-2, "unknown name")])
+@pytest.mark.parametrize("outcome", ["in force", "shut out", "behind"])
+def test_a_machine_that_is_off_is_named_however_the_command_ends(
+    store: Store, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], off: OSError, outcome: str
+) -> None:
+    def ask(address: str, command: bytes, files: None = None) -> Box:
+        if address == "kv2:1":
+            raise off
+        if outcome == "shut out":  # The command runs on the removed machine, whose open connections are reset.
+            raise ConnectionResetError if address == "kv1:1" else Removed("shut out")
+        return {}
+
+    store.commit(0)
+    status = {"ca": None if outcome == "behind" else store.table.authority.hex()}
+    cluster = SimpleNamespace(statuses={parse_node("m.0"): status, parse_node("m.1"): status, parse_node("m.2"): None})
+    for module in ("madkv.operate.new_ca", "madkv.status.query"):
+        monkeypatch.setattr(f"{module}.ask", ask)
+    monkeypatch.setattr("madkv.operate.new_ca.survey_cluster", lambda addresses, require_all: cluster)
+    monkeypatch.setattr("madkv.operate.new_ca.LEADERLESS_SECONDS_MAX", 0)
+    with pytest.raises(MadKVError, match="in force at kv0:1, kv1:1:") if outcome == "behind" else nullcontext():
+        assert await_machines({f"m.{n}": f"kv{n}:1" for n in range(3)}, store.table) == (outcome == "in force")
+    (warning,) = [line for line in capsys.readouterr().err.splitlines() if "is not running" in line]
+    assert warning.startswith("warning: kv2:1 is not running")
+    assert "Before you start it again, block" in warning and "`madkv remove kv2:1`" in warning

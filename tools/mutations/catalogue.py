@@ -371,6 +371,7 @@ REQUIRED: dict[str, tuple[str, ...]] = {
         "children: a paused child outlives its parent",
         "machines: a parent outlives its child",
         "machines: a partition's lost directory is not noticed",
+        "children: a lost record puts the partitions on one port",
     ),
     "leaders that move needlessly, or spread unevenly": tuple(f"leaders: {name}" for name, _, _ in spreading.LEADERS),
     "split keys that do not fit a backup": tuple(f"like: {name}" for name, _, _ in spreading.LIKE),
@@ -494,6 +495,7 @@ REQUIRED: dict[str, tuple[str, ...]] = {
         "new-ca: a replayed table brings a key back",
         "new-ca: a removal with an outdated table",
         "new-ca: --refresh trusts any CA",
+        "new-ca: a machine that is off is not named",
     ),
     "the key of a new CA in the wrong hands": (
         "new-ca: the key of the CA given to an unlisted operator",

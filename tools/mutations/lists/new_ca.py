@@ -43,6 +43,7 @@ MUTATIONS: list[Mutation] = [
         "operate/new_ca.py",
         [("groups.survey().statuses", "groups.cluster_status.statuses")],
     ),
+    ("a machine that is off is not named", "operate/new_ca.py", [("in sorted(off - warned):", "in ():")]),
     (
         "a CA whose key is lost cannot be replaced",
         "operate/new_ca.py",
