@@ -156,7 +156,10 @@ def check_operator(names: frozenset[str] | None, command: str) -> None:
     `names` is None without TLS, in which case any client may use the command.
     """
     if names is not None and OPERATOR not in roles_of(names):
-        raise Rejected(f"{command} is for operators: the certificate belongs to {holder(names)}; see docs/tls.md")
+        raise Rejected(
+            f"{command} is for operators: the certificate belongs to {holder(names)}. "
+            "Run it on a machine of the store, or see docs/tls.md"
+        )
 
 
 def check_joining(names: frozenset[str] | None, manager: str) -> None:

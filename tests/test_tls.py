@@ -143,7 +143,7 @@ def test_names() -> None:
         check_operator(allowed, "Backup")
     for refused in (names, frozenset[str](), frozenset(["madkv://operators/o", "madkv://client/operator"])):
         with pytest.raises(
-            Rejected, match=r"^Backup is for operators: the certificate belongs to .*; see docs/tls\.md$"
+            Rejected, match=r"^Backup is for operators: the certificate belongs to .*\. Run it on a machine .*/tls\.md$"
         ):
             check_operator(refused, "Backup")
     check_hello(None, {})

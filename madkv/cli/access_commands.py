@@ -8,7 +8,7 @@ from madkv.cli.options import Commands, add_command, add_managers
 
 NAMES = "allow", "revoke", "access"
 _STATUSES = (
-    "1 refused, or not yet in force in the groups named on stderr; 2 no manager responds, or an argument is invalid"
+    "1 refused, or not yet in force in the partitions on stderr; 2 no manager responds, or an argument is invalid"
 )
 
 
@@ -38,7 +38,7 @@ def _allow(commands: Commands) -> argparse.ArgumentParser:
         "operate.access:allow",
         "replace the rights of a program, also while it runs",
         "A change closes its sessions, and its clients open new ones.",
-        f"0 in force in every group; {_STATUSES}",
+        f"0 in force in every partition; {_STATUSES}",
     )
     command.add_argument("program", metavar="PROGRAM", help="the name in the program's certificate")
     add_prefixes(command)
@@ -61,7 +61,7 @@ def _revoke(commands: Commands) -> argparse.ArgumentParser:
         "shut out a program, also on its open connections",
         "All of its keys and invitations stop working. A later invitation needs --read or --write, and admits only "
         "the new key.",
-        f"0 in force in every group; {_STATUSES}",
+        f"0 in force in every partition; {_STATUSES}",
     )
     command.add_argument("program", metavar="PROGRAM", help="the name in the program's certificate")
     return command

@@ -19,6 +19,7 @@ from madkv.node.logs import last_line, log_to_stderr
 from madkv.node.process import EXIT_FAILED, EXIT_REMOVED, Process
 from madkv.node.reactor import installed_reactor
 from madkv.os_errors import explain
+from madkv.storage.machine_record import TLSMode
 
 PROGRAM = "madkv start"
 _HOW = {Action.BOOTSTRAP: "new ", Action.JOIN: "joined ", Action.FORCE_NEW_CLUSTER: "alone in new "}
@@ -39,7 +40,10 @@ def run(options: argparse.Namespace) -> int:
         machine = await startup.run(partial(request_of, options))
         if await machine.until_serving():
             say(_serving_lines(machine))
+            if machine.action is Action.FORCE_NEW_CLUSTER:
+                say(_next_steps(machine))
             if options.prepare:
+                say(f"{options.dir} is prepared, so this process exits: now start the service")
                 process.shut_down()
 
     def refused(failure: Failure) -> None:
@@ -67,3 +71,11 @@ def _serving_lines(machine: Machine) -> str:
         line += f", with {count} partitions on ports {port + 1} to {port + count}"
     http = machine.manager.internals().service.http
     return f"{line}\nstatus page at http://{http}/" if http else line
+
+
+def _next_steps(machine: Machine) -> str:
+    new_ca = "run `madkv new-ca`, " if machine.file.record.tls is TLSMode.MANAGED else ""
+    return (
+        f"next, while this machine runs: {new_ca}restart the programs with {show_address(machine.request.address)} "
+        "among their addresses, and let other machines join; see docs/operations.md#force-a-new-cluster"
+    )

@@ -90,7 +90,7 @@ def revoke(program: str, managers: str) -> int:
         if not before.is_closed and name not in before.programs and all(name != each for each, _ in _connected(groups)):
             tell(f"warning: no program named {name} has a row or is connected: check the name")
         rights.change(groups, partial(rights.revoked, name))
-        return f"{name} is revoked in every group"
+        return f"{name} is revoked in every partition"
 
     return run("revoke", work)
 
@@ -184,7 +184,7 @@ def _lines(table: Table, connected: Connected, authorities: Sequence[str] = ()) 
     by_name: Counter[str] = Counter()
     for (name, _), count in connected.items():
         by_name[name] += count
-    cells = [("program", "listed keys", "connections", "rights")]
+    cells = [("program", "certificates", "connections", "rights")]
     for name in sorted({*table.programs, *by_name}):
         if (row := table.programs.get(name)) is None:
             what = "none: it has no row" if table.is_closed else "everything: it has no row"
@@ -193,14 +193,14 @@ def _lines(table: Table, connected: Connected, authorities: Sequence[str] = ()) 
         cells.append((name, str(len(row.keys)) if row and table.lists_keys else "-", str(by_name[name]), what))
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     lines = [
-        "the store is closed: a program needs a row" + " and a listed key" * table.lists_keys
+        "access is restricted: a program needs a row" + " and a listed certificate" * table.lists_keys
         if table.is_closed
-        else "the store is open: a program without a row may do everything, until `madkv access --close`"
+        else "access is open: a program without a row may do everything, until `madkv access --close`"
     ]
     if len(cells) > 1:
         lines += ["  ".join(map(str.ljust, each, widths)).rstrip() for each in cells]
     if table.machines:
-        lines.append(f"machines with a listed key: {', '.join(sorted(set(table.machines.values())))}")
+        lines.append(f"machines with a listed certificate: {', '.join(sorted(set(table.machines.values())))}")
     if authorities:
         lines.append(f"newest CA: {authorities[-1]}")
     return lines

@@ -127,8 +127,8 @@ def await_groups(groups: Groups, version: int, seconds_max: float = WAIT_SECONDS
             why = why or str(error)
     if behind:
         raise MadKVError(
-            f"the managers have the change, but it is not yet in force in {', '.join(behind)} ({why}). A group applies "
-            "it by itself once it has a leader that reaches the managers"
+            f"the managers have the change, but it is not yet in force in {', '.join(behind)} ({why}). A partition "
+            "applies it by itself once it has a leader that reaches the managers"
         )
 
 

@@ -52,13 +52,18 @@ def command(work: Callable[[Namespace, BlockingClient, BinaryIO], int]) -> Calla
         except BrokenPipeError:
             return OUTPUT_CLOSED
         except (OutcomeUnknown, InternalError) as error:
-            return fail(options.command, error, OUTCOME_UNKNOWN)
+            return fail(options.command, _with_advice(error), OUTCOME_UNKNOWN)
         except (TimedOut, ClusterUnreachable) as error:
-            return fail(options.command, error, UNREACHABLE)
+            return fail(options.command, _with_advice(error), UNREACHABLE)
         except (MadKVError, OSError) as error:
             return fail(options.command, error, REFUSED)
 
     return run
+
+
+def _with_advice(error: MadKVError) -> str:
+    advice = "see `madkv status`"
+    return f"{error}; {advice}" if isinstance(error, TimedOut) and advice not in str(error) else str(error)
 
 
 def notice(text: str) -> None:

@@ -422,9 +422,11 @@ class HelloTests(SynchronousTestCase):
         self.assert_refused(cluster, 1, self.hello(b"manager", b"m"), line)
         line = f"m0:1 is server 's\\n0', not a manager: {to_managers}"
         self.assert_refused(cluster, MANAGERS, self.hello(b"server", b"s\n0"), line)
-        line = "s0:1 is s0.0 of cluster beef; the managers are of c0ffee"
+        line = (
+            "s0:1 is s0.0 of cluster beef; the managers are of c0ffee. After a recovery or restore, restart the program"
+        )
         self.assert_refused(cluster, 0, self.hello(b"server", b"s0.0", b"beef"), line)
-        line = "m0:1 is m of cluster beef; the managers are of c0ffee"
+        line = "m0:1 is m of cluster beef; the managers are of c0ffee. After a recovery or restore, restart the program"
         self.assert_refused(cluster, MANAGERS, self.hello(b"manager", b"m", b"beef"), line)
 
     def test_a_node_of_a_cluster_in_place_of_a_server_in_memory_is_asked_for_the_managers(self) -> None:

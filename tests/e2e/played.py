@@ -136,6 +136,7 @@ def recover(machines: Machines) -> None:
     """Restart a machine, replace one, lose the majority, and restore a backup."""
     deploy(machines)
     connect(machines)
+    machines["app"].run('test "$(madkv get k)" = v')
     play(SECTIONS["Restart machines"], machines)
     machines["kv2"].run("madkv backup pairs.backup")
     machines["kv1"].close()
@@ -143,8 +144,8 @@ def recover(machines: Machines) -> None:
     machines["kv2"].run("madkv put k newer --timeout 60")  # kv2 is needed for the quorum, so it has this write
     play(SECTIONS["Replace a machine"], machines)
     machines["kv0"].close()
-    play(SECTIONS["Force a new cluster"], machines)
-    machines["app"].run('test "$(madkv get k --address kv2:3777 --timeout 60)" = newer')
+    assert "now has only the CA" in play(SECTIONS["Force a new cluster"], machines)
+    machines["app"].run('test "$(madkv get k --timeout 60)" = newer')
     play(SECTIONS["Restore into a new store"], machines)
     machines["kv2"].run('test "$(madkv get k)" = v')
 

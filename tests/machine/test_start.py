@@ -62,6 +62,7 @@ def test_usage_errors_are_one_line(store: StoreProcess, tmp_path: Path) -> None:
     process = re.escape(f"process {store.pid} (")
     for words, line in (
         ((free_address(), "--dir", directory), rf"the directory {directory} is in use by {process}"),
+        (("--alone", "--dir", directory), "already running. Stop it first"),
         ((store.address, "--dir", tmp_path / "a"), f"cannot listen on {store.address}: .* in use by {process}"),
         ((free_address(), "--dir", directory / "s0.0"), "is the directory of a single node"),
         ((free_address(), "--dir", directory.parent.parent), "contains unrelated files, such as new"),

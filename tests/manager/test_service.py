@@ -431,7 +431,8 @@ class OtherRequestsTest(SynchronousTestCase):
                 (codec.RAISE_LEVEL, "RaiseLevel", codec.integer(b"level", 2)),
             ):
                 box = other.call(command, fields)
-                line = f"{name} is for operators: the certificate belongs to {shown}; see docs/tls.md"
+                line = f"{name} is for operators: the certificate belongs to {shown}. "
+                line += "Run it on a machine of the store, or see docs/tls.md"
                 self.assertEqual((box[b"_error_code"], box[b"_error_description"].decode()), (b"REFUSED", line))
                 self.assertIn(f"{line}: refused a request from ", lines.pop())
             for command in (codec.STATUS, codec.GET_MAP):

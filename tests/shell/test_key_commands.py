@@ -237,6 +237,7 @@ def test_an_import_validates_everything_first(madkv: Script, store: BlockingClie
 def test_an_unreachable_store_has_its_own_status(madkv: Script, command: str) -> None:
     done = madkv(*command.split(), "--address", free_address(), "--timeout", "0.05", stdin=b'{"k": "v"}')
     assert done[:2] == (3, b"") and "no answer in time" in done.stderr
+    assert done.stderr.endswith("; see `madkv status`")
 
 
 @pytest.mark.parametrize("command", ["put k v", "import"])

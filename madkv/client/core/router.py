@@ -30,6 +30,8 @@ from madkv.wire.boxes import Box
 FIRST_EPOCH = 1
 """The epoch of a cluster's first map."""
 
+_RESTART = "After a recovery or restore, restart the program"
+
 
 class Router:
     """This client's view of a store's groups.
@@ -127,7 +129,9 @@ class Router:
         partitions = PartitionMap.decode(codec.take_answer_blob(response, b"map"))
         current = self.map
         if current is not None and current.cluster not in ("", partitions.cluster):
-            raise Rejected(f"the managers are of cluster {partitions.cluster}, but were of {current.cluster} before")
+            raise Rejected(
+                f"the managers are of cluster {partitions.cluster}, but were of {current.cluster} before. {_RESTART}"
+            )
         if partitions.epoch < self._epoch_needed:
             raise ProtocolError(f"its partition map has epoch {partitions.epoch}, not yet {self._epoch_needed}")
         if current is None and self._is_suspect(partitions):
@@ -255,5 +259,7 @@ class Router:
                 raise ProtocolError(f"{node} has moved to {where}")
             raise Rejected(f"{where} is {node}, but the managers have it as s{group}.{replica}: check their --servers")
         if self.map is not None and cluster and self.map.cluster not in ("", cluster):
-            raise Rejected(f"{where} is {node} of cluster {cluster}; the managers are of {self.map.cluster}")
+            raise Rejected(
+                f"{where} is {node} of cluster {cluster}; the managers are of {self.map.cluster}. {_RESTART}"
+            )
         return boot
