@@ -91,8 +91,8 @@ class DataDirectory:
         except BlockingIOError:
             assert self._lock is not None
             raise Rejected(
-                f"the directory {root} is in use by {holder_of_lock(self._lock)}: this machine is already running, or "
-                "the second machine needs its own --dir"
+                f"the directory {root} is in use by {holder_of_lock(self._lock)}: this machine is already running. "
+                "Stop it first, or give a second machine its own --dir"
             ) from None
         except OSError as error:
             why = "it is a file" if root.is_file() else reason(error, root)

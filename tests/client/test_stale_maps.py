@@ -319,6 +319,7 @@ async def test_wrong_nodes_at_some_addresses_do_not_affect_the_others(face: str,
                 assert (
                     store.notices.count(
                         f"trying other nodes: {stranger} is s0.1 of cluster another; the managers are of {CLUSTER}"
+                        ". After a recovery or restore, restart the program"
                     )
                     == 1
                 ), "there must not be a notice for each call"
