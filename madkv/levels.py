@@ -21,9 +21,10 @@ What each level adds on disk, and since which commit it is complete:
   slots, and the disks of removed machines. One outcome also changes: an attached key can be modified while the group is
   at its limit of attached keys.
 * Level 5 (version 0.2.0): joint configurations, in the log and in snapshots; more than two leases expire in steps of
-  0.5 s; Expire entries, writes and transactions that set or check a TTL, and rows for deadlines and the expiry
-  watermark; session records of rejected writes; refusals for lack of disk space; the rights table as an entry and as
-  row `a`, and with TLS the owners of sessions, leases and prepared transactions; on managers, Evict entries, the
+  0.5 s; Expire entries, writes and transactions that set or check a TTL, and rows for deadlines, the expiry watermark
+  and its value at each PREPARE; REFUSE writes, for lack of disk space; session records of rejected and refused writes;
+  SetRights entries, and the rights table's row (`a` on servers, `g` on managers); with TLS, the owners in OpenSession
+  and Settle entries and in the rows of sessions, leases and prepared transactions; on managers, Evict entries, the
   setting of a port per partition, the addresses of the machines that `--alone` left behind, and the slots that it
   recreates for a removed machine.
 """

@@ -36,6 +36,7 @@ def call(addresses: str, command: str, **fields: bytes) -> amp.AmpBox:
             connection = stack.enter_context(socket.create_connection((host, int(port))))
             if directory := os.environ.get("MADKV_CERTIFICATES"):
                 context = ssl.create_default_context(cafile=f"{directory}/ca.pem")
+                context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # A replaced CA has signed its successor.
                 context.load_cert_chain(f"{directory}/client.pem", f"{directory}/client.key")
                 connection = stack.enter_context(context.wrap_socket(connection, server_hostname=host))
             connection.sendall(amp.AmpBox(_ask=b"1", _command=command.encode(), **fields).serialize())

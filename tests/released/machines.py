@@ -44,8 +44,8 @@ def program(installed: Path | None, path: str, *words: str) -> list[str]:
 class Machines:
     """A context manager for the machines. With TLS, this process and its children use machine 0's certificate."""
 
-    def __init__(self, root: Path, addresses: Sequence[str], tls: bool) -> None:
-        self.root, self.addresses, self.tls = root, list(addresses), tls
+    def __init__(self, root: Path, addresses: Sequence[str], tls: bool, partitions: int = 1) -> None:
+        self.root, self.addresses, self.tls, self.partitions = root, list(addresses), tls, partitions
         self.processes: dict[int, Process] = {}
         self._environment = mock.patch.dict(os.environ, {"MADKV_CERTIFICATES": f"{root}/kv0/tls"} if tls else {})
 
@@ -120,7 +120,7 @@ class Machines:
         def is_healthy() -> bool:
             assert all(process.is_running for process in self.processes.values()), self._output()
             status = self.status()
-            return bool(status.get("well")) and len(status["nodes"]) == 2 * len(self.addresses)
+            return bool(status.get("well")) and len(status["nodes"]) == (1 + self.partitions) * len(self.addresses)
 
         wait_until(is_healthy, lambda: f"{self.status()}\n{self._output()}")
         if len(self.addresses) >= 3:

@@ -1,12 +1,13 @@
-"""At format level 1, this version's stored and wire formats are byte-identical to the first release's."""
+"""This version's stored and wire formats are byte-identical to those of the version that completed their level."""
 
 import json
 from pathlib import Path
 
-from tests.released.formats import formats
+import pytest
 
-LEVEL_1 = json.loads((Path(__file__).parent / "level1.json").read_text())
+from tests.released.formats import FORMATS
 
 
-def test_level_1_encodings_are_unchanged() -> None:
-    assert formats() == LEVEL_1
+@pytest.mark.parametrize("level", FORMATS)
+def test_encodings_are_unchanged(level: int) -> None:
+    assert FORMATS[level]() == json.loads((Path(__file__).parent / f"level{level}.json").read_text())
