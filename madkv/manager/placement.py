@@ -135,6 +135,15 @@ class ClusterFSM(ClusterState):
         """Return None: managers store no keys, so none is misplaced."""
         return
 
+    @property
+    def unresolved_bytes(self) -> int:
+        """Managers have no transactions."""
+        return 0
+
+    def excess_sessions(self, bytes_max: int, idle_ms: int) -> list[int]:
+        """Managers have no sessions."""
+        return []
+
     def recorded(self, writes: object) -> None:
         """Return None: managers have no sessions, so no write is deduplicated."""
         return

@@ -17,7 +17,7 @@ from madkv.replica.group_time import CLOCK_TICKS_MAX, GroupTime
 from madkv.replica.interfaces import FSM, Storage
 from madkv.replica.proposals import Callback, Proposal, Proposals
 from madkv.replica.space import Space
-from madkv.state.operations import SINCE, Operation, RaiseLevel, Tick, encode
+from madkv.state.operations import SINCE, CloseSession, Operation, RaiseLevel, Tick, encode
 
 
 def not_leader(core: RaftCore) -> NotLeader:
@@ -80,6 +80,9 @@ class Proposer:
         level, has_long_values = self._fsm.level, self._storage.has_long_values
         for batch, callers in self.proposals.take_batches(level, has_long_values):
             self.append(batch, callers)
+        if self._space.is_limited:
+            for session in self._space.sessions_to_close():
+                self.append(CloseSession(session), [lambda result: None])
 
     def append(self, operation: Operation, callers: list[Callback], level: int = 0) -> None:
         """Append one entry. `level` is the group's format level as of this entry; 0 means the current level."""

@@ -6,6 +6,10 @@ log, so that the session records it: a delayed copy of the write then fails too,
 still gets its result. Below format level 5 there are neither reports nor such records, and a leader that is out of
 space responds with Busy and transfers its leadership, in case the others have room.
 
+The writes that go on must not use up the reserve. They delete rows or rewrite a fixed set (leases, the token, the
+rights table), except for two kinds of bookkeeping, whose usual limits exceed the reserve: the leader closes idle
+sessions, and refuses cross-partition transactions while too many are unresolved.
+
 The others outvote a single replica that is out of space. It uses up its reserve, and then waits with the commit that
 does not fit (`DiskWork`). To Raft that is a stalled disk, so it gives up its leadership.
 
@@ -14,6 +18,7 @@ An idle store with room has no timer: writes, heartbeats and status requests ref
 
 import math
 from collections.abc import Callable, Sequence
+from itertools import islice
 from typing import Any
 
 import attrs
@@ -29,10 +34,10 @@ from madkv.raft.core import RaftCore
 from madkv.raft.messages import Message, SnapshotChunk, SpaceReport
 from madkv.raft.progress import Flow
 from madkv.replica.interfaces import FSM, AppliedPairs, Storage
-from madkv.storage.room import Room
-from madkv.wire.transactions import decode_transaction
+from madkv.storage.room import RESERVE_BYTES_MIN, Room
+from madkv.wire.transactions import decode_number, decode_transaction
 from madkv.wire.two_phase import decode_commit, decode_prepare
-from madkv.wire.writes import ADD, COMMIT, GRANT, PREPARE, PUT, PUT_FOR, REFUSE, SWAP, TRANSACT, Write, Writes
+from madkv.wire.writes import ADD, COMMIT, EXPIRE, GRANT, PREPARE, PUT, PUT_FOR, REFUSE, SWAP, TRANSACT, Write, Writes
 
 AMPLE_BYTES = 1024 * MIB
 """With this much spare space, any burst of writes fits, and a follower reports nothing."""
@@ -54,6 +59,12 @@ ADJACENT_BYTES = 256 * KIB
 """Writes up to this cost are expected to fit among the free pages, however fragmented these are."""
 FREED_BYTES_MAX, FREED_SHARE = 2 * MIB, 8
 """Deletes that free this much are flushed at the next check, or at once if that is also an eighth of the data."""
+BOOKKEEPING_BYTES_MAX = RESERVE_BYTES_MIN // 4
+"""The budget on a full disk for sessions with their records, and that for unresolved cross-partition transactions."""
+IDLE_MS, EVICTIONS_MAX = 5000, 256
+"""Beyond that budget, sessions that were idle for this long are closed, at most so many per TIGHT_CHECK_SECONDS."""
+REFUSING_SECONDS = 30.0
+"""How long a refusal shows in the status, unless space is freed. Each flush makes room for a few more writes."""
 LOG_EVERY_SECONDS = 60.0
 YIELD_EVERY_SECONDS = 60.0
 """Limits leadership transfers below format level 5, where the successor may be full too."""
@@ -62,6 +73,9 @@ YIELD_EVERY_SECONDS = 60.0
 def growth_of(write: Write) -> int:
     """Return about how many bytes of disk space a write takes; 0 if it must go on when the disk is full."""
     kind, _, key, value = write
+    if kind == EXPIRE:
+        # A first TTL adds two rows. A later one moves a row, which fills a new page and need not free the old one.
+        return WRITE_FACTOR * 2 * (len(key) + len(value)) if decode_number(value) else 0
     if kind == TRANSACT:
         changes = decode_transaction(value)[1]
     elif kind == PREPARE:
@@ -108,7 +122,8 @@ class Space:
         self._reported = AMPLE_BYTES
         self._reports: dict[Member, tuple[float, int]] = {}  # expiry time and spare bytes
         self._needed_bytes = 1  # the cost of the last message that was refused, until another one fits
-        self._yields_at = 0.0
+        self._refusal = 0.0, 0  # until when the last refusal counts, and the spare bytes at which it no longer does
+        self._yields_at = self._evicts_at = 0.0
         self._logged: dict[str, float] = {}  # when each warning was last logged
 
     def check(self) -> None:
@@ -239,8 +254,12 @@ class Space:
             "space": "exhausted" if self.is_blocked else "full" if not spare else "low" if is_low else "ok",
             "waits_for_space": self.is_waiting,
             "snapshot_lacks_bytes": self._snapshot_lacks_bytes,
-            "refuses_writes": self._core.leading is not None and self._group_spare_bytes() < self._needed_bytes,
+            "refuses_writes": self._core.leading is not None and self._refuses_writes(),
         }
+
+    def _refuses_writes(self) -> bool:
+        spare, (until, enough) = self._group_spare_bytes(), self._refusal
+        return spare < self._needed_bytes or (spare < enough and self._clock.seconds() < until)
 
     # --- The group's disks --------------------------------------------------------------------------------------------
 
@@ -279,15 +298,27 @@ class Space:
             spare = {member: spare[member] for member in (core.member, *active)}
         return min(quorum_value([spare.get(each, 0) for each in voters]) for voters in core.configuration.voter_sets)
 
+    def sessions_to_close(self) -> list[int]:
+        """Return the idle sessions that the leader must close, so that they cannot use up the reserve."""
+        now = self._clock.seconds()
+        if now < self._evicts_at or self.is_blocked or self._group_spare_bytes() >= BOOKKEEPING_BYTES_MAX:
+            return []
+        self._evicts_at = now + TIGHT_CHECK_SECONDS
+        return list(islice(self._fsm.excess_sessions(BOOKKEEPING_BYTES_MAX, IDLE_MS), EVICTIONS_MAX))
+
     def admit(self, batch: Sequence[Writes]) -> list[Writes | MadKVError]:
         """Return what to append instead of each message, or the error to respond with."""
         spare = self._group_spare_bytes()
         if spare >= AMPLE_BYTES:
             return list(batch)
         admitted: list[Writes | MadKVError] = []
-        used = 0
+        used, unresolved = 0, self._fsm.unresolved_bytes
         for message in batch:
             costs = list(map(growth_of, message.writes))
+            for at, (kind, _, _, value) in enumerate(message.writes):
+                if kind in (PREPARE, COMMIT) and not costs[at]:
+                    costs[at] = WRITE_FACTOR * len(value) if unresolved >= BOOKKEEPING_BYTES_MAX else 0
+                    unresolved += len(value) if kind == PREPARE else 0
             needed = sum(costs)
             if needed:
                 self._needed_bytes = needed if needed > spare else 1
@@ -302,6 +333,7 @@ class Space:
                     self._yields_at = now + YIELD_EVERY_SECONDS
             else:
                 self._warn("refusing writes that grow the store: too few replicas have disk space for them")
+                self._refusal = self._clock.seconds() + REFUSING_SECONDS, needed + self.reserve_bytes
                 writes = zip(message.writes, costs, strict=True)
                 refused = [(REFUSE, write[1], write[2], b"") if cost else write for write, cost in writes]
                 admitted.append(Writes(message.session, message.floor, refused))

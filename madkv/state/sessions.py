@@ -9,7 +9,7 @@ Everything here depends only on the applied operations and their timestamps, so 
 """
 
 from collections import OrderedDict, defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 
 import attrs
 
@@ -180,6 +180,16 @@ class Sessions:
         for index, owner in owners.items():
             if owner in closed:
                 self.close(index)
+
+    def excess(self, bytes_max: int, before_ms: int) -> Iterator[int]:
+        """Yield sessions that were last active before `before_ms`, until the others total at most `bytes_max` bytes."""
+        size_bytes = self.record_bytes + RECORD_OVERHEAD_BYTES * len(self)
+        for sessions in self._unused, self._by_index:
+            for index, session in sessions.items():
+                if size_bytes <= bytes_max or session.last_write_ms >= before_ms:
+                    break
+                size_bytes -= session.record_bytes + RECORD_OVERHEAD_BYTES
+                yield index
 
     def admit(self, writes: Writes, now_ms: int) -> Session | UnknownSession:
         """Return the session that these writes belong to, after raising its floor to the floor that they carry."""

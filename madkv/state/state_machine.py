@@ -43,7 +43,7 @@ from madkv.state.owners import loses_sessions
 from madkv.state.pairs import Pairs
 from madkv.state.prepared import PreparedTransactions
 from madkv.state.session_rows import OWNERSHIP_KEY, RIGHTS_KEY, TIME_KEY, decode_time, encode_time
-from madkv.state.sessions import Sessions
+from madkv.state.sessions import RECORD_OVERHEAD_BYTES, Sessions
 from madkv.state.visible import BackupView, ScanView, VisiblePairs
 from madkv.state.watch_history import Change, WatchHistory
 from madkv.storage.records import EXPIRY_KEY
@@ -245,6 +245,15 @@ class StateMachine:
     def recorded(self, writes: Writes) -> list[Outcome] | None:
         """Return the recorded outcomes if all these writes have already executed, otherwise None."""
         return self._sessions.recorded(writes)
+
+    def excess_sessions(self, bytes_max: int, idle_ms: int) -> Iterable[int]:
+        """Return the sessions, idle for longer than `idle_ms`, without which the others would fit in `bytes_max`."""
+        return self._sessions.excess(bytes_max, self.time_ms - idle_ms)
+
+    @property
+    def unresolved_bytes(self) -> int:
+        """The approximate size of the prepared transactions and commit records."""
+        return self.prepared.size_bytes + RECORD_OVERHEAD_BYTES * len(self.prepared.commit_records)
 
     def take_changes(self) -> dict[bytes, bytes | None]:
         """Return the rows changed since the last call, excluding pairs. A deleted row has the value None.

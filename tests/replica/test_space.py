@@ -1,6 +1,6 @@
 """Disk space: which writes are refused, and what replicas do when their disks are full."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -16,7 +16,7 @@ from madkv.monitor.metrics import Metrics
 from madkv.monitor.probes import not_ready
 from madkv.raft.configuration import Configuration
 from madkv.replica.interfaces import Tuning
-from madkv.replica.space import REPORT_SECONDS_MAX, growth_of
+from madkv.replica.space import BOOKKEEPING_BYTES_MAX, REFUSING_SECONDS, REPORT_SECONDS_MAX, growth_of
 from madkv.server.service import ServerFactory
 from madkv.state.operations import OpenSession, RaiseLevel
 from madkv.state.state_machine import StateMachine
@@ -26,8 +26,9 @@ from madkv.storage.durable import DurableStorage
 from madkv.storage.room import RESERVE_BYTES_MIN
 from madkv.wire import writes as kinds
 from madkv.wire.outcomes import decode_outcomes, encode_outcomes
-from madkv.wire.transactions import Change, Checks, encode_transaction
-from madkv.wire.writes import DELETE, PUT, REFUSE, Writes, single, take_writes
+from madkv.wire.transactions import Change, Checks, encode_number, encode_transaction
+from madkv.wire.two_phase import PreparedTransaction, TransactionId, encode_prepare
+from madkv.wire.writes import DELETE, EXPIRE, PREPARE, PUT, REFUSE, Writes, single, take_writes
 from tools.fixtures.replicas import ME, Alone
 from tools.sim.disk_space import AMPLE, EXHAUSTED, FULL, LOW
 from tools.sim.fake_storage import FakeDisk, FakeStorage
@@ -69,8 +70,41 @@ def test_only_writes_that_add_data_count_as_growth() -> None:
 
     assert transaction(b"") and not transaction(None)
     others = kinds.KINDS.keys() - {kinds.TRANSACT, kinds.PREPARE, kinds.COMMIT}
-    growing = {kinds.KINDS[kind] for kind in others if growth_of((kind, 1, b"k", b""))}
-    assert growing == {"put", "swap", "add", "put_for", "grant"}
+    growing = {kinds.KINDS[kind] for kind in others if growth_of((kind, 1, b"k", encode_number(1)))}
+    assert growing == {"put", "swap", "add", "put_for", "grant", "expire"}
+
+
+def test_a_ttl_can_be_removed_but_not_set() -> None:
+    group, hour = Single(), encode_number(3_600_000)
+    group.write((PUT, 1, b"a", b""), (PUT, 2, b"b", b""), (EXPIRE, 3, b"b", hour))
+    group.leave(FULL)
+    first, removal = group.write((EXPIRE, 4, b"a", hour), (EXPIRE, 5, b"b", encode_number(0)))
+    assert (type(first), removal, group.replica.state_machine.expiring_keys) == (OutOfSpace, True, 0)
+
+
+@pytest.mark.parametrize(("free_bytes", "kept"), [(FULL, range(2, 8)), (AMPLE, [13])])
+def test_abandoned_sessions_cannot_use_up_the_reserve(free_bytes: int, kept: Sequence[int]) -> None:
+    group = Single()
+    group.leave(free_bytes)
+    sessions = [group.session]
+    for client in range(12):
+        sessions += group.call(OpenSession(b"%016d" % client))
+        group.call(Writes(sessions[-1], 1, [(DELETE, n, bytes(1000), b"") for n in range(1, 401)]))  # about 0.5 MB
+        group.clock.pump([1] * 3)
+    is_open = [group.replica.state_machine.owner_of_session(each) is not None for each in sessions]
+    assert sum(is_open) in kept and is_open == sorted(is_open)
+
+
+def test_unresolved_deletes_cannot_use_up_the_reserve() -> None:
+    group = Single()
+    group.leave(FULL)
+    refused = []
+    for number in range(1, 9):
+        changes = [Change(b"%d/%01000d" % (number, each), None) for each in range(500)]
+        value = encode_prepare(PreparedTransaction(TransactionId(1, 1, number), 1, Checks(), changes))
+        refused.append(isinstance(group.write((PREPARE, number, changes[0].key, value))[0], OutOfSpace))
+    assert refused == [False] * 5 + [True] * 3
+    assert group.replica.state_machine.unresolved_bytes < BOOKKEEPING_BYTES_MAX + MIB
 
 
 def test_a_refusal_is_final_and_a_retry_gets_its_result() -> None:
@@ -119,7 +153,19 @@ def test_status_shows_refusals_while_a_little_is_still_spare() -> None:
     group.leave(LOW)
     assert type(group.write((PUT, 1, b"a", bytes(MIB)), (PUT, 2, b"b", bytes(MIB)))[0]) is OutOfSpace
     assert group.replica.space.facts["refuses_writes"]
-    assert group.write((PUT, 3, b"a", b"1")) == [False] and not group.replica.space.facts["refuses_writes"]
+    assert group.write((PUT, 3, b"a", b"1")) == [False] and group.replica.space.facts["refuses_writes"]
+    group.clock.advance(REFUSING_SECONDS)
+    assert not group.replica.space.facts["refuses_writes"]
+
+
+def test_status_shows_a_refusal_until_more_is_freed_than_a_flush_frees() -> None:
+    group = Single()
+    group.leave(FULL)
+    assert type(group.write((PUT, 1, b"a", b"1"))[0]) is OutOfSpace
+    group.leave(LOW)
+    assert group.replica.space.facts["refuses_writes"]
+    group.leave(2 * LOW)
+    assert not group.replica.space.facts["refuses_writes"]
 
 
 def test_a_commit_that_does_not_fit_waits_for_space() -> None:

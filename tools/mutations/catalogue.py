@@ -521,6 +521,8 @@ REQUIRED: dict[str, tuple[str, ...]] = {
     ),
     "a store that cannot recover from a full disk": (
         "disk space: deletes are refused",
+        "disk space: a TTL needs no room",
+        "disk space: idle sessions stay",
         "disk space: followers do not report",
         "disk space: a voter that is down counts as having room",
         "disk space: only the first chunk of a snapshot must fit",

@@ -13,7 +13,8 @@ from twisted.internet.defer import ensureDeferred, gatherResults
 from madkv.errors import OutcomeUnknown, OutOfSpace
 from madkv.replica.space import AMPLE_BYTES, REPORT_SECONDS_MAX
 from madkv.storage.room import RESERVE_BYTES_MIN
-from madkv.wire.writes import DELETE, PUT
+from madkv.wire.transactions import encode_number
+from madkv.wire.writes import DELETE, EXPIRE, PUT
 from tools.sim.direct_client import DirectClient
 from tools.sim.expiry import sleep
 from tools.sim.group import Group, Machine
@@ -43,6 +44,9 @@ class OutOfSpaceWorkload:
         await gatherResults([*map(ensureDeferred, (self._strike(), *writing))], consumeErrors=True)
         await self._leave_full(machines)
         assert await self._put(client) is not True, "a write was executed although all disks are full"
+        with suppress(OutcomeUnknown, OutOfSpace):
+            await client.write(EXPIRE, b"s", encode_number(1000))
+            raise AssertionError("a TTL was admitted although all disks are full")
         with suppress(OutcomeUnknown):
             await client.write(DELETE, b"s")
         await self._leave_full(rng.sample(machines, (len(machines) - 1) // 2))
