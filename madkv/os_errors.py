@@ -22,6 +22,13 @@ def explain(error: OSError) -> str:
     return f"{error.filename}: {reason(error, error.filename)}"
 
 
+def explain_write(error: OSError, directory: Path) -> str:
+    """Like `explain`, for a write to a file in `directory`. The error of a full disk usually has no path."""
+    if error.errno in (errno.ENOSPC, errno.EDQUOT):
+        return f"the disk of {directory.absolute()} is full: free some space there"
+    return explain(error)
+
+
 def reason(error: OSError, path: str | os.PathLike[str]) -> str:
     """Return why `path` is unusable, such as `Permission denied: it belongs to root, and this process runs as me`.
 

@@ -13,7 +13,7 @@ from madkv.addresses import Address
 from madkv.errors import MadKVError, Rejected
 from madkv.machine.peer_queries import QUERY_SECONDS_MAX, Peers
 from madkv.node.process import Process
-from madkv.os_errors import explain
+from madkv.os_errors import explain, explain_write
 from madkv.pki import rotation
 from madkv.pki.authority import Authority, private_pem
 from madkv.pki.machine_certificates import own_key
@@ -127,7 +127,7 @@ class CAKeeper(Service):
         try:
             link = rotation.make_link(self._directory, rotation.read_key(box[b"pem"]) if b"pem" in box else None)
         except OSError as error:
-            raise Rejected(explain(error)) from None
+            raise Rejected(explain_write(error, self._directory)) from None
         return codec.fields(
             link=link.public_bytes(Encoding.DER),
             signer=Authority(self._directory).certificate.public_bytes(Encoding.DER),

@@ -16,12 +16,13 @@ from madkv.errors import InvalidArgument, MadKVError, Rejected
 from madkv.local_addresses import advertised
 from madkv.operate import rights
 from madkv.operate.access import describe, rights_given
+from madkv.os_errors import explain_write
 from madkv.pki import authority, invitations
 from madkv.pki.authority import DIRECTORY, check_client_name
 from madkv.pki.identity import identity_in
 from madkv.rights import Row, Table
 from madkv.storage.directory import ADDRESSES_FILE, READERS_FILE
-from madkv.storage.files import is_locked
+from madkv.storage.files import is_disk_full, is_locked
 
 
 def invite(options: argparse.Namespace) -> int:
@@ -44,8 +45,11 @@ def invite(options: argparse.Namespace) -> int:
         row, is_pending = _make_row(root, options.program, given) if options.program else (None, False)
         revocations = row.revocations if row else None
         secret = invitations.invite(root / DIRECTORY, options.program, revocations, is_row_pending=is_pending)
-    except (MadKVError, OSError) as error:
+    except MadKVError as error:
         return fail("invite", error, 1)
+    except OSError as error:
+        advice = ", or run this on another of the store's machines" if is_disk_full(error) else ""
+        return fail("invite", explain_write(error, root / DIRECTORY) + advice, 1)
     if not _is_running(root):
         tell(f"warning: the machine in {root} is not running: start it before using this invitation")
     if row is not None:

@@ -256,7 +256,8 @@ def warnings(statuses: Statuses) -> list[str]:
             "and --tls-key, or --bind"
         )
     if low := {node: each["spare_bytes"] for node, each in statuses.items() if each and each.get("space") == "low"}:
-        found.append(f"disk space is low on {listed(low)}: room for {size(min(low.values()))} more")
+        room = min([spare for node, spare in low.items() if node.group != "m"] or low.values())  # managers hold no data
+        found.append(f"disk space is low on {listed(low)}: room for {size(room)} more")
     expiring = {node: status for node, status in statuses.items() if status and _expires_soon(status)}
     if expiring:
         first = span(min(map(_certificate_seconds, expiring.values())))

@@ -82,7 +82,7 @@ class Survey:
         """Poll the cluster that these managers belong to.
 
         Raises ClusterUnreachable if none of them responds. Raises InvalidArgument if they belong to different clusters,
-        or if `require_all` is set and the list does not name every manager exactly once.
+        or if `require_all` is set and the list does not name each manager of a fixed group exactly once.
         """
         responses = self._query(managers)
         found = _managers_in(responses, "")
@@ -99,8 +99,9 @@ class Survey:
         addresses = [address for node, address in _registered(found).items() if node.partition is None]
         count = len(addresses)
         given = len({node for node, _ in found.values()}) + len(responses) - len(found)
-        # Managers that have moved or joined have a registered address, and need not be listed.
-        if require_all and count and not addresses.count("") <= given <= count:
+        # Managers that have moved or joined have a registered address, and need not be listed. Where there are such,
+        # the list may also name former ones.
+        if require_all and count and (given < addresses.count("") or (given > count and not any(addresses))):
             raise InvalidArgument(f"managers: name all {count} of this cluster, each once, not {given}")
         cluster = "".join(places)
         return attrs.evolve(self._evaluate(self._collect(managers, responses, cluster)), cluster=cluster)

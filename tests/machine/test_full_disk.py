@@ -1,6 +1,7 @@
-"""A machine whose disk has no room for its record."""
+"""A machine whose disk has no room for its record or an invitation."""
 
 import errno
+from argparse import Namespace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -8,7 +9,9 @@ from typing import Any
 import pytest
 
 from madkv.machine.machine import Machine
+from madkv.operate.invite import invite
 from madkv.partitions import MANAGERS
+from madkv.pki.machine_certificates import make_authority
 from madkv.storage.machine_record import MachineRecord, RecordFile, TLSMode, read_record
 
 
@@ -28,3 +31,18 @@ def test_a_full_machine_survives_a_join_and_records_it_later(tmp_path: Path, mon
     assert not failures
     Machine._state_observed(machine, state)
     assert (record := read_record(tmp_path)) and record.peers == {1: ("kv1", 1)}
+
+
+def test_invite_names_the_full_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def no_room(path: Path, text: str) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    (tmp_path / "ADDRESSES").write_text("127.0.0.1:1")
+    (tmp_path / "tls").mkdir()
+    make_authority(tmp_path / "tls")
+    monkeypatch.setattr("madkv.pki.invitations.write_durably", no_room)
+    assert invite(Namespace(dir=tmp_path, program="", read=None, write=None)) == 1
+    advice = "free some space there, or run this on another of the store's machines"
+    assert capsys.readouterr().err == f"madkv invite: the disk of {tmp_path / 'tls'} is full: {advice}\n"

@@ -31,7 +31,7 @@ from madkv.node.process import Process
 from madkv.node.reactor import installed_reactor
 from madkv.node_id import parse_node
 from madkv.operate import rights
-from madkv.operate.new_ca import CAKept, await_machines, replace_ca
+from madkv.operate.new_ca import CAKept, _with_new_ca, await_machines, replace_ca
 from madkv.pki import machine_certificates, refresh, rotation
 from madkv.pki.authority import Authority, files
 from madkv.pki.invitations import invite, use
@@ -391,3 +391,28 @@ def test_a_machine_that_is_off_is_named_however_the_command_ends(
     (warning,) = [line for line in capsys.readouterr().err.splitlines() if "is not running" in line]
     assert warning.startswith("warning: kv2:1 is not running")
     assert "Before you start it again, block" in warning and "`madkv remove kv2:1`" in warning
+
+
+@pytest.mark.parametrize("full", [1, 2])
+def test_a_machine_with_room_creates_the_ca(store: Store, monkeypatch: pytest.MonkeyPatch, full: int) -> None:
+    def no_room(path: Path, text: str) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    def ask(address: str, *request: bytes, seconds_max: float) -> Box:
+        number, made = int(address[2]), deque[Box]()
+        with monkeypatch.context() as patch:
+            if number < full:
+                patch.setattr(rotation, "write_durably", no_room)
+            parse_boxes(codec.answer(b"1", CAKeeper(process, store.tls[number], list).make({})), made)
+        return made[0]
+
+    process: Any = None
+    monkeypatch.setattr("madkv.operate.new_ca.ask", ask)
+    monkeypatch.setattr("madkv.operate.new_ca.ask_status", lambda address: {})
+    replace = partial(_with_new_ca, store.table, {"m.0": "kv0:1", "m.1": "kv1:1"}, None)
+    if full == 1:
+        assert (store.tls[1] / f"next-{replace().authority.hex()}.key").exists()
+    else:
+        with pytest.raises(CAKept) as raised:
+            replace()
+        assert f"at kv1:1, the disk of {store.tls[1]} is full: free some space" in str(raised.value)

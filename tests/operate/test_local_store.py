@@ -53,6 +53,12 @@ def test_every_documented_directory_is_searched() -> None:
     assert "/var/lib/madkv" in documented and documented <= set(certificates.PLACES)
 
 
+def test_the_guide_says_where_programs_find_the_certificate() -> None:
+    (paragraph,) = [each for each in (ROOT / "docs/start.md").read_text().split("\n\n") if "same user" in each]
+    assert certificates.DIRECTORY_VARIABLE in paragraph
+    assert all(f"{place}`" in paragraph for place in certificates.PLACES if not place.endswith("/madkv-data"))
+
+
 def test_the_address_and_certificate_come_from_a_documented_directory(root: Path) -> None:
     assert located(None) == (local_store.DEFAULT_ADDRESS, None)
     address = free_address()

@@ -149,6 +149,8 @@ def test_pairs_and_disk_space() -> None:
     assert data_lines(statuses("ok")) == ["s0 has 1,200 pairs of 2.0 KiB, in a file of 1.0 MiB"]
     assert warnings(statuses("ok")) == []
     assert warnings(statuses("low")) == ["disk space is low on s0.0: room for 3.0 MiB more"]
+    manager = {parse_node("m.0"): {"space": "low", "spare_bytes": 1000}}
+    assert warnings(manager | statuses("low")) == ["disk space is low on m.0, s0.0: room for 3.0 MiB more"]
     full, refusing, _ = ailments(statuses("full"), None)
     assert full == "s0.0 has a full disk" and refusing.startswith("s0 refuses writes")
     assert "compact" not in refusing

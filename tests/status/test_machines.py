@@ -47,7 +47,7 @@ class Store:
         assert isinstance(status, dict)
         status |= fields
 
-    def poll(self, down: Collection[int] = (), why: str = "") -> survey.ClusterStatus:
+    def poll(self, down: Collection[int] = (), why: str = "", given: str = "kv0:1") -> survey.ClusterStatus:
         def respond(address: str) -> Status | str:
             if any(address.endswith(f"kv{number}:1") for number in down):
                 return why
@@ -56,7 +56,7 @@ class Store:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(survey, "ask_statuses", lambda addresses, files: list(map(respond, addresses)))
             patch.setattr(survey, "ask_map", lambda address, files: MAP)
-            return survey.survey_cluster("kv0:1")
+            return survey.survey_cluster(given)
 
 
 @pytest.mark.parametrize(
@@ -202,3 +202,10 @@ def test_leaders_in_a_cluster_grown_from_unnumbered_nodes(leader: int, names: tu
         health.why_needed(parse_node("s0.0"), servers)
         == "2 replicas must be able to vote, and without it only s0.1 can"
     )
+
+
+@pytest.mark.parametrize(("count", "given"), [(2, "kv0:1,kv1:1,kv2:1"), (2, "kv2:1,kv1:1"), (1, "kv2:1,kv1:1,kv0:1")])
+def test_the_addresses_may_include_removed_machines(count: int, given: str) -> None:
+    store = Store(count, 1)
+    cluster = store.poll(given=given)
+    assert cluster.statuses == store.poll().statuses and not cluster.ailments
