@@ -4,9 +4,9 @@ It owns the topology, the connection pools, and the background thread with its l
 `madkv.client.io.pool`, it uses no mutex: singletons are published with `dict.setdefault`, and any thread that loses the
 race discards its own instance.
 
-The pools shrink to two calls' worth of connections within four seconds after a burst. After an interrupted `lease.put`,
-the next write to its key waits for it, and so does any transaction, `put_many` or `delete_range`. Concurrent
-`set_value` calls on one lock run one at a time, and each gets the whole timeout.
+The pools shrink to two calls' worth of connections within four seconds after a burst. If a `lease.put` or `set_value`
+is interrupted or times out, the next write to its key waits for it, and so does any transaction, `put_many` or
+`delete_range`.
 """
 
 from __future__ import annotations

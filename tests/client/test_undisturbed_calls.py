@@ -5,6 +5,7 @@ import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import pytest
@@ -14,9 +15,9 @@ from madkv.client.blocking import BlockingClient
 from madkv.client.core.write_queue import Write
 from madkv.client.io import background
 from madkv.client.io.system import READABLE, SelectPoll
-from madkv.errors import InvalidArgument, LockLost
+from madkv.errors import InvalidArgument, LockLost, TimedOut, WriteTimedOut
 from madkv.wire.writes import PUT
-from tests.client.proxy import Proxy, always_pass
+from tests.client.proxy import Fate, LoseOnce, Proxy, always_pass
 from tests.client.test_blocking_use import hold_writes
 from tests.client.test_shared_client import other, pool, store
 from tests.processes import ServerProcess
@@ -193,3 +194,21 @@ def test_a_poll_ignores_a_file_that_it_did_not_ask_about(monkeypatch: pytest.Mon
     poll.register(3, READABLE)
     monkeypatch.setattr(select, "select", lambda *_: ([3, 5], [], []))
     assert poll.poll(0) == [(3, READABLE)]
+
+
+@pytest.mark.parametrize("method", ["put", "set_value"])
+def test_the_timeout_limits_a_locks_write_to_a_silent_server(server: ServerProcess, method: str) -> None:
+    key = b"shared.silent." + method.encode()
+    with Proxy(server.host, server.port) as proxy, BlockingClient(proxy.address) as client:
+        lock = client.lock(key + b".lock", 1000).acquire()
+        write = partial(lock.put, key) if method == "put" else lock.set_value
+        write(b"first")
+        lock._background.calls.wait_timeout = 0.05  # a client with this timeout might fail to acquire the lock
+        # Without the timeout, the write would succeed when it is resent after 5 s.
+        proxy.decide = LoseOnce(b"Write", "request", Fate.LOSE)
+        with pytest.raises(WriteTimedOut):
+            write(b"sent")
+        with pytest.raises(TimedOut) as queued:
+            write(b"never sent")
+        assert not isinstance(queued.value, WriteTimedOut)
+        lock._background.calls.wait_timeout = None

@@ -367,7 +367,7 @@ class BlockingLock(BlockingLease, Lock):
     def set_value(self, value: bytes | str) -> None:
         """Set the value that `lock_holder` reports, keeping the token. Raises LockLost if the lock is not held."""
         self.check()
-        self._background.run(self._set_value(value))
+        self._background.run_write(self.name, partial(self._set_value, value))
 
 
 class BlockingSemaphore(BlockingLock, Semaphore):

@@ -17,19 +17,23 @@ from weakref import WeakKeyDictionary
 
 from madkv.client.core.groups import ignore_result
 from madkv.client.core.link import CLOSED
+from madkv.client.core.writer import MAY_STILL_APPLY
 from madkv.client.io.event_loop import ABANDON_POLL_SECONDS, READ_BYTES, Loop, Waiter, is_from_system, socket_class
 from madkv.client.io.fast_path import FastPath
 from madkv.client.io.inherited import close_in_children
 from madkv.client.io.pool import is_caller, next_serial
-from madkv.client.io.system import READABLE, process_mark, raise_if_out_of_files
+from madkv.client.io.system import READABLE, is_from_signal_handler, process_mark, raise_if_out_of_files
 from madkv.client.io.threads import Opener, block_signals, join, start_daemon
-from madkv.errors import Abandoned, InUse, TimedOut
+from madkv.errors import Abandoned, InUse, TimedOut, WriteTimedOut
 from madkv.limits import RELEASE_SECONDS_MAX
 
 T = TypeVar("T")
 Notice = Callable[[str], object]
 IsKept = Callable[[int, "User"], bool]
 """A predicate that takes a user's serial number and the user, and returns whether to keep it open."""
+
+GRACE_SECONDS = 0.1
+"""How much longer than its timeout a write is awaited. Its own error, if it comes in time, names the node."""
 
 _running: "set[Background]" = set()
 """The threads that have not stopped yet, including those of garbage-collected clients."""
@@ -55,6 +59,8 @@ class BackgroundWrite:
     def __init__(self, background: "Background", key: bytes) -> None:
         self.background, self.key = background, key
         self.is_running = self.is_interrupted = False
+        self.has_timed_out = False
+        """Whether the write itself has raised TimedOut, as opposed to its caller's wait for it."""
         self.waiters: list[Waiter] = []
 
 
@@ -63,11 +69,12 @@ class BackgroundWrites(dict[BackgroundWrite, None]):
 
     def wait(self, key: bytes | None, seconds: float | None) -> None:
         """Wait for the writes to `key`, or for all interrupted ones if it is None. Raises TimedOut and Abandoned."""
+        deadline = None if seconds is None else time.monotonic() + seconds
         for write in list(self):
             if write.is_interrupted if key is None else write.key == key:
                 was_closed = write.background.is_closed
                 with suppress(Abandoned, InUse):  # the thread has stopped, or is the caller
-                    write.background.run(self._until_done(write), seconds)
+                    write.background.run(self._until_done(write), _seconds_until(deadline))
                 if write.is_interrupted and not write.is_running:
                     self.pop(write, None)  # it may never have been submitted
                 if write.background.is_closed and not was_closed:
@@ -78,6 +85,10 @@ class BackgroundWrites(dict[BackgroundWrite, None]):
         if write.is_running:
             write.waiters.append(waiter := Waiter())
             await waiter
+
+
+def _seconds_until(deadline: float | None) -> float | None:
+    return None if deadline is None else deadline - time.monotonic()
 
 
 class Background:
@@ -153,25 +164,34 @@ class Background:
             del error  # its traceback references this frame
 
     def run_write(self, key: bytes, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Like `run`. Later writes to `key` wait for this one, which continues if the caller is interrupted."""
-        write = BackgroundWrite(self, key)
+        """Like `run`, within the client's timeout.
+
+        Later writes to `key` wait for this one, which continues if the caller is interrupted or times out.
+        """
+        write, timeout = BackgroundWrite(self, key), self.calls.wait_timeout
+        deadline = None if timeout is None else time.monotonic() + timeout + GRACE_SECONDS
 
         async def run() -> None:
             write.is_running = True
             try:
                 await work()
+            except TimedOut:
+                write.has_timed_out = True
+                raise
             finally:
                 write.is_running = False
                 self._writes.pop(write, None)
                 for waiter in write.waiters:
                     self._loop.succeed(waiter, None)
 
-        self._writes.wait(key, None)
+        self._writes.wait(key, timeout)
         try:
             self._writes[write] = None
-            self.run(run())
-        except BaseException:
+            self.run(run(), _seconds_until(deadline))
+        except BaseException as error:
             write.is_interrupted = True
+            if isinstance(error, TimedOut) and not write.has_timed_out and not is_from_signal_handler(error):
+                raise WriteTimedOut(f"{error}; {MAY_STILL_APPLY}") from None
             raise
 
     def finish(self, work: Coroutine[Any, Any, None], seconds: float) -> None:
