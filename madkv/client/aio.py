@@ -12,6 +12,7 @@ import logging
 import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import suppress
+from copy import copy
 from datetime import timedelta
 from functools import partial
 from typing import Any, Literal, Self, TypeVar
@@ -33,13 +34,14 @@ from madkv.client.coordination.operations import (
 )
 from madkv.client.coordination.transactions import AsyncTransaction, transact
 from madkv.client.core.driver import Driver
-from madkv.client.core.groups import call_back
+from madkv.client.core.groups import call_back, running_callbacks
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.core.topology import Topology
 from madkv.client.io.aio_connection import AsyncConnection, connect, fail, succeed
 from madkv.client.io.system import check_files, is_quiet, monotonic_seconds, new_client_id, process_mark
 from madkv.client.io.tls import ssl_context
 from madkv.errors import InUse
+from madkv.limits import CLOSE_SECONDS_MAX
 from madkv.tls import TLSFiles, tls_files
 from madkv.wire.writes import DELETE, PUT, SWAP
 
@@ -94,6 +96,7 @@ class AsyncClient(InFlightClient):
         self._begin()
 
     def _begin(self) -> None:
+        self._driver = copy(self._driver)  # without the tasks of another client, event loop or process
         notice = partial(call_back, self._driver, self._notice)
         self._calls = CallsInFlight(self._driver, Topology(self._known_addresses), None, notice)
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -111,11 +114,7 @@ class AsyncClient(InFlightClient):
                 raise InUse("another event loop uses this client; make one for each event loop")
             self._begin()
         self._loop = loop
-        self._dropping = _drop_on_shutdown(self._calls)
-        try:
-            self._dropping.asend(None).send(None)  # advance the generator to its `yield`
-        except StopIteration:
-            pass
+        self._dropping = _started(_drop_on_shutdown(self._calls, self._driver))
         return self._calls
 
     async def __aenter__(self) -> Self:
@@ -297,22 +296,55 @@ class AsyncClient(InFlightClient):
             await dropping.aclose()
 
 
-async def _drop_on_shutdown(calls: CallsInFlight) -> AsyncGenerator[None]:
-    """Release an unclosed client's locks and connections when it is garbage-collected or its event loop shuts down.
+def _started(generator: AsyncGenerator[None]) -> AsyncGenerator[None]:
+    """Advance a generator to its `yield`, which registers it with the running event loop."""
+    with suppress(StopIteration):
+        generator.asend(None).send(None)
+    return generator
 
-    In both cases, the event loop finalises this asynchronous generator in its own thread.
+
+async def _delay_shutdown(is_dropped: asyncio.Event) -> AsyncGenerator[None]:
+    """Make the event loop's shutdown wait for a client that is garbage-collected after all tasks were cancelled.
+
+    The task that finalises `_drop_on_shutdown` is then new, and nothing else would await it.
     """
     try:
         yield
     finally:
+        if not is_dropped.is_set():
+            with suppress(TimeoutError):
+                await asyncio.wait_for(is_dropped.wait(), CLOSE_SECONDS_MAX)
+
+
+async def _drop_on_shutdown(calls: CallsInFlight, driver: "AsyncioDriver") -> AsyncGenerator[None]:
+    """Release an unclosed client's locks and connections when it is garbage-collected or its event loop shuts down.
+
+    In both cases, the event loop finalises this asynchronous generator in its own thread.
+    """
+    is_dropped = asyncio.Event()
+    delay: Any = _started(_delay_shutdown(is_dropped))
+    try:
+        yield
+    finally:
         try:
-            while calls.at_close and not calls.is_dropped and not calls.is_forked():
-                # `asyncio.run` cancels all tasks before it exits, which may include this one.
-                with suppress(asyncio.CancelledError):
-                    await calls.release_locks()
-                    break
+            await _drop(calls, driver)
         finally:
-            await calls.drop()
+            is_dropped.set()
+            if not delay.ag_running:  # otherwise the event loop is closing it
+                await delay.aclose()
+
+
+async def _drop(calls: CallsInFlight, driver: "AsyncioDriver") -> None:
+    try:
+        while calls.at_close and not calls.is_dropped and not calls.is_forked():
+            # `asyncio.run` cancels all tasks before it exits, which may include this one.
+            with suppress(asyncio.CancelledError):
+                await calls.release_locks()
+                break
+    finally:
+        await calls.drop()
+        if not calls.is_forked():
+            await driver.join()
 
 
 class AsyncioDriver(Driver):
@@ -330,6 +362,16 @@ class AsyncioDriver(Driver):
         if self._tls is not None:
             ssl_context(self._tls)
             self._tls = self._tls.absolute()
+        self._tasks: set[asyncio.Task[Any]] = set()
+
+    def __getstate__(self) -> dict[str, Any]:
+        return self.__dict__ | {"_tasks": set()}
+
+    async def join(self) -> None:
+        """Wait for the tasks of a dropped client to unwind, apart from the program's callbacks."""
+        deadline = self.now() + CLOSE_SECONDS_MAX
+        while (tasks := self._tasks.difference(list(running_callbacks.values()))) and self.now() < deadline:
+            await asyncio.wait(tasks, timeout=deadline - self.now())
 
     async def connect(self, address: Address, try_seconds: float) -> AsyncConnection:
         check_files()
@@ -351,11 +393,13 @@ class AsyncioDriver(Driver):
         """Run a coroutine as a task, which starts in the loop's next iteration."""
 
         def on_done(task: "asyncio.Task[T]") -> None:
+            self._tasks.discard(task)
             # This cannot be inside the coroutine, which never runs if the task is cancelled before it starts.
             error = asyncio.CancelledError() if task.cancelled() else task.exception()
             done(None if error is not None else task.result(), error)
 
         task = asyncio.get_running_loop().create_task(work)
+        self._tasks.add(task)
         task.add_done_callback(on_done)
         return task
 

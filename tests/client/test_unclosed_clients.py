@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+from contextlib import ExitStack, closing, suppress
 from typing import Any
 
 import psutil
@@ -13,6 +14,7 @@ from madkv.client.aio import AsyncClient
 from madkv.client.api import TwistedClient
 from madkv.errors import InUse
 from tests.client.cluster_in_process import turn
+from tests.client.proxy import Proxy
 from tests.processes import ServerProcess
 
 
@@ -42,6 +44,41 @@ def test_a_client_whose_event_loop_ends_works_in_the_next_one(server: ServerProc
         asyncio.run(store.put(b"unclosed.%d" % number, b"1"))
         assert connections_to(server) == before
     asyncio.run(store.close())
+
+
+@pytest.mark.parametrize("left_open", ["watch", "lock", "live copy"])
+def test_no_task_outlives_the_event_loop(server: ServerProcess, left_open: str) -> None:
+    reports: list[str] = []
+
+    async def main() -> None:
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: reports.append(context["message"]))
+        is_waiting = asyncio.Event()
+        store = AsyncClient(proxy.address, notice=lambda _: is_waiting.set())
+        if left_open == "watch":  # Its long poll keeps the client alive until `asyncio.run` cancels all tasks.
+            watch = store.watch(prefix=b"unclosed.watched")
+            await anext(watch)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(0):
+                    await anext(watch)
+        elif left_open == "lock":
+            await store.lock(b"unclosed.lock", 10).acquire()
+            running.close()
+        else:
+            copy = await store.live_copy(prefix=b"unclosed.copied").start()
+            running.close()
+            await is_waiting.wait()
+            await store.close()
+            del copy
+
+    with ExitStack() as running:
+        proxy = running.enter_context(Proxy(server.host, server.port))
+        if left_open == "live copy":  # `asyncio.run` would cancel the remaining tasks.
+            with closing(asyncio.new_event_loop()) as loop:
+                loop.run_until_complete(main())
+        else:
+            asyncio.run(main())
+    gc.collect()
+    assert reports == []
 
 
 def test_one_event_loop_at_a_time(server: ServerProcess) -> None:

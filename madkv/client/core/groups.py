@@ -38,7 +38,7 @@ if TYPE_CHECKING:  # importing `typing` would double the line client's start-up 
 
 FORKED = "this call was made before a fork, by the parent process"
 
-_callbacks: dict[object, TaskHandle | None] = {}
+running_callbacks: dict[object, TaskHandle | None] = {}
 """The running callbacks and their tasks. They are kept here because asyncio holds only weak references to tasks."""
 
 
@@ -225,7 +225,7 @@ class Groups:
         if tries.should_refresh_map(self.driver.now()) and not self._is_over():
             await self._map_refresh.wait()
         elif tries.group != MANAGERS:
-            self._look_for_new_machines(ignore_result)
+            self._discover_machines(ignore_result)
 
     async def pause(self, seconds: float, note_pause: Callable[[Any], object] = lambda pause: None) -> None:
         """Sleep, waking early if the client is closed."""
@@ -310,7 +310,7 @@ class Groups:
         finally:
             stop()
 
-    def _look_for_new_machines(self, then: Callable[[object, BaseException | None], None]) -> None:
+    def _discover_machines(self, then: Callable[[object, BaseException | None], None]) -> None:
         """Refresh the map in the background if machines have joined since it was fetched, and call `then`."""
         self.router.catch_up()
         if not self._is_closing() and self.router.take_new_machines():
@@ -406,7 +406,7 @@ class Groups:
             if link.is_stalled:
                 failover.stalled(link)
 
-        self._look_for_new_machines(again)
+        self._discover_machines(again)
         failover.stalled(link)
 
     def _is_closing(self) -> bool:
@@ -420,14 +420,14 @@ def call_back(driver: Driver, function: Callable[..., object], *arguments: objec
         return
 
     def on_done(_: object, error: BaseException | None) -> None:
-        _callbacks.pop(work, None)
+        running_callbacks.pop(work, None)
         if error is not None and not isinstance(error, driver.cancelled):
             raise error  # the event loop logs it
 
-    _callbacks[work] = None
+    running_callbacks[work] = None
     task = driver.start(work, on_done)
-    if work in _callbacks:
-        _callbacks[work] = task
+    if work in running_callbacks:
+        running_callbacks[work] = task
 
 
 def ignore_result(result: object, error: BaseException | None) -> None:
