@@ -90,11 +90,11 @@ def _run(options: argparse.Namespace) -> int:
         words = ["--exit-on-error"] if options.exit_on_error else []
         where = ["--server", options.server] if options.managers is None else ["--managers", options.managers]
         return run_line_client([*words, *where])
-    is_enrolment = options.command == "certificates" and options.join
-    handler_name = "machine.enrol:run" if is_enrolment else options.handler
     if options.command == "certificates" and options.refresh is not None:
-        handler_name = "pki.refresh:run"
-    path, *names = handler_name.split()
+        options.handler = "pki.refresh:run"
+    elif options.command == "certificates" and options.join:
+        options.handler = "machine.enrol:run"
+    path, *names = options.handler.split()
     module, function = path.split(":")
     arguments = [getattr(options, name) for name in names] or [options]
     gc.disable()  # imports create little garbage, yet collection accounts for a tenth of the import time

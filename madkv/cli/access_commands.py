@@ -31,16 +31,20 @@ def add_prefixes(command: argparse.ArgumentParser) -> None:
         )
 
 
+def _add_change(commands: Commands, name: str, handler: str, summary: str, details: str) -> argparse.ArgumentParser:
+    command = add_command(commands, name, handler, summary, details, f"0 in force in every partition; {_STATUSES}")
+    command.add_argument("program", metavar="PROGRAM", help="the name in the program's certificate")
+    return command
+
+
 def _allow(commands: Commands) -> argparse.ArgumentParser:
-    command = add_command(
+    command = _add_change(
         commands,
         "allow",
         "operate.access:allow",
         "replace the rights of a program, also while it runs",
         "A change closes its sessions, and its clients open new ones.",
-        f"0 in force in every partition; {_STATUSES}",
     )
-    command.add_argument("program", metavar="PROGRAM", help="the name in the program's certificate")
     add_prefixes(command)
     command.add_argument(
         "--cert",
@@ -54,17 +58,14 @@ def _allow(commands: Commands) -> argparse.ArgumentParser:
 
 
 def _revoke(commands: Commands) -> argparse.ArgumentParser:
-    command = add_command(
+    return _add_change(
         commands,
         "revoke",
         "operate.access:revoke program managers",
         "shut out a program, also on its open connections",
         "All of its keys and invitations stop working. A later invitation needs --read or --write, and admits only "
         "the new key.",
-        f"0 in force in every partition; {_STATUSES}",
     )
-    command.add_argument("program", metavar="PROGRAM", help="the name in the program's certificate")
-    return command
 
 
 def _access(commands: Commands) -> argparse.ArgumentParser:
@@ -81,7 +82,7 @@ def _access(commands: Commands) -> argparse.ArgumentParser:
     either.add_argument(
         "--close",
         action="store_true",
-        help="permanently refuse programs that are not in the table of rights; every connected program must be in it, "
+        help="permanently refuse programs that are not in the rights table; every connected program must be in it, "
         "and its key is recorded",
     )
     either.add_argument("--load", type=Path, metavar="FILE", help="restore the rights from a saved output of --json")
