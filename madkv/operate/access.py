@@ -105,7 +105,7 @@ def access(options: argparse.Namespace) -> int:
         saved, saved_authorities = (None, []) if options.load is None else rights_file.read(options.load)
         groups = Groups(options.managers)
         current, connected = rights.read(groups), _connected(groups)
-        table = current.table  # After a move to the operator's CA, it still has the CAs of the time before.
+        table = current.table  # After a move to the operator's CA, it still lists the former CAs.
         authorities = _authorities(table, groups.cluster_status.statuses) if current.has_own_ca else []
         if saved is not None:
             table = rights.change(groups, partial(rights_file.merged, saved))
@@ -134,7 +134,7 @@ def _authorities(table: Table, statuses: Statuses) -> list[str]:
         from madkv.pki.rotation import links_in  # It needs `cryptography`.
 
         chain = [each.hex() for each in links_in(table)]
-        # After `tls` was deleted on all machines, the table still has the CAs of the time before.
+        # After `tls` was deleted on all machines, the table still lists the former CAs.
         if not in_use or not in_use.isdisjoint(chain):
             return chain
     return sorted(in_use)

@@ -168,11 +168,13 @@ class _BatchWriter:
     async def write(self, batch: list[Record]) -> int:
         """Write a batch that is sorted by key. Return how many of its keys existed."""
         await self._ops.ensure_routing(batch[0][0])
-        pieces = self._ops.subranges(batch[0][0], batch[-1][0])
-        cuts = [bisect_left(batch, (begin,)) for _, begin, _ in pieces]
-        return sum([await self._write_piece(batch[at:end]) for at, end in pairwise([*cuts, len(batch)]) if at < end])
+        subranges = self._ops.subranges(batch[0][0], batch[-1][0])
+        offsets = [bisect_left(batch, (begin,)) for _, begin, _ in subranges]
+        return sum(
+            [await self._write_subrange(batch[at:end]) for at, end in pairwise([*offsets, len(batch)]) if at < end]
+        )
 
-    async def _write_piece(self, records: list[Record]) -> int:
+    async def _write_subrange(self, records: list[Record]) -> int:
         if len(records) >= TRANSACTION_RECORDS_MIN:
             if self._skipped < self._backoff:
                 self._skipped += 1

@@ -156,7 +156,7 @@ def _make_ca(makers: list[str], key: bytes | None) -> tuple[str, Box]:
                 raise CAKept(SECRET_NEEDED) from None
             refusals.append(f"at {maker}, {refusal}")
         except OSError as error:
-            raise MadKVError(f"{maker} did not create a CA, so nothing was changed: {error or 'timed out'}") from None
+            raise MadKVError(f"{maker} did not create a CA, so nothing was changed: {error}") from None
     raise CAKept(f"no machine can store a new CA ({'; '.join(refusals)}). Then run `madkv new-ca`")
 
 

@@ -6,7 +6,7 @@ lost, redeeming is idempotent: the file records the hash of the redeemer's publi
 then refused, that machine releases the invitation for reuse.
 
 An empty file beside it marks an invitation whose program still needs its row, because the managers were unavailable.
-That is no field, because release 846bc90 refuses unknown ones, and may be the next to start.
+It is not a JSON field, because release 846bc90 rejects unknown fields, and a downgrade is still possible.
 """
 
 import json

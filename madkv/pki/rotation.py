@@ -79,7 +79,7 @@ def adopt(directory: Path, table: Table) -> bool:
     if table.version <= saved.version:  # A restarted manager replays its log.
         return False
     copy = Table(machines=table.machines, removed=table.removed)
-    # After `tls` was deleted on all machines, the table still has the CAs of the time before.
+    # After `tls` was deleted on all machines, the table still lists the former CAs.
     if hash_of(Authority(directory).key) in links_in(table):
         copy = attrs.evolve(copy, authority=table.authority, certificates=table.certificates)
     if copy == attrs.evolve(saved, version=0):
@@ -131,7 +131,7 @@ def settle(directory: Path) -> None:
 
 
 def _void_invitations_of_machines(directory: Path) -> None:
-    """They trust the old CA, with which a removed machine could intercept one, and redeem it for the new key."""
+    """Delete machines' invitations: with the old CA, a removed machine could intercept one and get the new key."""
     for path in (directory / INVITATIONS).glob("*"):
         if not path.suffix and not json.loads(path.read_text())["program"]:
             path.unlink()

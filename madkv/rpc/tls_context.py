@@ -93,7 +93,7 @@ def _patterns(alternatives: list[tuple[int, bytes]]) -> list[CertificatePattern]
 def read_context(
     files: TLSFiles, nodes: Sequence[str], links: Sequence[bytes] = ()
 ) -> tuple[SSL.Context, list[x509.Certificate]]:
-    """Return the context for new connections, and the certificates whose expiry matters, the own one first.
+    """Return the context for new connections, and the certificates whose expiry matters, the leaf first.
 
     `links` are the certificates of further trusted CAs, in DER.
     """

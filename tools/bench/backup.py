@@ -79,7 +79,7 @@ def measure(store: Machines, *words: str | Path) -> list[str]:
             while process.poll() is None:
                 command_mib = max(command_mib, memory_mib(process.pid))
                 server_mib = max(server_mib, *map(memory_mib, servers))
-                time.sleep(SAMPLE_SECONDS)
+                time.sleep(SAMPLE_SECONDS)  # the sampling interval for peak memory
         finally:
             process.kill()
         if process.returncode:
