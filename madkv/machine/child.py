@@ -141,6 +141,8 @@ def _die_with(parent: int) -> None:
 def main(node: str, parent: str, log_format: str, log_level: str | None = None) -> None:
     """Run until the pipe closes or a signal arrives."""
     _die_with(int(parent))
+    # systemd signals all processes, perhaps before this one has its certificates. The parent forwards reloads.
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
     reactor = installed_reactor()
     process = ChildProcess(node, reactor)
     pipe = process.pipe

@@ -103,8 +103,9 @@ def test_all_processes_exit_together(tmp_path: Path) -> None:
         parent.wait_for("serving on")
         assert (tmp_path / RECORD_FILE).read_text() == record
         assert not any(map(is_running, children))
-        assert read(address) == PAIRS
         children = children_of(parent)
+        os.kill(children[0], signal.SIGHUP)  # Only the parent acts on it.
+        assert read(address) == PAIRS
         os.kill(children[1], signal.SIGKILL)
         assert parent.wait() == 1
         assert parent.output.splitlines()[1:] == ["madkv start: the process of s1.0 was killed by signal 9"]
