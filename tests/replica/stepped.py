@@ -122,6 +122,8 @@ class Group:
         self.network: deque[Message] = deque()
         self.delivered: list[Message] = []
         self.isolated: set[int] = set()
+        self.lost: tuple[type[Message], ...] = ()
+        """The kinds of message that never arrive."""
         self.machines = [Machine(self, number) for number in range(count)]
         self.configuration = Configuration(frozenset(machine.member for machine in self.machines))
         for machine in self.machines:
@@ -142,7 +144,7 @@ class Group:
 
     def deliver(self, message: Message) -> None:
         self.delivered.append(message)
-        if not {message.to.replica, message.sender.replica} & self.isolated:
+        if not {message.to.replica, message.sender.replica} & self.isolated and not isinstance(message, self.lost):
             self.machines[message.to.replica].replica.receive(message)
 
     def tick(self, count: int = 1) -> None:

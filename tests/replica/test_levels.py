@@ -14,6 +14,7 @@ from madkv.operate import admin, groups
 from madkv.operate.groups import Groups
 from madkv.partitions import MANAGERS, PartitionMap
 from madkv.raft.configuration import Configuration
+from madkv.raft.messages import TimeoutNow
 from madkv.replica.group_level import INITIALISE_SECONDS_MAX, GroupLevel
 from madkv.replica.interfaces import Tuning
 from madkv.state.operations import RaiseLevel
@@ -179,9 +180,8 @@ def test_a_new_group_whose_leader_changes() -> None:
 def test_a_new_group_whose_leader_is_transferring_its_leadership() -> None:
     """The leader rejects proposals during the transfer. `then` retries on every call, as it does in a server."""
     members, begun = Members(LATEST, LATEST), []
+    members.group.lost = (TimeoutNow,)
     assert members.leader.transfer_leadership()
-    members.group.clock.advance(0)
-    members.group.network.clear()  # TimeoutNow is lost
 
     def then() -> None:
         begun.append(members.group_level.is_initialised(then))
