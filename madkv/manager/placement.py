@@ -140,9 +140,10 @@ class ClusterFSM(ClusterState):
         """Managers have no transactions."""
         return 0
 
-    def excess_sessions(self, bytes_max: int, idle_ms: int) -> list[int]:
+    @property
+    def sessions(self) -> None:
         """Managers have no sessions."""
-        return []
+        return
 
     def recorded(self, writes: object) -> None:
         """Return None: managers have no sessions, so no write is deduplicated."""

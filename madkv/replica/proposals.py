@@ -7,13 +7,14 @@ entries. At format level 1 each write has its own entry.
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import attrs
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
-from madkv.errors import MadKVError
+from madkv.errors import Busy, MadKVError
 from madkv.limits import ENTRY_BYTES_MAX, ENTRY_LONG_WRITES_MAX, ENTRY_READS_MAX, ENTRY_WRITES_MAX
 from madkv.state.operations import Operation, Outcome, Result, Settle, WriteBatch
 from madkv.wire.writes import ADD, DELETE, EXPIRE, PUT, PUT_FOR, SWAP, Writes
@@ -96,7 +97,10 @@ class Proposals:
             self.notify(callback, outcomes)
 
     def replace_queued(self, admit: Callable[[Sequence[Writes]], list[Writes | MadKVError]]) -> None:
-        """Replace the queued writes with what `admit` returns for them, and fail those for which that is an error."""
+        """Replace the queued writes with what `admit` returns for them, and fail those for which that is an error.
+
+        A write that is missing from its message's replacement gets the outcome Busy.
+        """
         queued, self.queued = self.queued, []
         verdicts = iter(admit([writes for writes, _ in queued if isinstance(writes, Writes)]))
         failed = []
@@ -105,8 +109,10 @@ class Proposals:
             verdict = writes if isinstance(writes, Settle) else next(verdicts)
             if isinstance(verdict, MadKVError):
                 failed.append((callback, verdict))
-            else:
+            elif verdict is writes or isinstance(writes, Settle) or isinstance(verdict, Settle):
                 self.enqueue(verdict, callback)
+            else:
+                self.enqueue(verdict, partial(_answer_replaced, writes, verdict, callback))
         for callback, error in failed:
             self.notify(callback, error)
 
@@ -174,6 +180,15 @@ class Proposals:
                 self.notify(callback, unknown)
         for _, callback in queued:
             self.notify(callback, not_logged)
+
+
+def _answer_replaced(message: Writes, appended: Writes, callback: Callback, result: list[Outcome] | MadKVError) -> None:
+    """Respond to a message with the outcomes of the writes that were appended for it."""
+    if not isinstance(result, MadKVError):
+        outcomes = {(write[1], write[2]): outcome for write, outcome in zip(appended.writes, result, strict=True)}
+        busy = Busy("the disks are nearly full: try again when earlier calls have been answered")
+        result = [outcomes.get((sequence, key), busy) for _, sequence, key, _ in message.writes]
+    callback(result)
 
 
 def _split(message: Writes, callback: Callback, count: int) -> list[tuple[Writes, Callback]]:

@@ -8,16 +8,17 @@ from collections.abc import Callable
 
 import attrs
 
-from madkv.errors import Interrupted, NotLeader
+from madkv.errors import Busy, Interrupted, NotLeader
 from madkv.limits import FIRST_ATTEMPT_SECONDS
 from madkv.raft.core import RaftCore
 from madkv.raft.messages import EntryKind
+from madkv.replica.backpressure import Backpressure
 from madkv.replica.disk_work import DiskWork
 from madkv.replica.group_time import CLOCK_TICKS_MAX, GroupTime
 from madkv.replica.interfaces import FSM, Storage
 from madkv.replica.proposals import Callback, Proposal, Proposals
-from madkv.replica.space import Space
-from madkv.state.operations import SINCE, CloseSession, Operation, RaiseLevel, Tick, encode
+from madkv.replica.space import NEARLY_FULL, Space
+from madkv.state.operations import SINCE, CloseSession, OpenSession, Operation, RaiseLevel, Tick, encode
 
 
 def not_leader(core: RaftCore) -> NotLeader:
@@ -45,6 +46,7 @@ class Proposer:
         self.term: int | None = None
         """The term in which this replica is the leader, or None. Trails `RaftCore.led_term` until `change_term`."""
         self._was_slow = False  # whether the last batch took long enough for clients to have retried its writes
+        self._backpressure = Backpressure(self._space, self._fsm, self.proposals)
 
     def change_term(self) -> None:
         """Adopt the core's leadership state, and fail any proposals left over from this replica's previous term as the
@@ -76,16 +78,19 @@ class Proposer:
         """Append all queued writes to the log."""
         self._space.refresh()
         if self._space.is_limited:
-            self.proposals.replace_queued(self._space.admit)
+            self.proposals.replace_queued(self._backpressure.admit)
         level, has_long_values = self._fsm.level, self._storage.has_long_values
         for batch, callers in self.proposals.take_batches(level, has_long_values):
             self.append(batch, callers)
         if self._space.is_limited:
-            for session in self._space.sessions_to_close():
+            for session in self._backpressure.sessions_to_close(self.time.now_ms()):
                 self.append(CloseSession(session), [lambda result: None])
 
     def append(self, operation: Operation, callers: list[Callback], level: int = 0) -> None:
         """Append one entry. `level` is the group's format level as of this entry; 0 means the current level."""
+        if self._space.is_limited and isinstance(operation, OpenSession) and self._backpressure.refuses_sessions():
+            self.proposals.notify(callers[0], Busy(NEARLY_FULL))
+            return
         level = level or self._fsm.level
         assert SINCE.get(type(operation), 1) <= level, "call `GroupLevel.require` first"
         time_ms = self.time.now_ms()

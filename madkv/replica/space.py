@@ -7,8 +7,8 @@ still gets its result. Below format level 5 there are neither reports nor such r
 space responds with Busy and transfers its leadership, in case the others have room.
 
 The writes that go on must not use up the reserve. They delete rows or rewrite a fixed set (leases, the token, the
-rights table), except for two kinds of bookkeeping, whose usual limits exceed the reserve: the leader closes idle
-sessions, and refuses cross-partition transactions while too many are unresolved.
+rights table), except for bookkeeping, whose usual limits exceed the reserve: the leader refuses cross-partition
+transactions while too many are unresolved, and `madkv.replica.backpressure` bounds the sessions and the log.
 
 The others outvote a single replica that is out of space. It uses up its reserve, and then waits with the commit that
 does not fit (`DiskWork`). To Raft that is a stalled disk, so it gives up its leadership.
@@ -18,7 +18,6 @@ An idle store with room has no timer: writes, heartbeats and status requests ref
 
 import math
 from collections.abc import Callable, Sequence
-from itertools import islice
 from typing import Any
 
 import attrs
@@ -60,14 +59,13 @@ ADJACENT_BYTES = 256 * KIB
 FREED_BYTES_MAX, FREED_SHARE = 2 * MIB, 8
 """Deletes that free this much are flushed at the next check, or at once if that is also an eighth of the data."""
 BOOKKEEPING_BYTES_MAX = RESERVE_BYTES_MIN // 4
-"""The budget on a full disk for sessions with their records, and that for unresolved cross-partition transactions."""
-IDLE_MS, EVICTIONS_MAX = 5000, 256
-"""Beyond that budget, sessions that were idle for this long are closed, at most so many per TIGHT_CHECK_SECONDS."""
+"""The budget on a full disk for session records, and that for unresolved cross-partition transactions."""
 REFUSING_SECONDS = 30.0
 """How long a refusal shows in the status, unless space is freed. Each flush makes room for a few more writes."""
 LOG_EVERY_SECONDS = 60.0
 YIELD_EVERY_SECONDS = 60.0
 """Limits leadership transfers below format level 5, where the successor may be full too."""
+NEARLY_FULL = "the disks are nearly full"
 
 
 def growth_of(write: Write) -> int:
@@ -123,7 +121,7 @@ class Space:
         self._reports: dict[Member, tuple[float, int]] = {}  # expiry time and spare bytes
         self._needed_bytes = 1  # the cost of the last message that was refused, until another one fits
         self._refusal = 0.0, 0  # until when the last refusal counts, and the spare bytes at which it no longer does
-        self._yields_at = self._evicts_at = 0.0
+        self._yields_at = 0.0
         self._logged: dict[str, float] = {}  # when each warning was last logged
 
     def check(self) -> None:
@@ -160,6 +158,7 @@ class Space:
             self.refresh()
         if self._room is not None and (freed_bytes := self._pairs.freed_bytes) >= FREED_BYTES_MAX:
             self.wants_flush |= freed_bytes >= self._room.data // FREED_SHARE
+            self._refusal = 0.0, 0
             self._schedule_check()
 
     def measure(self) -> None:
@@ -258,7 +257,7 @@ class Space:
         }
 
     def _refuses_writes(self) -> bool:
-        spare, (until, enough) = self._group_spare_bytes(), self._refusal
+        spare, (until, enough) = self.group_spare_bytes(), self._refusal
         return spare < self._needed_bytes or (spare < enough and self._clock.seconds() < until)
 
     # --- The group's disks --------------------------------------------------------------------------------------------
@@ -282,7 +281,7 @@ class Space:
         self.refresh()
         return follower in self._reports and not self._reports[follower][1]
 
-    def _group_spare_bytes(self) -> int:
+    def group_spare_bytes(self) -> int:
         """Return how much is spare on a majority of the voters. One that is down or needs a snapshot is excluded."""
         core = self._core
         if self._fsm.level < DISK_SPACE_LEVEL:
@@ -298,17 +297,9 @@ class Space:
             spare = {member: spare[member] for member in (core.member, *active)}
         return min(quorum_value([spare.get(each, 0) for each in voters]) for voters in core.configuration.voter_sets)
 
-    def sessions_to_close(self) -> list[int]:
-        """Return the idle sessions that the leader must close, so that they cannot use up the reserve."""
-        now = self._clock.seconds()
-        if now < self._evicts_at or self.is_blocked or self._group_spare_bytes() >= BOOKKEEPING_BYTES_MAX:
-            return []
-        self._evicts_at = now + TIGHT_CHECK_SECONDS
-        return list(islice(self._fsm.excess_sessions(BOOKKEEPING_BYTES_MAX, IDLE_MS), EVICTIONS_MAX))
-
     def admit(self, batch: Sequence[Writes]) -> list[Writes | MadKVError]:
         """Return what to append instead of each message, or the error to respond with."""
-        spare = self._group_spare_bytes()
+        spare = self.group_spare_bytes()
         if spare >= AMPLE_BYTES:
             return list(batch)
         admitted: list[Writes | MadKVError] = []
@@ -324,7 +315,7 @@ class Space:
                 self._needed_bytes = needed if needed > spare else 1
             if needed <= spare:
                 is_too_much = used and needed and used + needed > spare // BATCH_SHARE
-                admitted.append(Busy("the disks are nearly full") if is_too_much else message)
+                admitted.append(Busy(NEARLY_FULL) if is_too_much else message)
                 used += 0 if is_too_much else needed
             elif self._fsm.level < DISK_SPACE_LEVEL:
                 is_retry = self._fsm.recorded(message) is not None

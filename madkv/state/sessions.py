@@ -168,9 +168,13 @@ class Sessions:
             if session.stored is not None:
                 self._closed[index] = session.stored
 
+    def get(self, index: int) -> Session | None:
+        """Return a session, or None if it is not open."""
+        return self._find(index)[0]
+
     def owner_of(self, index: int) -> bytes | None:
         """Return a session's owner, which may be empty; None if there is no such session."""
-        session = self._by_index.get(index) or self._unused.get(index)
+        session = self.get(index)
         return None if session is None else session.owner
 
     def close_owned(self, is_closed: Callable[[bytes], bool]) -> None:

@@ -246,9 +246,10 @@ class StateMachine:
         """Return the recorded outcomes if all these writes have already executed, otherwise None."""
         return self._sessions.recorded(writes)
 
-    def excess_sessions(self, bytes_max: int, idle_ms: int) -> Iterable[int]:
-        """Return the sessions, idle for longer than `idle_ms`, without which the others would fit in `bytes_max`."""
-        return self._sessions.excess(bytes_max, self.time_ms - idle_ms)
+    @property
+    def sessions(self) -> Sessions:
+        """The sessions, for reading only."""
+        return self._sessions
 
     @property
     def unresolved_bytes(self) -> int:

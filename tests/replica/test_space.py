@@ -1,6 +1,6 @@
 """Disk space: which writes are refused, and what replicas do when their disks are full."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -15,8 +15,9 @@ from madkv.monitor.daemon import NodeInternals
 from madkv.monitor.metrics import Metrics
 from madkv.monitor.probes import not_ready
 from madkv.raft.configuration import Configuration
+from madkv.replica.backpressure import BATCH_BYTES_MAX, IDLE_MS, SESSIONS_MAX
 from madkv.replica.interfaces import Tuning
-from madkv.replica.space import BOOKKEEPING_BYTES_MAX, REFUSING_SECONDS, REPORT_SECONDS_MAX, growth_of
+from madkv.replica.space import BOOKKEEPING_BYTES_MAX, FREED_BYTES_MAX, REFUSING_SECONDS, REPORT_SECONDS_MAX, growth_of
 from madkv.server.service import ServerFactory
 from madkv.state.operations import OpenSession, RaiseLevel
 from madkv.state.state_machine import StateMachine
@@ -28,7 +29,7 @@ from madkv.wire import writes as kinds
 from madkv.wire.outcomes import decode_outcomes, encode_outcomes
 from madkv.wire.transactions import Change, Checks, encode_number, encode_transaction
 from madkv.wire.two_phase import PreparedTransaction, TransactionId, encode_prepare
-from madkv.wire.writes import DELETE, EXPIRE, PREPARE, PUT, REFUSE, Writes, single, take_writes
+from madkv.wire.writes import DELETE, EXPIRE, PREPARE, PUT, REFUSE, RENEW, Writes, single, take_writes
 from tools.fixtures.replicas import ME, Alone
 from tools.sim.disk_space import AMPLE, EXHAUSTED, FULL, LOW
 from tools.sim.fake_storage import FakeDisk, FakeStorage
@@ -82,17 +83,56 @@ def test_a_ttl_can_be_removed_but_not_set() -> None:
     assert (type(first), removal, group.replica.state_machine.expiring_keys) == (OutOfSpace, True, 0)
 
 
-@pytest.mark.parametrize(("free_bytes", "kept"), [(FULL, range(2, 8)), (AMPLE, [13])])
-def test_abandoned_sessions_cannot_use_up_the_reserve(free_bytes: int, kept: Sequence[int]) -> None:
+def deletes(session: int, floor: int, last: int) -> Writes:
+    return Writes(session, floor, [(DELETE, number, b"%0500d" % number, b"") for number in range(floor, last + 1)])
+
+
+@pytest.mark.parametrize("free_bytes", [FULL, AMPLE])
+def test_pipelined_deletes_finish_within_the_budget_for_records(free_bytes: int) -> None:
     group = Single()
     group.leave(free_bytes)
-    sessions = [group.session]
-    for client in range(12):
-        sessions += group.call(OpenSession(b"%016d" % client))
-        group.call(Writes(sessions[-1], 1, [(DELETE, n, bytes(1000), b"") for n in range(1, 401)]))  # about 0.5 MB
-        group.clock.pump([1] * 3)
-    is_open = [group.replica.state_machine.owner_of_session(each) is not None for each in sessions]
-    assert sum(is_open) in kept and is_open == sorted(is_open)
+    sessions, largest, refusals = group.replica.state_machine.sessions, 0, 0
+    for client in range(50):
+        (session,), floor = group.call(OpenSession(b"%016d" % client)), 1
+        while floor <= 100:
+            (outcomes,) = group.call(deletes(session, floor, 100))
+            done = outcomes.count(False)
+            assert done and all(type(each) is Busy for each in outcomes[done:])
+            floor, refusals, largest = (
+                floor + done,
+                refusals + len(outcomes) - done,
+                max(largest, sessions.record_bytes),
+            )
+    assert (largest <= BOOKKEEPING_BYTES_MAX) == bool(refusals) == (free_bytes == FULL)
+
+
+def test_beyond_the_budget_renewals_pass_and_deletes_wait_for_silent_sessions_to_be_closed() -> None:
+    group = Single()
+    sessions = group.replica.state_machine.sessions
+    (lease,) = group.write((kinds.GRANT, 1, b"lock", encode_number(60_000)))
+    for client in range(4):
+        group.call(deletes(group.call(OpenSession(b"%016d" % client))[0], 1, 1000))
+    group.leave(FULL)
+    for _ in range(2):
+        assert type(group.call(deletes(group.session, 2, 2))[0][0]) is Busy
+        group.clock.pump([0.1] * (IDLE_MS // 200))  # Longer steps would not count as group time.
+    waiting, renewed = group.call(Writes(group.session, 2, [(DELETE, 2, b"k", b""), (RENEW, 3, b"lock", lease)]))[0]
+    assert (type(waiting), renewed, len(sessions)) == (Busy, True, 1)
+    assert group.call(deletes(group.session, 2, 2)) == [[False]]
+
+
+def test_a_full_disk_limits_batches_and_new_sessions() -> None:
+    group = Single()
+    for client in range(SESSIONS_MAX - 1):
+        group.replica.state_machine.sessions.open(b"%016d" % client, 1000 + client, 0)
+    group.leave(FULL)
+    assert type(group.call(OpenSession(b"n" * 16))[0]) is Busy
+    value = encode_transaction(Checks(), [Change(b"%0500d" % each, None) for each in range(200)])
+    batch = [single(kinds.TRANSACT, b"k", value, 1000 + client, 1, 1) for client in range(9)]
+    admitted = [each for each in group.replica._proposer._backpressure.admit(batch) if isinstance(each, Writes)]
+    assert len(admitted) == BATCH_BYTES_MAX // len(value) + 1
+    group.clock.advance(IDLE_MS / 1000 + 1)
+    assert [type(group.call(OpenSession(b"n" * 16))[0]) for _ in range(2)] == [Busy, int]  # The first makes room.
 
 
 def test_unresolved_deletes_cannot_use_up_the_reserve() -> None:
@@ -165,6 +205,16 @@ def test_status_shows_a_refusal_until_more_is_freed_than_a_flush_frees() -> None
     group.leave(LOW)
     assert group.replica.space.facts["refuses_writes"]
     group.leave(2 * LOW)
+    assert not group.replica.space.facts["refuses_writes"]
+
+
+def test_status_forgets_a_refusal_once_deletes_have_made_room(monkeypatch: pytest.MonkeyPatch) -> None:
+    group = Single()
+    group.leave(FULL)
+    assert type(group.write((PUT, 1, b"a", b"1"))[0]) is OutOfSpace
+    monkeypatch.setattr(type(group.replica._pairs), "freed_bytes", FREED_BYTES_MAX)
+    group.write((DELETE, 2, b"b", b""))
+    group.leave(LOW)
     assert not group.replica.space.facts["refuses_writes"]
 
 
