@@ -1,7 +1,7 @@
 """`madkv compact`: shrinks the data files of a stopped machine or node."""
 
 import os
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 from madkv.console import fail, say, show_progress, tell
@@ -11,7 +11,15 @@ from madkv.os_errors import reason
 from madkv.raft.configuration import Configuration
 from madkv.status.health import size
 from madkv.storage import compaction
-from madkv.storage.directory import IDENTITY_FILE, Directory, WrongDirectory, locked_for_reading, read_identity
+from madkv.storage.directory import (
+    DATA_FILE,
+    IDENTITY_FILE,
+    READERS_FILE,
+    Directory,
+    WrongDirectory,
+    locked_for_reading,
+    read_identity,
+)
 from madkv.storage.durable import DurableStorage
 
 COMPACTED, INCOMPLETE, REFUSED = 0, 1, 2
@@ -75,3 +83,8 @@ def _open(node: Path) -> DurableStorage:
     except BaseException:
         directory.close()
         raise
+    finally:
+        if os.geteuid() == 0:  # LMDB creates a missing lock file, which the service must still be able to open.
+            with suppress(FileNotFoundError):
+                data = (node / DATA_FILE).stat()
+                os.chown(node / READERS_FILE, data.st_uid, data.st_gid, follow_symlinks=False)

@@ -15,9 +15,17 @@ from madkv.operate.compact import COMPACTED, INCOMPLETE, REFUSED, compact
 from madkv.raft.messages import HardState
 from madkv.storage import compaction
 from madkv.storage.batch import Batch
-from madkv.storage.directory import COMPACTING_FILE, DATA_FILE, Directory, WrongDirectory, locked_for_reading
+from madkv.storage.directory import (
+    COMPACTING_FILE,
+    DATA_FILE,
+    READERS_FILE,
+    Directory,
+    WrongDirectory,
+    locked_for_reading,
+)
 from madkv.storage.durable import DurableStorage
 from madkv.storage.room import MANAGER_RESERVE_BYTES_MIN, RESERVE_BYTES_MIN
+from tests.needs import need
 from tools.fixtures.stores import DISK, commit, configuration, entry
 
 
@@ -53,6 +61,17 @@ def test_every_node_of_a_machine_shrinks_and_keeps_its_content(tmp_path: Path) -
     assert (nodes[0] / DATA_FILE).stat().st_mode & 0o777 == 0o640
     assert [examine(node, lambda *_: None).damage for node in nodes] == [{}] * 3
     assert list(map(content, nodes)) == before
+
+
+def test_root_leaves_a_missing_lock_file_to_the_owner_of_the_data(tmp_path: Path) -> None:
+    need("root")
+    open_node(node := tmp_path / "s0.0").close()
+    (node / READERS_FILE).unlink()
+    for path in node.iterdir():
+        os.chown(path, 54_321, 54_322)
+    assert compact(node) == COMPACTED
+    assert (node / READERS_FILE).exists()
+    assert {(path.stat().st_uid, path.stat().st_gid) for path in node.iterdir()} == {(54_321, 54_322)}
 
 
 def test_nothing_changes_while_any_node_is_in_use(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
