@@ -15,7 +15,7 @@ from madkv.addresses import Address, parse_addresses, show_address
 from madkv.client.certificates import DIRECTORY_VARIABLE
 from madkv.client.connector import connector
 from madkv.client.io.event_loop import Loop, Unreachable
-from madkv.console import fail, say
+from madkv.console import fail, say, tell
 from madkv.errors import InvalidArgument, MadKVError, Rejected
 from madkv.limits import ATTEMPT_SECONDS_MAX
 from madkv.machine.decision import STARTING_SECONDS_MAX
@@ -86,8 +86,16 @@ def run(options: argparse.Namespace) -> int:
             raise InvalidArgument("--join requires --secret: copy the whole line that `madkv invite` printed")
         if options.dir.exists():
             raise Rejected(f"{options.dir} already exists and will not be overwritten: choose another directory")
-        address, staging = parse_addresses(options.join)[0], begin(options.dir)
-        redeem(staging, address, options.secret, is_machine=False)
+        (*others, last), staging = parse_addresses(options.join), begin(options.dir)
+        Secret.read(options.secret)  # A malformed one fails once.
+        for address in others:  # Only the machine that issued the invitation knows it.
+            try:
+                redeem(staging, address, options.secret, is_machine=False)
+                break
+            except (MadKVError, OSError) as error:
+                tell(f"trying the next address, since {show_address(address)} failed: {error}")
+        else:
+            redeem(staging, last, options.secret, is_machine=False)
         staging.rename(options.dir)
     except (MadKVError, OSError) as error:
         return fail("certificates", error, 1)
