@@ -1,5 +1,6 @@
 """Keeps a running machine's CA and its list of machines up to date, and passes the CA's key on to listed machines."""
 
+import errno
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
@@ -19,6 +20,7 @@ from madkv.pki.authority import Authority, private_pem
 from madkv.pki.machine_certificates import own_key
 from madkv.rights import OPEN, Identity, Table
 from madkv.storage.files import is_disk_full
+from madkv.storage.spare import SPARE_BYTES, fill_spare
 from madkv.wire import codec
 from madkv.wire.boxes import Box
 
@@ -65,8 +67,8 @@ class CAKeeper(Service):
     def _update_files(self) -> None:
         """Save the table, and switch to its CA if the key is here.
 
-        A full disk only delays that, and `madkv remove` reports it. If the machine exited, it could not restart, and
-        the disks of a store tend to fill up together.
+        A full disk delays that only if the spare file does not help, and `madkv remove` reports it. If the machine
+        exited, it could not restart, and the disks of a store tend to fill up together.
         """
         try:
             if rotation.adopt(self._directory, self._table) or self._is_behind:
@@ -123,8 +125,10 @@ class CAKeeper(Service):
     # --- Requests -------------------------------------------------------------------------------------------------
 
     def make(self, box: Box) -> bytes:
-        """Handle MakeCA. Raises MadKVError."""
+        """Handle MakeCA. Raises MadKVError, also if this machine might have no room to switch to a new CA."""
         try:
+            if fill_spare(self._directory) < SPARE_BYTES // 2:
+                raise OSError(errno.ENOSPC, "no room for the spare file")
             link = rotation.make_link(self._directory, rotation.read_key(box[b"pem"]) if b"pem" in box else None)
         except OSError as error:
             raise Rejected(explain_write(error, self._directory)) from None

@@ -125,7 +125,7 @@ def _with_new_ca(table: Table, machines: Machines, key: bytes | None) -> Table:
     if key is not None and hash_of(read_key(key)) == table.authority:
         return table
     listed = {each: name for each, name in table.machines.items() if name in machines}
-    maker, made = _make_ca(_makers(machines.values(), [each.hex() for each in known]), key)
+    maker, made = _make_ca(machines.values(), [each.hex() for each in known], key)
     link, signer, maker_key = (codec.take_answer_field(made, name) for name in (b"link", b"signer", b"maker"))
     if maker_key not in listed:
         raise MadKVError(f"the machine at {maker} is not listed, so nothing was changed: see `madkv status`")
@@ -143,31 +143,30 @@ def _with_new_ca(table: Table, machines: Machines, key: bytes | None) -> Table:
     )
 
 
-def _make_ca(makers: list[str], key: bytes | None) -> tuple[str, Box]:
-    """Return the first of these machines that creates a CA, and its response. One with a full disk refuses."""
+def _make_ca(addresses: Collection[str], known: list[str], key: bytes | None) -> tuple[str, Box]:
+    """Return the running machine with the latest CA, and a successor that it has created.
+
+    If the key of the newest CA is lost, an earlier one signs. Every running machine creates a successor, which shows
+    that it can store one: programs would refuse a leader that could not follow. The unused keys are deleted later.
+    """
     from madkv.pki.rotation import SECRET_NEEDED
 
-    refusals = []
-    for maker in makers:
-        try:
-            return maker, ask(maker, codec.MAKE_CA, codec.fields(pem=key), seconds_max=rights.WAIT_SECONDS_MAX)
-        except Rejected as refusal:
-            if str(refusal) == SECRET_NEEDED:
-                raise CAKept(SECRET_NEEDED) from None
-            refusals.append(f"at {maker}, {refusal}")
-        except OSError as error:
-            raise MadKVError(f"{maker} did not create a CA, so nothing was changed: {error}") from None
-    raise CAKept(f"no machine can store a new CA ({'; '.join(refusals)}). Then run `madkv new-ca`")
-
-
-def _makers(addresses: Collection[str], known: list[str]) -> list[str]:
-    """Return the running machines with the latest CA. If the key of the newest is lost, an earlier one signs."""
     statuses = {address: ask_status(address) for address in addresses}
     held = {address: str(status.get("ca")) for address, status in statuses.items() if not isinstance(status, str)}
     if not held:
         raise ClusterUnreachable("none of the remaining machines responds")
-    latest = max(held.values(), key=lambda ca: known.index(ca) if ca in known else -1)
-    return [address for address, ca in held.items() if ca == latest]
+    made = {}
+    for address in held:
+        try:
+            made[address] = ask(address, codec.MAKE_CA, codec.fields(pem=key), seconds_max=rights.WAIT_SECONDS_MAX)
+        except Rejected as refusal:
+            if str(refusal) == SECRET_NEEDED:
+                raise CAKept(SECRET_NEEDED) from None
+            raise CAKept(f"{address} cannot store a new CA ({refusal}). Then run `madkv new-ca`") from None
+        except OSError as error:
+            raise MadKVError(f"{address} did not create a CA, so nothing was changed: {error}") from None
+    maker = max(held, key=lambda address: known.index(held[address]) if held[address] in known else -1)
+    return maker, made[maker]
 
 
 def _is_shut_out(addresses: Collection[str]) -> bool:

@@ -27,6 +27,7 @@ from madkv.levels import LATEST
 from madkv.os_errors import holder_of_lock, reason
 from madkv.raft.configuration import DISK_ID_BYTES
 from madkv.storage.files import NETWORK_FILE_SYSTEMS, file_system, is_disk_full, is_locked, sync
+from madkv.storage.spare import refill_spare, write_with_spare
 
 IDENTITY_FILE = "IDENTITY"
 ADDRESSES_FILE = "ADDRESSES"
@@ -263,13 +264,15 @@ def write_durably(path: Path, text: str) -> None:
     """Write a file atomically and durably. A full disk is no error if the file has this text, as on most restarts."""
     temporary = path.with_suffix(".new")
     try:
-        _write(temporary, text)
+        write_with_spare(path.parent, len(text), lambda: _write(temporary, text))
     except OSError as error:
         if not is_disk_full(error) or not path.exists() or path.read_text(errors="replace") != text:
             raise
         temporary.unlink(missing_ok=True)
     else:
         os.replace(temporary, path)
+    finally:
+        refill_spare(path.parent)
     sync_directory(path.parent)
 
 

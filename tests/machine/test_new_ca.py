@@ -18,6 +18,7 @@ from madkv.pki.authority import Authority, files
 from madkv.pki.machine_certificates import MachineCertificates, own_key
 from madkv.pki.rotation import hash_of, read_table
 from madkv.status.query import ask
+from madkv.storage.spare import SPARE_BYTES, SPARE_FILE
 from madkv.tls import TLSFiles
 from madkv.wire import codec
 from tests.processes import (
@@ -137,6 +138,7 @@ def test_a_removed_leader_that_ran_the_command_is_shut_out(store: Store) -> None
     store.grow()
     web, first = store.program(0, "web"), store.machines[0]
     assert not [each.output for each in store.machines.values() if "refused a connection" in each.output]
+    assert all((store.tls(number) / SPARE_FILE).stat().st_size == SPARE_BYTES for number in range(3))
     pending = store.invitation(1, "late")
     with load(store.client(web, 0, 1, 2)):
         said = store.run(0, "remove", first.address)
@@ -158,7 +160,8 @@ def test_a_removed_leader_that_ran_the_command_is_shut_out(store: Store) -> None
         refuses(store.machines[1], files(store.tls(0), "client"), Removed)
         refuses(store.machines[1], store.forge(store.tls(0)), TLSError)
         store.start(2)
-        assert madkv("certificates", *pending, "--dir", store.root / "late").returncode == 0
+        both = f"{store.machines[2].address},{pending[1]}"  # Only the second knows the invitation.
+        assert madkv("certificates", "--join", both, *pending[2:], "--dir", store.root / "late").returncode == 0
         assert store.ca(1).hex() in madkv("certificates", "--refresh", pending[1], "--dir", store.root / "web").stdout
         for tls in (web, files(store.root / "late", "client")):
             with store.client(tls, 1, 2) as client:

@@ -1,6 +1,7 @@
 """Changes of the CA, with real certificates and connections but without nodes."""
 
 import errno
+import os
 import socket
 from collections import deque
 from collections.abc import AsyncIterator
@@ -43,6 +44,7 @@ from madkv.rpc.endpoint import connect, endpoint_to
 from madkv.rpc.node_trust import GRACE_SECONDS, NodeTrust
 from madkv.rpc.protocol import BoxProtocol
 from madkv.rpc.tls import Credentials
+from madkv.storage import directory, spare
 from madkv.tls import TLSFiles
 from madkv.wire import codec
 from madkv.wire.boxes import ASK, Box, field, parse_boxes
@@ -393,16 +395,48 @@ def test_a_machine_that_is_off_is_named_however_the_command_ends(
     assert "Before you start it again, block" in warning and "`madkv remove kv2:1`" in warning
 
 
-@pytest.mark.parametrize("full", [1, 2])
-def test_a_machine_with_room_creates_the_ca(store: Store, monkeypatch: pytest.MonkeyPatch, full: int) -> None:
-    def no_room(path: Path, text: str) -> None:
-        raise OSError(errno.ENOSPC, "No space left on device")
+def fill_disk(monkeypatch: pytest.MonkeyPatch, tls: Path) -> None:
+    """Let the files in a directory occupy no more blocks than they do now."""
 
+    def blocks(sizes: list[int]) -> int:
+        return sum(-(-size // spare.BLOCK_BYTES) for size in sizes)
+
+    def sizes(without: Path | None = None) -> list[int]:
+        return [each.stat().st_size for each in tls.iterdir() if each != without]
+
+    def write_if_room(path: Path, text: str) -> None:
+        if path.parent == tls and blocks([*sizes(without=path), len(text)]) > capacity:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        write(path, text)
+
+    def as_much_as_fits(wanted: int) -> bytes:
+        return bytes(min(wanted, (capacity - blocks(sizes())) * spare.BLOCK_BYTES))
+
+    capacity, write = blocks(sizes()), directory._write
+    monkeypatch.setattr(directory, "_write", write_if_room)
+    monkeypatch.setattr(spare, "os", SimpleNamespace(**vars(os) | {"urandom": as_much_as_fits}))
+
+
+def test_a_machine_whose_disk_fills_follows_new_cas_and_renews(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    spare.fill_spare(tls := store.tls[1])
+    fill_disk(monkeypatch, tls)
+    for _ in range(8):  # Together they write more than the spare file holds.
+        store.commit(maker=0)
+        rotation.keep_key(tls, Authority(store.tls[0]).key)
+        store.catch_up(1, 1)
+        assert store.node(1).facts()["ca"] == store.table.authority.hex()
+
+
+@pytest.mark.parametrize("full", [0, 1])
+@pytest.mark.parametrize("has_spare", [True, False])
+def test_a_new_ca_needs_room_on_every_running_machine(
+    store: Store, monkeypatch: pytest.MonkeyPatch, full: int, has_spare: bool
+) -> None:
     def ask(address: str, *request: bytes, seconds_max: float) -> Box:
         number, made = int(address[2]), deque[Box]()
         with monkeypatch.context() as patch:
-            if number < full:
-                patch.setattr(rotation, "write_durably", no_room)
+            if number == full:
+                fill_disk(patch, store.tls[full])
             parse_boxes(codec.answer(b"1", CAKeeper(process, store.tls[number], list).make({})), made)
         return made[0]
 
@@ -410,9 +444,10 @@ def test_a_machine_with_room_creates_the_ca(store: Store, monkeypatch: pytest.Mo
     monkeypatch.setattr("madkv.operate.new_ca.ask", ask)
     monkeypatch.setattr("madkv.operate.new_ca.ask_status", lambda address: {})
     replace = partial(_with_new_ca, store.table, {"m.0": "kv0:1", "m.1": "kv1:1"}, None)
-    if full == 1:
-        assert (store.tls[1] / f"next-{replace().authority.hex()}.key").exists()
+    if has_spare:
+        spare.fill_spare(store.tls[full])
+        assert (store.tls[0] / f"next-{replace().authority.hex()}.key").exists()
     else:
         with pytest.raises(CAKept) as raised:
             replace()
-        assert f"at kv1:1, the disk of {store.tls[1]} is full: free some space" in str(raised.value)
+        assert f"kv{full}:1 cannot store a new CA (the disk of {store.tls[full]} is full" in str(raised.value)

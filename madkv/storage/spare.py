@@ -1,0 +1,45 @@
+"""A spare file, which holds disk space for the small files in its directory. `write_durably` draws on it.
+
+A machine's `tls` directory has one, because programs refuse a machine that cannot store the newest CA or renew its
+certificate.
+"""
+
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from madkv.storage.files import is_disk_full, length
+
+SPARE_FILE = ".madkv-spare"
+SPARE_BYTES = 128 * 1024
+"""Twice what a change of the CA needs: its largest file is under 48 KiB with the longest chain."""
+BLOCK_BYTES = 4096
+
+
+def fill_spare(directory: Path) -> int:
+    """Create or extend a directory's spare file as far as the disk allows, and return its size."""
+    path = directory / SPARE_FILE
+    with suppress(OSError), open(path, "ab", 0, opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
+        # Unlike preallocation, a write may succeed in part. Zeros would take no space on a file system that compresses.
+        file.write(os.urandom(max(SPARE_BYTES - file.tell(), 0)))
+    return length(path)
+
+
+def refill_spare(directory: Path) -> None:
+    """Take back the space that a write has drawn, if the directory has a spare file."""
+    if (directory / SPARE_FILE).exists():
+        fill_spare(directory)
+
+
+def write_with_spare(directory: Path, size: int, write: Callable[[], None]) -> None:
+    """Call `write`, which needs `size` bytes, shrinking the spare file while the disk is full. Raises OSError."""
+    path = directory / SPARE_FILE
+    while True:
+        try:
+            return write()
+        except OSError as error:
+            if not is_disk_full(error) or not (left := length(path)):
+                raise
+        # Release little at a time, since the process that filled the disk may take it first.
+        os.truncate(path, max(left - size - BLOCK_BYTES, 0))
