@@ -82,19 +82,19 @@ class Backpressure:
         log_left = max(BATCH_BYTES_MAX, spare)
         added = sum([_record_bytes(message.writes) for message in self._unapplied()])
         for at, message in enumerate(verdicts):
-            if isinstance(message, MadKVError):
-                continue
-            if log_left <= 0:
+            covered = spare // WRITE_FACTOR - added
+            if isinstance(message, MadKVError) or log_left <= 0:
+                message = batch[at]
                 kept = [write for write in message.writes if write[0] == RENEW]
-            elif not message.session or WRITE_FACTOR * (added + _record_bytes(message.writes)) <= spare:
-                kept = message.writes
-            else:
-                kept = _fitting(message, sessions.get(message.session), sessions.record_bytes + added)
-            added += _record_bytes(kept)
-            if len(kept) < len(message.writes):
-                if not kept and log_left <= 0:
+                if not kept:
                     verdicts[at] = Busy(NEARLY_FULL)
                     continue
+            elif not message.session or _record_bytes(message.writes) <= covered:
+                kept = message.writes
+            else:
+                kept = _fitting(message, sessions.get(message.session), sessions.record_bytes + added, covered)
+            added += _record_bytes(kept)
+            if len(kept) < len(message.writes):
                 # Sequence number 0 is below every floor, so this write neither executes nor leaves a record.
                 kept = kept or [(REFUSE, 0, message.writes[0][2], b"")]
                 verdicts[at] = message = Writes(message.session, message.floor, kept)
@@ -102,8 +102,12 @@ class Backpressure:
         return verdicts
 
 
-def _fitting(message: Writes, session: Session | None, total_bytes: int) -> list[Write]:
-    """Return the writes of a message that may execute, given the size of all sessions' records."""
+def _fitting(message: Writes, session: Session | None, total_bytes: int, covered_bytes: int) -> list[Write]:
+    """Return the writes of a message that may execute, given the size of all sessions' records.
+
+    The spare space covers `covered_bytes` of new records. These need no budget: until the disks are full, silent
+    sessions stay open and may hold all of it.
+    """
     records = {} if session is None else session.records
     held = sum([record.size_bytes for sequence, record in records.items() if sequence >= message.floor])
     others = total_bytes - (0 if session is None else session.record_bytes)
@@ -113,9 +117,11 @@ def _fitting(message: Writes, session: Session | None, total_bytes: int) -> list
         if kind != RENEW and sequence not in records:
             cost = RECORD_OVERHEAD_BYTES + len(key)
             if sequence == message.floor:  # Its later records can be dropped only after this write.
-                is_prefix &= others + held + cost <= BOOKKEEPING_BYTES_MAX or cost <= held
+                is_in_budget = others + held + cost <= BOOKKEEPING_BYTES_MAX or cost <= held
             else:
-                is_prefix &= held + cost <= (PIPELINED_BYTES_MAX - others) // SESSION_SHARE
+                is_in_budget = held + cost <= (PIPELINED_BYTES_MAX - others) // SESSION_SHARE
+            covered_bytes -= cost
+            is_prefix &= is_in_budget or covered_bytes >= 0
             if not is_prefix:
                 continue
             held += cost

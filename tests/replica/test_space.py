@@ -121,6 +121,26 @@ def test_beyond_the_budget_renewals_pass_and_deletes_wait_for_silent_sessions_to
     assert group.call(deletes(group.session, 2, 2)) == [[False]]
 
 
+def test_a_message_too_large_for_the_spare_space_advances_although_silent_sessions_stay_open() -> None:
+    group = Single()
+    for client in range(4):
+        group.call(deletes(group.call(OpenSession(b"%016d" % client))[0], 1, 1000))
+    group.leave(group.replica.space.reserve_bytes + BOOKKEEPING_BYTES_MAX * 9 // 8)
+    group.clock.pump([0.1] * (IDLE_MS // 50))
+    outcomes = group.write(*[(DELETE, number, b"%040d" % number, b"") for number in range(1, 1001)])
+    assert (outcomes[0], type(outcomes[-1]), len(group.replica.state_machine.sessions)) == (False, Busy, 5)
+
+
+def test_a_renewal_passes_when_the_rest_of_its_message_exceeds_the_batch() -> None:
+    group = Single()
+    group.leave(LOW)
+    group.replica.space.refresh()
+    put, renewal = (PUT, 1, b"k", bytes(300_000)), (RENEW, 2, b"lock", encode_number(1))
+    batch = [Writes(1000, 1, [put]), Writes(1001, 1, [put]), Writes(1002, 1, [put, renewal])]
+    first, second, third = group.replica._proposer._backpressure.admit(batch)
+    assert (first, type(second), third) == (batch[0], Busy, Writes(1002, 1, [renewal]))
+
+
 def test_a_full_disk_limits_batches_and_new_sessions() -> None:
     group = Single()
     for client in range(SESSIONS_MAX - 1):

@@ -66,6 +66,7 @@ MUST_HAPPEN = (
     *(f"expiry: {each}" for each in ("level too low", "outcomes unknown", "probed on a healthy store")),
     *(f"expiry: {each}" for each in ("TTLs in a crash", "TTLs in a snapshot", "TTLs in a level raise")),
     "expiry: entries applied over hidden keys",
+    "backpressure on a full disk",
     *MUST_HAPPEN_TO_RIGHTS,
     *MUST_HAPPEN_TO_OWNERS,
     *("disk wiped", "disk replaced", "truncations", "snapshots sent", "snapshots installed", "retries"),

@@ -1,11 +1,13 @@
 """The calls of `TwistedClient` that `tools.sim.expiry` uses, for a group that has replicas but no servers."""
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
 from twisted.internet.defer import Deferred
 
-from madkv.errors import Interrupted, InvalidArgument, MadKVError, OutcomeUnknown, Rejected, UnknownSession
+from madkv.errors import Busy, Interrupted, InvalidArgument, MadKVError, OutcomeUnknown, Rejected, UnknownSession
+from madkv.replica.space import NEARLY_FULL
 from madkv.state.operations import OpenSession
 from madkv.wire.transactions import (
     Change,
@@ -29,6 +31,10 @@ Request = Callable[[Any, Callable[[Any], None]], None]
 
 def _ms(seconds: float | None) -> int:
     return 0 if seconds is None else round(1000 * seconds)
+
+
+def _propose(writes: Writes, replica: Any, reply: Callable[[Any], None]) -> None:
+    replica.propose(writes, reply)
 
 
 class DirectClient:
@@ -84,17 +90,20 @@ class DirectClient:
 
         return await self._request(read)
 
+    async def _open(self) -> int:
+        if self._session is None:
+            self._sessions += 1
+            opening = OpenSession(b"%08d%08d" % (self._number, self._sessions))
+            self._session = await self._request(lambda replica, reply: replica.propose(opening, reply))
+        assert self._session is not None
+        return self._session
+
     async def write(self, kind: int, key: bytes, value: bytes = b"") -> Any:
         """Execute a write and return its outcome. Raises Rejected below its format level, and OutcomeUnknown."""
         level = level_needed((kind, 0, key, value))
         if self._group.level < level:
             raise Rejected(f"this needs format level {level}: run finish-upgrade")
-        if self._session is None:
-            self._sessions += 1
-            opening = OpenSession(b"%08d%08d" % (self._number, self._sessions))
-            self._session = await self._request(lambda replica, reply: replica.propose(opening, reply))
-        session, sequence = self._session, self._sequence + 1
-        assert session is not None
+        session, sequence = await self._open(), self._sequence + 1
         self._sequence = sequence
         self._pending.add(sequence)
 
@@ -114,6 +123,28 @@ class DirectClient:
             self._pending.remove(sequence)
             if self._repeats_late:
                 self._world.later(self._world.rng.uniform(0, 0.2), lambda: self._attempt(propose))
+
+    async def delete_many(self, keys: list[bytes]) -> dict[bytes, bool]:
+        """Pipeline deletes, while no other write is pending. Return which keys existed. Raises OutcomeUnknown."""
+        session, rng, found = await self._open(), self._world.rng, {}
+        left = [(DELETE, sequence, key, b"") for sequence, key in enumerate(keys, self._sequence + 1)]
+        self._sequence += len(keys)
+        while left:
+            writes = Writes(session, left[0][1], left[rng.choice((0, 0, len(left) // 2)) :])  # may skip the oldest
+            propose = partial(_propose, writes)
+            outcomes = await self._request(propose)
+            if self._repeats_late:
+                self._world.later(rng.uniform(0, 0.2), self._attempt, propose)
+            for write, outcome in zip(writes.writes, outcomes, strict=True):
+                if isinstance(outcome, UnknownSession):
+                    self._session = None
+                    raise OutcomeUnknown(str(outcome))
+                if not isinstance(outcome, Busy):
+                    found[write[2]] = outcome
+                    left.remove(write)
+            if any(NEARLY_FULL in str(outcome) for outcome in outcomes):
+                self._world.counts["backpressure on a full disk"] += 1
+        return found
 
     def get(self, key: bytes) -> Awaitable[bytes | None]:
         """Read a value."""

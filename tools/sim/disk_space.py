@@ -1,16 +1,20 @@
 """The last phase of a group's simulation: disks fill up and are freed, among crashes and network faults.
 
 Each write has a key of its own, and a copy of it arrives late. A write that was refused must never take effect, and
-one that was executed must never be reported as refused.
+one that was executed must never be reported as refused. Pipelined deletes meet backpressure, and must each
+execute once.
 """
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
+from unittest.mock import patch
 
 from twisted.internet.defer import ensureDeferred, gatherResults
 
 from madkv.errors import OutcomeUnknown, OutOfSpace
+from madkv.raft.progress import Flow
+from madkv.replica import backpressure
 from madkv.replica.space import AMPLE_BYTES, REPORT_SECONDS_MAX
 from madkv.storage.room import RESERVE_BYTES_MIN
 from madkv.wire.transactions import encode_number
@@ -22,6 +26,9 @@ from tools.sim.group import Group, Machine
 EXHAUSTED, FULL, LOW, AMPLE = 0, RESERVE_BYTES_MIN // 2, RESERVE_BYTES_MIN * 3 // 2, 2 * AMPLE_BYTES
 """Amounts of free space."""
 FAULTS = 12
+PIPELINED_DELETES = 8
+SMALL_BUDGET = patch.object(backpressure, "PIPELINED_BYTES_MAX", 8192)
+"""Run the workload in this context, in which so few deletes exceed a session's share of the records."""
 
 
 class OutOfSpaceWorkload:
@@ -50,11 +57,20 @@ class OutOfSpaceWorkload:
         with suppress(OutcomeUnknown):
             await client.write(DELETE, b"s")
         await self._leave_full(rng.sample(machines, (len(machines) - 1) // 2))
+        while self._is_catching_up():  # A replica's room counts only once it has installed its snapshot.
+            await sleep(self._world, 0.3)
         assert await self._put(client) is not False, "a write was refused although a majority has room"
         await self._leave_full([])
         for key, was_executed in self._outcomes.items():
             exists = await client.get(key) is not None
             assert exists == was_executed, f"{key!r} was {'written, but is missing' if was_executed else 'refused'}"
+
+    def _is_catching_up(self) -> bool:
+        """Return whether a replica that has room needs a snapshot."""
+        leader, machines = self._group.leader, self._group.machines
+        progress = leader.replica.core.progress if leader and leader.replica else {}
+        behind = [machines[peer.replica] for peer, each in progress.items() if each.flow is Flow.SNAPSHOT]
+        return any(machine.disk_image.free_bytes == AMPLE for machine in behind)
 
     async def _strike(self) -> None:
         rng, machines = self._world.rng, self._group.machines
@@ -81,8 +97,17 @@ class OutOfSpaceWorkload:
 
     async def _write_until_healed(self, client: DirectClient) -> None:
         while self._is_struck:
-            await self._put(client)
+            await (self._delete_some(client) if self._world.rng.random() < 0.1 else self._put(client))
             await sleep(self._world, 0.2)
+
+    async def _delete_some(self, client: DirectClient) -> None:
+        """Delete the latest keys, if there are enough. Each delete must report whether its key was written."""
+        if len(self._outcomes) > PIPELINED_DELETES:
+            expected = dict(self._outcomes.popitem() for _ in range(PIPELINED_DELETES))
+            with suppress(OutcomeUnknown):
+                found = await client.delete_many(list(expected))
+                assert found == expected, f"pipelined deletes returned {found} instead of {expected}"
+                self._outcomes |= dict.fromkeys(expected, False)
 
     async def _put(self, client: DirectClient) -> bool | None:
         """Write a new key. Return whether that was executed, or None if that is unknown."""
