@@ -29,7 +29,7 @@ from madkv.pki.machine_certificates import (
 )
 from madkv.pki.rotation import forget_store
 from madkv.storage.files import is_disk_full
-from madkv.storage.spare import fill_spare
+from madkv.storage.spare import create_spare
 from madkv.tls import TLSFiles
 
 T = TypeVar("T")
@@ -95,7 +95,7 @@ class StagedCertificates:
             rmtree(self._staging, ignore_errors=True)  # A full disk may have had no room for it.
         else:
             self._staging.rename(self._directory)
-        fill_spare(self._directory)
+        create_spare(self._directory)
         if is_new:
             forget_store(self._directory)
         own = MachineCertificates(self._directory, self._hosts)

@@ -18,7 +18,7 @@ from madkv.machine.startup import Startup
 from madkv.node.logs import last_line, log_to_stderr
 from madkv.node.process import EXIT_FAILED, EXIT_REMOVED, Process
 from madkv.node.reactor import installed_reactor
-from madkv.os_errors import explain
+from madkv.os_errors import explain_write
 from madkv.storage.machine_record import TLSMode
 
 PROGRAM = "madkv start"
@@ -49,7 +49,7 @@ def run(options: argparse.Namespace) -> int:
     def refused(failure: Failure) -> None:
         error = failure.value
         if isinstance(error, (MadKVError, OSError)):
-            tell(last_line(PROGRAM, explain(error) if isinstance(error, OSError) else str(error)))
+            tell(last_line(PROGRAM, explain_write(error, options.dir) if isinstance(error, OSError) else str(error)))
         elif not isinstance(error, SystemExit):  # `Process.refuse` has printed the reason
             process.log.failure("the start failed unexpectedly", failure)
         process.status = EXIT_REMOVED if isinstance(error, Removed) else EXIT_FAILED

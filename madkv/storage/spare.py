@@ -9,12 +9,21 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from madkv.storage.files import is_disk_full, length
+from madkv.storage.files import free_bytes, is_disk_full, length
 
 SPARE_FILE = ".madkv-spare"
 SPARE_BYTES = 128 * 1024
 """Twice what a change of the CA needs: its largest file is under 48 KiB with the longest chain."""
 BLOCK_BYTES = 4096
+FREE_BYTES_MIN = 8 * SPARE_BYTES
+
+
+def create_spare(directory: Path) -> None:
+    """Like `fill_spare`, unless the disk is so full that the machine's start may need the space."""
+    with suppress(OSError):  # raised by a file system that does not report its size
+        if free_bytes(directory) < FREE_BYTES_MIN:
+            return
+    fill_spare(directory)
 
 
 def fill_spare(directory: Path) -> int:

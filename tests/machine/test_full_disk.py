@@ -12,6 +12,7 @@ from madkv.machine.machine import Machine
 from madkv.operate.invite import invite
 from madkv.partitions import MANAGERS
 from madkv.pki.machine_certificates import make_authority
+from madkv.storage import spare
 from madkv.storage.machine_record import MachineRecord, RecordFile, TLSMode, read_record
 
 
@@ -46,3 +47,12 @@ def test_invite_names_the_full_disk(
     assert invite(Namespace(dir=tmp_path, program="", read=None, write=None)) == 1
     advice = "free some space there, or run this on another of the store's machines"
     assert capsys.readouterr().err == f"madkv invite: the disk of {tmp_path / 'tls'} is full: {advice}\n"
+
+
+@pytest.mark.parametrize(("free_bytes", "is_created"), [(spare.SPARE_BYTES, False), (spare.FREE_BYTES_MIN, True)])
+def test_the_spare_file_leaves_room_for_the_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free_bytes: int, is_created: bool
+) -> None:
+    monkeypatch.setattr(spare, "free_bytes", lambda path: free_bytes)
+    spare.create_spare(tmp_path)
+    assert (tmp_path / spare.SPARE_FILE).exists() == is_created
