@@ -95,11 +95,15 @@ class StagedCertificates:
             rmtree(self._staging, ignore_errors=True)  # A full disk may have had no room for it.
         else:
             self._staging.rename(self._directory)
-        create_spare(self._directory)
         if is_new:
             forget_store(self._directory)
         own = MachineCertificates(self._directory, self._hosts)
-        serve_enrolment(process, self._directory, partial(own.certify, nodes))
+
+        def renew() -> None:
+            own.certify(nodes)
+            create_spare(self._directory)
+
+        serve_enrolment(process, self._directory, renew)
         return own.files
 
     def follow(self, process: Process, machine: Machine) -> None:

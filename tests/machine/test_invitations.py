@@ -27,6 +27,7 @@ from madkv.node.process import EXIT_REMOVED
 from madkv.pki.authority import Authority, files, options_of
 from madkv.pki.invitations import Invitation, Secret, invite, restore, use
 from madkv.pki.machine_certificates import MachineCertificates, make_authority
+from madkv.storage.spare import SPARE_FILE
 from madkv.tls import DAY_SECONDS, TLSFiles, name_of
 from madkv.wire import codec
 from tests.processes import (
@@ -379,10 +380,11 @@ def test_a_running_machine_renews_its_certificate(tmp_path: Path) -> None:
     with StoreProcess(tmp_path, "--secure") as store:
         mine, where = certificates_in(tmp_path / "tls"), parse_address(store.address)
         with Dialogue(where, mine) as before:
+            (tmp_path / "tls" / SPARE_FILE).unlink()  # as after a start on a full disk
             store.signal(signal.SIGHUP)  # the daily renewal does the same
             while (now := serial_seen(where, mine)) == serial_of(before):
                 pass
-            assert now
+            assert now and (tmp_path / "tls" / SPARE_FILE).exists()
             before.ask(codec.HELLO, codec.hello_fields(), CALL_SECONDS_MAX)
 
 
