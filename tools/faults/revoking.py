@@ -5,6 +5,7 @@ managers and restarts. The removed machine must be shut out. No call of another 
 """
 
 import json
+import math
 import os
 import shutil
 import signal
@@ -70,6 +71,8 @@ class Victim:
         self.answered = dict.fromkeys(self._callers, 0)
         self.outcomes: list[tuple[float, str]] = []
         """When each call began, and "ok" or the name of its error."""
+        self.crashed_until = 0.0
+        """When the last crash of machines was over; infinite during one."""
         self.watches: dict[str, tuple[float, str] | None] = {}
         """The prefixes whose watch is waiting; once it has ended, when and why."""
         threads = [threading.Thread(target=self._call, args=each, daemon=True) for each in self._callers]
@@ -86,7 +89,9 @@ class Victim:
                     client.put(f"{prefix}key", repr(began)) if writes else client.get(f"{prefix}key")
                 except MadKVError as error:
                     outcome = _name_of(error)
-                self.outcomes.append((began, outcome))
+                # A crash may swallow the denial. `_check_last_writes` shows that such a write was not executed.
+                if outcome != OutcomeUnknown.__name__ or began > self.crashed_until:
+                    self.outcomes.append((began, outcome))
                 self.answered[prefix, writes] += 1
 
     def _watch(self, prefix: str) -> None:
@@ -237,10 +242,12 @@ class Run:
 
     def _restart(self, *machines: NodeId) -> None:
         store = self._store
+        self._victim.crashed_until = math.inf
         for machine in machines:
             os.killpg(store.process(machine).pid, signal.SIGKILL)
         store.kill(*machines)
         store.grow(MACHINES)
+        self._victim.crashed_until = time.monotonic()
 
     def _remove(self) -> None:
         store, removed = self._store, self._store.machines[-1]
