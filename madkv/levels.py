@@ -20,7 +20,7 @@ What each level adds on disk, and since which commit it is complete:
   records, and the ownerless leases of keys with a TTL; on managers, entries for machines that join and leave, standby
   slots, and the disks of removed machines. One outcome also changes: an attached key can be modified while the group is
   at its limit of attached keys.
-* Level 5 (version 0.2.0): joint configurations, in the log and in snapshots; more than two leases expire in steps of
+* Level 5 (a792144): joint configurations, in the log and in snapshots; more than two leases expire in steps of
   0.5 s; Expire entries, writes and transactions that set or check a TTL, and rows for deadlines, the expiry watermark
   and its value at each PREPARE; REFUSE writes, for lack of disk space; session records of rejected and refused writes;
   SetRights entries, and the rights table's row (`a` on servers, `g` on managers); with TLS, the owners in OpenSession
