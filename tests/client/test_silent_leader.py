@@ -81,7 +81,8 @@ async def test_a_slow_leader_keeps_its_call_and_a_stale_report_costs_one_retry(
             reads.append(box)
             if len(reads) < attempts:
                 return Fate.HOLD
-            threading.Event().wait(10 * STALL_SECONDS)  # The leader is slow.
+            if len(reads) == attempts:  # A client that retries more often must fail the test, not hang it.
+                threading.Event().wait(10 * STALL_SECONDS)  # The leader is slow.
         return Fate.PASS
 
     async with proxied(face) as (group, proxy, store):
