@@ -407,6 +407,8 @@ def _decide_to_join(request: Request, local: Local, answers: Answers) -> Decisio
     if (count := max(answer.unrecorded for answer in nodes.values())) > len(seeds(request, local)):
         raise Rejected(f"--join must list all {count} managers of this cluster")
     leaders = [answer.leader for answer in nodes.values() if answer.leader is not None]
+    if not leaders and clusters and local.phase is Phase.JOINING:
+        return Decision(Action.RESUME)  # Its manager may already be a voter, without which there is no quorum.
     if not leaders:
         return Decision(Action.WAIT, f"the store at {_show(nodes)} has no leader", seconds_max)
     _check_partitions(request, max(each.partition_ports for each in nodes.values()), f"the store at {_show(nodes)}")

@@ -19,7 +19,6 @@ class Joined:
 
     number: int
     partitions: int
-    disk: bytes
     first: bytes
     """The encoded initial configuration of the manager group."""
     port_per_partition: bool = False
@@ -37,7 +36,6 @@ async def join(peers: Peers, leader: Address, disk: bytes, address: Address, *, 
     return Joined(
         codec.take_answer_integer(response, b"replica"),
         codec.take_answer_integer(response, b"partitions"),
-        disk,
         codec.take_answer_field(response, b"first"),
         response.get(b"port_per_partition") == b"True",
     )

@@ -58,10 +58,10 @@ class Machine:
         self.file, self.request, self.action, self.files = file, request, action, files
         self._process = process
         self._directory = directory
-        self._disk = b"" if joined is None else joined.disk
+        self._disk = directory.joining_disk() or b""
         record = file.record
         # A machine that has never served may not have cached any peer's address.
-        joined_through = (record.join or ()) if directory.joining_disk() else ()
+        joined_through = (record.join or ()) if self._disk else ()
         managers = list(dict.fromkeys((request.advertised, *request.join, *joined_through)))
         self._seeds = tuple(dict.fromkeys((*managers[1:], *request.peers, *record.peers.values())))
         setups = [self._setup(each) for each in range(record.partitions)]

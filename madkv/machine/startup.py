@@ -236,7 +236,7 @@ class Startup:
         request, local, joined, mode = self._request, self._local, self._joined, self._source.mode
         digests = () if request.invitation is None else (request.invitation.digest,)
         insecure = self._source is Source.NONE and is_insecure(request, local)
-        if local.phase is not Phase.MEMBER:
+        if decision.action in (Action.BOOTSTRAP, Action.JOIN):
             record = MachineRecord(
                 request.address, mode, listen=request.listen, names=request.names, is_insecure=insecure
             )

@@ -132,6 +132,7 @@ DECISIONS: Table = [
     ({"directory": "empty", "mode": "plain new", "expected": "yes"}, "cluster ours has a machine at this address"),
     ({"directory": "empty", "mode": "plain new"}, "BOOTSTRAP"),
     ({"directory": "joining", "answer": "foreign successor"}, "belongs to cluster ours"),
+    ({"directory": "joining", "answer": "leaderless"}, "RESUME"),
     ({"answer": "ours foreign successor"}, "JOIN"),
     ({"directory": "empty", "mode": "first-peer", "answer": "empty", "expected": "yes"}, "has a machine at this"),
     ({"directory": "empty", "mode": "first-peer", "answer": "empty"}, "BOOTSTRAP"),

@@ -23,3 +23,9 @@ def test_a_seed_is_deterministic_across_processes() -> None:
     first, *others = (replay(MACHINES_FIRST + 3, hash_seed) for hash_seed in (1, 2, 3))
     assert "machines: healthy" in first
     assert others == [first, first]
+
+
+def test_a_machine_that_crashed_while_joining_still_votes() -> None:
+    """kv2's manager is a voter before its partitions have stores. Then kv1 loses its disk, and the others restart."""
+    trace = replay(MACHINES_FIRST + 11378, 0)
+    assert "wiped: kv1" in trace and "no violation" in trace
