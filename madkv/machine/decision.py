@@ -220,6 +220,8 @@ def plan(request: Request, local: Local) -> Plan:
             raise Rejected(
                 f"there is no store in {local.root}: add --new to create one, or --join to join an existing one"
             )
+        if local.phase is Phase.JOINING and local.record is not None:  # Its seeds may be down, or lost.
+            queried = (*queried, *local.record.peers.values())
     source = _source(request, local)
     # No wait is needed with a new CA, because no existing replica or client would trust this store.
     awaits_members = request.new and local.phase is Phase.EMPTY and not queried and source is not Source.NEW_CA
@@ -352,6 +354,10 @@ def decide(request: Request, local: Local, answers: Answers, expected_by: str = 
     """
     if local.phase is Phase.MEMBER:
         return _decide_for_member(request, local, answers)
+    if local.phase is Phase.JOINING and local.record is not None:
+        # A recorded peer counts only if it responds as a member: its address may have been reused.
+        named, ours = {*seeds(request, local), request.advertised}, local.record.cluster
+        answers = {at: answer for at, answer in answers.items() if at in named or answer.cluster == ours}
     if request.peers and answers[request.advertised].peer is not Peer.SELF:
         # Otherwise a second machine with the same name would replace a healthy member, or bootstrap a second store.
         return Decision(Action.WAIT, f"this process is not reachable at {show_address(request.advertised)}")

@@ -273,3 +273,14 @@ def test_a_founder_that_may_be_the_sole_voter_first_asks_its_peers(known: dict[i
 def test_a_join_waits_for_a_starting_founder_as_long_as_for_an_election(answer: Answer) -> None:
     decision = decide(Request(OWN, OWN, join=(PEER,), insecure=True), DIRECTORIES["empty"], {PEER: answer})
     assert decision == Decision(Action.WAIT, "kv2:1 is still starting", LEADERLESS_SECONDS_MAX)
+
+
+@pytest.mark.parametrize(
+    ("seed", "peer", "action"),
+    [("silent", "leaderless", Action.RESUME), ("silent", "ours", Action.JOIN), ("ours", "foreign", Action.JOIN)],
+)
+def test_a_half_joined_machine_also_asks_its_recorded_peers(seed: str, peer: str, action: Action) -> None:
+    local = Local("data", Phase.JOINING, attrs.evolve(JOINED, join=(STRANGER,), peers={0: PEER}))
+    request = Request(OWN, OWN, insecure=True)
+    assert plan(request, local).queried == (STRANGER, PEER)
+    assert decide(request, local, {STRANGER: ANSWERS[seed], PEER: ANSWERS[peer]}).action is action
