@@ -256,3 +256,17 @@ def test_one_connection_that_outlives_many_others(client: Any) -> None:
         for port, connection in loop.made:
             connection.is_broken |= port == 2 and world.leader == 0
         client.swap(b"key", b"%d" % number)
+
+
+def test_a_nested_wait_may_run_the_callbacks_of_the_outer_one() -> None:
+    """A transaction's function is called from a callback, and its reads run the same loop."""
+    loop, ran = Loop(None), list[str]()  # type: ignore[arg-type]
+    inner, outer = loop.waiter(), loop.waiter()
+
+    def function() -> None:
+        ran.append(loop.wait(inner))
+        loop.succeed(outer, "committed")
+
+    loop.soon(function)
+    loop.soon(lambda: loop.succeed(inner, "read"))
+    assert (loop.wait(outer), ran) == ("committed", ["read"])

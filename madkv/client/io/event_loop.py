@@ -258,8 +258,10 @@ class Loop(Driver):
         """Run the loop until the waiter completes, and return its result. Raises TimedOut or Abandoned."""
         while not waiter.is_done:
             if self._ready:
+                # Pop one at a time, because the background thread continues after an error.
                 for _ in range(len(self._ready)):
-                    self._ready.popleft()()  # pop one at a time, because the background thread continues after an error
+                    if self._ready:  # The reads of a transaction's function run this loop too, and may have emptied it.
+                        self._ready.popleft()()
             elif not self._run_timers():
                 self._poll()
         return waiter.take()
