@@ -69,6 +69,8 @@ class Proposer:
             self._was_slow = True
             self._schedule_cycle()  # Apply the batch first, so that its retries are recognised.
             return
+        if not self._space.take_batch_turn():
+            return
         if self._was_slow:
             self._was_slow = False
             self.proposals.answer_retries(self._fsm.recorded)

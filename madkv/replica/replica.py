@@ -89,10 +89,10 @@ class Replica:
         self.leader_changes = 0
         """Number of leader changes, including those to and from having no leader."""
         self.events = Events(clock)
-        self._streams = SnapshotStreams(self.core, storage, self._tuning.chunk_bytes, send, self.events)
         self.space: Space = Space(
             self.core, storage, pairs, self.state_machine, clock, send, lambda: self._disk_work.check_space()
         )
+        self._streams = SnapshotStreams(self.core, storage, self.space, self._tuning.chunk_bytes, send, self.events)
         self._is_running = False
         self._has_failed = False
         self._ticks = Ticks(clock, self._tuning.tick_seconds, self._ticks_to_next, self._advance, self._tick)

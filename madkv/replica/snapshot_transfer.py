@@ -16,6 +16,7 @@ from madkv.raft.messages import Message, SnapshotChunk, SnapshotReply
 from madkv.raft.progress import Flow
 from madkv.replica.events import Events
 from madkv.replica.interfaces import Storage
+from madkv.replica.space import Space
 from madkv.storage.snapshot import SnapshotHead, SnapshotReader
 
 RESEND_TICKS = 4
@@ -35,6 +36,7 @@ class _Stream:
     number: int
     reader: SnapshotReader
     size_bytes: int
+    unpin: Callable[[], object]
     no_progress_ticks: int = 0
     """Ticks since the current chunk was first sent."""
     resend_at: int = RESEND_TICKS
@@ -46,6 +48,7 @@ class SnapshotStreams:
 
     _core: RaftCore
     _storage: Storage
+    _space: Space
     _chunk_bytes: int
     _send: Callable[[Sequence[Message]], None]
     _events: Events
@@ -82,7 +85,7 @@ class SnapshotStreams:
         self._declined.pop(to, None)
         reader = self._storage.open_snapshot(self._chunk_bytes)
         size_bytes = self._storage.data_bytes if reader.head.level >= DISK_SPACE_LEVEL else 0
-        stream = _Stream(self.started, reader, size_bytes)
+        stream = _Stream(self.started, reader, size_bytes, self._space.pin(lambda: self._abort(to)))
         self._streams[to] = stream
         self._events.add("snapshot begun", peer=to.replica, index=stream.reader.head.last_index)
         if self._core.leading is not None:
@@ -195,6 +198,7 @@ class SnapshotStreams:
         stream = self._streams.pop(to, None)
         if stream is not None:
             stream.reader.close()
+            stream.unpin()
 
 
 def head_of(chunk: SnapshotChunk) -> SnapshotHead:

@@ -10,6 +10,10 @@ The writes that go on must not use up the reserve. They delete rows or rewrite a
 rights table), except for bookkeeping, whose usual limits exceed the reserve: the leader refuses cross-partition
 transactions while too many are unresolved, and `madkv.replica.backpressure` bounds the sessions and the log.
 
+A backup or an outgoing snapshot *pins* the store's pages: while its read transaction is open, LMDB reuses none that are
+freed, so every commit takes space. When space is tight, the leader commits less often, to let such a reader finish. If
+the file still reaches the end of its reserve, the reader is aborted.
+
 The others outvote a single replica that is out of space. It uses up its reserve, and then waits with the commit that
 does not fit (`DiskWork`). To Raft that is a stalled disk, so it gives up its leadership.
 
@@ -18,6 +22,7 @@ An idle store with room has no timer: writes, heartbeats and status requests ref
 
 import math
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import attrs
@@ -50,6 +55,8 @@ CHECK_BYTES, WRITE_CHECK_BYTES = 1 * MIB, 4 * KIB
 """Space is also measured whenever CHECK_BYTES were applied. Each write counts as a page on top of its size."""
 REPORT_SECONDS_MAX = 3.0
 """How long a report is valid. The one that announces ample space is sent only once, and may be lost."""
+PINNED_BATCH_SECONDS = 0.25
+"""The interval between batches while space is tight and pages are pinned. A batch and its flush take about 20 pages."""
 WRITE_FACTOR = 3
 """The disk space that a byte of a write may take: in the log, and in a half-empty page."""
 BATCH_SHARE = 4
@@ -121,15 +128,17 @@ class Space:
         self._reports: dict[Member, tuple[float, int]] = {}  # expiry time and spare bytes
         self._needed_bytes = 1  # the cost of the last message that was refused, until another one fits
         self._refusal = 0.0, 0  # until when the last refusal counts, and the spare bytes at which it no longer does
-        self._yields_at = 0.0
+        self._yields_at = self._next_batch_at = 0.0
+        self._pins: dict[Callable[[], None], int] = {}  # each reader's abort function, and the growth it must leave
         self._logged: dict[str, float] = {}  # when each warning was last logged
 
     def check(self) -> None:
-        """Measure the space, and decide whether a flush would gain some."""
+        """Measure the space, abort the readers that take too much, and decide whether a flush would gain some."""
         self._timer = None
         self.measure()
         if self._room is not None:
             self.wants_flush = self.is_tight or self._pairs.freed_bytes >= FREED_BYTES_MAX
+            self._abort_readers(self._room.growth)
 
     def refresh(self) -> None:
         """Measure the space if the last measurement is stale. This starts no disk work, so it is safe in a cycle."""
@@ -186,11 +195,35 @@ class Space:
 
     def block(self, why: MadKVError) -> None:
         """Note that a commit did not fit."""
+        if not self.is_blocked:  # A later reader is not the cause, and must be able to back up the store.
+            self._abort_readers(-1)
         self.is_blocked = True
         if self._room is not None:  # Otherwise no measurement would ever raise it again.
             self.spare_bytes = 0
         self._schedule_check()
         self._warn("waiting for disk space, since even the reserve is used up: {why}", why=why)
+
+    def pin(self, abort: Callable[[], None]) -> Callable[[], object]:
+        """Register a long read transaction, which `abort` closes. Return the function to call once it is closed."""
+        self.refresh()
+        # Free pages may be fragmented, and compaction cannot use them, so some room must remain after the last page.
+        room = self._room
+        self._pins[abort] = 0 if room is None else min(room.growth, room.reserve_min // 2)
+        return partial(self._pins.pop, abort, None)
+
+    def _abort_readers(self, growth: int) -> None:
+        """Abort the readers that must leave more room than `growth` after the last page."""
+        for abort in [abort for abort, growth_min in self._pins.items() if growth < growth_min]:
+            self._warn("aborting a backup or snapshot: the writes since it began are using up the reserve")
+            abort()
+
+    def take_batch_turn(self) -> bool:
+        """Return whether the leader may append a batch of writes now. If not, it asks again at its next tick."""
+        if self._pins and self.is_tight:
+            if (now := self._clock.seconds()) < self._next_batch_at:
+                return False
+            self._next_batch_at = now + PINNED_BATCH_SECONDS
+        return True
 
     def _unflushed(self) -> tuple[int, int]:
         """Return upper bounds on the number and size of the rows that await a flush."""

@@ -20,6 +20,7 @@ from madkv.limits import BACKUP_GROWTH_BYTES, BACKUP_IDLE_SECONDS_MAX, BACKUP_SE
 from madkv.node.replica_host import ReplicaHost
 from madkv.ranges import KeyRange, Ownership
 from madkv.replica.proposals import result_of
+from madkv.replica.space import Space
 from madkv.rpc.log_throttle import ThrottledLog
 from madkv.rpc.protocol import BoxProtocol
 from madkv.server.cursors import Cursors
@@ -37,7 +38,7 @@ Page = tuple[bytes, bool]
 """The encoded fields of a page, and whether this is the last page."""
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, slots=False)
 class _Backup:
     view: BackupView
     pairs: Iterator[Walked]
@@ -49,9 +50,26 @@ class _Backup:
     """The deadline for reading all pages. Time spent parked does not count."""
     check: Callable[[], None]
     """Raises Denied if the client may no longer read the backup's keys."""
+    space: Space
+    is_reading: bool = False
+    """Whether a thread is reading a page. The view must stay open until it has finished."""
+    is_open: bool = True
+    is_aborted: bool = False
+
+    def __attrs_post_init__(self) -> None:
+        self._unpin = self.space.pin(self._abort)
+
+    def _abort(self) -> None:
+        """Release the pages as soon as possible. The cursor stays, so that the client learns the reason."""
+        self.is_aborted = True
+        if not self.is_reading:
+            self.close()
 
     def close(self) -> None:
-        self.view.close()
+        if self.is_open:
+            self.is_open = False
+            self.view.close()
+            self._unpin()
 
     def page(self) -> Page:
         """Read the next page. This may block on the disk."""
@@ -82,7 +100,7 @@ class Backups:
         self._waiting = Cursors(self._clock)
         self._starting = 0
         self._reading = 0
-        """The number of threads reading a page. A view must not be closed until its thread has finished."""
+        """The number of threads reading a page."""
         self._readers_done: Deferred[None] | None = None
         self._is_closed = False
 
@@ -131,7 +149,8 @@ class Backups:
         view, token = machine.read_view(keys.start), machine.leases.token
         time_ms, level = (host.replica.now_ms(), machine.level) if with_ttls else (None, None)
         deadline = self._clock.seconds() + BACKUP_SECONDS_MAX
-        backup = _Backup(view, _walk(view, keys.end), time_ms, host.storage.file.used_bytes, deadline, check)
+        used_bytes = host.storage.file.used_bytes
+        backup = _Backup(view, _walk(view, keys.end), time_ms, used_bytes, deadline, check, host.replica.space)
         self._start_log.emit(f"a backup of group {host.group} begins, as of entry {index}")
         head = codec.fields(
             group=host.group, index=index, term=term, ownership=ownership, token=token or None, level=level
@@ -169,8 +188,9 @@ class Backups:
         """Read a page on another thread, unless the backup is parked. Then keep the backup open, or close it."""
         cursor = None
         self._reading += 1
+        backup.is_reading = True
         try:
-            if waits:
+            if waits or backup.is_aborted:
                 page, is_last, backup.deadline = blob(b"pairs", b""), False, self._clock.seconds() + BACKUP_SECONDS_MAX
             else:
                 page, is_last = await self._in_thread(backup.page)
@@ -182,6 +202,7 @@ class Backups:
             self._host.replica.fail(error)
             raise InternalError(f"the data of {self._host.group} cannot be read: {error}") from None
         finally:
+            backup.is_reading = False
             if cursor is None:
                 backup.close()
             self._reading -= 1
@@ -191,6 +212,10 @@ class Backups:
 
     def _seconds_left(self, backup: _Backup) -> float:
         """Return how long a backup may wait for its client. Raises ScanExpired if it must be aborted."""
+        if backup.is_aborted:
+            raise ScanExpired(
+                "the server's disk is too full for the writes during this backup: free some space, or pause them"
+            )
         seconds = backup.deadline - self._clock.seconds()
         if seconds <= 0:
             raise ScanExpired(f"the backup of a group may take at most {BACKUP_SECONDS_MAX:g} s")

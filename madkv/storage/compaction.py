@@ -23,6 +23,8 @@ from madkv.storage.files import sync
 
 LOG_BYTES_KEPT = 256 * KIB
 """How much of the flushed log remains, for peers that lag slightly when this replica becomes their leader."""
+HEADER_PAGES = 3
+"""LMDB's two meta pages and its list of tables. The free list is not copied."""
 BLOCK_BYTES = 1 * MIB
 
 
@@ -41,11 +43,9 @@ def compact(store: DurableStorage, directory: Path, progress: Callable[[int, int
     `progress` receives the bytes copied, and an estimate of their total. Raises MadKVError or OSError.
     """
     path, temporary = directory / DATA_FILE, directory / COMPACTING_FILE
-    with suppress(DiskFull):
-        store.trim_log(LOG_BYTES_KEPT)
-    room, free = store.room(), store.file.free_bytes
-    needed = store.file.used_bytes - (0 if room is None else room.free_pages)
+    needed, free = _trimmed_bytes(store, LOG_BYTES_KEPT), store.file.free_bytes
     if free is not None and needed > free:
+        needed = _trimmed_bytes(store, 0)  # An emptied store then fits into the space that is left for small files.
         if needed > (available := free + max(0, disk_bytes(directory) - store.file.used_bytes)):
             raise NoRoom(
                 f"the copy of {path} needs {needed / MIB:,.1f} MiB, and its disk has {available / MIB:,.1f} MiB: free "
@@ -66,6 +66,14 @@ def compact(store: DurableStorage, directory: Path, progress: Callable[[int, int
     finally:
         temporary.unlink(missing_ok=True)
     sync_directory(directory)
+
+
+def _trimmed_bytes(store: DurableStorage, log_bytes_kept: int) -> int:
+    """Trim the log, and return the size of the copy."""
+    with suppress(DiskFull):
+        store.trim_log(log_bytes_kept)
+    room = store.room()
+    return store.file.used_bytes if room is None else room.data + room.inactive + room.log + HEADER_PAGES * room.page
 
 
 def restore_reserve(store: DurableStorage) -> bool:

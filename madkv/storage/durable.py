@@ -307,7 +307,7 @@ class DurableStorage(StoredState):
         free_pages = max(0, used - sum(states) - others - COMMIT_PAGES * file.page_bytes - used // 256)
         data, inactive = states[self._meta.generation], states[1 - self._meta.generation]
         try:
-            return Room(file.growth_bytes(used), free_pages, data, inactive, file.page_bytes, self._reserve_min)
+            return Room(file.growth_bytes(used), free_pages, data, inactive, others, file.page_bytes, self._reserve_min)
         except OSError:
             return None
 

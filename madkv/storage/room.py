@@ -28,6 +28,8 @@ class Room:
     """The active pairs and sessions tables."""
     inactive: int = 0
     """The tables that the next snapshot replaces."""
+    log: int = 0
+    """The log and the metadata."""
     page: int = 4096
     reserve_min: int = RESERVE_BYTES_MIN
 

@@ -17,7 +17,14 @@ from madkv.monitor.probes import not_ready
 from madkv.raft.configuration import Configuration
 from madkv.replica.backpressure import BATCH_BYTES_MAX, IDLE_MS, SESSIONS_MAX
 from madkv.replica.interfaces import Tuning
-from madkv.replica.space import BOOKKEEPING_BYTES_MAX, FREED_BYTES_MAX, REFUSING_SECONDS, REPORT_SECONDS_MAX, growth_of
+from madkv.replica.space import (
+    BOOKKEEPING_BYTES_MAX,
+    FREED_BYTES_MAX,
+    PINNED_BATCH_SECONDS,
+    REFUSING_SECONDS,
+    REPORT_SECONDS_MAX,
+    growth_of,
+)
 from madkv.server.service import ServerFactory
 from madkv.state.operations import OpenSession, RaiseLevel
 from madkv.state.state_machine import StateMachine
@@ -260,6 +267,35 @@ def test_a_commit_is_retried_on_a_file_system_that_does_not_report_its_size(monk
     assert results == [[False]] and not group.replica.space.is_waiting and group.replica.space.spare_bytes
 
 
+@pytest.mark.parametrize(
+    ("free_bytes", "is_pinned", "is_paced"), [(FULL, True, True), (FULL, False, False), (AMPLE, True, False)]
+)
+def test_batches_are_paced_only_while_pages_are_pinned_and_space_is_tight(
+    free_bytes: int, is_pinned: bool, is_paced: bool
+) -> None:
+    group = Single()
+    group.leave(free_bytes)
+    unpin = group.replica.space.pin(lambda: pytest.fail("the reader was aborted"))
+    if not is_pinned:
+        unpin()
+    results = [group.call(single(DELETE, b"k")) for _ in range(3)]
+    assert [bool(each) for each in results] == [True, not is_paced, not is_paced]
+    group.clock.pump([PINNED_BATCH_SECONDS / 8] * 12)
+    assert results == [[[False]]] * 3
+
+
+def test_a_blocked_commit_aborts_only_the_readers_that_preceded_it() -> None:
+    group, aborted = Single(), []
+    group.leave(EXHAUSTED)
+    unpin = group.replica.space.pin(lambda: aborted.append(unpin()))
+    group.leave(EXHAUSTED)
+    assert not aborted
+    group.call(single(DELETE, b"k"))
+    group.replica.space.pin(lambda: pytest.fail("the later reader was aborted"))
+    group.leave(EXHAUSTED)
+    assert len(aborted) == 1 and group.replica.space.is_blocked
+
+
 def test_an_idle_store_polls_only_while_space_is_tight() -> None:
     group = Single()
     group.write((PUT, 1, b"a", b"1"))
@@ -395,6 +431,21 @@ def test_a_snapshot_is_declined_until_all_of_it_fits() -> None:
     assert not behind.staged_bytes and not behind.replica.counted["snapshots_installed"]
     behind.disk_image.free_bytes = AMPLE
     three.until(lambda: behind.replica.counted["snapshots_installed"])
+
+
+def test_a_snapshot_starts_over_if_it_uses_up_the_leaders_reserve() -> None:
+    three = Three()
+    behind, leader = leave_behind(three), three.leader.replica
+    three.leave(FULL, three.leader)
+    behind.disk_image.free_bytes = AMPLE
+    three.until(lambda: behind.staged_bytes)
+    given_up = leader.counted["snapshots_given_up"]
+    three.leader.disk_image.free_bytes = FULL - 1
+    leader.space.check()
+    assert (leader.counted["snapshots_given_up"], leader.counted["snapshots_under_way"]) == (given_up + 1, 0)
+    three.until(lambda: behind.replica.counted["snapshots_installed"])
+    three.leave(AMPLE)
+    assert leader.space.take_batch_turn() and leader.space.take_batch_turn()
 
 
 def readiness(machine: Any) -> list[str]:

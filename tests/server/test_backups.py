@@ -30,6 +30,7 @@ from madkv.wire.two_phase import RESOLVE_COMMIT, PreparedTransaction, Transactio
 from madkv.wire.writes import GRANT, PREPARE, TRANSACT, single
 from tools.fixtures.connections import Client
 from tools.fixtures.replicas import Alone
+from tools.sim.disk_space import AMPLE, FULL
 from tools.sim.fake_storage import FakeDisk, FakeStorage
 
 ME = Member(0, bytes(16))
@@ -68,6 +69,7 @@ class BackupsTest(SynchronousTestCase):
         self.clock: Any = Clock()
         self.failures: list[Exception] = []
         self.storage = Storage()
+        self.storage._disk.free_bytes = AMPLE
         # Some writes are flushed to the tables, and the rest are applied only in memory.
         alone = Alone(self.clock, storage=self.storage, failed=self.failures.append, flush_writes=50)
         self.machine, self.replica, pairs = alone.machine, alone.replica, alone.pairs
@@ -125,6 +127,31 @@ class BackupsTest(SynchronousTestCase):
 
     def assert_error(self, box: Box, code: bytes) -> None:
         self.assertEqual(box.get(b"_error_code"), code, box)
+
+    def leave(self, free_bytes: int) -> None:
+        self.storage._disk.free_bytes = free_bytes
+        self.clock.advance(1)
+
+    def test_a_backup_that_uses_up_the_reserve_releases_its_pages_and_names_the_cause(self) -> None:
+        self.fill()
+        self.leave(FULL)
+        cursor = self.ask(waits=True)[b"cursor"]
+        self.leave(FULL)
+        self.assertTrue(self.storage.open_now)
+        self.leave(FULL - 1)
+        self.assertEqual(self.storage.open_now, [])
+        self.assertIn(b"disk is too full", self.ask(cursor)[b"_error_description"])
+        self.assertEqual(len(self.rest(self.ask())), MANY)
+
+    def test_an_aborted_backup_keeps_its_view_until_its_page_is_read(self) -> None:
+        self.fill()
+        self.leave(FULL)
+        self.holds_reads = True
+        self.client.send(codec.BACKUP, b"")
+        self.leave(FULL - 1)
+        self.assertTrue(self.storage.open_now)
+        self.reads.pop()()
+        self.assertEqual(self.storage.open_now, [])
 
     def test_a_backup_does_not_see_later_writes(self) -> None:
         expected = self.fill()

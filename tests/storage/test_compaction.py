@@ -15,6 +15,7 @@ from madkv.operate.compact import COMPACTED, INCOMPLETE, REFUSED, compact
 from madkv.raft.messages import HardState
 from madkv.storage import compaction
 from madkv.storage.batch import Batch
+from madkv.storage.data_file import SMALL_FILES_BYTES
 from madkv.storage.directory import (
     COMPACTING_FILE,
     DATA_FILE,
@@ -94,6 +95,16 @@ def test_it_checks_for_room(
     monkeypatch.setattr("madkv.storage.data_file.free_bytes", lambda path: 0)
     assert compact(node) == INCOMPLETE
     assert "MiB: free some space" in capsys.readouterr().err
+
+
+def test_an_emptied_store_without_a_reserve_fits_into_the_space_for_small_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = emptied(tmp_path / "s0.0")
+    before = content(node)
+    monkeypatch.setattr("madkv.storage.data_file.free_bytes", lambda path: SMALL_FILES_BYTES)
+    assert compact(node) == COMPACTED
+    assert compaction.disk_bytes(node) <= SMALL_FILES_BYTES and content(node) == before
 
 
 @pytest.mark.parametrize("error", [OSError(errno.EIO, "I/O error"), KeyboardInterrupt()])

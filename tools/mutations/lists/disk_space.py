@@ -13,7 +13,7 @@ MUTATIONS: list[Mutation] = [
         [("    for node in nodes:\n        with locked", "    for node in ():\n        with locked")],
     ),
     ("compaction drops the reserve", "storage/compaction.py", [("    store.allocate()\n", "")]),
-    ("the log is copied too", "storage/compaction.py", [("store.trim_log(LOG_BYTES_KEPT)", "pass")]),
+    ("the log is copied too", "storage/compaction.py", [("store.trim_log(log_bytes_kept)", "pass")]),
     (
         "a refusal is not recorded",
         "state/state_machine.py",
@@ -44,6 +44,8 @@ MUTATIONS: list[Mutation] = [
         [("needed, available = max(needed, chunk.size_bytes),", "needed, available = needed,")],
     ),
     ("a declined snapshot stays open", "replica/replica.py", [("if message.declines_snapshot:", "if False:")]),
+    ("pinned pages use up the reserve", "replica/space.py", [("if growth < growth_min]", "if False]")]),
+    ("pinned pages do not slow down commits", "replica/space.py", [("if self._pins and self.is_tight:", "if False:")]),
     ("a full disk ends the process", "replica/disk_work.py", [("if isinstance(result, DiskFull):", "if False:")]),
     ("the reserve is not allocated", "storage/data_file.py", [("reserve(self._path, end, unused_from=start)", "pass")]),
 ]
