@@ -19,8 +19,10 @@ from madkv.replica.interfaces import Storage
 from madkv.replica.space import Space
 from madkv.storage.snapshot import SnapshotHead, SnapshotReader
 
-RESEND_TICKS = 4
-"""A chunk is retransmitted after this many ticks without progress, and then at doubling intervals."""
+RESEND_TICKS, FIRST_RESEND_TICKS_MAX = 4, 50
+"""A chunk is retransmitted after twice the time that its predecessor took, within these bounds, and then at doubling
+intervals. On a slow link, a fixed timeout would send every chunk several times.
+"""
 SILENT_TICKS_MAX = 100
 """A stream is aborted after this many ticks without progress or any other message: the receiver is presumed dead."""
 NO_PROGRESS_TICKS_MAX = 10_000
@@ -102,7 +104,8 @@ class SnapshotStreams:
         reader = stream.reader
         if message.offset == reader.offset + len(reader.chunk) and not reader.done:
             reader.next()
-            stream.no_progress_ticks, stream.resend_at = 0, RESEND_TICKS
+            stream.resend_at = max(RESEND_TICKS, min(2 * stream.no_progress_ticks, FIRST_RESEND_TICKS_MAX))
+            stream.no_progress_ticks = 0
             self._send_chunk(message.sender, stream)
         elif message.offset == 0 and reader.offset:
             self._abort(message.sender)  # The peer has lost its staged chunks, and the reader cannot rewind.

@@ -7,6 +7,7 @@ from twisted.logger import capturedLogs, formatEvent
 
 from madkv.raft.bounds import SLOW_TICKS_MAX, Bounds
 from madkv.raft.messages import Append, AppendReply, Entry, EntryKind, SnapshotChunk, SnapshotReply
+from madkv.replica.snapshot_transfer import RESEND_TICKS
 from madkv.state.operations import OpenSession, WriteBatch, encode
 from madkv.storage.batch import Batch
 from madkv.wire.writes import DELETE, SWAP, single
@@ -428,6 +429,20 @@ class SnapshotTest(ReplicaTestCase):
         replies = [each for each in group.delivered[sent_before:] if isinstance(each, SnapshotReply)]
         self.assertEqual([reply.offset for reply in replies if reply.offset == 0], [])
         self.assertEqual(list(behind.pairs.pairs(b"", b"z")), list(leader.pairs.pairs(b"", b"z")))
+
+    def test_the_retransmission_timeout_adapts_to_a_slow_transfer(self) -> None:
+        """On a slow link, each copy would delay the next chunk."""
+        group, _, behind, _ = self.left_behind(chunk_bytes=400)
+        behind.disk.is_fast = False
+        group.isolated = set()
+        group.until(lambda: behind.storage._staged_bytes > 0, behind.disk)
+        while behind.storage.snapshot_index < 30:
+            group.tick(3 * RESEND_TICKS)
+            behind.disk.advance()
+        offsets = [each.offset for each in group.delivered if isinstance(each, SnapshotChunk)]
+        later = [offset for offset in offsets if offset > sorted(set(offsets))[1]]
+        self.assertGreater(len(later), 3)
+        self.assertEqual(later, sorted(set(later)))
 
     def test_remaining_entries_are_sent_promptly(self) -> None:
         """Entries beyond one Ready's budget wait for neither the next tick nor a reply."""
