@@ -124,6 +124,7 @@ class DataDirectory:
         saved, is_joining = read_record(root), (root / JOINING).exists()
         record = saved or self._infer_record(stores)
         local = Local(str(root), Phase.EMPTY, record, saved is None, self._authority(), (root / ALONE).exists())
+        local = attrs.evolve(local, may_be_admitted=self.joining_disk() is not None)
         if record is None or not (stores or record.cluster):
             others = {name for name in os.listdir(root) if name.removesuffix(".new") not in _OWN_FILES}
             if others := others - {LOST_AND_FOUND, *nodes}:
@@ -159,6 +160,10 @@ class DataDirectory:
         paths = [self.root / node for node in self._nodes() if self._has_store(node)]
         guards = [CloneGuard(path, read_identity(path), lambda error: None, is_suspect=False) for path in paths]
         return max((guard.refusal() for guard in guards), default="")
+
+    def cluster_of(self, node: str) -> str:
+        """Return the id of the cluster that a node's store belongs to; empty if it has no store."""
+        return read_identity(self.root / node).cluster if node in self._nodes() and self._has_store(node) else ""
 
     def _nodes(self) -> list[str]:
         return sorted(name for name in os.listdir(self.root) if _NODE.fullmatch(name))

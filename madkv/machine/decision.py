@@ -82,7 +82,11 @@ class Phase(Enum):
     EMPTY = auto()
     """No node has a store."""
     JOINING = auto()
-    """A cluster has admitted the machine, but some of its nodes have no store yet."""
+    """The machine's manager has a store, but some of its servers have none yet.
+
+    The manager may have voted, and its vote may be needed. So the machine starts as a member does, and never sends Join
+    again: its servers create their stores when they register.
+    """
     MEMBER = auto()
 
 
@@ -102,7 +106,9 @@ class Local:
     is_going_alone: bool = False
     """Whether an earlier start with --alone was interrupted."""
     is_complete: bool = True
-    """False if bootstrap was interrupted before the server's store was created."""
+    """False if bootstrap or a join was interrupted before the servers' stores were created."""
+    may_be_admitted: bool = False
+    """Whether a join was interrupted, so that a cluster may have recorded this directory's disk id."""
     last_reached: tuple[Address, ...] = ()
     """The peer addresses in the manager's address cache.
 
@@ -203,7 +209,14 @@ class Decision:
 
 def plan(request: Request, local: Local) -> Plan:
     """Return the certificate source and the addresses to query. Raises Rejected."""
-    if local.phase is Phase.MEMBER:
+    if request.alone and local.phase is not Phase.MEMBER:
+        raise Rejected(f"--alone needs an existing replica, but there is no store in {local.root}")
+    is_empty = local.phase is Phase.EMPTY
+    is_joining = local.may_be_admitted and not request.new if is_empty else local.phase is Phase.JOINING
+    if is_joining and not seeds(request, local):
+        otherwise = ", or add --new to create a store" if is_empty else ""
+        raise Rejected(f"the machine in {local.root} has not finished joining: repeat its --join{otherwise}")
+    if not is_empty:
         assert local.record is not None
         _check_partitions(request, local.record.partition_ports, f"the store in {local.root}")
         if request.alone and not local.is_going_alone and not local.record.peers:
@@ -212,19 +225,13 @@ def plan(request: Request, local: Local) -> Plan:
         queried = (*request.join, *local.record.peers.values(), *request.peers, *moved)
     else:
         queried = (*seeds(request, local), *([request.advertised] if request.peers else []))
-        if request.alone:
-            raise Rejected(f"--alone needs an existing replica, but there is no store in {local.root}")
-        if not queried and local.phase is Phase.JOINING:
-            raise Rejected(f"the machine in {local.root} has not finished joining: repeat its --join")
         if not queried and not request.new and _is_exposed(request.address, request.listen):
             raise Rejected(
                 f"there is no store in {local.root}: add --new to create one, or --join to join an existing one"
             )
-        if local.phase is Phase.JOINING and local.record is not None:  # Its seeds may be down, or lost.
-            queried = (*queried, *local.record.peers.values())
     source = _source(request, local)
     # No wait is needed with a new CA, because no existing replica or client would trust this store.
-    awaits_members = request.new and local.phase is Phase.EMPTY and not queried and source is not Source.NEW_CA
+    awaits_members = request.new and is_empty and not queried and source is not Source.NEW_CA
     return Plan(source, tuple(dict.fromkeys(queried)), awaits_members)
 
 
@@ -270,7 +277,7 @@ def seeds(request: Request, local: Local) -> tuple[Address, ...]:
 def is_insecure(request: Request, local: Local) -> bool:
     """Return whether the operator has accepted plain text at a reachable address, now or at an earlier start."""
     record = local.record
-    if local.phase is not Phase.MEMBER or record is None or record.tls is not TLSMode.OFF:
+    if local.phase is Phase.EMPTY or record is None or record.tls is not TLSMode.OFF:
         return request.insecure
     return request.insecure or record.is_insecure or _is_exposed(record.address, record.listen)
 
@@ -287,9 +294,9 @@ def _source(request: Request, local: Local) -> Source:
     if request.insecure:
         return Source.NONE
     secret = request.invitation or request.shared_secret
-    is_member = local.phase is Phase.MEMBER
+    is_member, has_store = local.phase is Phase.MEMBER, local.phase is not Phase.EMPTY
     if local.authority is not None and (had is not TLSMode.PROVIDED or request.secure or secret):
-        if is_member and had is TLSMode.OFF and not (request.secure or secret):
+        if has_store and had is TLSMode.OFF and not (request.secure or secret):
             raise Rejected(
                 f"this store last ran without TLS, but has certificates in {tls}: pass --secure to use them. "
                 f"To keep TLS off, pass --insecure or delete {tls}"
@@ -317,7 +324,8 @@ def _source(request: Request, local: Local) -> Source:
     if not follows and (record is None or not record.peers or request.alone):
         return Source.NEW_CA
     # The managers keep an advertised address out of a loopback store, but they never see the listen address.
-    if is_member or request.peers or is_loopback(request.advertised[0]):
+    # Release 846bc90 recorded no address during a join, so this one may not be new.
+    if is_member or (has_store and not local.is_inferred) or request.peers or is_loopback(request.advertised[0]):
         raise Rejected("other machines can reach this address: pass a secret or --tls-ca to enable TLS, or --insecure")
     return Source.NONE  # Without credentials, the machine can only join a store that was started with --insecure.
 
@@ -352,19 +360,15 @@ def decide(request: Request, local: Local, answers: Answers, expected_by: str = 
 
     `expected_by` is the id of a cluster whose replicas connected to this machine while its directory was empty.
     """
-    if local.phase is Phase.MEMBER:
+    if local.phase is not Phase.EMPTY:
         return _decide_for_member(request, local, answers)
-    if local.phase is Phase.JOINING and local.record is not None:
-        # A recorded peer counts only if it responds as a member: its address may have been reused.
-        named, ours = {*seeds(request, local), request.advertised}, local.record.cluster
-        answers = {at: answer for at, answer in answers.items() if at in named or answer.cluster == ours}
     if request.peers and answers[request.advertised].peer is not Peer.SELF:
         # Otherwise a second machine with the same name would replace a healthy member, or bootstrap a second store.
         return Decision(Action.WAIT, f"this process is not reachable at {show_address(request.advertised)}")
     if any(answer.peer is Peer.NODE for answer in answers.values()):
         return _decide_to_join(request, local, answers)
     if request.peers:
-        if why := _why_not_bootstrap(request, local, answers):
+        if why := _why_not_bootstrap(request, answers):
             return Decision(Action.WAIT, why)
     elif answers:
         for address, answer in answers.items():
@@ -384,13 +388,11 @@ def decide(request: Request, local: Local, answers: Answers, expected_by: str = 
     return Decision(Action.BOOTSTRAP)
 
 
-def _why_not_bootstrap(request: Request, local: Local, answers: Answers) -> str:
+def _why_not_bootstrap(request: Request, answers: Answers) -> str:
     """Return why this machine must not bootstrap the store; empty if it may.
 
     Only the first machine in --peers bootstraps, and only if all the peers have the same list and none has a store.
     """
-    if local.phase is Phase.JOINING:
-        return "no member of the store that it was joining responds"
     for address in request.peers:
         answer = answers[address]
         if answer.peer in (Peer.SILENT, Peer.INCOMPATIBLE):
@@ -408,13 +410,9 @@ def _decide_to_join(request: Request, local: Local, answers: Answers) -> Decisio
     if len(clusters) > 1:
         why = f"{_show(nodes)} belong to different clusters: {', '.join(clusters)}"
         return Decision(Action.WAIT, why, seconds_max if request.peers else 0.0)
-    if local.phase is Phase.JOINING and local.record is not None and clusters not in ([], [local.record.cluster]):
-        raise _other_store(local, local.record.cluster, clusters[0])
     if (count := max(answer.unrecorded for answer in nodes.values())) > len(seeds(request, local)):
         raise Rejected(f"--join must list all {count} managers of this cluster")
     leaders = [answer.leader for answer in nodes.values() if answer.leader is not None]
-    if not leaders and clusters and local.phase is Phase.JOINING:
-        return Decision(Action.RESUME)  # Its manager may already be a voter, without which there is no quorum.
     if not leaders:
         return Decision(Action.WAIT, f"the store at {_show(nodes)} has no leader", seconds_max)
     _check_partitions(request, max(each.partition_ports for each in nodes.values()), f"the store at {_show(nodes)}")
@@ -459,7 +457,11 @@ def _decide_for_member(request: Request, local: Local, answers: Answers) -> Deci
         answer, where = answers[address], show_address(address)
         if answer.cluster not in ("", ours) or answer.peer is Peer.INCOMPATIBLE:
             if not is_leftover:
-                raise _other_store(local, ours, answer.cluster, f"the store at {where} ({answer.why})")
+                other = f"cluster {answer.cluster}" if answer.cluster else f"the store at {where} ({answer.why})"
+                raise Rejected(
+                    f"{local.root} belongs to cluster {ours}; choose an empty --dir to join {other}, or omit --join to "
+                    "keep it"
+                )
             warning = f"ignoring --join: {where} now belongs to another store"
     if source is Source.INVITATION and not is_confirmed:
         return Decision(Action.WAIT, f"no response from {_show(answers)}", STARTING_SECONDS_MAX)
@@ -483,13 +485,6 @@ def _why_not_resume(request: Request, local: Local, answers: Answers) -> str:
         if answer.peer in (Peer.SILENT, Peer.INCOMPATIBLE) and not answer.is_starting:
             return f"{show_address(address)} is unreachable and may hold newer data. If it was removed, update --peers"
     return ""
-
-
-def _other_store(local: Local, ours: str, theirs: str, otherwise: str = "") -> Rejected:
-    other = f"cluster {theirs}" if theirs else otherwise
-    return Rejected(
-        f"{local.root} belongs to cluster {ours}; choose an empty --dir to join {other}, or omit --join to keep it"
-    )
 
 
 def _show(answers: Answers) -> str:

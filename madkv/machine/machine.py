@@ -61,7 +61,9 @@ class Machine:
         self._disk = directory.joining_disk() or b""
         record = file.record
         # A machine that has never served may not have cached any peer's address.
-        joined_through = (record.join or ()) if self._disk else ()
+        joined_through = (*(record.join or ()), *request.peers) if self._disk else ()
+        # Another store may have taken one of these addresses since the join was interrupted.
+        self._joining_cluster = directory.cluster_of(f"m.{record.number}") if self._disk else ""
         managers = list(dict.fromkeys((request.advertised, *request.join, *joined_through)))
         self._seeds = tuple(dict.fromkeys((*managers[1:], *request.peers, *record.peers.values())))
         setups = [self._setup(each) for each in range(record.partitions)]
@@ -111,6 +113,7 @@ class Machine:
             bind=request.bind,
             address=show_address(address),
             new_disk=self._disk,
+            cluster=self._joining_cluster,
             seeds=tuple(shifted(seed, offset) for seed in self._seeds if seed != request.advertised),
             moved_from=None if before == request.address else shifted(before, offset),
             listen=(request.bind or LOOPBACK, request.port) if is_indirect else None,

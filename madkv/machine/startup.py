@@ -86,7 +86,7 @@ class Startup:
             local = self._local = self._directory.read()
             self._request = configure(local.record)
             self._recognise_secret()
-            self._may_be_admitted = self._directory.joining_disk() is not None
+            self._may_be_admitted = local.may_be_admitted
             decision = await self._decide()
             await self._port.close()
             if decision.action is Action.BOOTSTRAP:
@@ -121,7 +121,7 @@ class Startup:
             port.listen(bind, number, None)  # Fail early if a port is in use.
             await port.close()
         peers = Peers(reactor, await self._credentials(), port.token)
-        if local.phase is not Phase.MEMBER or may_be_outdated(request, local):
+        if local.phase is Phase.EMPTY or may_be_outdated(request, local):
             port.listen(request.bind, request.port, peers.tls)
         if planned.awaits_members:
             await deferLater(reactor, GRACE_SECONDS)
@@ -172,8 +172,6 @@ class Startup:
         except MadKVError as error:
             is_refused = isinstance(error, (Rejected, InvalidArgument))
             if isinstance(error, Removed):
-                if self._local.phase is not Phase.EMPTY:
-                    raise
                 # This disk id was removed after an interrupted join. There is no data yet, so retry with a new id.
                 self._may_be_admitted = False
             elif not is_refused and not isinstance(error, Busy):
@@ -268,6 +266,8 @@ class Startup:
             record = attrs.evolve(record, is_founder=False, peers={})
         if not local.is_complete:
             record = attrs.evolve(record, cluster="")
+        if local.phase is Phase.JOINING and local.is_inferred:  # Release 846bc90 recorded no address until it served.
+            record = attrs.evolve(record, address=request.address, listen=request.listen, names=request.names)
         return record
 
 

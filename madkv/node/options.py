@@ -58,6 +58,8 @@ class Setup:
     """The client address of a machine's node; None for a separate daemon."""
     new_disk: bytes = b""
     """The disk id for an empty directory; empty for a random one."""
+    cluster: str = ""
+    """The cluster that has already admitted `new_disk`, if known. An empty server registers with no other."""
     seeds: tuple[Address, ...] = ()
     """Addresses at which other machines may be found, in addition to the cached ones."""
     moved_from: Address | None = None

@@ -107,7 +107,7 @@ class ClusteredServer(Node):
             Claim(
                 setup.partition, setup.number, identity.disk, setup.port, setup.p2p_port or 0, peers, rf, setup.address
             ),
-            identity.cluster,
+            identity.cluster or setup.cluster,
             self._has_vote,
             lambda: self._host is not None and self._host.leads and self._reachability.wants_probe(),
             self._accepted,

@@ -75,6 +75,15 @@ def test_an_interrupted_first_start_continues(directory: DataDirectory) -> None:
     assert directory.read().phase is Phase.MEMBER
 
 
+def test_a_join_without_a_record_does_not_become_a_new_store(directory: DataDirectory) -> None:
+    request = Request(("127.0.0.1", 1), ("127.0.0.1", 1))
+    directory.begin_join()
+    with pytest.raises(Rejected, match="has not finished joining: repeat its --join, or add --new"):
+        plan(request, directory.read())
+    assert plan(attrs.evolve(request, new=True), directory.read()).awaits_members
+    assert plan(attrs.evolve(request, join=(("127.0.0.1", 2),)), directory.read()).queried == (("127.0.0.1", 2),)
+
+
 def test_the_record_of_a_released_directory_is_inferred(directory: DataDirectory) -> None:
     root = directory.root
     create(root, "m.0")

@@ -36,7 +36,7 @@ JOINED = MachineRecord(OWN, TLSMode.OFF, "ours", 1, 1, {0: PEER}, is_founder=Fal
 FOUNDER = attrs.evolve(JOINED, is_founder=True, join=(), invitations=())
 DIRECTORIES = {
     "empty": Local("data"),
-    "joining": Local("data", Phase.JOINING, JOINED),
+    "joining": Local("data", Phase.JOINING, JOINED, is_complete=False, may_be_admitted=True),
     "single": Local("data", Phase.MEMBER, attrs.evolve(FOUNDER, address=LOOPBACK, peers={})),
     "founder": Local("data", Phase.MEMBER, FOUNDER),
     "joined": Local("data", Phase.MEMBER, JOINED),
@@ -78,7 +78,7 @@ ANSWERS = {
     "foreign": Answer(Peer.NODE, cluster="theirs", leader=PEER),
     "successor": Answer(Peer.NODE, cluster="theirs", former=("ours",), leader=PEER),
 }
-NEWCOMERS, MEMBERS = "empty joining", "single founder joined old forcing"
+NEWCOMERS, MEMBERS = "empty joining", "joining single founder joined old forcing"
 JOIN, PEERS = "join join-stranger", "first-peer later-peer"
 INVITATIONS = "invitation foreign-invitation used-invitation"
 
@@ -106,16 +106,16 @@ PLANS: Table = [
     ({"had": "managed"}, "data/tls is missing"),
     ({"had": "provided"}, "--tls-key are missing"),
     ({"address": "loopback"}, "NONE"),
-    ({"directory": "founder joined old forcing"}, "NONE"),
+    ({"directory": "joining founder joined old forcing"}, "NONE"),
     ({"directory": "empty single", "mode": "plain new"}, "NEW_CA"),
     ({"directory": "single"}, "other machines can reach this address"),
     ({"mode": PEERS}, "other machines can reach this address"),
-    ({"directory": NEWCOMERS}, "NONE"),
+    ({"directory": "empty"}, "NONE"),
 ]
 
 DECISIONS: Table = [
     ({"directory": "forcing"}, "FORCE_NEW_CLUSTER"),
-    # A machine that is already a member
+    # A machine whose manager has a store
     ({"directory": "single", "mode": "plain new"}, "RESUME"),
     ({"directory": MEMBERS, "answer": "successor"}, "has forced the new cluster"),
     ({"mode": "alone", "answer": "starting leaderless ours"}, "--alone refused"),
@@ -123,16 +123,14 @@ DECISIONS: Table = [
     ({"directory": "single", "mode": PEERS, "answer": "silent incompatible"}, "WAIT"),
     ({"directory": "old", "option": "none", "answer": "incompatible"}, "the other machines of this store use TLS"),
     ({"mode": "alone"}, "FORCE_NEW_CLUSTER"),
-    ({"directory": "joined old", "mode": "join", "option": "none insecure"}, "RESUME"),
+    ({"directory": "joining joined old", "mode": "join", "option": "none insecure"}, "RESUME"),
     ({"directory": MEMBERS, "mode": JOIN, "answer": "foreign incompatible"}, "belongs to cluster ours"),
     ({"directory": MEMBERS, "option": "invitation", "answer": "silent empty other-list starting"}, "WAIT"),
     ({"directory": MEMBERS}, "RESUME"),
-    # A machine without a complete store
+    # A machine without a store
     ({"mode": PEERS, "own": "silent ours"}, "WAIT"),
     ({"directory": "empty", "mode": "plain new", "expected": "yes"}, "cluster ours has a machine at this address"),
     ({"directory": "empty", "mode": "plain new"}, "BOOTSTRAP"),
-    ({"directory": "joining", "answer": "foreign successor"}, "belongs to cluster ours"),
-    ({"directory": "joining", "answer": "leaderless"}, "RESUME"),
     ({"answer": "ours foreign successor"}, "JOIN"),
     ({"directory": "empty", "mode": "first-peer", "answer": "empty", "expected": "yes"}, "has a machine at this"),
     ({"directory": "empty", "mode": "first-peer", "answer": "empty"}, "BOOTSTRAP"),
@@ -194,7 +192,7 @@ def test_the_action_of_every_start() -> None:
         own = ANSWERS.get(case["own"], Answer(Peer.SELF))
         answers = dict.fromkeys(plan(request, local).queried, answer)
         if OWN in answers:
-            answers[OWN] = own if local.phase is not Phase.MEMBER else Answer(Peer.SILENT)
+            answers[OWN] = own if local.phase is Phase.EMPTY else Answer(Peer.SILENT)
         return decide(request, local, answers, "ours" if case["expected"] == "yes" else "").action.name
 
     every = cases(
@@ -233,12 +231,12 @@ def test_new_waits_for_old_members_unless_its_ca_is_new(option: str, authority: 
     assert plan(request, Local("data", authority=authority)).awaits_members is not is_ca_new
 
 
-@pytest.mark.parametrize("directory", ["empty", "joining"])
-def test_a_listen_address_does_not_expose_a_loopback_store(directory: str) -> None:
+@pytest.mark.parametrize("local", [Local("data"), Local("data", Phase.JOINING, attrs.evolve(JOINED, address=LOOPBACK))])
+def test_a_listen_address_does_not_expose_a_loopback_store(local: Local) -> None:
     request = Request(LOOPBACK, LOOPBACK, listen=("0.0.0.0", 1), join=(("127.0.0.1", 2),))
     with pytest.raises(Rejected, match="other machines can reach this address"):
-        plan(request, DIRECTORIES[directory])
-    assert plan(attrs.evolve(request, insecure=True), DIRECTORIES[directory]).source.name == "NONE"
+        plan(request, local)
+    assert plan(attrs.evolve(request, insecure=True), local).source.name == "NONE"
 
 
 @pytest.mark.parametrize("moved", [Request(OWN, OWN), Request(LOOPBACK, LOOPBACK, listen=("0.0.0.0", 1))])
@@ -275,12 +273,27 @@ def test_a_join_waits_for_a_starting_founder_as_long_as_for_an_election(answer: 
     assert decision == Decision(Action.WAIT, "kv2:1 is still starting", LEADERLESS_SECONDS_MAX)
 
 
-@pytest.mark.parametrize(
-    ("seed", "peer", "action"),
-    [("silent", "leaderless", Action.RESUME), ("silent", "ours", Action.JOIN), ("ours", "foreign", Action.JOIN)],
-)
-def test_a_half_joined_machine_also_asks_its_recorded_peers(seed: str, peer: str, action: Action) -> None:
-    local = Local("data", Phase.JOINING, attrs.evolve(JOINED, join=(STRANGER,), peers={0: PEER}))
-    request = Request(OWN, OWN, insecure=True)
-    assert plan(request, local).queried == (STRANGER, PEER)
-    assert decide(request, local, {STRANGER: ANSWERS[seed], PEER: ANSWERS[peer]}).action is action
+def test_a_half_joined_machine_checks_the_number_of_partitions() -> None:
+    with pytest.raises(Rejected, match="was created without --partitions"):
+        plan(Request(OWN, OWN, partitions=3), DIRECTORIES["joining"])
+
+
+def test_a_half_joined_machine_that_is_shut_out_starts_to_learn_why() -> None:
+    """With TLS, a removed machine finds its peers incompatible. Its server then gets Removed from the managers."""
+    local = attrs.evolve(DIRECTORIES["joining"], record=attrs.evolve(JOINED, tls=TLSMode.MANAGED), authority=b"our CA")
+    for request in (Request(OWN, OWN), Request(OWN, OWN, join=(PEER,), invitation=Secret("", "used", b"our CA"))):
+        assert decide(request, local, {PEER: ANSWERS["incompatible"]}).action is Action.RESUME
+
+
+def test_a_half_joined_machine_of_a_loopback_store_does_not_move_to_a_reachable_address_without_tls() -> None:
+    local = Local("data", Phase.JOINING, attrs.evolve(JOINED, address=LOOPBACK))
+    with pytest.raises(Rejected, match="other machines can reach this address"):
+        plan(Request(OWN, OWN), local)
+
+
+def test_a_join_that_the_release_began_needs_its_command_again() -> None:
+    record = attrs.evolve(JOINED, address=LOOPBACK, join=None, invitations=())
+    local = Local("data", Phase.JOINING, record, is_inferred=True)
+    with pytest.raises(Rejected, match=r"repeat its --join$"):
+        plan(Request(LOOPBACK, LOOPBACK, new=True), local)
+    assert decide(Request(OWN, OWN, join=(PEER,)), local, {PEER: ANSWERS["silent"]}).action is Action.RESUME

@@ -1,0 +1,117 @@
+"""A machine that crashed when only its manager had a store restarts as a member, on the simulator's reactor."""
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+
+from madkv.errors import Removed
+from madkv.machine.data_directory import DataDirectory
+from madkv.machine.decision import Phase
+from madkv.manager.machine_handlers import LOST_SECONDS
+from madkv.replica.interfaces import Tuning
+from madkv.storage.machine_record import RECORD_FILE, read_record
+from tools.sim.machines import Host, Site
+from tools.sim.reactor import Internet
+from tools.sim.world import World
+
+
+class Hosts:
+    """Three hosts, of which the last is stopped in the middle of its join."""
+
+    def __init__(self) -> None:
+        self.world = World(0)
+        self.exits: dict[Host, BaseException] = {}
+        self.site = Site(self.world, Internet(self.world), Tuning(), lambda *_: None, self.exits.__setitem__)
+
+    def set_up(self) -> None:
+        self.founder, self.second, self.joiner = (Host(self.site, f"kv{n}", f"10.0.0.{n + 1}", "") for n in range(3))
+        self.serve(self.founder, new=True)
+        self.serve(self.second, join=(self.founder.address,))
+        self.joiner.start(join=(self.founder.address,))
+        self.until(lambda: "m.2" in self.joiner.stores)
+        self.joiner.kill()
+        assert DataDirectory(self.joiner.root).read().phase is Phase.JOINING
+
+    def until(self, holds: Callable[[], object]) -> None:
+        deadline = self.world.now + 60
+        while not holds():
+            assert self.world.now < deadline, self.exits
+            self.world.step()
+
+    def run(self, seconds: float) -> None:
+        over = self.world.later(seconds, lambda: None)
+        self.until(lambda: not over.active())
+
+    def outcome(self, host: Host) -> BaseException | None:
+        """Wait until a host serves, or return why it exits."""
+        self.until(lambda: host.process is None or host.process.is_serving)
+        return self.exits.pop(host, None)
+
+    def serve(self, host: Host, **options: Any) -> None:
+        host.start(**options)
+        assert self.outcome(host) is None
+
+
+@pytest.fixture
+def hosts() -> Iterator[Hosts]:
+    hosts = Hosts()
+    with hosts.site.opened():
+        hosts.set_up()
+        yield hosts
+
+
+@pytest.mark.parametrize("ip", ["10.0.0.3", "10.0.0.9"])
+def test_a_replaced_disk_is_not_admitted_again(hosts: Hosts, ip: str) -> None:
+    peers = tuple(host.address for host in (hosts.founder, hosts.second, hosts.joiner))
+    replaced = hosts.joiner.clone("replaced", ip, "")
+    hosts.joiner.wipe()
+    hosts.serve(hosts.joiner, peers=peers)
+    hosts.run(LOST_SECONDS)
+    hosts.joiner.kill()
+    hosts.run(LOST_SECONDS + 1)
+    state: Any = hosts.founder.replicas[-1].fsm
+    slots = state.slots.copy()
+    replaced.start(peers=peers)
+    assert "has been replaced" in str(hosts.outcome(replaced))
+    assert state.slots == slots
+
+
+def test_another_store_at_the_seed_is_ignored(hosts: Hosts) -> None:
+    other = Host(hosts.site, "other", "10.0.0.8", "")
+    hosts.serve(other, new=True)
+    for host in (other, hosts.founder):
+        host.kill()
+    other.ip, hosts.founder.ip = hosts.founder.ip, other.ip
+    hosts.serve(other)
+    hosts.serve(hosts.founder)
+    hosts.serve(hosts.joiner, join=(other.address,))
+    assert {replica.links.cluster for replica in hosts.joiner.replicas} == {hosts.founder.replicas[0].links.cluster}
+
+
+def test_it_exits_as_removed_once_another_machine_has_forced_a_new_cluster(hosts: Hosts) -> None:
+    for host in (hosts.founder, hosts.second):
+        host.kill()
+    hosts.serve(hosts.founder, alone=True)
+    hosts.joiner.start(join=(hosts.founder.address,))
+    assert isinstance(hosts.outcome(hosts.joiner), Removed)
+
+
+def test_it_starts_and_waits_while_no_member_is_up(hosts: Hosts) -> None:
+    for host in (hosts.founder, hosts.second):
+        host.kill()
+    hosts.joiner.start()
+    hosts.run(40)
+    assert len(hosts.joiner.replicas) == 1, hosts.exits
+    hosts.founder.start()
+    assert hosts.outcome(hosts.joiner) is None
+
+
+def test_a_join_that_the_release_began_keeps_its_address_and_seed_across_another_crash(hosts: Hosts) -> None:
+    (hosts.joiner.root / RECORD_FILE).unlink()
+    hosts.joiner.start(join=(hosts.founder.address,))
+    hosts.until(lambda: hosts.joiner.replicas)
+    hosts.joiner.kill()
+    record = read_record(hosts.joiner.root)
+    assert record is not None and (record.address, record.join) == (hosts.joiner.address, (hosts.founder.address,))
+    hosts.serve(hosts.joiner)
