@@ -24,7 +24,7 @@ from madkv.monitor.probes import process_not_ready
 from madkv.node.node import Node
 from madkv.node.options import Setup
 from madkv.node.process import Process
-from madkv.os_errors import explain
+from madkv.os_errors import explain, explain_write
 from madkv.partitions import MANAGERS, group_name
 from madkv.rpc.mux import Mux
 from madkv.server.clustered import ClusteredServer
@@ -33,8 +33,8 @@ from madkv.storage.files import is_disk_full
 from madkv.storage.machine_record import RecordFile
 from madkv.tls import TLSFiles
 
-POLL_SECONDS = 0.02
-"""The poll interval while waiting for the nodes to become ready."""
+POLL_SECONDS, FULL_POLL_SECONDS = 0.02, 1.0
+"""The poll intervals while waiting for the nodes to become ready, and for room on the disk."""
 QUIET_SECONDS = 10.0
 """How long a new store waits for its --peers before it logs that."""
 
@@ -141,21 +141,31 @@ class Machine:
 
         Raises OSError.
         """
-        warn_at = self._process.reactor.seconds() + QUIET_SECONDS
+        warn_at, is_full = self._process.reactor.seconds() + QUIET_SECONDS, False
         while self._process.running:  # The stores may be closed once the process stops.
             if not process_not_ready([node.internals() for node in self.nodes], self.children):
-                request = self.request
-                self._directory.copy_address(request.address)
-                self.file.update(
-                    cluster=self.cluster, address=request.address, listen=request.listen, names=request.names
-                )
-                self._directory.end_join()
-                return True
-            if self.request.peers and self.file.record.is_founder and self._process.reactor.seconds() >= warn_at:
+                try:
+                    self._complete_record()
+                    return True
+                except OSError as error:  # Catching up may have filled the disk, and the machine's vote may be needed.
+                    if not (self._disk and is_disk_full(error)):
+                        raise
+                    if not is_full:
+                        self.log.warn(
+                            "waiting to finish the join: {why}", why=explain_write(error, self._directory.root)
+                        )
+                    is_full = True
+            elif self.request.peers and self.file.record.is_founder and self._process.reactor.seconds() >= warn_at:
                 warn_at = float("inf")
                 self.log.warn("waiting for all --peers to join and for a majority to be running")
-            await deferLater(self._process.reactor, POLL_SECONDS)
+            await deferLater(self._process.reactor, FULL_POLL_SECONDS if is_full else POLL_SECONDS)
         return False
+
+    def _complete_record(self) -> None:
+        request = self.request
+        self._directory.copy_address(request.address)
+        self.file.update(cluster=self.cluster, address=request.address, listen=request.listen, names=request.names)
+        self._directory.end_join()
 
     @property
     def _manager_voters(self) -> int:

@@ -1,5 +1,6 @@
 """A machine that crashed when only its manager had a store restarts as a member, on the simulator's reactor."""
 
+import errno
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -115,3 +116,16 @@ def test_a_join_that_the_release_began_keeps_its_address_and_seed_across_another
     record = read_record(hosts.joiner.root)
     assert record is not None and (record.address, record.join) == (hosts.joiner.address, (hosts.founder.address,))
     hosts.serve(hosts.joiner)
+
+
+def test_a_join_that_fills_the_disk_finishes_once_there_is_room(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(*_: object) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    with monkeypatch.context() as full:
+        full.setattr(DataDirectory, "copy_address", fail)
+        hosts.joiner.start()
+        hosts.run(20)
+        assert len(hosts.joiner.replicas) == 2, hosts.exits
+    assert hosts.outcome(hosts.joiner) is None
+    assert DataDirectory(hosts.joiner.root).joining_disk() is None
