@@ -527,6 +527,8 @@ REQUIRED: dict[str, tuple[str, ...]] = {
         "disk space: a voter that is down counts as having room",
         "disk space: only the first chunk of a snapshot must fit",
         "disk space: a declined snapshot stays open",
+        "disk space: pinned pages use up the reserve",
+        "disk space: pinned pages do not slow down commits",
         "disk space: a full disk ends the process",
         "disk space: the reserve is not allocated",
     ),
