@@ -15,6 +15,7 @@ from madkv.raft.messages import Entry, EntryKind
 from madkv.replica.disk_work import DiskWork
 from madkv.replica.interfaces import APPLIED_SLICE_SECONDS, FSM, Tuning
 from madkv.replica.proposer import Proposer
+from madkv.replica.space import Space
 from madkv.state.operations import decode
 
 SLICES_WHEN_BEHIND = 8
@@ -30,6 +31,7 @@ class Applier:
     _to_apply: deque[Entry]
     _proposer: Proposer
     _disk_work: DiskWork
+    _space: Space
     _clock: IReactorTime
     _tuning: Tuning
     _schedule_cycle: Callable[[], None]
@@ -39,6 +41,8 @@ class Applier:
 
     def apply_slice(self) -> None:
         """Apply entries until the slice's write or time budget is spent. Schedule another cycle if any remain."""
+        if self._disk_work.is_flush_due and self._space.is_flush_urgent:
+            return  # The flush begins in the next cycle, or when the disk is idle.
         fsm, entries, proposer = self._fsm, self._to_apply, self._proposer
         count_max = self._tuning.applied_per_slice
         seconds = self._clock.seconds
@@ -71,6 +75,8 @@ class Applier:
                 elif entry.kind is EntryKind.CONFIGURATION and entry.term == proposer.term:
                     self._members_changed()
             count += writes
+            if entries and self._space.is_flush_urgent:
+                break
         self._disk_work.applied(size_bytes, count)
         if entries:
             self._schedule_cycle()

@@ -95,6 +95,7 @@ class DiskWork:
             self._applied_writes >= tuning.flush_writes
             or self._applied_bytes >= tuning.replay_bytes
             or self._space.wants_flush
+            or self._space.is_flush_urgent
             or pairs.waiting_pairs >= tuning.flush_rows
             or pairs.waiting_bytes >= tuning.flush_bytes
             or self._fsm.has_changed(tuning.flush_rows, tuning.flush_bytes)

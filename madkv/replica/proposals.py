@@ -17,7 +17,7 @@ from twisted.logger import Logger
 from madkv.errors import Busy, MadKVError
 from madkv.limits import ENTRY_BYTES_MAX, ENTRY_LONG_WRITES_MAX, ENTRY_READS_MAX, ENTRY_WRITES_MAX
 from madkv.state.operations import Operation, Outcome, Result, Settle, WriteBatch
-from madkv.wire.writes import ADD, DELETE, EXPIRE, PUT, PUT_FOR, SWAP, Writes
+from madkv.wire.writes import ADD, COMMIT, DELETE, EXPIRE, PUT, PUT_FOR, SWAP, TRANSACT, Writes
 
 _WEIGHTS = dict.fromkeys((PUT, SWAP, DELETE, ADD, PUT_FOR, EXPIRE), 1)
 _LONG_WEIGHTS = dict.fromkeys((PUT, DELETE, PUT_FOR), ENTRY_WRITES_MAX // ENTRY_LONG_WRITES_MAX)
@@ -25,6 +25,8 @@ _READ_WEIGHT = ENTRY_WRITES_MAX // ENTRY_READS_MAX
 """The share of an entry's budget that each kind of write consumes, normally and in a store with long values. All other
 kinds weigh _READ_WEIGHT.
 """
+_TRANSACTION_BYTES_PER_WEIGHT = 64
+"""An entry then holds 16 KiB of transactions, or about a thousand deletes."""
 Callback = Callable[[Any], None]
 """Receives an operation's result (a list of outcomes for Writes), or the error that prevented it."""
 
@@ -116,9 +118,13 @@ class Proposals:
         for callback, error in failed:
             self.notify(callback, error)
 
-    def take_batches(self, level: int, has_long_values: bool) -> list[tuple[WriteBatch | Settle, list[Callback]]]:
-        """Drain the queue into batches, one per entry at this format level. `has_long_values` is true if the store
-        contains long values.
+    def take_batches(
+        self, level: int, has_long_values: bool, lacks_space: bool
+    ) -> list[tuple[WriteBatch | Settle, list[Callback]]]:
+        """Drain the queue into batches, one per entry at this format level.
+
+        `has_long_values` is true if the store contains long values. With `lacks_space`, transactions weigh by their
+        size, so that the flush of an entry fits into the reserve.
         """
         queued, self.queued = deque(self.queued), []
         self.waiting_bytes -= sum([len(writes.data) for writes, _ in queued])
@@ -139,6 +145,8 @@ class Proposals:
             message_bytes, message_weight = len(writes.data), 0
             for write in writes.writes:
                 message_weight += weight_of(write[0], _READ_WEIGHT)
+                if lacks_space and write[0] in (TRANSACT, COMMIT):
+                    message_weight += len(write[3]) // _TRANSACTION_BYTES_PER_WEIGHT
             if message_weight > weight_max and len(writes.writes) > 1:
                 count = len(writes.writes) * weight_max // message_weight
                 queued.extendleft(reversed(_split(writes, callback, max(count, 1))))

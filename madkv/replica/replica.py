@@ -136,6 +136,7 @@ class Replica:
             self._to_apply,
             self._proposer,
             self._disk_work,
+            self.space,
             clock,
             self._tuning,
             self._schedule_cycle,

@@ -41,6 +41,8 @@ class _Stream:
     unpin: Callable[[], object]
     no_progress_ticks: int = 0
     """Ticks since the current chunk was first sent."""
+    unanswered_ticks: int = 0
+    """Ticks since the peer's last reply to this stream, even to a retransmission."""
     resend_at: int = RESEND_TICKS
 
 
@@ -101,7 +103,7 @@ class SnapshotStreams:
             return
         if message.stream != stream.number:
             return
-        reader = stream.reader
+        reader, stream.unanswered_ticks = stream.reader, 0
         if message.offset == reader.offset + len(reader.chunk) and not reader.done:
             reader.next()
             stream.resend_at = max(RESEND_TICKS, min(2 * stream.no_progress_ticks, FIRST_RESEND_TICKS_MAX))
@@ -129,6 +131,7 @@ class SnapshotStreams:
                 self._retire(to, stream)
                 continue
             stream.no_progress_ticks += 1
+            stream.unanswered_ticks += 1
             # A responsive peer may be slow to acknowledge a chunk: the last one triggers the installation.
             silent_ticks = self._core.ticks - self._core.progress[to].heard_tick
             if (
@@ -136,6 +139,8 @@ class SnapshotStreams:
                 or stream.no_progress_ticks >= NO_PROGRESS_TICKS_MAX
             ):
                 self._abort(to)
+            elif stream.unanswered_ticks >= SILENT_TICKS_MAX and self._is_costly_to_wait(stream):
+                self.declined(to)
             elif stream.no_progress_ticks >= stream.resend_at:
                 stream.resend_at *= 2
                 self._send_chunk(to, stream)
@@ -158,6 +163,14 @@ class SnapshotStreams:
             and progress.flow is Flow.SNAPSHOT
             and progress.snapshot_index == stream.reader.head.last_index
         )
+
+    def _is_costly_to_wait(self, stream: _Stream) -> bool:
+        """Return whether to give up on a responsive peer that does not reply to a chunk.
+
+        Below format level 5, that is how it declines one for lack of room.
+        """
+        reader = stream.reader
+        return (reader.head.level < DISK_SPACE_LEVEL or self._space.is_pacing) and not reader.done
 
     def _send_chunk(self, to: Member, stream: _Stream) -> None:
         core, reader, head = self._core, stream.reader, stream.reader.head

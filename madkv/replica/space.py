@@ -10,6 +10,10 @@ The writes that go on must not use up the reserve. They delete rows or rewrite a
 rights table), except for bookkeeping, whose usual limits exceed the reserve: the leader refuses cross-partition
 transactions while too many are unresolved, and `madkv.replica.backpressure` bounds the sessions and the log.
 
+Even a flush of deletes copies a page for each scattered key, and a flush cannot be divided. When space is tight, a
+replica therefore applies nothing more until it has begun to flush its last few hundred rows. An entry changes about a
+thousand at most: a larger transaction needs spare space, like a write that grows the store.
+
 A backup or an outgoing snapshot *pins* the store's pages: while its read transaction is open, LMDB reuses none that are
 freed, so every commit takes space. When space is tight, the leader commits less often, to let such a reader finish. If
 the file still reaches the end of its reserve, the reader is aborted.
@@ -31,7 +35,7 @@ from twisted.logger import Logger
 
 from madkv.errors import Busy, MadKVError
 from madkv.levels import DISK_SPACE_LEVEL
-from madkv.limits import KIB, MIB
+from madkv.limits import KIB, MIB, RANGE_DELETE_PAIRS_MAX
 from madkv.raft.bounds import ELECTION_TICKS
 from madkv.raft.configuration import Member, quorum_value
 from madkv.raft.core import RaftCore
@@ -39,7 +43,7 @@ from madkv.raft.messages import Message, SnapshotChunk, SpaceReport
 from madkv.raft.progress import Flow
 from madkv.replica.interfaces import FSM, AppliedPairs, Storage
 from madkv.storage.room import RESERVE_BYTES_MIN, Room
-from madkv.wire.transactions import decode_number, decode_transaction
+from madkv.wire.transactions import Change, decode_number, decode_transaction
 from madkv.wire.two_phase import decode_commit, decode_prepare
 from madkv.wire.writes import ADD, COMMIT, EXPIRE, GRANT, PREPARE, PUT, PUT_FOR, REFUSE, SWAP, TRANSACT, Write, Writes
 
@@ -52,7 +56,7 @@ STALE_SECONDS = 0.75
 CHECK_SECONDS, TIGHT_CHECK_SECONDS = 1.0, 0.25
 """The delay of a check that has disk work to start, and the poll interval while space is tight."""
 CHECK_BYTES, WRITE_CHECK_BYTES = 1 * MIB, 4 * KIB
-"""Space is also measured whenever CHECK_BYTES were applied. Each write counts as a page on top of its size."""
+"""Space is also measured whenever CHECK_BYTES were applied. Each write and each changed pair adds a page."""
 REPORT_SECONDS_MAX = 3.0
 """How long a report is valid. The one that announces ample space is sent only once, and may be lost."""
 PINNED_BATCH_SECONDS = 0.25
@@ -63,6 +67,8 @@ BATCH_SHARE = 4
 """One batch may use a quarter of the spare space, since measurements trail by a batch or two."""
 ADJACENT_BYTES = 256 * KIB
 """Writes up to this cost are expected to fit among the free pages, however fragmented these are."""
+TIGHT_FLUSH_ROWS = 256
+"""When space is tight, this many changed rows must be flushed before another entry is applied."""
 FREED_BYTES_MAX, FREED_SHARE = 2 * MIB, 8
 """Deletes that free this much are flushed at the next check, or at once if that is also an eighth of the data."""
 BOOKKEEPING_BYTES_MAX = RESERVE_BYTES_MIN // 4
@@ -75,21 +81,26 @@ YIELD_EVERY_SECONDS = 60.0
 NEARLY_FULL = "the disks are nearly full"
 
 
-def growth_of(write: Write) -> int:
+def _changes_of(write: Write) -> Sequence[Change] | None:
+    """Return the write set of a transaction; None for any other write."""
+    kind, _, _, value = write
+    if kind == TRANSACT:
+        return decode_transaction(value)[1]
+    if kind == PREPARE:
+        return decode_prepare(value).changes
+    return decode_commit(value)[2] if kind == COMMIT else None
+
+
+def growth_of(write: Write, data_bytes: int) -> int:
     """Return about how many bytes of disk space a write takes; 0 if it must go on when the disk is full."""
     kind, _, key, value = write
     if kind == EXPIRE:
         # A first TTL adds two rows. A later one moves a row, which fills a new page and need not free the old one.
         return WRITE_FACTOR * 2 * (len(key) + len(value)) if decode_number(value) else 0
-    if kind == TRANSACT:
-        changes = decode_transaction(value)[1]
-    elif kind == PREPARE:
-        changes = decode_prepare(value).changes
-    elif kind == COMMIT:
-        changes = decode_commit(value)[2]
-    else:
+    if (changes := _changes_of(write)) is None:
         return WRITE_FACTOR * (len(key) + len(value)) if kind in (PUT, SWAP, ADD, PUT_FOR, GRANT) else 0
-    return WRITE_FACTOR * len(value) if any(change.value is not None for change in changes) else 0
+    copied = min(data_bytes, len(changes) * WRITE_CHECK_BYTES) if len(changes) > RANGE_DELETE_PAIRS_MAX else 0
+    return copied + (WRITE_FACTOR * len(value) if any(change.value is not None for change in changes) else 0)
 
 
 @attrs.define(eq=False, slots=False)
@@ -120,7 +131,7 @@ class Space:
         self.wants_flush = False
         self.is_limited = False
         """Whether `admit` has anything to do."""
-        self._unchecked_bytes = 0
+        self._unchecked_bytes = self._checked_pairs = 0
         self._stale_at = math.inf
         self._timer: IDelayedCall | None = None
         self._is_stopped = False
@@ -160,7 +171,7 @@ class Space:
     def applied(self, size_bytes: int, writes: int) -> None:
         """Account for newly applied bytes and writes."""
         self._unchecked_bytes += size_bytes + writes * WRITE_CHECK_BYTES
-        if self._unchecked_bytes >= CHECK_BYTES:
+        if self._unchecked_bytes + (self._pairs.waiting_pairs - self._checked_pairs) * WRITE_CHECK_BYTES >= CHECK_BYTES:
             self.measure()
             self.wants_flush |= self.is_tight
         else:
@@ -174,6 +185,7 @@ class Space:
         """Measure the local disk, and adjust the reserve."""
         now = self._clock.seconds()
         self._unchecked_bytes, self._stale_at = 0, now + STALE_SECONDS
+        self._checked_pairs = self._pairs.waiting_pairs
         self._reports = {member: report for member, report in self._reports.items() if report[0] > now}
         room = self._room = self._storage.room() or self._room
         if room is None:
@@ -192,6 +204,13 @@ class Space:
         if self.is_tight or self._storage.lacks_allocation:
             self._schedule_check()
         self.report()
+
+    @property
+    def is_flush_urgent(self) -> bool:
+        """Whether the next flush might not fit if more entries were applied first."""
+        return self.is_tight and (
+            self._pairs.waiting_pairs >= TIGHT_FLUSH_ROWS or self._fsm.has_changed(TIGHT_FLUSH_ROWS, AMPLE_BYTES)
+        )
 
     def block(self, why: MadKVError) -> None:
         """Note that a commit did not fit."""
@@ -217,9 +236,14 @@ class Space:
             self._warn("aborting a backup or snapshot: the writes since it began are using up the reserve")
             abort()
 
+    @property
+    def is_pacing(self) -> bool:
+        """Whether the leader commits less often, so that a reader can finish."""
+        return bool(self._pins) and self.is_tight
+
     def take_batch_turn(self) -> bool:
         """Return whether the leader may append a batch of writes now. If not, it asks again at its next tick."""
-        if self._pins and self.is_tight:
+        if self.is_pacing:
             if (now := self._clock.seconds()) < self._next_batch_at:
                 return False
             self._next_batch_at = now + PINNED_BATCH_SECONDS
@@ -337,8 +361,9 @@ class Space:
             return list(batch)
         admitted: list[Writes | MadKVError] = []
         used, unresolved = 0, self._fsm.unresolved_bytes
+        data_bytes = AMPLE_BYTES if self._room is None else self._room.data + 2 * self._pairs.waiting_bytes
         for message in batch:
-            costs = list(map(growth_of, message.writes))
+            costs = [growth_of(write, data_bytes) for write in message.writes]
             for at, (kind, _, _, value) in enumerate(message.writes):
                 if kind in (PREPARE, COMMIT) and not costs[at]:
                     costs[at] = WRITE_FACTOR * len(value) if unresolved >= BOOKKEEPING_BYTES_MAX else 0

@@ -17,6 +17,7 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from madkv.errors import NotLeader
 from madkv.limits import EXPIRY_EVENTS_MAX, KIB
 from madkv.replica.replica import Replica
+from madkv.replica.space import PINNED_BATCH_SECONDS
 from madkv.server.txn.footprints import NO_END
 from madkv.server.txn.turns import Deferral, Owner, Turn, TurnQueue
 from madkv.state.operations import Expire
@@ -104,7 +105,8 @@ class Expirer:
         if deadline_ms is None or not self._replica.leads:
             return
         now, now_ms = self._clock.seconds(), self._replica.now_ms()
-        seconds = max((deadline_ms + 1 - now_ms) / 1000, self._proposed_at + INTERVAL_SECONDS - now)
+        interval = PINNED_BATCH_SECONDS if self._replica.space.is_pacing else INTERVAL_SECONDS
+        seconds = max((deadline_ms + 1 - now_ms) / 1000, self._proposed_at + interval - now)
         if seconds > 0:
             self._wait(min(max(seconds, 0.001), POLL_SECONDS))
             return
@@ -162,6 +164,8 @@ class Expirer:
         While there is a backlog, the key count must fall with each round, however many keys clients write.
         """
         now, keys = self._clock.seconds(), self._machine.expiry.count
+        if self._replica.space.is_pacing and now >= self._hurries_until:
+            return 0  # While pages are pinned, deleting takes space and frees none.
         self._keys_target = (keys if self._keys_target is None else min(keys, self._keys_target)) - DELETES_MIN
         if self._if_idle != (self._machine.last_applied, self.reads):
             self._active_at = now

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from sortedcontainers import SortedDict
 
 from madkv.levels import PrepareLimits
-from madkv.limits import ENTRY_BYTES_MAX
+from madkv.limits import ENTRY_BYTES_MAX, RANGE_DELETE_PAIRS_MAX
 from madkv.state.owners import checked_owner
 from madkv.wire.transactions import Change, Checks, decode_number, encode_number
 from madkv.wire.two_phase import (
@@ -227,18 +227,22 @@ class PreparedTransactions:
         self.on_resolved(resolved)
 
     def divided(self, steps: Sequence[Step]) -> Iterator[tuple[Step, ...]]:
-        """Split steps into batches small enough for one entry, since applying an entry blocks the replica."""
+        """Split steps into batches small enough for one entry, since applying an entry blocks the replica.
+
+        Its flush must also fit into the reserve of a full disk.
+        """
         batch: list[Step] = []
-        size_bytes = 0
+        size_bytes = changes = 0
         for step in steps:
             own_bytes = self._sizes.get(step[1], 0)
             if step[1] in self._watermarks:  # its resolution may search what it has read for overdue keys
                 own_bytes += self.transactions[step[1]].checks.read_bytes
-            if batch and size_bytes + own_bytes > ENTRY_BYTES_MAX:
+            own_changes = len(self.transactions[step[1]].changes) if step[1] in self.transactions else 0
+            if batch and (size_bytes + own_bytes > ENTRY_BYTES_MAX or changes + own_changes > RANGE_DELETE_PAIRS_MAX):
                 yield tuple(batch)
-                batch, size_bytes = [], 0
+                batch, size_bytes, changes = [], 0, 0
             batch.append(step)
-            size_bytes += own_bytes
+            size_bytes, changes = size_bytes + own_bytes, changes + own_changes
         if batch:
             yield tuple(batch)
 

@@ -23,6 +23,7 @@ from madkv.replica.space import (
     PINNED_BATCH_SECONDS,
     REFUSING_SECONDS,
     REPORT_SECONDS_MAX,
+    TIGHT_FLUSH_ROWS,
     growth_of,
 )
 from madkv.server.service import ServerFactory
@@ -34,7 +35,7 @@ from madkv.storage.durable import DurableStorage
 from madkv.storage.room import RESERVE_BYTES_MIN
 from madkv.wire import writes as kinds
 from madkv.wire.outcomes import decode_outcomes, encode_outcomes
-from madkv.wire.transactions import Change, Checks, encode_number, encode_transaction
+from madkv.wire.transactions import Change, Checks, decode_verdict, encode_number, encode_transaction
 from madkv.wire.two_phase import PreparedTransaction, TransactionId, encode_prepare
 from madkv.wire.writes import DELETE, EXPIRE, PREPARE, PUT, REFUSE, RENEW, Writes, single, take_writes
 from tools.fixtures.replicas import ME, Alone
@@ -74,11 +75,11 @@ class Single:
 
 def test_only_writes_that_add_data_count_as_growth() -> None:
     def transaction(value: bytes | None) -> int:
-        return growth_of((kinds.TRANSACT, 1, b"k", encode_transaction(Checks(), [Change(b"k", value)])))
+        return growth_of((kinds.TRANSACT, 1, b"k", encode_transaction(Checks(), [Change(b"k", value)])), MIB)
 
     assert transaction(b"") and not transaction(None)
     others = kinds.KINDS.keys() - {kinds.TRANSACT, kinds.PREPARE, kinds.COMMIT}
-    growing = {kinds.KINDS[kind] for kind in others if growth_of((kind, 1, b"k", encode_number(1)))}
+    growing = {kinds.KINDS[kind] for kind in others if growth_of((kind, 1, b"k", encode_number(1)), MIB)}
     assert growing == {"put", "swap", "add", "put_for", "grant", "expire"}
 
 
@@ -88,6 +89,38 @@ def test_a_ttl_can_be_removed_but_not_set() -> None:
     group.leave(FULL)
     first, removal = group.write((EXPIRE, 4, b"a", hour), (EXPIRE, 5, b"b", encode_number(0)))
     assert (type(first), removal, group.replica.state_machine.expiring_keys) == (OutOfSpace, True, 0)
+
+
+def deleting(sequence: int, keys: range) -> tuple[int, int, bytes, bytes]:
+    changes = [Change(b"%05d" % key, None) for key in keys]
+    return kinds.TRANSACT, sequence, changes[0].key, encode_transaction(Checks(), changes)
+
+
+def test_a_transaction_of_more_than_a_thousand_deletes_needs_room_for_the_pages_that_it_copies() -> None:
+    assert [growth_of(deleting(1, range(count)), AMPLE) for count in (1000, 1001)] == [0, 1001 * 4096]
+    assert growth_of(deleting(1, range(5000)), MIB) == MIB
+
+
+def test_when_space_is_tight_no_flush_has_much_more_than_one_entry_of_a_thousand_deletes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Another replica applies the entries from its log, and so could apply many of them at once."""
+    three = Three(flush_writes=100_000)
+    for first in range(0, 6000, 1000):
+        three.call(Writes(0, 0, [(PUT, 0, b"%05d" % key, b"") for key in range(first, first + 1000)]))
+    three.leave(FULL, *three.group.machines)
+    session, behind = three.call(OpenSession(bytes(16))), three.followers[0]
+    three.leave(FULL)  # All three flush meanwhile.
+    behind.crash()
+    flushed, write = [], FakeStorage.write
+    monkeypatch.setattr(
+        FakeStorage, "write", lambda self, batch: write(self, batch) or flushed.append(len(batch.pairs))
+    )
+    outcomes = three.call(Writes(session, 1, [deleting(1 + n, range(n, 6000, 20)) for n in range(20)]))
+    assert [decode_verdict(each).is_done for each in outcomes] == [True] * 20
+    behind.start()
+    three.leave(FULL)
+    assert sum(flushed) == 3 * 6000 and max(flushed) <= 1000 + TIGHT_FLUSH_ROWS
 
 
 def deletes(session: int, floor: int, last: int) -> Writes:
@@ -320,9 +353,9 @@ def test_a_real_store_preallocates_its_reserve(tmp_path: Path) -> None:
 class Three:
     """A simulated group of three, which keeps no log."""
 
-    def __init__(self, level: int = LATEST) -> None:
+    def __init__(self, level: int = LATEST, flush_writes: int = 1) -> None:
         self.world = World(1)
-        tuning = Tuning(flush_writes=1, log_entries_kept=0, restart_ticks=0)
+        tuning = Tuning(flush_writes=flush_writes, log_entries_kept=0 if flush_writes == 1 else 1000, restart_ticks=0)
         self.group = Group(self.world, Network(self.world), 3, tuning)
         for machine in self.group.machines:
             machine.disk_image.free_bytes = AMPLE
@@ -446,6 +479,21 @@ def test_a_snapshot_starts_over_if_it_uses_up_the_leaders_reserve() -> None:
     three.until(lambda: behind.replica.counted["snapshots_installed"])
     three.leave(AMPLE)
     assert leader.space.take_batch_turn() and leader.space.take_batch_turn()
+
+
+def test_below_level_5_a_snapshot_that_is_declined_in_silence_does_not_stay_open() -> None:
+    three = Three(level=4)
+    behind = three.followers[0]
+    behind.crash()
+    for key in b"abc":
+        three.call(single(PUT, bytes([key]), bytes(MIB)))
+    three.leave(FULL, behind)
+    three.call(single(DELETE, b"d"))
+    behind.start()
+    three.until(lambda: three.leader.replica.counted["snapshots_under_way"])
+    three.until(lambda: not three.leader.replica.counted["snapshots_under_way"])
+    behind.disk_image.free_bytes = AMPLE
+    three.until(lambda: behind.replica.counted["snapshots_installed"])
 
 
 def readiness(machine: Any) -> list[str]:

@@ -11,6 +11,7 @@ from madkv.limits import EXPIRY_SECONDS_MAX, RETRY_SECONDS_MAX, SCAN_PAGE_BYTES,
 from madkv.ranges import KeyRange, Ownership
 from madkv.replica.group_level import GroupLevel
 from madkv.replica.interfaces import Tuning
+from madkv.replica.space import PINNED_BATCH_SECONDS
 from madkv.server import expirer, watches
 from madkv.server.expirer import DELETES_MAX, DELETES_MIN, HURRY_SECONDS, INTERVAL_SECONDS, QUIET_SECONDS
 from madkv.server.service import ServerFactory
@@ -259,6 +260,17 @@ class DeletionTest(WithExpiringKeys):
         self.hide(4200)
         self.assertEqual(self.scan(b"a")[0], [])
         self.assertEqual(self.deleted_in_a_round(), DELETES_MAX)
+
+    def test_while_a_backup_pins_the_pages_of_a_full_disk_keys_are_hidden_in_few_entries_and_kept(self) -> None:
+        keys = self.fill(b"a", range(1, 1000, 10))
+        self.replica.space.is_tight, index = True, self.replica.last_applied
+        unpin = self.replica.space.pin(self.fail)
+        self.wait(1 + 2 * PINNED_BATCH_SECONDS)
+        self.assertLessEqual(self.replica.last_applied - index, 3 + 1 / PINNED_BATCH_SECONDS)
+        self.assertEqual((self.get(keys[-1]), self.machine.expiring_keys), (None, len(keys)))
+        unpin()
+        self.wait(1)
+        self.assertEqual(self.machine.expiring_keys, 0)
 
     def test_expiry_continues_while_the_leader_refuses_writes(self) -> None:
         (key,) = self.fill(b"a", [1])

@@ -395,3 +395,12 @@ def test_steps_are_batched_by_write_size(group: Group) -> None:
     steps = [(RESOLVE_COMMIT, TransactionId(7, 1, number)) for number in range(1, 9)]
     assert [len(some) for some in group.machine.prepared.divided(steps)] == [2, 6]
     assert list(group.machine.prepared.divided([])) == []
+
+
+def test_steps_are_batched_by_number_of_changes(group: Group) -> None:
+    """The flush of an entry must fit into the disk reserve."""
+    group.machine.prepared.limits = PrepareLimits()
+    for number in range(1, 5):
+        assert group.prepare(number, None, *[Change(b"%d.%d" % (number, at), None) for at in range(400)]).is_done
+    steps = [(RESOLVE_COMMIT, TransactionId(7, 1, number)) for number in range(1, 5)]
+    assert [len(some) for some in group.machine.prepared.divided(steps)] == [2, 2]

@@ -529,6 +529,8 @@ REQUIRED: dict[str, tuple[str, ...]] = {
         "disk space: a declined snapshot stays open",
         "disk space: pinned pages use up the reserve",
         "disk space: pinned pages do not slow down commits",
+        "disk space: entries are applied ahead of a flush",
+        "disk space: a large transaction of deletes needs no room",
         "disk space: a full disk ends the process",
         "disk space: the reserve is not allocated",
     ),

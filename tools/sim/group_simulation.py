@@ -19,7 +19,7 @@ from tools.linearizability.checker import Verdict, check
 from tools.linearizability.history import Operation
 from tools.sim.clients import Client
 from tools.sim.direct_client import DirectClient
-from tools.sim.disk_space import SMALL_BUDGET, OutOfSpaceWorkload
+from tools.sim.disk_space import SMALL_BUDGET, SMALL_FLUSHES, OutOfSpaceWorkload
 from tools.sim.expiry import ExpiryWorkload
 from tools.sim.group import Group, Machine, has_ttls
 from tools.sim.upgrades import OLD_LEVELS, Upgrades
@@ -192,7 +192,7 @@ class GroupSimulation:
         finished: list[None] = []
         running = Deferred.fromCoroutine(workload.run())
         running.addCallbacks(finished.append, lambda why: self.world.later(0, why.raiseException))
-        with SMALL_BUDGET:
+        with SMALL_BUDGET, SMALL_FLUSHES:
             self._until(lambda: bool(finished), 3 * HEALED_SECONDS_MAX, "after full disks clients make no progress")
         self.group.check_states()
 

@@ -45,7 +45,13 @@ MUTATIONS: list[Mutation] = [
     ),
     ("a declined snapshot stays open", "replica/replica.py", [("if message.declines_snapshot:", "if False:")]),
     ("pinned pages use up the reserve", "replica/space.py", [("if growth < growth_min]", "if False]")]),
-    ("pinned pages do not slow down commits", "replica/space.py", [("if self._pins and self.is_tight:", "if False:")]),
+    ("pinned pages do not slow down commits", "replica/space.py", [("if self.is_pacing:", "if False:")]),
+    (
+        "entries are applied ahead of a flush",
+        "replica/applier.py",
+        [("if self._disk_work.is_flush_due and", "if False and")],
+    ),
+    ("a large transaction of deletes needs no room", "replica/space.py", [("return copied + (", "return (")]),
     ("a full disk ends the process", "replica/disk_work.py", [("if isinstance(result, DiskFull):", "if False:")]),
     ("the reserve is not allocated", "storage/data_file.py", [("reserve(self._path, end, unused_from=start)", "pass")]),
 ]
