@@ -61,6 +61,7 @@ def request_of(options: argparse.Namespace, record: MachineRecord | None) -> Req
         partitions=partitions,
         splits=splits,
         like=options.like,
+        prepare=options.prepare,
         log_format=options.log_format,
         log_level=options.log_level,
     )

@@ -33,6 +33,7 @@ from madkv.node.address_cache import AddressCache
 from madkv.node.clones import CloneGuard
 from madkv.node.process import STOP_SECONDS_MAX
 from madkv.os_errors import holder_of_lock, reason
+from madkv.partitions import MANAGERS
 from madkv.storage.data_file import release_reserve
 from madkv.storage.directory import (
     ADDRESSES_FILE,
@@ -142,9 +143,11 @@ class DataDirectory:
         # The ids differ after an --alone start that was interrupted, or that release 846bc90 ran.
         if record.cluster not in ("", stores[manager].cluster):
             record = attrs.evolve(record, is_founder=False, peers=self._cached_peers(record.number))
-        if record.cluster:  # Release 846bc90 may have run here at another address since the record was written.
-            record = attrs.evolve(record, address=self._copied_address() or record.address)
-        record = attrs.evolve(record, cluster=stores[manager].cluster)
+        # Release 846bc90 may have served here at another address since the record was written.
+        copied = self._copied_address()
+        record = attrs.evolve(record, address=copied or record.address, cluster=stores[manager].cluster)
+        if is_joining and not (saved or copied or local.is_going_alone):
+            local = attrs.evolve(local, lacks_address=True, published=self._published(record.number))
         cached = self._cached_peers(record.number, "m")
         # The caches may list a removed machine indefinitely, and the record lags a removal.
         removed = removed_machines(root / manager) if cached or record.peers else set()
@@ -202,6 +205,13 @@ class DataDirectory:
                 )
         return record
 
+    def _published(self, number: int) -> tuple[Address, ...]:
+        with suppress(MadKVError, OSError):  # The manager reports an unreadable store when it starts.
+            addresses = stopped_state(self.root / f"m.{number}")[0].addresses
+            if (MANAGERS, number) in addresses:
+                return tuple(addresses.values())
+        return ()
+
     def _cached_peers(self, number: int, *groups: str) -> dict[int, Address]:
         """Return the peers found in the nodes' address caches.
 
@@ -247,7 +257,11 @@ class DataDirectory:
         (self.root / JOINING).unlink(missing_ok=True)
 
     def clear(self) -> None:
-        """Remove the node directories left by an interrupted first start. They contain no data."""
+        """Remove the node directories left by an interrupted first start, which contain no data.
+
+        Also remove any ADDRESSES file of a former store, which would override the new record.
+        """
+        (self.root / ADDRESSES_FILE).unlink(missing_ok=True)
         for node in self._nodes():
             assert not self._has_store(node)
             rmtree(self.root / node)

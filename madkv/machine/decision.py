@@ -5,13 +5,13 @@ raise Rejected to refuse the start. They fail closed: a missing file or option n
 store.
 """
 
-from collections.abc import Mapping
 from enum import Enum, auto
 
 import attrs
 
 from madkv.addresses import Address, is_loopback, show_address
 from madkv.errors import Rejected, Removed
+from madkv.machine.answers import Answers, Peer
 from madkv.manager.cluster_state import VOTERS_MAX
 from madkv.raft.configuration import Configuration
 from madkv.storage.machine_record import MachineRecord, TLSMode
@@ -62,6 +62,7 @@ class Request:
     """The split keys for a new store."""
     like: str | None = None
     """The path of a backup that determines `splits`. Only a start that bootstraps reads it."""
+    prepare: bool = False
     log_format: str = "text"
     log_level: str | None = None
 
@@ -109,6 +110,10 @@ class Local:
     """False if bootstrap or a join was interrupted before the servers' stores were created."""
     may_be_admitted: bool = False
     """Whether a join was interrupted, so that a cluster may have recorded this directory's disk id."""
+    lacks_address: bool = False
+    """Whether release 846bc90 began a join here and never served, so that the record's address is only the default."""
+    published: tuple[Address, ...] = ()
+    """With `lacks_address`: the nodes' addresses in the manager's log, if that includes this machine's admission."""
     last_reached: tuple[Address, ...] = ()
     """The peer addresses in the manager's address cache.
 
@@ -142,46 +147,6 @@ class Plan:
     """Whether to wait first for connections from a cluster that still has a member at this address."""
 
 
-class Peer(Enum):
-    """The kind of peer found at an address."""
-
-    SILENT = auto()
-    INCOMPATIBLE = auto()
-    """The peer uses a different CA, or only one side uses TLS."""
-    SELF = auto()
-    EMPTY = auto()
-    """A machine that has no store yet and is waiting for its --peers."""
-    NODE = auto()
-
-
-@attrs.frozen
-class Answer:
-    """The result of querying an address."""
-
-    peer: Peer
-    why: str = ""
-    """The reason for SILENT and INCOMPATIBLE, if known."""
-    peers: tuple[Address, ...] = ()
-    """The --peers of an EMPTY machine."""
-    cluster: str = ""
-    """The cluster id of a NODE; empty while it is starting."""
-    former: tuple[str, ...] = ()
-    """The ids of the earlier clusters that this one replaced through --alone."""
-    leader: Address | None = None
-    """The address of the managers' leader, if the NODE knows one."""
-    unrecorded: int = 0
-    """The number of managers whose addresses the cluster does not know."""
-    machines: int = 0
-    """The number of machines that the NODE knows its cluster to have."""
-    partition_ports: int = 0
-    """The number of ports that each machine of the NODE's cluster needs besides its own."""
-    is_starting: bool = False
-    """Whether a SILENT peer is a machine that has not started its nodes yet."""
-
-
-Answers = Mapping[Address, Answer]
-
-
 class Action(Enum):
     """The next step of start-up."""
 
@@ -213,7 +178,7 @@ def plan(request: Request, local: Local) -> Plan:
         raise Rejected(f"--alone needs an existing replica, but there is no store in {local.root}")
     is_empty = local.phase is Phase.EMPTY
     is_joining = local.may_be_admitted and not request.new if is_empty else local.phase is Phase.JOINING
-    if is_joining and not seeds(request, local):
+    if (is_joining or (local.lacks_address and not request.alone)) and not seeds(request, local):
         otherwise = ", or add --new to create a store" if is_empty else ""
         raise Rejected(f"the machine in {local.root} has not finished joining: repeat its --join{otherwise}")
     if not is_empty:
@@ -324,12 +289,12 @@ def _source(request: Request, local: Local) -> Source:
     if not follows and (record is None or not record.peers or request.alone):
         return Source.NEW_CA
     # The managers keep an advertised address out of a loopback store, but they never see the listen address.
-    # Release 846bc90 recorded no address during a join, so this one may not be new.
-    if is_member or (has_store and not local.is_inferred) or request.peers or is_loopback(request.advertised[0]):
-        raise Rejected("other machines can reach this address: pass a secret or --tls-ca to enable TLS, or --insecure")
-    return Source.NONE  # Without credentials, the machine can only join a store that was started with --insecure.
+    if (has_store and not local.lacks_address) or request.peers or is_loopback(request.advertised[0]):
+        raise Rejected(_EXPOSED)
+    return Source.NONE  # Join, or else `_why_not_expose`, checks that the store was started with --insecure.
 
 
+_EXPOSED = "other machines can reach this address: pass a secret or --tls-ca to enable TLS, or --insecure"
 _TLS_CHOICES = (
     "Pass --secure for a new CA, an invitation or --secret-file for the store's CA, your own certificates, "
     "or --insecure to turn TLS off"
@@ -458,15 +423,38 @@ def _decide_for_member(request: Request, local: Local, answers: Answers) -> Deci
         if answer.cluster not in ("", ours) or answer.peer is Peer.INCOMPATIBLE:
             if not is_leftover:
                 other = f"cluster {answer.cluster}" if answer.cluster else f"the store at {where} ({answer.why})"
+                keep = "--join one of its own machines" if local.lacks_address else "omit --join"
                 raise Rejected(
-                    f"{local.root} belongs to cluster {ours}; choose an empty --dir to join {other}, or omit --join to "
+                    f"{local.root} belongs to cluster {ours}; choose an empty --dir to join {other}, or {keep} to "
                     "keep it"
                 )
             warning = f"ignoring --join: {where} now belongs to another store"
+            if local.may_be_admitted:
+                warning += f". This machine never finished joining cluster {ours}; an empty --dir joins the other store"
+    if source is Source.NONE and (why := _why_not_expose(request, local, answers)):
+        return Decision(Action.WAIT, why, LEADERLESS_SECONDS_MAX)
     if source is Source.INVITATION and not is_confirmed:
         return Decision(Action.WAIT, f"no response from {_show(answers)}", STARTING_SECONDS_MAX)
     action = Action.FORCE_NEW_CLUSTER if request.alone else Action.RESUME
     return Decision(action, warning, is_join_confirmed=is_confirmed or is_leftover)
+
+
+def _why_not_expose(request: Request, local: Local, answers: Answers) -> str:
+    """Return why a machine without a recorded address must not serve plain text yet; empty if it may. Raises Rejected.
+
+    It never repeats Join, so this makes Join's check: the store must have no loopback address. --join itself proves
+    nothing, because a host name may resolve to loopback. Only a member's response proves that TLS is off.
+    """
+    assert local.record is not None
+    if not local.lacks_address or request.insecure or not _is_exposed(request.address, request.listen):
+        return ""
+    members = [answer for answer in answers.values() if answer.cluster == local.record.cluster]
+    # A restarted member of release 846bc90 lists no addresses until it has a quorum, which may need this machine.
+    published = [at for member in members for at in member.published or local.published]
+    if any(is_loopback(host) for host, _ in published):
+        raise Rejected(_EXPOSED)
+    why = f"no member at {_show(answers)} confirms that the store runs without TLS: start one, or pass --insecure"
+    return "" if published else why
 
 
 def _why_not_resume(request: Request, local: Local, answers: Answers) -> str:

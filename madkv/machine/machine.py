@@ -14,7 +14,7 @@ from madkv.errors import Rejected
 from madkv.local_addresses import LOOPBACK
 from madkv.machine.children import Child, Children
 from madkv.machine.data_directory import DataDirectory, lost_node
-from madkv.machine.decision import Action, Request, have_peers_joined
+from madkv.machine.decision import LEADERLESS_SECONDS_MAX, Action, Request, have_peers_joined
 from madkv.machine.join import Joined
 from madkv.machine.pipe import Poll, Start
 from madkv.manager.cluster_state import ClusterState
@@ -139,9 +139,11 @@ class Machine:
     async def until_serving(self) -> bool:
         """Wait until all servers are ready, and complete the record. Return False if the process shuts down first.
 
-        Raises OSError.
+        Raises OSError, or Rejected if a join with --prepare has stalled. A service keeps waiting instead, because its
+        vote may be needed.
         """
-        warn_at, is_full = self._process.reactor.seconds() + QUIET_SECONDS, False
+        progressed_at = self._process.reactor.seconds()
+        warn_at, is_full = progressed_at + QUIET_SECONDS, False
         while self._process.running:  # The stores may be closed once the process stops.
             if not process_not_ready([node.internals() for node in self.nodes], self.children):
                 try:
@@ -158,8 +160,26 @@ class Machine:
             elif self.request.peers and self.file.record.is_founder and self._process.reactor.seconds() >= warn_at:
                 warn_at = float("inf")
                 self.log.warn("waiting for all --peers to join and for a majority to be running")
+            if self.request.prepare and self._disk:
+                if not (why := self._why_stalled()):
+                    progressed_at = self._process.reactor.seconds()
+                elif self._process.reactor.seconds() - progressed_at >= LEADERLESS_SECONDS_MAX:
+                    raise Rejected(
+                        f"the machine in {self._directory.root} has not finished joining: {why}. Start it without "
+                        "--prepare to keep waiting, or choose an empty --dir to join another store"
+                    )
             await deferLater(self._process.reactor, FULL_POLL_SECONDS if is_full else POLL_SECONDS)
         return False
+
+    def _why_stalled(self) -> str:
+        """Return why a join cannot progress; empty if it may be catching up, or is waiting for disk space."""
+        replica = self.manager.internals().replica
+        if replica is None or replica.space.is_waiting:
+            return ""
+        if replica.core.leader is None:
+            return "no leader of its store responds"
+        is_registered = self._directory.cluster_of(f"s0.{self.file.record.number}")
+        return "" if is_registered else "the managers have not accepted its server"
 
     def _complete_record(self) -> None:
         request = self.request

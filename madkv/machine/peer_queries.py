@@ -14,7 +14,7 @@ from twisted.internet.protocol import Factory
 from madkv.addresses import Address, parse_address, parse_addresses, show_address
 from madkv.errors import MadKVError, ProtocolError, Rejected, Removed, TLSError
 from madkv.limits import UNIDENTIFIED_MAX
-from madkv.machine.decision import Answer, Peer
+from madkv.machine.answers import Answer, Peer
 from madkv.node.node import ALL_ROLES, ANY_IPV4, ANY_IPV6
 from madkv.node_id import parse_node
 from madkv.os_errors import holder_of_port
@@ -119,6 +119,7 @@ class Peers:
             unrecorded=list(managers.values()).count(""),
             machines=len(managers),
             partition_ports=status.get("partition_ports", 0),
+            published=tuple(parse_address(at) for at in slots.values() if at),
         )
 
 

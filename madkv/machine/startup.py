@@ -19,13 +19,12 @@ from madkv.addresses import PORT_MAX
 from madkv.client.certificates import DIRECTORY as CERTIFICATES
 from madkv.errors import Busy, InvalidArgument, MadKVError, Rejected, Removed
 from madkv.limits import RETRY_SECONDS_MAX
+from madkv.machine.answers import Answers, Peer
 from madkv.machine.data_directory import DataDirectory, node_names
 from madkv.machine.decision import (
     Action,
-    Answers,
     Decision,
     Local,
-    Peer,
     Phase,
     Request,
     Source,
@@ -266,7 +265,7 @@ class Startup:
             record = attrs.evolve(record, is_founder=False, peers={})
         if not local.is_complete:
             record = attrs.evolve(record, cluster="")
-        if local.phase is Phase.JOINING and local.is_inferred:  # Release 846bc90 recorded no address until it served.
+        if local.lacks_address:
             record = attrs.evolve(record, address=request.address, listen=request.listen, names=request.names)
         return record
 

@@ -243,13 +243,15 @@ class Registration:
         have taken over the address, while the other addresses may still be correct.
         """
         is_refused = isinstance(problem, (Rejected, InvalidArgument, VersionMismatch))
+        is_taken = _ADDRESS_TAKEN in str(problem)
         if isinstance(problem, NotLeader):
             self._log_failure(f"looking for the manager that leads: {problem}")
         elif is_refused:
-            self._log_failure(f"the manager at {show_address(self._address)} refuses this server: {problem}")
+            advice = ". Or upgrade that manager, or restart this machine at its former address" * is_taken
+            self._log_failure(f"the manager at {show_address(self._address)} refuses this server: {problem}{advice}")
         else:
             self._log_failure(f"waiting for the manager at {show_address(self._address)}: {problem}")
-        if _ADDRESS_TAKEN in str(problem):
+        if is_taken:  # Even if this server has no store, its machine's manager may be a voter.
             return AGAIN_SECONDS
         if is_unverified or not is_refused:
             try:

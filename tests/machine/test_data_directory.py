@@ -9,8 +9,9 @@ import attrs
 import pytest
 
 from madkv.errors import MadKVError, Rejected
+from madkv.machine.answers import Answer, Peer
 from madkv.machine.data_directory import JOINING, DataDirectory
-from madkv.machine.decision import Phase, Request, plan
+from madkv.machine.decision import Action, Phase, Request, Source, decide, plan
 from madkv.raft.configuration import Configuration, Member
 from madkv.state.operations import Join, Remove
 from madkv.storage.directory import DATA_FILE, Directory
@@ -109,6 +110,49 @@ def test_changes_by_the_release_override_the_record(directory: DataDirectory) ->
     assert directory.read().record == attrs.evolve(RECORD, cluster="forced", address=("moved", 1), peers={})
 
 
+def test_the_release_may_finish_a_join_at_another_address(directory: DataDirectory) -> None:
+    directory.copy_address(("of-a-former-store", 1))
+    directory.clear()
+    directory.save(attrs.evolve(RECORD, cluster=""))
+    create(directory.root, "m.1", "s0.1", "s1.1")
+    assert directory.read().record == RECORD
+    directory.copy_address(("moved", 1))
+    assert directory.read().record == attrs.evolve(RECORD, address=("moved", 1))
+
+
+OWN, SEED, LOOPBACK = ("kv1", 1), ("kv0", 1), ("127.0.0.1", 1)
+
+
+@pytest.mark.parametrize("stores", ["m.1", "m.1 s0.1"])
+def test_a_join_that_the_release_began_serves_plain_text_only_if_its_store_does(
+    directory: DataDirectory, stores: str
+) -> None:
+    create(directory.root, *stores.split(), disk=directory.begin_join())
+    local, request = directory.read(), Request(OWN, OWN, join=(SEED,))
+    member = Answer(Peer.NODE, cluster="ours", published=(SEED, OWN))
+    assert plan(request, local).source is Source.NONE
+    assert decide(request, local, {SEED: member}).action is Action.RESUME
+    with pytest.raises(Rejected, match="other machines can reach this address"):  # The seed's name led to loopback.
+        decide(request, local, {SEED: attrs.evolve(member, published=(LOOPBACK,))})
+    for answer in (Answer(Peer.SILENT), attrs.evolve(member, published=()), attrs.evolve(member, cluster="")):
+        decision = decide(request, local, {SEED: answer})
+        assert decision.action is Action.WAIT and "--insecure" in decision.why and decision.seconds_max <= 30
+        assert decide(attrs.evolve(request, insecure=True), local, {SEED: answer}).action is Action.RESUME
+    with pytest.raises(Rejected, match="other machines can reach this address"):
+        plan(Request(LOOPBACK, LOOPBACK, listen=("0.0.0.0", 1), join=(SEED,)), local)
+
+
+def test_a_machine_that_the_release_left_catching_up_does_not_move_to_the_default(directory: DataDirectory) -> None:
+    create(directory.root, "m.1", "s0.1", disk=directory.begin_join())
+    (directory.root / "m.1" / "ADDRESSES").write_text("arguments \nm.0 kv0:1\n")
+    bare = Request(LOOPBACK, LOOPBACK)
+    with pytest.raises(Rejected, match=r"repeat its --join$"):
+        plan(bare, directory.read())
+    assert plan(attrs.evolve(bare, alone=True), directory.read()).queried == (SEED,)  # It may be the last copy.
+    directory.copy_address(LOOPBACK)
+    assert plan(bare, directory.read()).queried == (SEED,)
+
+
 def test_alone_queries_the_peers_where_the_nodes_last_reached_them(directory: DataDirectory) -> None:
     """The record lags a move by a few seconds, and is not updated at all while the managers have no quorum."""
     directory.save(RECORD)
@@ -151,6 +195,17 @@ def test_a_removed_machine_is_not_a_peer(
     assert local.record is not None and set(local.record.peers) == peers & set(recorded or peers)
     assert set(local.last_reached) == {(f"kv{number}", 3777) for number in peers}
     assert {path: path.stat().st_mtime_ns for path in directory.root.rglob("*")} == before
+
+
+@pytest.mark.parametrize(("log", "action"), [([], Action.WAIT), (GROWN, Action.RESUME)])
+def test_its_own_log_lets_a_half_joined_machine_restore_the_quorum(
+    directory: DataDirectory, log: Log, action: Action
+) -> None:
+    write_joiner(directory.root, log, [], level=4)
+    directory.begin_join()
+    local, request = directory.read(), Request(JOIN.address, JOIN.address, join=(SEED,))
+    assert decide(request, local, {SEED: Answer(Peer.NODE, cluster="c" * 16)}).action is action
+    assert decide(request, local, {SEED: Answer(Peer.SILENT)}).action is Action.WAIT
 
 
 @pytest.mark.parametrize("size", [0, 100, 8192])

@@ -12,13 +12,12 @@ import pytest
 
 from madkv.addresses import Address
 from madkv.errors import Rejected
+from madkv.machine.answers import Answer, Peer
 from madkv.machine.decision import (
     LEADERLESS_SECONDS_MAX,
     Action,
-    Answer,
     Decision,
     Local,
-    Peer,
     Phase,
     Request,
     Secret,
@@ -293,7 +292,15 @@ def test_a_half_joined_machine_of_a_loopback_store_does_not_move_to_a_reachable_
 
 def test_a_join_that_the_release_began_needs_its_command_again() -> None:
     record = attrs.evolve(JOINED, address=LOOPBACK, join=None, invitations=())
-    local = Local("data", Phase.JOINING, record, is_inferred=True)
+    local = Local("data", Phase.JOINING, record, is_inferred=True, lacks_address=True)
     with pytest.raises(Rejected, match=r"repeat its --join$"):
         plan(Request(LOOPBACK, LOOPBACK, new=True), local)
-    assert decide(Request(OWN, OWN, join=(PEER,)), local, {PEER: ANSWERS["silent"]}).action is Action.RESUME
+    for request in (Request(OWN, OWN, join=(PEER,), insecure=True), Request(LOOPBACK, LOOPBACK, join=(PEER,))):
+        assert decide(request, local, {PEER: ANSWERS["silent"]}).action is Action.RESUME
+    with pytest.raises(Rejected, match="or --join one of its own machines"):
+        decide(Request(OWN, OWN, join=(STRANGER,)), local, {STRANGER: ANSWERS["foreign"], PEER: ANSWERS["silent"]})
+
+
+def test_a_half_joined_machine_says_how_to_join_the_store_that_replaced_its_own() -> None:
+    decision = decide(Request(OWN, OWN, join=(PEER,)), DIRECTORIES["joining"], {PEER: ANSWERS["foreign"]})
+    assert decision.action is Action.RESUME and "never finished joining cluster ours; an empty --dir" in decision.why

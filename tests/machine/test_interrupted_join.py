@@ -6,11 +6,12 @@ from typing import Any
 
 import pytest
 
-from madkv.errors import Removed
+from madkv.errors import Rejected, Removed
 from madkv.machine.data_directory import DataDirectory
-from madkv.machine.decision import Phase
+from madkv.machine.decision import LEADERLESS_SECONDS_MAX, Phase
 from madkv.manager.machine_handlers import LOST_SECONDS
 from madkv.replica.interfaces import Tuning
+from madkv.server.registration import Registration
 from madkv.storage.machine_record import RECORD_FILE, read_record
 from tools.sim.machines import Host, Site
 from tools.sim.reactor import Internet
@@ -106,6 +107,41 @@ def test_it_starts_and_waits_while_no_member_is_up(hosts: Hosts) -> None:
     assert len(hosts.joiner.replicas) == 1, hosts.exits
     hosts.founder.start()
     assert hosts.outcome(hosts.joiner) is None
+
+
+def test_prepare_gives_up_while_no_member_is_up(hosts: Hosts) -> None:
+    for host in (hosts.founder, hosts.second):
+        host.kill()
+    began = hosts.world.now
+    hosts.joiner.start(prepare=True)
+    assert "no leader of its store responds. Start it without --prepare" in str(hosts.outcome(hosts.joiner))
+    assert hosts.world.now - began >= LEADERLESS_SECONDS_MAX
+
+
+def test_prepare_gives_up_if_the_leader_goes_down(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Until then it waits, however long catching up takes."""
+    monkeypatch.setattr("madkv.machine.machine.process_not_ready", lambda *_: ["it is catching up"])
+    hosts.joiner.start(prepare=True)
+    hosts.run(LEADERLESS_SECONDS_MAX + 10)
+    assert not hosts.exits
+    for host in (hosts.founder, hosts.second):
+        host.kill()
+    assert "no leader of its store responds" in str(hosts.outcome(hosts.joiner))
+
+
+def test_only_prepare_gives_up_if_an_older_leader_refuses_the_address(
+    hosts: Hosts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def refused(registration: Registration) -> float:
+        return registration._failed(Rejected("s0.1 and s0.2 cannot both be at 10.0.0.3:3777"), False)
+
+    monkeypatch.setattr(Registration, "_register", refused)
+    hosts.joiner.start()
+    hosts.run(LEADERLESS_SECONDS_MAX + 5)
+    assert not hosts.exits
+    hosts.joiner.kill()
+    hosts.joiner.start(prepare=True)
+    assert "the managers have not accepted its server" in str(hosts.outcome(hosts.joiner))
 
 
 def test_a_join_that_the_release_began_keeps_its_address_and_seed_across_another_crash(hosts: Hosts) -> None:

@@ -6,9 +6,10 @@ import attrs
 import pytest
 
 from madkv import cli
+from madkv.machine.answers import Answer, Peer
 from madkv.machine.command_line import request_of
 from madkv.machine.data_directory import DataDirectory
-from madkv.machine.decision import Answer, Local, Peer, Phase, Request, Secret, Source, decide, plan
+from madkv.machine.decision import Local, Phase, Request, Secret, Source, decide, plan
 from madkv.machine.startup import Startup
 from madkv.storage.machine_record import MachineRecord, TLSMode
 
