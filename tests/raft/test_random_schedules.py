@@ -204,8 +204,8 @@ class Schedule:
                 self.group.deliver(message)
                 self.counted["truncations"] += log.term_of(last) != term
 
-    def check_recovery(self) -> None:
-        """Check that once the faults stop, a leader is elected, serves requests, and catches up all members."""
+    def await_leader(self) -> Node:
+        """Return a leader, once it has committed its log or its time for that is up."""
         group = self.group
         group.settle()
         # A candidate whose disk was slow allows the other voters three times as long before it retries.
@@ -216,8 +216,13 @@ class Schedule:
             if group.leaders and group.leader.core.commit_index == group.leader.core.log.last_index:
                 break
         assert group.leaders, "no leader after healing"
+        return group.leader
+
+    def check_recovery(self) -> None:
+        """Check that once the faults stop, a leader is elected, serves requests, and catches up all members."""
+        group = self.group
         for _ in range(3):  # a removed leader steps down when its removal is committed
-            leader = group.leader
+            leader = self.await_leader()
             index = leader.core.propose(b"last")
             for _ in range(2 * ELECTION):
                 group.tick()

@@ -68,18 +68,18 @@ class Twins(RuleBasedStateMachine):
     @rule(data=st.data(), pairs=TABLES, sessions=TABLES, adopted=st.booleans())
     def write(self, data: st.DataObject, pairs: Any, sessions: Any, adopted: bool) -> None:
         twin = self.twin
-        first = data.draw(st.integers(twin.applied_index + 1, twin.last_index + 1), "first")
-        count = data.draw(st.integers(0, 6), "count")
-        self.term += data.draw(st.integers(0, 1), "newer")
-        kinds = data.draw(st.lists(st.booleans(), min_size=count, max_size=count), "configurations")
+        first = data.draw(st.integers(twin.applied_index + 1, twin.last_index + 1), label="first")
+        count = data.draw(st.integers(0, 6), label="count")
+        self.term += data.draw(st.integers(0, 1), label="newer")
+        kinds = data.draw(st.lists(st.booleans(), min_size=count, max_size=count), label="configurations")
         entries = tuple(
             change(first + at, self.term, first + at, 1) if kind and first + at > 1 else entry(first + at, self.term)
             for at, kind in enumerate(kinds)
         )
         last = entries[-1].index if entries else twin.last_index
-        applied = data.draw(st.none() | st.integers(twin.applied_index, last), "applied")
-        compact_to = data.draw(st.none() | st.integers(twin.snapshot_index, twin.applied_index), "compact")
-        voted = data.draw(st.none() | st.just(HardState(self.term, Member(1, b"m" * 16))), "voted")
+        applied = data.draw(st.none() | st.integers(twin.applied_index, last), label="applied")
+        compact_to = data.draw(st.none() | st.integers(twin.snapshot_index, twin.applied_index), label="compact")
+        voted = data.draw(st.none() | st.just(HardState(self.term, Member(1, b"m" * 16))), label="voted")
         if applied is None:
             pairs, sessions = {}, {}
         self.pending = Batch(voted, entries, pairs, sessions, applied, compact_to)
