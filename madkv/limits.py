@@ -222,6 +222,8 @@ replica. ENTRY_LONG_WRITES_MAX applies if the store has values over about 2 KB, 
 read. ENTRY_READS_MAX applies to transactions and range deletes, and to swaps in such a store: each may read an old
 value of 1 MiB.
 """
+SMALL_ENTRY_BYTES = 16 * KIB
+"""The size of an entry when disk space is low. The flush of so few changes fits into the reserve, however scattered."""
 UNCOMMITTED_BYTES_MAX = 64 * MIB
 """The limit on the size of a leader's uncommitted proposals. Beyond this, requests fail with Busy."""
 FLUSH_BYTES = 16 * MIB

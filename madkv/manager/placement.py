@@ -141,6 +141,11 @@ class ClusterFSM(ClusterState):
         return 0
 
     @property
+    def expiring_keys(self) -> int:
+        """Managers have no keys."""
+        return 0
+
+    @property
     def sessions(self) -> None:
         """Managers have no sessions."""
         return

@@ -15,9 +15,9 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
 from madkv.errors import Busy, MadKVError
-from madkv.limits import ENTRY_BYTES_MAX, ENTRY_LONG_WRITES_MAX, ENTRY_READS_MAX, ENTRY_WRITES_MAX
+from madkv.limits import ENTRY_LONG_WRITES_MAX, ENTRY_READS_MAX, ENTRY_WRITES_MAX
 from madkv.state.operations import Operation, Outcome, Result, Settle, WriteBatch
-from madkv.wire.writes import ADD, COMMIT, DELETE, EXPIRE, PUT, PUT_FOR, SWAP, TRANSACT, Writes
+from madkv.wire.writes import ADD, DELETE, EXPIRE, PUT, PUT_FOR, SWAP, Writes
 
 _WEIGHTS = dict.fromkeys((PUT, SWAP, DELETE, ADD, PUT_FOR, EXPIRE), 1)
 _LONG_WEIGHTS = dict.fromkeys((PUT, DELETE, PUT_FOR), ENTRY_WRITES_MAX // ENTRY_LONG_WRITES_MAX)
@@ -25,8 +25,6 @@ _READ_WEIGHT = ENTRY_WRITES_MAX // ENTRY_READS_MAX
 """The share of an entry's budget that each kind of write consumes, normally and in a store with long values. All other
 kinds weigh _READ_WEIGHT.
 """
-_TRANSACTION_BYTES_PER_WEIGHT = 64
-"""An entry then holds 16 KiB of transactions, or about a thousand deletes."""
 Callback = Callable[[Any], None]
 """Receives an operation's result (a list of outcomes for Writes), or the error that prevented it."""
 
@@ -119,12 +117,11 @@ class Proposals:
             self.notify(callback, error)
 
     def take_batches(
-        self, level: int, has_long_values: bool, lacks_space: bool
+        self, level: int, has_long_values: bool, bytes_max: int
     ) -> list[tuple[WriteBatch | Settle, list[Callback]]]:
         """Drain the queue into batches, one per entry at this format level.
 
-        `has_long_values` is true if the store contains long values. With `lacks_space`, transactions weigh by their
-        size, so that the flush of an entry fits into the reserve.
+        `has_long_values` is true if the store contains long values. Only a single write may exceed `bytes_max`.
         """
         queued, self.queued = deque(self.queued), []
         self.waiting_bytes -= sum([len(writes.data) for writes, _ in queued])
@@ -145,13 +142,11 @@ class Proposals:
             message_bytes, message_weight = len(writes.data), 0
             for write in writes.writes:
                 message_weight += weight_of(write[0], _READ_WEIGHT)
-                if lacks_space and write[0] in (TRANSACT, COMMIT):
-                    message_weight += len(write[3]) // _TRANSACTION_BYTES_PER_WEIGHT
-            if message_weight > weight_max and len(writes.writes) > 1:
-                count = len(writes.writes) * weight_max // message_weight
+            if (message_weight > weight_max or message_bytes > bytes_max) and (count := len(writes.writes)) > 1:
+                count = min(count * weight_max // message_weight, count * bytes_max // message_bytes)
                 queued.extendleft(reversed(_split(writes, callback, max(count, 1))))
                 continue
-            if messages and (size_bytes + message_bytes > ENTRY_BYTES_MAX or weight + message_weight > weight_max):
+            if messages and (size_bytes + message_bytes > bytes_max or weight + message_weight > weight_max):
                 batches.append((WriteBatch(messages), callers))
                 messages, callers, size_bytes, weight = [], [], 0, 0
             messages.append(writes)

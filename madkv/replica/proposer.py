@@ -82,7 +82,7 @@ class Proposer:
         if self._space.is_limited:
             self.proposals.replace_queued(self._backpressure.admit)
         level, has_long_values = self._fsm.level, self._storage.has_long_values
-        for batch, callers in self.proposals.take_batches(level, has_long_values, self._space.is_limited):
+        for batch, callers in self.proposals.take_batches(level, has_long_values, self._space.entry_bytes_max()):
             self.append(batch, callers)
         if self._space.is_limited:
             for session in self._backpressure.sessions_to_close(self.time.now_ms()):

@@ -11,8 +11,9 @@ rights table), except for bookkeeping, whose usual limits exceed the reserve: th
 transactions while too many are unresolved, and `madkv.replica.backpressure` bounds the sessions and the log.
 
 Even a flush of deletes copies a page for each scattered key, and a flush cannot be divided. When space is tight, a
-replica therefore applies nothing more until it has begun to flush its last few hundred rows. An entry changes about a
-thousand at most: a larger transaction needs spare space, like a write that grows the store.
+replica therefore applies nothing more until it has begun to flush its last few hundred rows. Entries are kept small,
+for that reason and because a long one needs adjacent pages. A transaction that exceeds a small entry needs spare space,
+even if it only deletes.
 
 A backup or an outgoing snapshot *pins* the store's pages: while its read transaction is open, LMDB reuses none that are
 freed, so every commit takes space. When space is tight, the leader commits less often, to let such a reader finish. If
@@ -35,7 +36,7 @@ from twisted.logger import Logger
 
 from madkv.errors import Busy, MadKVError
 from madkv.levels import DISK_SPACE_LEVEL
-from madkv.limits import KIB, MIB, RANGE_DELETE_PAIRS_MAX
+from madkv.limits import ENTRY_BYTES_MAX, KIB, MIB, SMALL_ENTRY_BYTES
 from madkv.raft.bounds import ELECTION_TICKS
 from madkv.raft.configuration import Member, quorum_value
 from madkv.raft.core import RaftCore
@@ -65,8 +66,14 @@ WRITE_FACTOR = 3
 """The disk space that a byte of a write may take: in the log, and in a half-empty page."""
 BATCH_SHARE = 4
 """One batch may use a quarter of the spare space, since measurements trail by a batch or two."""
-ADJACENT_BYTES = 256 * KIB
-"""Writes up to this cost are expected to fit among the free pages, however fragmented these are."""
+FRAGMENTED_BYTES = 3 * MIB
+"""How much of the free pages counts as spare at a time. They may not be adjacent, so long writes cannot use this."""
+PAGE_ENTRY_BYTES = 4000
+"""The size of an entry when no more than that is spare. It fits into any free page."""
+LONG_COST = WRITE_FACTOR * PAGE_ENTRY_BYTES
+"""A write that costs more needs adjacent pages."""
+KEY_COPIES, TTL_TABLES = 8, 3
+"""Changing a key copies its leaf, and branch pages of about this many keys. With a TTL, it does so in three tables."""
 TIGHT_FLUSH_ROWS = 256
 """When space is tight, this many changed rows must be flushed before another entry is applied."""
 FREED_BYTES_MAX, FREED_SHARE = 2 * MIB, 8
@@ -91,7 +98,7 @@ def _changes_of(write: Write) -> Sequence[Change] | None:
     return decode_commit(value)[2] if kind == COMMIT else None
 
 
-def growth_of(write: Write, data_bytes: int) -> int:
+def growth_of(write: Write) -> int:
     """Return about how many bytes of disk space a write takes; 0 if it must go on when the disk is full."""
     kind, _, key, value = write
     if kind == EXPIRE:
@@ -99,8 +106,8 @@ def growth_of(write: Write, data_bytes: int) -> int:
         return WRITE_FACTOR * 2 * (len(key) + len(value)) if decode_number(value) else 0
     if (changes := _changes_of(write)) is None:
         return WRITE_FACTOR * (len(key) + len(value)) if kind in (PUT, SWAP, ADD, PUT_FOR, GRANT) else 0
-    copied = min(data_bytes, len(changes) * WRITE_CHECK_BYTES) if len(changes) > RANGE_DELETE_PAIRS_MAX else 0
-    return copied + (WRITE_FACTOR * len(value) if any(change.value is not None for change in changes) else 0)
+    is_free = len(value) <= SMALL_ENTRY_BYTES and all(change.value is None for change in changes)
+    return 0 if is_free else WRITE_FACTOR * len(value)
 
 
 @attrs.define(eq=False, slots=False)
@@ -194,7 +201,8 @@ class Space:
         self._storage.keep_allocated(room.to_preallocate(self.reserve_bytes))
         self._beyond_reserve = room.growth + room.free_pages - self.reserve_bytes
         # Long values and log entries need adjacent pages, which only the end of the file is certain to have.
-        spare = min(self._beyond_reserve, max(room.growth, ADJACENT_BYTES))
+        adjacent = room.growth - 2 * self._pairs.waiting_bytes - room.reserve_min // 4
+        spare = min(self._beyond_reserve, FRAGMENTED_BYTES + max(0, adjacent))
         resumes_at = 0 if self.spare_bytes else room.reserve_min // 4  # or writes would stop and resume constantly
         self.spare_bytes = spare if self._beyond_reserve > resumes_at and not self.is_blocked else 0
         self.is_tight = self.spare_bytes < self.reserve_bytes
@@ -354,6 +362,19 @@ class Space:
             spare = {member: spare[member] for member in (core.member, *active)}
         return min(quorum_value([spare.get(each, 0) for each in voters]) for voters in core.configuration.voter_sets)
 
+    def entry_bytes_max(self) -> int:
+        """Return the size up to which writes share an entry."""
+        if not self.is_limited:
+            return ENTRY_BYTES_MAX
+        return SMALL_ENTRY_BYTES if self.group_spare_bytes() > FRAGMENTED_BYTES else PAGE_ENTRY_BYTES
+
+    def _copied_bytes(self, writes: Sequence[Write]) -> int:
+        """Return an estimate of the pages that the flush of these transactions copies if their keys are scattered."""
+        keys = [change.key for write in writes for change in _changes_of(write) or ()]
+        copied = len(keys) * WRITE_CHECK_BYTES + KEY_COPIES * sum(map(len, keys))
+        copied *= TTL_TABLES if self._fsm.expiring_keys else 1
+        return copied if self._room is None else min(copied, self._room.data + 2 * self._pairs.waiting_bytes)
+
     def admit(self, batch: Sequence[Writes]) -> list[Writes | MadKVError]:
         """Return what to append instead of each message, or the error to respond with."""
         spare = self.group_spare_bytes()
@@ -361,14 +382,16 @@ class Space:
             return list(batch)
         admitted: list[Writes | MadKVError] = []
         used, unresolved = 0, self._fsm.unresolved_bytes
-        data_bytes = AMPLE_BYTES if self._room is None else self._room.data + 2 * self._pairs.waiting_bytes
         for message in batch:
-            costs = [growth_of(write, data_bytes) for write in message.writes]
+            costs = list(map(growth_of, message.writes))
             for at, (kind, _, _, value) in enumerate(message.writes):
                 if kind in (PREPARE, COMMIT) and not costs[at]:
                     costs[at] = WRITE_FACTOR * len(value) if unresolved >= BOOKKEEPING_BYTES_MAX else 0
                     unresolved += len(value) if kind == PREPARE else 0
             needed = sum(costs)
+            long = [write for write, cost in zip(message.writes, costs, strict=True) if cost > LONG_COST]
+            if long:
+                needed += FRAGMENTED_BYTES + self._copied_bytes(long)
             if needed:
                 self._needed_bytes = needed if needed > spare else 1
             if needed <= spare:

@@ -17,7 +17,7 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from madkv.errors import NotLeader
 from madkv.limits import EXPIRY_EVENTS_MAX, KIB
 from madkv.replica.replica import Replica
-from madkv.replica.space import PINNED_BATCH_SECONDS
+from madkv.replica.space import PINNED_BATCH_SECONDS, TIGHT_FLUSH_ROWS
 from madkv.server.txn.footprints import NO_END
 from madkv.server.txn.turns import Deferral, Owner, Turn, TurnQueue
 from madkv.state.operations import Expire
@@ -119,6 +119,9 @@ class Expirer:
         """Propose a round, or hand it to the turn that defers it."""
         if isinstance(read, NotLeader):
             return
+        if self._only_hides and self._machine.expiry.upcoming(watermark_ms, 0) == []:
+            self._wait(POLL_SECONDS)
+            return
         found = self._conflict(watermark_ms, (self, 0))
         self._is_busy = True
         if found is None:
@@ -158,14 +161,19 @@ class Expirer:
 
     # --- Rounds -------------------------------------------------------------------------------------------------------
 
+    @property
+    def _only_hides(self) -> bool:
+        """Whether hidden keys stay for now. While pages are pinned, deleting them takes space and frees none."""
+        return self._replica.space.is_pacing and self._clock.seconds() >= self._hurries_until
+
     def _deletions(self) -> int:
         """Return the number of hidden keys that the next round deletes.
 
         While there is a backlog, the key count must fall with each round, however many keys clients write.
         """
         now, keys = self._clock.seconds(), self._machine.expiry.count
-        if self._replica.space.is_pacing and now >= self._hurries_until:
-            return 0  # While pages are pinned, deleting takes space and frees none.
+        if self._only_hides:
+            return 0
         self._keys_target = (keys if self._keys_target is None else min(keys, self._keys_target)) - DELETES_MIN
         if self._if_idle != (self._machine.last_applied, self.reads):
             self._active_at = now
@@ -174,14 +182,15 @@ class Expirer:
 
     def _propose(self, watermark_ms: int) -> None:
         deletions = self._deletions()
-        full_entries = max(0, deletions - 1) // DELETES_MAX
+        per_entry = TIGHT_FLUSH_ROWS if self._replica.space.is_tight else DELETES_MAX
+        full_entries = max(0, deletions - 1) // per_entry
         events_max = EXPIRY_EVENTS_MAX if self._is_watched() else UNWATCHED_EVENTS_MAX
-        last = Expire(watermark_ms, deletions - full_entries * DELETES_MAX, events_max)
+        last = Expire(watermark_ms, deletions - full_entries * per_entry, events_max)
         self._proposed_at = self._clock.seconds()
         self._if_idle = self._machine.last_applied + full_entries + 1, self.reads
         self._turns.pending.add(last, None)
         for _ in range(full_entries):
-            self._replica.propose(Expire(watermark_ms, DELETES_MAX, events_max), lambda result: None)
+            self._replica.propose(Expire(watermark_ms, per_entry, events_max), lambda result: None)
         self._replica.propose(last, partial(self._on_result, last))
 
     def _on_result(self, entry: Expire, result: object) -> None:

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from sortedcontainers import SortedDict
 
 from madkv.levels import PrepareLimits
-from madkv.limits import ENTRY_BYTES_MAX, RANGE_DELETE_PAIRS_MAX
+from madkv.limits import ENTRY_BYTES_MAX, SMALL_ENTRY_BYTES
 from madkv.state.owners import checked_owner
 from madkv.wire.transactions import Change, Checks, decode_number, encode_number
 from madkv.wire.two_phase import (
@@ -27,6 +27,7 @@ from madkv.wire.two_phase import (
     decode_prepare,
     encode_partitions,
 )
+from madkv.wire.writes import WRITE_BYTES
 
 CommitId = tuple[int, int]
 """The session and sequence number of a COMMIT."""
@@ -232,17 +233,18 @@ class PreparedTransactions:
         Its flush must also fit into the reserve of a full disk.
         """
         batch: list[Step] = []
-        size_bytes = changes = 0
+        size_bytes = key_bytes = 0
         for step in steps:
             own_bytes = self._sizes.get(step[1], 0)
             if step[1] in self._watermarks:  # its resolution may search what it has read for overdue keys
                 own_bytes += self.transactions[step[1]].checks.read_bytes
-            own_changes = len(self.transactions[step[1]].changes) if step[1] in self.transactions else 0
-            if batch and (size_bytes + own_bytes > ENTRY_BYTES_MAX or changes + own_changes > RANGE_DELETE_PAIRS_MAX):
+            changes = self.transactions[step[1]].changes if step[1] in self.transactions else ()
+            own_key_bytes = sum([WRITE_BYTES + len(change.key) for change in changes])
+            if batch and (size_bytes + own_bytes > ENTRY_BYTES_MAX or key_bytes + own_key_bytes > SMALL_ENTRY_BYTES):
                 yield tuple(batch)
-                batch, size_bytes, changes = [], 0, 0
+                batch, size_bytes, key_bytes = [], 0, 0
             batch.append(step)
-            size_bytes, changes = size_bytes + own_bytes, changes + own_changes
+            size_bytes, key_bytes = size_bytes + own_bytes, key_bytes + own_key_bytes
         if batch:
             yield tuple(batch)
 

@@ -59,7 +59,7 @@ _FENCED = encode_verdict(Verdict(conflict=b""))
 _DONE = encode_verdict(Verdict())[:1]
 OUT_OF_SPACE = (
     "the store is out of disk space, so the write was not executed: free some space, or delete keys in this partition "
-    "(up to 1,000 per transaction; deletes in others help only after `madkv compact`)"
+    "(deletes in others help only after `madkv compact`). Long values and large transactions may need that too"
 )
 TICK_MS = 1000
 """The interval at which an otherwise idle group advances its time while it has leases or keys with a TTL."""

@@ -32,7 +32,7 @@ from madkv.state.state_machine import StateMachine
 from madkv.storage.compaction import disk_bytes
 from madkv.storage.directory import Directory
 from madkv.storage.durable import DurableStorage
-from madkv.storage.room import RESERVE_BYTES_MIN
+from madkv.storage.room import RESERVE_BYTES_MIN, Room
 from madkv.wire import writes as kinds
 from madkv.wire.outcomes import decode_outcomes, encode_outcomes
 from madkv.wire.transactions import Change, Checks, decode_verdict, encode_number, encode_transaction
@@ -75,11 +75,11 @@ class Single:
 
 def test_only_writes_that_add_data_count_as_growth() -> None:
     def transaction(value: bytes | None) -> int:
-        return growth_of((kinds.TRANSACT, 1, b"k", encode_transaction(Checks(), [Change(b"k", value)])), MIB)
+        return growth_of((kinds.TRANSACT, 1, b"k", encode_transaction(Checks(), [Change(b"k", value)])))
 
     assert transaction(b"") and not transaction(None)
     others = kinds.KINDS.keys() - {kinds.TRANSACT, kinds.PREPARE, kinds.COMMIT}
-    growing = {kinds.KINDS[kind] for kind in others if growth_of((kind, 1, b"k", encode_number(1)), MIB)}
+    growing = {kinds.KINDS[kind] for kind in others if growth_of((kind, 1, b"k", encode_number(1)))}
     assert growing == {"put", "swap", "add", "put_for", "grant", "expire"}
 
 
@@ -96,12 +96,42 @@ def deleting(sequence: int, keys: range) -> tuple[int, int, bytes, bytes]:
     return kinds.TRANSACT, sequence, changes[0].key, encode_transaction(Checks(), changes)
 
 
-def test_a_transaction_of_more_than_a_thousand_deletes_needs_room_for_the_pages_that_it_copies() -> None:
-    assert [growth_of(deleting(1, range(count)), AMPLE) for count in (1000, 1001)] == [0, 1001 * 4096]
-    assert growth_of(deleting(1, range(5000)), MIB) == MIB
+@pytest.mark.parametrize(
+    ("spare_mib", "count", "has_ttls", "is_refused"),
+    [
+        (0, 800, True, False),
+        (0, 900, False, True),
+        (12, 2000, False, False),
+        (12, 2000, True, True),
+        (12, 2500, False, True),
+    ],
+)
+def test_a_large_transaction_of_deletes_needs_room_for_the_pages_that_it_copies(
+    spare_mib: int, count: int, has_ttls: bool, is_refused: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    group = Single()
+    group.write((PUT, 1, b"a", b""), (EXPIRE, 2, b"a", encode_number(3_600_000 * has_ttls)))
+    leave_room(group, monkeypatch, Room(spare_mib * MIB + Room(0, data=80 * MIB).reserve(16, 16_384), data=80 * MIB))
+    assert isinstance(group.write(deleting(3, range(count)))[0], OutOfSpace) == is_refused
 
 
-def test_when_space_is_tight_no_flush_has_much_more_than_one_entry_of_a_thousand_deletes(
+def leave_room(group: Single, monkeypatch: pytest.MonkeyPatch, room: Room) -> None:
+    monkeypatch.setattr(FakeStorage, "room", lambda self: room)
+    group.clock.advance(1)
+
+
+def test_free_pages_alone_admit_only_short_writes_in_entries_of_one_page(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The free pages may not be adjacent, and a commit that needs adjacent ones would never succeed."""
+    group = Single()
+    leave_room(group, monkeypatch, Room(0, free_pages=100 * MIB))
+    assert type(group.write((PUT, 1, b"long", bytes(5000)))[0]) is OutOfSpace
+    first = group.replica.last_applied + 1
+    assert group.write(*[(PUT, number, b"%d" % number, bytes(500)) for number in range(2, 52)]) == [False] * 50
+    entries = group.replica.core.log.entries(first, group.replica.last_applied, MIB)
+    assert max(len(entry.payload) for entry in entries) < 4096
+
+
+def test_when_space_is_tight_a_flush_covers_little_more_than_one_small_entry(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Another replica applies the entries from its log, and so could apply many of them at once."""
@@ -120,7 +150,16 @@ def test_when_space_is_tight_no_flush_has_much_more_than_one_entry_of_a_thousand
     assert [decode_verdict(each).is_done for each in outcomes] == [True] * 20
     behind.start()
     three.leave(FULL)
-    assert sum(flushed) == 3 * 6000 and max(flushed) <= 1000 + TIGHT_FLUSH_ROWS
+    assert sum(flushed) == 3 * 6000 and max(flushed) <= 300 + TIGHT_FLUSH_ROWS
+
+
+def test_long_values_that_await_a_flush_count_against_the_end_of_the_file(monkeypatch: pytest.MonkeyPatch) -> None:
+    group = Single()
+    leave_room(group, monkeypatch, Room(4 * MIB, free_pages=100 * MIB))
+    assert group.write((PUT, 1, b"a", bytes(80_000))) == [False]
+    monkeypatch.setattr(group.replica._pairs, "waiting_bytes", MIB)
+    group.replica.space.measure()
+    assert type(group.write((PUT, 2, b"b", bytes(80_000)))[0]) is OutOfSpace
 
 
 def deletes(session: int, floor: int, last: int) -> Writes:
@@ -187,8 +226,8 @@ def test_a_full_disk_limits_batches_and_new_sessions() -> None:
         group.replica.state_machine.sessions.open(b"%016d" % client, 1000 + client, 0)
     group.leave(FULL)
     assert type(group.call(OpenSession(b"n" * 16))[0]) is Busy
-    value = encode_transaction(Checks(), [Change(b"%0500d" % each, None) for each in range(200)])
-    batch = [single(kinds.TRANSACT, b"k", value, 1000 + client, 1, 1) for client in range(9)]
+    value = encode_transaction(Checks(), [Change(b"%0500d" % each, None) for each in range(30)])
+    batch = [single(kinds.TRANSACT, b"k", value, 1000 + client, 1, 1) for client in range(30)]
     admitted = [each for each in group.replica._proposer._backpressure.admit(batch) if isinstance(each, Writes)]
     assert len(admitted) == BATCH_BYTES_MAX // len(value) + 1
     group.clock.advance(IDLE_MS / 1000 + 1)
@@ -199,12 +238,13 @@ def test_unresolved_deletes_cannot_use_up_the_reserve() -> None:
     group = Single()
     group.leave(FULL)
     refused = []
-    for number in range(1, 9):
-        changes = [Change(b"%d/%01000d" % (number, each), None) for each in range(500)]
+    for number in range(1, 161):
+        changes = [Change(b"%03d/%01000d" % (number, each), None) for each in range(15)]
         value = encode_prepare(PreparedTransaction(TransactionId(1, 1, number), 1, Checks(), changes))
-        refused.append(isinstance(group.write((PREPARE, number, changes[0].key, value))[0], OutOfSpace))
-    assert refused == [False] * 5 + [True] * 3
-    assert group.replica.state_machine.unresolved_bytes < BOOKKEEPING_BYTES_MAX + MIB
+        ((outcome,),) = group.call(single(PREPARE, changes[0].key, value, group.session, number, number))
+        refused.append(isinstance(outcome, OutOfSpace))
+    assert refused == sorted(refused) and refused[-1]
+    assert 0 <= group.replica.state_machine.unresolved_bytes - BOOKKEEPING_BYTES_MAX < 2 * len(value)
 
 
 def test_a_refusal_is_final_and_a_retry_gets_its_result() -> None:

@@ -268,6 +268,9 @@ class DeletionTest(WithExpiringKeys):
         self.wait(1 + 2 * PINNED_BATCH_SECONDS)
         self.assertLessEqual(self.replica.last_applied - index, 3 + 1 / PINNED_BATCH_SECONDS)
         self.assertEqual((self.get(keys[-1]), self.machine.expiring_keys), (None, len(keys)))
+        index = self.replica.last_applied
+        self.wait(1)
+        self.assertLessEqual(self.replica.last_applied - index, 1, "only a Tick is left to append")
         unpin()
         self.wait(1)
         self.assertEqual(self.machine.expiring_keys, 0)

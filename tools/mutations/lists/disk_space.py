@@ -51,7 +51,11 @@ MUTATIONS: list[Mutation] = [
         "replica/applier.py",
         [("if self._disk_work.is_flush_due and", "if False and")],
     ),
-    ("a large transaction of deletes needs no room", "replica/space.py", [("return copied + (", "return (")]),
+    (
+        "a large transaction of deletes needs no room",
+        "replica/space.py",
+        [("len(value) <= SMALL_ENTRY_BYTES and all(", "all(")],
+    ),
     ("a full disk ends the process", "replica/disk_work.py", [("if isinstance(result, DiskFull):", "if False:")]),
     ("the reserve is not allocated", "storage/data_file.py", [("reserve(self._path, end, unused_from=start)", "pass")]),
 ]
