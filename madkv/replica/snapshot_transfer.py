@@ -29,6 +29,8 @@ NO_PROGRESS_TICKS_MAX = 10_000
 """A stream is aborted after this many ticks without progress (ten minutes), even if the receiver is responsive. The
 receiver's disk is then presumed hung, and the read transaction held open here is growing stale.
 """
+UNANSWERED_ENTRIES_MAX = 1000
+"""So many commits pin about 20 MiB."""
 DECLINED_TICKS = 100
 """How long to wait before offering another snapshot to a peer that had no room for one."""
 
@@ -39,10 +41,12 @@ class _Stream:
     reader: SnapshotReader
     size_bytes: int
     unpin: Callable[[], object]
+    answered_index: int
+    """The leader's last index at the peer's last reply to this stream, even to a retransmission."""
     no_progress_ticks: int = 0
     """Ticks since the current chunk was first sent."""
     unanswered_ticks: int = 0
-    """Ticks since the peer's last reply to this stream, even to a retransmission."""
+    """Ticks since that reply."""
     resend_at: int = RESEND_TICKS
 
 
@@ -89,7 +93,9 @@ class SnapshotStreams:
         self._declined.pop(to, None)
         reader = self._storage.open_snapshot(self._chunk_bytes)
         size_bytes = self._storage.data_bytes if reader.head.level >= DISK_SPACE_LEVEL else 0
-        stream = _Stream(self.started, reader, size_bytes, self._space.pin(lambda: self._abort(to)))
+        stream = _Stream(
+            self.started, reader, size_bytes, self._space.pin(lambda: self._abort(to)), self._core.log.last_index
+        )
         self._streams[to] = stream
         self._events.add("snapshot begun", peer=to.replica, index=stream.reader.head.last_index)
         if self._core.leading is not None:
@@ -103,7 +109,7 @@ class SnapshotStreams:
             return
         if message.stream != stream.number:
             return
-        reader, stream.unanswered_ticks = stream.reader, 0
+        reader, stream.unanswered_ticks, stream.answered_index = stream.reader, 0, self._core.log.last_index
         if message.offset == reader.offset + len(reader.chunk) and not reader.done:
             reader.next()
             stream.resend_at = max(RESEND_TICKS, min(2 * stream.no_progress_ticks, FIRST_RESEND_TICKS_MAX))
@@ -167,10 +173,11 @@ class SnapshotStreams:
     def _is_costly_to_wait(self, stream: _Stream) -> bool:
         """Return whether to give up on a responsive peer that does not reply to a chunk.
 
-        Below format level 5, that is how it declines one for lack of room.
+        Below format level 5, that is how it declines one for lack of room. Every commit meanwhile grows the file.
         """
-        reader = stream.reader
-        return (reader.head.level < DISK_SPACE_LEVEL or self._space.is_pacing) and not reader.done
+        reader, entries = stream.reader, self._core.log.last_index - stream.answered_index
+        may_have_declined = reader.head.level < DISK_SPACE_LEVEL and entries >= UNANSWERED_ENTRIES_MAX
+        return (may_have_declined or self._space.is_pacing) and not reader.done
 
     def _send_chunk(self, to: Member, stream: _Stream) -> None:
         core, reader, head = self._core, stream.reader, stream.reader.head

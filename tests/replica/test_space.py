@@ -521,7 +521,10 @@ def test_a_snapshot_starts_over_if_it_uses_up_the_leaders_reserve() -> None:
     assert leader.space.take_batch_turn() and leader.space.take_batch_turn()
 
 
-def test_below_level_5_a_snapshot_that_is_declined_in_silence_does_not_stay_open() -> None:
+def test_below_level_5_a_snapshot_that_is_declined_in_silence_is_closed_under_load(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("madkv.replica.snapshot_transfer.UNANSWERED_ENTRIES_MAX", 2)
     three = Three(level=4)
     behind = three.followers[0]
     behind.crash()
@@ -531,6 +534,11 @@ def test_below_level_5_a_snapshot_that_is_declined_in_silence_does_not_stay_open
     three.call(single(DELETE, b"d"))
     behind.start()
     three.until(lambda: three.leader.replica.counted["snapshots_under_way"])
+    three.leader.replica.propose(single(DELETE, b"d"), lambda result: None)
+    three.leave(AMPLE)
+    three.leave(AMPLE)
+    assert three.leader.replica.counted["snapshots_under_way"]
+    three.call(single(DELETE, b"d"))
     three.until(lambda: not three.leader.replica.counted["snapshots_under_way"])
     behind.disk_image.free_bytes = AMPLE
     three.until(lambda: behind.replica.counted["snapshots_installed"])
