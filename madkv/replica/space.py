@@ -384,20 +384,22 @@ class Space:
         used, unresolved = 0, self._fsm.unresolved_bytes
         for message in batch:
             costs = list(map(growth_of, message.writes))
-            for at, (kind, _, _, value) in enumerate(message.writes):
-                if kind in (PREPARE, COMMIT) and not costs[at]:
+            for at, (kind, _, key, value) in enumerate(message.writes):
+                if kind == SWAP:  # The session records the old value.
+                    costs[at] += WRITE_FACTOR * len(self._pairs.get(key) or b"")
+                elif kind in (PREPARE, COMMIT) and not costs[at]:
                     costs[at] = WRITE_FACTOR * len(value) if unresolved >= BOOKKEEPING_BYTES_MAX else 0
                     unresolved += len(value) if kind == PREPARE else 0
-            needed = sum(costs)
             long = [write for write, cost in zip(message.writes, costs, strict=True) if cost > LONG_COST]
-            if long:
-                needed += FRAGMENTED_BYTES + self._copied_bytes(long)
+            taken = sum(costs) + (self._copied_bytes(long) if long else 0)
+            unusable = FRAGMENTED_BYTES if long else 0
+            needed = taken + unusable
             if needed:
                 self._needed_bytes = needed if needed > spare else 1
             if needed <= spare:
-                is_too_much = used and needed and used + needed > spare // BATCH_SHARE
+                is_too_much = used and taken and used + taken > (spare - unusable) // BATCH_SHARE
                 admitted.append(Busy(NEARLY_FULL) if is_too_much else message)
-                used += 0 if is_too_much else needed
+                used += 0 if is_too_much else taken
             elif self._fsm.level < DISK_SPACE_LEVEL:
                 is_retry = self._fsm.recorded(message) is not None
                 admitted.append(message if is_retry else Busy("the leader is out of disk space"))

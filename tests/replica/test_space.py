@@ -162,6 +162,22 @@ def test_long_values_that_await_a_flush_count_against_the_end_of_the_file(monkey
     assert type(group.write((PUT, 2, b"b", bytes(80_000)))[0]) is OutOfSpace
 
 
+def test_a_swap_needs_room_for_the_record_of_the_old_value() -> None:
+    group = Single()
+    group.write((PUT, 1, b"long", bytes(MIB)), (PUT, 2, b"short", b"v"))
+    group.leave(LOW + MIB)
+    assert type(group.write((kinds.SWAP, 3, b"long", b""))[0]) is OutOfSpace
+    assert group.write((kinds.SWAP, 4, b"short", b"")) == [b"v"]
+
+
+def test_many_long_writes_share_a_batch() -> None:
+    group = Single()
+    group.leave(50 * MIB)
+    group.replica.space.refresh()
+    batch = [single(PUT, b"%d" % number, bytes(5000)) for number in range(100)]
+    assert group.replica.space.admit(batch) == batch
+
+
 def deletes(session: int, floor: int, last: int) -> Writes:
     return Writes(session, floor, [(DELETE, number, b"%0500d" % number, b"") for number in range(floor, last + 1)])
 
