@@ -46,7 +46,21 @@ from madkv.replica.interfaces import FSM, AppliedPairs, Storage
 from madkv.storage.room import RESERVE_BYTES_MIN, Room
 from madkv.wire.transactions import Change, decode_number, decode_transaction
 from madkv.wire.two_phase import decode_commit, decode_prepare
-from madkv.wire.writes import ADD, COMMIT, EXPIRE, GRANT, PREPARE, PUT, PUT_FOR, REFUSE, SWAP, TRANSACT, Write, Writes
+from madkv.wire.writes import (
+    ADD,
+    COMMIT,
+    EXPIRE,
+    GRANT,
+    PREPARE,
+    PUT,
+    PUT_FOR,
+    REFUSE,
+    RENEW,
+    SWAP,
+    TRANSACT,
+    Write,
+    Writes,
+)
 
 AMPLE_BYTES = 1024 * MIB
 """With this much spare space, any burst of writes fits, and a follower reports nothing."""
@@ -65,7 +79,7 @@ PINNED_BATCH_SECONDS = 0.25
 WRITE_FACTOR = 3
 """The disk space that a byte of a write may take: in the log, and in a half-empty page."""
 BATCH_SHARE = 4
-"""One batch may use a quarter of the spare space, since measurements trail by a batch or two."""
+"""A batch is complete once it uses a quarter of the spare space, since measurements trail by a batch or two."""
 FRAGMENTED_BYTES = 3 * MIB
 """How much of the free pages counts as spare at a time. They may not be adjacent, so long writes cannot use this."""
 PAGE_ENTRY_BYTES = 4000
@@ -144,7 +158,7 @@ class Space:
         self._is_stopped = False
         self._reported = AMPLE_BYTES
         self._reports: dict[Member, tuple[float, int]] = {}  # expiry time and spare bytes
-        self._needed_bytes = 1  # the cost of the last message that was refused, until another one fits
+        self._needed_bytes = 1  # the cost of the last write that was refused, until another one fits
         self._refusal = 0.0, 0  # until when the last refusal counts, and the spare bytes at which it no longer does
         self._yields_at = self._next_batch_at = 0.0
         self._pins: dict[Callable[[], None], int] = {}  # each reader's abort function, and the growth it must leave
@@ -368,47 +382,60 @@ class Space:
             return ENTRY_BYTES_MAX
         return SMALL_ENTRY_BYTES if self.group_spare_bytes() > FRAGMENTED_BYTES else PAGE_ENTRY_BYTES
 
-    def _copied_bytes(self, writes: Sequence[Write]) -> int:
-        """Return an estimate of the pages that the flush of these transactions copies if their keys are scattered."""
-        keys = [change.key for write in writes for change in _changes_of(write) or ()]
-        copied = len(keys) * WRITE_CHECK_BYTES + KEY_COPIES * sum(map(len, keys))
+    def _cost(self, write: Write, unresolved_bytes: int) -> int:
+        """Like `growth_of`, plus what depends on the store's contents."""
+        (kind, _, key, value), cost = write, growth_of(write)
+        if kind == SWAP:  # The session records the old value.
+            return cost + WRITE_FACTOR * len(self._pairs.get(key) or b"")
+        if kind in (PREPARE, COMMIT) and not cost and unresolved_bytes >= BOOKKEEPING_BYTES_MAX:
+            cost = WRITE_FACTOR * len(value)
+        if cost <= LONG_COST or not (changes := _changes_of(write)):
+            return cost
+        # If the keys are scattered, the flush copies pages for each of them.
+        copied = sum([WRITE_CHECK_BYTES + KEY_COPIES * len(change.key) for change in changes])
         copied *= TTL_TABLES if self._fsm.expiring_keys else 1
-        return copied if self._room is None else min(copied, self._room.data + 2 * self._pairs.waiting_bytes)
+        return cost + (copied if self._room is None else min(copied, self._room.data + 2 * self._pairs.waiting_bytes))
 
     def admit(self, batch: Sequence[Writes]) -> list[Writes | MadKVError]:
-        """Return what to append instead of each message, or the error to respond with."""
+        """Return what to append instead of each message, or the error to respond with.
+
+        A write is refused only if it does not fit by itself. If it merely does not fit into this batch, it is omitted,
+        together with the rest of its message except for lease renewals.
+        """
         spare = self.group_spare_bytes()
         if spare >= AMPLE_BYTES:
             return list(batch)
         admitted: list[Writes | MadKVError] = []
         used, unresolved = 0, self._fsm.unresolved_bytes
         for message in batch:
-            costs = list(map(growth_of, message.writes))
-            for at, (kind, _, key, value) in enumerate(message.writes):
-                if kind == SWAP:  # The session records the old value.
-                    costs[at] += WRITE_FACTOR * len(self._pairs.get(key) or b"")
-                elif kind in (PREPARE, COMMIT) and not costs[at]:
-                    costs[at] = WRITE_FACTOR * len(value) if unresolved >= BOOKKEEPING_BYTES_MAX else 0
-                    unresolved += len(value) if kind == PREPARE else 0
-            long = [write for write, cost in zip(message.writes, costs, strict=True) if cost > LONG_COST]
-            taken = sum(costs) + (self._copied_bytes(long) if long else 0)
-            unusable = FRAGMENTED_BYTES if long else 0
-            needed = taken + unusable
-            if needed:
-                self._needed_bytes = needed if needed > spare else 1
-            if needed <= spare:
-                is_too_much = used and taken and used + taken > (spare - unusable) // BATCH_SHARE
-                admitted.append(Busy(NEARLY_FULL) if is_too_much else message)
-                used += 0 if is_too_much else taken
-            elif self._fsm.level < DISK_SPACE_LEVEL:
-                is_retry = self._fsm.recorded(message) is not None
-                admitted.append(message if is_retry else Busy("the leader is out of disk space"))
-                if (now := self._clock.seconds()) >= self._yields_at and self._core.transfer_leadership():
-                    self._yields_at = now + YIELD_EVERY_SECONDS
-            else:
-                self._warn("refusing writes that grow the store: too few replicas have disk space for them")
-                self._refusal = self._clock.seconds() + REFUSING_SECONDS, needed + self.reserve_bytes
-                writes = zip(message.writes, costs, strict=True)
-                refused = [(REFUSE, write[1], write[2], b"") if cost else write for write, cost in writes]
-                admitted.append(Writes(message.session, message.floor, refused))
+            kept: list[Write] = []
+            lacking = 0
+            for at, write in enumerate(message.writes):
+                cost = self._cost(write, unresolved)
+                needed = cost + (FRAGMENTED_BYTES if cost > LONG_COST else 0)
+                if needed > spare:
+                    self._needed_bytes = lacking = needed
+                    kept.append((REFUSE, write[1], write[2], b""))
+                elif cost and (used > spare // BATCH_SHARE or used + needed > spare):
+                    kept += [each for each in message.writes[at:] if each[0] == RENEW]
+                    break
+                else:
+                    self._needed_bytes = 1 if cost else self._needed_bytes
+                    used, unresolved = used + cost, unresolved + (len(write[3]) if write[0] == PREPARE else 0)
+                    kept.append(write)
+            admitted.append(self._verdict(message, kept, lacking))
         return admitted
+
+    def _verdict(self, message: Writes, kept: list[Write], lacking_bytes: int) -> Writes | MadKVError:
+        """Return what replaces a message. `lacking_bytes` is what a refused write needs; 0 if there is none."""
+        now = self._clock.seconds()
+        if lacking_bytes and self._fsm.level < DISK_SPACE_LEVEL:
+            if now >= self._yields_at and self._core.transfer_leadership():
+                self._yields_at = now + YIELD_EVERY_SECONDS
+            return message if self._fsm.recorded(message) is not None else Busy("the leader is out of disk space")
+        if lacking_bytes:
+            self._warn("refusing writes that grow the store: too few replicas have disk space for them")
+            self._refusal = now + REFUSING_SECONDS, lacking_bytes + self.reserve_bytes
+        if kept == message.writes:
+            return message
+        return Writes(message.session, message.floor, kept) if kept else Busy(NEARLY_FULL)

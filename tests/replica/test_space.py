@@ -178,6 +178,25 @@ def test_many_long_writes_share_a_batch() -> None:
     assert group.replica.space.admit(batch) == batch
 
 
+def test_writes_that_fit_only_one_after_another_wait_instead_of_being_refused() -> None:
+    group = Single()
+    group.write((PUT, 1, b"long", bytes(MIB)))
+    group.leave(50 * MIB)
+    (lease,) = group.write((kinds.GRANT, 2, b"lock", encode_number(60_000)))
+    *swaps, renewed = group.write(*[(kinds.SWAP, n, b"long", b"") for n in range(3, 33)], (RENEW, 33, b"lock", lease))
+    assert (len(swaps[0]), type(swaps[-1]), renewed) == (MIB, Busy, True)
+    assert OutOfSpace not in map(type, swaps) and not group.replica.space.facts["refuses_writes"]
+
+
+def test_a_large_write_does_not_wait_for_a_batch_without_small_ones() -> None:
+    group = Single()
+    group.leave(LOW + 4 * MIB)
+    group.replica.space.refresh()
+    batch = [single(PUT, b"small", b"v"), single(PUT, b"large", bytes(MIB)), single(PUT, b"late", b"v")]
+    *admitted, late = group.replica.space.admit(batch)
+    assert admitted == batch[:2] and type(late) is Busy
+
+
 def deletes(session: int, floor: int, last: int) -> Writes:
     return Writes(session, floor, [(DELETE, number, b"%0500d" % number, b"") for number in range(floor, last + 1)])
 

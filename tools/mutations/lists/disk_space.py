@@ -27,9 +27,9 @@ MUTATIONS: list[Mutation] = [
     (
         "the leader refuses without the log",
         "replica/space.py",
-        [("admitted.append(Writes(message.session, message.floor, refused))", "admitted.append(MadKVError())")],
+        [("if kept else Busy(NEARLY_FULL)", "if kept and not lacking_bytes else MadKVError()")],
     ),
-    ("deletes are refused", "replica/space.py", [(' b"") if cost else write for', ' b"") for')]),
+    ("deletes are refused", "replica/space.py", [("if needed > spare:", "if needed > spare or not spare:")]),
     ("a TTL needs no room", "replica/space.py", [("if decode_number(value) else 0", "if False else 0")]),
     ("idle sessions stay", "replica/backpressure.py", [("if index not in active", "if False")]),
     ("followers do not report", "replica/space.py", [("if is_due and core.leader", "if False and core.leader")]),
