@@ -41,7 +41,7 @@ class Applier:
 
     def apply_slice(self) -> None:
         """Apply entries until the slice's write or time budget is spent. Schedule another cycle if any remain."""
-        if self._disk_work.is_flush_due and self._space.is_flush_urgent:
+        if self._disk_work.holds_applies:
             return  # The flush begins in the next cycle, or when the disk is idle.
         fsm, entries, proposer = self._fsm, self._to_apply, self._proposer
         count_max = self._tuning.applied_per_slice

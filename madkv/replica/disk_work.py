@@ -101,6 +101,11 @@ class DiskWork:
             or self._fsm.has_changed(tuning.flush_rows, tuning.flush_bytes)
         ) and self._fsm.last_applied > self._storage.applied_index
 
+    @property
+    def holds_applies(self) -> bool:
+        """Whether a flush must begin before the next entry is applied."""
+        return self.is_flush_due and self._space.is_flush_urgent
+
     def tick(self) -> None:
         """Hide a flush's extra latency from the core's stall detection, and log a hung disk."""
         if self._flush_ticks_left:

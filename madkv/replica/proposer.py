@@ -67,7 +67,8 @@ class Proposer:
         last = self.proposals.entries
         if last and self.time.now_ms() - last[-1].time_ms >= FIRST_ATTEMPT_SECONDS * 1000:
             self._was_slow = True
-            self._schedule_cycle()  # Apply the batch first, so that its retries are recognised.
+            if not self._disk_work.holds_applies:  # Otherwise a cycle follows the disk's job.
+                self._schedule_cycle()  # Apply the batch first, so that its retries are recognised.
             return
         if not self._space.take_batch_turn():
             return

@@ -10,7 +10,7 @@ from twisted.internet.task import Clock
 
 from madkv.errors import Busy, InvalidArgument, OutOfSpace
 from madkv.levels import LATEST
-from madkv.limits import MIB
+from madkv.limits import FIRST_ATTEMPT_SECONDS, MIB
 from madkv.monitor.daemon import NodeInternals
 from madkv.monitor.metrics import Metrics
 from madkv.monitor.probes import not_ready
@@ -195,6 +195,22 @@ def test_a_large_write_does_not_wait_for_a_batch_without_small_ones() -> None:
     batch = [single(PUT, b"small", b"v"), single(PUT, b"large", bytes(MIB)), single(PUT, b"late", b"v")]
     *admitted, late = group.replica.space.admit(batch)
     assert admitted == batch[:2] and type(late) is Busy
+
+
+def test_a_leader_that_cannot_apply_a_slow_batch_waits_for_its_disk_without_spinning(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("madkv.replica.space.TIGHT_FLUSH_ROWS", 1)
+    three, results = Three(), []
+    three.leave(LOW, *three.group.machines)
+    three.leader.replica.propose(single(PUT, b"k", b"v"), results.append)
+    three.until(lambda: three.leader.replica._disk_work._flush_ticks_left)  # A flush may take long without an election.
+    three.leader.disk.hang(FIRST_ATTEMPT_SECONDS + 0.5)
+    for seconds in 0.05, 0.1, FIRST_ATTEMPT_SECONDS + 0.3:
+        three.world.later(seconds, three.leader.replica.propose, single(PUT, b"%f" % seconds, b"v"), results.append)
+    end, steps = three.world.now + FIRST_ATTEMPT_SECONDS + 1, iter(range(10_000))
+    three.until(lambda: three.world.now >= end or next(steps, None) is None)
+    assert three.world.now >= end and results == [[False]] * 4
 
 
 def deletes(session: int, floor: int, last: int) -> Writes:

@@ -49,7 +49,7 @@ MUTATIONS: list[Mutation] = [
     (
         "entries are applied ahead of a flush",
         "replica/applier.py",
-        [("if self._disk_work.is_flush_due and", "if False and")],
+        [("if self._disk_work.holds_applies:", "if False:")],
     ),
     (
         "a large transaction of deletes needs no room",
