@@ -260,7 +260,9 @@ class DiskWork:
     # --- Snapshots ----------------------------------------------------------------------------------------------------
 
     def _chunk_staged(self, chunk: SnapshotChunk, staged_bytes: int) -> None:
-        self._core.snapshot_staged(chunk, staged_bytes)
+        # A gap means that a restart lost acknowledged chunks, of which a late duplicate may have restored some. Only
+        # offset 0 makes the leader start over, since any other could be a stale reply.
+        self._core.snapshot_staged(chunk, staged_bytes if staged_bytes >= chunk.offset else 0)
         if chunk.done and staged_bytes == chunk.offset + len(chunk.data):
             self._staged = head_of(chunk)
         if self._staged is not None:

@@ -430,6 +430,19 @@ class SnapshotTest(ReplicaTestCase):
         self.assertEqual([reply.offset for reply in replies if reply.offset == 0], [])
         self.assertEqual(list(behind.pairs.pairs(b"", b"z")), list(leader.pairs.pairs(b"", b"z")))
 
+    def test_a_late_first_chunk_after_a_restart_does_not_stall_the_transfer(self) -> None:
+        """The follower then has some of the stream, but less than it has acknowledged."""
+        group, leader, behind, _ = self.left_behind(chunk_bytes=200)
+        behind.disk.is_fast = False
+        group.isolated = set()
+        group.until(lambda: behind.storage._staged_bytes > 1000, behind.disk)
+        behind.crash()
+        behind.start()
+        behind.disk.is_fast = True
+        behind.replica.receive(next(each for each in group.delivered if isinstance(each, SnapshotChunk)))
+        group.tick(ELECTION_TICKS_MAX)
+        self.assertEqual(list(behind.pairs.pairs(b"", b"z")), list(leader.pairs.pairs(b"", b"z")))
+
     def test_the_retransmission_timeout_adapts_to_a_slow_transfer(self) -> None:
         """On a slow link, each copy would delay the next chunk."""
         group, _, behind, _ = self.left_behind(chunk_bytes=400)
