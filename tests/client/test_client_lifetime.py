@@ -24,6 +24,7 @@ __all__ = ["other", "pool", "store"]
 PATCH = "import gevent.monkey, os; gevent.monkey.patch_all()\n"
 BURST = "calls = [gevent.spawn(store.get, b'shared.none') for _ in range(5)]\n"
 LOCK = "lock = store.lock(b'shared.gevent', 600).acquire()\n"
+QUIET = "import sys; sys.unraisablehook = id  # any thread that predates the patching exits with a KeyError\n"
 UNDER_GEVENT = {
     "wait after a burst": f"{PATCH}{BURST}assert gevent.wait(timeout=30)",
     "first lock in a pool thread": f"""{PATCH}
@@ -68,8 +69,29 @@ def test_a_program_under_gevent_exits_quietly(server: ServerProcess, program: st
 @pytest.mark.ci
 def test_gevent_may_patch_the_process_after_a_lock_was_taken(server: ServerProcess) -> None:
     need("gevent")
-    quiet = "import sys; sys.unraisablehook = id  # any thread that predates the patching exits with a KeyError\n"
-    run_program(server, f"{quiet}{LOCK}{PATCH}store.close(); assert store.lock_holder(lock.name) is None")
+    run_program(server, f"{QUIET}{LOCK}{PATCH}store.close(); assert store.lock_holder(lock.name) is None")
+
+
+@pytest.mark.ci
+def test_a_background_thread_that_predates_gevent_creates_no_hub(server: ServerProcess) -> None:
+    """It could deadlock with the main thread, if both created their first hub at the same time."""
+    need("gevent")
+    program = f"""{QUIET}{LOCK}{PATCH}
+from threading import get_native_id
+threads, init = set(), gevent.hub.Hub.__init__
+gevent.hub.Hub.__init__ = lambda *args, **kwargs: threads.add(get_native_id()) or init(*args, **kwargs)
+gevent.sleep(0)
+background = lock._background
+background.run(background._loop.connect(("localhost", int(address.split(":")[1])), 30))  # as after a failover
+lock.set_value(b"patched"); store.close()
+assert threads == {{get_native_id()}}, threads"""
+    run_program(server, program)
+
+
+@pytest.mark.ci
+def test_the_client_may_connect_while_another_thread_imports_gevent(server: ServerProcess) -> None:
+    half_imported = "import sys, types; sys.modules['gevent.monkey'] = types.ModuleType('gevent.monkey')\n"
+    run_program(server, f"{half_imported}{LOCK}store.close()")
 
 
 def run_bare(server: ServerProcess, program: str) -> None:

@@ -12,7 +12,6 @@ from __future__ import annotations
 import errno
 import os
 import socket
-import sys
 import time
 from _weakref import ref  # `weakref` would add a millisecond to the line client's start-up
 from collections import deque
@@ -27,8 +26,10 @@ from madkv.client.io.system import (
     READER_GONE,
     WRITABLE,
     check_files,
+    cooperative,
     is_from_signal_handler,
     monotonic_seconds,
+    native,
     new_client_id,
     new_poll,
     process_mark,
@@ -75,8 +76,8 @@ def socket_class() -> type[socket.socket]:
     A gevent socket belongs to the hub of its creator's thread, and cannot be closed once that thread has exited. The
     client waits only in `poll`, so other greenlets still run.
     """
-    monkey = sys.modules.get("gevent.monkey")
-    return socket.socket if monkey is None else monkey.get_original("socket", "socket")
+    kind: type[socket.socket] = native(socket, "socket")
+    return kind
 
 
 def is_from_system(error: OSError) -> bool:
@@ -372,7 +373,7 @@ class Loop(Driver):
         # Given a str, Python would import the IDNA codec, which takes as long as the rest of this method.
         name = host.encode() if host.isascii() else host
         try:
-            found = socket.getaddrinfo(name, port, type=socket.SOCK_STREAM)
+            found = cooperative(socket, "getaddrinfo")(name, port, type=socket.SOCK_STREAM)
         except OSError as error:
             raise _unreachable(error) from None
         failures: list[Unreachable] = []

@@ -63,7 +63,7 @@ class GreenPoll:
 
     def poll(self, milliseconds: float | None = None) -> list[tuple[int, int]]:
         """Return the ready files, each with its events."""
-        poll = select.poll()
+        poll: select.poll = cooperative(select, "poll")()
         for fd, events in self._events.items():
             poll.register(fd, events)
         return poll.poll(milliseconds)
@@ -72,7 +72,8 @@ class GreenPoll:
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from types import FrameType
+    from types import FrameType, ModuleType
+    from typing import Any
 
     Poll = select.poll | SelectPoll | GreenPoll
 
@@ -87,6 +88,22 @@ def new_poll() -> "Poll":
 def polls_with_gevent() -> bool:
     """Return whether gevent has replaced the function `select.poll` with its class."""
     return isinstance(getattr(select, "poll", None), type)
+
+
+def native(module: "ModuleType", name: str) -> "Any":
+    """Return a module's original function or class, bypassing gevent's monkey-patching."""
+    get_original = getattr(sys.modules.get("gevent.monkey"), "get_original", None)  # its import may be in progress
+    return getattr(module, name) if get_original is None else get_original(module.__name__, name)
+
+
+def cooperative(module: "ModuleType", name: str) -> "Any":
+    """Return gevent's version of a blocking function if this thread has a hub, and the original otherwise.
+
+    A thread without a hub has no greenlets to yield to. gevent's version would create a hub, and two threads that
+    create their first hubs at the same time can deadlock on the monkey-patched import lock.
+    """
+    get_hub = getattr(sys.modules.get("gevent.hub"), "_get_hub", None)  # the public `get_hub` would create one
+    return native(module, name) if get_hub is not None and get_hub() is None else getattr(module, name)
 
 
 def reports_reader_loss(fd: int) -> bool:
@@ -209,6 +226,6 @@ def is_quiet(fd: int) -> bool:
     """Return whether a socket has nothing to read, not even EOF."""
     if not hasattr(select, "poll"):  # on Windows, and with eventlet
         return True
-    poll = select.poll()
+    poll = native(select, "poll")()
     poll.register(fd, select.POLLIN)
     return not poll.poll(0)

@@ -5,8 +5,9 @@ import signal
 import sys
 import threading
 from collections.abc import Callable, Iterable
-from typing import Any
 from weakref import ref
+
+from madkv.client.io.system import native
 
 
 class Opener:
@@ -26,12 +27,6 @@ class Opener:
         return greenlet is not other._greenlet() and bool(greenlet)  # a finished greenlet is false
 
 
-def native(name: str) -> Any:
-    """Return the original version of a `_thread` function, bypassing gevent's monkey-patching."""
-    monkey = sys.modules.get("gevent.monkey")
-    return getattr(_thread, name) if monkey is None else monkey.get_original("_thread", name)
-
-
 def start_daemon(function: Callable[[], object], name: str) -> None:
     """Start a daemon thread that keeps running even if the calling thread exits.
 
@@ -39,7 +34,7 @@ def start_daemon(function: Callable[[], object], name: str) -> None:
     from any other thread, this gives the greenlet its own native thread and hub.
     """
     thread = threading.Thread(target=function, name=name, daemon=True)
-    start_native = native("start_new_thread")
+    start_native = native(_thread, "start_new_thread")
     if start_native is _thread.start_new_thread or sys.modules["gevent"].get_hub().main_hub:
         thread.start()
     else:
@@ -55,7 +50,7 @@ def _run_hub(thread: threading.Thread) -> None:
 
 def join(thread: threading.Thread, seconds: float) -> None:
     """Wait for a thread to exit, unless it is a greenlet of another native thread, which gevent cannot join."""
-    if native("start_new_thread") is _thread.start_new_thread or thread.native_id == threading.get_native_id():
+    if native(_thread, "start_new_thread") is _thread.start_new_thread or thread.native_id == threading.get_native_id():
         thread.join(seconds)
 
 

@@ -6,8 +6,8 @@ from contextlib import suppress
 from weakref import ref
 
 from madkv.client.io.pool import POLL_SECONDS, Pool
-from madkv.client.io.system import is_from_signal_handler
-from madkv.client.io.threads import block_signals, native
+from madkv.client.io.system import is_from_signal_handler, native
+from madkv.client.io.threads import block_signals
 from madkv.limits import CLOSE_SECONDS_MAX, POOL_IDLE_SECONDS
 
 
@@ -26,7 +26,7 @@ class Trimmer:
         """Start the thread unless it is running."""
         if not self._alarm:
             try:
-                native("start_new_thread")(self._serve, (_thread.get_native_id(),))
+                native(_thread, "start_new_thread")(self._serve, (_thread.get_native_id(),))
             except RuntimeError as error:  # the process is out of threads, or is exiting
                 if is_from_signal_handler(error):
                     raise
@@ -41,7 +41,7 @@ class Trimmer:
                 alarm.release()
 
     def _serve(self, creator: int) -> None:
-        alarm = native("allocate_lock")()
+        alarm = native(_thread, "allocate_lock")()
         alarm.acquire()
         if self._alarm.setdefault(None, alarm) is not alarm:
             return
