@@ -67,15 +67,20 @@ def test_no_job_is_lost_if_workers_are_killed(
 
 
 def test_a_schedule_continues_if_its_leader_is_killed(durable_store: StoreProcess, store: BlockingClient) -> None:
+    def runs(job: str, *processes: Process) -> list[int]:
+        """Return the due times of the runs that the schedulers have reported as finished."""
+        return [int(due) for each in processes for due in re.findall(rf"^{job} (\d+)$", each.output, re.M)]
+
     with example("scheduler", durable_store) as first, example("scheduler", durable_store) as second:
-        until(lambda: all(name in first.output + second.output for name in ("count", "report")))
-        leader, other = (first, second) if "count" in first.output else (second, first)
+        until(lambda: bool(runs("report", first, second)))
+        leader, other = (first, second) if runs("report", first) else (second, first)
+        other.signal(signal.SIGSTOP)  # until two runs have been missed; the lock alone may expire after one
         leader.signal(signal.SIGKILL)
-        until(lambda: len(re.findall(r"^report \d", other.output, re.M)) >= 3)
-        output = f"{leader.output}\n{other.output}"
-    counts, reports = [
-        [int(due) for due in re.findall(rf"^{name} (\d+)$", output, re.M)] for name in ("count", "report")
-    ]
+        leader.wait()
+        until(lambda: time.time() >= runs("report", leader)[-1] + 3)
+        other.signal(signal.SIGCONT)
+        until(lambda: len(runs("report", other)) >= 3)
+    counts, reports = runs("count", leader, other), runs("report", leader, other)
     assert len(set(counts)) == len(counts) >= counts[-1] - counts[0], "only a run that was started can be missing"
     assert len(set(reports)) == len(reports) < reports[-1] - reports[0], "runs without a leader are skipped"
 
