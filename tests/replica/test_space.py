@@ -1,6 +1,5 @@
-"""Disk space: which writes are refused, and what replicas do when their disks are full."""
+"""Disk space: which writes are refused, and what a single replica does when its disk is full."""
 
-from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -10,20 +9,17 @@ from twisted.internet.task import Clock
 
 from madkv.errors import Busy, InvalidArgument, OutOfSpace
 from madkv.levels import LATEST
-from madkv.limits import FIRST_ATTEMPT_SECONDS, MIB
+from madkv.limits import MIB
 from madkv.monitor.daemon import NodeInternals
 from madkv.monitor.metrics import Metrics
 from madkv.monitor.probes import not_ready
 from madkv.raft.configuration import Configuration
 from madkv.replica.backpressure import BATCH_BYTES_MAX, IDLE_MS, SESSIONS_MAX
-from madkv.replica.interfaces import Tuning
 from madkv.replica.space import (
     BOOKKEEPING_BYTES_MAX,
     FREED_BYTES_MAX,
     PINNED_BATCH_SECONDS,
     REFUSING_SECONDS,
-    REPORT_SECONDS_MAX,
-    TIGHT_FLUSH_ROWS,
     growth_of,
 )
 from madkv.server.service import ServerFactory
@@ -35,14 +31,12 @@ from madkv.storage.durable import DurableStorage
 from madkv.storage.room import RESERVE_BYTES_MIN, Room
 from madkv.wire import writes as kinds
 from madkv.wire.outcomes import decode_outcomes, encode_outcomes
-from madkv.wire.transactions import Change, Checks, decode_verdict, encode_number, encode_transaction
+from madkv.wire.transactions import Change, Checks, encode_number, encode_transaction
 from madkv.wire.two_phase import PreparedTransaction, TransactionId, encode_prepare
 from madkv.wire.writes import DELETE, EXPIRE, PREPARE, PUT, REFUSE, RENEW, Writes, single, take_writes
 from tools.fixtures.replicas import ME, Alone
 from tools.sim.disk_space import AMPLE, EXHAUSTED, FULL, LOW
 from tools.sim.fake_storage import FakeDisk, FakeStorage
-from tools.sim.group import Group, Machine
-from tools.sim.world import Network, World
 
 ALONE = Configuration(frozenset({ME}))
 
@@ -131,28 +125,6 @@ def test_free_pages_alone_admit_only_short_writes_in_entries_of_one_page(monkeyp
     assert max(len(entry.payload) for entry in entries) < 4096
 
 
-def test_when_space_is_tight_a_flush_covers_little_more_than_one_small_entry(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """Another replica applies the entries from its log, and so could apply many of them at once."""
-    three = Three(flush_writes=100_000)
-    for first in range(0, 6000, 1000):
-        three.call(Writes(0, 0, [(PUT, 0, b"%05d" % key, b"") for key in range(first, first + 1000)]))
-    three.leave(FULL, *three.group.machines)
-    session, behind = three.call(OpenSession(bytes(16))), three.followers[0]
-    three.leave(FULL)  # All three flush meanwhile.
-    behind.crash()
-    flushed, write = [], FakeStorage.write
-    monkeypatch.setattr(
-        FakeStorage, "write", lambda self, batch: write(self, batch) or flushed.append(len(batch.pairs))
-    )
-    outcomes = three.call(Writes(session, 1, [deleting(1 + n, range(n, 6000, 20)) for n in range(20)]))
-    assert [decode_verdict(each).is_done for each in outcomes] == [True] * 20
-    behind.start()
-    three.leave(FULL)
-    assert sum(flushed) == 3 * 6000 and max(flushed) <= 300 + TIGHT_FLUSH_ROWS
-
-
 def test_long_values_that_await_a_flush_count_against_the_end_of_the_file(monkeypatch: pytest.MonkeyPatch) -> None:
     group = Single()
     leave_room(group, monkeypatch, Room(4 * MIB, free_pages=100 * MIB))
@@ -195,22 +167,6 @@ def test_a_large_write_does_not_wait_for_a_batch_without_small_ones() -> None:
     batch = [single(PUT, b"small", b"v"), single(PUT, b"large", bytes(MIB)), single(PUT, b"late", b"v")]
     *admitted, late = group.replica.space.admit(batch)
     assert admitted == batch[:2] and type(late) is Busy
-
-
-def test_a_leader_that_cannot_apply_a_slow_batch_waits_for_its_disk_without_spinning(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr("madkv.replica.space.TIGHT_FLUSH_ROWS", 1)
-    three, results = Three(), []
-    three.leave(LOW, *three.group.machines)
-    three.leader.replica.propose(single(PUT, b"k", b"v"), results.append)
-    three.until(lambda: three.leader.replica._disk_work._flush_ticks_left)  # A flush may take long without an election.
-    three.leader.disk.hang(FIRST_ATTEMPT_SECONDS + 0.5)
-    for seconds in 0.05, 0.1, FIRST_ATTEMPT_SECONDS + 0.3:
-        three.world.later(seconds, three.leader.replica.propose, single(PUT, b"%f" % seconds, b"v"), results.append)
-    end, steps = three.world.now + FIRST_ATTEMPT_SECONDS + 1, iter(range(10_000))
-    three.until(lambda: three.world.now >= end or next(steps, None) is None)
-    assert three.world.now >= end and results == [[False]] * 4
 
 
 def deletes(session: int, floor: int, last: int) -> Writes:
@@ -441,184 +397,8 @@ def test_a_real_store_preallocates_its_reserve(tmp_path: Path) -> None:
         assert RESERVE_BYTES_MIN <= disk_bytes(tmp_path) - store.file.used_bytes <= 2 * RESERVE_BYTES_MIN
 
 
-class Three:
-    """A simulated group of three, which keeps no log."""
-
-    def __init__(self, level: int = LATEST, flush_writes: int = 1) -> None:
-        self.world = World(1)
-        tuning = Tuning(flush_writes=flush_writes, log_entries_kept=0 if flush_writes == 1 else 1000, restart_ticks=0)
-        self.group = Group(self.world, Network(self.world), 3, tuning)
-        for machine in self.group.machines:
-            machine.disk_image.free_bytes = AMPLE
-            machine.start()
-        self.until(lambda: self.group.leader is not None)
-        self.call(RaiseLevel(level))
-        self.leader: Any = self.group.leader
-        self.followers: list[Any] = [each for each in self.group.machines if each is not self.leader]
-
-    def until(self, holds: Callable[[], object]) -> None:
-        deadline = self.world.now + 20
-        while not holds():
-            assert self.world.step() and self.world.now < deadline
-            self.group.check()
-
-    def leave(self, free_bytes: int, *machines: Machine) -> None:
-        for machine in machines:
-            machine.disk_image.free_bytes = free_bytes
-        end = self.world.now + 2 * REPORT_SECONDS_MAX
-        self.until(lambda: self.world.now >= end)
-
-    def call(self, operation: Any) -> Any:
-        leader: Any = self.group.leader
-        results: list[Any] = []
-        leader.replica.propose(operation, results.append)
-        self.until(lambda: results)
-        return results[0]
-
-    def accepts(self, value: bytes = b"v") -> bool:
-        return not isinstance(self.call(single(PUT, b"k", value))[0], OutOfSpace)
-
-
-def test_writes_need_room_on_a_majority_that_is_up() -> None:
-    three = Three()
-    three.leave(FULL, *three.followers)
-    assert not three.accepts()
-    three.leave(AMPLE, three.followers[0])
-    assert three.accepts()
-    three.followers[0].crash()
-    three.leave(FULL)
-    assert not three.accepts()
-
-
-def test_idle_followers_report_a_full_disk_within_a_second() -> None:
-    three = Three()
-    three.leave(AMPLE)
-    for follower in three.followers:
-        follower.disk_image.free_bytes = FULL
-    filled = three.world.now
-    three.until(lambda: all(three.leader.replica.space.is_full(each.replica.core.member) for each in three.followers))
-    assert three.world.now - filled <= 1 and not three.accepts()
-
-
-def test_a_leader_without_space_goes_on_and_then_yields() -> None:
-    three = Three()
-    three.leave(FULL, three.leader)
-    assert three.accepts() and three.group.leader is three.leader
-    three.leave(EXHAUSTED, three.leader)
-    three.leader.replica.propose(single(PUT, b"k", b"v"), lambda result: None)
-    three.until(lambda: three.group.leader in three.followers)
-    three.leave(EXHAUSTED)
-    assert three.accepts()
-    three.leave(AMPLE, three.leader)
-    assert three.leader.state() == three.followers[0].state()
-
-
-def test_below_level_5_a_leader_without_space_yields_but_not_in_a_loop() -> None:
-    three = Three(level=4)
-    three.leave(FULL, three.leader)
-    assert type(three.call(single(PUT, b"k", b"v"))) is Busy
-    three.until(lambda: three.group.leader in three.followers)
-    assert three.call(single(PUT, b"k", b"v")) == [False]
-    three.leave(FULL, *three.followers)
-    for _ in range(5):
-        assert type(three.call(single(PUT, b"k", b"v"))) is Busy
-        three.leave(FULL)
-    assert three.leader.replica.core.elections_won <= 2 and three.leader.replica.core.term <= 5
-
-
-def leave_behind(three: Three) -> Any:
-    """Return a follower that needs a snapshot, and has some spare space but not enough for it."""
-    behind = three.followers[0]
-    behind.crash()
-    three.leave(RESERVE_BYTES_MIN + MIB * 3 // 2, behind)
-    for key in b"abc":
-        three.call(single(PUT, bytes([key]), bytes(MIB)))
-    three.leave(AMPLE)
-    three.call(single(DELETE, b"d"))
-    behind.start()
-    three.leave(AMPLE)
-    return behind
-
-
-def test_a_follower_that_needs_a_snapshot_does_not_count_as_having_room() -> None:
-    three = Three()
-    leave_behind(three)
-    three.leave(FULL, three.followers[1])
-    assert not three.accepts()
-
-
-def test_a_snapshot_is_declined_until_all_of_it_fits() -> None:
-    three = Three()
-    behind = leave_behind(three)
-    counted = three.leader.replica.counted
-    assert counted["snapshots_given_up"] and not counted["snapshots_under_way"]
-    assert not behind.staged_bytes and not behind.replica.counted["snapshots_installed"]
-    behind.disk_image.free_bytes = AMPLE
-    three.until(lambda: behind.replica.counted["snapshots_installed"])
-
-
-def test_a_snapshot_starts_over_if_it_uses_up_the_leaders_reserve() -> None:
-    three = Three()
-    behind, leader = leave_behind(three), three.leader.replica
-    three.leave(FULL, three.leader)
-    behind.disk_image.free_bytes = AMPLE
-    three.until(lambda: behind.staged_bytes)
-    given_up = leader.counted["snapshots_given_up"]
-    three.leader.disk_image.free_bytes = FULL - 1
-    leader.space.check()
-    assert (leader.counted["snapshots_given_up"], leader.counted["snapshots_under_way"]) == (given_up + 1, 0)
-    three.until(lambda: behind.replica.counted["snapshots_installed"])
-    three.leave(AMPLE)
-    assert leader.space.take_batch_turn() and leader.space.take_batch_turn()
-
-
-def test_below_level_5_a_snapshot_that_is_declined_in_silence_is_closed_under_load(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr("madkv.replica.snapshot_transfer.UNANSWERED_ENTRIES_MAX", 2)
-    three = Three(level=4)
-    behind = three.followers[0]
-    behind.crash()
-    for key in b"abc":
-        three.call(single(PUT, bytes([key]), bytes(MIB)))
-    three.leave(FULL, behind)
-    three.call(single(DELETE, b"d"))
-    behind.start()
-    three.until(lambda: three.leader.replica.counted["snapshots_under_way"])
-    three.leader.replica.propose(single(DELETE, b"d"), lambda result: None)
-    three.leave(AMPLE)
-    three.leave(AMPLE)
-    assert three.leader.replica.counted["snapshots_under_way"]
-    three.call(single(DELETE, b"d"))
-    three.until(lambda: not three.leader.replica.counted["snapshots_under_way"])
-    behind.disk_image.free_bytes = AMPLE
-    three.until(lambda: behind.replica.counted["snapshots_installed"])
-
-
 def readiness(machine: Any) -> list[str]:
     return not_ready(NodeInternals(ServerFactory(Clock(), machine.replica, b"s0.0", b""), machine.replica))
-
-
-@pytest.mark.parametrize("level", [4, LATEST])
-def test_a_replica_that_declines_a_snapshot_says_so_until_it_has_room(level: int) -> None:
-    three = Three(level)
-    behind = leave_behind(three)
-    if level < LATEST:  # The snapshot's size is unknown, so only a chunk that does not fit is declined.
-        behind.crash()
-        three.leave(FULL, behind)
-        three.call(single(DELETE, b"a"))
-        three.call(single(DELETE, b"b"))
-        three.leave(AMPLE)
-        three.call(single(DELETE, b"d"))
-        behind.start()
-    for _ in range(4):  # The leader tries again meanwhile.
-        three.leave(AMPLE)
-        assert readiness(behind) == ["it waits for disk space"]
-        facts = behind.replica.space.facts
-        assert facts["waits_for_space"] and facts["snapshot_lacks_bytes"] > MIB
-    behind.disk_image.free_bytes = AMPLE
-    three.until(lambda: behind.replica.counted["snapshots_installed"])
-    assert not readiness(behind) and not behind.replica.space.facts["snapshot_lacks_bytes"]
 
 
 def test_a_replica_that_has_used_up_its_reserve_is_not_ready() -> None:

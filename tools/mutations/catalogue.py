@@ -145,7 +145,14 @@ LISTS = (
         (tests("tests/operate/test_rights_edits.py"), tests("tests/e2e/test_access_commands.py")),
     ),
     MutationSuite(
-        "disk space", "madkv", DISK_SPACE, (tests("tests/storage/test_compaction.py", "tests/replica/test_space.py"),)
+        "disk space",
+        "madkv",
+        DISK_SPACE,
+        (
+            tests(
+                "tests/storage/test_compaction.py", "tests/replica/test_space.py", "tests/replica/test_group_space.py"
+            ),
+        ),
     ),
     MutationSuite(
         "new-ca",
