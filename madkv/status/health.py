@@ -348,7 +348,7 @@ def why_needed(node: NodeId, group: Statuses) -> str | None:
         return "the group has no leader"
     voters = voters_in(group[leader] or {})
     if voters == {node.replica or 0}:
-        return "it has the only vote. Let a third machine join first"
+        return "it has the only vote until a third machine has joined and caught up"
     # Do not count learners, or members that know of no leader because they are isolated or have just started.
     live_voters = [
         each
