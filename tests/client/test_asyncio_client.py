@@ -485,7 +485,7 @@ async def test_closing_does_not_wait_for_an_answer_for_long(
         store = AsyncClient(proxy.address)
         await store.put(b"aio.close", b"")
         await store.close()
-        assert holding.lost
+        assert await asyncio.to_thread(holding.happened.wait, 20)
 
 
 @in_event_loop

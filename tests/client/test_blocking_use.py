@@ -103,6 +103,7 @@ def test_an_abandoned_write_has_no_effect_after_a_later_one(server: ServerProces
         with pytest.raises(WriteTimedOut, match="may have taken effect") as raised:
             client.put(b"use.late", b"given up")
         assert isinstance(raised.value, OutcomeUnknown)
+        assert proxy.holds.wait(20)
         given_up = proxy.requests[-1]
         proxy.decide = always_pass
         client._timeout = None
@@ -120,6 +121,7 @@ def test_an_abandoned_write_has_no_effect_after_another_threads_write(server: Se
         proxy.decide = hold_writes
         with pytest.raises(WriteTimedOut):
             client.put(b"use.late", b"given up")
+        assert proxy.holds.wait(20)
         given_up = proxy.requests[-1]
         proxy.decide = always_pass
         client._timeout = None
@@ -168,11 +170,13 @@ def test_the_error_says_whether_the_put_of_a_lock_was_sent(
 ) -> None:
     """The client gives up because the server has stopped responding."""
     monkeypatch.setattr(retry, "ATTEMPT_SECONDS_MAX", SECONDS)
-    with BlockingClient(proxy.address, timeout=SECONDS) as client, client.lock(b"use.lock", seconds=60) as lock:
+    with BlockingClient(proxy.address) as client, client.lock(b"use.lock", seconds=60) as lock:
         lock.put(b"use.bound", b"1")
+        lock._background.calls.wait_timeout = SECONDS  # a client with this timeout might fail to acquire the lock
         proxy.decide = hold_writes
         with pytest.raises(WriteTimedOut, match="may have taken effect"):
             lock.put(b"use.bound", b"2")
+        lock._background.calls.wait_timeout = None
         proxy.decide = always_pass
         cut(proxy)
 

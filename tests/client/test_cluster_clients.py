@@ -322,6 +322,8 @@ async def test_a_failed_partition_does_not_affect_the_others(face: str, impatien
         waiting = store.swap(b"i", b"2")
         for _ in range(20):
             await turn()
+        while face != "deferred" and not store.notices:
+            await turn()
         assert not waiting.called
         if face != "deferred":
             assert store.notices[0].startswith(f"waiting for s1 at {show_address(dead.address)}: ")
@@ -359,7 +361,9 @@ async def test_a_scan_waits_once_for_a_failed_partition_with_several_ranges(impa
         [dead] = cluster.groups[1].servers
         await dead.down()
         scanned = store.scan(b"", b"z")
-        for _ in range(50):
+        while not store.notices:
+            await turn()
+        for _ in range(50):  # further retries must add no notice
             await turn()
         dead.up()
         assert await scanned == []

@@ -84,8 +84,9 @@ async def test_a_transaction_takes_effect_once_despite_lost_answers_and_leaders(
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_a_transaction_gets_its_turn(face: str) -> None:
+async def test_a_transaction_gets_its_turn(face: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Another client writes the key whenever the function has read it. During a turn, that write is deferred."""
+    monkeypatch.setattr("madkv.server.txn.turns.TURN_SECONDS_MAX", 1000)  # only the commit ends the turn
     async with (
         Cluster(*ONE, replicas=3) as cluster,
         ClientOf(face, managers=cluster.managers_text) as store,
@@ -405,7 +406,7 @@ async def test_a_failed_partition_does_not_keep_the_keys_in_others(monkeypatch: 
 
 def test_a_lock_of_a_blocking_client(server: Any) -> None:
     name = b"coordination-lock"
-    threads = threading.active_count()
+    threads = set(threading.enumerate())  # those of earlier tests may exit at any time
     with BlockingClient(server.address) as store:
         with pytest.raises(ZeroDivisionError), store.lock(name, seconds=1, value=b"me") as lock:
             with pytest.raises(LockTaken), store.lock(name, wait=0):
@@ -423,7 +424,7 @@ def test_a_lock_of_a_blocking_client(server: Any) -> None:
             assert store.get(name) == b"1"
         assert store.get(name) is None
     join_threads()
-    assert threading.active_count() == threads
+    assert set(threading.enumerate()) - threads == set()
 
 
 def test_a_forked_child_neither_holds_nor_releases_its_parents_lock(server: Any) -> None:

@@ -181,8 +181,9 @@ async def test_a_lock_can_change_its_value(face: str) -> None:
 
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
-async def test_calls_that_were_made_before_close_are_answered(face: str) -> None:
+async def test_calls_that_were_made_before_close_are_answered(face: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """This holds even if the client has to connect first, or the writes exceed the session window."""
+    monkeypatch.setattr("madkv.client.core.inflight.CLOSE_SECONDS_MAX", 1000)  # only the last response ends the wait
 
     async def use(client: Any) -> list[Any]:
         async with client:

@@ -10,6 +10,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.threads import deferToThread
 
 from madkv.client.blocking import BlockingClient
+from madkv.client.io.background import Background
 from madkv.errors import Abandoned, InUse, InvalidArgument, TimedOut
 from madkv.state.operations import Expire
 from madkv.wire.transactions import encode_expiring
@@ -88,12 +89,14 @@ def test_a_copy_of_a_blocking_client(server: Any) -> None:
 
 
 @pytest_twisted.ensureDeferred
-async def test_the_timeout_of_a_blocking_client_limits_only_the_start() -> None:
+async def test_the_timeout_of_a_blocking_client_limits_only_the_start(monkeypatch: pytest.MonkeyPatch) -> None:
     """While no server responds, the copy keeps its contents."""
     async with Cluster([b""], [0]) as cluster:
         (server,) = cluster.groups[0].servers
         async with ClientOf("blocking", managers=cluster.managers_text, timeout=0.2) as store:
-            copy = await deferToThread(store._client.live_copy().start)
+            with monkeypatch.context() as patched:  # the first start must succeed, however long it takes
+                patched.setattr(Background, "run", lambda self, work, _=None, run=Background.run: run(self, work))
+                copy = await deferToThread(store._client.live_copy().start)
             pairs = copy.pairs
             await server.down()
             assert isinstance(await failure_of(store.get(b"a")), TimedOut)

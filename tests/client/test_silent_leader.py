@@ -87,9 +87,13 @@ async def test_a_slow_leader_keeps_its_call_and_a_stale_report_costs_one_retry(
 
     async with proxied(face) as (group, proxy, store):
         await store.put(b"a", b"1")
+        proxy.decide = delay
+        got = ensureDeferred(awaited(store.get(b"a")))
+        while not reads:  # Otherwise the retry could overtake the first attempt, and be held in its place.
+            await deferLater(network, 0.005)
         elect(group, 2, reported)
-        group.leader, proxy.decide = 0, delay
-        assert await store.get(b"a") == b"1"
+        group.leader = 0
+        assert await got == b"1"
         await subscribed(group)
         proxy.decide = always_pass
         assert len(reads) == attempts
