@@ -197,7 +197,9 @@ INVOCATIONS = {
     "madkv put": Invocation(arguments="colour green", service="madkv start"),
     "madkv replace-disk": Invocation(
         arguments="s0.1 --managers $managers",
-        script=f"{SERVICES['madkv cluster']}\nmadkv cluster kill-node s0.1\n{{command}}",
+        # The command refuses during an election, so the killed node must not be the leader.
+        script=f"{SERVICES['madkv cluster']}\nmadkv transfer-leader s0.0 --managers $managers\n"
+        "madkv cluster kill-node s0.1\n{command}",
     ),
     "madkv restore": Invocation(
         arguments="pairs.backup", script="serve 'serving on' madkv start\nmadkv backup pairs.backup\n{command}"

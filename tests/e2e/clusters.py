@@ -1,4 +1,4 @@
-"""Helpers for starting misconfigured nodes and checking how they exit."""
+"""Helpers for finding leaders, and for starting misconfigured nodes and checking how they exit."""
 
 import subprocess
 import sys
@@ -7,11 +7,28 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from madkv.local.cluster import twistd
+from madkv.status.health import leader_of
+from madkv.status.query import Status
+from madkv.topology import NodeId
 from tests.processes import ROOT
 from tools.harness.cluster import Cluster
 
 REFUSED_SECONDS_MAX = 60.0
 """Normally a few seconds, mostly interpreter start-up on a loaded host."""
+
+
+def wait_for_leader(cluster: Cluster, group: str) -> tuple[NodeId, Status]:
+    """Return a group's leader and its status. On a busy host, a single poll may time out or fall into an election."""
+    statuses: dict[NodeId, Status | None] = {}
+
+    def has_leader() -> bool:
+        statuses.update(cluster.statuses(cluster.shape.nodes(group)))
+        return leader_of(statuses) is not None
+
+    cluster.wait_until(has_leader, f"a leader of {group}")
+    leader = leader_of(statuses)
+    assert leader is not None
+    return leader, statuses[leader] or {}
 
 
 def command(cluster: Cluster, node: str, directory: Path, **changed: object) -> list[str]:

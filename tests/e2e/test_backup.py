@@ -22,6 +22,7 @@ from madkv.operate.groups import RESTORING_PREFIX
 from madkv.operate.restore import restore
 from madkv.wire.transactions import Change, Checks, decode_number, encode_number, encode_transaction
 from madkv.wire.writes import GRANT, TRANSACT
+from tests.e2e.clusters import wait_for_leader
 from tests.processes import ROOT, Process, free_address, madkv, madkv_command, madkv_refusal
 from tools.harness.cluster import Cluster
 
@@ -88,11 +89,8 @@ def test_backup_saves_the_whole_cluster(full: Cluster, file: Path) -> None:
     assert (done.returncode, found["sound"], found["pairs"]) == (0, True, len(PAIRS))
     partition_map = full.partition_map()
     assert (found["cluster"], found["epoch"]) == (partition_map.cluster, partition_map.epoch)
-    statuses = full.statuses()
     for group in found["groups"]:
-        leader = full.leader(group["group"])
-        assert leader is not None
-        status = statuses[leader] or {}
+        _, status = wait_for_leader(full, group["group"])
         assert group["index"] <= status["applied"] and group["term"] <= status["term"]
         assert group["ranges"] == status["ranges"]
         assert group["pairs"] > 1000, "each has its share"

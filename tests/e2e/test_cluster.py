@@ -19,7 +19,7 @@ from madkv.client.blocking import BlockingClient
 from madkv.limits import TRANSFER_LAG_ENTRIES_MAX
 from madkv.topology import NodeId
 from madkv.wire import codec
-from tests.e2e.clusters import command, refusal
+from tests.e2e.clusters import command, refusal, wait_for_leader
 from tests.processes import free_address, madkv
 from tools.harness.cluster import Cluster
 
@@ -202,6 +202,8 @@ def test_killing_all_nodes_under_load(cluster: Cluster, worker: Worker) -> None:
         cluster.kill(*cluster.shape.nodes())
         cluster.start_all()
         another.wait_for_progress()
+    # Progress needs only a quorum. The next test's SIGTERM would kill a node that has no signal handler yet.
+    cluster.wait_until_caught_up(*cluster.shape.nodes())
 
 
 @pytest.mark.full
@@ -261,8 +263,7 @@ def test_a_leader_transfers_leadership_on_shutdown(cluster: Cluster) -> None:
 @replicated
 def test_shutdown_with_dead_peers(cluster: Cluster) -> None:
     """The leader cannot transfer leadership, and has a request that it cannot complete."""
-    leader = cluster.leader("s0")
-    assert leader is not None
+    leader, _ = wait_for_leader(cluster, "s0")
     followers = [node for node in cluster.shape.nodes("s0") if node != leader]
     with Worker(cluster.address) as worker:
         worker.wait_for_progress()
@@ -372,8 +373,7 @@ async def write_entries(cluster: Cluster, count: int) -> None:
 @replicated
 def test_transfer_to_a_lagging_or_unreachable_replica_is_refused(cluster: Cluster) -> None:
     """The current leader is unaffected."""
-    leader = cluster.leader("s0")
-    assert leader is not None
+    leader, _ = wait_for_leader(cluster, "s0")
     slow = next(node for node in cluster.shape.nodes("s0") if node != leader)
     cluster.wait_until_caught_up(slow)
     cluster.pause(slow)
@@ -439,8 +439,7 @@ def test_swaps_form_a_chain_through_killed_leaders(cluster: Cluster) -> None:
             swaps = Swaps(store)
             await swaps.wait_for_progress()
             for group in ("s0", "s1"):
-                leader = await asyncio.to_thread(cluster.leader, group)
-                assert leader is not None
+                leader, _ = await asyncio.to_thread(wait_for_leader, cluster, group)
                 await asyncio.to_thread(cluster.kill, leader)
                 await swaps.wait_for_progress()
                 await asyncio.to_thread(cluster.start, leader)

@@ -22,7 +22,7 @@ from madkv.operate.backup_file import BackupPoint, BackupWriter
 from madkv.ranges import EVERYTHING
 from madkv.topology import NodeId
 from madkv.wire.transactions import token_at
-from tests.processes import StoreProcess, madkv, madkv_refusal, wait_until_it_survives
+from tests.processes import LOOK_SECONDS, SAY_SECONDS_MAX, StoreProcess, madkv, madkv_refusal, wait_until_it_survives
 from tools.common.checkout import ROOT
 from tools.faults.coordinators import ACCOUNTS, FIRST_BALANCE, counted, total
 from tools.harness import released
@@ -82,8 +82,11 @@ def clients(installed: Path, managers: str) -> Iterator[None]:
 
 
 def status(cluster: Cluster) -> list[str]:
-    done = madkv("status", "--managers", cluster.address)
-    assert done.returncode == 0, done.stdout
+    """Return the lines about levels once the cluster is healthy. Under load, a node may lag or miss a poll."""
+    deadline = time.monotonic() + SAY_SECONDS_MAX
+    while (done := madkv("status", "--managers", cluster.address)).returncode:
+        assert time.monotonic() < deadline, done
+        time.sleep(LOOK_SECONDS)
     return [line for line in done.stdout.splitlines() if "level" in line]
 
 
