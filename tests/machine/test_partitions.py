@@ -155,10 +155,17 @@ def test_http_and_certificates_cover_the_children(tmp_path: Path) -> None:
     with start(tmp_path, address, "--partitions", "2", "--secure", "--http", "0") as parent:
         url = parent.wait_for(r"status page at (\S+)")[1]
         assert json.loads(get(f"{url}readyz"))["ok"]
-        wait_until(lambda: 'madkv_colocated_raft_is_leader{group="s1"} 1.0' in get(f"{url}metrics"))
+        metrics = ""
+
+        def shows_leader() -> bool:
+            nonlocal metrics
+            metrics = get(f"{url}metrics")  # Any one scrape may omit a slow child.
+            return 'madkv_colocated_raft_is_leader{group="s1"} 1.0' in metrics
+
+        wait_until(shows_leader)
         assert {"m", "s0", "s1"} <= set(re.findall(r'"(m|s\d)(?:\.0)?"', get(f"{url}cluster.json")))
         if sys.platform == "linux":
-            assert 'madkv_colocated_process_cpu_seconds_total{group="s1"}' in get(f"{url}metrics")
+            assert 'madkv_colocated_process_cpu_seconds_total{group="s1"}' in metrics
 
         context = ssl.create_default_context(cafile=tmp_path / "tls/ca.pem")
         context.load_cert_chain(tmp_path / "tls/client.pem", tmp_path / "tls/client.key")

@@ -194,9 +194,11 @@ def test_a_follower_without_a_leader_is_alive_and_not_ready(cluster: Cluster) ->
         code, body = get_json(url, "/readyz")
         assert (code, body["ok"], body["leader"]) == (503, False, None)
         assert get_json(url, "/healthz")[0] == 200
+        down = f"{others[0]}, {others[1]} do not answer"
+        wait_until(lambda: down in get_json(url, "/cluster.json")[1]["ailments"])  # the last poll may predate the kill
         _, view = get_json(url, "/cluster.json")
         assert not view["well"]
-        assert f"{others[0]}, {others[1]} do not answer" in view["ailments"]
+        assert down in view["ailments"]
         why = "2 of its 3 replicas are down, so its keys can be neither read nor written"
         assert f"group s1 has no leader: {why}" in view["ailments"]
     finally:
@@ -228,7 +230,11 @@ def test_any_node_shows_the_whole_cluster(cluster: Cluster) -> None:
 
 def test_rates_and_events(cluster: Cluster) -> None:
     url = page(cluster, "m.1")
-    get_json(url, "/cluster.json")
+
+    def rates(url: str) -> list[list[float]]:
+        return [point["rates"]["s0"] for point in get_json(url, "/cluster.json")[1]["history"]]
+
+    wait_until(lambda: len(rates(url)) >= 2)  # Calls before a node's first background poll are not in its history.
     with BlockingClient(managers=cluster.address) as client:
 
         def group_at_work() -> dict[str, Any]:
@@ -243,10 +249,6 @@ def test_rates_and_events(cluster: Cluster) -> None:
     _, view = get_json(url, "/cluster.json")
     assert 0 < group["reads_ms"][0] <= group["reads_ms"][1]
     assert {"leader"} <= {each["what"] for each in view["events"]}
-
-    def rates(url: str) -> list[list[float]]:
-        return [point["rates"]["s0"] for point in get_json(url, "/cluster.json")[1]["history"]]
-
     wait_until(lambda: any(min(each) > 0 for each in rates(url)))
     # A node whose page was never opened has the history too.
     wait_until(lambda: any(min(each) > 0 for each in rates(page(cluster, "s1.2"))))

@@ -125,6 +125,7 @@ def test_behind_a_proxy_under_a_path(browser: Browser) -> None:
         open_page(browser, url := daemon.wait_for(r"(http://\S+/madkv/m\.0/)")[1])
         assert browser.value("document.querySelectorAll('tbody tr').length") == 9
         assert browser.value("getComputedStyle(document.querySelector('main')).display") == "grid"
+        browser.wait_for("document.querySelector('.mark').complete", START_SECONDS_MAX)  # loaded, or failed to load
         assert browser.value("document.querySelector('.mark').naturalWidth") > 0
         assert {each.removeprefix(url) for each in browser.value("[...document.links].map((link) => link.href)")} == {
             "metrics",

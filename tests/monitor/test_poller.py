@@ -201,7 +201,7 @@ class ViewTest(SynchronousTestCase):
         told = self.view.update(ClusterStatus(0.0, statuses, MAP, []))["events"]
         self.assertEqual([(each["what"], each["node"]) for each in told], [("back", "s0.1"), ("lost", "s0.1"),
                                                                            ("leader", "s0.0")])  # fmt: skip
-        self.assertTrue(0 <= told[1]["at"] / 1000 - (before - 4.0) + 0.001 < 0.5)
+        self.assertTrue(before - 0.001 <= told[1]["at"] / 1000 + 4.0 <= time.time() + 0.001)
         self.assertEqual(told[2]["term"], 2)
 
     def test_an_unreachable_node_is_an_event_even_if_no_peer_reports_it(self) -> None:

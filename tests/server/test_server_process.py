@@ -248,11 +248,13 @@ def test_a_scan_of_10000_records_is_a_snapshot_under_concurrent_writes(server: S
     writer.start()
     try:
         with BlockingClient(server.address) as client:
-            for _ in range(2):
+            overlapped, deadline = 0, time.monotonic() + SECONDS_MAX
+            while overlapped < 2:  # Every scan is checked, but only those with concurrent writes count.
+                assert time.monotonic() < deadline, "the writer made no progress, so this proves nothing"
                 before = written
                 pairs = client.scan(b"cut-user", b"cut-user~")
                 after = written
-                assert after > before, "the writer made no progress, so this proves nothing"
+                overlapped += after > before
                 assert [key for key, _ in pairs] == keys
                 latest = [int(each[:20]) for _, each in pairs]
                 newest = max(latest)
