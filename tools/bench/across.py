@@ -81,7 +81,8 @@ def work(managers: str, workers: int, accounts: int, moves: bool, seconds: float
     deadline, durations = time.monotonic() + seconds, []
 
     async def worker(store: AsyncClient) -> None:
-        while (started := time.monotonic()) < deadline:
+        while not durations or time.monotonic() < deadline:  # even a very short run has a result
+            started = time.monotonic()
             one, other = map(account, random.sample(range(accounts), 2))
 
             async def move(txn: AsyncTransaction, one: bytes = one, other: bytes = other) -> None:

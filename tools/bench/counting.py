@@ -50,7 +50,8 @@ def count(managers: str, clients: int, seconds_max: float, method: str) -> Count
 
     async def worker(store: AsyncClient) -> None:
         nonlocal attempts
-        while (started := time.monotonic()) < deadline:
+        while not seconds or time.monotonic() < deadline:  # even a very short run has a result
+            started = time.monotonic()
             if method == "add":
                 await store.add(KEY)
                 attempts += 1
