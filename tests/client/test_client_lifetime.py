@@ -50,6 +50,23 @@ with store:
     gevent.spawn(lambda: (lock.acquire(), acquired.set(), gevent.sleep(600)))
     acquired.wait()
 assert lock.is_held""",
+    "a connection that predates the patching yields": f"""store.get(b'shared.none'), store.get(b'shared.none')
+{PATCH}other = gevent.spawn(int)
+assert any(store.get(b'shared.none') or other.dead for _ in range(200))""",
+    "close waits for the thread that a pool thread started": f"""{PATCH}
+destroyed, destroy, pause = [], gevent.hub.Hub.destroy, gevent.monkey.get_original('time', 'sleep')
+gevent.hub.Hub.destroy = lambda hub, **options: (pause(0.2), destroy(hub, **options), destroyed.append(hub))
+gevent.get_hub().threadpool.apply(store.lock(b'shared.gevent', 600).acquire)
+store.close(); assert destroyed, 'the interpreter can crash if it exits now'""",
+    "on_lost of a lock that predates the patching": f"""{QUIET}import logging, time
+logging.disable(); ended = []
+on_lost = lambda: (time.sleep(0.01), store.close(), ended.append(True))
+lock = store.lock(b'shared.gevent', 3, on_lost=on_lost).acquire()
+{PATCH}gevent.sleep(0); store.delete(lock.name)
+while not ended:
+    gevent.sleep(0.01)""",
+    "the first call creates the caller's hub": f"""{PATCH}
+store.get(b'shared.none'); assert gevent.hub._get_hub(), 'later it may race with that of another thread'""",
     "fork": f"""{PATCH}{BURST}{LOCK}
 if not os.fork():
     while not lock._background._is_stopped:

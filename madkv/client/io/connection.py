@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import select
 import socket
 import struct
 import time
@@ -53,11 +54,15 @@ class Connection(Caller):
         self._loop = loop
         self.socket = sock
         self._fd: int = sock.fileno()
-        self._poll = loop.new_poll()
-        self._poll.register(self._fd, READABLE)
+        self._create_poll()
         self._outgoing = b""
         self._fast_call: tuple[float, bytes, bytes, bytes | ProtocolError | None] = 0.0, b"", b"", None
         loop.files[self._fd] = self
+
+    def _create_poll(self) -> None:
+        poll = self._loop.new_poll()
+        poll.register(self._fd, READABLE)
+        self._poll, self._poll_function = poll, getattr(select, "poll", None)
 
     def wait_directly(self) -> None:
         """Let `call_fast` block in `recv` where the platform allows it, which saves a poll.
@@ -93,6 +98,8 @@ class Connection(Caller):
         This is the fast path, which applies if the kernel accepts the whole request at once and a short response
         arrives promptly. Otherwise return None, and the caller must then call `resume`.
         """
+        if getattr(select, "poll", None) is not self._poll_function:
+            self._create_poll()  # the process has been monkey-patched, and the old object would starve other greenlets
         self._last_tag += 1
         data = request(self._last_tag, command, fields)
         began = time.monotonic()

@@ -25,8 +25,8 @@ from madkv.client.io.system import (
     READABLE,
     READER_GONE,
     WRITABLE,
+    blocking_function,
     check_files,
-    cooperative,
     is_from_signal_handler,
     monotonic_seconds,
     native,
@@ -373,7 +373,7 @@ class Loop(Driver):
         # Given a str, Python would import the IDNA codec, which takes as long as the rest of this method.
         name = host.encode() if host.isascii() else host
         try:
-            found = cooperative(socket, "getaddrinfo")(name, port, type=socket.SOCK_STREAM)
+            found = blocking_function(socket, "getaddrinfo")(name, port, type=socket.SOCK_STREAM)
         except OSError as error:
             raise _unreachable(error) from None
         failures: list[Unreachable] = []

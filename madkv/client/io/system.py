@@ -6,6 +6,7 @@ clients that shared a session would receive each other's responses.
 Imports are kept light for the line client's start-up.
 """
 
+import _thread
 import errno
 import os
 import select
@@ -63,7 +64,7 @@ class GreenPoll:
 
     def poll(self, milliseconds: float | None = None) -> list[tuple[int, int]]:
         """Return the ready files, each with its events."""
-        poll: select.poll = cooperative(select, "poll")()
+        poll: select.poll = blocking_function(select, "poll")()
         for fd, events in self._events.items():
             poll.register(fd, events)
         return poll.poll(milliseconds)
@@ -96,14 +97,28 @@ def native(module: "ModuleType", name: str) -> "Any":
     return getattr(module, name) if get_original is None else get_original(module.__name__, name)
 
 
-def cooperative(module: "ModuleType", name: str) -> "Any":
-    """Return gevent's version of a blocking function if this thread has a hub, and the original otherwise.
+_this_thread = native(_thread, "_local")()
 
-    A thread without a hub has no greenlets to yield to. gevent's version would create a hub, and two threads that
-    create their first hubs at the same time can deadlock on the monkey-patched import lock.
+
+def avoid_gevent() -> None:
+    """Keep this thread, a native one that the client has started, from creating a gevent hub.
+
+    Two threads that create their first hubs at the same time can deadlock on the monkey-patched import lock.
     """
+    _this_thread.avoids_gevent = True
+
+
+def avoids_gevent() -> bool:
+    """Return whether this thread has called `avoid_gevent`, and no user callback has created a hub in it."""
     get_hub = getattr(sys.modules.get("gevent.hub"), "_get_hub", None)  # the public `get_hub` would create one
-    return native(module, name) if get_hub is not None and get_hub() is None else getattr(module, name)
+    return get_hub is not None and hasattr(_this_thread, "avoids_gevent") and get_hub() is None
+
+
+def blocking_function(module: "ModuleType", name: str) -> "Any":
+    """Return a module's function, or the original if gevent has replaced it and this thread avoids gevent."""
+    function = getattr(module, name)
+    is_bypassed = avoids_gevent() and getattr(function, "__module__", "").startswith("gevent.")
+    return native(module, name) if is_bypassed else function
 
 
 def reports_reader_loss(fd: int) -> bool:

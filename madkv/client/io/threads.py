@@ -4,10 +4,15 @@ import _thread
 import signal
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterable
 from weakref import ref
 
-from madkv.client.io.system import native
+from madkv.client.io.pool import POLL_SECONDS
+from madkv.client.io.system import avoids_gevent, native
+
+_with_own_hub: set[threading.Thread] = set()
+"""The greenlets whose native thread has not yet destroyed its hub."""
 
 
 class Opener:
@@ -27,6 +32,15 @@ class Opener:
         return greenlet is not other._greenlet() and bool(greenlet)  # a finished greenlet is false
 
 
+def start_callback(function: Callable[[], object], name: str) -> None:
+    """Run user code in a new daemon thread. Under gevent it is a greenlet, unless this thread avoids gevent."""
+    start_native = native(_thread, "start_new_thread")
+    if avoids_gevent() and start_native is not _thread.start_new_thread:
+        start_native(function, ())
+    else:
+        threading.Thread(target=function, name=name, daemon=True).start()
+
+
 def start_daemon(function: Callable[[], object], name: str) -> None:
     """Start a daemon thread that keeps running even if the calling thread exits.
 
@@ -43,15 +57,23 @@ def start_daemon(function: Callable[[], object], name: str) -> None:
 
 def _run_hub(thread: threading.Thread) -> None:
     gevent = sys.modules["gevent"]
-    thread.start()
-    gevent.wait()  # this also waits for any greenlets that it starts
-    gevent.get_hub().destroy(destroy_loop=True)
+    _with_own_hub.add(thread)
+    try:
+        thread.start()
+        gevent.wait()  # this also waits for any greenlets that it starts
+        gevent.get_hub().destroy(destroy_loop=True)
+    finally:
+        _with_own_hub.discard(thread)
 
 
 def join(thread: threading.Thread, seconds: float) -> None:
-    """Wait for a thread to exit, unless it is a greenlet of another native thread, which gevent cannot join."""
+    """Wait for a thread to exit. The interpreter can crash if it exits while another thread's greenlets finish."""
     if native(_thread, "start_new_thread") is _thread.start_new_thread or thread.native_id == threading.get_native_id():
         thread.join(seconds)
+        return
+    deadline = time.monotonic() + seconds
+    while thread in _with_own_hub and time.monotonic() < deadline:
+        time.sleep(POLL_SECONDS)  # gevent cannot join a greenlet of another native thread.
 
 
 def block_signals() -> Iterable[int] | None:
