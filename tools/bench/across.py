@@ -78,7 +78,8 @@ def measure_single_client(cluster: Cluster, calls: int) -> bool:
 
 def work(managers: str, workers: int, accounts: int, moves: bool, seconds: float) -> list[float]:
     """Run `workers` clients for `seconds`, transferring money or putting unrelated keys. Return all latencies."""
-    deadline, durations = time.monotonic() + seconds, []
+    deadline = time.monotonic() + seconds
+    durations: list[float] = []
 
     async def worker(store: AsyncClient) -> None:
         while not durations or time.monotonic() < deadline:  # even a very short run has a result
