@@ -65,7 +65,28 @@ lock = store.lock(b'shared.gevent', 3, on_lost=on_lost).acquire()
 {PATCH}gevent.sleep(0); store.delete(lock.name)
 while not ended:
     gevent.sleep(0.01)""",
-    "the first call creates the caller's hub": f"""{PATCH}
+    "greenlets that on_lost starts": f"""{QUIET}import logging
+logging.disable(); ended = []
+on_lost = lambda: gevent.spawn_later(0.01, ended.append, True)
+lock = store.lock(b'shared.gevent', 3, on_lost=on_lost).acquire()
+{PATCH}gevent.sleep(0); store.delete(lock.name)
+while not ended:
+    gevent.sleep(0.01)""",
+    "the exit waits for on_lost to leave its hub": f"""{QUIET}import logging
+logging.disable(); began = []
+on_lost = lambda: (began.append(True), gevent.sleep(0.05), os.write(1, b'done\\n'))
+lock = store.lock(b'shared.gevent', 3, on_lost=on_lost).acquire()
+{PATCH}gevent.sleep(0); store.delete(lock.name)
+while not began:
+    gevent.sleep(0.001)
+sys.exit()""",
+    "a call creates no hub in a native thread": f"""store.get(b'shared.none'); hubs = []
+{PATCH}work = lambda: hubs.append(store.get(b'shared.none') or gevent.hub._get_hub())
+gevent.monkey.get_original('_thread', 'start_new_thread')(work, ())
+while not hubs:
+    gevent.sleep(0.01)
+assert hubs == [None]""",
+    "the first call creates the main thread's hub": f"""{PATCH}
 store.get(b'shared.none'); assert gevent.hub._get_hub(), 'later it may race with that of another thread'""",
     "fork": f"""{PATCH}{BURST}{LOCK}
 if not os.fork():

@@ -22,8 +22,8 @@ from madkv.client.io.event_loop import ABANDON_POLL_SECONDS, READ_BYTES, Loop, W
 from madkv.client.io.fast_path import FastPath
 from madkv.client.io.inherited import close_in_children
 from madkv.client.io.pool import is_caller, next_serial
-from madkv.client.io.system import READABLE, avoid_gevent, is_from_signal_handler, process_mark, raise_if_out_of_files
-from madkv.client.io.threads import Opener, block_signals, join, start_daemon
+from madkv.client.io.system import READABLE, is_from_signal_handler, process_mark, raise_if_out_of_files
+from madkv.client.io.threads import Opener, block_signals, join, join_callbacks, start_daemon
 from madkv.errors import Abandoned, InUse, TimedOut, WriteTimedOut
 from madkv.limits import RELEASE_SECONDS_MAX
 
@@ -300,7 +300,6 @@ class Background:
             self._thread = threading.current_thread()
             if threading.get_native_id() != creator:  # under gevent, this runs in the creating thread
                 self._mask = block_signals()
-                avoid_gevent()
             while not self._stop.is_done and not self.calls.is_forked():  # a greenlet survives a fork
                 try:
                     self._loop.wait(self._stop)
@@ -369,6 +368,7 @@ def close_all() -> None:
     for background in list(_running):
         if background.calls.at_close:  # otherwise there is nothing to release, and no reason to wait for the store
             background.close(lambda _, user: user._is_block and user._opener.thread in others)
+    join_callbacks(RELEASE_SECONDS_MAX)
 
 
 def _other_threads() -> list[threading.Thread]:

@@ -6,7 +6,6 @@ clients that shared a session would receive each other's responses.
 Imports are kept light for the line client's start-up.
 """
 
-import _thread
 import errno
 import os
 import select
@@ -97,21 +96,15 @@ def native(module: "ModuleType", name: str) -> "Any":
     return getattr(module, name) if get_original is None else get_original(module.__name__, name)
 
 
-_this_thread = native(_thread, "_local")()
-
-
-def avoid_gevent() -> None:
-    """Keep this thread, a native one that the client has started, from creating a gevent hub.
-
-    Two threads that create their first hubs at the same time can deadlock on the monkey-patched import lock.
-    """
-    _this_thread.avoids_gevent = True
-
-
 def avoids_gevent() -> bool:
-    """Return whether this thread has called `avoid_gevent`, and no user callback has created a hub in it."""
-    get_hub = getattr(sys.modules.get("gevent.hub"), "_get_hub", None)  # the public `get_hub` would create one
-    return get_hub is not None and hasattr(_this_thread, "avoids_gevent") and get_hub() is None
+    """Return whether gevent is loaded, and this is a thread without a hub other than the main thread.
+
+    Such a thread has no greenlets to yield to, and must not create a hub: two threads that create their first hubs at
+    the same time can deadlock on the monkey-patched import lock.
+    """
+    hub: Any = sys.modules.get("gevent.hub")
+    main = getattr(hub, "MAIN_THREAD_IDENT", None)  # its import may be in progress
+    return main is not None and main != hub.get_thread_ident() and hub._get_hub() is None  # `get_hub` would create one
 
 
 def blocking_function(module: "ModuleType", name: str) -> "Any":

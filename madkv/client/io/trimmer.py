@@ -6,7 +6,7 @@ from contextlib import suppress
 from weakref import ref
 
 from madkv.client.io.pool import POLL_SECONDS, Pool
-from madkv.client.io.system import avoid_gevent, is_from_signal_handler, native
+from madkv.client.io.system import is_from_signal_handler, native
 from madkv.client.io.threads import block_signals
 from madkv.limits import CLOSE_SECONDS_MAX, POOL_IDLE_SECONDS
 
@@ -48,7 +48,6 @@ class Trimmer:
         try:
             if _thread.get_native_id() != creator:  # under eventlet, this runs in the creating thread
                 block_signals()
-                avoid_gevent()
             alarm.acquire(timeout=POOL_IDLE_SECONDS)
             while self._trim():
                 alarm.acquire(timeout=POOL_IDLE_SECONDS)
