@@ -58,13 +58,6 @@ destroyed, destroy, pause = [], gevent.hub.Hub.destroy, gevent.monkey.get_origin
 gevent.hub.Hub.destroy = lambda hub, **options: (pause(0.2), destroy(hub, **options), destroyed.append(hub))
 gevent.get_hub().threadpool.apply(store.lock(b'shared.gevent', 600).acquire)
 store.close(); assert destroyed, 'the interpreter can crash if it exits now'""",
-    "on_lost of a lock that predates the patching": f"""{QUIET}import logging, time
-logging.disable(); ended = []
-on_lost = lambda: (time.sleep(0.01), store.close(), ended.append(True))
-lock = store.lock(b'shared.gevent', 3, on_lost=on_lost).acquire()
-{PATCH}gevent.sleep(0); store.delete(lock.name)
-while not ended:
-    gevent.sleep(0.01)""",
     "greenlets that on_lost starts": f"""{QUIET}import logging
 logging.disable(); ended = []
 on_lost = lambda: gevent.spawn_later(0.01, ended.append, True)
@@ -72,14 +65,6 @@ lock = store.lock(b'shared.gevent', 3, on_lost=on_lost).acquire()
 {PATCH}gevent.sleep(0); store.delete(lock.name)
 while not ended:
     gevent.sleep(0.01)""",
-    "the exit waits for on_lost to leave its hub": f"""{QUIET}import logging
-logging.disable(); began = []
-on_lost = lambda: (began.append(True), gevent.sleep(0.05), os.write(1, b'done\\n'))
-lock = store.lock(b'shared.gevent', 3, on_lost=on_lost).acquire()
-{PATCH}gevent.sleep(0); store.delete(lock.name)
-while not began:
-    gevent.sleep(0.001)
-sys.exit()""",
     "a call creates no hub in a native thread": f"""store.get(b'shared.none'); hubs = []
 {PATCH}work = lambda: hubs.append(store.get(b'shared.none') or gevent.hub._get_hub())
 gevent.monkey.get_original('_thread', 'start_new_thread')(work, ())

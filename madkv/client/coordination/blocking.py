@@ -4,6 +4,7 @@ A background thread acquires and renews locks and leases, so that they stay aliv
 """
 
 import _thread
+import threading
 import time
 import weakref
 from collections.abc import Callable, Coroutine, Mapping
@@ -26,7 +27,7 @@ from madkv.client.io.background import Background
 from madkv.client.io.fast_path import FastPath
 from madkv.client.io.pool import WatchPool
 from madkv.client.io.system import is_from_signal_handler
-from madkv.client.io.threads import Opener, start_callback
+from madkv.client.io.threads import Opener
 from madkv.errors import Abandoned, InUse, InvalidArgument, MadKVError, TimedOut
 from madkv.limits import RELEASE_SECONDS_MAX
 from madkv.wire.codec import Pair
@@ -209,7 +210,7 @@ def call_in_thread(callback: Callable[[], object], name: str) -> None:
 
             asyncio.run(work)
 
-    start_callback(call, name)
+    threading.Thread(target=call, name=name, daemon=True).start()
 
 
 class _Exit:

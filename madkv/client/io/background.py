@@ -23,7 +23,7 @@ from madkv.client.io.fast_path import FastPath
 from madkv.client.io.inherited import close_in_children
 from madkv.client.io.pool import is_caller, next_serial
 from madkv.client.io.system import READABLE, is_from_signal_handler, process_mark, raise_if_out_of_files
-from madkv.client.io.threads import Opener, block_signals, join, join_callbacks, start_daemon
+from madkv.client.io.threads import Opener, block_signals, join, start_daemon
 from madkv.errors import Abandoned, InUse, TimedOut, WriteTimedOut
 from madkv.limits import RELEASE_SECONDS_MAX
 
@@ -368,7 +368,6 @@ def close_all() -> None:
     for background in list(_running):
         if background.calls.at_close:  # otherwise there is nothing to release, and no reason to wait for the store
             background.close(lambda _, user: user._is_block and user._opener.thread in others)
-    join_callbacks(RELEASE_SECONDS_MAX)
 
 
 def _other_threads() -> list[threading.Thread]:

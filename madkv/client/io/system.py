@@ -96,22 +96,18 @@ def native(module: "ModuleType", name: str) -> "Any":
     return getattr(module, name) if get_original is None else get_original(module.__name__, name)
 
 
-def avoids_gevent() -> bool:
-    """Return whether gevent is loaded, and this is a thread without a hub other than the main thread.
-
-    Such a thread has no greenlets to yield to, and must not create a hub: two threads that create their first hubs at
-    the same time can deadlock on the monkey-patched import lock.
-    """
-    hub: Any = sys.modules.get("gevent.hub")
-    main = getattr(hub, "MAIN_THREAD_IDENT", None)  # its import may be in progress
-    return main is not None and main != hub.get_thread_ident() and hub._get_hub() is None  # `get_hub` would create one
-
-
 def blocking_function(module: "ModuleType", name: str) -> "Any":
-    """Return a module's function, or the original if gevent has replaced it and this thread avoids gevent."""
+    """Return a module's function, bypassing gevent's version in a thread without a hub, except the main thread.
+
+    Such a thread has no greenlets to yield to. gevent's version would create a hub, and two threads that create their
+    first hubs at the same time can deadlock on the monkey-patched import lock.
+    """
     function = getattr(module, name)
-    is_bypassed = avoids_gevent() and getattr(function, "__module__", "").startswith("gevent.")
-    return native(module, name) if is_bypassed else function
+    if (getattr(function, "__module__", None) or "").startswith("gevent."):
+        hub = sys.modules["gevent.hub"]
+        if hub._get_hub() is None and hub.get_thread_ident() != hub.MAIN_THREAD_IDENT:  # `get_hub` would create one
+            return native(module, name)
+    return function
 
 
 def reports_reader_loss(fd: int) -> bool:

@@ -1,7 +1,6 @@
 """Starts the blocking client's threads, with support for processes that gevent has monkey-patched."""
 
 import _thread
-import os
 import signal
 import sys
 import threading
@@ -10,12 +9,10 @@ from collections.abc import Callable, Iterable
 from weakref import ref
 
 from madkv.client.io.pool import POLL_SECONDS
-from madkv.client.io.system import avoids_gevent, native
+from madkv.client.io.system import native
 
 _with_own_hub: set[threading.Thread] = set()
 """The greenlets whose native thread has not yet destroyed its hub."""
-_callbacks: list[int] = []
-"""One entry for each callback that is running in a native thread under gevent: the id of its process."""
 
 
 class Opener:
@@ -35,30 +32,6 @@ class Opener:
         return greenlet is not other._greenlet() and bool(greenlet)  # a finished greenlet is false
 
 
-def start_callback(function: Callable[[], object], name: str) -> None:
-    """Run user code in a new daemon thread. Under gevent it is a greenlet, unless this thread avoids gevent."""
-    start_native = native(_thread, "start_new_thread")
-    if avoids_gevent() and start_native is not _thread.start_new_thread:
-        _callbacks.append(os.getpid())
-        start_native(_run_callback, (function, os.getpid()))
-    else:
-        threading.Thread(target=function, name=name, daemon=True).start()
-
-
-def _run_callback(function: Callable[[], object], process: int) -> None:
-    try:
-        function()
-    finally:
-        if not avoids_gevent():  # the function has created a hub
-            _finish_hub()
-        _callbacks.remove(process)
-
-
-def join_callbacks(seconds: float) -> None:
-    """Wait for the callbacks that run in native threads under gevent. See `join` for the reason."""
-    _wait_while(lambda: os.getpid() in _callbacks, seconds)
-
-
 def start_daemon(function: Callable[[], object], name: str) -> None:
     """Start a daemon thread that keeps running even if the calling thread exits.
 
@@ -74,32 +47,23 @@ def start_daemon(function: Callable[[], object], name: str) -> None:
 
 
 def _run_hub(thread: threading.Thread) -> None:
+    gevent = sys.modules["gevent"]
     _with_own_hub.add(thread)
     try:
         thread.start()
-        _finish_hub()
+        gevent.wait()  # this also waits for any greenlets that it starts
+        gevent.get_hub().destroy(destroy_loop=True)
     finally:
         _with_own_hub.discard(thread)
-
-
-def _finish_hub() -> None:
-    """Run this thread's greenlets until none is left, and destroy its hub."""
-    gevent = sys.modules["gevent"]
-    gevent.wait()
-    gevent.get_hub().destroy(destroy_loop=True)
 
 
 def join(thread: threading.Thread, seconds: float) -> None:
     """Wait for a thread to exit. The interpreter can crash if it exits while another thread's greenlets finish."""
     if native(_thread, "start_new_thread") is _thread.start_new_thread or thread.native_id == threading.get_native_id():
         thread.join(seconds)
-    else:
-        _wait_while(lambda: thread in _with_own_hub, seconds)
-
-
-def _wait_while(is_running: Callable[[], bool], seconds: float) -> None:
+        return
     deadline = time.monotonic() + seconds
-    while is_running() and time.monotonic() < deadline:
+    while thread in _with_own_hub and time.monotonic() < deadline:
         time.sleep(POLL_SECONDS)  # gevent cannot join a greenlet of another native thread.
 
 
