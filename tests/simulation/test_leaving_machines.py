@@ -174,3 +174,10 @@ class DyingNewcomerTest(MachinesTestCase):
     def test_a_newcomer_dies_at_its_vote_in_any_group(self) -> None:
         for victim, group in ((1, 1), (2, 0), (2, 1)):
             self.check_death_at_its_vote(victim, group)
+
+
+def test_the_simulator_spares_two_voters_that_a_change_below_level_5_has_left() -> None:
+    """In this run, the third machine crashes between the two steps, and the level is raised before it votes."""
+    simulation = GrowthSimulation(510365166)
+    simulation.run(510365166)
+    assert simulation.world.counts["growth: 1 to 2 votes"] and not simulation.world.counts["growth: newcomer lost"]

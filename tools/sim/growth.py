@@ -46,6 +46,8 @@ class GrowingGroup(NodeGroup):
     stepped: Callable[[], None] = staticmethod(lambda: None)
     joined: Callable[[int, Join], None] = staticmethod(lambda number, join: None)
     removed: Callable[[bytes], None] = staticmethod(lambda disk: None)
+    may_have_even_voters = False
+    """Whether a single-voter change has led to an even number of voters, and no odd number is committed yet."""
     _members: Configuration | None = None
     _learned: dict[Member, int]
 
@@ -71,6 +73,10 @@ class GrowingGroup(NodeGroup):
             core = leader.replica.core
             if core.configuration != self._members:
                 self._check_members(core)
+            if not core.configuration.is_joint and len(core.configuration.voters) % 2 == 0:
+                self.may_have_even_voters = True
+            elif core.has_stable_configuration:
+                self.may_have_even_voters = False
         super().check()
 
     def _check_members(self, core: Any) -> None:
@@ -285,6 +291,8 @@ class GrowthSimulation(ClusterSimulation):
             return
         if any(node.disk_image.layout < JOINT_CONSENSUS_LEVEL for node in self._of(0)):
             return
+        if any(isinstance(group, GrowingGroup) and group.may_have_even_voters for group in self.groups):
+            return  # A change that began below that level may need both of two voters.
         state = leader.replica.state_machine
         assert isinstance(state, ClusterFSM)
         if appointed := sorted({number for (_, number), slot in state.slots.items() if slot.is_catching_up}):
