@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 from twisted.internet import reactor
+from twisted.internet.abstract import FileDescriptor
 from twisted.logger import LogEvent, globalLogPublisher
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -98,6 +99,19 @@ def _freeze_gc() -> None:
     gc.freeze()
 
 
+def _close_aborted_connections(clock: Any) -> None:
+    """Complete each `abortConnection`, which Twisted does in the next iteration of the reactor.
+
+    Running that iteration would also fire leaked timers that are due, and so hide them.
+    """
+    for call in clock.getDelayedCalls():
+        transport = getattr(call.func, "__self__", None) if call.active() else None  # closing may cancel a call
+        if isinstance(transport, FileDescriptor) and call.func == transport.connectionLost:
+            arguments = call.args
+            call.cancel()
+            transport.connectionLost(*arguments)
+
+
 @pytest.fixture(autouse=True)
 def logged_failures(request: pytest.FixtureRequest) -> Iterator[list[LogEvent]]:
     """Fail a test that leaves a delayed call, or an unhandled failure.
@@ -118,6 +132,7 @@ def logged_failures(request: pytest.FixtureRequest) -> Iterator[list[LogEvent]]:
     globalLogPublisher.addObserver(observe)
     try:
         yield failures
+        _close_aborted_connections(clock)
         gc.collect()
     finally:
         globalLogPublisher.removeObserver(observe)

@@ -5,7 +5,20 @@ from pathlib import Path
 import pytest
 
 CULPRITS = """
-from twisted.internet import defer, reactor
+import socket
+
+import pytest_twisted
+from twisted.internet import defer, endpoints, protocol, reactor
+
+@pytest_twisted.ensureDeferred
+async def test_aborted_connection():
+    with socket.create_server(("127.0.0.1", 0)) as listening:
+        endpoint = endpoints.TCP4ClientEndpoint(reactor, *listening.getsockname())
+        connection = await endpoints.connectProtocol(endpoint, protocol.Protocol())
+    connection.transport.abortConnection()
+
+def test_call_that_is_due():
+    reactor.callLater(0, print)
 
 def test_delayed_call():
     reactor.callLater(3600, print)
@@ -34,5 +47,5 @@ def test_leftovers_fail_a_test(pytester: pytest.Pytester) -> None:
     pytester.makeconftest((Path(__file__).parent / "conftest.py").read_text())
     pytester.makepyfile(CULPRITS)
     result = pytester.runpytest_subprocess("-p", "no:cacheprovider")
-    result.assert_outcomes(passed=5, errors=3)
+    result.assert_outcomes(passed=7, errors=4)
     result.stdout.fnmatch_lines(["*left scheduled*", "*nobody looked*", "*in a cycle*"])

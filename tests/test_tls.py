@@ -404,7 +404,6 @@ async def test_a_cancelled_attempt_leaves_no_timer(certificates: Certificates) -
             await deferLater(network, 0)
         connecting.cancel()
         assert clock.getDelayedCalls() == []
-        await deferLater(network, 0)  # the reactor closes the socket
 
 
 def test_an_attempt_cancelled_just_after_connecting_leaves_no_timer(certificates: Certificates) -> None:

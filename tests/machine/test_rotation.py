@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from twisted.internet.defer import maybeDeferred
 from twisted.internet.error import ConnectionClosed
 from twisted.internet.protocol import Factory
-from twisted.internet.task import Clock, deferLater
+from twisted.internet.task import Clock
 from twisted.internet.threads import deferToThread
 
 from madkv.client.io.tls import ssl_context
@@ -111,7 +111,6 @@ async def serving(credentials: Credentials) -> AsyncIterator[tuple[str, int]]:
         yield "127.0.0.1", port.getHost().port
     finally:
         await maybeDeferred(port.stopListening)
-        await deferLater(reactor, 0)  # Aborted connections close in the next iteration.
 
 
 async def reaches(client: Credentials, server: Credentials) -> bool:
