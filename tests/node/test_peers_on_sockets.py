@@ -104,6 +104,8 @@ class Replicas:
 
     async def _connected(self, sender: PeerLinks, to: PeerLinks) -> None:
         """Send until a message arrives, since early ones are dropped, then wait for the last one sent."""
+        # A message for an unknown disk would open a second connection. One supersedes the other, which loses messages.
+        await until(lambda: sender._links[to.member.replica].disk == to.member.disk)
         message = attrs.evolve(heartbeat(0, 0), sender=sender.member, to=to.member)
         sent = 0
 

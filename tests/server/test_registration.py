@@ -147,8 +147,13 @@ class StoppedManager(Manager):
 @pytest_twisted.ensureDeferred
 async def test_a_hung_manager_is_logged_as_unresponsive(monkeypatch: pytest.MonkeyPatch) -> None:
     logged: list[str] = []
+
+    def log(_: Registration, text: str, **__: object) -> None:
+        logged.append(text)
+        monkeypatch.setattr(module, "CALL_SECONDS_MAX", 20.0)  # on a busy host, the next manager may be slow too
+
     monkeypatch.setattr(module, "CALL_SECONDS_MAX", 0.05)
-    monkeypatch.setattr(Registration, "_log_failure", lambda _, text, **__: logged.append(text))
+    monkeypatch.setattr(Registration, "_log_failure", log)
     assert await lines_until([StoppedManager, Manager]) == []
     assert len(logged) == 1 and logged[0].endswith(": no answer within 0.05 seconds"), logged
 
