@@ -11,22 +11,25 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Mapping, Sequence
-from contextlib import chdir, redirect_stderr, redirect_stdout
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import chdir, contextmanager, redirect_stderr, redirect_stdout
 from io import StringIO
 from pathlib import Path
 from typing import IO, Self
+from unittest import mock
 
 import psutil
 
 from madkv.cli import main
 from madkv.ports import free_ports
+from madkv.status import query
 
 ROOT = Path(__file__).resolve().parents[1]
 TWISTD = Path(sys.executable).with_name("twistd")
 SAY_SECONDS_MAX = 60.0
 STOP_SECONDS_MAX = 60.0
 COMMAND_SECONDS_MAX = 120.0
+QUERY_SECONDS_MAX = 20.0
 LOOK_SECONDS = 0.02
 """Poll interval for conditions that have no event to wait on. Leaves CPU time for starting processes."""
 RUN_HERE = (
@@ -202,6 +205,19 @@ def _run_here(words: list[str]) -> subprocess.CompletedProcess[str]:
         os.environ.clear()
         os.environ.update(before)
     return subprocess.CompletedProcess(words, int(str(ended)), said.getvalue(), complained.getvalue())
+
+
+@contextmanager
+def patient_queries() -> Iterator[None]:
+    """Extend the timeout of this process's status queries, so that a busy host does not make a node look silent.
+
+    It covers the RUN_HERE commands. A killed node still fails at once, but a paused one takes the whole timeout.
+    """
+    with (
+        mock.patch.object(query, "QUERY_TIMEOUT_SECONDS", QUERY_SECONDS_MAX),
+        mock.patch.object(query.ask, "__defaults__", (b"", None, QUERY_SECONDS_MAX)),
+    ):
+        yield
 
 
 def madkv_refusal(status: int, *words: str | Path) -> str:

@@ -7,6 +7,7 @@ without waiting for an election.
 
 import asyncio
 import os
+import socket
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Hashable
 from typing import Any
@@ -54,16 +55,18 @@ class Listening:
 
     def __init__(self, factory: Any) -> None:
         self.factory = factory
+        self._reservation: socket.socket | None = None
         self._port: IListeningPort | None = network.listenTCP(0, factory, interface="127.0.0.1")
         self.address: Address = "127.0.0.1", self._port.getHost().port  # type: ignore[union-attr]
 
     def up(self) -> None:
         """Listen again."""
+        self._release()
         self._port = network.listenTCP(self.address[1], self.factory, interface="127.0.0.1")
 
     async def move(self) -> None:
         """Move to a new address."""
-        await self.down()
+        await self.stop()
         self._port = network.listenTCP(0, self.factory, interface="127.0.0.1")
         self.address = "127.0.0.1", self._port.getHost().port  # type: ignore[union-attr]
 
@@ -73,13 +76,25 @@ class Listening:
             connection.transport.abortConnection()
 
     async def down(self) -> None:
-        """Simulate a crash: stop listening, and drop every connection."""
+        """Simulate a crash: stop listening, and drop every connection. The port stays reserved for `up`."""
         port, self._port = self._port, None
         if port is not None:
             await maybeDeferred(port.stopListening)
+            self._reservation = socket.socket()  # otherwise the kernel could assign the port to another process
+            self._reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            self._reservation.bind(self.address)
         self.break_connections()
         while self.factory.connections:
             await turn()
+
+    async def stop(self) -> None:
+        """Go down, and give up the port."""
+        await self.down()
+        self._release()
+
+    def _release(self) -> None:
+        if self._reservation is not None:
+            self._reservation.close()
 
 
 class Seat:
@@ -263,12 +278,12 @@ class Cluster:
         """Close every port and connection."""
         for group in self.groups:
             for server in group.servers:
-                await server.down()
+                await server.stop()
             group.servers[0].factory.lock_waits.resolver.propose()
             group.expirer.stop()
             group.replica.stop()
         for manager in self.managers:
-            await manager.down()
+            await manager.stop()
 
 
 class Threaded:

@@ -233,13 +233,17 @@ class SlowLink(Relay):
 
     def __init__(self, host: str, port: int, bytes_per_second: int) -> None:
         self._seconds_a_chunk = self.CHUNK_BYTES / bytes_per_second
+        self.seconds = 0.0
+        """The nominal duration of the transfers so far: a clock that a busy host does not advance."""
         super().__init__(host, port)
 
     def _pump(self, source: socket.socket, sink: socket.socket, direction: str) -> None:
         seconds = self._seconds_a_chunk if direction == "request" else 0.0
         try:
             while data := source.recv(self.CHUNK_BYTES):
-                self._ended.wait(seconds * len(data) / self.CHUNK_BYTES)
+                if delay := seconds * len(data) / self.CHUNK_BYTES:
+                    self._ended.wait(delay)
+                    self.seconds += delay
                 sink.sendall(data)
             sink.shutdown(socket.SHUT_WR)
         except OSError:

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from types import FrameType
+from types import FrameType, SimpleNamespace
 
 import pytest
 
@@ -408,6 +408,7 @@ def test_a_large_value_passes_a_slow_link(server: ServerProcess, monkeypatch: py
     monkeypatch.setattr(pending_calls, "SLOWEST_BYTES_PER_SECOND", 512 * 1024)
     value = bytes(range(256)) * 4096
     with SlowLink(server.host, server.port, bytes_per_second=1_000_000) as link, BlockingClient(link.address) as client:
+        monkeypatch.setattr(connection, "time", SimpleNamespace(monotonic=lambda: link.seconds))
         assert client.put(b"bk.slow", value) is False
         assert client.get(b"bk.slow") == value
         assert link.connections == 1

@@ -158,9 +158,7 @@ async def test_close_abandons_waiting_calls(face: str, server: ServerProcess) ->
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
 async def test_a_server_that_comes_up_later_and_is_replaced(face: str) -> None:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        address = f"127.0.0.1:{probe.getsockname()[1]}"
+    address = free_address()
     async with ClientOf(face, server=address) as client:
         puts = [client.put(b"k%d" % number, b"1") for number in range(100)]
         with ServerProcess(listen=address):

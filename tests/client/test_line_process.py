@@ -188,7 +188,7 @@ def test_the_reader_is_gone_while_a_long_answer_is_written(server: ServerProcess
 
 @pytest.fixture
 def own_server() -> Iterator[ServerProcess]:
-    with ServerProcess() as process:
+    with ServerProcess(listen=free_address()) as process:
         try:
             yield process
         finally:
@@ -223,7 +223,7 @@ def test_a_server_that_comes_up_later() -> None:
 
 
 def test_a_server_that_is_killed_and_started_again_is_empty() -> None:
-    with ServerProcess() as first, LineClient(first.address) as client:
+    with ServerProcess(listen=free_address()) as first, LineClient(first.address) as client:
         address = first.address
         assert client.ask(b"PUT again 1") == b"PUT again not_found"
         first.signal(signal.SIGKILL)
@@ -240,7 +240,7 @@ def test_a_server_that_is_killed_and_started_again_is_empty() -> None:
 
 def test_a_server_that_restarts_between_two_calls() -> None:
     """The new session can have the same index as the old one. Only the server's boot id differs."""
-    with ServerProcess() as first, LineClient(first.address) as client:
+    with ServerProcess(listen=free_address()) as first, LineClient(first.address) as client:
         for number in range(3):
             assert client.ask(b"PUT idle %d" % number).startswith(b"PUT idle ")
         first.signal(signal.SIGKILL)

@@ -1,5 +1,6 @@
 """Every kind of waiting call in every kind of outage, with and without `timeout` and `wait`."""
 
+import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -14,6 +15,7 @@ from twisted.internet.threads import deferToThread
 
 from madkv.client.blocking import BlockingClient
 from madkv.client.core import retry
+from madkv.client.io import system
 from madkv.wire import codec
 from madkv.wire.changes import WatchRange
 from madkv.wire.pending_calls import Caller
@@ -30,12 +32,32 @@ from tests.client.cluster_in_process import (
 
 TIMEOUT_SECONDS = 1.0
 PATIENCE_SECONDS = 15.0
+CLOCK_STEP_SECONDS_MAX = 0.02
 Steps = Iterator[None]
 
 
 @pytest.fixture(autouse=True)
 def short_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retry.Backoff, "next_seconds", lambda *_: 0.05)
+
+
+@pytest.fixture
+def clock_without_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Limit this process's clocks to a small step per reading, so that a stalled host uses up no timeout or lease."""
+    real, lock = time.monotonic, threading.RLock()
+    now = last_read = real()
+    epoch = network.seconds() - now
+
+    def monotonic() -> float:
+        nonlocal now, last_read
+        with lock:
+            before, last_read = last_read, real()
+            now += min(last_read - before, CLOCK_STEP_SECONDS_MAX)
+            return now
+
+    monkeypatch.setattr(time, "monotonic", monotonic)
+    monkeypatch.setattr(system, "_CLOCK", None)  # leases then use `time.monotonic` too
+    monkeypatch.setattr(network, "seconds", lambda: epoch + monotonic())
 
 
 async def until(condition: Callable[[], object]) -> None:
@@ -146,6 +168,7 @@ POLLING = "lock", "semaphore", "lock_wait", "semaphore_wait", "watch", "live_cop
 """These calls are already waiting when the outage begins. The others begin during it."""
 
 
+@pytest.mark.usefixtures("clock_without_stalls")
 @pytest.mark.parametrize("outage", ["managers", "other partition", "brief", "twice", "long"])
 @pytest_twisted.ensureDeferred
 async def test_each_call_behaves_as_documented(outage: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -195,7 +218,8 @@ async def test_each_call_behaves_as_documented(outage: str, monkeypatch: pytest.
                 await (expect(in_long_outage) if outage == "long" else deferLater(network, 0.1))
                 own.servers[0].up()
             if outage == "twice":
-                await deferLater(network, TIMEOUT_SECONDS + 0.2)
+                past_timeout = time.monotonic() + TIMEOUT_SECONDS + 0.2
+                await until(lambda: time.monotonic() > past_timeout)
                 await own.servers[0].down()
                 await deferLater(network, 0.1)
                 own.servers[0].up()
@@ -219,6 +243,7 @@ async def is_emptied(client: BlockingClient, prefix: bytes) -> bool:
     return not pairs
 
 
+@pytest.mark.usefixtures("clock_without_stalls")
 @pytest.mark.parametrize("timeout", [None, TIMEOUT_SECONDS])
 @pytest_twisted.ensureDeferred
 async def test_a_later_block_does_not_stop_a_pending_release(

@@ -27,6 +27,7 @@ from madkv.client.aio import AsyncClient  # noqa: E402
 from madkv.client.api import TwistedClient  # noqa: E402
 from madkv.client.blocking import BlockingClient  # noqa: E402
 from madkv.topology import NodeId, Topology  # noqa: E402
+from tests.e2e.clusters import wait_for_leader  # noqa: E402
 from tools.harness.cluster import Cluster  # noqa: E402
 from tools.harness.network import on_hosts  # noqa: E402
 
@@ -85,8 +86,7 @@ async def call_and_fail_over(cluster: Cluster, reactor: Any) -> None:
             print(name, "client:", value.decode(), flush=True)
 
     await check(b"before", None)
-    leader = await deferToThread(cluster.leader, "s0")
-    assert leader is not None
+    leader, _ = await deferToThread(wait_for_leader, cluster, "s0")
     cluster.kill(leader)
     await check(b"after", b"before")
     await deferred.close()

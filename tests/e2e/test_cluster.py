@@ -20,7 +20,7 @@ from madkv.limits import TRANSFER_LAG_ENTRIES_MAX
 from madkv.topology import NodeId
 from madkv.wire import codec
 from tests.e2e.clusters import command, refusal, wait_for_leader
-from tests.processes import free_address, madkv
+from tests.processes import free_address, madkv, patient_queries
 from tools.harness.cluster import Cluster
 
 pytestmark = pytest.mark.ci
@@ -320,6 +320,7 @@ def transfer(*words: str) -> tuple[int, str, str]:
 
 @replicated
 @pytest.mark.parametrize("group", ["s0", "m"])
+@patient_queries()
 def test_transfer_to_each_replica(cluster: Cluster, group: str) -> None:
     """When the command returns, the target is the leader and its peers know it."""
     with BlockingClient(managers=cluster.address) as client:
@@ -335,6 +336,7 @@ def test_transfer_to_each_replica(cluster: Cluster, group: str) -> None:
 
 
 @replicated
+@patient_queries()
 def test_transfer_to_a_replica_number_in_a_group(cluster: Cluster) -> None:
     assert transfer("1", "--group", "s0", "--managers", cluster.address)[0] == 0
     assert cluster.leader("s0") == cluster.shape.node("s0.1")
@@ -342,6 +344,7 @@ def test_transfer_to_a_replica_number_in_a_group(cluster: Cluster) -> None:
 
 
 @replicated
+@patient_queries()
 def test_transfer_to_an_invalid_target_is_refused(cluster: Cluster) -> None:
     nobody = free_address()
     managers = ("--managers", cluster.address)

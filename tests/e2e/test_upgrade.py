@@ -22,7 +22,15 @@ from madkv.operate.backup_file import BackupPoint, BackupWriter
 from madkv.ranges import EVERYTHING
 from madkv.topology import NodeId
 from madkv.wire.transactions import token_at
-from tests.processes import LOOK_SECONDS, SAY_SECONDS_MAX, StoreProcess, madkv, madkv_refusal, wait_until_it_survives
+from tests.processes import (
+    LOOK_SECONDS,
+    SAY_SECONDS_MAX,
+    StoreProcess,
+    madkv,
+    madkv_refusal,
+    patient_queries,
+    wait_until_it_survives,
+)
 from tools.common.checkout import ROOT
 from tools.faults.coordinators import ACCOUNTS, FIRST_BALANCE, counted, total
 from tools.harness import released
@@ -113,6 +121,7 @@ def transfers(managers: str) -> Iterator[None]:
             process.communicate()
 
 
+@patient_queries()
 def test_a_rolling_upgrade_under_load(installed: Path, tmp_path: Path) -> None:
     cluster = released.MixedCluster.local(tmp_path / "cluster", 2, 3, 3)
     cluster.installed = installed
@@ -160,6 +169,7 @@ def test_a_rolling_upgrade_under_load(installed: Path, tmp_path: Path) -> None:
     check_backup(backup, tmp_path)
 
 
+@patient_queries()
 def test_nodes_of_the_second_released_version_keep_their_arguments(tmp_path: Path) -> None:
     cluster = released.MixedCluster.local(tmp_path / "cluster", 2, 3, 3)
     cluster.installed = released.install(tmp_path / "released", released.SECOND)
@@ -185,6 +195,7 @@ def test_nodes_of_the_second_released_version_keep_their_arguments(tmp_path: Pat
         check_that_machines_can_join(cluster, tmp_path)
 
 
+@patient_queries()
 def test_upgraded_unreplicated_servers_accept_replicas(installed: Path, tmp_path: Path) -> None:
     cluster = released.MixedCluster.local(tmp_path / "cluster", 2, None)
     cluster.installed = installed
@@ -242,6 +253,7 @@ def check_backup(backup: Path, tmp_path: Path) -> None:
             assert dict(store.scan(b"0", b"9\xff")) == PAIRS
 
 
+@patient_queries()
 def test_tokens_after_a_restore_into_a_cluster_of_the_released_version(installed: Path, tmp_path: Path) -> None:
     """The release has no locks, so the restore cannot raise its fencing tokens. They are still higher after an
     upgrade.

@@ -24,7 +24,7 @@ from madkv.server.tap import Options
 from madkv.status.health import owners
 from madkv.topology import NodeId
 from tests.monitor.daemons import ONLY_WITH_TLS, Samples, get, get_json, samples, value
-from tests.processes import ROOT, ServerProcess, free_address, madkv, server_command
+from tests.processes import ROOT, ServerProcess, free_address, madkv, patient_queries, server_command
 from tools.harness.cluster import Cluster
 
 pytestmark = pytest.mark.ci
@@ -37,7 +37,7 @@ PAGES = ("/", "/page.css", "/page.js", "/icon.svg", "/cluster.json", "/metrics",
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Three managers and two partitions. Tests must leave it unchanged."""
-    with Cluster.local(tmp_path_factory.mktemp("cluster"), 2, 3, 3, http=True) as cluster:
+    with patient_queries(), Cluster.local(tmp_path_factory.mktemp("cluster"), 2, 3, 3, http=True) as cluster:
         yield cluster
 
 

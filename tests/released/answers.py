@@ -4,7 +4,6 @@ import io
 import json
 import os
 import re
-import socket
 import subprocess
 import sys
 import tempfile
@@ -19,6 +18,11 @@ from unittest import mock
 import objects
 
 from madkv.cli import main
+
+try:
+    from madkv.ports import free_ports
+except ImportError:  # up to release 846bc90
+    from madkv.local.ports import free_ports
 
 WAIT_SECONDS_MAX = 120.0
 POLL_SECONDS = 0.05
@@ -153,12 +157,6 @@ def metrics(text: str) -> Iterator[tuple[str, list[str]]]:
         yield name, re.findall(r'(\w+)="', labels)
     for name, kind in re.findall(r"^# TYPE (madkv_\w+) (\w+)", text, re.M):
         yield f"type of {name}", [kind]
-
-
-def free_ports(count: int) -> list[int]:
-    """Return distinct unused ports."""
-    with ExitStack() as stack:
-        return [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
 
 
 def wait_until(condition: Callable[[], object], what: str) -> None:

@@ -7,11 +7,12 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Self
 from unittest import mock
 
-from tests.processes import ROOT, Process, madkv, madkv_command, wait_until_it_survives
+from tests.processes import ROOT, Process, madkv, madkv_command, patient_queries, wait_until_it_survives
 from tools.harness import released
 
 WAIT_SECONDS_MAX = 120.0
@@ -48,14 +49,16 @@ class Machines:
         self.root, self.addresses, self.tls, self.partitions = root, list(addresses), tls, partitions
         self.processes: dict[int, Process] = {}
         self._environment = mock.patch.dict(os.environ, {"MADKV_CERTIFICATES": f"{root}/kv0/tls"} if tls else {})
+        self._patches = ExitStack()
 
     def __enter__(self) -> Self:
-        self._environment.start()
+        self._patches.enter_context(self._environment)
+        self._patches.enter_context(patient_queries())
         return self
 
     def __exit__(self, *_: object) -> None:
         self.kill(*self.processes)
-        self._environment.stop()
+        self._patches.close()
 
     @property
     def managers(self) -> str:

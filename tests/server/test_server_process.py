@@ -27,7 +27,7 @@ from madkv.server.tap import Options, makeService
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field, parse_boxes
 from tests.needs import need
-from tests.processes import TWISTD, Process, ServerProcess, server_command
+from tests.processes import TWISTD, Process, ServerProcess, free_address, server_command
 
 SECONDS_MAX = 60.0
 
@@ -271,7 +271,7 @@ def test_a_scan_of_10000_records_is_a_snapshot_under_concurrent_writes(server: S
 
 
 def test_sigterm_exits_promptly_with_status_0() -> None:
-    with ServerProcess() as server, raw(server) as idle, raw(server) as half, raw(server) as deaf:
+    with ServerProcess(listen=free_address()) as server, raw(server) as idle, raw(server) as half, raw(server) as deaf:
         load(server, [(b"big", b"v" * MIB)])
         with BlockingClient(server.address) as client, client.lock(b"lock") as lock:
             pass

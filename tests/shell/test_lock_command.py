@@ -149,9 +149,12 @@ sys.exit(main(sys.argv[4:]))
 
 
 def test_the_command_does_not_outlive_its_lock(server: ServerProcess, store: BlockingClient) -> None:
-    """The command ignores SIGTERM, and an operator deletes the lock."""
+    """The command ignores SIGTERM, and an operator deletes the lock.
+
+    A renewal must notice that within a third of the TTL. Otherwise the command is terminated before the loss is known.
+    """
     script = 'trap "" TERM; echo ready; while :; do sleep 0.1; done'
-    with Process([*IN_OWN_SESSION, *command(server, "--seconds", "1", "--", "sh", "-c", script)]) as process:
+    with Process([*IN_OWN_SESSION, *command(server, "--seconds", "5", "--", "sh", "-c", script)]) as process:
         process.wait_for("ready")
         store.delete(NAME.encode())
         assert process.wait() == 125
