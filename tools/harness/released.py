@@ -15,6 +15,8 @@ SECOND = "0e996ea"
 """The second release, which supports format levels up to 3."""
 THIRD = "846bc90"
 """The third release, which added `madkv start` and supports levels up to 4. All three report version 0.1.0."""
+FOURTH = "b46a8936"
+"""Version 0.2.0, which added access control and supports levels up to 5."""
 
 
 def is_available() -> bool:
