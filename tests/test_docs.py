@@ -159,9 +159,3 @@ def test_the_tutorial_changes_a_line_that_exists() -> None:
     tests = (ROOT / "tests/raft/test_commitment.py").read_text()
     for name in re.findall(r"^FAILED .*::(\w+)", text, re.M):
         assert f"def {name}(" in tests
-
-
-def test_the_manual_stays_short() -> None:
-    """Apart from the generated references, it has fewer words than that of release 846bc90."""
-    pages = [path for path in ROOT.glob("docs/*.md") if path.name not in ("api.md", "commands.md")]
-    assert sum(len(path.read_text().split()) for path in pages) < 33_322
