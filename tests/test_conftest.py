@@ -1,5 +1,6 @@
-"""The autouse fixture catches the leftovers that it is meant to catch."""
+"""The suite's own rules: leftovers fail a test, and CI runs every test of the product."""
 
+import re
 from pathlib import Path
 
 import pytest
@@ -49,3 +50,9 @@ def test_leftovers_fail_a_test(pytester: pytest.Pytester) -> None:
     result = pytester.runpytest_subprocess("-p", "no:cacheprovider")
     result.assert_outcomes(passed=7, errors=4)
     result.stdout.fnmatch_lines(["*left scheduled*", "*nobody looked*", "*in a cycle*"])
+
+
+def test_only_tests_of_tools_are_left_out_of_ci() -> None:
+    tests = Path(__file__).parent
+    marked = [path for path in tests.rglob("test_*.py") if re.search(r"pytest\.mark\.full\b", path.read_text())]
+    assert {path.relative_to(tests).parts[0] for path in marked} <= {"bench", "exercises", "mutations", "tools"}

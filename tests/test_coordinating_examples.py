@@ -95,7 +95,6 @@ def test_ten_requests_are_allowed(durable_store: StoreProcess, store: BlockingCl
     assert allowed == sum(min(10, int(count)) for count in counters.values())
 
 
-@pytest.mark.full
 def test_examples_for_a_minute_while_their_processes_and_the_leader_are_killed(tmp_path: Path) -> None:
     """No job is lost, no scheduled run starts twice, and no user exceeds the rate limit."""
     job_queue: dict[str, Any] = {}

@@ -13,8 +13,6 @@ from tests.processes import ROOT
 from tools.harness.network import on_hosts
 from tools.recipes import node as node_tool
 
-pytestmark = pytest.mark.full
-
 JUST = Path(sys.executable).with_name("just")
 SECONDS_MAX = 30
 MANAGERS = "h:1,h:2,h:3"

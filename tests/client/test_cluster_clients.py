@@ -176,7 +176,7 @@ async def test_the_leader_is_found_wherever_it_is(face: str, hints: bool) -> Non
 
 
 @FACES
-@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.full)])
+@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.ci)])
 @pytest_twisted.ensureDeferred
 async def test_exactly_once_while_boxes_are_lost_and_leaders_change(face: str, impatient: None, seed: int) -> None:
     """One box in five is lost along with its connection, and the leader changes at random."""

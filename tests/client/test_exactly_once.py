@@ -65,7 +65,7 @@ def writes_of(proxy: Proxy) -> list[bytes]:
 # --- All clients behind a proxy that loses a fifth of all boxes -------------------------------------------------
 
 
-@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.full)])
+@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.ci)])
 def test_the_line_client(server: ServerProcess, seed: int) -> None:
     prefix = b"line%d." % seed
     model = Model()
@@ -92,7 +92,7 @@ def test_the_line_client(server: ServerProcess, seed: int) -> None:
     assert all(line.startswith(b"madkv: waiting for ") for line in result.stderr.splitlines())
 
 
-@pytest.mark.parametrize("seed", [3, pytest.param(4, marks=pytest.mark.full)])
+@pytest.mark.parametrize("seed", [3, pytest.param(4, marks=pytest.mark.ci)])
 def test_the_blocking_client(server: ServerProcess, impatient: None, seed: int) -> None:
     model = Model()
     prefix = b"blocking%d." % seed

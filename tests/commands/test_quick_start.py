@@ -15,7 +15,7 @@ from tests.commands.installation import copy_checkout, run, user_environment
 from tests.needs import need
 from tests.processes import ROOT, Process
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.ci
 
 README = ROOT / "README.md"
 PIP = sys.executable, "-m", "pip", "--disable-pip-version-check"

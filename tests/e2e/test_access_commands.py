@@ -195,7 +195,6 @@ def test_an_upgraded_store_is_open_until_it_is_closed(tmp_path: Path) -> None:
         assert "program web was revoked" in old_shell("put web/a 1\n")
 
 
-@pytest.mark.full
 def test_separate_nodes_know_programs_by_name(tmp_path: Path) -> None:
     """The table also holds after a restart without managers, and a group that lacks it is named."""
     cluster = Cluster.local(tmp_path / "cluster", 2, 1, 1, tls=True)

@@ -96,7 +96,7 @@ def test_backup_saves_the_whole_cluster(full: Cluster, file: Path) -> None:
         assert group["pairs"] > 1000, "each has its share"
 
 
-@pytest.mark.full
+@pytest.mark.ci
 def test_backup_to_an_existing_file(full: Cluster, file: Path, tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_bytes(b"precious")
@@ -108,7 +108,7 @@ def test_backup_to_an_existing_file(full: Cluster, file: Path, tmp_path: Path) -
     assert os.listdir(tmp_path) == ["file"]
 
 
-@pytest.mark.full
+@pytest.mark.ci
 def test_backup_replaces_only_regular_files(full: Cluster, tmp_path: Path) -> None:
     pipe, link = tmp_path / "pipe", tmp_path / "link"
     os.mkfifo(pipe)
@@ -121,7 +121,7 @@ def test_backup_replaces_only_regular_files(full: Cluster, tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("redirection", [">/dev/full", "2>/dev/full", "| true", "2>&-", ">&-"])
-@pytest.mark.full
+@pytest.mark.ci
 def test_a_failed_stdout_does_not_affect_the_result(full: Cluster, tmp_path: Path, redirection: str) -> None:
     """The exit status reflects what was done."""
     path, managers = tmp_path / "file", ("--managers", full.address)
@@ -174,7 +174,7 @@ def stalled(*words: str | Path) -> Iterator[Process]:
         yield restoring
 
 
-@pytest.mark.full
+@pytest.mark.ci
 def test_an_interrupted_restore_can_be_resumed(file: Path, empty: Cluster, tmp_path: Path) -> None:
     """An incomplete restore is detected and blocks backups. It can be resumed only with the same file."""
     words = ("restore", file, "--managers", empty.address)
@@ -197,7 +197,7 @@ def test_an_interrupted_restore_can_be_resumed(file: Path, empty: Cluster, tmp_p
     assert held(empty) == PAIRS
 
 
-@pytest.mark.full
+@pytest.mark.ci
 def test_a_stalled_restore_stops_once_another_has_finished(file: Path, empty: Cluster) -> None:
     """The stalled restore does not overwrite later client writes, except with the few pages that were in flight."""
     words = ("restore", file, "--managers", empty.address)
@@ -227,7 +227,7 @@ def group_of(key: bytes, cluster: Cluster) -> str:
         (b"key", "the cluster is not empty: {group} holds b'key'; restore into an empty one"),
     ],
 )
-@pytest.mark.full
+@pytest.mark.ci
 def test_a_restore_that_stalls_before_writing_its_marker(
     file: Path,
     empty: Cluster,
@@ -254,7 +254,7 @@ def test_a_restore_that_stalls_before_writing_its_marker(
     assert held(empty) == {key: b"since then"}
 
 
-@pytest.mark.full
+@pytest.mark.ci
 def test_a_restore_killed_before_confirming_its_marker(
     file: Path, empty: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -281,7 +281,7 @@ def test_a_restore_killed_before_confirming_its_marker(
     assert held(empty) == {b"large": b"since then"}
 
 
-@pytest.mark.full
+@pytest.mark.ci
 def test_ctrl_c_before_a_restore_has_written_anything(
     file: Path, empty: Cluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -303,7 +303,7 @@ def test_ctrl_c_before_a_restore_has_written_anything(
     assert held(empty) == {}
 
 
-@pytest.mark.full
+@pytest.mark.ci
 def test_concurrent_restores(empty: Cluster, tmp_path: Path) -> None:
     """At most one succeeds, each reports its outcome correctly, and no resumable marker is left."""
     put(empty, {b"%d" % number: b"old" for number in range(100)})
@@ -319,7 +319,7 @@ def test_concurrent_restores(empty: Cluster, tmp_path: Path) -> None:
             assert len(list(client.scan(b"", LAST))) == 100 * ended.count(0)
 
 
-@pytest.mark.full
+@pytest.mark.ci
 def test_a_restore_survives_losing_its_last_response(
     file: Path, empty: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -339,7 +339,7 @@ def test_a_restore_survives_losing_its_last_response(
     assert held(empty) == PAIRS
 
 
-@pytest.mark.full
+@pytest.mark.ci
 def test_a_damaged_file_changes_nothing(file: Path, empty: Cluster, tmp_path: Path) -> None:
     damaged = tmp_path / "damaged"
     whole = file.read_bytes()
@@ -352,7 +352,7 @@ def test_a_damaged_file_changes_nothing(file: Path, empty: Cluster, tmp_path: Pa
     assert held(empty) == {}
 
 
-@pytest.mark.full
+@pytest.mark.ci
 def test_backup_survives_a_killed_leader(full: Cluster, tmp_path: Path) -> None:
     """The group is read again from its new leader."""
     path = tmp_path / "file"
@@ -368,7 +368,7 @@ def test_backup_survives_a_killed_leader(full: Cluster, tmp_path: Path) -> None:
         full.wait_until_caught_up(leader)
 
 
-@pytest.mark.full
+@pytest.mark.ci
 def test_missing_manager_and_missing_file(file: Path, tmp_path: Path) -> None:
     nobody = free_address()
     path = tmp_path / "file"

@@ -163,7 +163,6 @@ def is_blocked(worker: Worker) -> bool:
 # --- With and without replication -------------------------------------------------------------------------------------
 
 
-@pytest.mark.full
 def test_graceful_shutdown_and_restart_of_all_nodes(cluster: Cluster, worker: Worker) -> None:
     shut_down(cluster, *cluster.shape.nodes())
     cluster.start_all()
@@ -206,7 +205,6 @@ def test_killing_all_nodes_under_load(cluster: Cluster, worker: Worker) -> None:
     cluster.wait_until_caught_up(*cluster.shape.nodes())
 
 
-@pytest.mark.full
 def test_servers_serve_without_managers(cluster: Cluster, worker: Worker) -> None:
     managers, servers = cluster.shape.nodes("m"), [node for node in cluster.shape.nodes() if node.group != "m"]
     cluster.kill(*managers)
@@ -280,7 +278,7 @@ def replace_disk(cluster: Cluster, node: NodeId) -> str:
 
 
 @replicated
-@pytest.mark.parametrize("name", ["s0.1", pytest.param("m.1", marks=pytest.mark.full)])
+@pytest.mark.parametrize("name", ["s0.1", "m.1"])
 def test_a_lost_disk_is_replaced(cluster: Cluster, name: str) -> None:
     """An empty disk is refused until the old one is declared lost. No other disk can be replaced until it catches
     up.

@@ -11,7 +11,7 @@ from madkv.wire.two_phase import PreparedTransaction, TransactionId, encode_prep
 from madkv.wire.writes import PREPARE
 from tools.harness.cluster import Cluster
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.ci
 KEYS = [b"%c" % letter for letter in range(ord("a"), ord("z") + 1)]
 
 

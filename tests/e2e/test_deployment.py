@@ -22,22 +22,15 @@ def play(runbook: str, root: Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-@pytest.mark.parametrize(
-    "runbook",
-    [
-        pytest.param("recover", marks=pytest.mark.ci),
-        pytest.param("rotate_ca", marks=pytest.mark.full),
-        pytest.param("restrict", marks=pytest.mark.full),
-        pytest.param("run_out_of_disk", marks=pytest.mark.full),
-    ],
-)
+@pytest.mark.ci
+@pytest.mark.parametrize("runbook", ["recover", "rotate_ca", "restrict", "run_out_of_disk"])
 def test_the_documented_commands_work(runbook: str, tmp_path: Path) -> None:
     need("git", "network namespaces")
     pip_install(tmp_path / "venv")
     play(runbook, tmp_path)
 
 
-@pytest.mark.full
+@pytest.mark.ci
 def test_the_documented_upgrade_works(tmp_path: Path) -> None:
     need("git", "history", "network namespaces")
     old = tmp_path / "released"

@@ -18,7 +18,7 @@ def steps() -> list[str]:
     return re.findall(r"`((?:systemctl|mkdir|madkv) [^`]+)`", section)
 
 
-@pytest.mark.full
+@pytest.mark.ci
 def test_recovery_from_a_lost_partition(tmp_path: Path) -> None:
     """The surviving partition has newer data than the backup."""
     backup = tmp_path / "pairs.backup"

@@ -20,7 +20,7 @@ from tests.needs import need
 from tests.processes import Process, StoreProcess, wait_until_it_survives
 from tools.harness.machines import Machines
 
-pytestmark = [pytest.mark.full, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
 
 REQUESTS = 10_000
 WORKERS = {"sync": [], "gthread": ["--threads", "8"], "gevent": []}

@@ -16,7 +16,7 @@ from madkv.ports import free_ports
 from madkv.topology import Topology
 from tools.harness.cluster import Cluster
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.ci
 
 LISTS = ("managers", "manager_p2ps", "servers", "server_p2ps")
 HOST = "127.0.0.2" if sys.platform == "linux" else "127.0.0.1"

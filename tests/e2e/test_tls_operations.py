@@ -29,7 +29,7 @@ from tools.harness.cluster import Cluster
 from tools.harness.network import on_hosts
 from tools.recipes.certificates import use_tls
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.ci
 
 SECONDS_MAX = 120.0
 EVERY = (authority.VARIABLE, *VARIABLES)

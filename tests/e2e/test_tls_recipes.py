@@ -19,7 +19,7 @@ from tools.harness.cluster import Cluster
 from tools.recipes import node
 from tools.recipes.node import command, with_certificates
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.ci
 
 SECONDS_MAX = 120
 WITH_PLAIN_NODES = "it requires TLS, and this side has no certificate"

@@ -27,7 +27,7 @@ from tests.processes import Process, ServerProcess
 from tools.fixtures.dialogue import Dialogue
 from tools.harness.cluster import Cluster
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.ci
 
 REFUSES = "it refuses this side's certificate"
 

@@ -19,7 +19,7 @@ from tests.e2e.clusters import REFUSED_SECONDS_MAX, client_refusal, command, out
 from tests.processes import ROOT, TWISTD, Process, ServerProcess, madkv
 from tools.harness.cluster import Cluster
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.ci
 
 KEYS = [b"0", b"Zebra", b"z"]
 """Keys that cover both partitions."""

@@ -22,7 +22,7 @@ from madkv.topology import NodeId, Topology
 from tools.course.cluster_cases import keys_of
 from tools.harness.cluster import Cluster
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.ci
 
 S00, S01, S02 = (NodeId(0, replica) for replica in range(3))
 TWO = PartitionMap(1, "", [b"", b"k"], [0, 1], [[("h", 1)], [("h", 2)]])

@@ -26,7 +26,7 @@ from tools.recipes import operate
 
 SECONDS_MAX = 90
 ONLY = "2 replicas must be able to vote, and without it only {} can"
-pytestmark = [pytest.mark.usefixtures("signals_as_before"), pytest.mark.full]
+pytestmark = [pytest.mark.usefixtures("signals_as_before"), pytest.mark.ci]
 ONE = PartitionMap(1, "", [b""], [0], [[("h", 1)]])
 SMALL = ("partitions=1", "rf=0")
 """A two-process cluster."""

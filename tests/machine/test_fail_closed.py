@@ -95,7 +95,7 @@ def test_one_command_line_bootstraps_once_and_replaces_lost_disks(
             assert client.get(b"k") == b"v"
 
 
-@pytest.mark.full
+@pytest.mark.ci
 @pytest.mark.parametrize("has_tls", [False, True])
 def test_new_is_refused_where_a_store_still_has_a_machine(tmp_path: Path, has_tls: bool) -> None:
     (tmp_path / "secret").write_text("0123456789abcdef" * 2)
@@ -110,7 +110,7 @@ def test_new_is_refused_where_a_store_still_has_a_machine(tmp_path: Path, has_tl
         assert not (tmp_path / "empty").exists()
 
 
-@pytest.mark.full
+@pytest.mark.ci
 def test_a_leftover_join_does_not_stop_a_member(tmp_path: Path) -> None:
     with StoreProcess(tmp_path / "0") as first, StoreProcess(tmp_path / "1", "--join", first.address):
         pass
@@ -120,7 +120,7 @@ def test_a_leftover_join_does_not_stop_a_member(tmp_path: Path) -> None:
             member.wait_for(f"ignoring --join: {first.address} now belongs to another store")
 
 
-@pytest.mark.full
+@pytest.mark.ci
 def test_a_machine_advertises_one_address_and_listens_on_another(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

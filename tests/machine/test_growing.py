@@ -132,7 +132,6 @@ def test_one_machine_grows_to_three_and_the_first_is_killed(tmp_path: Path) -> N
     assert finding.verdict is Verdict.OK, finding.why
 
 
-@pytest.mark.full
 def test_a_machine_replaces_the_original_daemons(tmp_path: Path) -> None:
     """The machine reuses number 0 but did not bootstrap the cluster, and must remember that across a restart."""
     with Cluster.local(tmp_path / "cluster", 1, 3, 3) as cluster:
@@ -149,7 +148,6 @@ def test_a_machine_replaces_the_original_daemons(tmp_path: Path) -> None:
             wait_until_it_survives(again.address)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("p2p", [False, True], ids=["one port", "a port for peers"])
 def test_daemons_discover_machines_that_joined_while_they_were_down(
     p2p: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -172,7 +170,6 @@ def test_daemons_discover_machines_that_joined_while_they_were_down(
             cluster.wait_until(lambda: "survives no loss" in status(managers), "a leader of the managers", 30)
 
 
-@pytest.mark.full
 def test_a_restarted_server_finds_the_managers_after_all_were_replaced(tmp_path: Path) -> None:
     with Cluster.local(tmp_path / "cluster", 1, 3, 3) as cluster, ExitStack() as stack:
         node = cluster.shape.node

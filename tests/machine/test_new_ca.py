@@ -180,7 +180,6 @@ def responds(address: str, tls: TLSFiles) -> bool:
         return False
 
 
-@pytest.mark.full
 def test_a_machine_with_partitions_returns_after_two_changes(store: Store) -> None:
     store.grow("--partitions", "2")
     web, words = store.program(0, "web"), store.invitation(0)
@@ -202,7 +201,6 @@ def test_a_machine_with_partitions_returns_after_two_changes(store: Store) -> No
     assert all(responds(f"{host}:{each}", web) for each in range(port, port + 3))
 
 
-@pytest.mark.full
 def test_a_machine_alone_replaces_a_ca_whose_key_is_lost(store: Store) -> None:
     store.grow()
     web, first = store.program(0, "web"), store.machines[0]
@@ -222,7 +220,6 @@ def test_a_machine_alone_replaces_a_ca_whose_key_is_lost(store: Store) -> None:
         client.put(b"k", b"v")
 
 
-@pytest.mark.full
 def test_a_shared_secret_is_replaced_without_downtime(store: Store) -> None:
     old, new = store.root / "old", store.root / "new"
     for path in (old, new):
@@ -258,7 +255,6 @@ def test_a_shared_secret_is_replaced_without_downtime(store: Store) -> None:
         store.start(2, "--secret-file", str(new))
 
 
-@pytest.mark.full
 def test_a_restored_store_keeps_its_programs_and_its_earlier_cas_stay_void(store: Store) -> None:
     store.start(0, "--secure")
     web, stolen = store.program(0, "web"), copytree(store.tls(0), store.root / "stolen")
@@ -275,7 +271,6 @@ def test_a_restored_store_keeps_its_programs_and_its_earlier_cas_stay_void(store
         client.put(b"k", b"v")
 
 
-@pytest.mark.full
 def test_a_removal_names_the_machine_that_is_off_and_still_trusts_the_removed_one(store: Store) -> None:
     store.grow()
     store.start(3, *store.invitation(0))  # a standby, so the others keep their quorum without it

@@ -189,7 +189,7 @@ def test_http_and_certificates_cover_the_children(tmp_path: Path) -> None:
         assert not any(map(is_running, children))
 
 
-@pytest.mark.full
+@pytest.mark.ci
 def test_machines_join_move_and_leave(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The removal replaces the CA, so the last calls succeed only if the children have the new certificates."""
     addresses = [address_with_room() for _ in range(4)]

@@ -142,7 +142,7 @@ async def test_a_machine_and_a_program_that_missed_two_changes_still_connect(sto
     assert await reaches(Credentials(files(store.root / "web", "client")), store.node(0))
 
 
-@pytest.mark.full
+@pytest.mark.ci
 @pytest_twisted.ensureDeferred
 async def test_a_program_follows_the_longest_chain(store: Store) -> None:
     for _ in range(AUTHORITIES_MAX - 1):

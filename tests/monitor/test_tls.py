@@ -9,7 +9,7 @@ from madkv.tls import VARIABLES
 from tests.monitor.daemons import ONLY_WITH_TLS, get, get_json, samples, value
 from tools.harness.cluster import Cluster
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.ci
 
 
 def test_a_cluster_with_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

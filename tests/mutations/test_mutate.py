@@ -10,8 +10,6 @@ from twisted.trial.unittest import SynchronousTestCase
 from tools.mutations.catalogue import LISTS, REQUIRED, entries
 from tools.mutations.mutation import ROOT, CheckError, Mutation, MutationSuite, Step, Verdict, mutated, search, tests
 
-pytestmark = pytest.mark.full
-
 BASES = {
     "core.py": (ROOT / "madkv/raft/state.py",),
     "durable.py": (ROOT / "madkv/storage/state.py", ROOT / "madkv/storage/index.py"),
@@ -51,6 +49,7 @@ class CatalogueTest(SynchronousTestCase):
                 self.assertEqual(set(re.findall(r"\bself\.(\w+)", text)) - known, set(), name)
 
 
+@pytest.mark.ci
 class VerdictTest(SynchronousTestCase):
     """A check that fails to run is distinguished from one that catches the mutation."""
 

@@ -26,7 +26,7 @@ def test_an_in_memory_server_runs_without_linux_apis() -> None:
         assert server.stop() == 0
 
 
-@pytest.mark.full
+@pytest.mark.ci
 def test_a_cluster_runs_without_linux_apis(tmp_path: Path) -> None:
     """One manager and one server, each with its own directory. The server is then restarted."""
     api_port, manager_port = free_ports(2)

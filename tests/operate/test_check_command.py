@@ -49,7 +49,7 @@ def store(tmp_path: Path) -> Path:
     return path
 
 
-@pytest.mark.full
+@pytest.mark.ci
 def test_real_nodes_of_both_kinds(tmp_path: Path) -> None:
     """The directories are locked while the nodes run, and sound after both a clean shutdown and a kill."""
     with Cluster.local(tmp_path, 1, 3, 3) as cluster:

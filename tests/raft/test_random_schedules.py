@@ -293,7 +293,7 @@ class RandomSchedulesTest(SynchronousTestCase):
     def test_joint_consensus(self) -> None:
         self.run_membership_seeds(SEEDS)
 
-    @pytest.mark.full
+    @pytest.mark.ci
     def test_joint_consensus_with_many_seeds(self) -> None:
         self.run_membership_seeds(2000)
 

@@ -16,7 +16,7 @@ from madkv.state.operations import Found
 from tests.processes import ROOT
 from tools.sim.cluster_simulation import ClusterSimulation
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.ci
 
 PROGRAM = """
 import sys

@@ -9,7 +9,7 @@ from tests import SEED
 from tests.processes import ROOT
 from tests.simulation.coordinating import MUTATIONS
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.ci
 
 
 def simulate(*arguments: str) -> subprocess.CompletedProcess[str]:

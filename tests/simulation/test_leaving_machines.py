@@ -170,7 +170,7 @@ class DyingNewcomerTest(MachinesTestCase):
     def test_the_second_machine_dies_at_its_vote_among_the_managers(self) -> None:
         self.check_death_at_its_vote(1, 0)
 
-    @pytest.mark.full
+    @pytest.mark.ci
     def test_a_newcomer_dies_at_its_vote_in_any_group(self) -> None:
         for victim, group in ((1, 1), (2, 0), (2, 1)):
             self.check_death_at_its_vote(victim, group)

@@ -79,7 +79,6 @@ def test_a_power_loss_trace_names_the_lost_entry():
     assert "Violated guarantee: Acknowledged writes survive a power loss" in done.stdout.splitlines()[-1]
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("name", LESSONS)
 def test_a_scene_exposes_its_mutation(name):
     done = replay(f"mistake={name}")
@@ -104,9 +103,7 @@ def test_replay_rejects_a_missing_or_unknown_target(words, why, capsys):
     assert why in capsys.readouterr().err
 
 
-@pytest.mark.parametrize(
-    "options", [("scene=figure-8",), pytest.param(("mistake=vote reply before persist",), marks=pytest.mark.full)]
-)
+@pytest.mark.parametrize("options", [("scene=figure-8",), ("mistake=vote reply before persist",)])
 def test_a_page_is_the_same_in_two_processes(tmp_path, options):
     """String hashes, and therefore set order, differ between the two processes."""
     pages = []

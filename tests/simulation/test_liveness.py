@@ -5,15 +5,17 @@ import pytest
 from tools.sim.adversaries import Call, Calls
 from tools.sim.liveness import LivenessSimulation
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.mark.parametrize(
     ("victim", "adversary", "seed"),
     [
-        pytest.param(Calls.put, Calls.read_at_participant, 1, marks=pytest.mark.ci),
-        pytest.param(Calls.long_function, Calls.write_at_coordinator, 0, marks=pytest.mark.ci),
-        pytest.param(Calls.long_function, Calls.write_at_coordinator, 2, marks=pytest.mark.ci),  # a single adversary
+        (Calls.put, Calls.read_at_participant, 1),
+        (Calls.long_function, Calls.write_at_coordinator, 0),
+        (Calls.long_function, Calls.write_at_coordinator, 2),  # a single adversary
         *[
-            pytest.param(victim, adversary, seed, marks=pytest.mark.full)
+            (victim, adversary, seed)
             for victim, adversary in (
                 (Calls.get_many, Calls.write_at_coordinator),
                 (Calls.write_at_participant, Calls.read_at_participant),
@@ -32,7 +34,6 @@ def test_no_call_starves(victim: Call, adversary: Call, seed: int) -> None:
     assert outcome.counts[f"liveness: {victim.__name__}"] and outcome.counts[f"liveness: {adversary.__name__}"]
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("victim", [Calls.scan_cache_slowly, Calls.scan_cache, Calls.get_cached, Calls.scan])
 def test_no_call_starves_in_a_range_whose_keys_keep_expiring(victim: Call) -> None:
     outcome = LivenessSimulation(0, [victim], [Calls.put]).run(0)

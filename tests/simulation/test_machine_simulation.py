@@ -9,7 +9,7 @@ import pytest
 from tests.processes import ROOT
 from tools.sim.seeds import MACHINES_FIRST
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.ci
 
 
 def replay(seed: int, hash_seed: int) -> str:

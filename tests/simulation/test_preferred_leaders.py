@@ -148,7 +148,7 @@ def test_a_replica_that_clients_cannot_reach_does_not_take_over(create: Create) 
     store.stay()
 
 
-@pytest.mark.full
+@pytest.mark.ci
 def test_the_second_choice_leads_if_the_first_has_a_full_disk(create: Create) -> None:
     store = create(3, 2)
     store.hosts[1].stores["s1.1"].free_bytes = 1
@@ -157,7 +157,7 @@ def test_the_second_choice_leads_if_the_first_has_a_full_disk(create: Create) ->
     assert store.leaders() == store.hosts[::2]
 
 
-@pytest.mark.full
+@pytest.mark.ci
 def test_the_operators_choice_stays_for_ten_minutes(create: Create) -> None:
     store = create(3, 2)
     for _ in range(2):  # as `madkv transfer-leader` does
@@ -167,7 +167,7 @@ def test_the_operators_choice_stays_for_ten_minutes(create: Create) -> None:
     assert store.leaders() == store.hosts[:2]
 
 
-@pytest.mark.full
+@pytest.mark.ci
 def test_leaders_do_not_circle_between_replicas_that_disagree_about_who_is_up(create: Create) -> None:
     store = create(3, 3)
     store.internet.cut.add(frozenset(host.ip for host in store.hosts[::2]))
@@ -175,7 +175,7 @@ def test_leaders_do_not_circle_between_replicas_that_disagree_about_who_is_up(cr
     store.stay(2 * ROUND_SECONDS)
 
 
-@pytest.mark.full
+@pytest.mark.ci
 def test_leaders_follow_failures_joins_and_removals(create: Create) -> None:
     store = create(4, 4)  # The fourth is a standby.
     store.spread([1, 1, 2])

@@ -57,7 +57,7 @@ def claim_pages(path: Path, count: int) -> None:
         file.write(struct.pack("=Q", count - 1))
 
 
-@pytest.mark.full
+@pytest.mark.ci
 def test_a_store_written_under_one_limit_opens_under_another(path: Path) -> None:
     """512 GiB is the address space of a system with 39-bit addresses, or of `ulimit -v 536870912`."""
     last = 3
