@@ -28,6 +28,7 @@ if TYPE_CHECKING:
         BlockingTransaction,
         BlockingWatch,
     )
+    from madkv.client.coordination.key_info import KeyInfo
     from madkv.client.coordination.leases import AsyncLease, Lease
     from madkv.client.coordination.live_copy import AsyncLiveCopy, LiveCopy
     from madkv.client.coordination.locks import AsyncLock, Lock
@@ -86,6 +87,7 @@ __all__ = [
     "InUse",
     "InternalError",
     "InvalidArgument",
+    "KeyInfo",
     "Lease",
     "LeaseLost",
     "LiveCopy",
@@ -121,6 +123,7 @@ _MODULES = {
     "client.coordination.blocking": (
         "BlockingLease BlockingLiveCopy BlockingLock BlockingSemaphore BlockingTransaction BlockingWatch"
     ),
+    "client.coordination.key_info": "KeyInfo",
     "client.coordination.leases": "AsyncLease Lease",
     "client.coordination.live_copy": "AsyncLiveCopy LiveCopy",
     "client.coordination.locks": "AsyncLock Lock",

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 
 from madkv.errors import InvalidArgument
-from madkv.limits import EXPIRY_SECONDS_MAX, KEY_BYTES_MAX, KEY_BYTES_MIN, LEASE_SECONDS_MIN, VALUE_BYTES_MAX
+from madkv.limits import EXPIRY_SECONDS_MAX, EXPIRY_SECONDS_MIN, KEY_BYTES_MAX, KEY_BYTES_MIN, VALUE_BYTES_MAX
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:  # avoids imports during the line client's start-up
@@ -88,7 +88,10 @@ def check_ttl(seconds: float | timedelta | None) -> int:
     """Return the TTL of a key in ms; 0 for none."""
     if seconds is None:
         return 0
-    return math.ceil(1000 * check_seconds("seconds", seconds, LEASE_SECONDS_MIN, EXPIRY_SECONDS_MAX))
+    ttl_ms = 1000 * check_seconds("seconds", seconds, EXPIRY_SECONDS_MIN, EXPIRY_SECONDS_MAX)
+    # Round up, so that a key never expires early. But 1000 * 2.007 is slightly above 2007 in floating point, and a TTL
+    # that is copied from `seconds_left` should not grow.
+    return math.ceil(ttl_ms - 0.0001)
 
 
 def _check_bound(bound: bytes | str, what: str) -> bytes:

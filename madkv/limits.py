@@ -307,10 +307,10 @@ SETTLE_STEPS_MAX = 1000
 """The maximum number of steps in one Settle, the request that resolves cross-partition transactions."""
 LEASE_SECONDS_MIN = 1
 LEASE_SECONDS_MAX = 86_400
+EXPIRY_SECONDS_MIN = 0.001
+"""The shortest TTL of a key. In a group at format level 4, the shortest is LEASE_SECONDS_MIN."""
 EXPIRY_SECONDS_MAX = 3653 * 86_400
-"""The longest TTL of a key: ten years. The shortest is LEASE_SECONDS_MIN, but an encoded write may have as little as
-1 ms, so that a restored key keeps its remaining time.
-"""
+"""The longest TTL of a key: ten years."""
 LEVEL_4_EXPIRY_SECONDS_MAX = 31 * 86_400
 """The longest TTL in a group at format level 4."""
 TOKEN_MAX = 2**62

@@ -55,7 +55,10 @@ TIED = {
     "TTL of a lock or lease": (LEASE_SECONDS_MIN, LEASE_SECONDS_MAX),
     "leases, and keys attached": (LEASES.leases_max,),
     "prepared": (PARTS.transactions_max, PARTS.ranges_max, PARTS.bytes_max),
-    "TTL of a key": (LEASE_SECONDS_MIN, EXPIRY_SECONDS_MAX, levels.EXPIRY_LEVEL, LEVEL_4_EXPIRY_SECONDS_MAX),
+    "TTL of a key": (
+        *(EXPIRY_SECONDS_MIN, EXPIRY_SECONDS_MAX),
+        *(levels.EXPIRY_LEVEL, LEASE_SECONDS_MIN, LEVEL_4_EXPIRY_SECONDS_MAX),
+    ),
     "keys with a TTL": (LEASES.indexed_keys_max, levels.EXPIRY_LEVEL, LEASES.expiring_keys_max),
     "partitions; replicas": (PARTITIONS_MAX, *range(1, REPLICAS_MAX + 1, 2)),
     # Connections

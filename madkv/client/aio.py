@@ -21,6 +21,7 @@ from madkv.addresses import Address
 from madkv.client.base import InFlightClient
 from madkv.client.certificates import default_tls_files
 from madkv.client.coordination.aio import AsyncioLease, AsyncioLock, AsyncioSemaphore
+from madkv.client.coordination.key_info import KeyInfo
 from madkv.client.coordination.locks import lock_holder
 from madkv.client.coordination.operations import (
     Key,
@@ -142,7 +143,7 @@ class AsyncClient(InFlightClient):
     async def put(self, key: bytes | str, value: bytes | str, seconds: float | timedelta | None = None) -> bool:
         """Set the value of a key, and return whether the key already existed.
 
-        `seconds` is a TTL, from 1 second to ten years. Any later write to the key but `add` clears or replaces it.
+        `seconds` is a TTL, from 1 ms to ten years. Any later write to the key but `add` clears or replaces it.
         See `BlockingClient.put` for the errors, which all writes share.
         """
         if seconds is not None:
@@ -206,6 +207,10 @@ class AsyncClient(InFlightClient):
         """Return the remaining seconds of a key's TTL, or None if the key does not exist or has no TTL."""
         return await seconds_left(self._ops(), key)
 
+    async def key_info(self, key: bytes | str) -> KeyInfo:
+        """Return whether a key exists, its remaining time, its deadline, and whether it is attached to a lease."""
+        return await self._ops().key_info(key)
+
     async def get_many(self, keys: Iterable[bytes | str]) -> dict[bytes, bytes | None]:
         """Return a dict of the values of `keys`, all as of one point in time. Missing keys map to None."""
         return await self._current_calls().get_many(keys)
@@ -231,7 +236,7 @@ class AsyncClient(InFlightClient):
     async def transact(self, function: "Callable[[AsyncTransaction], Awaitable[T]]") -> T:
         """Run `await function(txn)` as an atomic transaction, and return its result.
 
-        Await `txn.get`, `scan`, `seconds_left` and `expire`; `txn.put` and `delete` are buffered until the commit.
+        `txn.put` and `txn.delete` are buffered until the commit; await the other methods of `txn`.
         After a conflict the function is called again, so it must have no side effects. If it raises an exception,
         nothing is written.
         """

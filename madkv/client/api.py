@@ -21,6 +21,7 @@ from twisted.python.failure import Failure
 from madkv.addresses import Address
 from madkv.client.base import InFlightClient
 from madkv.client.certificates import default_tls_files
+from madkv.client.coordination.key_info import KeyInfo
 from madkv.client.coordination.locks import lock_holder
 from madkv.client.coordination.operations import (
     Key,
@@ -144,7 +145,7 @@ class TwistedClient(InFlightClient):
     def put(self, key: bytes | str, value: bytes | str, seconds: float | timedelta | None = None) -> Deferred[bool]:
         """Set the value of a key, and return whether the key already existed.
 
-        `seconds` is a TTL, from 1 second to ten years. Any later write to the key but `add` clears or replaces it.
+        `seconds` is a TTL, from 1 ms to ten years. Any later write to the key but `add` clears or replaces it.
         See `BlockingClient.put` for the errors, which all writes share.
         """
         if seconds is not None:
@@ -203,6 +204,10 @@ class TwistedClient(InFlightClient):
         """Return the remaining seconds of a key's TTL, or None if the key does not exist or has no TTL."""
         return self._deferred(seconds_left(self._ops(), key))
 
+    def key_info(self, key: bytes | str) -> Deferred[KeyInfo]:
+        """Return whether a key exists, its remaining time, its deadline, and whether it is attached to a lease."""
+        return self._deferred(self._ops().key_info(key))
+
     def get_many(self, keys: Iterable[bytes | str]) -> Deferred[dict[bytes, bytes | None]]:
         """Return a dict of the values of `keys`, all as of one point in time. Missing keys map to None."""
         return self._deferred(self._current_calls().get_many(keys))
@@ -228,7 +233,7 @@ class TwistedClient(InFlightClient):
     def transact(self, function: "Callable[[DeferredTransaction], Awaitable[T]]") -> Deferred[T]:
         """Run `await function(txn)` as an atomic transaction, and return its result.
 
-        Await `txn.get`, `scan`, `seconds_left` and `expire`; `txn.put` and `delete` are buffered until the commit.
+        `txn.put` and `txn.delete` are buffered until the commit; await the other methods of `txn`.
         After a conflict the function is called again, so it must have no side effects. If it raises an exception,
         nothing is written.
         """
@@ -262,6 +267,10 @@ class DeferredTransaction(TransactionAdapter):
     def seconds_left(self, key: bytes | str) -> Deferred[float | None]:
         """Return the remaining seconds of a key's TTL, or None if the key does not exist or has no TTL."""
         return Deferred.fromCoroutine(self._transaction.seconds_left(key))
+
+    def key_info(self, key: bytes | str) -> Deferred[KeyInfo]:
+        """Return whether a key exists, its remaining time, its deadline, and whether it is attached to a lease."""
+        return Deferred.fromCoroutine(self._transaction.key_info(key))
 
     def expire(self, key: bytes | str, seconds: float | timedelta | None) -> Deferred[bool]:
         """Give a key a new TTL at the commit, or none if `seconds` is None. Return whether the key exists."""

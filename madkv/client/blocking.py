@@ -31,6 +31,7 @@ from madkv.client.coordination.blocking import (
     call_in_thread,
     transact_blocking,
 )
+from madkv.client.coordination.key_info import KeyInfo
 from madkv.client.coordination.locks import lock_holder
 from madkv.client.coordination.operations import (
     Key,
@@ -160,7 +161,7 @@ class BlockingClient(BaseClient):
     def put(self, key: bytes | str, value: bytes | str, seconds: float | timedelta | None = None) -> bool:
         """Set the value of a key, and return whether the key already existed.
 
-        `seconds` is a TTL, from 1 second to ten years: once it has elapsed, the key is gone, normally within 0.1 s.
+        `seconds` is a TTL, from 1 ms to ten years: once it has elapsed, the key is gone, normally within 0.1 s.
         Any later write to the key clears or replaces the TTL, except `add`, and `txn.put` with `keep_lease`.
 
         Raises:
@@ -252,9 +253,17 @@ class BlockingClient(BaseClient):
     def seconds_left(self, key: bytes | str) -> float | None:
         """Return the remaining seconds of a key's TTL, or None if the key does not exist or has no TTL.
 
-        A key that is attached to a lease has no TTL. The read is linearizable. Raises the same errors as `get`.
+        A number that this returns is always a valid TTL. A key that is attached to a lease has no TTL. The read is
+        linearizable. Raises the same errors as `get`.
         """
         return self.__run_ops(lambda ops: seconds_left(ops, key))
+
+    def key_info(self, key: bytes | str) -> KeyInfo:
+        """Return a KeyInfo: whether a key exists, its remaining time, its deadline, and whether it is leased.
+
+        This is one linearizable read, which does not transfer the value. Raises the same errors as `get`.
+        """
+        return self.__run_ops(lambda ops: ops.key_info(key))
 
     def get_many(self, keys: Iterable[bytes | str]) -> dict[bytes, bytes | None]:
         """Return a dict of the values of `keys`, all as of one point in time. Missing keys map to None.

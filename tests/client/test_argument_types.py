@@ -71,6 +71,7 @@ async def expire(store: Any, t: Text, s: Seconds) -> Any:
         return [found, *[await hours_left(txn, key) for key in (A, Z)]]
 
     async def hours_left(reader: Any, key: str) -> int:
+        assert (await result_of(reader.key_info(t(key)))).exists
         return round(await result_of(reader.seconds_left(t(key))) / HOUR)
 
     return [await result_of(store.expire(t(A), s(HOUR))), await hours_left(store, A), *await transact(store, function)]
@@ -116,7 +117,7 @@ CASES: list[tuple[str, Callable[[Any, Text, Seconds], Any], Any, dict[bytes, byt
     ("compare_and_swap", lambda store, t, s: store.compare_and_swap(t(A), t(OLD), t(NEW)), True, {a: new}),
     ("compare_and_swap", lambda store, t, s: store.compare_and_swap(t(A), t(NEW), None), False, {}),
     ("compare_and_swap", lambda store, t, s: store.compare_and_swap(t("n"), None, t(NEW), s(60)), True, {b"n": new}),
-    ("expire seconds_left", expire, [True, 1, True, 2, 3], {z: new}),
+    ("expire seconds_left key_info", expire, [True, 1, True, 2, 3], {z: new}),
     ("get_many", read_many, ({a: old, b"b": None}, old, old, True, False, 0), {}),
     ("scan", lambda store, t, s: store.scan(t(A), t(Z)), PAIRS, {}),
     ("scan", lambda store, t, s: store.scan(t("b")), PAIRS[1:], {}),

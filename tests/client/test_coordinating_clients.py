@@ -280,10 +280,10 @@ async def test_a_key_that_expires(face: str) -> None:
         assert await store.add(b"c", 5, 1) == 5
         while await store.scan(b"", b"z") != [(b"b", b"2")]:  # the test times out if the keys never expire
             await turn()
-        for seconds in (0, 0.9, 3653 * 86_400 + 1, "1", float("nan")):
+        for seconds in (0, 0.0009, 3653 * 86_400 + 1, "1", float("nan")):
             error = await failure_of(store.put(b"a", b"1", seconds))
             assert isinstance(error, InvalidArgument)
-            assert "seconds must be 1 to 315,619,200" in str(error)
+            assert "seconds must be 0.001 to 315,619,200" in str(error)
         error = await failure_of(store.put(b"a", bytes((1 << 20) + 1), 1))
         assert "a value has at most 1,048,576 bytes" in str(error)
         assert await store.put(b"a", bytes(1 << 20), 1) is False

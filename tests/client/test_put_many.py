@@ -35,7 +35,7 @@ async def test_nothing_is_written_if_any_argument_is_invalid(face: str) -> None:
             (["ab"], None, "the item at index 0 is not one"),
             ([{"key": "a", "value": "b"}], None, "the item at index 0 is not one"),
             ("ab", None, "a mapping or a list of pairs, not str"),
-            (valid, 0, "seconds must be 1 to"),
+            (valid, 0, "seconds must be 0.001 to"),
             ([*valid, ("a", bytes(VALUE_BYTES_MAX + 1))], 60, "a value has at most"),
         ]:
             error = await failure_of(store.put_many(pairs, seconds))

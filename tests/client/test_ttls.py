@@ -1,13 +1,15 @@
-"""TTLs in each client: `expire`, `seconds_left`, `compare_and_swap` and transactions, against real state machines."""
+"""TTLs in each client: `expire`, `seconds_left`, `key_info` and transactions, against real state machines."""
 
 from functools import partial
 from typing import Any
+from unittest import mock
 
 import pytest
 import pytest_twisted  # type: ignore[import-untyped]
 from twisted.internet.defer import gatherResults
 
-from madkv import InvalidArgument, OutcomeUnknown, Rejected
+from madkv import InvalidArgument, KeyInfo, OutcomeUnknown, Rejected
+from madkv.arguments import check_ttl
 from madkv.errors import Interrupted
 from madkv.limits import EXPIRY_SECONDS_MAX, VALUE_BYTES_MAX
 from madkv.wire import codec
@@ -56,7 +58,7 @@ async def test_a_ttl_can_be_set_read_and_removed(face: str) -> None:
         assert await store.compare_and_swap("a", "1", "2")
         assert await hours_left(store, "a") == [None]
         assert await store.compare_and_swap("a", "2", None, HOUR)
-        for seconds in 0, EXPIRY_SECONDS_MAX + 1:
+        for seconds in 0, 0.0009, EXPIRY_SECONDS_MAX + 1:
             assert isinstance(await failure_of(store.expire("b", seconds)), InvalidArgument)
             assert isinstance(await failure_of(store.compare_and_swap("b", "1", "2", seconds)), InvalidArgument)
         assert await store.scan(end="y") == [(b"b", b"1")]
@@ -144,6 +146,89 @@ async def test_a_lock_cannot_get_a_ttl(face: str) -> None:
         assert await store.lock_holder("lock") == (lock.token, b"")
 
 
+@FACES
+@pytest_twisted.ensureDeferred
+async def test_every_write_takes_a_ttl_of_one_millisecond(face: str) -> None:
+    async def function(txn: Any) -> float | None:
+        txn.put("e", "1", seconds=0.001)
+        assert await result_of(txn.expire("f", await result_of(txn.seconds_left("e"))))
+        return await result_of(txn.seconds_left("f"))
+
+    async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
+        await store.put_many({"d": "1", "f": "1"})
+        assert await store.put("a", "1", 0.001) is False
+        await store.put_many({"z": "1"}, 0.001)
+        assert await store.add("b", 1, 0.001) == 1
+        assert await store.compare_and_swap("c", None, "1", 0.001)
+        assert await store.expire("d", 0.001)
+        assert await run_program(store, partial(transact, function=function)) == 0.001
+        for key in "abcdefz":
+            assert await store.key_info(key) in (KeyInfo(False), KeyInfo(True, 0.001, mock.ANY))
+
+
+def test_a_remaining_time_converts_back_to_the_same_ttl() -> None:
+    longest_ms = 1000 * EXPIRY_SECONDS_MAX
+    for ttl_ms in (*range(1, 5000), *range(longest_ms - 5000, longest_ms + 1)):
+        assert check_ttl(ttl_ms / 1000) == ttl_ms
+    assert check_ttl(0.0011) == 2
+
+
+@FACES
+@pytest_twisted.ensureDeferred
+async def test_key_info_tells_missing_permanent_leased_and_expiring_keys_apart(face: str) -> None:
+    keys = "missing", "permanent", "lock", "z"
+
+    async def read(reader: Any) -> list[KeyInfo]:
+        return [await result_of(reader.key_info(key)) for key in keys]
+
+    async def write_and_read(txn: Any) -> list[KeyInfo]:
+        txn.put("missing", "1", lease=lock)
+        txn.put("permanent", "1", seconds=HOUR)
+        txn.put("lock", lock.entry, keep_lease=True)
+        txn.delete("z")
+        return await read(txn)
+
+    async with (
+        Cluster(*THREE) as cluster,
+        ClientOf(face, managers=cluster.managers_text) as store,
+        ClientOf("deferred", managers=cluster.managers_text) as holder,
+        holder.lock("lock", 600) as lock,
+    ):
+        await store.put("permanent", "")
+        await store.put("z", "1", HOUR)
+        deadline = cluster.groups[2].machine.deadline_of(b"z")
+        leased, expiring = KeyInfo(True, is_leased=True), KeyInfo(True, pytest.approx(HOUR, abs=300), deadline)
+        assert await read(store) == [KeyInfo(False), KeyInfo(True), leased, expiring]
+        assert await run_program(store, partial(transact, function=read)) == [
+            *(KeyInfo(False), KeyInfo(True), leased, expiring)
+        ]
+        assert await holder.transact(write_and_read) == [leased, KeyInfo(True, HOUR), leased, KeyInfo(False)]
+        assert isinstance(await failure_of(store.key_info("")), InvalidArgument)
+
+
+@PARTITIONS
+@pytest.mark.parametrize("seconds", [None, HOUR])
+@pytest.mark.parametrize("existed", [False, True])
+@pytest_twisted.ensureDeferred
+async def test_a_transaction_is_retried_if_a_key_appears_or_vanishes_after_key_info(
+    other: str, seconds: int | None, existed: bool
+) -> None:
+    seen = []
+
+    async def function(txn: Any) -> None:
+        txn.put("a", "1")
+        seen.append((await txn.key_info(other)).exists)
+        if len(seen) == 1:
+            await (store.delete(other) if existed else store.put(other, "1", seconds))
+            assert (await txn.key_info(other)).exists == existed, "reads are repeatable"
+
+    async with Cluster(*THREE) as cluster, ClientOf("deferred", managers=cluster.managers_text) as store:
+        if existed:
+            await store.put(other, "1", seconds)
+        await store.transact(function)
+        assert seen == [existed, not existed]
+
+
 # --- Older stores -----------------------------------------------------------------------------------------------------
 
 
@@ -159,6 +244,7 @@ async def test_a_released_server_gets_only_the_writes_that_it_knows(monkeypatch:
             store.put("a", "1", 32 * 24 * HOUR),
             store.put("a", bytes(VALUE_BYTES_MAX), HOUR),
             store.put_many({"a": "1", "z": "1"}, 32 * 24 * HOUR),
+            store.put("a", "1", 0.5),
             store.add("a", 1, 32 * 24 * HOUR),
             store.compare_and_swap("a", None, "1", HOUR),
             store.transact(partial(put_both, "z", ttls=(HOUR, None))),

@@ -35,6 +35,7 @@ class Family(NamedTuple):
 CLIENTS = Family("Client methods", "store", "BlockingClient AsyncClient TwistedClient")
 FAMILIES = (
     Family("Transactions", "txn", "Transaction BlockingTransaction AsyncTransaction DeferredTransaction"),
+    Family("Key information", "info", "KeyInfo"),
     Family("Leases", "lease", "Lease BlockingLease AsyncLease"),
     Family("Locks", "lock", "Lock BlockingLock AsyncLock"),
     Family("Semaphores", "permit", "Semaphore BlockingSemaphore AsyncSemaphore"),

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any, Generic, Self
 
 from madkv.arguments import as_seconds, check_key
+from madkv.client.coordination.key_info import KeyInfo
 from madkv.client.coordination.leases import Lease
 from madkv.client.coordination.live_copy import LiveCopy
 from madkv.client.coordination.locks import Lock
@@ -119,6 +120,11 @@ class BlockingTransaction(TransactionAdapter):
         """Return the remaining seconds of a key's TTL, or None if the key does not exist or has no TTL."""
         seconds: float | None = self._run(self._transaction.seconds_left(key))
         return seconds
+
+    def key_info(self, key: bytes | str) -> KeyInfo:
+        """Return whether a key exists, its remaining time, its deadline, and whether it is attached to a lease."""
+        info: KeyInfo = self._run(self._transaction.key_info(key))
+        return info
 
     def expire(self, key: bytes | str, seconds: float | timedelta | None) -> bool:
         """Give a key a new TTL at the commit, or none if `seconds` is None. Return whether the key exists."""

@@ -92,7 +92,7 @@ async def expire(calls: CallsInFlight, key: bytes | str, seconds: float | timede
 
 async def seconds_left(ops: StoreOps, key: bytes | str) -> float | None:
     """Implement `BlockingClient.seconds_left`."""
-    return (await ops.time_left(key))[0]
+    return (await ops.key_info(key)).seconds_left
 
 
 async def compare_and_swap(

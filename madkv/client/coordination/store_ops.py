@@ -14,6 +14,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, TypeVar
 
+from madkv.client.coordination.key_info import KeyInfo, take_key_info
 from madkv.client.coordination.two_phase import ReadWriteSet, execute_two_phase
 from madkv.client.core.groups import ignore_result
 from madkv.client.core.inflight import CallsInFlight
@@ -35,7 +36,6 @@ from madkv.wire.boxes import field
 from madkv.wire.changes import WatchRange
 from madkv.wire.pending_calls import Caller
 from madkv.wire.transactions import Verdict
-from madkv.wire.ttls import take_time_left
 from madkv.wire.turns import Footprint, Range, condensed, key_range
 from madkv.wire.writes import GRANT
 
@@ -114,9 +114,9 @@ class StoreOps:
         self.end_turn()  # do not hold turns while waiting for a group that may be down
         return await calls.get(key)
 
-    async def time_left(self, key: bytes | str) -> tuple[float | None, int]:
-        """Return a key's remaining seconds and its deadline. See `take_time_left`."""
-        return await self._calls.query_key(key, codec.TIME_LEFT, take_time_left)
+    async def key_info(self, key: bytes | str) -> KeyInfo:
+        """Implement `BlockingClient.key_info`."""
+        return await self._calls.query_key(key, codec.TIME_LEFT, take_key_info)
 
     async def write(self, kind: int, key: bytes, value: bytes) -> Any:
         """Execute a write. Cancelling this coroutine abandons it."""

@@ -60,6 +60,14 @@ class Transaction(ABC):
         The transaction is retried if the TTL is changed or expires before the commit.
         """
 
+    def key_info(self, key: bytes | str) -> Any:  # not abstract, because subclasses written for 0.2.0 lack it
+        """Return a KeyInfo: whether a key exists, its remaining time, its deadline, and whether it is leased.
+
+        The transaction is retried if the result no longer holds at the commit, apart from the passing of time. For a
+        key that has neither a TTL nor a lease, this also reads the value, as `get` does.
+        """
+        raise NotImplementedError
+
     @abstractmethod
     def expire(self, key: bytes | str, seconds: float | timedelta | None) -> Any:
         """Give a key a new TTL at the commit, or none if `seconds` is None. Return whether the key exists.

@@ -20,6 +20,7 @@ from types import BuiltinMethodType, CellType, FunctionType, MethodType
 from typing import TypeVar
 
 from madkv.arguments import check_key, check_scan, check_ttl, check_value
+from madkv.client.coordination.key_info import KeyInfo, encoded_deadline
 from madkv.client.coordination.store_ops import Prefetched, StoreOps, Turn
 from madkv.client.coordination.transaction_base import Lease as Lease
 from madkv.client.coordination.transaction_base import Transaction as Transaction
@@ -46,7 +47,6 @@ from madkv.wire.transactions import (
     decode_verdict,
     encode_transaction,
 )
-from madkv.wire.ttls import LEASED, NO_TTL
 from madkv.wire.turns import Footprint, Range, key_range
 from madkv.wire.two_phase import PREPARE_BYTES, check_participant
 from madkv.wire.writes import TRANSACT
@@ -94,7 +94,7 @@ class AsyncTransaction(Transaction):
         self._peeked: bytes | None = None  # the last key whose value may have been stale
         self._values: dict[bytes, bytes | None] = {}  # the read set of `get`
         self._ranges: dict[tuple[bytes, bytes], list[Pair]] = {}  # the read set of `scan`
-        self._deadlines: dict[bytes, tuple[float | None, int]] = {}  # the read set of `seconds_left`
+        self._deadlines: dict[bytes, KeyInfo] = {}  # the read set of `seconds_left` and `key_info`
         self._seen: dict[bytes, bytes | None] = {}  # each key's value when the function first read it
         self._written: dict[bytes, bytes | None] = {}
         # The lease of each written key. None means that the key keeps its current lease.
@@ -166,34 +166,44 @@ class AsyncTransaction(Transaction):
 
     async def seconds_left(self, key: bytes | str) -> float | None:
         """Return the remaining seconds of a key's TTL, or None if the key does not exist or has no TTL."""
-        return (await self._time_left(check_key(key)))[0]
+        return (await self._time_left(check_key(key))).seconds_left
+
+    async def key_info(self, key: bytes | str) -> KeyInfo:
+        """Return whether a key exists, its remaining time, its deadline, and whether it is attached to a lease."""
+        key = check_key(key)
+        info = await self._time_left(key)
+        if info.is_leased or info.seconds_left is not None:
+            return info
+        # The commit validates only the deadline, which is the same for a missing key as for a permanent one. To have
+        # the key's existence validated too, read its value.
+        return KeyInfo(exists=await self.get(key) is not None)
 
     async def expire(self, key: bytes | str, seconds: float | timedelta | None) -> bool:
         """Give a key a new TTL at the commit, or none if `seconds` is None. Return whether the key exists."""
         key = check_key(key)
         check_ttl(seconds)
         value = await self.get(key)
-        if value is not None and (await self._time_left(key))[1] == LEASED:
+        if value is not None and (await self._time_left(key)).is_leased:
             raise InvalidArgument(f"the key {shown(key)} is attached to a lease or lock, so it cannot have a TTL")
         value = self._written.get(key, value)  # another task may have written it in the meantime
         if value is not None:
             self.put(key, value, seconds=seconds)
         return value is not None
 
-    async def _time_left(self, key: bytes) -> tuple[float | None, int]:
-        """Like `StoreOps.time_left`, in the transaction's view. A buffered TTL has no deadline yet."""
+    async def _time_left(self, key: bytes) -> KeyInfo:
+        """Like `StoreOps.key_info`, but with the transaction's own writes. Only the deadline joins the read set."""
         self._use(key)
         if self._leases.get(key) is not None:
-            return None, LEASED
+            return KeyInfo(exists=True, is_leased=True)
         if key in self._written and key not in self._leases:
-            return self._ttls_ms.get(key, 0) / 1000 or None, NO_TTL
+            return KeyInfo(self._written[key] is not None, self._ttls_ms.get(key, 0) / 1000 or None)
         if key not in self._deadlines:
             if self._prefetched is None:
                 self._prefetched = await self._tracked(self._turn.expect(key_range(key)))
-            time_left = await self._tracked(self._ops.time_left(key))
+            info = await self._tracked(self._ops.key_info(key))
             self._moments.add(-1 - len(self._moments))
             if key not in self._deadlines:  # another task may have read it in the meantime
-                self._deadlines[key] = time_left
+                self._deadlines[key] = info
                 self._count_read(PAIR_READ_BYTES)
         return self._deadlines[key]
 
@@ -314,8 +324,8 @@ class AsyncTransaction(Transaction):
         coordinator = rw_sets[group_of(self._first or b"")]
         for key, value in self._values.items():
             rw_sets[group_of(key)][0].value_check(key, value)
-        for key, (_, deadline) in self._deadlines.items():
-            rw_sets[group_of(key)][0].deadline_check(key, deadline)
+        for key, info in self._deadlines.items():
+            rw_sets[group_of(key)][0].deadline_check(key, encoded_deadline(info))
         for (start, end), pairs in self._ranges.items():
             for group, begin, before in self._ops.subranges(start, end):
                 before = before or end + b"\0"

@@ -21,7 +21,7 @@ MUTATIONS: list[Mutation] = [
     (
         "the client omits a TTL from the read set",
         "client/coordination/transactions.py",
-        [("rw_sets[group_of(key)][0].deadline_check(key, deadline)", "pass")],
+        [("rw_sets[group_of(key)][0].deadline_check(key, encoded_deadline(info))", "pass")],
     ),
     (
         "the watermark runs ahead of group time",
