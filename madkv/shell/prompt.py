@@ -6,7 +6,7 @@ import io
 import os
 import sys
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from madkv.client.blocking import BlockingClient
@@ -14,17 +14,22 @@ from madkv.client.coordination.watches import Change
 from madkv.client.io.system import reports_reader_loss
 from madkv.console import tell
 from madkv.errors import Abandoned, MadKVError
+from madkv.limits import KEY_BYTES_MAX, MIB
 from madkv.shell.terminal import CANONICAL_BYTES_MAX, TRUNCATED, is_pasting, line_editing
-from madkv.shell.words import ESCAPED, SEPARATORS, show, split
+from madkv.shell.words import ESCAPED, SEPARATORS, read_arguments, show
 
 KEYS_REMEMBERED = 1000
 PAIRS_SHOWN = 100
+LINE_CHARACTERS_MAX = 6 * MIB
+"""This leaves room for the two longest values of `cas`, with an escape for every character."""
 STDOUT = 1
 EXIT_LINE_FAILED, EXIT_FAILED, EXIT_INTERRUPTED = 1, 2, 130
 TAKING_VALUES = "put", "swap", "cas", "add"
 QUOTED_IN_CHANGES = b" '\""
 """Scripts parse the lines of `madkv watch`, in which a backslash has never caused quotes."""
 READING = "get", "scan", "watch"
+UTF_16_MARKS = "\udcff\udcfe", "\udcfe\udcff"
+"""How the byte-order marks of UTF-16 look when they are decoded as UTF-8."""
 
 
 def format_change(change: Change) -> str:
@@ -34,6 +39,44 @@ def format_change(change: Change) -> str:
     if change.value is None:
         return f"DELETE {show(change.key, QUOTED_IN_CHANGES)}"
     return f"PUT {show(change.key, QUOTED_IN_CHANGES)} {show(change.value, QUOTED_IN_CHANGES)}"
+
+
+class _Usage(Exception):
+    """A line does not fit its command. `words` are its arguments, if its quotes are valid."""
+
+    def __init__(self, text: str, words: Sequence[bytes] = ()) -> None:
+        super().__init__(text)
+        self.words = words
+
+
+def _integer(word: bytes) -> int | None:
+    try:
+        return int(word)
+    except ValueError:
+        return None
+
+
+def _scan_options(words: list[bytes]) -> tuple[list[bytes], int | None, bool]:
+    """Return the bounds, the limit, and whether to reverse. Options come last, so that any key can be a bound."""
+    words, limit, reverse = words.copy(), None, False
+    while len(words) > 1:
+        if words[-1] == b"--reverse":
+            reverse = True
+            words.pop()
+        elif words[-2] == b"--limit" and words[-1].isdigit() and _integer(words[-1]) is not None:
+            limit = int(words[-1])
+            del words[-2:]
+        else:
+            break
+    return words, limit, reverse
+
+
+def _is_range(words: list[bytes]) -> bool:
+    return len(words) in (1, 2)
+
+
+def _range(words: list[bytes]) -> dict[str, Any]:
+    return {"prefix": words[0]} if len(words) == 1 else {"start": words[0], "end": words[1]}
 
 
 class Shell(cmd.Cmd):
@@ -49,32 +92,50 @@ class Shell(cmd.Cmd):
         self._keys: deque[str] = deque(maxlen=KEYS_REMEMBERED)
         self._interactive = interactive
         self._line_number = 0
+        self._warnings: set[str] = set()
         self.has_failed = False
         """Whether a line of piped input has failed."""
         if interactive:
             self.intro = f"MadKV at {where}. Type help for the commands, Ctrl-D to leave."
         else:
-            self.prompt, self.use_rawinput = "", False
+            self.prompt = ""
 
-    def _words(self, line: str, usage: str) -> list[bytes] | None:
-        """Split a line into unquoted arguments. If the argument count is wrong, print the usage and return None."""
-        words = self._split(line, usage)
+    def cmdloop(self, intro: Any = None) -> None:
+        """Run commands until the input ends. For piped input, `cmd` would read a line of any length into memory."""
+        if self._interactive:
+            return super().cmdloop(intro)
+        while True:
+            self.stdout.flush()  # the writer may wait for the response before it sends the next line
+            text = self.stdin.readline(LINE_CHARACTERS_MAX + 1)
+            line = self.precmd(text.rstrip("\r\n") if text else "EOF")
+            if self._line_number == 1 and line.startswith(UTF_16_MARKS):
+                return self._fail("the input is in UTF-16: save it as UTF-8")
+            if len(text) > LINE_CHARACTERS_MAX:  # It may never end, so the next line cannot be found.
+                return self._fail(f"a line has at most {LINE_CHARACTERS_MAX:,} characters; the rest was not run")
+            if self.onecmd(line):
+                return None
+
+    def _words(self, line: str, usage: str, fits: Callable[[list[bytes]], bool] | None = None) -> list[bytes]:
+        """Split a line into arguments that `fits` accepts; by default, as many as `usage` names. Raises _Usage."""
         count = len(usage.split()) - 1
-        if words is not None and len(words) != count:
-            advice = "; put single quotes around text with spaces" if len(words) > count else ""
-            self._fail(f"usage: {usage}{advice}")
-            return None
-        return words
-
-    def _split(self, line: str, usage: str) -> list[bytes] | None:
+        accepts = fits or (lambda words: len(words) == count)
         try:
-            words = split(line)
+            words, warning, is_literal = read_arguments(line, accepts)
         except ValueError as error:
-            self._fail(f"{error}; usage: {usage}")
-            return None
-        if words and words[0] not in self._keys:
-            self._keys.append(words[0])
-        return [word.encode("utf-8", "surrogateescape") for word in words]
+            raise _Usage(f"{error}; usage: {usage}") from None
+        if not accepts(words):
+            advice = "; put single quotes around text with spaces" if not fits and len(words) > count else ""
+            raise _Usage(f"usage: {usage}{advice}", words)
+        if warning and self._interactive and not is_literal:
+            self._say(f"({warning})")
+        elif warning and not self._interactive and warning not in self._warnings:
+            self._warnings.add(warning)
+            self._tell(f"warning: {warning}")
+        if words and len(words[0]) <= KEY_BYTES_MAX:
+            key = words[0].decode("utf-8", "surrogateescape")
+            if key not in self._keys:
+                self._keys.append(key)
+        return words
 
     def _say(self, text: str) -> None:
         self.stdout.write(text + "\n")
@@ -84,91 +145,79 @@ class Shell(cmd.Cmd):
             self._say(text)
         else:
             self.has_failed = True
-            self.stdout.flush()  # both streams may go to one file
-            tell(f"madkv shell: line {self._line_number}: {text}")
+            self._tell(text)
+
+    def _tell(self, text: str) -> None:
+        self.stdout.flush()  # both streams may go to one file
+        tell(f"madkv shell: line {self._line_number}: {text}")
 
     def do_put(self, line: str) -> None:
         """put KEY VALUE: set the value of a key, and say whether the key existed. Quote a value with spaces."""
-        if words := self._words(line, "put KEY VALUE"):
-            self._say("replaced" if self._client.put(words[0], words[1]) else "new")
+        key, value = self._words(line, "put KEY VALUE")
+        self._say("replaced" if self._client.put(key, value) else "new")
 
     def do_swap(self, line: str) -> None:
         """swap KEY VALUE: set the value of a key, and show its old value."""
-        if words := self._words(line, "swap KEY VALUE"):
-            old = self._client.swap(words[0], words[1])
-            self._say("(the key did not exist)" if old is None else show(old))
+        key, value = self._words(line, "swap KEY VALUE")
+        old = self._client.swap(key, value)
+        self._say("(the key did not exist)" if old is None else show(old))
 
     def do_get(self, line: str) -> None:
         """get KEY...: show the value of a key, or the values of several keys as of one point in time."""
-        usage = "get KEY..."
-        words = self._split(line, usage)
-        if words is not None and len(words) == 1:
-            value = self._client.get(words[0])
+        keys = self._words(line, "get KEY...", bool)
+        if len(keys) == 1:
+            value = self._client.get(keys[0])
             self._say("(the key does not exist)" if value is None else show(value))
-        elif words:
-            for key, value in self._client.get_many(words).items():
-                self._say(f"{show(key)}  {'(does not exist)' if value is None else show(value)}")
-        elif words is not None:
-            self._fail(f"usage: {usage}")
+            return
+        for key, value in self._client.get_many(keys).items():
+            self._say(f"{show(key)}  {'(does not exist)' if value is None else show(value)}")
 
     def do_delete(self, line: str) -> None:
         """delete KEY: delete a key, and say whether it existed."""
-        if words := self._words(line, "delete KEY"):
-            self._say("deleted" if self._client.delete(words[0]) else "(the key did not exist)")
+        (key,) = self._words(line, "delete KEY")
+        self._say("deleted" if self._client.delete(key) else "(the key did not exist)")
 
     def do_cas(self, line: str) -> None:
         """cas KEY EXPECTED VALUE: set the value of a key if its current value is EXPECTED, and say whether it was."""
-        if words := self._words(line, "cas KEY EXPECTED VALUE"):
-            was_expected = self._client.compare_and_swap(words[0], words[1], words[2])
-            self._say("replaced" if was_expected else "(the key has a different value, or does not exist)")
+        key, expected, value = self._words(line, "cas KEY EXPECTED VALUE")
+        was_expected = self._client.compare_and_swap(key, expected, value)
+        self._say("replaced" if was_expected else "(the key has a different value, or does not exist)")
 
     def do_add(self, line: str) -> None:
         """add KEY VALUE: create a key, and say whether it already existed. An existing key keeps its value."""
-        if words := self._words(line, "add KEY VALUE"):
-            self._say("new" if self._client.compare_and_swap(words[0], None, words[1]) else "(the key exists already)")
+        key, value = self._words(line, "add KEY VALUE")
+        self._say("new" if self._client.compare_and_swap(key, None, value) else "(the key exists already)")
 
     def do_increment(self, line: str) -> None:
         """increment KEY [NUMBER]: add NUMBER (default 1) to the integer in a key, and show the result."""
-        usage = "increment KEY [NUMBER]"
-        words = self._split(line, usage)
-        if words is not None and len(words) in (1, 2):
-            try:
-                self._say(str(self._client.add(words[0], *map(int, words[1:]))))
-            except ValueError:
-                self._fail(f"{show(words[1])} is not an integer; usage: {usage}")
-        elif words is not None:
-            self._fail(f"usage: {usage}")
+
+        def fits(words: list[bytes]) -> bool:
+            return len(words) == 1 or (len(words) == 2 and _integer(words[1]) is not None)
+
+        try:
+            key, *number = self._words(line, "increment KEY [NUMBER]", fits)
+        except _Usage as error:
+            if len(error.words) == 2:
+                raise _Usage(f"{show(error.words[1][:40])} is not an integer; {error}") from None
+            raise
+        self._say(str(self._client.add(key, *map(int, number))))
 
     def do_lock_holder(self, line: str) -> None:
         """lock_holder NAME: show the fencing token and the value of a lock's holder."""
-        if words := self._words(line, "lock_holder NAME"):
-            holder = self._client.lock_holder(words[0])
-            self._say("(no client holds the lock)" if holder is None else f"{holder[0]}  {show(holder[1])}")
+        (name,) = self._words(line, "lock_holder NAME")
+        holder = self._client.lock_holder(name)
+        self._say("(no client holds the lock)" if holder is None else f"{holder[0]}  {show(holder[1])}")
 
     def do_scan(self, line: str) -> None:
         """scan START END | PREFIX [--limit N] [--reverse]: show the pairs from START to END, or with this PREFIX."""
         usage = "scan START END | PREFIX [--limit N] [--reverse]"
-        words = self._split(line, usage)
-        if words is None:
-            return
-        reverse, limit = False, None
-        while words[1:]:  # options come last, so that any key can be a bound
-            if words[-1] == b"--reverse":
-                reverse = True
-                words.pop()
-            elif words[-2] == b"--limit" and words[-1].isdigit():
-                limit = int(words[-1])
-                del words[-2:]
-            else:
-                break
-        if len(words) == 2 and limit is None and not reverse:
-            self._show_pairs(self._client.scan(words[0], words[1]), PAIRS_SHOWN)
-        elif len(words) == 2:
-            self._show_pairs(self._client.pairs(*words, limit=limit, reverse=reverse), limit or PAIRS_SHOWN)
-        elif len(words) == 1:
-            self._show_pairs(self._client.pairs(prefix=words[0], limit=limit, reverse=reverse), limit or PAIRS_SHOWN)
+        bounds, limit, reverse = _scan_options(
+            self._words(line, usage, lambda words: _is_range(_scan_options(words)[0]))
+        )
+        if len(bounds) == 2 and limit is None and not reverse:
+            self._show_pairs(self._client.scan(bounds[0], bounds[1]), PAIRS_SHOWN)
         else:
-            self._fail(f"usage: {usage}")
+            self._show_pairs(self._client.pairs(**_range(bounds), limit=limit, reverse=reverse), limit or PAIRS_SHOWN)
 
     def _show_pairs(self, pairs: Iterable[tuple[bytes, bytes]], shown_max: int) -> None:
         count = 0
@@ -180,27 +229,17 @@ class Shell(cmd.Cmd):
 
     def do_delete_range(self, line: str) -> None:
         """delete_range START END | PREFIX: delete the pairs from START to END, or with this PREFIX; say how many."""
-        usage = "delete_range START END | PREFIX"
-        words = self._split(line, usage)
-        if words is not None and len(words) in (1, 2):
-            bounds = {"prefix": words[0]} if len(words) == 1 else {"start": words[0], "end": words[1]}
-            self._say(f"deleted {self._client.delete_range(**bounds):,}")
-        elif words is not None:
-            self._fail(f"usage: {usage}")
+        bounds = self._words(line, "delete_range START END | PREFIX", _is_range)
+        self._say(f"deleted {self._client.delete_range(**_range(bounds)):,}")
 
     def do_watch(self, line: str) -> None:
         """watch START END | PREFIX: show the pairs as `scan` does, and then each change. Ctrl-C stops it."""
-        usage = "watch START END | PREFIX"
-        words = self._split(line, usage)
-        if words is not None and len(words) in (1, 2):
-            bounds = {"prefix": words[0]} if len(words) == 1 else {"start": words[0], "end": words[1]}
-            try:
-                for change in self._client.watch(**bounds):
-                    self._say(format_change(change))
-            except KeyboardInterrupt:
-                self._say("")
-        elif words is not None:
-            self._fail(f"usage: {usage}")
+        bounds = self._words(line, "watch START END | PREFIX", _is_range)
+        try:
+            for change in self._client.watch(**_range(bounds)):
+                self._say(format_change(change))
+        except KeyboardInterrupt:
+            self._say("")
 
     def do_exit(self, line: str) -> bool:
         """exit: leave the shell. Ctrl-D does the same."""
@@ -222,7 +261,7 @@ class Shell(cmd.Cmd):
             return False
         if word.isupper() and hasattr(self, f"do_{word.lower()}"):
             return getattr(self, f"do_{word.lower()}")(rest)
-        self._fail(f"no command {word!r}; help shows all commands")
+        self._fail(f"no command {word[:40]!r}; help shows all commands")
         return False
 
     def completenames(self, text: str, *ignored: object) -> list[str]:
@@ -258,6 +297,8 @@ class Shell(cmd.Cmd):
             return False
         try:
             return bool(super().onecmd(line))
+        except _Usage as error:
+            self._fail(str(error))
         except MadKVError as error:
             self._fail(f"error: {error}")
         except KeyboardInterrupt:

@@ -1,40 +1,114 @@
 """Quotes and escapes: how keys and values are typed at the prompt, and shown as text. No I/O."""
 
 import codecs
+import io
 import re
+from collections.abc import Callable, Iterator
+from itertools import islice
+from typing import NamedTuple
 
 SEPARATORS = " \t\r\n"
 ESCAPED = "madkv.escaped"
 """The codec error handler for output, which escapes characters that the terminal cannot encode."""
 
-_WORD = re.compile(rf"""'([^']*)'|"((?:[^"\\]|\\.)*+)"|([^{SEPARATORS}]+)""", re.DOTALL)
+WORDS_MAX = 100_000
+"""More than the keys that one call can read."""
+
+_DOUBLE_QUOTED = r'"((?:[^"\\]|\\.)*+)"'
+_WORD = re.compile(rf"'([^']*)'|{_DOUBLE_QUOTED}|([^{SEPARATORS}]+)", re.DOTALL)
+_POSIX_PART = re.compile(rf"""'([^']*)'|{_DOUBLE_QUOTED}|\\(.)|([^{SEPARATORS}'"\\]+)|([{SEPARATORS}]+)|.""", re.DOTALL)
 _ESCAPE = re.compile(r'\\([\\"])')
+_LITERAL = (
+    "backslashes and quotes in a word that does not start with a quote are now kept, and version 0.1.0 removed them; "
+    "put the word in single quotes"
+)
+_POSIX = "double quotes and backslashes were removed as in a POSIX shell; to keep them, put the word in single quotes"
 
 
-def split(line: str) -> list[str]:
-    """Split a line into words. Raises ValueError rather than guess.
+class Arguments(NamedTuple):
+    """The words of a line."""
 
-    Unlike in a POSIX shell, a word that does not start with a quote is literal, so pasted JSON and Windows paths stay
-    intact. So is the text between single quotes. Between double quotes, a backslash escapes itself and a double quote.
+    words: list[bytes]
+    warning: str = ""
+    """Set if the user may have meant something else."""
+    is_literal: bool = True
+    """False if the line made sense only by the rules of a POSIX shell."""
+
+
+def read_arguments(line: str, fits: Callable[[list[bytes]], bool]) -> Arguments:
+    """Split a line into words that `fits` accepts, if that is possible. Raises ValueError if the quotes are invalid.
+
+    Version 0.2.0 took a word that does not start with a quote literally, so that pasted JSON and Windows paths stay
+    intact. Version 0.1.0 followed the rules of a POSIX shell, as do scripts that use `shlex.quote` or `printf %q`. The
+    literal reading has priority, and the other one applies to the lines that it would refuse.
     """
-    words = []
+    try:
+        posix = _limited(_posix_words(line.rstrip()))
+    except ValueError:
+        posix = None
+    if posix is not None and not fits(posix):
+        posix = None
+    try:
+        words = _limited(_literal_words(line))
+    except ValueError:
+        if posix is None:
+            raise
+    else:
+        if posix is None or posix == words:
+            return Arguments(words)
+        if fits(words):
+            return Arguments(words, _LITERAL)
+    # `shlex.quote` puts only an apostrophe in double quotes. Anything else may be pasted text, such as "a":1.
+    is_doubtful = any(part[2] not in (None, "'") for part in _POSIX_PART.finditer(line))
+    return Arguments(posix, _POSIX if is_doubtful else "", is_literal=False)
+
+
+def _limited(words: Iterator[str]) -> list[bytes]:
+    taken = [word.encode("utf-8", "surrogateescape") for word in islice(words, WORDS_MAX + 1)]
+    if len(taken) > WORDS_MAX:
+        raise ValueError(f"a line has at most {WORDS_MAX:,} words")
+    return taken
+
+
+def _literal_words(line: str) -> Iterator[str]:
+    """Only a quote at the start of a word is special. Between double quotes, a backslash escapes itself and a quote."""
     for match in _WORD.finditer(line):
         single, double, bare = match.groups()
         if bare and bare[0] in "'\"":
             raise ValueError("No closing quotation")
         if line[match.end() : match.end() + 1] not in SEPARATORS:
             raise ValueError("text follows a closing quote: put the other kind of quotes around the whole word")
-        words.append(bare or single or _unescaped(double or ""))
-    return words
+        if double and _ESCAPE.search(double) and "\\" in double.replace("\\\\", "").replace('\\"', ""):
+            raise ValueError(  # such as a pasted UNC path
+                "only some of the backslashes in double quotes are escapes: use single quotes to keep them all"
+            )
+        yield bare or single or _unescaped(double or "")
+
+
+def _posix_words(line: str) -> Iterator[str]:
+    """Like `shlex.split`, which takes quadratic time for a long word."""
+    word = None
+    for match in _POSIX_PART.finditer(line):
+        single, double, escaped, bare, separator = match.groups()
+        if match.lastindex is None:
+            raise ValueError("a quote or an escape is incomplete")
+        if not separator:
+            word = word or io.StringIO()
+            word.write(single or escaped or bare or _unescaped(double or ""))
+        elif word:
+            yield word.getvalue()
+            word = None
+    if word:
+        yield word.getvalue()
 
 
 def _unescaped(text: str) -> str:
-    rest, escapes = _ESCAPE.subn("", text)
-    if escapes and "\\" in rest:  # such as a pasted UNC path
-        raise ValueError(
-            "only some of the backslashes in double quotes are escapes: use single quotes to keep them all"
-        )
-    return _ESCAPE.sub(r"\1", text)
+    """Remove the escapes from the text between double quotes. `re.sub` would need about 100 bytes for each."""
+    result, at = io.StringIO(), 0
+    for escape in _ESCAPE.finditer(text):
+        result.write(text[at : escape.start()] + escape[1])
+        at = escape.end()
+    return result.getvalue() + text[at:]
 
 
 def show(data: bytes, quoting: bytes = b" '\"\\") -> str:

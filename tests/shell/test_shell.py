@@ -171,12 +171,31 @@ def test_a_pasted_value_is_stored_unchanged_or_refused(own_server: ServerProcess
         r'"a \"b\" \\"': 'a "b" \\',
         "''": "",
     }
-    refused = ['{"a": 1}', '"a":1', "'a''b'", r'"\\host\my share"', '"C:\\"']
+    refused = ['{"a": 1}', '"a', '"C:\\"']
     lines = [f"put pasted-{number:02} {text}\r\n" for number, text in enumerate([*stored, *refused])]
     done = piped(own_server.address, "".join(lines))
-    assert (done.returncode, len(done.stderr.splitlines())) == (1, len(refused))
+    assert (done.returncode, len(done.stderr.splitlines())) == (1, len(refused) + 1), "and one warning"
     with BlockingClient(own_server.address) as client:
         assert [value.decode() for _, value in client.pairs(prefix=b"pasted-")] == [*stored.values()]
+
+
+def test_scripts_for_the_posix_quoting_of_the_first_version_work_or_get_one_warning(own_server: ServerProcess) -> None:
+    apostrophe = shlex.quote("O'Brien")
+    posix = f"put quoted-a {apostrophe}\n" + "put quoted-b dark\\ green\nincrement quoted-c\\ d\n"
+    done = piped(own_server.address, posix)
+    assert (done.returncode, done.stderr) == (0, "")
+    done = piped(own_server.address, "put quoted-d O\\'Brien\nput quoted-e C:\\\\tmp\n")
+    assert done.returncode == 0
+    assert re.fullmatch("madkv shell: line 1: warning: backslashes .* single quotes\n", done.stderr)
+    with BlockingClient(own_server.address) as client:
+        values = [value for _, value in client.pairs(prefix="quoted-")]
+    assert values == [b"O'Brien", b"dark green", b"1", rb"O\'Brien", rb"C:\\tmp"]
+
+
+def test_a_script_in_utf_16_is_refused_with_the_reason(own_server: ServerProcess) -> None:
+    script = "get a\r\nget b\r\n".encode("utf-16")
+    done = subprocess.run(shell_command(own_server.address), input=script, capture_output=True, timeout=SECONDS_MAX)
+    assert (done.returncode, done.stderr) == (1, b"madkv shell: line 1: the input is in UTF-16: save it as UTF-8\n")
 
 
 def test_bytes_that_are_not_text_are_escaped(own_server: ServerProcess) -> None:
