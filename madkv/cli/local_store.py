@@ -19,6 +19,7 @@ from madkv.client.certificates import DIRECTORY, FILES, PLACES, VARIABLES, defau
 from madkv.errors import MadKVError, Rejected
 from madkv.os_errors import explain
 from madkv.settings import about
+from madkv.small_files import read_text
 from madkv.storage.directory import ADDRESSES_FILE, IDENTITY_FILE, read_identity
 from madkv.storage.machine_record import MachineRecord, TLSMode, read_record
 from madkv.tls import TLSFiles
@@ -58,7 +59,7 @@ def _record_in(root: Path) -> MachineRecord:
     record = read_record(root)
     if record is None:
         try:
-            address = parse_address((root / ADDRESSES_FILE).read_text(errors="replace"))
+            address = parse_address(read_text(root / ADDRESSES_FILE, errors="replace"))
         except (FileNotFoundError, NotADirectoryError, MadKVError):
             raise Rejected(f"there is no store in {root}: --dir is the data directory of `madkv start`") from None
         except OSError as error:
@@ -79,7 +80,7 @@ def _cached_peers(root: Path, own: Address) -> dict[int, Address]:
     peers = {}
     with suppress(OSError, MadKVError):
         for path in sorted(root.glob(f"[ms]*/{ADDRESSES_FILE}")):
-            for number, address in re.findall(r"(?m)^m\.([0-9]) (.+)$", path.read_text(errors="replace")):
+            for number, address in re.findall(r"(?m)^m\.([0-9]) (.+)$", read_text(path, errors="replace")):
                 peers[int(number)] = parse_address(address)
     return {number: address for number, address in peers.items() if address != own}
 

@@ -90,8 +90,9 @@ def _addresses_in(data_directory: str) -> set[str]:
 
 
 def _words_in(path: os.PathLike[str]) -> set[str]:
+    from madkv.small_files import read_text
+
     try:
-        with open(path, errors="replace") as file:
-            return set(file.read().replace(",", " ").split())
+        return set(read_text(path, errors="replace").replace(",", " ").split())
     except OSError:
         return set()

@@ -24,6 +24,7 @@ from madkv.operate.groups import Groups
 from madkv.partitions import MANAGERS
 from madkv.pki import authority
 from madkv.ports import free_ports
+from madkv.small_files import read_text
 from madkv.status.health import can_vote, leader_of, listed
 from madkv.status.query import Status, ask_map, ask_statuses
 from madkv.tls import OPERATOR, TLSFiles
@@ -39,6 +40,7 @@ STOP_SECONDS_MAX = 10.0
 """The grace period between SIGTERM and SIGKILL."""
 POLL_SECONDS = 0.1
 LINES_SHOWN = 8
+TAIL_BYTES = 1 << 16
 
 
 class ClusterError(MadKVError):
@@ -81,12 +83,12 @@ class Cluster:
     def load(cls, root: Path) -> Self:
         """Return the cluster that was started in `root`. Raises ClusterError if there is none."""
         try:
-            state = json.loads((root / STATE).read_text())
+            state = json.loads(read_text(root / STATE))
             shape = Topology(**{name: _tuple(value) for name, value in state["shape"].items()})
             cluster = cls(shape, root, tls=state.get("tls", False))
         except FileNotFoundError:
             raise ClusterError(f"there is no cluster in {root}") from None
-        except (ValueError, KeyError, TypeError, AttributeError, InvalidArgument) as error:
+        except (OSError, ValueError, KeyError, TypeError, AttributeError, RecursionError, InvalidArgument) as error:
             raise ClusterError(f"{root / STATE} is damaged: {error}") from None
         cluster._is_prepared = True
         running = find_nodes()
@@ -208,7 +210,9 @@ class Cluster:
     def log_tail(self, node: NodeId) -> str:
         """Return the last lines of a node's log."""
         try:
-            lines = self.log(node).read_text(errors="backslashreplace").splitlines()
+            with self.log(node).open("rb") as log:
+                log.seek(max(0, log.seek(0, os.SEEK_END) - TAIL_BYTES))
+                lines = log.read(TAIL_BYTES).decode(errors="backslashreplace").splitlines()
         except FileNotFoundError:
             return ""
         return "\n".join(f"  {node}: {line}" for line in lines[-LINES_SHOWN:])

@@ -24,6 +24,7 @@ from madkv.pki.authority import CA, EPOCH, Authority
 from madkv.pki.invitations import Invitation, has_pending_row, restore, use
 from madkv.rights import key_hash
 from madkv.rpc.protocol import BoxProtocol
+from madkv.small_files import read_bytes
 from madkv.tls import CLIENT, SCHEME, SHUT_OUT
 from madkv.wire import codec
 from madkv.wire.boxes import ASK, COMMAND, Box, field
@@ -80,7 +81,7 @@ class _EnrolmentProtocol(BoxProtocol):
         invitation = use(self._certificates, password, encoded, is_machine=is_machine)
         self.log.info("{peer} redeemed an invitation", peer=self.peer)
         if is_machine:
-            return (self._certificates / f"{CA}.key").read_bytes()
+            return read_bytes(self._certificates / f"{CA}.key")
         await self._list(invitation, key_hash(encoded), has_pending_row(self._certificates, password))
         uri = f"{SCHEME}{CLIENT}/{invitation.program}"
         certificate = Authority(self._certificates).certify(key, [uri], days=PROGRAM_DAYS, is_node=False, since=EPOCH)

@@ -20,6 +20,7 @@ from madkv.partitions import MANAGERS
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.messages import Entry, EntryKind, HardState
 from madkv.rights import OPEN, Table
+from madkv.small_files import read_text
 from madkv.state.operations import GoAlone, Move, Operation, SetRights, WriteBatch, decode, encode
 from madkv.state.session_rows import RIGHTS_KEY
 from madkv.storage.batch import Batch
@@ -58,7 +59,7 @@ def force_new_cluster(root: Path, number: int, address: Address, allow_partial: 
             "transactions may be partially applied. Restore a backup instead, or accept the risk with "
             "--allow-partial-transactions"
         )
-    disk = (parse_disk_id(marker.read_text()) if marker.exists() else None) or new_disk_id()
+    disk = (parse_disk_id(read_text(marker)) if marker.exists() else None) or new_disk_id()
     me = Member(number, disk)
     with ExitStack() as stack:
         stores = {

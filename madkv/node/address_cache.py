@@ -26,6 +26,7 @@ from twisted.logger import Logger
 
 from madkv.addresses import Address, parse_address, show_address
 from madkv.errors import InvalidArgument
+from madkv.small_files import read_text
 from madkv.storage.directory import ADDRESSES_FILE, write_durably
 
 
@@ -48,7 +49,7 @@ class AddressCache(dict[str, Address]):
         self._text = ""
         self._lock = Lock()
         try:
-            text = "" if self._path is None else self._path.read_text()
+            text = "" if self._path is None else read_text(self._path)
         except (OSError, UnicodeDecodeError):
             text = ""
         header, *lines = text.splitlines() or [""]

@@ -38,7 +38,7 @@ import attrs
 
 from madkv.arguments import check_key, check_value
 from madkv.errors import MadKVError
-from madkv.limits import MIB, PAGE_BYTES_MAX
+from madkv.limits import EXPIRY_SECONDS_MAX, KEY_BYTES_MAX, PAGE_BYTES_MAX, PARTITIONS_MAX
 from madkv.ranges import KeyRange
 from madkv.storage.files import sync
 from madkv.wire.codec import Pair, decode_pairs, encode_pairs
@@ -50,7 +50,11 @@ HEAD, GROUP, PAGE, GROUP_END, END, TTLS = range(1, 7)
 _FRAME = struct.Struct(">BI")
 _CRC = struct.Struct(">I")
 _TTL = struct.Struct(">Q")
-JSON_BYTES_MAX = 16 * MIB
+RANGES_MAX = 20 * PARTITIONS_MAX
+"""The ranges of all groups together. No partition map comes near this."""
+TEXT_CHARACTERS_MAX = 256
+TTL_MS_MAX = 2 * 1000 * EXPIRY_SECONDS_MAX
+"""Far enough above the longest TTL that no rounding can make a sound backup exceed it."""
 _GZIP = b"\x1f\x8b"
 _DESCRIPTORS = "/proc/self/fd"
 """Where Linux exposes a path for an unnamed temporary file."""
@@ -340,7 +344,9 @@ class BackupReader:
                 yield from self._groups()
             except DamagedBackup:
                 raise
-            except (ValueError, KeyError, TypeError, struct.error, MadKVError) as error:
+            except KeyError as error:
+                raise self._damaged(f"the field {error} is missing") from None
+            except (ValueError, TypeError, struct.error, MadKVError) as error:
                 raise self._damaged(str(error)) from None
             if (beginning == MAGIC_WITH_TTLS) != bool(self.summary.expiring_keys):
                 raise self._damaged("its version does not match its content")
@@ -351,8 +357,8 @@ class BackupReader:
         if kind != HEAD:
             raise self._damaged("its first part is not the head of a backup")
         head = _object(body)
-        summary.cluster, summary.epoch = str(head["cluster"]), int(head["epoch"])
-        summary.began, summary.version = str(head["began"]), str(head["version"])
+        summary.cluster, summary.epoch = _text(head, "cluster"), _number(head, "epoch")
+        summary.began, summary.version = _text(head, "began"), _text(head, "version")
         while True:
             summary.sha256 = self._digest.hexdigest()
             kind, body = self._frame()
@@ -360,11 +366,13 @@ class BackupReader:
                 break
             if kind != GROUP:
                 raise self._damaged("a group is missing")
+            if len(summary.points) == PARTITIONS_MAX:
+                raise self._damaged(f"it has more than {PARTITIONS_MAX} groups")
             yield from self._group(_object(body))
         end = _object(body)
         if end["sha256"] != summary.sha256:
             raise self._damaged("the checksum of the whole file does not match")
-        if (end["groups"], end["pairs"]) != (len(summary.points), summary.pairs):
+        if (_number(end, "groups"), _number(end, "pairs")) != (len(summary.points), summary.pairs):
             raise self._damaged(f"it has {summary.pairs:,} pairs, and should have {end['pairs']:,}")
         if self._file.read(1):
             raise self._damaged("there is data after its end")
@@ -372,12 +380,11 @@ class BackupReader:
             raise self._damaged(f"its groups do not own each key once, such as {summary.gap[:40]!r}")
 
     def _group(self, named: dict[str, Any]) -> Iterator[list[Record]]:
-        ranges = tuple(
-            KeyRange(start.encode("latin-1"), None if end is None else end.encode("latin-1"))
-            for start, end in named["ranges"]
-        )
-        index, term, token = int(named["index"]), int(named["term"]), int(named.get("token", 0))
-        point = BackupPoint(str(named["group"]), ranges, index, term, str(named["time"]), token)
+        if len(named["ranges"]) + sum(len(point.ranges) for point, _, _ in self.summary.points) > RANGES_MAX:
+            raise self._damaged(f"it has more than {RANGES_MAX:,} ranges")
+        ranges = tuple(KeyRange(_bound(start), None if end is None else _bound(end)) for start, end in named["ranges"])
+        index, term, token = (_number({"token": 0} | named, name) for name in ("index", "term", "token"))
+        point = BackupPoint(_text(named, "group"), ranges, index, term, _text(named, "time"), token)
         count = size = 0
         last_key = b""
         while (frame := self._frame())[0] in (TTLS, PAGE):
@@ -400,7 +407,7 @@ class BackupReader:
         if kind != GROUP_END:
             raise self._damaged(f"{point.group} has no end")
         end = _object(body)
-        if (end["pairs"], end["bytes"]) != (count, size):
+        if (_number(end, "pairs"), _number(end, "bytes")) != (count, size):
             raise self._damaged(f"{point.group} has {count:,} pairs, and should have {end['pairs']:,}")
         self.summary.points.append((point, count, size))
 
@@ -409,6 +416,8 @@ class BackupReader:
         ttls: list[int] = []
         if kind == TTLS:
             ttls = [ttl_ms for (ttl_ms,) in _TTL.iter_unpack(body)]
+            if max(ttls, default=0) > TTL_MS_MAX:
+                raise self._damaged(f"a key has an impossible TTL, {max(ttls) // 1000:,} s")
             self.summary.expiring_keys += len(ttls) - ttls.count(0)
             kind, body = self._frame()
             if kind != PAGE:
@@ -418,7 +427,7 @@ class BackupReader:
     def _frame(self) -> tuple[int, bytes]:
         head = self._exactly(_FRAME.size)
         kind, length = _FRAME.unpack(head)
-        if length > (PAGE_BYTES_MAX if kind == PAGE else JSON_BYTES_MAX):
+        if length > PAGE_BYTES_MAX:
             raise self._damaged(f"a part has an impossible length, {length:,} bytes")
         body, crc = self._exactly(length), self._exactly(_CRC.size)
         if _CRC.unpack(crc)[0] != zlib.crc32(body, zlib.crc32(head)):
@@ -452,7 +461,30 @@ def _other_kind(beginning: bytes) -> str:
 
 
 def _object(body: bytes) -> dict[str, Any]:
-    facts = json.loads(body)
+    try:
+        facts = json.loads(body)
+    except RecursionError:
+        facts = None
     if not isinstance(facts, dict):
         raise ValueError("a part is not a JSON object")
     return facts
+
+
+def _number(facts: Mapping[str, Any], name: str) -> int:
+    number = facts[name]
+    if type(number) is not int or not 0 <= number < 1 << 64:
+        raise ValueError(f"the field {name!r} is not an unsigned 64-bit integer")
+    return number
+
+
+def _text(facts: Mapping[str, Any], name: str) -> str:
+    text = facts[name]
+    if not (isinstance(text, str) and len(text) <= TEXT_CHARACTERS_MAX and text.isprintable()):
+        raise ValueError(f"the field {name!r} is not a short line of text")
+    return text
+
+
+def _bound(text: object) -> bytes:
+    if not (isinstance(text, str) and len(text) <= KEY_BYTES_MAX):
+        raise ValueError("the bound of a range is not a key")
+    return text.encode("latin-1")

@@ -67,7 +67,7 @@ def _age_by_clock(summary: Summary) -> float:
     taken = max(point.time for point, _, _ in summary.points)
     try:
         age = time.time() - datetime.fromisoformat(taken).timestamp()
-    except ValueError:
+    except (ValueError, OverflowError):
         raise NotStarted(f"the backup's time is invalid, {taken!r}: give its age with --age") from None
     if age < -CLOCK_SKEW_SECONDS_MAX:
         raise NotStarted(
@@ -182,7 +182,7 @@ class _Marker:
         try:
             facts = json.loads(value)
             return cls(str(facts["sha256"]), str(facts["began"]), bool(facts["looks"]))
-        except (ValueError, KeyError, TypeError):
+        except (ValueError, KeyError, TypeError, RecursionError):
             raise NotStarted(
                 f"the cluster has a key with the prefix {RESTORING_PREFIX!r} that no restore wrote"
             ) from None

@@ -15,6 +15,8 @@ from madkv.rights import HASH_BYTES, Row, Table, checked_prefixes
 
 FILE_BYTES_MAX = 16 * MIB
 """This leaves room for a full table with indentation, and for the list of connections."""
+VALUES_MAX = 500_000
+"""A limit on the file's size does not bound memory enough: a parsed JSON value can be 25 times as large as its text."""
 
 
 def _prefix_json(prefix: bytes) -> str | dict[str, str]:
@@ -69,6 +71,8 @@ def read(path: Path) -> tuple[Table, list[str]]:
     try:
         if len(text) > FILE_BYTES_MAX:
             raise ValueError(f"it has more than {FILE_BYTES_MAX // MIB} MiB")
+        if sum(map(text.count, b",[{")) > VALUES_MAX:
+            raise ValueError(f"it has more than {VALUES_MAX:,} values")
         facts = _of_type(dict, json.loads(text))
         programs = {check_name(name): _row(row) for name, row in _of_type(dict, facts["programs"]).items()}
         authorities = [_of_type(str, each) for each in _of_type(list, facts.get("cas", []))]

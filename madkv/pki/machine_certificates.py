@@ -44,6 +44,7 @@ from madkv.pki.authority import (
 from madkv.pki.invitations import fingerprint
 from madkv.pki.rotation import hash_of, links_in, read_table, settle
 from madkv.rights import MACHINES_FILE
+from madkv.small_files import read_bytes
 from madkv.storage.directory import write_durably
 from madkv.tls import OPERATOR, SCHEME, TLSFiles, name_of
 
@@ -162,7 +163,7 @@ def own_key(directory: Path) -> ec.EllipticCurvePrivateKey:
         write_durably(path, private_pem(ec.generate_private_key(ec.SECP256R1())).decode())
         path.chmod(0o600)
     try:
-        key = load_pem_private_key(path.read_bytes(), None)
+        key = load_pem_private_key(read_bytes(path), None)
     except (ValueError, TypeError) as error:
         raise CertificatesError(f"{path} cannot be read: {error}") from None
     assert isinstance(key, ec.EllipticCurvePrivateKey)

@@ -11,6 +11,7 @@ from twisted.internet.interfaces import IDelayedCall
 
 from madkv.errors import InvalidArgument
 from madkv.rights import MACHINES_FILE, OPEN, Identity, Table
+from madkv.small_files import read_bytes
 from madkv.tls import TLSFiles, holder
 
 GRACE_SECONDS = 15.0
@@ -23,7 +24,7 @@ def machines_beside(files: TLSFiles) -> Table:
     """Return a machine's copy of the table; OPEN if the certificate is not a machine's. Raises InvalidArgument."""
     path = Path(files.certificate).with_name(MACHINES_FILE)
     try:
-        return Table.decode(path.read_bytes())
+        return Table.decode(read_bytes(path))
     except FileNotFoundError:
         return OPEN  # Only the newest CA is trusted then, because the earlier ones are in this file.
     except (OSError, ValueError) as error:

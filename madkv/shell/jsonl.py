@@ -12,7 +12,7 @@ from typing import NamedTuple, TypeVar, cast
 
 from madkv.arguments import check_key, check_value
 from madkv.errors import InvalidArgument
-from madkv.limits import EXPIRY_SECONDS_MAX, VALUE_BYTES_MAX
+from madkv.limits import EXPIRY_SECONDS_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
 from madkv.wire.ttls import LEASED, NO_TTL
 
 KEY_FIELDS, VALUE_FIELDS = {"key", "key_base64"}, {"value", "value_base64"}
@@ -21,8 +21,11 @@ MEMBERS_INSPECTED = 16
 """How many members of the first object decide whether it is a record, or maps keys to values."""
 TOKEN_CHARACTERS_MAX = 6 * VALUE_BYTES_MAX + 2
 """The longest JSON string that can hold a valid value: one with a six-character escape for each byte."""
+STRING_CHARACTERS_MAX = 4 * math.ceil(VALUE_BYTES_MAX / 3)
+"""The longest value in base64."""
 SHORT_LINE_CHARACTERS_MAX = 4096
 
+_TOO_LONG = f"a value has at most {VALUE_BYTES_MAX:,} bytes"
 _INVISIBLE = re.compile("[\x7f-\x9f\u2028\u2029\ufeff]")  # valid in JSON, but terminals and editors act on them
 _SPACE = re.compile("[ \t\n\ufeff]*")  # concatenated files have a byte-order mark in the middle
 _ENCODER, _DECODER = json.JSONEncoder(ensure_ascii=False), json.JSONDecoder(parse_int=float)
@@ -171,7 +174,7 @@ class _Scanner:
     def _fill(self) -> None:
         """Buffer the longest valid token. Buffering twice as much keeps the copying linear."""
         parts = [self._text[self._at :]]
-        length = len(parts[0])
+        length, self._text = len(parts[0]), ""
         while self._chunks is not None and length <= 2 * TOKEN_CHARACTERS_MAX:
             if not (chunk := next(self._chunks, b"")):
                 self._chunks = None
@@ -216,6 +219,8 @@ class _Scanner:
             if self.peek() != '"':
                 raise self._error("expected a name in double quotes", self._at)
             line, name = self.line, str(self._scalar())
+            if len(name) > KEY_BYTES_MAX:
+                raise InvalidLine(line, f"a key has at most {KEY_BYTES_MAX} bytes; this one starts with {name[:40]!r}")
             self._take(":")
             if self.peek() in ("{", "["):
                 raise InvalidLine(self.line, f"{name[:40]!r} holds an object or an array: write it as a string")
@@ -238,8 +243,10 @@ class _Scanner:
             value, self._at = _DECODER.raw_decode(self._text, self._at)
         except json.JSONDecodeError as error:
             if error.msg.startswith("Unterminated") and self._chunks is not None:
-                raise InvalidLine(self.line, f"a value has at most {VALUE_BYTES_MAX:,} bytes") from None
+                raise InvalidLine(self.line, _TOO_LONG) from None
             raise self._error(re.sub("( starting)? at$", "", error.msg.lower()), error.pos) from None
+        if isinstance(value, str) and len(value) > STRING_CHARACTERS_MAX:  # `parse` holds several values at once
+            raise InvalidLine(self.line, _TOO_LONG)
         return value
 
     def _error(self, problem: str, at: int) -> InvalidLine:

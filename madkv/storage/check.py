@@ -23,6 +23,7 @@ from lmdb.verify import VerifyError, verify
 from madkv.os_errors import reason
 from madkv.raft.configuration import Configuration
 from madkv.raft.messages import EntryKind, HardState
+from madkv.small_files import read_text
 from madkv.storage.directory import (
     ADDRESSES_FILE,
     CREATING_FILE,
@@ -467,7 +468,7 @@ def _where(name: str, key: bytes) -> str:
 def _text(path: Path) -> str | None:
     """Read a text file; return None if it is not valid text. Raises WrongDirectory if it cannot be read."""
     try:
-        return path.read_text()
+        return read_text(path)
     except ValueError:
         return None
     except OSError as error:

@@ -26,6 +26,7 @@ from madkv.errors import MadKVError
 from madkv.levels import LATEST
 from madkv.os_errors import holder_of_lock, reason
 from madkv.raft.configuration import DISK_ID_BYTES
+from madkv.small_files import read_text
 from madkv.storage.files import NETWORK_FILE_SYSTEMS, file_system, is_disk_full, is_locked, sync
 from madkv.storage.spare import refill_spare, write_with_spare
 
@@ -190,7 +191,7 @@ class Directory:
         for name in names - {CREATING_FILE}:
             (self.path / name).unlink()
         self.is_new = True
-        disk = parse_disk_id(creating.read_text(errors="replace"))
+        disk = parse_disk_id(read_text(creating, errors="replace"))
         if disk is None:
             disk = new_disk
             _write(creating, f"{disk.hex()}\n")
@@ -201,7 +202,7 @@ def read_identity(directory: Path) -> Identity:
     """Return the identity of a node's directory. Raises WrongDirectory."""
     path = directory / IDENTITY_FILE
     try:
-        return Identity.from_json(path.read_text())
+        return Identity.from_json(read_text(path))
     except WrongDirectory as error:
         raise WrongDirectory(f"{directory} has {error}") from None
     except OSError as error:
@@ -266,7 +267,7 @@ def write_durably(path: Path, text: str) -> None:
     try:
         write_with_spare(path.parent, len(text), lambda: _write(temporary, text))
     except OSError as error:
-        if not is_disk_full(error) or not path.exists() or path.read_text(errors="replace") != text:
+        if not is_disk_full(error) or not path.exists() or read_text(path, errors="replace") != text:
             raise
         temporary.unlink(missing_ok=True)
     else:

@@ -17,6 +17,7 @@ from attrs.validators import deep_iterable, instance_of
 from madkv.addresses import Address, parse_address, show_address
 from madkv.errors import InvalidArgument
 from madkv.os_errors import reason
+from madkv.small_files import read_text
 from madkv.storage.directory import WrongDirectory, write_durably
 
 RECORD_FILE = "MACHINE"
@@ -105,7 +106,7 @@ def read_record(root: Path) -> MachineRecord | None:
     """Return the record in a data directory, or None if it has none. Raises WrongDirectory if it is unreadable."""
     path = root / RECORD_FILE
     try:
-        return MachineRecord.from_json(path.read_text())
+        return MachineRecord.from_json(read_text(path))
     except (FileNotFoundError, NotADirectoryError):
         return None
     except OSError as error:

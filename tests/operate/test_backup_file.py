@@ -183,6 +183,48 @@ def test_a_group_from_a_faulty_writer_is_detected(path: Path, wrong: dict[str, o
         verify(path)
 
 
+@pytest.mark.parametrize(
+    ("kind", "wrong", "why"),
+    [
+        (backup_file.HEAD, b"[" * 1_000_000, "is not a JSON object"),
+        (backup_file.HEAD, b" " * 2_000_000, "an impossible length"),
+        (backup_file.HEAD, b"{}", "the field 'cluster' is missing"),
+        (backup_file.HEAD, {"epoch": float("inf")}, "'epoch' is not an unsigned 64-bit integer"),
+        (backup_file.HEAD, {"cluster": "c" * 1000}, "'cluster' is not a short line of text"),
+        (backup_file.HEAD, {"version": "\x1b[2J\n"}, "'version' is not a short line of text"),
+        (backup_file.GROUP, {"token": 2**70}, "'token' is not an unsigned 64-bit integer"),
+        (backup_file.GROUP, {"index": -1}, "'index' is not an unsigned 64-bit integer"),
+        (backup_file.GROUP, {"ranges": [[1, None]]}, "the bound of a range is not a key"),
+        (backup_file.GROUP, {"ranges": [["", "k" * 512]]}, "the bound of a range is not a key"),
+        (backup_file.GROUP, {"ranges": [["", None]] * 1001}, "more than 1,000 ranges"),
+        (backup_file.TTLS, b"\xff" * 16, "an impossible TTL"),
+        (backup_file.GROUP_END, {"pairs": "many"}, "'pairs' is not an unsigned 64-bit integer"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_an_impossible_field_is_detected(
+    path: Path, monkeypatch: pytest.MonkeyPatch, kind: int, wrong: bytes | dict[str, object], why: str
+) -> None:
+    """All checksums match."""
+    write_frame = BackupWriter._frame
+
+    def write_wrong_frame(writer: BackupWriter, its_kind: int, body: bytes) -> None:
+        if its_kind == kind:
+            body = wrong if isinstance(wrong, bytes) else json.dumps(json.loads(body) | wrong).encode()
+        write_frame(writer, its_kind, body)
+
+    monkeypatch.setattr(BackupWriter, "_frame", write_wrong_frame)
+    write(path)
+    with pytest.raises(DamagedBackup, match=why):
+        verify(path)
+
+
+def test_the_number_of_groups_is_limited(path: Path) -> None:
+    write(path, (LOW,) * 51)
+    with pytest.raises(DamagedBackup, match="more than 50 groups"):
+        verify(path)
+
+
 def test_the_file_is_synced_before_it_gets_its_name(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     synced: list[tuple[bool, bool]] = []
     monkeypatch.setattr(

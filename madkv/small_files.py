@@ -1,0 +1,26 @@
+"""Reads files that are small by nature, such as certificates and the records in a data directory, in bounded memory.
+
+A mistyped path may name a disk image or `/dev/zero`. Such a file raises OSError, like any other unreadable one.
+"""
+
+import errno
+import os
+
+from madkv.limits import MIB
+
+BYTES_MAX = 4 * MIB
+"""Many times the size of a bundle of all public CAs."""
+
+
+def read_bytes(path: str | os.PathLike[str]) -> bytes:
+    """Return the content of a file. Raises OSError."""
+    with open(path, "rb") as file:
+        data = file.read(BYTES_MAX + 1)
+    if len(data) > BYTES_MAX:
+        raise OSError(errno.EMSGSIZE, f"it is larger than {BYTES_MAX // MIB} MiB", os.fspath(path))
+    return data
+
+
+def read_text(path: str | os.PathLike[str], errors: str = "strict") -> str:
+    """Return the text of a file in UTF-8, with any line ends as `\\n`. Raises OSError and UnicodeDecodeError."""
+    return read_bytes(path).decode("utf-8", errors).replace("\r\n", "\n").replace("\r", "\n")
