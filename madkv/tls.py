@@ -8,6 +8,7 @@ A certificate identifies its holder by a URI among its subject alternative names
 import os
 from collections.abc import Iterable, Mapping
 
+from madkv.advice import REJOIN
 from madkv.errors import InvalidArgument, Rejected, TLSError
 from madkv.limits import CERTIFICATE_DAYS_MIN, CERTIFICATE_FRACTION_MIN
 from madkv.os_errors import reason
@@ -22,7 +23,7 @@ DAYS, CA_DAYS = 365, 3650
 """The default validity of the certificates and of the CA that `madkv certificates` issues."""
 DAY_SECONDS = 86_400
 NO_TLS = "it closed the connection instead of answering in TLS, which it may not speak"
-SHUT_OUT = "this machine was removed from its cluster: to join again, start it on an empty directory"
+SHUT_OUT = f"this machine was removed from its cluster: to join again, start it {REJOIN}"
 
 _VERIFY_ERRORS = {
     7: "has an invalid signature",

@@ -5,16 +5,29 @@ deadlines of their own, and use TTLs only to free the space.
 """
 
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from hashlib import sha256
 from urllib.parse import quote
 
 from madkv import BlockingClient, TLSFiles
+from madkv.advice import missing_package
 from madkv.limits import EXPIRY_SECONDS_MAX, KEY_BYTES_MAX
 
 TIMEOUT_SECONDS = 10.0
 """The default timeout of a call: much longer than a leader election, and shorter than gunicorn's worker timeout."""
 
 _clients: dict[object, BlockingClient] = {}
+
+
+@contextmanager
+def needs_extra(extra: str, package: str) -> Iterator[None]:
+    """Wrap a backend's imports of its framework, so that a failure names the extra that installs it."""
+    try:
+        yield
+    except ModuleNotFoundError as error:
+        message = f"madkv.contrib.{extra}: {missing_package(package, extra)}"
+        raise ModuleNotFoundError(message, name=error.name) from error
 
 
 def shared_client(address: str, timeout: float | None = TIMEOUT_SECONDS, tls: TLSFiles | None = None) -> BlockingClient:

@@ -14,12 +14,13 @@ from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import Any, TypeGuard
 
-from asgiref.sync import sync_to_async
-from django.contrib.sessions.backends import cache as cache_sessions
-from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache, InvalidCacheBackendError
-
 from madkv import BlockingTransaction
-from madkv.contrib.common import Namespace, shared_client, ttl_until
+from madkv.contrib.common import Namespace, needs_extra, shared_client, ttl_until
+
+with needs_extra("django", "Django"):
+    from asgiref.sync import sync_to_async
+    from django.contrib.sessions.backends import cache as cache_sessions
+    from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache, InvalidCacheBackendError
 
 DEADLINE = struct.Struct("!d")
 DELETE_KEYS_MAX = 1000

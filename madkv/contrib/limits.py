@@ -10,10 +10,11 @@ Windows follow the wall clock. Each strategy has its own keys, so an application
 import struct
 import time
 
-from limits.storage import MovingWindowSupport, SlidingWindowCounterSupport, Storage
-
 from madkv import BlockingTransaction, MadKVError, TLSFiles
-from madkv.contrib.common import TIMEOUT_SECONDS, Namespace, shared_client, ttl_until
+from madkv.contrib.common import TIMEOUT_SECONDS, Namespace, needs_extra, shared_client, ttl_until
+
+with needs_extra("limits", "limits"):
+    from limits.storage import MovingWindowSupport, SlidingWindowCounterSupport, Storage
 
 HIT = struct.Struct("!dQ")
 """An element of a moving window's log: the time of a hit, and its cost."""

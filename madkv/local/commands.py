@@ -88,7 +88,7 @@ def _present(root: Path, options: argparse.Namespace) -> Cluster:
     if wrong := [f"{name}={asked}" for name in has if (asked := getattr(options, name)) not in (None, has[name])]:
         raise ClusterError(
             f"the cluster in {root} has {described(cluster)}, which cannot change to {' '.join(wrong)}: "
-            "remove it with `down`, or choose another root"
+            "leave that out, or choose another root. `down` deletes this cluster with its data"
         )
     return cluster
 

@@ -41,6 +41,8 @@ def request_of(options: argparse.Namespace, record: MachineRecord | None) -> Req
         address, listen, names = record.address, listen or record.listen, names or record.names
     address = address or DEFAULT_ADDRESS
     partitions, splits = _partitioning(options)
+    with about("--http"):
+        http = None if options.http is None else parse_http(options.http)
     return Request(
         address,
         advertised(address),
@@ -57,7 +59,7 @@ def request_of(options: argparse.Namespace, record: MachineRecord | None) -> Req
         files=files,
         invitation=_invitation(options.secret) if options.secret and not (files or options.insecure) else None,
         shared_secret=options.secret_file and _shared_secret(options.secret_file),
-        http=None if options.http is None else parse_http(options.http),
+        http=http,
         partitions=partitions,
         splits=splits,
         like=options.like,

@@ -22,6 +22,7 @@ from shutil import rmtree
 import attrs
 
 from madkv.addresses import Address, parse_address, show_address
+from madkv.advice import REJOIN
 from madkv.client.certificates import DIRECTORY as CERTIFICATES
 from madkv.errors import InvalidArgument, MadKVError, Rejected
 from madkv.local.processes import wait_until_unused
@@ -63,7 +64,11 @@ def node_names(record: MachineRecord) -> list[str]:
 
 def lost_node(root: Path, node: str) -> Rejected:
     """Return the error for a machine that has lost one of its nodes."""
-    return Rejected(f"{node} is missing from {root}: restore it, or start the machine on an empty directory")
+    return Rejected(
+        f"{node} is missing from {root}: put it back if it was moved, but never use an older copy. If it is lost, "
+        f"`madkv remove` this machine and start it {REJOIN}. If the store has no other machine, restore a backup into "
+        "a new store"
+    )
 
 
 class DataDirectory:

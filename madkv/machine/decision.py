@@ -10,6 +10,7 @@ from enum import Enum, auto
 import attrs
 
 from madkv.addresses import Address, is_loopback, show_address
+from madkv.advice import REJOIN
 from madkv.errors import Rejected, Removed
 from madkv.machine.answers import Answers, Peer
 from madkv.manager.cluster_state import VOTERS_MAX
@@ -268,11 +269,7 @@ def _source(request: Request, local: Local) -> Source:
             )
         is_leftover = request.invitation is not None and _is_leftover_invitation(request, local)
         if secret is not None and secret.authority != local.authority and not is_leftover:
-            what = "this invitation" if request.invitation else "--secret-file"
-            raise Rejected(
-                f"{what} does not match the CA in {tls}: choose an empty --dir to join another store. "
-                f"If this store's CA is being replaced, delete {tls}"
-            )
+            raise Rejected(_foreign_secret(request, tls))
         return Source.EXISTING_CA
     if secret is not None:
         return Source.INVITATION if request.invitation else Source.SHARED_SECRET
@@ -292,6 +289,25 @@ def _source(request: Request, local: Local) -> Source:
     if (has_store and not local.lacks_address) or request.peers or is_loopback(request.advertised[0]):
         raise Rejected(_EXPOSED)
     return Source.NONE  # Join, or else `_why_not_expose`, checks that the store was started with --insecure.
+
+
+def _foreign_secret(request: Request, tls: str) -> str:
+    """Return the message for an invitation or a shared secret that does not belong to the CA in `tls`.
+
+    Removing `tls` comes last: unless all machines do it, it cuts this one off from its peers and programs.
+    """
+    if request.invitation:
+        what, keep = "this invitation", "omit --join and --secret to keep this store"
+    else:
+        what = "--secret-file"
+        keep = (
+            "put the previous secret back, or omit the option. Only `madkv new-ca --secret-file FILE` changes the "
+            "secret of a running store"
+        )
+    return (
+        f"{what} does not match the CA in {tls}: {keep}. To join another store, choose an empty --dir. "
+        f"Move {tls} away only if all machines and programs start over with an unrelated CA"
+    )
 
 
 _EXPOSED = "other machines can reach this address: pass a secret or --tls-ca to enable TLS, or --insecure"
@@ -347,8 +363,9 @@ def decide(request: Request, local: Local, answers: Answers, expected_by: str = 
         return Decision(Action.WAIT, line, STARTING_SECONDS_MAX)
     if expected_by:
         raise Rejected(
-            f"cluster {expected_by} has a machine at this address, so {local.root} may be lost or not mounted. If it "
-            f"is permanently lost, run `madkv remove {show_address(request.advertised)}` on a member, then use --join"
+            f"cluster {expected_by} has a machine at this address, so {local.root} may be lost or not mounted: "
+            "mount it, or correct --dir. If it is permanently lost, run "
+            f"`madkv remove {show_address(request.advertised)}` on a member, then use --join instead of --new"
         )
     return Decision(Action.BOOTSTRAP)
 
@@ -394,8 +411,8 @@ def _decide_for_member(request: Request, local: Local, answers: Answers) -> Deci
         where = show_address(address)
         if ours in answer.former:
             raise Removed(
-                f"the machine at {where} has forced the new cluster {answer.cluster}: to join it, "
-                "start this one on an empty directory"
+                f"the machine at {where} has forced the new cluster {answer.cluster}: keep this directory, which may "
+                f"have writes that the new cluster lacks. To join it, start this machine {REJOIN}"
             )
         if request.alone and answer.peer is Peer.NODE and answer.cluster in ("", ours):
             raise Rejected(
@@ -467,7 +484,7 @@ def _why_not_resume(request: Request, local: Local, answers: Answers) -> str:
         if answer.cluster == local.record.cluster and address not in known and answer.machines > 1 + len(known):
             raise Rejected(
                 f"{local.root} is an outdated copy: {show_address(address)} knows of machines that joined after it was "
-                "made. Start this machine on an empty directory"
+                "made. Start this machine on its current directory or, if that is lost, on an empty one"
             )
     for address, answer in others.items():
         if answer.peer in (Peer.SILENT, Peer.INCOMPATIBLE) and not answer.is_starting:

@@ -34,5 +34,6 @@ async def check_order(state: ClusterState, addresses: Mapping[Place, Address], p
         return
     raise Rejected(
         f"the managers' --servers has {show_address(addresses[place])} for {state.name_of(*place)}, but "
-        f"{state.name_of(*other)} answers there: correct the order of --servers and start over"
+        f"{state.name_of(*other)} answers there: start each server at its address in that list. To reorder "
+        "--servers instead, stop all nodes and move their directories away, which gives a new, empty cluster"
     )

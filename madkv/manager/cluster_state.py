@@ -13,6 +13,7 @@ from hashlib import sha256
 import attrs
 
 from madkv.addresses import PORT_MAX, Address, show_address
+from madkv.advice import REJOIN, after_retirement
 from madkv.errors import Busy, Rejected, Removed
 from madkv.limits import REPLICAS_MAX
 from madkv.manager.slot import Slot
@@ -232,30 +233,40 @@ class ClusterState:
         current = self.slots.get((partition, replica))
         if current is None:
             return claimed
+        machine = self._machine_of(partition, replica)
         if current.disk == claim.disk:
             if current.is_vacant:
-                raise Rejected(f"the disk of {name} was retired by replace-disk: start it on an empty directory")
+                raise Rejected(f"the disk of {name} was retired by replace-disk: {after_retirement('it', machine)}")
             return attrs.evolve(
                 claimed, is_catching_up=current.is_catching_up and not claim.has_vote, is_standby=current.is_standby
             )
-        replaced = f"this disk of {name} has been replaced: start it on"
+        replaced = f"this disk of {name} has been replaced"
         if current.is_vacant:
             if claim.has_vote or has_data:  # a former voter, whose log ends before it was replaced
-                raise Rejected(f"{replaced} an empty directory")
+                raise Rejected(f"{replaced}: {after_retirement('it', machine)}")
             return attrs.evolve(claimed, is_catching_up=not current.is_standby, is_standby=current.is_standby)
         if self.votes(partition) == 1 and not current.is_standby:
             raise Rejected(
                 f"{name} is registered on another disk, which holds its only copy: start it on its original directory"
             )
+        if machine is not None:
+            if_lost = after_retirement(name, machine)
+        else:
+            then = "start this process on an empty directory" if has_data else "restart this process"
+            if_lost = f"`madkv replace-disk {name} --managers …`, then {then}"
         if has_data:
-            raise Rejected(
-                f"{replaced} the replacement's directory. If that is also lost: "
-                f"`madkv replace-disk {name} --managers …`, then start this process on an empty directory"
-            )
+            raise Rejected(f"{replaced}: start it on the replacement's directory. If that is also lost: {if_lost}")
         raise Rejected(
-            f"{name} is registered on another disk. If that disk is permanently lost: "
-            f"`madkv replace-disk {name} --managers …`, then restart this process"
+            f"{name} is registered on another disk. Start it on its original directory. "
+            f"If that disk is permanently lost: {if_lost}"
         )
+
+    def _machine_of(self, partition: int, replica: int) -> str | None:
+        """Return the address of the machine that runs a node; None if it is a separate daemon."""
+        machines = self.machine_addresses()
+        address = machines.get((partition, replica))
+        is_shared = address == machines.get((MANAGERS, replica)) == machines.get((0, replica))
+        return show_address(address) if address is not None and is_shared else None
 
     def check_move(self, move: Move) -> None:
         """Raise Rejected if the new addresses are invalid. Only nodes on the same machine may share an address."""
@@ -274,9 +285,7 @@ class ClusterState:
     def check_disk(self, disk: bytes) -> None:
         """Raise Removed if this disk belongs to a removed machine."""
         if disk in self.removed:
-            raise Removed(
-                f"this machine was removed from cluster {self.cluster}: to join again, start it on an empty directory"
-            )
+            raise Removed(f"this machine was removed from cluster {self.cluster}: to join again, start it {REJOIN}")
 
     def number_for(self, join: Join) -> int:
         """Return a machine's replica number. Raises Rejected.
@@ -289,7 +298,7 @@ class ClusterState:
         known = self.number_of(join.disk)
         used = {replica for (_, replica), slot in self.slots.items() if not slot.is_vacant}
         if known is not None and (known not in used or (MANAGERS, known) not in self.addresses):
-            raise Rejected("this machine's disk was retired: start it on an empty directory")
+            raise Rejected(f"this machine's disk was retired: start it {REJOIN}")
         others = {place: address for place, address in self.machine_addresses().items() if place[1] != known}
         there = {place for place, address in others.items() if address == join.address}
         needed = self.settings.addresses_on(join.address)
@@ -304,8 +313,10 @@ class ClusterState:
         if taken := sorted(place for place in there if known is not None or not self.slots[place].is_vacant):
             name = self.name_of(*taken[0])
             raise Rejected(
-                f"{name} is at {show_address(join.address)} on another disk. If that disk is permanently lost: "
-                f"`madkv remove {show_address(join.address)} --managers …`, then restart this process"
+                f"{name} is at {show_address(join.address)} on another disk. Start that machine on its original "
+                "directory, or give this one another address. If that disk is permanently lost: "
+                f"`madkv remove {show_address(join.address)} --managers …`, then restart this process. If it uses an "
+                "invitation, it then needs a new one"
             )
         free = [number for number in range(REPLICAS_MAX) if number not in used]
         if known is None and not free:

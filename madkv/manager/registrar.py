@@ -33,7 +33,7 @@ def new_cluster_advice(directory: Path) -> str:
     """Return advice on starting a new cluster when the managers still hold an earlier one."""
     path = os.fsencode(directory)  # A path may contain any bytes, but a message must be UTF-8.
     this = shown(path, len(path))
-    return f"For a new, empty cluster, first remove the directory of each manager; this one has {this}"
+    return f"For a new, empty cluster, stop all nodes and move their directories away; this manager has {this}"
 
 
 @attrs.define(eq=False)

@@ -319,7 +319,7 @@ class Manager(Node):
             else:
                 self._refused(
                     f"this manager was started with {difference} as when the cluster was bootstrapped. "
-                    + new_cluster_advice(self.setup.backer)
+                    f"Start it with the original options. {new_cluster_advice(self.setup.backer)}"
                 )
         if host.leads:  # A new leader may not have applied all committed entries yet; the read waits for them.
             host.replica.read(b"", self._update_cluster)

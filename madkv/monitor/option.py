@@ -6,6 +6,7 @@ from typing import Any
 from twisted.application.service import IService
 
 from madkv.addresses import Address, parse_address
+from madkv.advice import missing_package
 from madkv.errors import InvalidArgument
 
 LOOPBACK = "127.0.0.1"
@@ -19,7 +20,7 @@ def parse_http(text: str) -> Address:
     """Parse the listen address. Raises InvalidArgument if it is malformed, or if prometheus-client is not installed."""
     address = parse_address(f"{LOOPBACK}:{text}" if text.isdigit() else text, port_min=0)
     if find_spec(NEEDED) is None:
-        raise InvalidArgument("the package prometheus-client is needed for it: pip install prometheus-client")
+        raise InvalidArgument(missing_package("prometheus-client", "http"))
     return address
 
 

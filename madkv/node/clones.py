@@ -86,5 +86,5 @@ class CloneGuard:
     def _message(self, why: str) -> str:
         return (
             f"this directory is a copy of another machine's: {why}. To add a machine, join with an empty directory. "
-            f"To move one, stop it, copy it again, and delete {(self._directory or Path()) / COPY_FILE}"
+            "To move the original here, stop it, and replace this whole data directory with a new copy"
         )

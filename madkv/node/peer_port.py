@@ -13,6 +13,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from madkv.addresses import show_address
+from madkv.advice import REJOIN
 from madkv.errors import (
     Busy,
     InternalError,
@@ -220,7 +221,8 @@ def _check_hello(links: PeerLinks, box: Box, certified: frozenset[str] | None, h
         advertised = advertised_in(box, host)
         if links.is_former(cluster, host if advertised is None else show_address(advertised)):
             raise Removed(
-                f"it has forced the new cluster {links.cluster}: to join it, start this one on an empty directory"
+                f"it has forced the new cluster {links.cluster}: keep this directory, which may have writes that the "
+                f"new cluster lacks. To join it, start this machine {REJOIN}"
             )
         raise Rejected(
             f"{me} belongs to cluster {links.cluster}, {other} to cluster {cluster}; see their --backer and --peers"

@@ -8,6 +8,7 @@ from twisted.internet.defer import Deferred, succeed
 from twisted.logger import Logger
 
 from madkv.addresses import WILDCARDS, parse_address
+from madkv.advice import REJOIN
 from madkv.errors import Rejected
 from madkv.limits import TRANSFER_LAG_ENTRIES_MAX
 from madkv.node.address_cache import AddressCache
@@ -141,9 +142,10 @@ class ReplicaHost:
             self._has_reported_loss = True
             self.log.error(
                 "{node} has lost entries that it had acknowledged, so it neither votes nor serves: an old copy of its "
-                "directory may have been restored. Stop it, run `madkv {command}`, and start it on an empty directory",
+                "directory may have been restored. Stop it, run `madkv {command}`, and start it {how}",
                 node=self._setup.node,
                 command=f"remove {self._setup.machine}" if self._setup.address else f"replace-disk {self._setup.node}",
+                how=REJOIN if self._setup.address else "on an empty directory",
             )
 
     def start(self, peer_service: PeerFactory) -> None:

@@ -6,6 +6,7 @@ Each polls the cluster, and then sends a request to the leader of the managers o
 from collections.abc import Sequence
 
 from madkv.addresses import parse_address, show_address
+from madkv.advice import after_retirement
 from madkv.console import run
 from madkv.errors import ClusterUnreachable, InvalidArgument, MadKVError
 from madkv.levels import LATEST
@@ -13,7 +14,7 @@ from madkv.node_id import NodeId, is_node, parse_node
 from madkv.operate.groups import Groups, ResponseLost
 from madkv.partitions import MANAGERS, group_name
 from madkv.status.health import group_of, leading_manager, levels_of, listed, node_at, why_needed
-from madkv.status.machines import is_partitioned
+from madkv.status.machines import addresses_by_node, is_partitioned
 from madkv.status.query import known_level
 from madkv.status.survey import ClusterStatus
 from madkv.wire import codec
@@ -99,10 +100,11 @@ def replace_disk(node: str, managers: str) -> int:
         groups = Groups(managers, require_majority=True)
         if is_node(node) and (why := why_not(parse_node(node), groups.cluster_status)):
             raise MadKVError(why)
+        machine = addresses_by_node(groups.cluster_status.statuses).get(node)
         fields = field(b"node", node.encode(errors="surrogateescape"))
         # Not idempotent: a retry after a lost response might retire the new disk too.
         groups.call(MANAGERS, codec.REPLACE_DISK, fields, repeats=False)
-        return f"the disk of {node} is retired: start {node} on an empty directory"
+        return f"the disk of {node} is retired: {after_retirement(node, machine)}"
 
     return run("replace-disk", work, ResponseLost)
 

@@ -3,6 +3,7 @@
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
+from madkv.advice import after_retirement
 from madkv.levels import LATEST
 from madkv.limits import CERTIFICATE_DAYS_MIN, TRANSFER_LAG_ENTRIES_MAX
 from madkv.node_id import NodeId, is_node, parse_node
@@ -185,11 +186,13 @@ def slot_state(statuses: Statuses, node: NodeId) -> str | None:
     return None
 
 
-def ailments(statuses: Statuses, partition_map: PartitionMap | None) -> list[str]:
+def ailments(
+    statuses: Statuses, partition_map: PartitionMap | None, machines: Mapping[str, str] | None = None
+) -> list[str]:
     """Return one line per problem.
 
     The list is empty if every node responds and has its registered disk, every group has a leader, and a partition map
-    exists.
+    exists. `machines` maps the name of each node that a machine runs to that machine's address.
     """
     faults = statuses.faults if isinstance(statuses, StatusMap) else {}
     taken = [node for status in statuses.values() for node in _other_addresses(status or {})]
@@ -203,9 +206,9 @@ def ailments(statuses: Statuses, partition_map: PartitionMap | None) -> list[str
             found.append(_leaderless(group, len(members), len([node for node in members if node in down])))
     for node, status in statuses.items():
         found += [f"{node} {fault}" for fault in _node_problems(status or {}, group_of(statuses, node.group))]
-    advice = "delete keys, or free some space"
+    advice = "free some space, or delete keys"
     if any(node.partition for node in statuses):
-        advice = "delete some of its keys, or free some space. Deletes in other partitions need `madkv compact` to help"
+        advice = "free some space, or delete some of its keys. Deletes in other partitions need `madkv compact` to help"
     for node, status in statuses.items():
         if status and status.get("refuses_writes") and node.group != "m":
             found.append(f"{node.group} refuses writes for lack of disk space: {advice}")
@@ -213,7 +216,7 @@ def ailments(statuses: Statuses, partition_map: PartitionMap | None) -> list[str
         if slot["state"] == "catching up":
             found.append(f"{name} is catching up on an empty disk")
         elif slot["state"] == "vacant":
-            found.append(f"the disk of {name} was retired: start {name} on an empty directory")
+            found.append(f"the disk of {name} was retired: {after_retirement(name, (machines or {}).get(name))}")
     if waiting := leading_manager(statuses).get("waiting"):
         found.append(waiting if waiting.startswith("waiting") else f"waiting {waiting}")
     if partition_map is None:

@@ -57,6 +57,17 @@ def machines_of(statuses: Statuses) -> list[Machine]:
     return found
 
 
+def addresses_by_node(statuses: Statuses) -> dict[str, str]:
+    """Return the address of each node's machine, by the node's name. Separate daemons are left out."""
+    addresses, partitioned = _addresses(statuses), is_partitioned(statuses)
+    return {
+        str(node): machine.address
+        for machine in machines_of(statuses)
+        if partitioned or addresses.get((0, machine.number)) == machine.address
+        for node in machine.nodes
+    }
+
+
 def tolerance(statuses: Statuses) -> int | None:
     """Return how many more machines may fail; None if a group lacks a quorum, or if the store has no machines."""
     return _spare(statuses) if machines_of(statuses) else None

@@ -160,7 +160,9 @@ class Survey:
             if status and node.partition is None and (self._map is None or status.get("epoch", 0) > self._map.epoch):
                 self._map = ask_map(self._addresses[node.place], self._files) or self._map
         pages = {node: page_at(status, self._addresses[node.place]) for node, status in results.items() if status}
-        ailments = machines.with_outages(results, health.ailments(results, self._map))
+        ailments = machines.with_outages(
+            results, health.ailments(results, self._map, machines.addresses_by_node(results))
+        )
         warnings = [*health.warnings(results), *partitions.imbalances(results)]
         return ClusterStatus(time.monotonic(), results, self._map, ailments, warnings, pages)
 

@@ -228,10 +228,11 @@ def test_a_server_on_another_directory(
     with out_of_the_way(cluster, "s0.1"):
         line, _, anew = refusal(command(cluster, "s0.1", blank)).partition(" For a new, empty cluster, ")
         assert line == (
-            "s0.1 is registered on another disk. If that disk is permanently lost: "
+            "s0.1 is registered on another disk. Start it on its original directory. "
+            "If that disk is permanently lost: "
             "`madkv replace-disk s0.1 --managers …`, then restart this process."
         )
-        assert anew.startswith("first remove the directory of each manager; this one has ")
+        assert anew.startswith("stop all nodes and move their directories away; this manager has ")
         line = refusal(command(cluster, "s0.1", foreign_directories / "s0.1"))
         assert line.startswith((of_another_cluster, "s0.0 (", "s0.2 ("))  # depends on which node detects it first
         assert line.endswith((": see its --backer and its --managers", "; see their --backer and --peers"))
@@ -344,10 +345,10 @@ class Addressed:
         words = ["madkv-manager", "--man-port", str(self._man_port), "--servers", self._servers, "--server-rf", "3"]
         return self._command("m", *words)
 
-    def server(self, replica: int) -> list[str]:
-        peers = ",".join(f"{host}:{self._p2p_port}" for host in HOSTS if host != HOSTS[replica])
+    def server(self, replica: int, hosts: tuple[str, ...] = HOSTS) -> list[str]:
+        peers = ",".join(f"{host}:{self._p2p_port}" for host in hosts if host != hosts[replica])
         words = ["madkv-server", "--managers", self.managers, "--replica", str(replica), "--peers", peers]
-        words += ["--api-port", str(self._api_port), "--p2p-port", str(self._p2p_port), "--bind", HOSTS[replica]]
+        words += ["--api-port", str(self._api_port), "--p2p-port", str(self._p2p_port), "--bind", hosts[replica]]
         return self._command(f"s0.{replica}", *words)
 
     def _command(self, node: str, *words: str) -> list[str]:
@@ -359,11 +360,17 @@ def test_a_wrong_order_is_refused_before_bootstrap(tmp_path: Path) -> None:
     with ExitStack() as stack:
         manager = stack.enter_context(Process(group.manager()))
         manager.wait_for("m serves on port")
+        servers = []
         for replica in (0, 1):
-            server = stack.enter_context(Process(group.server(replica)))
+            servers.append(server := stack.enter_context(Process(group.server(replica))))
             server.wait_for("registered; waiting until every replica of the group has registered")
         line = refusal(group.server(2))
         assert line.startswith(f"the managers' --servers has {HOSTS[1]}"), line
-        assert line.endswith(" for s0.2, but s0.1 answers there: correct the order of --servers and start over")
+        assert " for s0.2, but s0.1 answers there: start each server at its address in that list. " in line
         status = madkv("status", "--managers", group.managers)
         assert "unwell: waiting for s0.2 (2 of 3 registered)" in status.stdout
+        # The harmless remedy works: every directory is kept.
+        assert [server.stop() for server in servers] == [0, 0]
+        for replica in range(3):
+            stack.enter_context(Process(group.server(replica, (HOSTS[0], HOSTS[2], HOSTS[1]))))
+        assert madkv("put", "k", "v", "--managers", group.managers).returncode == 0

@@ -139,7 +139,7 @@ def test_a_missing_package_leaves_no_partial_cluster(
 ) -> None:
     monkeypatch.setattr("madkv.monitor.option.NEEDED", "a_package_that_is_not_installed")
     assert operate.main(["up", f"root={root}", *SMALL, "http=yes"]) == 1
-    assert "madkv cluster: http: the package prometheus-client is needed for it" in capsys.readouterr().err
+    assert "madkv cluster: http: the package prometheus-client is not installed" in capsys.readouterr().err
     assert not root.exists()
 
 
@@ -170,7 +170,7 @@ def test_options_that_differ_from_the_existing_cluster_are_refused(
         assert operate.main(["up", f"root={root}", *words]) == 1
         assert capsys.readouterr().err == (
             f"madkv cluster: the cluster in {root} has partitions=2 rf=3 managers=3, which cannot change to {wrong}: "
-            "remove it with `down`, or choose another root\n"
+            "leave that out, or choose another root. `down` deletes this cluster with its data\n"
         )
     assert processes_of(root) == []
 

@@ -90,7 +90,7 @@ PLANS: Table = [
     # The directory has a CA.
     ({"ca": "yes", "option": "used-invitation", "directory": "joining joined forcing"}, "EXISTING_CA"),
     ({"ca": "yes", "option": INVITATIONS, "directory": "old", "mode": "join"}, "EXISTING_CA"),
-    ({"ca": "yes", "option": "foreign-invitation used-invitation foreign-secret"}, "does not match the CA"),
+    ({"ca": "yes", "option": "foreign-invitation used-invitation foreign-secret"}, "Move data/tls away only if"),
     ({"ca": "yes", "option": "none", "had": "off", "directory": MEMBERS}, "last ran without TLS"),
     ({"ca": "yes", "option": "none", "had": "provided"}, "--tls-key are missing"),
     ({"ca": "yes"}, "EXISTING_CA"),
@@ -116,7 +116,7 @@ DECISIONS: Table = [
     ({"directory": "forcing"}, "FORCE_NEW_CLUSTER"),
     # A machine whose manager has a store
     ({"directory": "single", "mode": "plain new"}, "RESUME"),
-    ({"directory": MEMBERS, "answer": "successor"}, "has forced the new cluster"),
+    ({"directory": MEMBERS, "answer": "successor"}, "keep this directory, which may have writes"),
     ({"mode": "alone", "answer": "starting leaderless ours"}, "--alone refused"),
     ({"mode": "alone", "answer": "incompatible"}, "may be a running member with other TLS settings"),
     ({"directory": "single", "mode": PEERS, "answer": "silent incompatible"}, "WAIT"),
@@ -260,7 +260,7 @@ def test_a_founder_that_may_be_the_sole_voter_first_asks_its_peers(known: dict[i
     joining = Answer(Peer.SILENT, is_starting=True)
     for answer in (ANSWERS["empty"], joining, Answer(Peer.NODE, cluster="ours", machines=1 + len(known))):
         assert action_of(answer) is Action.RESUME
-    with pytest.raises(Rejected, match="is an outdated copy"):
+    with pytest.raises(Rejected, match=r"is an outdated copy: .* on its current directory or, if that is lost"):
         action_of(Answer(Peer.NODE, cluster="ours", machines=3))
     # The founder crashed while it recorded the third machine, whose admission the second one had already applied.
     assert action_of(Answer(Peer.NODE, cluster="ours", machines=3), {1: STRANGER}) is Action.RESUME

@@ -75,7 +75,9 @@ def test_a_replaced_disk_is_not_admitted_again(hosts: Hosts, ip: str) -> None:
     state: Any = hosts.founder.replicas[-1].fsm
     slots = state.slots.copy()
     replaced.start(peers=peers)
-    assert "has been replaced" in str(hosts.outcome(replaced))
+    refusal = str(hosts.outcome(replaced))
+    assert "has been replaced: start it on the replacement's directory. If that is also lost: " in refusal
+    assert "run `madkv remove 10.0.0.3:3777`" in refusal
     assert state.slots == slots
 
 

@@ -83,6 +83,7 @@ def test_a_server_alone_is_stopped_too(tmp_path: Path) -> None:
     first.start()
     store.until(lambda: bool(second.exit_message), seconds=3)
     assert second.exit_message.startswith("s0.0 (10.0.0.1:3777) refuses this replica: it has forced the new cluster")
+    assert "keep this directory, which may have writes that the new cluster lacks" in second.exit_message
 
 
 def test_a_former_majority_that_does_not_know_the_new_address_is_reported(tmp_path: Path) -> None:

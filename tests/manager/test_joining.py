@@ -127,7 +127,8 @@ class JoiningTest(GrowingTestCase):
         self.appoint(1, 2)
         why = self.refusal(Join(disk("new"), at(1)))
         self.assertIn(
-            "s0.1 is at 10.0.0.1:3777 on another disk. If that disk is permanently lost: `madkv remove 10.0.0.1:3777 ",
+            "s0.1 is at 10.0.0.1:3777 on another disk. Start that machine on its original directory, or give this one "
+            "another address. If that disk is permanently lost: `madkv remove 10.0.0.1:3777 ",
             why,
         )
         for partition in self.groups:

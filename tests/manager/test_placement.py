@@ -183,7 +183,8 @@ class RegistrationTest(SynchronousTestCase):
         group.register_all(0)
         self.assertEqual(
             group.refused(group.register(0, 1, "other")),
-            "s0.1 is registered on another disk. If that disk is permanently lost: "
+            "s0.1 is registered on another disk. Start it on its original directory. "
+            "If that disk is permanently lost: "
             "`madkv replace-disk s0.1 --managers …`, then restart this process",
         )
         self.assertEqual(group.machine.slots[0, 1].disk, disk("0.1"))

@@ -1,6 +1,7 @@
 """Removing machines: their slots, numbers and disks, and the resulting promotions and demotions."""
 
 from madkv.addresses import Address
+from madkv.advice import REJOIN
 from madkv.errors import Busy, Removed
 from madkv.manager.address_order import SLOW
 from madkv.manager.cluster_state import cluster_id
@@ -193,7 +194,7 @@ class RemoveRequestTest(GrowingTestCase):
         answer = self.register(2)
         self.assertEqual(answer[b"_error_code"], b"REMOVED")
         cluster = self.manager.machine.cluster
-        line = f"this machine was removed from cluster {cluster}: to join again, start it on an empty directory"
+        line = f"this machine was removed from cluster {cluster}: to join again, start it {REJOIN}"
         self.assertEqual(answer[b"_error_description"].decode(), line)
         self.assertEqual(self.register(1)[b"left"], b"2")
 

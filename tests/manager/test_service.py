@@ -35,7 +35,9 @@ from madkv.wire.boxes import Box, field, join_blob
 from tools.fixtures.connections import Client
 from tools.fixtures.managers import MANAGERS_OF_THREE, ME, PORTS, SETTINGS, Manager, register_fields
 
-NEW_CLUSTER_ADVICE = "For a new, empty cluster, first remove the directory of each manager; this one has /data/m"
+NEW_CLUSTER_ADVICE = (
+    "For a new, empty cluster, stop all nodes and move their directories away; this manager has /data/m"
+)
 ALONE = Settings(1, (("127.0.0.1", 3777), ("127.0.0.1", 3778)))
 
 
@@ -92,7 +94,8 @@ class RegisterTest(SynchronousTestCase):
              "in --peers"),
             (1, 1, {"peers": "h:3702,h:3700"}, "s1.1 was started with port 3702 for s1.0 in --peers, s1.0 was "
              "registered with --p2p-port 3710"),
-            (0, 1, {"disk": b"x" * 16}, "s0.1 is registered on another disk. If that disk is permanently lost: "
+            (0, 1, {"disk": b"x" * 16}, "s0.1 is registered on another disk. Start it on its original directory. "
+             "If that disk is permanently lost: "
              f"`madkv replace-disk s0.1 --managers …`, then restart this process. {NEW_CLUSTER_ADVICE}"),
         ):  # fmt: skip
             before = manager.replica.core.log.last_index
@@ -121,7 +124,11 @@ class RegisterTest(SynchronousTestCase):
         ):
             manager = self.mixed_up(*order)
             refused = self.refused(manager.register(0, next(at for at, each in enumerate(order) if at != each)))
-            self.assertEqual(refused, f"{line}: correct the order of --servers and start over")
+            self.assertEqual(
+                refused,
+                f"{line}: start each server at its address in that list. To reorder --servers instead, stop all nodes "
+                "and move their directories away, which gives a new, empty cluster",
+            )
 
     def test_the_last_misordered_server_detects_the_error(self) -> None:
         manager = self.mixed_up(1, 2, 0)
@@ -199,7 +206,7 @@ class RegisterTest(SynchronousTestCase):
 
 def test_a_non_utf8_directory_can_appear_in_a_message() -> None:
     line = new_cluster_advice(Path(os.fsdecode(b"/data/f\xfcr")))
-    assert rb"this one has /data/f\xfcr" in codec.answer_error(b"1", Rejected(line))
+    assert rb"this manager has /data/f\xfcr" in codec.answer_error(b"1", Rejected(line))
 
 
 class AddressesTest(SynchronousTestCase):
@@ -579,7 +586,8 @@ class IntroduceTest(SynchronousTestCase):
             (getattr(refusal, "code", None), str(refusal)),
             (
                 b"REFUSED",
-                "m.2 is registered on another disk. If that disk is permanently lost: "
+                "m.2 is registered on another disk. Start it on its original directory. "
+                "If that disk is permanently lost: "
                 "`madkv replace-disk m.2 --managers …`, then restart this process",
             ),
         )

@@ -307,8 +307,8 @@ def test_the_later_manager_with_different_settings_exits(tmp_path: Path, stack: 
     assert again.wait(SECONDS_MAX) == 1
     assert (
         "madkv-manager: this manager was started with --splits m, not left out as when "
-        "the cluster was bootstrapped. For "
-        f"a new, empty cluster, first remove the directory of each manager; this one has {tmp_path}" in again.output
+        "the cluster was bootstrapped. Start it with the original options. For a new, empty cluster, "
+        f"stop all nodes and move their directories away; this manager has {tmp_path}" in again.output
     )
 
 

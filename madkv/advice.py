@@ -1,0 +1,20 @@
+"""Remedies that several messages share, so that they all give the same steps."""
+
+REJOIN = "on an empty directory, with --join or --peers"
+"""How to start a machine that must give up its data. Without those options, it could create a second store."""
+
+
+def after_retirement(node: str, machine: str | None) -> str:
+    """Return the next steps for a node whose disk was retired.
+
+    `machine` is the address of the machine that runs the node, or None for a separate daemon. The nodes of a machine
+    share one disk, so none of them can start on an empty directory alone.
+    """
+    if machine is None:
+        return f"start {node} on an empty directory"
+    return f"run `madkv remove {machine}`, then start that machine {REJOIN}"
+
+
+def missing_package(package: str, extra: str) -> str:
+    """Return the message for a package that is not installed. The caller puts the option that needs it in front."""
+    return f"the package {package} is not installed: run `pip install '.[{extra}]'` in the checkout of MadKV"
