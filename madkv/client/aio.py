@@ -20,7 +20,8 @@ from typing import Any, Literal, Self, TypeVar
 from madkv.addresses import Address
 from madkv.client.base import InFlightClient
 from madkv.client.certificates import default_tls_files
-from madkv.client.coordination.aio import AsyncioLease, AsyncioLock, AsyncioSemaphore
+from madkv.client.connector import connector
+from madkv.client.coordination.aio import AsyncioLease, AsyncioLock, AsyncioSemaphore, SuspendedLeases
 from madkv.client.coordination.key_info import KeyInfo
 from madkv.client.coordination.locks import lock_holder
 from madkv.client.coordination.operations import (
@@ -39,6 +40,7 @@ from madkv.client.core.groups import call_back, running_callbacks
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.core.topology import Topology
 from madkv.client.io.aio_connection import AsyncConnection, connect, fail, succeed
+from madkv.client.io.event_loop import Loop
 from madkv.client.io.system import check_files, is_quiet, monotonic_seconds, new_client_id, process_mark
 from madkv.client.io.tls import ssl_context
 from madkv.errors import InUse
@@ -77,11 +79,14 @@ class AsyncClient(InFlightClient):
     Cancelling a task, or a timeout around a call, abandons only that call. An abandoned write may have taken effect, or
     may still do so shortly afterwards.
 
+    Entering `async with client:` reopens a closed client. Locks and leases outlast their event loop, but are not
+    renewed until the client is used in the next one.
+
     `lock`, `semaphore` and `lease` also take `on_lost="cancel"`, which cancels the block; it then raises LockLost or
     LeaseLost.
     """
 
-    _own = ("_calls", "_loop", "_dropping")
+    _own = ("_calls", "_loop", "_dropping", "_suspended")
 
     def __init__(
         self,
@@ -102,9 +107,11 @@ class AsyncClient(InFlightClient):
         self._calls = CallsInFlight(self._driver, Topology(self._known_addresses), None, notice)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._dropping: AsyncGenerator[None] | None = None
+        self._suspended = SuspendedLeases(self._calls, self._driver.blocking_loop)
 
     def _current_calls(self) -> CallsInFlight:
         loop = asyncio.get_running_loop()
+        suspended = None
         if self._calls.is_forked():
             _inherited.append((self._calls, self._dropping))
             self._begin()
@@ -113,12 +120,17 @@ class AsyncClient(InFlightClient):
         elif self._loop is not None:
             if not self._loop.is_closed():
                 raise InUse("another event loop uses this client; make one for each event loop")
+            suspended = self._suspended
             self._begin()
         self._loop = loop
-        self._dropping = _started(_drop_on_shutdown(self._calls, self._driver))
+        self._dropping = _started(_drop_on_shutdown(self._calls, self._driver, self._suspended))
+        if suspended is not None:
+            suspended.resume(self._lock_ops())
         return self._calls
 
     async def __aenter__(self) -> Self:
+        if self._calls.closed and not self._calls.is_forked():  # after a fork, the first call makes a fresh start
+            self._begin()
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -293,10 +305,11 @@ class AsyncClient(InFlightClient):
 
         Calls made earlier are still sent, and have one second to complete before they raise Abandoned.
         """
-        calls = self._current_calls()
         await asyncio.sleep(0)  # let tasks that were created earlier issue their calls
+        calls = self._current_calls()
+        # Take the generator now, because other tasks may close or reopen the client while this one waits.
+        dropping, self._dropping = self._dropping, None
         await calls.close()
-        dropping, self._dropping = self._dropping, None  # another task may be closing the client concurrently
         if dropping is not None:
             await dropping.aclose()
 
@@ -321,8 +334,10 @@ async def _delay_shutdown(is_dropped: asyncio.Event) -> AsyncGenerator[None]:
                 await asyncio.wait_for(is_dropped.wait(), CLOSE_SECONDS_MAX)
 
 
-async def _drop_on_shutdown(calls: CallsInFlight, driver: "AsyncioDriver") -> AsyncGenerator[None]:
-    """Release an unclosed client's locks and connections when it is garbage-collected or its event loop shuts down.
+async def _drop_on_shutdown(
+    calls: CallsInFlight, driver: "AsyncioDriver", suspended: SuspendedLeases
+) -> AsyncGenerator[None]:
+    """Close an unclosed client's connections when it is garbage-collected or its event loop shuts down.
 
     In both cases, the event loop finalises this asynchronous generator in its own thread.
     """
@@ -332,16 +347,21 @@ async def _drop_on_shutdown(calls: CallsInFlight, driver: "AsyncioDriver") -> As
         yield
     finally:
         try:
-            await _drop(calls, driver)
+            await _drop(calls, driver, suspended)
         finally:
             is_dropped.set()
             if not delay.ag_running:  # otherwise the event loop is closing it
                 await delay.aclose()
 
 
-async def _drop(calls: CallsInFlight, driver: "AsyncioDriver") -> None:
+async def _drop(calls: CallsInFlight, driver: "AsyncioDriver", suspended: SuspendedLeases) -> None:
     try:
-        while calls.at_close and not calls.is_dropped and not calls.is_forked():
+        has_leases = bool(calls.at_close)
+        if has_leases and not calls.closed and not calls.is_forked():
+            suspended.suspend()
+        # `release_locks` spares the suspended leases. It stops their renewals, and completes any release that the end
+        # of the loop has interrupted.
+        while has_leases and not calls.is_dropped and not calls.is_forked():
             # `asyncio.run` cancels all tasks before it exits, which may include this one.
             with suppress(asyncio.CancelledError):
                 await calls.release_locks()
@@ -368,6 +388,10 @@ class AsyncioDriver(Driver):
             ssl_context(self._tls)
             self._tls = self._tls.absolute()
         self._tasks: set[asyncio.Task[Any]] = set()
+
+    def blocking_loop(self) -> Loop:
+        """Return a driver with the same TLS files that works without asyncio. Raises InvalidArgument."""
+        return Loop(connector(self._tls))
 
     def __getstate__(self) -> dict[str, Any]:
         return self.__dict__ | {"_tasks": set()}

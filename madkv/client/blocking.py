@@ -437,7 +437,7 @@ class BlockingClient(BaseClient):
         """Release all locks and leases, stop all watches and live copies, and close all sessions and connections.
 
         Running calls have one second to complete before they raise Abandoned. A blocking client reconnects on a later
-        call; the other clients raise Abandoned.
+        call. The other clients raise Abandoned, the asyncio client until you enter `async with client:` again.
         """
         self.__state().close()
 

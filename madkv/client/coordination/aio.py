@@ -1,16 +1,31 @@
-"""Locks and leases for the asyncio client, which can cancel their `async with` block when they are lost."""
+"""Locks and leases for the asyncio client.
+
+They can cancel their `async with` block when they are lost. They also outlive their event loop, because a synchronous
+program may acquire a lock in one `asyncio.run`, and release it in another.
+"""
 
 import asyncio
+import atexit
+import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Self
+from weakref import WeakMethod, WeakSet
 
-from madkv.client.coordination.leases import AsyncLease
+from madkv.client.coordination.leases import AsyncLease, Grant, GrantCleanup, revoke
 from madkv.client.coordination.locks import AsyncLock
 from madkv.client.coordination.semaphores import AsyncSemaphore
 from madkv.client.coordination.store_ops import StoreOps
-from madkv.errors import InvalidArgument
+from madkv.client.coordination.waiters import Waiters
+from madkv.client.core.inflight import CallsInFlight
+from madkv.client.io.event_loop import Loop
+from madkv.errors import InvalidArgument, MadKVError
+from madkv.limits import RELEASE_SECONDS_MAX
 
 CANCEL = "cancel"
+
+_to_release: "set[SuspendedLeases]" = set()
+"""The leases that no event loop is renewing, including those of clients that the program has dropped."""
 
 
 class AsyncioLease(AsyncLease):
@@ -24,6 +39,7 @@ class AsyncioLease(AsyncLease):
         self._task: asyncio.Task[Any] | None = None  # the task that runs the block
         self._requests = 0  # the task's pending cancellation requests when it entered the block
         self._is_cancelled = False
+        self._loop: asyncio.AbstractEventLoop | None = None  # the event loop that renews the lease
 
     async def __aenter__(self) -> Self:
         if self._cancels:
@@ -53,6 +69,26 @@ class AsyncioLease(AsyncLease):
             self._is_cancelled = True
             self._task.cancel()
 
+    async def _acquire(self, ops: StoreOps) -> None:
+        self._loop = asyncio.get_running_loop()
+        await super()._acquire(ops)
+
+    def _renew(self, grant: Grant) -> None:
+        grant.client = self._new_ops  # a method of the client
+        super()._renew(grant)
+
+    def _current_ops(self) -> StoreOps | None:
+        if self._is_acquired and self._loop is not None and self._loop.is_closed():
+            self._new_ops()  # the client moves to the running event loop, and resumes all its leases there
+        return self._ops
+
+    def _move_to(self, ops: StoreOps) -> None:
+        """Switch to the running event loop, and forget the tasks and timers of the previous one."""
+        self._ops, self._loop = ops, asyncio.get_running_loop()
+        self._renewals, self._waiters, self._cancel_check = {}, Waiters(), lambda: None
+        ops.at_close[WeakMethod(self._release, ops.at_close.pop)] = None
+        self._check_loss()
+
 
 class AsyncioLock(AsyncioLease, AsyncLock):
     """A lock. With `on_lost="cancel"`, losing the lock cancels the `async with` block and raises LockLost."""
@@ -60,3 +96,72 @@ class AsyncioLock(AsyncioLease, AsyncLock):
 
 class AsyncioSemaphore(AsyncioLock, AsyncSemaphore):
     """A semaphore permit. With `on_lost="cancel"`, losing it cancels the `async with` block and raises LockLost."""
+
+
+class SuspendedLeases:
+    """The locks and leases that a client still held when its event loop ended.
+
+    Nothing renews them until the client is used in another event loop.
+    """
+
+    def __init__(self, calls: CallsInFlight, new_loop: Callable[[], Loop]) -> None:
+        """`calls` are the client's calls in the event loop that will end. `new_loop` is for `release`."""
+        self._calls, self._new_loop = calls, new_loop
+        self._leases: WeakSet[AsyncioLease] = WeakSet()
+        self._cleanups: list[GrantCleanup] = []
+
+    def suspend(self) -> None:
+        """Take over the leases that the program has not released, so that closing the connections spares them."""
+        at_close = self._calls.at_close
+        for hook in list(at_close):
+            if isinstance(hook, GrantCleanup):
+                if not hook.grant.is_released:
+                    self._cleanups.append(hook)
+                    del at_close[hook]
+            elif isinstance(lease := getattr(hook(), "__self__", None), AsyncioLease) and lease._is_acquired:
+                self._leases.add(lease)
+                del at_close[hook]
+        _to_release.difference_update([each for each in list(_to_release) if not each._unexpired()])
+        if self._cleanups:
+            _to_release.add(self)
+
+    def resume(self, ops: StoreOps) -> None:
+        """Renew the leases in the running event loop, and make the client's `close` release them."""
+        self.suspend()  # the previous loop may have been closed without being shut down
+        _to_release.discard(self)
+        for lease in self._leases:
+            if lease._is_acquired:
+                lease._move_to(ops)
+        for cleanup in self._cleanups:
+            cleanup.resume(ops)
+
+    def _unexpired(self) -> list[Grant]:
+        now = self._calls.driver.now()
+        return [each.grant for each in self._cleanups if each.grant.expires_at > now]
+
+    def release(self, deadline: float) -> None:
+        """Try to revoke the leases by `deadline`, a value of `time.monotonic`. Raises MadKVError.
+
+        This runs on the blocking client's event loop, because asyncio resolves host names in a thread, which it cannot
+        start while the interpreter exits.
+        """
+        if self._calls.is_forked() or not (grants := self._unexpired()):
+            return
+        for grant in grants:
+            grant.expires_at = 0.0  # for `is_held` in later exit handlers
+        loop = self._new_loop()
+        loop.deadline = deadline
+        calls = CallsInFlight(loop, self._calls.router.topology, None, lambda line: None)
+        try:
+            loop.run(loop.gather([revoke(grant, StoreOps(calls)) for grant in grants]))
+            loop.run(calls.close())
+        finally:
+            loop.close()
+
+
+@atexit.register  # at import time, so that it runs after the program's own exit handlers
+def _release_at_exit() -> None:
+    deadline = time.monotonic() + RELEASE_SECONDS_MAX
+    for leases in list(_to_release):
+        with suppress(MadKVError):  # the leases will expire
+            leases.release(deadline)

@@ -56,6 +56,10 @@ class Grant:
         """The time, by `StoreOps.now`, until which the lease is guaranteed to exist."""
         self.at_close: Any = None
         """The grant's entry in `CallsInFlight.at_close`, registered from the first renewal until revocation or loss."""
+        self.is_released = False
+        """Whether the client has begun to revoke the grant."""
+        self.client: object = None
+        """Keeps an asyncio client alive, so that it can revoke the grant even if the program drops the client."""
 
 
 class Lease:
@@ -127,6 +131,10 @@ class Lease:
         if self._ops is not None and self._ops.process_mark() == self._process:
             raise InUse(f"{self.shown} is in use already")
 
+    def _current_ops(self) -> StoreOps | None:
+        """Return the StoreOps that renew this lease; None if it is not in use."""
+        return self._ops
+
     async def _begin(self) -> None:
         self._check_free()
         self._is_acquired = False  # still True in a process that was forked inside the block
@@ -165,7 +173,7 @@ class Lease:
 
     async def confirm(self) -> None:
         """Check with the store that the lease still exists. Raises LeaseLost or LockLost if it does not."""
-        ops = self._ops
+        ops = self._current_ops()
         for grant in list(self._grants):
             if ops is not None:
                 await self._renew_once(grant, ops)
@@ -173,8 +181,8 @@ class Lease:
 
     async def _grant_for(self, key: bytes) -> tuple[Grant, StoreOps]:
         """Return the grant from the group that owns `key`, requesting one if necessary, and the client's StoreOps."""
+        ops = self._current_ops()
         self.check()
-        ops = self._ops
         assert ops is not None
         await ops.ensure_map()
         group = ops.group_of(key)
@@ -183,10 +191,10 @@ class Lease:
                 break
         else:
             while not await self._ensure_valid(grant := await self._grant(ops, key), ops):
-                await _revoke(grant, ops)
+                await revoke(grant, ops)
                 self.check()
             if self._ops is not ops:  # another task released the lease meanwhile, and missed this new grant
-                await _revoke(grant, ops)
+                await revoke(grant, ops)
                 raise self.lost(f"{self.shown} was released")
             self._grants.append(grant)
             self._renew(grant)
@@ -195,8 +203,9 @@ class Lease:
 
     async def _release(self, seconds_max: float | None = None) -> None:
         """Revoke all grants. Do nothing in a forked child, because they belong to the parent."""
+        ops = self._current_ops()
         self._is_acquired = self._must_notify = False
-        ops, self._ops = self._ops, None
+        self._ops = None
         if ops is None or ops.process_mark() != self._process:
             return
         ops.at_close.pop(WeakMethod(self._release), None)
@@ -204,6 +213,8 @@ class Lease:
         for stop in self._renewals.values():
             stop()
         grants, self._grants = self._grants, []
+        for grant in grants:
+            grant.is_released = True
         if grants:
             revocations: list[BackgroundJob] = [partial(_keep_revoking, grant) for grant in grants]
             await ops.finish(revocations, seconds_max or RELEASE_SECONDS_MAX)
@@ -218,7 +229,7 @@ class Lease:
         if self._ops is None:
             raise Abandoned(CLOSED)
         if grant not in self._renewals:
-            grant.at_close = grant.at_close or partial(_revoker_of_orphan, ref(self), grant, self._ops)
+            grant.at_close = grant.at_close or GrantCleanup(ref(self), self.seconds, grant, self._ops)
             self._ops.at_close[grant.at_close] = None
             self._renewals[grant] = self._ops.begin(partial(_keep_alive, ref(self), self.seconds, grant))
 
@@ -231,7 +242,7 @@ class Lease:
     async def _discard(self, grant: Grant, ops: StoreOps) -> None:
         """Revoke a grant that is no longer needed."""
         self._renewals.pop(grant, lambda: None)()
-        await _revoke(grant, ops)
+        await revoke(grant, ops)
         if grant in self._grants:
             self._grants.remove(grant)
 
@@ -286,7 +297,7 @@ class Lease:
 
     async def _until_lost(self, seconds: float | None = None) -> bool:
         """Return True once the lease is no longer held, or False after `seconds`."""
-        ops = self._ops
+        ops = self._current_ops()
         if ops is None or not self.is_held:
             return True
         await self._waiters.wait(ops.driver, seconds, self._check_loss)
@@ -357,7 +368,8 @@ class AsyncLease(Lease):
         await self._put(key, value)
 
 
-async def _revoke(grant: Grant, ops: StoreOps) -> None:
+async def revoke(grant: Grant, ops: StoreOps) -> None:
+    grant.is_released = True
     await ops.write(REVOKE, grant.key, encode_number(grant.number))
     ops.at_close.pop(grant.at_close, None)
 
@@ -368,13 +380,34 @@ async def _keep_revoking(grant: Grant, ops: StoreOps) -> None:
     with ops.revocations:
         while True:
             with suppress(TimedOut):
-                return await _revoke(grant, ops)
+                return await revoke(grant, ops)
             await ops.pause(backoff.next_seconds())
 
 
-def _revoker_of_orphan(
-    owner: Callable[[], Lease | None], grant: Grant, ops: StoreOps
-) -> Callable[[float], Coroutine[Any, Any, None]] | None:
-    """Return a function that revokes an orphaned grant when the client closes; None if its owner will revoke it."""
-    lease = owner()
-    return None if lease is not None and grant in lease._grants else partial(ops.finish, [partial(_revoke, grant)])
+class GrantCleanup:
+    """A grant's entry in `CallsInFlight.at_close`. It outlives the Lease, which the program may drop at any time."""
+
+    def __init__(self, owner: Callable[[], Lease | None], seconds: float, grant: Grant, ops: StoreOps) -> None:
+        """`owner` is a weak reference to the Lease, and `seconds` is its `Lease.seconds`."""
+        self.owner, self.seconds, self.grant, self._ops = owner, seconds, grant, ops
+
+    def __call__(self) -> Callable[[float], Coroutine[Any, Any, None]] | None:
+        """Return a function that revokes the grant when the client closes; None if its owner will revoke it."""
+        lease = self.owner()
+        if lease is not None and self.grant in lease._grants:
+            return None
+        return partial(self._ops.finish, [partial(revoke, self.grant)])
+
+    def resume(self, ops: StoreOps) -> None:
+        """Continue with the grant on new StoreOps, because the event loop of the old ones has ended.
+
+        If the owner is still in use, it must already have switched to `ops`.
+        """
+        lease, grant, self._ops = self.owner(), self.grant, ops
+        ops.at_close[self] = None
+        if lease is None and not grant.is_released:
+            ops.begin(partial(_keep_alive, self.owner, self.seconds, grant))  # revokes it when a renewal is due
+        elif lease is not None and lease._ops is ops and grant in lease._grants:
+            lease._renew(grant)
+        else:
+            ops.begin(partial(_keep_revoking, grant))

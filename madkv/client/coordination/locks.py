@@ -136,8 +136,8 @@ class Lock(Lease):
     async def _set_value(self, value: bytes | str) -> None:
         """Calls run one at a time, in order, so that one whose caller has stopped waiting cannot overtake the next."""
         value = check_value(value)
+        ops = self._current_ops()
         self.check()
-        ops = self._ops
         assert ops is not None
         queue, own = self._setters, Waiters()
         queue.append(own)
