@@ -131,7 +131,7 @@ DECISIONS: Table = [
     ({"directory": "empty", "mode": "plain new", "expected": "yes"}, "cluster ours has a machine at this address"),
     ({"directory": "empty", "mode": "plain new"}, "BOOTSTRAP"),
     ({"answer": "ours foreign successor"}, "JOIN"),
-    ({"directory": "empty", "mode": "first-peer", "answer": "empty", "expected": "yes"}, "has a machine at this"),
+    ({"directory": "empty", "mode": "first-peer", "answer": "empty", "expected": "yes"}, "mount it, or correct --dir."),
     ({"directory": "empty", "mode": "first-peer", "answer": "empty"}, "BOOTSTRAP"),
     ({"mode": f"plain new {JOIN}", "answer": "incompatible"}, "cannot join"),
     ({}, "WAIT"),

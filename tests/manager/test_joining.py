@@ -133,7 +133,8 @@ class JoiningTest(GrowingTestCase):
         )
         for partition in self.groups:
             self.assertIsNone(self.group.apply(Vacate(partition, 1)))
-        self.assertIn("was retired", self.refusal(Join(disk("kv1"), at(1))))
+        why = self.refusal(Join(disk("kv1"), at(1)))
+        self.assertIn("was retired: start it on an empty directory, with --join or --peers", why)
         self.assertIsNone(self.group.apply(Join(disk("new"), at(1))))
         machine = self.group.machine
         self.assertEqual(machine.number_of(disk("new")), 1)

@@ -24,6 +24,7 @@ def test_an_old_copy_logs_the_way_out_once_and_is_not_ready(tmp_path: Path) -> N
         third.start()
         store.run(5)
     (line,) = [line for line in map(formatEvent, events) if "has lost entries" in line]
+    assert line.endswith("and start it on an empty directory, with --join or --peers")
     assert line.startswith("s0.2 ") and "`madkv remove 10.0.0.3:3777`" in line
     assert "has lost entries" in process_not_ready([node.internals() for node in third.nodes])[0]
     metrics = {metric.name: metric for metric in _of_raft(third.hosts[0].replica.core, 0)}

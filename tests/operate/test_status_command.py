@@ -153,5 +153,5 @@ def test_pairs_and_disk_space() -> None:
     assert warnings(manager | statuses("low")) == ["disk space is low on m.0, s0.0: room for 3.0 MiB more"]
     full, refusing, _ = ailments(statuses("full"), None)
     assert full == "s0.0 has a full disk" and refusing.startswith("s0 refuses writes")
-    assert "compact" not in refusing
+    assert refusing.endswith(": free some space, or delete keys")
     assert any("`madkv compact`" in line for line in ailments(statuses("full") | {parse_node("s1.0"): None}, None))
