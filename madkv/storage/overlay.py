@@ -10,7 +10,7 @@ The rows of the expiry indexes have an overlay of their own, which is flushed in
 """
 
 from bisect import bisect_left, insort
-from collections.abc import Callable, Container, Generator, Iterator
+from collections.abc import Callable, Container, Generator, Iterable, Iterator
 from contextlib import closing
 from itertools import islice, takewhile
 from typing import Protocol
@@ -69,7 +69,8 @@ class PairStore(StoredTable, Protocol):
     def open_pairs(self, start: bytes) -> tuple[Iterator[tuple[bytes, bytes]], Callable[[], None]]:
         """Return the current pairs from `start` on in key order, and a function that closes the read transaction.
 
-        Later commits do not affect the pairs. Any thread may read them until the transaction is closed.
+        Later commits do not affect the pairs. Any thread may read them until the transaction is closed. Raises Busy
+        if the store cannot open another one now.
         """
 
 
@@ -94,20 +95,23 @@ class _StoredIndex:
 class _Overlay:
     """Changes by key."""
 
-    __slots__ = ("_keys", "added", "added_bytes", "has_removed", "removed", "values")
+    __slots__ = ("_keys", "added", "has_removed", "removed", "values")
 
     def __init__(self) -> None:
         self.values: dict[bytes, bytes | None] = {}
         """The changed values by key. None is a tombstone."""
         self.has_removed = False
         """Whether this overlay has ever held a tombstone."""
-        self.added = self.added_bytes = self.removed = 0
-        """The number and size of the pairs that this overlay has created, and the number that it has deleted."""
+        self.added: set[bytes] = set()
+        """The keys that exist in this overlay, and not in the layers beneath it."""
+        self.removed = 0
+        """The number of tombstones."""
         self._keys: list[bytes] = []  # sorted; lacks the keys added since the last scan
 
     def drop(self, key: bytes) -> None:
         """Discard the change to a key."""
         del self.values[key]
+        self.added.discard(key)
         at = bisect_left(self._keys, key)
         if at < len(self._keys) and self._keys[at] == key:
             del self._keys[at]
@@ -179,11 +183,9 @@ class OverlaidTable:
             if old is None:
                 filling.removed -= 1
         else:
-            size_bytes = len(key) + len(value)
-            self.waiting_bytes += PAIR_OVERHEAD_BYTES + size_bytes
+            self.waiting_bytes += PAIR_OVERHEAD_BYTES + len(key) + len(value)
             if self._counts_added and not (self._last_existed if key is self._last_key else self.exists(key)):
-                filling.added += 1
-                filling.added_bytes += size_bytes
+                filling.added.add(key)
         self._last_key = None
         values[key] = value
         if self._empty.lows:
@@ -194,12 +196,10 @@ class OverlaidTable:
         if not self.exists(key):
             return False
         filling = self._filling
-        if key in filling.values and key not in self._frozen.values and not self._store.exists(key):
+        frozen = self._frozen.values
+        if key in filling.values and not (frozen[key] is not None if key in frozen else self._store.exists(key)):
             # Created and deleted since the last flush, as in a queue. A tombstone would only slow down scans.
-            size_bytes = len(key) + len(filling.values[key] or b"")
-            self.waiting_bytes -= PAIR_OVERHEAD_BYTES + size_bytes
-            filling.added -= 1
-            filling.added_bytes -= size_bytes
+            self.waiting_bytes -= PAIR_OVERHEAD_BYTES + len(key) + len(filling.values[key] or b"")
             filling.drop(key)
         else:
             self.put(key, b"")
@@ -296,14 +296,20 @@ class OverlaidPairs(OverlaidTable):
 
     @property
     def totals(self) -> tuple[int, int]:
-        """The number of pairs, including hidden ones, and their size on disk. Unflushed changes enter the size as an
-        estimate, since a write does not read the value that it replaces.
+        """The number of pairs, including hidden ones, and their size on disk.
+
+        A write does not read the value that it replaces, so the size is an estimate until the next flush. New pairs
+        count with their size. A deleted pair is taken to have had the average size, and an overwritten one the size
+        that it has now, as far as the total allows.
         """
         count, size_bytes = self._store.stored_pairs
         for overlay in self._frozen, self._filling:
-            count, size_bytes = count + overlay.added, size_bytes + max(0, overlay.added_bytes)
             if overlay.removed:
                 count, size_bytes = count - overlay.removed, size_bytes - size_bytes * overlay.removed // count
+            added, values = overlay.added, overlay.values
+            count += len(added)
+            size_bytes += sum(map(len, added)) + _size(map(values.__getitem__, added))
+            size_bytes = max(size_bytes, _size(values.values()))
         return count, size_bytes if count else 0
 
     @property
@@ -345,6 +351,10 @@ class OverlayReadView:
         keys = iter(sorted(self._changes))
         walk = _overlaid(self._stored, next(keys, None), keys, self._changes, reverse=False)
         return ((key, value) for key, value in walk if value is not None)
+
+
+def _size(values: Iterable[bytes | None]) -> int:
+    return sum(map(len, filter(None, values)))
 
 
 def _overlaid(

@@ -40,6 +40,30 @@ class DictStore:
         return iter(sorted(self.held.items())), lambda: None
 
 
+@pytest.mark.parametrize("flushed", ["nothing", "empty values", "the same values", "other pairs"])
+def test_the_size_follows_unflushed_rewrites_and_deletes(flushed: str) -> None:
+    """A quiet store may not flush for days, and reports this estimate meanwhile."""
+    store, keys, value = DictStore(), [b"key%02d" % number for number in range(50)], b"x" * 995
+    others = [b"old%02d" % number for number in range(50)]
+    store.held = {
+        "nothing": {},
+        "empty values": dict.fromkeys(keys, b""),
+        "the same values": dict.fromkeys(keys, value),
+        "other pairs": dict.fromkeys(others, value * 10),
+    }[flushed]
+    store.stored_pairs = len(store.held), sum(len(key + each) for key, each in store.held.items())
+    applied = OverlaidPairs(store)
+    for key, other in zip(keys, others, strict=True):
+        applied.delete(other)
+        applied.put(key, b"")
+        applied.put(key, value)
+    assert applied.totals == (50, pytest.approx(50_000, rel=0.01))
+    for key in keys:
+        applied.delete(key)
+        applied.put(key, value)
+    assert applied.totals == (50, pytest.approx(50_000, rel=0.01))
+
+
 def test_a_scan_sees_all_three_layers() -> None:
     """This holds even if nothing has been applied since the flush started."""
     store = DictStore()
