@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 
 import attrs
 
+from madkv.errors import Busy
 from madkv.levels import DISK_SPACE_LEVEL
 from madkv.raft.configuration import Member
 from madkv.raft.core import RaftCore, Role
@@ -32,7 +33,9 @@ receiver's disk is then presumed hung, and the read transaction held open here i
 UNANSWERED_ENTRIES_MAX = 1000
 """So many commits pin about 20 MiB."""
 DECLINED_TICKS = 100
-"""How long to wait before offering another snapshot to a peer that had no room for one."""
+"""How long to wait before offering another snapshot to a peer that had no room for one, or for which no reader slot
+was free.
+"""
 
 
 @attrs.define
@@ -87,11 +90,15 @@ class SnapshotStreams:
         }
 
     def start(self, to: Member) -> None:
-        """Start streaming the current state to a peer."""
+        """Start streaming the current state to a peer, or try again later if no reader slot is free."""
         self._close(to)
+        try:
+            reader = self._storage.open_snapshot(self._chunk_bytes)
+        except Busy:
+            self._declined[to] = self._core.ticks + DECLINED_TICKS
+            return
         self.started += 1
         self._declined.pop(to, None)
-        reader = self._storage.open_snapshot(self._chunk_bytes)
         size_bytes = self._storage.data_bytes if reader.head.level >= DISK_SPACE_LEVEL else 0
         stream = _Stream(
             self.started, reader, size_bytes, self._space.pin(lambda: self._abort(to)), self._core.log.last_index

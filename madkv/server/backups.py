@@ -53,11 +53,10 @@ class _Backup:
     space: Space
     is_reading: bool = False
     """Whether a thread is reading a page. The view must stay open until it has finished."""
-    is_open: bool = True
     is_aborted: bool = False
 
     def __attrs_post_init__(self) -> None:
-        self._unpin = self.space.pin(self._abort)
+        self._unpin: Callable[[], object] | None = self.space.pin(self._abort)
 
     def _abort(self) -> None:
         """Release the pages as soon as possible. The cursor stays, so that the client learns the reason."""
@@ -66,10 +65,10 @@ class _Backup:
             self.close()
 
     def close(self) -> None:
-        if self.is_open:
-            self.is_open = False
+        if self._unpin is not None:
             self.view.close()
             self._unpin()
+            self._unpin = None  # It refers back to this object. The cycle would keep the view's copy of the overlay.
 
     def page(self) -> Page:
         """Read the next page. This may block on the disk."""
@@ -121,7 +120,8 @@ class Backups:
         first page, the highest fencing token, if any, and `with_ttls` the format level.
 
         With `waits`, the backup replaces this client's parked ones, and no page is returned yet. Raises the same errors
-        as a read, and Busy if there are too many backups. `check` raises Denied, also before each later page.
+        as a read, and Busy if there are too many backups or no reader slot is free. `check` raises Denied, also before
+        each later page.
         """
         check()  # before it takes one of the few places
         if waits:

@@ -62,7 +62,11 @@ class _View:
         expiry = executor.expiry
         self._view = view
         self._attached = attached
-        self._get_row, self._close_index = pairs.open_index() if expiry.count else ({}.get, lambda: None)
+        try:
+            self._get_row, self._close_index = pairs.open_index() if expiry.count else ({}.get, lambda: None)
+        except BaseException:  # such as Busy, if `view` has taken the last reader slot
+            view.close()
+            raise
         self._watermark_ms = expiry.watermark_ms
         self._pins = executor.prepared.copy_before(expiry.watermark_ms) if expiry.has_hidden else None
 

@@ -89,7 +89,12 @@ class DataFile:
         self._started = 0.0
         _reserve(directory / READERS_FILE, READERS_BYTES)
         self.environment = open_environment(
-            directory, map_bytes or self._map_bytes(shares), max_readers=READERS_MAX, sync=sync, metasync=sync
+            directory,
+            map_bytes or self._map_bytes(shares),
+            max_readers=READERS_MAX,
+            max_spare_txns=1,  # reserves a reader slot for the replica's own reads; see durable.py
+            sync=sync,
+            metasync=sync,
         )
         self.map_bytes: int = self.environment.info()["map_size"]
         """Maximum size of the file."""

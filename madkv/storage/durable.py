@@ -8,6 +8,10 @@ An LMDB reader sees the state either before or after a commit. Both are correct,
 newer, provided that a commit deletes nothing that the reactor thread may read before `written`. Compacted entries are
 therefore deleted by later commits, and tables replaced by a snapshot are emptied by the next flush, snapshot or start.
 
+Reader slots: applying an entry cannot fail for lack of one, so the replica's own reader always has a slot. While that
+reader is closed, py-lmdb keeps the slot as a spare transaction. Backups and snapshots need further slots, and get Busy
+if there is none. The methods that run on other threads read within a write transaction, which needs no slot.
+
 Tables: `meta` holds the hard state, `Meta` and the directory's identity; `log.N` the entries by index; `pairs.N` and
 `sessions.N` generation N of the replicated state. A snapshot is staged in the inactive generation and activated by
 flipping the number in `Meta`. The log has a separate generation, since it may outlive a snapshot installation.
@@ -22,7 +26,7 @@ from typing import Any, TypeVar
 import attrs
 import lmdb
 
-from madkv.errors import ProtocolError
+from madkv.errors import Busy, ProtocolError
 from madkv.histogram import ENTRIES, Histogram
 from madkv.levels import LEVEL_KEY, decode_level
 from madkv.raft.configuration import Configuration
@@ -34,6 +38,7 @@ from madkv.storage.environment import MANAGER_MAP_BYTES, Unavailable, is_system_
 from madkv.storage.files import is_disk_full, length
 from madkv.storage.log_scan import scan_log
 from madkv.storage.overlay import Changed, Lookup, Walk
+from madkv.storage.reader import Reader
 from madkv.storage.records import (
     EXPIRY_KEY,
     INDEX_START,
@@ -94,7 +99,7 @@ class DurableStorage(StoredState):
         self.stored_pairs = 0, 0
         """The number of pairs in the table, and the size of its pages."""
         self._meta = Meta()
-        self._reader: Any = None
+        self._reader: Reader | None = None
         map_bytes = MANAGER_MAP_BYTES if directory.identity.node.partition(".")[0] == "m" else None
         self._reserve_min = MANAGER_RESERVE_BYTES_MIN if map_bytes else RESERVE_BYTES_MIN
         self.file = DataFile(directory.path, sync=sync, map_bytes=map_bytes, shares=shares)
@@ -109,7 +114,7 @@ class DurableStorage(StoredState):
                     txn.put(HARD_STATE_KEY, seal(HARD_STATE_KEY, encode_hard_state(HardState())), db=self._meta_table)
                     txn.put(IDENTITY_KEY, seal(IDENTITY_KEY, self._identity()), db=self._meta_table)
                 directory.made()
-            with self._env.begin() as txn:
+            with closing(Reader(self._env)) as txn:
                 if self._sealed(txn, IDENTITY_KEY) != self._identity():
                     raise Damaged(
                         f"{self._path} does not belong to this directory: it was created with a different IDENTITY"
@@ -220,17 +225,18 @@ class DurableStorage(StoredState):
 
         Close the transaction promptly. The pairs come from the tables that the reactor thread uses, since the overlay
         is relative to those. If a snapshot has just replaced these tables and `installed` is still pending, this
-        transaction can still read them.
+        transaction can still read them. Raises Busy if no reader slot is free.
         """
-        txn = self._env.begin()
-        return self._records(txn, self._pairs_table, start), txn.abort
+        txn = self._open_reader()
+        return self._records(txn, self._pairs_table, start), txn.close
 
     def sessions(self) -> list[tuple[bytes, bytes]]:
         """Return the sessions table without the expiry indexes, for start-up. Raises Damaged."""
-        return self._sessions_in(self._sessions_table)
+        with self._latest() as txn:
+            return self._sessions_in(txn, self._sessions_table)
 
-    def _sessions_in(self, table: Any) -> list[tuple[bytes, bytes]]:
-        with self._env.begin() as txn, closing(self._records(txn, table)) as records:
+    def _sessions_in(self, txn: Any, table: Any) -> list[tuple[bytes, bytes]]:
+        with closing(self._records(txn, table)) as records:
             rows = list(takewhile(lambda row: row[0] < INDEX_START, records))
             index_rows = 2 * int.from_bytes(rows[-1][1][:8]) if rows and rows[-1][0] == EXPIRY_KEY else 0
             self._check_count(txn, table, len(rows) + index_rows)
@@ -242,8 +248,8 @@ class DurableStorage(StoredState):
 
     def open_rows(self) -> Lookup:
         """Like `open_pairs`, for lookups in the sessions table."""
-        txn = self._env.begin()
-        return partial(self._row, txn, self._sessions_table), txn.abort
+        txn = self._open_reader()
+        return partial(self._row, txn, self._sessions_table), txn.close
 
     def _row(self, txn: Any, table: Any, key: bytes) -> bytes | None:
         try:
@@ -287,20 +293,38 @@ class DurableStorage(StoredState):
     def release_reader(self) -> None:
         """Close the current read transaction, so that the next read sees later commits."""
         if self._reader is not None:
-            self._reader.abort()
+            self._reader.close()
             self._reader = None
 
-    def _read(self) -> Any:
+    def _read(self) -> Reader:
         if self._reader is None:
-            self._reader = self._env.begin()  # py-lmdb recycles the previous transaction
+            self._reader = Reader(self._env)
         return self._reader
+
+    def _open_reader(self) -> Reader:
+        """Open a read transaction that outlives the call. Raises Busy."""
+        self._read()  # or the new transaction would take the reserved slot
+        return Reader(self._env)
+
+    @contextmanager
+    def _latest(self) -> Iterator[Reader]:
+        """Yield a transaction that sees the latest commit or, if no slot is free, the replica's own reader."""
+        try:
+            txn = Reader(self._env)
+        except Busy:
+            txn = self._read()
+        try:
+            yield txn
+        finally:
+            if txn is not self._reader:
+                txn.close()
 
     # --- Disk space ---------------------------------------------------------------------------------------------------
 
     def room(self) -> Room | None:
         """Measure the disk space. Return None if the file system does not tell. Raises Damaged."""
         file, used = self.file, self.file.used_bytes
-        with self._reading(), self._env.begin() as txn:
+        with self._reading(), self._latest() as txn:
             states = [sum(table_bytes(txn.stat(table)) for table in tables) for tables in self._state_tables]
             others = sum(table_bytes(txn.stat(table)) for table in (self._meta_table, *self._log_tables))
         # LMDB's own pages: the meta pages, the list of tables, and the free list with 8 bytes for each page.
@@ -420,8 +444,17 @@ class DurableStorage(StoredState):
         Head and data come from one read transaction. An in-memory index could cover operations that are applied but not
         yet flushed, which the receiver would then never see. And between a commit and `written`, memory still holds the
         previous configuration, or refers to tables that a snapshot has replaced.
+
+        Raises Busy if no reader slot is free.
         """
-        txn = self._env.begin()
+        txn = self._open_reader()
+        try:
+            return self._snapshot_in(txn, chunk_bytes)
+        except BaseException:
+            txn.close()
+            raise
+
+    def _snapshot_in(self, txn: Reader, chunk_bytes: int | None) -> SnapshotReader:
         meta = decode_meta(self._sealed(txn, META_KEY))
         tables = self._state_tables[meta.generation]
         term = meta.snapshot_term
@@ -435,7 +468,7 @@ class DurableStorage(StoredState):
         except ValueError as error:
             raise Damaged(f"{self._path}: {error}") from None
         head = SnapshotHead(meta.applied_index, term, meta.applied_configuration, level=level)
-        return SnapshotReader(head, [self._records(txn, table) for table in tables], chunk_bytes, txn.abort)
+        return SnapshotReader(head, [self._records(txn, table) for table in tables], chunk_bytes, txn.close)
 
     def stage(self, head: SnapshotHead, offset: int, chunk: bytes) -> int:
         """Write one chunk into the inactive generation. Return the number of bytes of this snapshot staged so far.
@@ -468,7 +501,7 @@ class DurableStorage(StoredState):
         self._raise_layout(head.level)
         with self.file.commit() as txn:
             self._put_meta(txn, self._meta_with(head))
-        return self._sessions_in(self._state_tables[1 - self._meta.generation][SESSIONS])
+            return self._sessions_in(txn, self._state_tables[1 - self._meta.generation][SESSIONS])
 
     def installed(self, head: SnapshotHead) -> None:
         """Update the in-memory state after `install`, on the reactor thread. The old generation is deleted later."""
@@ -527,7 +560,7 @@ class DurableStorage(StoredState):
     def _drop_other_generation(self) -> None:
         """Empty the inactive tables, which hold either replaced data or an incomplete snapshot."""
         tables = (*self._state_tables[1 - self._meta.generation], self._log_tables[1 - self._meta.log_generation])
-        with self._env.begin() as txn:
+        with self._env.begin(write=True) as txn:
             filled = [table for table in tables if txn.stat(table)["entries"]]
         if filled:
             with self.file.commit() as txn:

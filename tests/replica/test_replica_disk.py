@@ -1,13 +1,15 @@
 """A replica's disk work: commits, flushes, compaction and snapshots. Real replicas on in-memory stores."""
 
 from typing import Any
+from unittest import mock
 
 import attrs
 from twisted.logger import capturedLogs, formatEvent
 
+from madkv.errors import Busy
 from madkv.raft.bounds import SLOW_TICKS_MAX, Bounds
 from madkv.raft.messages import Append, AppendReply, Entry, EntryKind, SnapshotChunk, SnapshotReply
-from madkv.replica.snapshot_transfer import RESEND_TICKS
+from madkv.replica.snapshot_transfer import DECLINED_TICKS, RESEND_TICKS
 from madkv.state.operations import OpenSession, WriteBatch, encode
 from madkv.storage.batch import Batch
 from madkv.wire.writes import DELETE, SWAP, single
@@ -354,6 +356,15 @@ class SnapshotTest(ReplicaTestCase):
         answers = behind.propose(put(b"k39", b"x" * 100, session, 39, 1))
         group.settle()
         self.assertEqual(answers, [False])
+
+    def test_a_snapshot_waits_for_a_reader_slot(self) -> None:
+        group, leader, behind, _ = self.left_behind()
+        group.isolated = set()
+        with mock.patch.object(leader.storage, "open_snapshot", side_effect=Busy("no slot")) as opening:
+            group.tick(ELECTION_TICKS_MAX)
+        self.assertEqual((opening.call_count, leader.failures, leader.replica.leads), (1, [], True))
+        group.tick(DECLINED_TICKS + ELECTION_TICKS_MAX)
+        self.assertEqual(list(behind.pairs.pairs(b"", b"z")), list(leader.pairs.pairs(b"", b"z")))
 
     def test_a_crash_during_installation_is_atomic(self) -> None:
         """The follower restarts with either the old state or the new one, and catches up in both cases."""
