@@ -33,7 +33,7 @@ class Need(Enum):
 
 NEEDS: dict[bytes, Need] = {
     codec.HELLO: Need.NOTHING,
-    **dict.fromkeys((codec.STATUS, codec.GET_MAP, codec.SUBSCRIBE_LEADER), Need.ADMISSION),
+    **dict.fromkeys((codec.STATUS, codec.GET_MAP, codec.SUBSCRIBE_LEADER, codec.CANCEL_WATCH), Need.ADMISSION),
     **dict.fromkeys((codec.OPEN_SESSION, codec.CLOSE_SESSION, codec.SETTLE, *codec.WRITES), Need.KEYS),
     **dict.fromkeys((codec.GET, codec.READ, codec.TIME_LEFT, codec.TURN), Need.KEYS),
     **dict.fromkeys((codec.SCAN, codec.PAGE, codec.WATCH, codec.BACKUP), Need.KEYS),

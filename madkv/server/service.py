@@ -63,6 +63,7 @@ class ServerProtocol(WritingProtocol):
             codec.SCAN: self._scan,
             codec.PAGE: self._page,
             codec.WATCH: self._watch,
+            codec.CANCEL_WATCH: self._cancel_watch,
             codec.SUBSCRIBE_LEADER: self._subscribe_leader,
             codec.TURN: self._take_turn,
             codec.BACKUP: self._start_backup,
@@ -333,7 +334,11 @@ class ServerProtocol(WritingProtocol):
             except Denied:
                 self._answer_watch(tag, request, is_unchanged=False)  # the read confirms the denial
                 return
-        self._service.watches.wait(request, self, partial(self._answer_watch, tag, request))
+        self._service.watches.wait(request, self, tag, partial(self._answer_watch, tag, request))
+
+    def _cancel_watch(self, tag: bytes, box: Box) -> None:
+        self._service.watches.cancel(self, take_bytes(box, b"tag"))
+        self._respond(tag, codec.answer(tag, b""))
 
     def _answer_watch(self, tag: bytes, request: WatchRange, is_unchanged: bool) -> None:
         service = self._service

@@ -51,11 +51,14 @@ BLOCK_RANGES_MAX = 64
 class Waiting:
     """A watch that is waiting for a change."""
 
-    __slots__ = ("owner", "range", "ready", "request", "timer")
+    __slots__ = ("owner", "range", "ready", "request", "tag", "timer")
 
-    def __init__(self, request: WatchRange, owner: object, ready: Callable[[bool], None], timer: IDelayedCall) -> None:
+    def __init__(
+        self, request: WatchRange, owner: object, tag: bytes, ready: Callable[[bool], None], timer: IDelayedCall
+    ) -> None:
         self.request = request
         self.owner = owner
+        self.tag = tag
         self.ready = ready
         self.timer = timer
         self.range = request.start, NO_END if request.before is None else request.before
@@ -178,7 +181,7 @@ class Watches:
 
     # --- Waiting ------------------------------------------------------------------------------------------------------
 
-    def wait(self, request: WatchRange, owner: object, ready: Callable[[bool], None]) -> None:
+    def wait(self, request: WatchRange, owner: object, tag: bytes, ready: Callable[[bool], None]) -> None:
         """Call `ready` when the watch should be answered: immediately, after a change, or on a timeout.
 
         `ready` receives True if nothing has changed. The position in `request` advances past changes outside the range.
@@ -192,8 +195,16 @@ class Watches:
             raise Busy("too many watches are waiting for a change")
         self._started += 1
         seconds = request.seconds * (1 - self._started % JITTER_STEPS / JITTER_STEPS / 4)
-        waiting = Waiting(request, owner, ready, self._clock.callLater(seconds, lambda: self._timed_out(waiting)))
+        timer = self._clock.callLater(seconds, lambda: self._timed_out(waiting))
+        waiting = Waiting(request, owner, tag, ready, timer)
         waits.add(waiting)
+
+    def cancel(self, owner: object, tag: bytes) -> None:
+        """Answer a watch now, as on a timeout, if it is still waiting."""
+        for waiting in self._waits.by_owner.get(owner, ()):
+            if waiting.tag == tag:
+                self._timed_out(waiting)
+                return
 
     def _is_up_to_date(self, request: WatchRange) -> bool:
         """Return whether this replica is the leader and knows of no change since the request's position. If so, advance

@@ -275,6 +275,16 @@ class Watch(amp.Command):
     )
 
 
+class CancelWatch(amp.Command):
+    """Have the server respond now to a waiting Watch, as if its `seconds` had passed, which frees its place.
+
+    `tag` is the `_ask` of that Watch on this connection. Nothing happens if the server has already responded to it.
+    Servers before version 0.3.0 lack this command, and ignore it if it asks for no response.
+    """
+
+    arguments, response, errors = declare("tag ->")
+
+
 class Status(amp.Command):
     """Return the state of a server or manager as JSON, for people and tools."""
 

@@ -9,7 +9,7 @@ from functools import partial
 from madkv.errors import ProtocolError
 from madkv.limits import BOX_BYTES_MAX, SLOWEST_BYTES_PER_SECOND, STALL_SECONDS
 from madkv.wire import codec
-from madkv.wire.boxes import ANSWER, ERROR, Box, Rest, parse_boxes
+from madkv.wire.boxes import ANSWER, ERROR, Box, Rest, field, parse_boxes
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:  # the line client loads this module at start-up, and `typing` would double its import time
@@ -91,6 +91,15 @@ class Caller:
         waiter = self.waiter()
         self.post(command, fields, partial(self.answer, waiter, command))
         return waiter
+
+    def call_watch(self, fields: bytes) -> "tuple[Any, Callable[[], None]]":
+        """Send a Watch, like `call`. Also return a function that makes the server respond now instead of waiting."""
+        waiter = self.call(codec.WATCH, fields)
+        return waiter, partial(self._cancel_watch, b"%d" % self._last_tag)
+
+    def _cancel_watch(self, tag: bytes) -> None:
+        if self.open and tag in self._waiting:  # An older server ignores this, since it asks for no response.
+            self.send(codec.unanswered(codec.CANCEL_WATCH, field(b"tag", tag)))
 
     def post(self, command: bytes, fields: bytes, answered: "Answered") -> None:
         """Send a request immediately, and pass its response to the callback."""

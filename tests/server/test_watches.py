@@ -121,6 +121,22 @@ class WatchTest(SynchronousTestCase):
         self.send(position, b"a", b"b")
         self.assertEqual((entries, self.answer()[0][0][1]), ([], [(b"a", b"v")]))
 
+    def test_a_cancelled_watch_is_answered_at_once_and_frees_its_place(self) -> None:
+        """A client can cancel only its own watches, and only the one that it names."""
+        position = self.begin(b"a", b"b")
+        for tag in (101, 102):
+            self.client.protocol.dataReceived(
+                codec.request(tag, codec.WATCH, WatchRange(b"a", b"b", position, 5).request())
+            )
+        self.put(b"c")
+        self.assertNotIn(b"_error", self.writer.call(codec.CANCEL_WATCH, field(b"tag", b"102")))
+        self.assertEqual(self.factory.watches.waiting, 2)
+        for _ in range(2):
+            self.client.protocol.dataReceived(codec.unanswered(codec.CANCEL_WATCH, field(b"tag", b"102")))
+        (box,) = self.client.answers()
+        self.assertEqual((box[b"_answer"], box[b"changes"], self.factory.watches.waiting), (b"102", b"", 1))
+        self.assertEqual(box[b"position"], self.factory.watches.position)
+
     def test_a_response_reports_whether_there_is_more(self) -> None:
         """Otherwise a client could mistake a partial response for a complete one."""
         position = self.begin(b"a", b"b")
@@ -236,7 +252,7 @@ keys = st.lists(st.sampled_from([0, 1, 47, 48, 254, 255]), max_size=4).map(bytes
 
 
 def waiting_for(start: bytes, before: bytes | None) -> Waiting:
-    return Waiting(WatchRange(start, before), None, lambda is_unchanged: None, Clock().callLater(1, lambda: None))
+    return Waiting(WatchRange(start, before), None, b"", lambda is_unchanged: None, Clock().callLater(1, lambda: None))
 
 
 @patch.object(watches, "BLOCK_RANGES_MAX", 2)

@@ -160,8 +160,13 @@ class StoreOps:
         async def attempt(connection: Caller) -> bytes:
             await calls.probe(group, connection, WatchRange(start, before).request())
             left = max(1, seconds - int(self.now() - started_at))  # a retry must not start the wait over
-            response = await connection.call(codec.WATCH, WatchRange(start, before, position, left).request())
-            return codec.take_answer_field(response, b"position")
+            response, cancel = connection.call_watch(WatchRange(start, before, position, left).request())
+            try:
+                return codec.take_answer_field(await response, b"position")
+            except calls.driver.cancelled:
+                if not calls.is_forked():
+                    cancel()
+                raise
 
         await calls.ensure_map()
         while True:

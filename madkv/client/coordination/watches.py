@@ -13,7 +13,7 @@ The watch restarts if a server has discarded changes after the position, or if k
 
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from functools import partial
 from itertools import chain, starmap
 from typing import Any, Generic, NamedTuple, Self, TypeVar
@@ -253,7 +253,8 @@ class Watch(Generic[Item]):
     """An endless iterator that yields each Change to a range, for one reader at a time.
 
     It issues requests only while the reader is waiting, so the reader can stop at any time. Cancelling a wait loses no
-    changes: the next wait resumes at the same position.
+    changes: the next wait resumes at the same position. A cancelled wait, like `aclose`, frees the watch's places on
+    the servers.
     """
 
     def __init__(self, current_calls: Callable[[], CallsInFlight], watched: WatchedRange[Item]) -> None:
@@ -261,7 +262,8 @@ class Watch(Generic[Item]):
         self._current_calls = current_calls
         self._watched = watched
         self._calls: CallsInFlight | None = None
-        self._in_flight: set[GroupWatch] = set()
+        # For each request in flight, a function that cancels it. That is None until a Watch has been sent.
+        self._in_flight: dict[GroupWatch, Callable[[], None] | None] = {}
         self._responded_at: dict[int, float] = {}  # when each group last responded
         self._error: BaseException | None = None
         self._reader: object = None  # identifies the wait in progress, if any
@@ -291,6 +293,25 @@ class Watch(Generic[Item]):
         changes = self._watched.changes
         return [changes.popleft() for _ in range(len(changes))]
 
+    async def aclose(self) -> None:
+        """Free this watch's places on the servers. A waiting reader gets Abandoned; a later read resumes the watch.
+
+        Call it, or use `contextlib.aclosing`, if you stop reading between two changes of a range that spans several
+        partitions. Otherwise the idle partitions keep its places for up to 10 seconds.
+        """
+        self._cancel_polls()
+        if self._reader is not None and self._calls is not None:
+            self._error = Abandoned("this watch was closed")
+            self._calls.driver.succeed(self._waiter, None)
+
+    def _cancel_polls(self, kept: Container[GroupWatch] = ()) -> None:
+        """Have the servers respond now. The responses are still processed, because they advance the positions."""
+        if self._calls is not None and not self._calls.is_forked():
+            for group_watch, cancel in list(self._in_flight.items()):
+                if cancel is not None and group_watch not in kept and group_watch in self._in_flight:
+                    self._in_flight[group_watch] = None
+                    cancel()
+
     @property
     def heard_from_all(self) -> float:
         """The last response time of the group that has been silent the longest."""
@@ -302,7 +323,7 @@ class Watch(Generic[Item]):
         """Wait until an item is buffered."""
         calls = self._current_calls().for_watches
         if calls is not self._calls:  # the client state was replaced, for example after a fork
-            self._calls, self._in_flight, self._reader = calls, set(), None
+            self._calls, self._in_flight, self._reader = calls, {}, None
             if self._is_processing:
                 self._watched.restart()  # changes may have been lost
                 self._is_processing = False
@@ -313,6 +334,10 @@ class Watch(Generic[Item]):
         try:
             while not self._watched.changes:
                 await self._wait(calls)
+        except (Exception, calls.driver.cancelled):
+            if self._reader is reader:
+                self._cancel_polls()
+            raise
         finally:
             if self._reader is reader:  # otherwise this wait was interrupted, and is unwinding during a later one
                 self._reader = None
@@ -325,9 +350,10 @@ class Watch(Generic[Item]):
         await calls.ensure_map()
         self._watched.follow(calls.router)
         waiter = self._waiter = calls.driver.waiter()
+        self._cancel_polls(kept=self._watched.group_watches)  # those from before a restart
         for group_watch in self._watched.group_watches:
             if group_watch not in self._in_flight:
-                self._in_flight.add(group_watch)
+                self._in_flight[group_watch] = None
                 calls.driver.start(self._poll(calls, group_watch), partial(self._on_response, calls, group_watch))
         await waiter
 
@@ -337,10 +363,20 @@ class Watch(Generic[Item]):
         def is_wanted() -> bool:
             return self._reader is not None and group_watch in self._watched.group_watches
 
+        def send(connection: Caller, command: bytes, fields: bytes) -> Any:
+            if command != codec.WATCH:
+                return connection.call(command, fields)
+            response, cancel = connection.call_watch(fields)
+            if is_wanted():
+                self._in_flight[group_watch] = cancel
+            else:  # the reader left while this request was waiting for a connection
+                cancel()
+            return response
+
         async def attempt(connection: Caller) -> None:
             try:
                 await calls.probe(group_watch.group, connection, group_watch.position_request())
-                response = await connection.call(*group_watch.request())
+                response = await send(connection, *group_watch.request())
             except UnknownCommand:
                 raise Rejected(TOO_OLD) from None
             self._is_processing = True
@@ -365,7 +401,7 @@ class Watch(Generic[Item]):
     ) -> None:
         if calls is not self._calls:
             return
-        self._in_flight.discard(group_watch)
+        self._in_flight.pop(group_watch, None)
         if error is not None:
             self._error = calls.final_error(error)
         calls.driver.succeed(self._waiter, None)
