@@ -12,6 +12,7 @@ from madkv.advice import REJOIN
 from madkv.errors import InvalidArgument, Rejected, TLSError
 from madkv.limits import CERTIFICATE_DAYS_MIN, CERTIFICATE_FRACTION_MIN
 from madkv.os_errors import reason
+from madkv.small_files import read_bytes
 
 OPTIONS = ("tls-ca", "tls-cert", "tls-key")
 VARIABLES = ("MADKV_TLS_CA", "MADKV_TLS_CERT", "MADKV_TLS_KEY")
@@ -96,10 +97,9 @@ def tls_files(
 
 
 def read_pem(option: str, path: str) -> bytes:
-    """Return the contents of a PEM file. Raises InvalidArgument if it is unreadable or truncated."""
+    """Return the contents of a PEM file. Raises InvalidArgument if it is unreadable, too large or truncated."""
     try:
-        with open(path, "rb") as file:
-            text = file.read()
+        text = read_bytes(path)
     except OSError as error:
         hint = "; docs/tls.md says how to make certificates" if isinstance(error, FileNotFoundError) else ""
         raise InvalidArgument(f"--{option}: {path}: {reason(error, path)}{hint}") from None

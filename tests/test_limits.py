@@ -12,13 +12,17 @@ import sys
 
 import pytest
 
-from madkv import levels
+from madkv import levels, small_files
 from madkv.client.coordination.leases import CLOCK_ERROR
 from madkv.limits import *
+from madkv.operate import backup_file, rights_file
+from madkv.pki.machine_certificates import SECRET_CHARACTERS
 from madkv.replica.interfaces import Tuning
 from madkv.rpc.protocol import SLICE_SECONDS
 from madkv.server.expirer import DELETES_MAX, DELETES_MIN, INTERVAL_SECONDS, UNWATCHED_EVENTS_MAX
 from madkv.server.watches import IN_USE_SECONDS
+from madkv.shell.prompt import LINE_CHARACTERS_MAX
+from madkv.shell.words import WORDS_MAX
 from madkv.storage import environment
 from madkv.storage.data_file import FULL_FRACTION
 from madkv.storage.memory import MemoryStore
@@ -61,6 +65,12 @@ TIED = {
     ),
     "keys with a TTL": (LEASES.indexed_keys_max, levels.EXPIRY_LEVEL, LEASES.expiring_keys_max),
     "partitions; replicas": (PARTITIONS_MAX, *range(1, REPLICAS_MAX + 1, 2)),
+    # Input of commands
+    "a certificate, a key": (small_files.BYTES_MAX,),
+    "a shared secret": (SECRET_CHARACTERS[0], SECRET_CHARACTERS[-1]),
+    "the file of": (rights_file.FILE_BYTES_MAX, rights_file.VALUES_MAX),
+    "a piped line": (LINE_CHARACTERS_MAX, WORDS_MAX),
+    "the metadata of a backup": (PARTITIONS_MAX, backup_file.RANGES_MAX, 64, backup_file.TEXT_CHARACTERS_MAX),
     # Connections
     "to the client port": (CONNECTIONS_MAX, TLS_CONNECTIONS_MAX, FILES_RESERVED, TLS_CONNECTION_BYTES),
     "idle, while all connections": (EVICT_IDLE_SECONDS, EVICT_BATCH_MAX / EVICT_SCAN_SECONDS),

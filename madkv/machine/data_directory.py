@@ -35,6 +35,7 @@ from madkv.node.clones import CloneGuard
 from madkv.node.process import STOP_SECONDS_MAX
 from madkv.os_errors import holder_of_lock, reason
 from madkv.partitions import MANAGERS
+from madkv.small_files import read_bytes, read_text
 from madkv.storage.data_file import release_reserve
 from madkv.storage.directory import (
     ADDRESSES_FILE,
@@ -228,7 +229,7 @@ class DataDirectory:
 
     def _copied_address(self) -> Address | None:
         try:
-            return parse_address((self.root / ADDRESSES_FILE).read_text(errors="replace"))
+            return parse_address(read_text(self.root / ADDRESSES_FILE, errors="replace"))
         except (FileNotFoundError, InvalidArgument):
             return None
 
@@ -238,7 +239,7 @@ class DataDirectory:
         if not directory.exists() or not os.listdir(directory):
             return None
         try:
-            return sha256(b64decode((directory / "ca.pem").read_bytes().split(b"-----")[2])).digest()
+            return sha256(b64decode(read_bytes(directory / "ca.pem").split(b"-----")[2])).digest()
         except (OSError, ValueError, IndexError):
             return b""
 
@@ -247,7 +248,7 @@ class DataDirectory:
     def joining_disk(self) -> bytes | None:
         """Return the disk id of an earlier join attempt, if any. The cluster may already have admitted it."""
         path = self.root / JOINING
-        return parse_disk_id(path.read_text(errors="replace")) if path.exists() else None
+        return parse_disk_id(read_text(path, errors="replace")) if path.exists() else None
 
     def begin_join(self) -> bytes:
         """Return the disk id to join with, generating and persisting one if necessary."""

@@ -21,6 +21,7 @@ from pathlib import Path
 import attrs
 
 from madkv.errors import Rejected
+from madkv.small_files import read_text
 from madkv.storage.directory import COPY_FILE, Identity, write_durably
 from madkv.wire import codec
 from madkv.wire.boxes import Box
@@ -66,7 +67,7 @@ class CloneGuard:
         if self._directory is None or not (self._directory / COPY_FILE).exists():
             return ""
         with suppress(OSError):
-            disk, _, why = (self._directory / COPY_FILE).read_text(errors="replace").strip().partition(" ")
+            disk, _, why = read_text(self._directory / COPY_FILE, errors="replace").strip().partition(" ")
             return self._message(why) if disk == self._identity.disk.hex() else ""
         return self._message("an earlier start found the original")
 
