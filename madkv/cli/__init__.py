@@ -1,7 +1,7 @@
 """The `madkv` command: argument parsing and dispatch.
 
 Subcommands are declared in the modules named `*_commands`. Each declaration names a handler function, whose module is
-imported only when that subcommand runs.
+imported only when that subcommand runs. Each command also needs a group and an example in `help`.
 """
 
 import argparse
@@ -14,16 +14,16 @@ from types import ModuleType
 
 from madkv import __version__
 from madkv.cli import access_commands, client_commands, key_commands, operator_commands, store_commands
-from madkv.cli.abbreviations import Parser
+from madkv.cli import help as help_command
 from madkv.cli.local_store import locate
 from madkv.cli.options import Default, add_tls
 from madkv.errors import MadKVError
 from madkv.tls import OPTIONS, VARIABLES, tls_files
 
-WITHOUT_TLS = ("check", "compact", "cluster", "certificates", "invite")
+WITHOUT_TLS = ("check", "compact", "cluster", "certificates", "invite", "help")
 """Commands that contact no node, or only nodes whose certificates they manage themselves."""
-FOR_OPERATORS = ("replace-disk", "remove", "new-ca", "move", "backup", "transfer-leader", "finish-upgrade")
-_DECLARATIONS = store_commands, key_commands, client_commands, operator_commands, access_commands
+FOR_OPERATORS = ("replace-disk", "remove", "new-ca", "move", "transfer-leader", "finish-upgrade")
+_DECLARATIONS = help_command, store_commands, key_commands, client_commands, operator_commands, access_commands
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -31,13 +31,18 @@ def main(argv: Sequence[str] | None = None) -> int:
     words = sys.argv[1:] if argv is None else argv
     is_for_keys = bool(words) and words[0] in key_commands.NAMES
     top = _parser([client_commands]) if words and words[0] == "client" else _parser()  # keeps its start fast
-    options, unknown = key_commands.parse(top, words) if is_for_keys else top.parse_known_args(words)
+    options, unknown = key_commands.parse(top, words) if is_for_keys else top.parse_known_args(words or ["help"])
     parser: argparse.ArgumentParser = options.parser
     if unknown:
         advice = "; write -- before COMMAND" if options.command == "lock" else ""
         if is_for_keys and unknown[0].startswith("-"):
             advice = "; write -- before an argument that starts with a dash"
         parser.error(f"unrecognized arguments: {' '.join(unknown)}{advice}")
+    if not words:
+        top.print_help()
+        return 2  # A script whose command is missing must still fail.
+    if options.command == "help":
+        top.parse_args([*options.words, "--help"])  # exits
     for option, variable in zip(OPTIONS, VARIABLES, strict=True):
         if path := getattr(options, option.replace("-", "_"), None):
             os.environ[variable] = path
@@ -72,9 +77,10 @@ def _locate_store(options: argparse.Namespace) -> None:
 
 
 def _parser(modules: Sequence[ModuleType] = _DECLARATIONS) -> argparse.ArgumentParser:
-    parser = Parser(prog="madkv", description="MadKV, a linearizable key-value store, with its clients and tools.")
+    parser = help_command.HelpParser(prog="madkv", description="MadKV, a replicated, durable key-value store.")
     parser.add_argument("--version", action="version", version=f"MadKV {__version__}")
-    commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
+    commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND", prog="madkv")
+    parser.commands = commands.choices
     for module in modules:
         module.add_commands(commands)
     for name, command in commands.choices.items():

@@ -17,7 +17,8 @@ def _shell(commands: Commands) -> None:
         "shell",
         "shell.prompt:run_shell server managers",
         "open an interactive prompt with history, help and completion",
-        "With piped input, it runs every line, and reports errors on stderr.",
+        "With piped input, it reports errors on stderr, and goes on with the next line. `help` at the prompt shows its "
+        "commands.",
         "0 done; 1 a line of piped input failed; 2 the shell cannot run",
     )
     _add_positional_store(command)
@@ -25,7 +26,12 @@ def _shell(commands: Commands) -> None:
 
 def _client(commands: Commands) -> None:
     summary = "the line interface: PUT, SWAP, GET, DELETE, SCAN and STOP on stdin, results on stdout"
-    command = add_command(commands, "client", "", summary)
+    statuses = (
+        "0 STOP, or the end of the input; 1 stdout was closed, or the address belongs to a node that it cannot use; "
+        "3 the outcome of a write is unknown; 4 the input is UTF-16 or UTF-32, or with --exit-on-error a line was "
+        "rejected"
+    )
+    command = add_command(commands, "client", "", summary, "It waits for the store without a time limit.", statuses)
     _add_positional_store(command)
     command.add_argument("-e", "--exit-on-error", action="store_true", help="exit with 4 at the first rejected line")
 
@@ -47,7 +53,7 @@ def _lock(commands: Commands) -> None:
     command.add_argument("words", nargs="+", metavar="COMMAND", help="the command with its arguments")
     command.usage = "%(prog)s NAME [--seconds N] [--wait N] [--address HOST:PORT] [--dir DIR] -- COMMAND ..."
     command.add_argument(
-        "--seconds", type=float, default=10.0, metavar="N", help="the lock's TTL, in seconds; default: 10"
+        "--seconds", type=float, default=10.0, metavar="N", help="the lock's TTL, from 1 second to a day; default: 10"
     )
     command.add_argument(
         "--wait", type=float, metavar="N", help="seconds to wait for the lock and the store; default: no limit"
@@ -61,8 +67,9 @@ def _watch(commands: Commands) -> None:
         "watch",
         "shell.prompt:watch prefix server managers",
         "print all pairs, and then each change as it happens",
-        "Each line is PUT KEY VALUE or DELETE KEY, with quotes and escapes as in `madkv shell`. A START line "
-        "invalidates all earlier lines and is followed by all pairs. It appears first, and after missed changes.",
+        "Each line is PUT KEY VALUE or DELETE KEY, with escapes as in `madkv shell`. A word that is empty, or has a "
+        "space or a quote, is in double quotes. A START line invalidates all earlier lines and is followed by all "
+        "pairs. It appears first, and after missed changes.",
         "1 stdout was closed; 2 an error occurred; 130 interrupted by Ctrl-C",
     )
     command.add_argument("prefix", nargs="?", default="", metavar="PREFIX", help="only keys with this prefix")

@@ -1,25 +1,29 @@
-"""The subcommands for shell scripts: `put`, `get`, `delete`, `list`, `export` and `import`."""
+"""The subcommands for shell scripts, which read and write keys."""
 
 import argparse
 import os
+import re
 from collections.abc import Sequence
 
 from madkv.cli.options import Commands, add_command, add_store
-from madkv.limits import KEY_BYTES_MAX, KEY_BYTES_MIN
+from madkv.limits import EXPIRY_SECONDS_MIN, KEY_BYTES_MAX, KEY_BYTES_MIN
 
-NAMES = "put", "get", "delete", "list", "export", "import"
+NAMES = "put", "get", "delete", "list", "increment", "ttl", "expire", "export", "import"
 TIMEOUT_SECONDS = 10.0
 _OPERAND = "\0"
 """Marks an argument that follows `--`. No real argument can contain it."""
 _READ_STATUSES = "2 an argument or the request was refused, or the output failed; 3 the store is unreachable"
 _WRITE_STATUSES = f"{_READ_STATUSES}, and nothing was written; 4 the write may have taken effect, at least in part"
 _KEY = f"the key, of {KEY_BYTES_MIN} to {KEY_BYTES_MAX} bytes"
+_TTL = f"{EXPIRY_SECONDS_MIN} up to ten years"
+_LAST_OPERANDS = {"put": "value", "increment": "number", "delete": "keys"}
+"""The optional operands that may follow another operand."""
 _DASHES = "Write -- before arguments that may start with a dash."
 
 
 def add_commands(commands: Commands) -> None:
     """Declare the subcommands of this module."""
-    for add in (_put, _get, _delete, _list, _export, _import):
+    for add in (_put, _get, _delete, _list, _increment, _ttl, _expire, _export, _import):
         command = add(commands)
         command.allow_abbrev = False
         add_store(command)
@@ -37,10 +41,19 @@ def parse(parser: argparse.ArgumentParser, words: Sequence[str]) -> tuple[argpar
     an optional operand after an option. `madkv put` would then store stdin instead of its VALUE.
     """
     end = words.index("--") if "--" in words else len(words)
-    options, unknown = parser.parse_known_args([*words[:end], *(_OPERAND + word for word in words[end + 1 :])])
-    if options.command == "put" and options.value is None and unknown:
+    front = list(words[:end])
+    if front[0] == "list":  # Because of -0, argparse would take a prefix such as -5 for an unknown option.
+        for at, word in enumerate(front):
+            if re.fullmatch(r"-\d*\.?\d+", word) and word != "-0" and front[at - 1] != "--timeout":
+                front[at] = _OPERAND + word
+    options, unknown = parser.parse_known_args([*front, *(_OPERAND + word for word in words[end + 1 :])])
+    name = _LAST_OPERANDS.get(options.command)
+    if unknown and name and (options.keys if name == "keys" else getattr(options, name) is None):
         rest = argparse.ArgumentParser(add_help=False)  # it tells options from operands such as -7 by the same rules
-        rest.add_argument("value", type=_operand, nargs="?")
+        if name == "keys":
+            rest.add_argument(name, type=_operand, nargs="*", action="extend")
+        else:
+            rest.add_argument(name, type=_operand, nargs="?")
         options, unknown = rest.parse_known_args(unknown, options)
     return options, [word.removeprefix(_OPERAND) for word in unknown]
 
@@ -56,7 +69,9 @@ def _put(commands: Commands) -> argparse.ArgumentParser:
     command.add_argument(
         "value", type=_operand, nargs="?", metavar="VALUE", help="the value; default: all of stdin, byte for byte"
     )
-    command.add_argument("--seconds", type=float, metavar="N", help="delete the key after this TTL, in seconds")
+    command.add_argument(
+        "--seconds", type=float, metavar="N", help=f"delete the key after this TTL, from {_TTL}; default: no TTL"
+    )
     command.add_argument("--if-absent", action="store_true", help="leave an existing key unchanged")
     return command
 
@@ -67,7 +82,8 @@ def _get(commands: Commands) -> argparse.ArgumentParser:
         "get",
         "shell.keys:get",
         "print the value of a key",
-        f"It prints the exact bytes, except on a terminal, where it escapes them and adds a newline. {_DASHES}",
+        "It prints the exact bytes. Only on a terminal, it escapes control characters and invalid UTF-8, and adds a "
+        f"newline. {_DASHES}",
         f"0 printed; 1 the key does not exist; {_READ_STATUSES}",
     )
     command.add_argument("key", type=_operand, metavar="KEY", help=_KEY)
@@ -79,16 +95,16 @@ def _delete(commands: Commands) -> argparse.ArgumentParser:
         commands,
         "delete",
         "shell.keys:delete",
-        "delete a key, or all keys with a prefix, and print how many existed",
-        _DASHES,
+        "delete keys, or all keys with a prefix, and print how many existed",
+        f"Deleting more than one key is not atomic. {_DASHES}",
         f"0 done, even if no key existed; {_WRITE_STATUSES}",
     )
     either = command.add_mutually_exclusive_group(required=True)
-    either.add_argument("key", type=_operand, nargs="?", metavar="KEY", help=_KEY)
+    either.add_argument("keys", type=_operand, nargs="*", default=[], metavar="KEY", help="a key to delete")
     either.add_argument(
-        "--prefix", type=_operand, metavar="P", help="all keys that start with P, which must not be empty; not atomic"
+        "--prefix", type=_operand, metavar="P", help="all keys that start with P, which must not be empty"
     )
-    either.add_argument("--all", action="store_true", help="all keys of the store; not atomic")
+    either.add_argument("--all", action="store_true", help="all keys of the store")
     return command
 
 
@@ -98,12 +114,74 @@ def _list(commands: Commands) -> argparse.ArgumentParser:
         "list",
         "shell.keys:list_keys",
         "print keys in order, one per line",
-        "Text with control characters, invalid UTF-8 or a leading double quote is escaped and put in double quotes.",
+        "Text in any script is printed verbatim. Text with control characters, line breaks, invalid UTF-8 or a leading "
+        f"double quote is escaped and put in double quotes; scripts that may meet such text need -0. {_DASHES}",
         f"0 done, even if there is no key; {_READ_STATUSES}",
     )
     _add_prefix(command)
     command.add_argument("--values", action="store_true", help="also print each value, after a tab")
-    command.add_argument("--json", action="store_true", help="print JSON Lines with TTLs, as `madkv export` does")
+    either = command.add_mutually_exclusive_group()
+    either.add_argument(
+        "-0",
+        "--null",
+        action="store_true",
+        help="print the exact bytes, with a NUL after each key and value; if one contains NUL, its pair is left out "
+        "and the exit status is 2",
+    )
+    either.add_argument("--json", action="store_true", help="print JSON Lines with TTLs, as `madkv export` does")
+    return command
+
+
+def _increment(commands: Commands) -> argparse.ArgumentParser:
+    command = add_command(
+        commands,
+        "increment",
+        "shell.keys:increment",
+        "atomically add to the integer in a key, and print the result",
+        f"A missing key counts as 0. Any value other than a decimal 64-bit integer is refused. {_DASHES}",
+        f"0 done; {_WRITE_STATUSES}",
+    )
+    command.add_argument("key", type=_operand, metavar="KEY", help=_KEY)
+    command.add_argument(
+        "number",
+        type=_operand,
+        nargs="?",
+        metavar="NUMBER",
+        help="the integer to add, which may be negative; default: 1",
+    )
+    command.add_argument(
+        "--seconds", type=float, metavar="N", help="the key's TTL if this creates it; an existing key keeps its own"
+    )
+    return command
+
+
+def _ttl(commands: Commands) -> argparse.ArgumentParser:
+    command = add_command(
+        commands,
+        "ttl",
+        "shell.keys:ttl",
+        "print the seconds until a key expires",
+        "It prints `none` for a key without a TTL, and `leased` for one that is attached to a lease, such as a lock. "
+        f"{_DASHES}",
+        f"0 printed; 1 the key does not exist; {_READ_STATUSES}",
+    )
+    command.add_argument("key", type=_operand, metavar="KEY", help=_KEY)
+    return command
+
+
+def _expire(commands: Commands) -> argparse.ArgumentParser:
+    command = add_command(
+        commands,
+        "expire",
+        "shell.keys:expire",
+        "set, change or remove the TTL of a key",
+        f"The value stays. A key that is attached to a lease, such as a lock, is refused. {_DASHES}",
+        f"0 done; 1 the key does not exist; {_WRITE_STATUSES}",
+    )
+    command.add_argument("key", type=_operand, metavar="KEY", help=_KEY)
+    command.add_argument(
+        "seconds", type=_operand, metavar="SECONDS", help=f"the new TTL, from {_TTL}; `none` makes the key permanent"
+    )
     return command
 
 

@@ -6,6 +6,7 @@ from madkv.cli.options import Commands, add_command, add_managers
 
 UNCHANGED = "nothing was changed, with the reason on stderr"
 FAILED = "1 failed, with the reason on stderr"
+_ALL_MANAGERS = ": one machine is enough, but separate managers must all be named"
 
 
 def add_commands(commands: Commands) -> None:
@@ -31,12 +32,12 @@ def _status(commands: Commands) -> None:
         commands,
         "status",
         "operate.status:status managers json nodes",
-        "show the state of every node of a cluster, the keys of each partition, and any problems",
+        "show the state of every node and partition, and any problems",
         "It queries the managers and the servers registered with them.",
         "0 the cluster is healthy; 1 there are problems, each on a line that starts with `unwell:`; 2 no manager "
         "responds, or the addresses are not all the managers of one cluster",
     )
-    add_managers(command, ", all of them")
+    add_managers(command, _ALL_MANAGERS)
     command.add_argument("--json", action="store_true", help="print one JSON object")
     command.add_argument(
         "--nodes", action="store_true", help="print a row per node, even if `start --partitions` created the store"
@@ -49,8 +50,9 @@ def _backup(commands: Commands) -> None:
         "backup",
         "operate.backup:backup file managers force without_ttl_keys",
         "write a consistent snapshot of a running cluster to a file",
-        "The file contains every write that was acknowledged before the backup started. `madkv check FILE` verifies "
-        "it, and `madkv restore FILE` loads it into an empty cluster.",
+        "The file contains every write that was acknowledged before the backup started, except keys that are attached "
+        "to a lease, such as locks. `madkv check FILE` verifies it, and `madkv restore FILE` loads it into an empty "
+        "cluster. With TLS, an operator may run this, and so may a program with the right to read all keys.",
         f"0 written; {FAILED}; 2 no manager responds, or the managers belong to several clusters",
     )
     command.add_argument("file", type=Path, metavar="FILE", help="the file to write; it appears when it is complete")
@@ -69,7 +71,8 @@ def _restore(commands: Commands) -> None:
         "restore",
         "operate.restore:restore file managers resume age",
         "load a backup into a running, empty cluster, which may be partitioned differently",
-        "The whole file is verified first. Keys with a TTL get their remaining time, minus the backup's age.",
+        "The whole file is verified first. Keys with a TTL get their remaining time, minus the backup's age. With "
+        "TLS, it needs the right to write all keys.",
         f"0 restored; 1 incomplete; 2 {UNCHANGED}",
     )
     command.add_argument("file", type=Path, metavar="FILE", help="a file written by `madkv backup`")
@@ -194,4 +197,4 @@ def _finish_upgrade(commands: Commands) -> None:
         f"0 all groups are at the newest level; {FAILED}; 2 no manager responds, or the addresses are not all the "
         "managers of one cluster",
     )
-    add_managers(command, ", all of them")
+    add_managers(command, _ALL_MANAGERS)

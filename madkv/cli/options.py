@@ -33,7 +33,8 @@ def add_command(
         description=f"{summary[0].upper()}{summary[1:]}. {details}".rstrip(),
         epilog=f"Exit status: {statuses}." if statuses else None,
     )
-    command.set_defaults(handler=handler, parser=command)  # a usage error shows this command's usage, not `madkv`'s
+    # With `parser`, a usage error shows this command's usage, not `madkv`'s.
+    command.set_defaults(handler=handler, summary=summary, parser=command)
     return command
 
 

@@ -1,4 +1,4 @@
-"""`madkv put`, `get`, `delete` and `list`, and the exit statuses that they share with `export` and `import`."""
+"""The commands for single keys, `madkv list`, and the exit statuses that they share with `export` and `import`."""
 
 import os
 import sys
@@ -19,16 +19,18 @@ from madkv.errors import ClusterUnreachable, InternalError, InvalidArgument, Mad
 from madkv.limits import VALUE_BYTES_MAX
 from madkv.shell.jsonl import format_line
 from madkv.shell.terminal import CANONICAL_BYTES_MAX, TRUNCATED
-from madkv.shell.words import printable, show, show_field
+from madkv.shell.words import parse_ttl, show, show_field, show_text, show_ttl
 from madkv.wire import codec
 from madkv.wire.boxes import Box
 from madkv.wire.pages import PageRange
 from madkv.wire.ttls import NO_TTL, WITH_TTLS, take_ttls
+from madkv.wire.writes import DELETE
 
 DONE, UNMET, REFUSED, UNREACHABLE, OUTCOME_UNKNOWN = range(5)
 OUTPUT_CLOSED = 141
 """The status of a program that SIGPIPE has killed."""
 CHUNK_BYTES = 1 << 18
+DELETES_AT_ONCE = 1000
 
 T = TypeVar("T")
 _Page = tuple[list[codec.Pair], list[int] | None, PageRange | None]
@@ -125,22 +127,83 @@ def get(options: Namespace, client: BlockingClient, output: BinaryIO) -> int:
     """Implement `madkv get`."""
     value = client.get(options.key)
     if value is None:
-        return fail("get", f"the key {show(options.key)} does not exist", UNMET)
-    output.write(f"{printable(value)}\n".encode() if output.isatty() else value)
+        return _missing(options)
+    output.write(f"{show_text(value)}\n".encode() if output.isatty() else value)
+    return DONE
+
+
+def _missing(options: Namespace) -> int:
+    return fail(options.command, f"the key {show(options.key)} does not exist", UNMET)
+
+
+@command
+def ttl(options: Namespace, client: BlockingClient, output: BinaryIO) -> int:
+    """Implement `madkv ttl`."""
+    info = client.key_info(options.key)
+    if not info.exists:
+        return _missing(options)
+    output.write(f"{show_ttl(info.seconds_left, info.is_leased)}\n".encode())
+    return DONE
+
+
+@command
+def expire(options: Namespace, client: BlockingClient, output: BinaryIO) -> int:
+    """Implement `madkv expire`."""
+    try:
+        seconds = parse_ttl(os.fsdecode(options.seconds))
+    except ValueError:
+        raise InvalidArgument(f"SECONDS must be a number, or none; it is {show(options.seconds)}") from None
+    return DONE if client.expire(options.key, seconds) else _missing(options)
+
+
+@command
+def increment(options: Namespace, client: BlockingClient, output: BinaryIO) -> int:
+    """Implement `madkv increment`."""
+    try:
+        number = 1 if options.number is None else int(options.number)
+    except ValueError:
+        raise InvalidArgument(f"NUMBER must be an integer; it is {show(options.number)}") from None
+    output.write(b"%d\n" % client.add(options.key, number, options.seconds))
     return DONE
 
 
 @command
 def delete(options: Namespace, client: BlockingClient, output: BinaryIO) -> int:
     """Implement `madkv delete`."""
-    if options.key is not None:
-        count = int(client.delete(options.key))
+    if options.keys:
+        keys, existed = list(map(check_key, options.keys)), list[bool]()
+        try:
+            run_long(client, partial(_delete_keys, keys, existed))
+        except MadKVError as error:
+            if not any(existed):
+                raise
+            raise OutcomeUnknown(f"{error}; at least {sum(existed):,} of the keys were deleted") from None
+        count = sum(existed)
     elif options.prefix or options.all:
         count = run_long(client, partial(_delete_prefix, options.prefix or b""))
     else:  # most likely an unset shell variable
         raise InvalidArgument("--prefix is empty; to delete every key, use --all")
     output.write(b"%d\n" % count)
     return DONE
+
+
+async def _delete_keys(
+    keys: list[bytes], existed: list[bool], calls: CallsInFlight, extend: Callable[[], None]
+) -> None:
+    """Delete keys concurrently. `existed` gets the outcome of each deletion that has finished, even if others fail."""
+    errors: list[MadKVError] = []
+
+    async def delete_one(key: bytes) -> None:
+        try:
+            existed.append(bool(await calls.execute_write(DELETE, key)))
+        except MadKVError as error:  # The other deletions go on, so that their outcomes become known.
+            errors.append(error)
+
+    for at in range(0, len(keys), DELETES_AT_ONCE):
+        extend()
+        await calls.driver.gather([delete_one(key) for key in keys[at : at + DELETES_AT_ONCE]])
+        if errors:
+            raise next((error for error in errors if isinstance(error, OutcomeUnknown)), errors[0])
 
 
 async def _delete_prefix(prefix: bytes, calls: CallsInFlight, extend: Callable[[], None]) -> int:
@@ -155,15 +218,24 @@ async def _delete_prefix(prefix: bytes, calls: CallsInFlight, extend: Callable[[
 @command
 def list_keys(options: Namespace, client: BlockingClient, output: BinaryIO) -> int:
     """Implement `madkv list`."""
-    should_warn = options.json
+    should_warn, omitted = options.json, 0
     for key, value, ttl_ms in pairs_with_ttls(client, options.prefix):
         if ttl_ms is None and should_warn:
             tell("warning: a server is too old to report TTLs, so keys that expire look permanent here")
             should_warn = False
         if options.json:
             output.write(format_line(key, value if options.values else None, ttl_ms or NO_TTL))
+            continue
+        fields = (key, value) if options.values else (key,)
+        if not options.null:
+            output.write("\t".join(map(show_field, fields)).encode() + b"\n")
+        elif any(0 in field for field in fields):  # `xargs -0 madkv delete` would take its parts for other keys
+            omitted += 1
         else:
-            output.write("\t".join(map(show_field, (key, value) if options.values else (key,))).encode() + b"\n")
+            output.write(b"\0".join(fields) + b"\0")
+    if omitted:
+        what = "keys or values" if options.values else "keys"
+        raise InvalidArgument(f"-0 cannot print {what} that contain NUL, and left out {omitted:,}: use --json")
     return DONE
 
 

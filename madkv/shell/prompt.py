@@ -2,6 +2,7 @@
 
 import cmd
 import contextlib
+import inspect
 import io
 import os
 import sys
@@ -16,7 +17,7 @@ from madkv.console import tell
 from madkv.errors import Abandoned, MadKVError
 from madkv.limits import KEY_BYTES_MAX, MIB
 from madkv.shell.terminal import CANONICAL_BYTES_MAX, TRUNCATED, is_pasting, line_editing
-from madkv.shell.words import ESCAPED, SEPARATORS, read_arguments, show
+from madkv.shell.words import ESCAPED, SEPARATORS, parse_ttl, read_arguments, show, show_field, show_ttl
 
 KEYS_REMEMBERED = 1000
 PAIRS_SHOWN = 100
@@ -27,7 +28,7 @@ EXIT_LINE_FAILED, EXIT_FAILED, EXIT_INTERRUPTED = 1, 2, 130
 TAKING_VALUES = "put", "swap", "cas", "add"
 QUOTED_IN_CHANGES = b" '\""
 """Scripts parse the lines of `madkv watch`, in which a backslash has never caused quotes."""
-READING = "get", "scan", "watch"
+READING = "get", "list", "scan", "ttl", "watch"
 UTF_16_MARKS = "\udcff\udcfe", "\udcfe\udcff"
 """How the byte-order marks of UTF-16 look when they are decoded as UTF-8."""
 
@@ -56,19 +57,26 @@ def _integer(word: bytes) -> int | None:
         return None
 
 
-def _scan_options(words: list[bytes]) -> tuple[list[bytes], int | None, bool]:
+def _scan_options(words: list[bytes], bounds_min: int = 1) -> tuple[list[bytes], int | None, bool]:
     """Return the bounds, the limit, and whether to reverse. Options come last, so that any key can be a bound."""
     words, limit, reverse = words.copy(), None, False
-    while len(words) > 1:
+    while len(words) > bounds_min:
         if words[-1] == b"--reverse":
             reverse = True
             words.pop()
-        elif words[-2] == b"--limit" and words[-1].isdigit() and _integer(words[-1]) is not None:
+        elif words[-2:-1] == [b"--limit"] and words[-1].isdigit() and _integer(words[-1]) is not None:
             limit = int(words[-1])
             del words[-2:]
         else:
             break
     return words, limit, reverse
+
+
+def _seconds(word: bytes, usage: str) -> float | None:
+    try:
+        return parse_ttl(word.decode())
+    except ValueError:
+        raise _Usage(f"{show(word[:40])} is not a number of seconds; usage: {usage}") from None
 
 
 def _is_range(words: list[bytes]) -> bool:
@@ -83,7 +91,6 @@ class Shell(cmd.Cmd):
     """The interactive prompt. Each command makes one call, and its docstring is its help text."""
 
     prompt = "madkv> "
-    doc_header = "Commands (help <command> for details):"
 
     def __init__(self, client: BlockingClient, where: str, *, interactive: bool, has_readline: bool = False) -> None:
         super().__init__()
@@ -117,7 +124,7 @@ class Shell(cmd.Cmd):
 
     def _words(self, line: str, usage: str, fits: Callable[[list[bytes]], bool] | None = None) -> list[bytes]:
         """Split a line into arguments that `fits` accepts; by default, as many as `usage` names. Raises _Usage."""
-        count = len(usage.split()) - 1
+        count = len(usage.partition(" [")[0].split()) - 1
         accepts = fits or (lambda words: len(words) == count)
         try:
             words, warning, is_literal = read_arguments(line, accepts)
@@ -137,6 +144,26 @@ class Shell(cmd.Cmd):
                 self._keys.append(key)
         return words
 
+    def _words_and_ttl(
+        self, line: str, usage: str, fits: Callable[[list[bytes]], bool] | None = None
+    ) -> tuple[list[bytes], float | None]:
+        """Like `_words`, for a command that may end with `--seconds N`.
+
+        A line that fits without the option has priority, because earlier versions took `--seconds` for a key or value.
+        """
+        usage += " [--seconds N]"
+        try:
+            return self._words(line, usage, fits), None
+        except _Usage as error:
+            operands = fits or (lambda words: len(words) == len(usage.split()) - 3)
+            try:
+                *words, _, seconds = self._words(
+                    line, usage, lambda words: words[-2:-1] == [b"--seconds"] and operands(words[:-2])
+                )
+            except _Usage:
+                raise error from None
+        return words, _seconds(seconds, usage)
+
     def _say(self, text: str) -> None:
         self.stdout.write(text + "\n")
 
@@ -152,18 +179,29 @@ class Shell(cmd.Cmd):
         tell(f"madkv shell: line {self._line_number}: {text}")
 
     def do_put(self, line: str) -> None:
-        """put KEY VALUE: set the value of a key, and say whether the key existed. Quote a value with spaces."""
-        key, value = self._words(line, "put KEY VALUE")
-        self._say("replaced" if self._client.put(key, value) else "new")
+        """put KEY VALUE [--seconds N]: set the value of a key, and say whether the key existed.
+
+        With --seconds, the key is deleted after this TTL. Without it, the key loses any TTL. Quote a value with spaces.
+        Example: put colour 'dark green' --seconds 60
+        """
+        (key, value), seconds = self._words_and_ttl(line, "put KEY VALUE")
+        self._say("replaced" if self._client.put(key, value, seconds) else "new")
 
     def do_swap(self, line: str) -> None:
-        """swap KEY VALUE: set the value of a key, and show its old value."""
+        """swap KEY VALUE: set the value of a key, and show its old value.
+
+        The key loses any TTL.
+        Example: swap colour blue
+        """
         key, value = self._words(line, "swap KEY VALUE")
         old = self._client.swap(key, value)
         self._say("(the key did not exist)" if old is None else show(old))
 
     def do_get(self, line: str) -> None:
-        """get KEY...: show the value of a key, or the values of several keys as of one point in time."""
+        """get KEY...: show the value of a key, or the values of several keys as of one point in time.
+
+        Example: get colour size
+        """
         keys = self._words(line, "get KEY...", bool)
         if len(keys) == 1:
             value = self._client.get(keys[0])
@@ -173,67 +211,134 @@ class Shell(cmd.Cmd):
             self._say(f"{show(key)}  {'(does not exist)' if value is None else show(value)}")
 
     def do_delete(self, line: str) -> None:
-        """delete KEY: delete a key, and say whether it existed."""
+        """delete KEY: delete a key, and say whether it existed.
+
+        Example: delete colour
+        """
         (key,) = self._words(line, "delete KEY")
         self._say("deleted" if self._client.delete(key) else "(the key did not exist)")
 
     def do_cas(self, line: str) -> None:
-        """cas KEY EXPECTED VALUE: set the value of a key if its current value is EXPECTED, and say whether it was."""
-        key, expected, value = self._words(line, "cas KEY EXPECTED VALUE")
-        was_expected = self._client.compare_and_swap(key, expected, value)
+        """cas KEY EXPECTED VALUE [--seconds N]: set the value of a key if its current value is EXPECTED.
+
+        --seconds is the TTL of the new value.
+        Example: cas colour blue red
+        """
+        (key, expected, value), seconds = self._words_and_ttl(line, "cas KEY EXPECTED VALUE")
+        was_expected = self._client.compare_and_swap(key, expected, value, seconds)
         self._say("replaced" if was_expected else "(the key has a different value, or does not exist)")
 
     def do_add(self, line: str) -> None:
-        """add KEY VALUE: create a key, and say whether it already existed. An existing key keeps its value."""
-        key, value = self._words(line, "add KEY VALUE")
-        self._say("new" if self._client.compare_and_swap(key, None, value) else "(the key exists already)")
+        """add KEY VALUE [--seconds N]: create a key, unless it exists.
+
+        --seconds is the TTL of the new key.
+        Example: add session/ada 42 --seconds 3600
+        """
+        (key, value), seconds = self._words_and_ttl(line, "add KEY VALUE")
+        self._say("new" if self._client.compare_and_swap(key, None, value, seconds) else "(the key exists already)")
 
     def do_increment(self, line: str) -> None:
-        """increment KEY [NUMBER]: add NUMBER (default 1) to the integer in a key, and show the result."""
+        """increment KEY [NUMBER] [--seconds N]: add NUMBER (default 1) to the integer in a key, and show the result.
+
+        A missing key counts as 0, and gets the TTL of --seconds. An existing key keeps its own.
+        Example: increment visits 10
+        """
 
         def fits(words: list[bytes]) -> bool:
             return len(words) == 1 or (len(words) == 2 and _integer(words[1]) is not None)
 
         try:
-            key, *number = self._words(line, "increment KEY [NUMBER]", fits)
+            (key, *number), seconds = self._words_and_ttl(line, "increment KEY [NUMBER]", fits)
         except _Usage as error:
             if len(error.words) == 2:
                 raise _Usage(f"{show(error.words[1][:40])} is not an integer; {error}") from None
             raise
-        self._say(str(self._client.add(key, *map(int, number))))
+        self._say(str(self._client.add(key, int(number[0]) if number else 1, seconds)))
+
+    def do_ttl(self, line: str) -> None:
+        """ttl KEY: show the seconds until a key expires.
+
+        It shows "none" for a key without a TTL, and "leased" for one that is attached to a lease, such as a lock.
+        Example: ttl session/ada
+        """
+        (key,) = self._words(line, "ttl KEY")
+        info = self._client.key_info(key)
+        self._say(show_ttl(info.seconds_left, info.is_leased) if info.exists else "(the key does not exist)")
+
+    def do_expire(self, line: str) -> None:
+        """expire KEY SECONDS|none: set or change the TTL of a key, or remove it.
+
+        Example: expire session/ada 600
+        """
+        usage = "expire KEY SECONDS|none"
+        key, word = self._words(line, usage)
+        seconds = _seconds(word, usage)
+        done = "permanent" if seconds is None else f"expires in {word.decode()} s"
+        self._say(done if self._client.expire(key, seconds) else "(the key does not exist)")
 
     def do_lock_holder(self, line: str) -> None:
-        """lock_holder NAME: show the fencing token and the value of a lock's holder."""
+        """lock_holder NAME: show the fencing token and the value of a lock's holder.
+
+        Example: lock_holder leader
+        """
         (name,) = self._words(line, "lock_holder NAME")
         holder = self._client.lock_holder(name)
         self._say("(no client holds the lock)" if holder is None else f"{holder[0]}  {show(holder[1])}")
 
-    def do_scan(self, line: str) -> None:
-        """scan START END | PREFIX [--limit N] [--reverse]: show the pairs from START to END, or with this PREFIX."""
-        usage = "scan START END | PREFIX [--limit N] [--reverse]"
-        bounds, limit, reverse = _scan_options(
-            self._words(line, usage, lambda words: _is_range(_scan_options(words)[0]))
-        )
-        if len(bounds) == 2 and limit is None and not reverse:
-            self._show_pairs(self._client.scan(bounds[0], bounds[1]), PAIRS_SHOWN)
-        else:
-            self._show_pairs(self._client.pairs(**_range(bounds), limit=limit, reverse=reverse), limit or PAIRS_SHOWN)
+    def do_list(self, line: str) -> None:
+        """list [PREFIX] [--limit N] [--reverse]: show all keys, or those with this PREFIX.
 
-    def _show_pairs(self, pairs: Iterable[tuple[bytes, bytes]], shown_max: int) -> None:
-        count = 0
-        for count, (key, value) in enumerate(pairs, 1):
+        Without --limit, it shows the first 100 keys, and counts the rest.
+        Example: list session/ --limit 10
+        """
+        words = self._words(
+            line, "list [PREFIX] [--limit N] [--reverse]", lambda each: not _scan_options(each, 0)[0][1:]
+        )
+        prefix, limit, reverse = _scan_options(words, 0)
+        pairs = self._client.pairs(prefix=b"".join(prefix), limit=limit, reverse=reverse)
+        self._show_some(pairs, lambda key, _: show_field(key), "key", limit)
+
+    def do_scan(self, line: str) -> None:
+        """scan [START END | PREFIX] [--limit N] [--reverse]: show the pairs from START to END, or with this PREFIX.
+
+        END is included. Without --limit, it shows the first 100 pairs, and counts the rest. The prefix '' stands for
+        all keys, as does none; but `scan --reverse` alone takes --reverse for the prefix.
+        Example: scan session/ --limit 10 --reverse
+        """
+        usage = "scan [START END | PREFIX] [--limit N] [--reverse]"
+        words = self._words(line, usage, lambda words: len(_scan_options(words)[0]) <= 2)
+        bounds, limit, reverse = _scan_options(words)
+        pairs: Iterable[tuple[bytes, bytes]]
+        if len(bounds) == 2 and limit is None and not reverse:
+            pairs = self._client.scan(bounds[0], bounds[1])
+        else:
+            pairs = self._client.pairs(**_range(bounds or [b""]), limit=limit, reverse=reverse)
+        self._show_some(pairs, lambda key, value: f"{show(key)}  {show(value)}", "pair", limit)
+
+    def _show_some(
+        self, pairs: Iterable[tuple[bytes, bytes]], line_of: Callable[[bytes, bytes], str], noun: str, limit: int | None
+    ) -> None:
+        count, shown_max = 0, limit or PAIRS_SHOWN
+        for count, pair in enumerate(pairs, 1):
             if count <= shown_max:
-                self._say(f"{show(key)}  {show(value)}")
-        counted = "1 pair" if count == 1 else f"{count:,} pairs"
+                self._say(line_of(*pair))
+        counted = f"1 {noun}" if count == 1 else f"{count:,} {noun}s"
         self._say(f"({counted}; {count - shown_max:,} of them not shown)" if count > shown_max else f"({counted})")
 
     def do_delete_range(self, line: str) -> None:
-        """delete_range START END | PREFIX: delete the pairs from START to END, or with this PREFIX; say how many."""
+        """delete_range START END | PREFIX: delete the pairs from START to END, or with this PREFIX; say how many.
+
+        END is included. It is not atomic.
+        Example: delete_range session/
+        """
         bounds = self._words(line, "delete_range START END | PREFIX", _is_range)
         self._say(f"deleted {self._client.delete_range(**_range(bounds)):,}")
 
     def do_watch(self, line: str) -> None:
-        """watch START END | PREFIX: show the pairs as `scan` does, and then each change. Ctrl-C stops it."""
+        """watch START END | PREFIX: show the pairs as `scan` does, and then each change. Ctrl-C stops it.
+
+        Example: watch settings/
+        """
         bounds = self._words(line, "watch START END | PREFIX", _is_range)
         try:
             for change in self._client.watch(**_range(bounds)):
@@ -241,8 +346,24 @@ class Shell(cmd.Cmd):
         except KeyboardInterrupt:
             self._say("")
 
+    def do_help(self, line: str) -> None:
+        """help [COMMAND]: show all commands, or the details of one.
+
+        Example: help put
+        """
+        texts = {name[3:]: inspect.getdoc(getattr(self, name)) or "" for name in self.get_names() if name[:3] == "do_"}
+        if not line:
+            for text in texts.values():
+                usage, _, summary = text.partition("\n")[0].partition(": ")
+                self._say(f"{usage}\n    {summary}")
+        else:
+            self._say(texts.get(line.lower(), f"no command {line[:40]!r}; help shows all commands"))
+
     def do_exit(self, line: str) -> bool:
-        """exit: leave the shell. Ctrl-D does the same."""
+        """exit: leave the shell. Ctrl-D does the same.
+
+        Example: exit
+        """
         return True
 
     def do_EOF(self, line: str) -> bool:
@@ -265,8 +386,8 @@ class Shell(cmd.Cmd):
         return False
 
     def completenames(self, text: str, *ignored: object) -> list[str]:
-        """Complete command names, except `EOF`, which stands for Ctrl-D."""
-        return [f"{name} " for name in super().completenames(text, *ignored) if name != "EOF"]
+        """Complete command names."""
+        return sorted(f"{name} " for name in super().completenames(text, *ignored))
 
     def completedefault(self, text: str, *context: Any) -> list[str]:
         """Complete the keys used in earlier commands. Anywhere else, insert the tab: it may have been pasted."""
@@ -276,8 +397,8 @@ class Shell(cmd.Cmd):
         return sorted(f"{key} " for key in self._keys if key.startswith(text) and not is_literal) or [f"{text}\t"]
 
     def get_names(self) -> list[str]:
-        """Return the names for help and completion, without the Ctrl-D handler."""
-        return [name for name in super().get_names() if name != "do_EOF"]
+        """Return the names for help and completion, in the order of their definitions, without the Ctrl-D handler."""
+        return [name for name in vars(Shell) if name != "do_EOF"]
 
     def precmd(self, line: str) -> str:
         """Remove the byte-order mark that some editors put at the start of a file."""

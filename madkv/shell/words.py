@@ -18,6 +18,8 @@ _DOUBLE_QUOTED = r'"((?:[^"\\]|\\.)*+)"'
 _WORD = re.compile(rf"'([^']*)'|{_DOUBLE_QUOTED}|([^{SEPARATORS}]+)", re.DOTALL)
 _POSIX_PART = re.compile(rf"""'([^']*)'|{_DOUBLE_QUOTED}|\\(.)|([^{SEPARATORS}'"\\]+)|([{SEPARATORS}]+)|.""", re.DOTALL)
 _ESCAPE = re.compile(r'\\([\\"])')
+_CONTROL = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029]")
+"""Control characters, and the line and paragraph separators, at which some programs split lines."""
 _LITERAL = (
     "backslashes and quotes in a word that does not start with a quote are now kept, and version 0.1.0 removed them; "
     "put the word in single quotes"
@@ -111,21 +113,38 @@ def _unescaped(text: str) -> str:
     return result.getvalue() + text[at:]
 
 
+def parse_ttl(text: str) -> float | None:
+    """Parse a number of seconds, or `none` for no TTL. Raises ValueError."""
+    return None if text.lower() == "none" else float(text)
+
+
+def show_ttl(seconds_left: float | None, is_leased: bool) -> str:
+    """Format the remaining time of a key. `parse_ttl` accepts the result, unless the key is leased."""
+    if seconds_left is None:
+        return "leased" if is_leased else "none"
+    return f"{seconds_left:.3f}"
+
+
 def show(data: bytes, quoting: bytes = b" '\"\\") -> str:
     """Format bytes as a word, in quotes if it has any of `quoting`. By default, printable text can be typed back."""
-    text = printable(data.replace(b"\\", b"\\\\"))
+    text = _printable(data.replace(b"\\", b"\\\\"))
     return text if text and set(quoting).isdisjoint(data) else _quoted(text)
 
 
 def show_field(data: bytes) -> str:
     """Format bytes as a tab-separated field: verbatim if that is unambiguous, and otherwise in double quotes."""
-    text = printable(data)
+    text = show_text(data)
     is_verbatim = text.encode() == data and not text.startswith('"')
-    return text if is_verbatim else _quoted(printable(data.replace(b"\\", b"\\\\")))
+    return text if is_verbatim else _quoted(show_text(data.replace(b"\\", b"\\\\")))
 
 
-def printable(data: bytes) -> str:
+def show_text(data: bytes) -> str:
     """Decode UTF-8, escaping control characters and invalid bytes."""
+    return _CONTROL.sub(lambda match: _escaped(match[0]), data.decode("utf-8", "backslashreplace"))
+
+
+def _printable(data: bytes) -> str:
+    """Like `show_text`, but also escape invisible characters, so that no reader takes one for the end of a word."""
     text = data.decode("utf-8", "backslashreplace")
     return text if text.isprintable() else "".join(c if c.isprintable() else _escaped(c) for c in text)
 

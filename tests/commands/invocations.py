@@ -177,12 +177,17 @@ INVOCATIONS = {
         arguments="madkv-data", script="serve 'serving on' madkv start\nkill $!\nwait $!\n{command}"
     ),
     "madkv delete": Invocation(arguments="colour", service="madkv start"),
+    "madkv expire": Invocation(
+        arguments="session/ada 600", script="madkv put session/ada 42\n{command}", service="madkv start"
+    ),
     "madkv export": Invocation(service="madkv start"),
     "madkv finish-upgrade": Invocation(arguments="--managers $managers", service="madkv cluster"),
     "madkv get": Invocation(arguments="colour", script="madkv put {last} green\n{command}", service="madkv start"),
+    "madkv help": Invocation(),
     "madkv import": Invocation(
         arguments="pairs.jsonl", script="""echo '{"a": "b"}' >pairs.jsonl\n{command}""", service="madkv start"
     ),
+    "madkv increment": Invocation(arguments="visits", service="madkv start"),
     "madkv invite": Invocation(service="madkv start with TLS"),
     "madkv list": Invocation(service="madkv start"),
     "madkv lock": Invocation(
@@ -209,6 +214,9 @@ INVOCATIONS = {
     "madkv start": until("serving on"),
     "madkv status": Invocation(service="madkv start"),
     "madkv transfer-leader": Invocation(arguments="s0.0", service="madkv start"),
+    "madkv ttl": Invocation(
+        arguments="session/ada", script="madkv put session/ada 42\n{command}", service="madkv start"
+    ),
     "madkv watch": until("settings/a", before="madkv shell <<<'put settings/a 1'", service="madkv start"),
     "python -m madkv.client": Invocation(script=LINE_CLIENT, service="madkv start"),
     "python count.py": Invocation(

@@ -1,4 +1,4 @@
-"""`madkv put`, `get`, `delete`, `list`, `export` and `import`, against real stores."""
+"""The commands for keys, such as `madkv put`, `list` and `import`, against real stores."""
 
 import json
 import os
@@ -13,6 +13,8 @@ import pytest
 from madkv import cli
 from madkv.addresses import show_address
 from madkv.client.blocking import BlockingClient
+from madkv.client.core.inflight import CallsInFlight
+from madkv.errors import Denied
 from madkv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from madkv.node_id import NodeId
 from madkv.operate import bulk_write, transfer
@@ -133,6 +135,14 @@ def test_a_refused_command_changes_nothing(madkv: Script, store: BlockingClient)
         (["put", "k", "w", "--seconds", "0"], "seconds must be"),
         (["delete", "--prefix", ""], "use --all"),
         (["delete", ""], "a key has"),
+        (["delete", "k", ""], "a key has"),
+        (["expire", "k", "soon"], "SECONDS must be a number, or none; it is soon"),
+        (["expire", "k", "0"], "seconds must be"),
+        (["expire", "k", "nan"], "seconds must be"),
+        (["increment", "k"], "integer"),
+        (["increment", "n", "1.5"], "NUMBER must be an integer"),
+        (["increment", "n", str(2**63)], "to 2**63-1"),
+        (["list", "-0", "--json"], "not allowed with"),
         (["delete"], "is required"),
         (["delete", "k", "--all"], "not allowed with"),
         (["import", "/nowhere"], "/nowhere: No such file"),
@@ -154,6 +164,78 @@ def test_list_and_delete(madkv: Script, store: BlockingClient) -> None:
     assert madkv("delete", "a/") == Done(0, b"0\n")
     assert madkv("delete", "--all") == Done(0, b"2\n")
     assert madkv("list") == Done(0)
+
+
+def test_a_ttl_can_be_shown_changed_and_removed(madkv: Script, store: BlockingClient) -> None:
+    for words in (["ttl", "k"], ["expire", "k", "900"]):
+        assert madkv(*words) == Done(1, b"", f"madkv {words[0]}: the key k does not exist")
+    store.put("k", "v")
+    assert madkv("expire", "k", "900") == Done(0)
+    shown = madkv("ttl", "k").stdout
+    assert 600 < float(shown) <= 900
+    assert madkv("expire", "k", shown.strip()) == madkv("expire", "k", "none") == Done(0)
+    assert (madkv("ttl", "k"), store.get("k")) == (Done(0, b"none\n"), b"v")
+    with store.lock("lock"):
+        assert madkv("ttl", "lock") == Done(0, b"leased\n")
+        assert madkv("expire", "lock", "900").status == 2
+
+
+def test_increment_prints_the_sum_and_gives_only_a_new_key_a_ttl(madkv: Script, store: BlockingClient) -> None:
+    assert madkv("increment", "n", "--seconds", "900") == Done(0, b"1\n")
+    assert madkv("increment", "n", "-3") == Done(0, b"-2\n")
+    assert madkv("increment", "n", "--seconds", "9000", "-7") == Done(0, b"-9\n")
+    assert madkv("increment", "n", "0") == Done(0, b"-9\n")
+    assert 600 < store.seconds_left("n") <= 900
+
+
+def test_delete_takes_several_keys_and_counts_those_that_existed(madkv: Script, store: BlockingClient) -> None:
+    many = [f"k{number}" for number in range(2500)]
+    store.put_many(dict.fromkeys(["a", "b", "-c", "stays", *many], ""))
+    assert madkv("delete", "a", "a", "missing", "--timeout", "60", "b", "--", "-c") == Done(0, b"3\n")
+    assert madkv("delete", *many) == Done(0, b"2500\n")
+    assert list(store.pairs()) == [(b"stays", b"")]
+
+
+def test_a_delete_that_fails_for_some_keys_says_that_others_are_gone(
+    madkv: Script, store: BlockingClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def deny_b(calls: CallsInFlight, kind: int, key: bytes) -> object:
+        if key == b"b":
+            raise Denied("no right to b")
+        return await execute_write(calls, kind, key)
+
+    store.put_many({"a": "", "b": "", "c": ""})
+    execute_write = CallsInFlight.execute_write
+    monkeypatch.setattr(CallsInFlight, "execute_write", deny_b)
+    assert madkv("delete", "b") == Done(2, b"", "madkv delete: no right to b")
+    assert madkv("delete", *"abc") == Done(4, b"", "madkv delete: no right to b; at least 2 of the keys were deleted")
+
+
+def test_list_prints_ordinary_text_verbatim(madkv: Script, store: BlockingClient) -> None:
+    keys = [
+        "10\xa0kg",
+        "\u5c71\u7530\u3000\u592a",
+        "\u0645\u06cc\u200c\u0631",
+        "\U0001f469\u200d\U0001f4bb",
+        "\U0001fae9",
+    ]
+    store.put_many({key: key for key in keys})
+    assert madkv("list", "--values").stdout.decode() == "".join(f"{key}\t{key}\n" for key in sorted(keys))
+    store.put("x\x1b\x9b\u2028", "")
+    assert madkv("list", "x").stdout == rb'"x\x1b\xc2\x9b\xe2\x80\xa8"' + b"\n"
+
+
+def test_list_with_nuls_prints_exact_bytes_and_leaves_out_what_would_be_ambiguous(
+    madkv: Script, store: BlockingClient
+) -> None:
+    store.put_many({b'"\n\xff': b"\t", b"-5": b""})
+    assert madkv("list", "-0") == Done(0, b'"\n\xff\0-5\0')
+    assert madkv("list", "--null", "--values") == Done(0, b'"\n\xff\0\t\0-5\0\0')
+    assert madkv("list", "-5") == Done(0, b"-5\n"), "a negative number is still a prefix"
+    store.put_many({b"a\0b": b"", b"ac": b"\0"})
+    assert madkv("list", "a", "-0")[:2] == (2, b"ac\0")
+    done = madkv("list", "a", "-0", "--values")
+    assert done[:2] == (2, b"") and done.stderr.endswith("left out 2: use --json")
 
 
 @on_both_stores
@@ -233,14 +315,29 @@ def test_an_import_validates_everything_first(madkv: Script, store: BlockingClie
     assert list(store.pairs()) == []
 
 
-@pytest.mark.parametrize("command", ["put k v", "get k", "delete k", "delete --all", "list", "export", "import"])
+@pytest.mark.parametrize(
+    "command",
+    [
+        "put k v",
+        "get k",
+        "delete k",
+        "delete j k",
+        "delete --all",
+        "list",
+        "ttl k",
+        "expire k 9",
+        "increment k",
+        "export",
+        "import",
+    ],
+)
 def test_an_unreachable_store_has_its_own_status(madkv: Script, command: str) -> None:
     done = madkv(*command.split(), "--address", free_address(), "--timeout", "0.05", stdin=b'{"k": "v"}')
     assert done[:2] == (3, b"") and "no answer in time" in done.stderr
     assert done.stderr.endswith("; see `madkv status`")
 
 
-@pytest.mark.parametrize("command", ["put k v", "import"])
+@pytest.mark.parametrize("command", ["put k v", "delete j k", "import"])
 def test_a_write_without_a_response_has_its_own_status(madkv: Script, own_server: ServerProcess, command: str) -> None:
     with Proxy(own_server.host, own_server.port, hold_writes) as proxy:
         done = madkv(*command.split(), "--address", proxy.address, "--timeout", "2", stdin=b'{"k": "v"}')

@@ -90,6 +90,14 @@ def own_server() -> Iterator[ServerProcess]:
         yield server
 
 
+@pytest.fixture
+def empty_store(own_server: ServerProcess) -> str:
+    """The address of that server, without the pairs of earlier tests."""
+    with BlockingClient(own_server.address) as client:
+        client.delete_range(prefix="")
+    return own_server.address
+
+
 def shell_command(address: str) -> list[str]:
     """Return the command that runs the shell."""
     return [sys.executable, "-m", "madkv.cli", "shell", "--server", address]
@@ -102,7 +110,7 @@ def piped(address: str, text: str) -> "subprocess.CompletedProcess[str]":
     )
 
 
-def test_every_command_answers(own_server: ServerProcess) -> None:
+def test_every_command_answers(empty_store: str) -> None:
     """Covers every command and every kind of response, including quoted arguments. No prompt is printed on a pipe."""
     script = [
         ("put shell-a 1", "new"),
@@ -121,8 +129,20 @@ def test_every_command_answers(own_server: ServerProcess) -> None:
         ("scan shell- --reverse --limit 1", "shell-b  4\n(1 pair)"),
         ("scan shell-a shell-z --limit 1", "shell-a  3\n(1 pair)"),
         ("scan shell- --limit 0", "error: limit must be an integer above 0, or None for all pairs; it is 0"),
-        ("scan shell- shell-z --limit x", "usage: scan START END | PREFIX [--limit N] [--reverse]"),
-        ("scan", "usage: scan START END | PREFIX [--limit N] [--reverse]"),
+        ("scan shell- shell-z --limit x", "usage: scan [START END | PREFIX] [--limit N] [--reverse]"),
+        ("scan", "shell-a  3\nshell-b  4\n(2 pairs)"),
+        ("scan --limit 1", "shell-a  3\n(1 pair)"),
+        ("list", "shell-a\nshell-b\n(2 keys)"),
+        ("list shell-b", "shell-b\n(1 key)"),
+        ("list --limit 1 --reverse", "shell-b\n(1 key)"),
+        ("list a b", "usage: list [PREFIX] [--limit N] [--reverse]"),
+        ("ttl shell-a", "none"),
+        ("ttl shell-none", "(the key does not exist)"),
+        ("expire shell-a 900", "expires in 900 s"),
+        ("expire shell-a none", "permanent"),
+        ("expire shell-none 900", "(the key does not exist)"),
+        ("expire shell-a soon", "soon is not a number of seconds; usage: expire KEY SECONDS|none"),
+        ("put shell-a 1 --seconds soon", "soon is not a number of seconds; usage: put KEY VALUE [--seconds N]"),
         ("delete shell-b", "deleted"),
         ("delete shell-b", "(the key did not exist)"),
         ("scan shell-b shell-b", "(0 pairs)"),
@@ -133,8 +153,8 @@ def test_every_command_answers(own_server: ServerProcess) -> None:
         ("add shell-a 6", "new"),
         ("increment shell-a", "7"),
         ("increment shell-a -1", "6"),
-        ("increment shell-a x", "x is not an integer; usage: increment KEY [NUMBER]"),
-        ("increment", "usage: increment KEY [NUMBER]"),
+        ("increment shell-a x", "x is not an integer; usage: increment KEY [NUMBER] [--seconds N]"),
+        ("increment", "usage: increment KEY [NUMBER] [--seconds N]"),
         ("lock_holder shell-a", "error: the key shell-a is not a lock"),
         ("swap shell-a 12345678worker", "6"),  # a lock's value starts with its eight-byte fencing token
         ("lock_holder shell-a", f"{int.from_bytes(b'12345678')}  worker"),
@@ -144,16 +164,16 @@ def test_every_command_answers(own_server: ServerProcess) -> None:
         ("delete_range", "usage: delete_range START END | PREFIX"),
         ("", ""),
         ("# a comment", ""),
-        ("put shell-a", "usage: put KEY VALUE"),
+        ("put shell-a", "usage: put KEY VALUE [--seconds N]"),
         ("get 'open", "No closing quotation; usage: get KEY..."),
         (f"get {'k' * 512}", "error: a key has 1 to 511 bytes; this one has 512"),
         (
             "fetch x",
             "no command 'fetch'; help shows all commands",
         ),
-        ("help get", "get KEY...: show the value of a key, or the values of several keys as of one point in time."),
+        ("help delete", "delete KEY: delete a key, and say whether it existed.\n\nExample: delete colour"),
     ]
-    done = piped(own_server.address, "\ufeff" + "".join(f"{typed}\n" for typed, _ in script))
+    done = piped(empty_store, "\ufeff" + "".join(f"{typed}\n" for typed, _ in script))
     errors = {at: shown for at, (_, shown) in enumerate(script, 1) if re.search("usage: |error: |no command", shown)}
     assert done.stdout.splitlines() == [
         *(line for _, shown in script if shown not in errors.values() for line in shown.splitlines()),
@@ -161,6 +181,35 @@ def test_every_command_answers(own_server: ServerProcess) -> None:
     ]
     assert done.stderr.splitlines() == [f"madkv shell: line {at}: {shown}" for at, shown in errors.items()]
     assert done.returncode == 1
+
+
+def test_writes_take_a_ttl_and_ttl_shows_it(empty_store: str) -> None:
+    script = ["put a 1", "add b 1", "put c 0\ncas c 0 1", "increment d", "increment e 1", "put f dark\\ green"]
+    done = piped(empty_store, "".join(f"{line} --seconds 900\n" for line in script) + "ttl a\n")
+    assert (done.returncode, done.stderr) == (0, "")
+    assert 600 < float(done.stdout.split()[-1]) <= 900
+    with BlockingClient(empty_store) as client:
+        assert [value for _, value in client.pairs()] == [b"1"] * 5 + [b"dark green"]
+        assert all(600 < client.seconds_left(key) <= 900 for key in "abcdef")
+        with client.lock("lock"):
+            assert piped(empty_store, "ttl lock\n").stdout == "leased\n\n"
+
+
+def test_lines_of_earlier_versions_may_have_seconds_as_a_key_or_value(empty_store: str) -> None:
+    done = piped(empty_store, "increment --seconds 5\nput a --seconds\nput b\\ c\\ --seconds 5\ncas a --seconds 7\n")
+    assert (done.returncode, done.stderr) == (0, "")
+    with BlockingClient(empty_store) as client:
+        assert list(client.pairs()) == [(b"--seconds", b"5"), (b"a", b"7"), (b"b c --seconds", b"5")]
+        assert not any(client.seconds_left(key) for key, _ in client.pairs())
+
+
+def test_help_lists_every_command_and_each_has_an_example_that_runs(empty_store: str) -> None:
+    names = re.findall(r"(?m)^\w+", piped(empty_store, "help\n").stdout)
+    assert {f"do_{name}" for name in names} == {name for name in dir(Shell) if name.startswith("do_")} - {"do_EOF"}
+    examples = re.findall("Example: (.*)", piped(empty_store, "".join(f"help {name}\n" for name in names)).stdout)
+    assert [example.split()[0] for example in examples] == names
+    done = piped(empty_store, "".join(f"{example}\n" for example in examples if not example.startswith("watch")))
+    assert (done.returncode, done.stderr) == (0, "")
 
 
 def test_a_pasted_value_is_stored_unchanged_or_refused(own_server: ServerProcess) -> None:

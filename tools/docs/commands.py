@@ -8,22 +8,28 @@ import re
 from collections.abc import Iterator
 
 from madkv.cli import _parser
+from madkv.cli.help import GROUPS, examples_of
 from madkv.cli.options import add_managers, add_store, add_tls
 from tools.docs.markdown import as_code, document, link, table
 
 INTRODUCTION = """\
-Every command takes `--help`, and `madkv --version` prints the version. Results go to stdout, and errors to stderr.
-A command exits with status 2 if it cannot parse its arguments. For examples, see [shell scripts](shell.md),
-[starting a store](start.md), [operations](operations.md) and [access control](access.md)."""
+`madkv help` lists the commands, every command takes `--help`, and `madkv --version` prints the version. Results go to
+stdout, and errors to stderr. A command exits with status 2 if it cannot parse its arguments. See also
+[shell scripts](shell.md), [starting a store](start.md), [operations](operations.md) and
+[access control](access.md)."""
 HEADS = "argument", "meaning"
 Row = tuple[str, str]
 
 
 def page() -> str:
     """Return docs/commands.md."""
-    commands = list(_commands(_parser(), "madkv"))
-    index = [(link(name.removeprefix("madkv "), name), _text(summary)) for name, summary, _ in commands]
-    blocks = [INTRODUCTION, table(("command", "purpose"), index)]
+    order = [name for group in GROUPS.values() for name in group]
+    commands = sorted(_commands(_parser(), "madkv"), key=lambda command: order.index(command[0].split()[1]))
+    blocks = [INTRODUCTION]
+    for heading, group in GROUPS.items():
+        members = [(name, summary) for name, summary, _ in commands if name.split()[1] in group]
+        index = [(link(name.removeprefix("madkv "), name), _text(summary)) for name, summary in members]
+        blocks.append(table((heading, ""), index))
     shared = _shared_options()
     for heading in dict.fromkeys(shared.values()):
         blocks += [f"## {heading}", table(HEADS, [row for row in shared if shared[row] == heading])]
@@ -64,6 +70,7 @@ def _section(name: str, parser: argparse.ArgumentParser, shared: dict[Row, str])
     if links := [link(f"`{re.findall(r'--[a-z-]+', row[0])[0]}`", shared[row]) for row in rows if row in shared]:
         yield f"Shared options: {', '.join(links)}."
     yield _text(parser.epilog or "")
+    yield "\n".join(["```text", *examples_of(name), "```"])
 
 
 def _usage(name: str, parser: argparse.ArgumentParser) -> str:
@@ -94,6 +101,8 @@ def _value(action: argparse.Action) -> str:
     name = str(action.metavar or "|".join(action.choices or [action.dest.upper()]))
     if action.nargs in ("+", argparse.PARSER):
         return f"{name} ..."
+    if action.nargs == "*":
+        return f"[{name} ...]"
     return "" if action.nargs == 0 else f"[{name}]" if action.nargs == "?" else name
 
 

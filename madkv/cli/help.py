@@ -1,0 +1,102 @@
+"""`madkv help`, which shows the commands in groups, and the examples at the end of each command's help."""
+
+import argparse
+import shutil
+import textwrap
+from collections.abc import Mapping
+
+from madkv.cli.abbreviations import Parser
+from madkv.cli.options import Commands, add_command
+
+GROUPS: dict[str, dict[str, list[str]]] = {
+    "Getting started": {
+        "start": ["madkv start", "madkv start 192.0.2.1:3777 --new --dir /var/lib/madkv"],
+        "shell": ["madkv shell", "madkv shell --address 192.0.2.1:3777 < script.txt"],
+        "status": ["madkv status", "madkv status --json --address 192.0.2.1:3777"],
+        "help": ["madkv help", "madkv help put"],
+    },
+    "Keys and values": {
+        "put": ["madkv put colour 'dark green'", "madkv put session/ada 42 --seconds 60", "madkv put logo < logo.png"],
+        "get": ["madkv get colour", "madkv get logo > logo.png"],
+        "list": ["madkv list session/ --values", "madkv list -0 session/ | xargs -0 -r madkv delete --"],
+        "delete": ["madkv delete colour size", "madkv delete --prefix session/"],
+        "increment": ["madkv increment visits", "madkv increment stock -3", "madkv increment logins/ada --seconds 60"],
+        "ttl": ["madkv ttl session/ada"],
+        "expire": ["madkv expire session/ada 600", "madkv expire session/ada none"],
+        "watch": ["madkv watch settings/"],
+        "lock": ["madkv lock nightly --wait 60 -- ./report.sh"],
+        "export": ["madkv export settings/ > pairs.jsonl"],
+        "import": ["madkv import pairs.jsonl"],
+    },
+    "Backups and disks": {
+        "backup": ["madkv backup monday.backup"],
+        "restore": ["madkv restore monday.backup"],
+        "check": ["madkv check monday.backup", "madkv check madkv-data"],
+        "compact": ["madkv compact madkv-data"],
+    },
+    "Certificates and rights": {
+        "invite": ["madkv invite", "madkv invite web --write shop/ --read settings/"],
+        "certificates": ["madkv certificates", "madkv certificates --join 192.0.2.1:3777 --secret @invitation.txt"],
+        "access": ["madkv access", "madkv access --json > rights.json"],
+        "allow": ["madkv allow web --write shop/ --read settings/"],
+        "revoke": ["madkv revoke web"],
+        "new-ca": ["madkv new-ca"],
+    },
+    "Machines and nodes": {
+        "remove": ["madkv remove 192.0.2.3:3777"],
+        "transfer-leader": ["madkv transfer-leader s0.1"],
+        "finish-upgrade": ["madkv finish-upgrade"],
+        "move": ["madkv move s0.1=192.0.2.5:3777"],
+        "replace-disk": ["madkv replace-disk s0.1"],
+    },
+    "Experiments": {
+        "cluster": [
+            "madkv cluster up --partitions 2 --rf 3",
+            "madkv cluster status",
+            "madkv cluster kill-node s0.1",
+            "madkv cluster start-node s0.1",
+            "madkv cluster replace-disk s0.1",
+            "madkv cluster rolling-restart",
+            "madkv cluster down --keep",
+        ],
+        "client": ["echo 'GET colour' | madkv client"],
+    },
+}
+"""Every command under its heading, everyday ones first, with its examples. A subcommand shows those that name it."""
+
+
+class HelpParser(Parser):
+    """Ends its help with examples. The parsers of subcommands inherit this class."""
+
+    commands: Mapping[str, argparse.ArgumentParser] = {}
+    """Set for `madkv` itself, whose help is the overview of these commands."""
+
+    def format_help(self) -> str:
+        """Return the text that --help prints."""
+        if self.commands:
+            return self._overview()
+        examples = examples_of(self.prog)
+        lines = [f"\nExample{'s' * (len(examples) > 1)}:", *(f"  {example}" for example in examples), ""]
+        return super().format_help() + "\n".join(lines)
+
+    def _overview(self) -> str:
+        width, indent = max(shutil.get_terminal_size().columns - 2, 60), max(map(len, self.commands)) + 4
+        lines = ["usage: madkv [--help] [--version] COMMAND ...", "", self.description or ""]
+        for heading, names in GROUPS.items():
+            lines += ["", f"{heading}:"]
+            for name in names:
+                summary, first = self.commands[name].get_default("summary"), f"  {name}".ljust(indent)
+                lines += textwrap.wrap(summary, width, initial_indent=first, subsequent_indent=" " * indent)
+        return "\n".join([*lines, "", "`madkv help COMMAND` shows a command's options, and examples.", ""])
+
+
+def examples_of(command: str) -> list[str]:
+    """Return the examples of a command, such as `madkv put` or `madkv cluster up`."""
+    name = command.split()[1]
+    return [example for group in GROUPS.values() for example in group.get(name, ()) if command in example]
+
+
+def add_commands(commands: Commands) -> None:
+    """Declare `madkv help`."""
+    command = add_command(commands, "help", "", "show all commands, or the help of one")
+    command.add_argument("words", nargs="*", metavar="COMMAND", help="a command, such as `put` or `cluster up`")
