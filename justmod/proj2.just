@@ -5,6 +5,9 @@ logs := "/tmp/madkv-p2"
 # Trailing options are passed through as "$@". Older versions of `just` require a default for them, which arrives as one
 # empty argument; `set --` drops it. The tools detect an option in the position of the address, so the options must
 # directly follow the address.
+#
+# Before `just` 1.36, a default cannot refer to another parameter. So that of `backer_path` names it in angle brackets,
+# and the recipe fills it in.
 
 # list this module's recipes
 [private]
@@ -34,16 +37,18 @@ kill:
 # run the manager in the foreground; clients and servers reach it at 0.0.0.0:<man_port>
 [no-exit-message]
 [positional-arguments]
-manager man_port="3666" servers="127.0.0.1:3777,127.0.0.1:3778,127.0.0.1:3779" backer_path=("./backer.m." + man_port) *options="":
+manager man_port="3666" servers="127.0.0.1:3777,127.0.0.1:3778,127.0.0.1:3779" backer_path="./backer.m.<man_port>" *options="":
     @shift 3; [ "$*" ] || set --; exec {{ python }} -m tools.recipes.node run m madkv-manager \
-        --man-port {{ quote(man_port) }} --servers {{ quote(servers) }} --backer {{ quote(backer_path) }} "$@" >&2
+        --man-port {{ quote(man_port) }} --servers {{ quote(servers) }} \
+        --backer {{ quote(replace(backer_path, "<man_port>", man_port)) }} "$@" >&2
 
 # run one server in the foreground; its id is its partition number
 [no-exit-message]
 [positional-arguments]
-server id="0" manager="127.0.0.1:3666" api_port="3777" backer_path=("./backer.s" + id) *options="":
+server id="0" manager="127.0.0.1:3666" api_port="3777" backer_path="./backer.s<id>" *options="":
     @shift 4; [ "$*" ] || set --; exec {{ python }} -m tools.recipes.node run s{{ quote(id) }} madkv-server --partition {{ quote(id) }} \
-        --managers {{ quote(manager) }} --api-port {{ quote(api_port) }} --backer {{ quote(backer_path) }} "$@" >&2
+        --managers {{ quote(manager) }} --api-port {{ quote(api_port) }} \
+        --backer {{ quote(replace(backer_path, "<id>", id)) }} "$@" >&2
 
 # run the line client: PUT, SWAP, GET, DELETE, SCAN or STOP on stdin, responses on stdout
 [no-exit-message]

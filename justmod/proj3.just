@@ -5,6 +5,9 @@ logs := "/tmp/madkv-p3"
 # Trailing options are passed through as "$@". Older versions of `just` require a default for them, which arrives as one
 # empty argument; `set --` drops it. The tools detect an option in the position of the address, so the options must
 # directly follow the address.
+#
+# Before `just` 1.36, a default cannot refer to another parameter. So that of `backer_path` names it in angle brackets,
+# and the recipe fills it in.
 
 # list this module's recipes
 [private]
@@ -34,18 +37,20 @@ kill:
 # run one manager in the foreground; clients and servers reach it at 0.0.0.0:<man_port>, the other managers at <p2p_port>
 [no-exit-message]
 [positional-arguments]
-manager rep_id="0" man_port="3666" p2p_port="3606" peers="127.0.0.1:3607,127.0.0.1:3608" server_rf="3" servers="127.0.0.1:3777,127.0.0.1:3778,127.0.0.1:3779,127.0.0.1:3780,127.0.0.1:3781,127.0.0.1:3782" backer_path=("./backer.m." + rep_id) *options="":
+manager rep_id="0" man_port="3666" p2p_port="3606" peers="127.0.0.1:3607,127.0.0.1:3608" server_rf="3" servers="127.0.0.1:3777,127.0.0.1:3778,127.0.0.1:3779,127.0.0.1:3780,127.0.0.1:3781,127.0.0.1:3782" backer_path="./backer.m.<rep_id>" *options="":
     @shift 7; [ "$*" ] || set --; exec {{ python }} -m tools.recipes.node run m.{{ quote(rep_id) }} madkv-manager --replica {{ quote(rep_id) }} \
         --man-port {{ quote(man_port) }} --p2p-port {{ quote(p2p_port) }} --peers {{ quote(peers) }} \
-        --server-rf {{ quote(server_rf) }} --servers {{ quote(servers) }} --backer {{ quote(backer_path) }} "$@" >&2
+        --server-rf {{ quote(server_rf) }} --servers {{ quote(servers) }} \
+        --backer {{ quote(replace(backer_path, "<rep_id>", rep_id)) }} "$@" >&2
 
 # run one server in the foreground: a replica of a partition
 [no-exit-message]
 [positional-arguments]
-server part_id="0" rep_id="0" managers="127.0.0.1:3666,127.0.0.1:3667,127.0.0.1:3668" api_port="3777" p2p_port="3707" peers="127.0.0.1:3708,127.0.0.1:3709" backer_path=("./backer.s" + part_id + "." + rep_id) *options="":
+server part_id="0" rep_id="0" managers="127.0.0.1:3666,127.0.0.1:3667,127.0.0.1:3668" api_port="3777" p2p_port="3707" peers="127.0.0.1:3708,127.0.0.1:3709" backer_path="./backer.s<part_id>.<rep_id>" *options="":
     @shift 7; [ "$*" ] || set --; exec {{ python }} -m tools.recipes.node run s{{ quote(part_id) }}.{{ quote(rep_id) }} madkv-server --partition {{ quote(part_id) }} \
         --replica {{ quote(rep_id) }} --managers {{ quote(managers) }} --api-port {{ quote(api_port) }} \
-        --p2p-port {{ quote(p2p_port) }} --peers {{ quote(peers) }} --backer {{ quote(backer_path) }} "$@" >&2
+        --p2p-port {{ quote(p2p_port) }} --peers {{ quote(peers) }} \
+        --backer {{ quote(replace(replace(backer_path, "<part_id>", part_id), "<rep_id>", rep_id)) }} "$@" >&2
 
 # run the line client: PUT, SWAP, GET, DELETE, SCAN or STOP on stdin, responses on stdout
 [no-exit-message]

@@ -10,7 +10,7 @@ import pytest
 pytestmark = pytest.mark.ci
 
 HERE = Path(__file__).resolve().parent
-RECORDS = {commit: json.loads((HERE / f"{commit}.json").read_text()) for commit in ("0e996ea", "846bc90")}
+RECORDS = {commit: json.loads((HERE / f"{commit}.json").read_text()) for commit in ("0e996ea", "846bc90", "b46a8936")}
 CHANGED_STATUSES = {"python -m madkv.cli shell --managers {managers}": 1}
 """Deliberate changes: an invalid line of piped input used to count as success."""
 
@@ -32,10 +32,24 @@ def is_by_name(parameter):
     return parameter.startswith("*, ")
 
 
+def as_template(parameter):
+    """Rewrite a recipe's default such as `"a" + b` as `"a<b>"`, the form that `just` 1.34 accepts."""
+
+    def flatten(expression):
+        if isinstance(expression, str):
+            return expression
+        operator, *operands = expression
+        return f"<{operands[0]}>" if operator == "variable" else "".join(map(flatten, operands))
+
+    name, _, default = parameter.partition("=")
+    return f'{name}="{flatten(json.loads(default))}"' if default.startswith('["concatenate"') else parameter
+
+
 @recorded("recipes", "python", "objects")
 def test_released_signatures_remain_compatible(today, commit, kind):
     """Existing parameters keep their positions and defaults. New ones come last and are optional."""
-    for name, parameters in RECORDS[commit][kind].items():
+    for name, released in RECORDS[commit][kind].items():
+        parameters = list(map(as_template, released))
         # A required parameter may become optional.
         now = [bare if (bare := each.partition("=")[0]) in parameters else each for each in today[kind][name]]
         in_order = [each for each in parameters if not is_by_name(each)]
@@ -44,7 +58,7 @@ def test_released_signatures_remain_compatible(today, commit, kind):
         assert all("=" in each or each[0] == "*" for each in set(now) - set(parameters)), name
 
 
-@recorded("tools", "commands", "variables", "daemons", "errors", "limits", "metrics", "json")
+@recorded("tools", "commands", "variables", "daemons", "exports", "errors", "limits", "metrics", "json")
 def test_released_names_still_exist(today, commit, kind):
     """Covers options and their defaults, variables, attributes, limits, labels and fields."""
     for name, named in RECORDS[commit][kind].items():
