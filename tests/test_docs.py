@@ -1,83 +1,25 @@
 """Checks the documentation against the product, and runs its Python examples against `madkv start`."""
 
 import ast
-import io
 import re
-import subprocess
-import sys
-import tarfile
 from pathlib import Path
 
 import pytest
 
-from madkv.addresses import parse_address
 from madkv.client.blocking import BlockingClient
+from tests.examples.running import DOCUMENTS, check_program, current_programs
 from tests.processes import ROOT, StoreProcess
 from tools.fixtures.amp_commands import COMMANDS
-from tools.harness import released
 
-DOCUMENTS = sorted(ROOT.glob("docs/*.md")) + [ROOT / name for name in ("README.md", "CONTRIBUTING.md", "CHANGELOG.md")]
-
-
-def programs(name: str, text: str) -> dict[str, str]:
-    """Return the Python programs of a page."""
-    return {f"{name}-{n}": code for n, code in enumerate(re.findall(r"```python\n(.*?)```", text, re.DOTALL), 1)}
-
-
-def released_programs(commit: str) -> dict[str, str]:
-    """Return the Python programs in a release's documentation."""
-    command = ["git", "archive", commit, "README.md", "docs"]
-    archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=False).stdout
-    if not archive:  # shallow clone
-        return {}
-    found = {}
-    with tarfile.open(fileobj=io.BytesIO(archive)) as pages:
-        for page in pages:
-            if file := pages.extractfile(page):
-                found |= programs(f"{commit}-{Path(page.name).name}", file.read().decode())
-    return found
-
-
-EXAMPLES: dict[str, str] = {}
-for path in DOCUMENTS:
-    EXAMPLES |= programs(path.name, path.read_text())
-for release in (released.SECOND, released.THIRD):
-    EXAMPLES |= {name: code for name, code in released_programs(release).items() if code not in EXAMPLES.values()}
+EXAMPLES = current_programs()
 
 
 @pytest.mark.parametrize("name", EXAMPLES)
-def test_the_examples_do_what_their_comments_say(
-    name: str, durable_store: StoreProcess, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A comment after a store call states its return value, and a comment after `print` states the printed line."""
-    code = EXAMPLES[name]
-    printed = [text or said for said, text in re.findall(r'^ *print\((?:"(.*)"\)|.*\)  +# (.+))$', code, re.M)]
-    code, returned = re.subn(
-        r"^( +)(store\..*?)  +# ([^:\n]*)(:.*)?$", r"\1assert repr(\2) == repr(\3), '\3'", code, flags=re.M
-    )
-    assert printed or returned, "it has no comment that can be checked"
-    for given, ours in (
-        ("127.0.0.1:3777", durable_store.address),
-        ('"127.0.0.1", 3777', str(parse_address(durable_store.address))[1:-1]),
-        ("managers=sys.argv[1]", f'"{durable_store.address}"'),
-    ):
-        code = code.replace(given, ours)
-    monkeypatch.setenv("MADKV_ADDRESS", durable_store.address)
+def test_the_examples_do_what_their_comments_say(name: str, durable_store: StoreProcess) -> None:
+    """tests/examples also runs them with TLS, and runs those of earlier releases."""
     with BlockingClient(durable_store.address) as store:
         store.delete_range(prefix=b"")
-    done = subprocess.run(
-        [sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, timeout=60, check=False
-    )
-    assert done.returncode == 0, done.stderr
-    assert done.stdout.splitlines() == printed
-
-
-@pytest.mark.usefixtures("git_history")
-def test_the_released_examples_are_included() -> None:
-    """Released examples cannot be collected without the Git history. This test makes that visible by skipping, or
-    failing on CI.
-    """
-    assert released_programs(released.SECOND) and released_programs(released.THIRD)
+    check_program(EXAMPLES[name], durable_store.address)
 
 
 def words_of(text: str) -> set[str]:

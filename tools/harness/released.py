@@ -3,6 +3,9 @@
 import hashlib
 import subprocess
 import sys
+import tarfile
+from functools import cache
+from io import BytesIO
 from pathlib import Path
 
 from madkv.topology import NodeId
@@ -17,6 +20,7 @@ THIRD = "846bc90"
 """The third release, which added `madkv start` and supports levels up to 4. All three report version 0.1.0."""
 FOURTH = "b46a8936"
 """Version 0.2.0, which added access control and supports levels up to 5."""
+COMMITS = (RELEASED, SECOND, THIRD, FOURTH)
 
 
 def is_available() -> bool:
@@ -34,6 +38,23 @@ def install(root: Path, commit: str = RELEASED) -> Path:
     archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=True).stdout
     subprocess.run(["tar", "-x", "-C", root], input=archive, check=True)
     return root
+
+
+def texts(commit: str, *paths: str) -> dict[str, str]:
+    """Return a release's Markdown and Python files under these paths, by their path. Empty in a shallow clone."""
+    command = ["git", "archive", commit, *paths]
+    archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=is_available()).stdout
+    if not archive:
+        return {}
+    with tarfile.open(fileobj=BytesIO(archive)) as files:
+        opened = {each.name: files.extractfile(each) for each in files if each.name.endswith((".md", ".py"))}
+        return {path: file.read().decode() for path, file in opened.items() if file}
+
+
+@cache
+def manual(commit: str) -> dict[str, str]:
+    """Return a release's pages and example programs, by their path."""
+    return texts(commit, "*.md", *(() if commit == RELEASED else ("examples",)))
 
 
 def python(installed: Path, code: str) -> list[str]:

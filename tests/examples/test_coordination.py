@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from madkv.client.blocking import BlockingClient
-from tests.processes import ROOT, Process, StoreProcess
-from tests.test_examples import example
+from tests.examples.running import every_version_of, example, source_of
+from tests.processes import Process, StoreProcess
 from tools.harness.cluster import Cluster
 
 pytestmark = pytest.mark.ci
@@ -24,9 +24,8 @@ ROUNDS, ROUND_SECONDS = 12, 5
 
 
 @pytest.fixture
-def store(durable_store: StoreProcess) -> Iterator[BlockingClient]:
-    with BlockingClient(durable_store.address) as client:
-        client.delete_range(prefix=b"")
+def store(machine: StoreProcess) -> Iterator[BlockingClient]:
+    with BlockingClient(machine.address) as client:
         yield client
 
 
@@ -37,14 +36,15 @@ def until(is_so: Callable[[], bool]) -> None:
         time.sleep(0.05)
 
 
+@every_version_of("job_queue")
 def test_no_job_is_lost_if_workers_are_killed(
-    durable_store: StoreProcess, store: BlockingClient, tmp_path: Path
+    code: str, machine: StoreProcess, store: BlockingClient, tmp_path: Path
 ) -> None:
     done, late, began = tmp_path / "done", tmp_path / "late", time.time()
     done.touch()
 
     def add(*words: str) -> None:
-        with example("job_queue", durable_store, "add", *words) as adding:
+        with example(code, machine, "add", *words) as adding:
             assert adding.wait() == 0, adding.output
 
     def left() -> list[tuple[bytes, bytes]]:
@@ -55,7 +55,7 @@ def test_no_job_is_lost_if_workers_are_killed(
         add(f"sleep 0.2; echo {number} >> {done}")
     add("false")
     with ExitStack() as stack:
-        workers = [stack.enter_context(example("job_queue", durable_store, "work")) for _ in range(3)]
+        workers = [stack.enter_context(example(code, machine, "work")) for _ in range(3)]
         until(lambda: len(done.read_text().split()) >= 2)
         workers.pop().signal(signal.SIGKILL)
         until(lambda: not left())
@@ -66,12 +66,13 @@ def test_no_job_is_lost_if_workers_are_killed(
     assert [command for _, command in store.pairs(prefix=b"jobs/failed/")] == [b"false"]
 
 
-def test_a_schedule_continues_if_its_leader_is_killed(durable_store: StoreProcess, store: BlockingClient) -> None:
+@every_version_of("scheduler")
+def test_a_schedule_continues_if_its_leader_is_killed(code: str, machine: StoreProcess, store: BlockingClient) -> None:
     def runs(job: str, *processes: Process) -> list[int]:
         """Return the due times of the runs that the schedulers have reported as finished."""
         return [int(due) for each in processes for due in re.findall(rf"^{job} (\d+)$", each.output, re.M)]
 
-    with example("scheduler", durable_store) as first, example("scheduler", durable_store) as second:
+    with example(code, machine) as first, example(code, machine) as second:
         until(lambda: bool(runs("report", first, second)))
         leader, other = (first, second) if runs("report", first) else (second, first)
         other.signal(signal.SIGSTOP)  # until two runs have been missed; the lock alone may expire after one
@@ -85,9 +86,10 @@ def test_a_schedule_continues_if_its_leader_is_killed(durable_store: StoreProces
     assert len(set(reports)) == len(reports) < reports[-1] - reports[0], "runs without a leader are skipped"
 
 
-def test_ten_requests_are_allowed(durable_store: StoreProcess, store: BlockingClient) -> None:
+@every_version_of("rate_limiter")
+def test_ten_requests_are_allowed(code: str, machine: StoreProcess, store: BlockingClient) -> None:
     """The test may straddle two rate limit periods."""
-    with example("rate_limiter", durable_store, "ada") as done:
+    with example(code, machine, "ada") as done:
         assert done.wait() == 0, done.output
         allowed = done.output.split().count("allowed")
     counters = dict(store.pairs(prefix=b"requests/ada/"))
@@ -98,13 +100,13 @@ def test_ten_requests_are_allowed(durable_store: StoreProcess, store: BlockingCl
 def test_examples_for_a_minute_while_their_processes_and_the_leader_are_killed(tmp_path: Path) -> None:
     """No job is lost, no scheduled run starts twice, and no user exceeds the rate limit."""
     job_queue: dict[str, Any] = {}
-    exec((ROOT / "examples/job_queue.py").read_text().partition("\nwith BlockingClient")[0], job_queue)
+    exec(source_of("job_queue").partition("\nwith BlockingClient")[0], job_queue)
     done = tmp_path / "done"
     killed, limited, ended = Counter[str](), list[Process](), list[Process]()
     with Cluster.local(tmp_path, 1, 3) as cluster, BlockingClient(cluster.address) as store, ExitStack() as stack:
 
         def start(name: str, *words: str) -> Process:
-            return stack.enter_context(example(name, cluster, *words))
+            return stack.enter_context(example(source_of(name), cluster, *words))
 
         def replace(name: str, running: list[Process], *words: str) -> None:
             """Kill and replace the oldest process."""

@@ -1,0 +1,77 @@
+"""Finds and runs the examples."""
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from madkv.addresses import parse_address
+from tests.processes import ROOT, Process, StoreProcess
+from tools.harness import released
+from tools.harness.cluster import Cluster
+
+DOCUMENTS = sorted(ROOT.glob("docs/*.md")) + [ROOT / name for name in ("README.md", "CONTRIBUTING.md", "CHANGELOG.md")]
+DEFAULT_ADDRESS = "127.0.0.1:3777"
+
+
+def programs(name: str, text: str) -> dict[str, str]:
+    """Return the Python programs of a page."""
+    return {f"{name}-{n}": code for n, code in enumerate(re.findall(r"```python\n(.*?)```", text, re.DOTALL), 1)}
+
+
+def current_programs() -> dict[str, str]:
+    """Return the Python programs of today's manual."""
+    return {name: code for path in DOCUMENTS for name, code in programs(path.name, path.read_text()).items()}
+
+
+def released_programs(commit: str) -> dict[str, str]:
+    """Return the Python programs of a release's manual."""
+    pages = {f"{commit}-{Path(path).name}": text for path, text in released.manual(commit).items() if ".md" in path}
+    return {name: code for page, text in pages.items() for name, code in programs(page, text).items()}
+
+
+def check_program(code: str, address: str, printed: list[str] | None = None) -> None:
+    """Run a program of the manual against an empty store.
+
+    A comment after a store call states its return value. A comment after `print` states the printed line; for a program
+    without such comments, pass the lines as `printed`.
+    """
+    if printed is None:
+        printed = [text or said for said, text in re.findall(r'^ *print\((?:"(.*)"\)|.*\)  +# (.+))$', code, re.M)]
+    code, returned = re.subn(
+        r"^( +)(store\..*?)  +# ([^:\n]*)(:.*)?$", r"\1assert repr(\2) == repr(\3), '\3'", code, flags=re.M
+    )
+    assert printed or returned, "it has no comment that can be checked"
+    for given, ours in (
+        (DEFAULT_ADDRESS, address),
+        ('"127.0.0.1", 3777', str(parse_address(address))[1:-1]),
+        ("managers=sys.argv[1]", f'"{address}"'),
+    ):
+        code = code.replace(given, ours)
+    command, environment = [sys.executable, "-c", code], os.environ | {"MADKV_ADDRESS": address}
+    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=60, check=False)
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.splitlines() == printed
+
+
+def source_of(name: str) -> str:
+    """Return today's code of a program in examples/."""
+    return (ROOT / f"examples/{name}.py").read_text()
+
+
+def every_version_of(name: str) -> pytest.MarkDecorator:
+    """Parametrise a test with the `code` of a program in examples/: today's, and each released one that differs."""
+    versions = {source_of(name): pytest.param(source_of(name), id="current")}
+    for commit in released.COMMITS:
+        if code := released.manual(commit).get(f"examples/{name}.py"):
+            versions.setdefault(code, pytest.param(code, id=commit, marks=pytest.mark.ci))
+    return pytest.mark.parametrize("code", versions.values())
+
+
+def example(code: str, store: StoreProcess | Cluster, *words: str) -> Process:
+    """Start a program of examples/ with this store instead of the default one."""
+    assert DEFAULT_ADDRESS in code
+    return Process([sys.executable, "-c", code.replace(DEFAULT_ADDRESS, store.address), *words])

@@ -1,0 +1,65 @@
+"""The Python programs of every release's manual still work, with and without TLS.
+
+tests/test_docs.py runs those of today's manual without TLS.
+"""
+
+import os
+import re
+
+import pytest
+
+from tests.examples.running import check_program, current_programs, released_programs
+from tests.processes import StoreProcess
+from tools.harness import released
+
+pytestmark = pytest.mark.ci
+
+CURRENT = current_programs()
+RELEASED: dict[str, str] = {}
+"""The released programs that are not in today's manual."""
+for commit in released.COMMITS:
+    known = {*CURRENT.values(), *RELEASED.values()}
+    RELEASED |= {name: code for name, code in released_programs(commit).items() if code not in known}
+PRINTED = {
+    "e9d9a0f-clients.md-2": ["1000"],
+    "e9d9a0f-clients.md-3": ["1000", "b'v'"],
+    "e9d9a0f-wire.md-1": ["{'found': False}", "{'value': b'green'}"],
+}
+"""The output of the programs that do not state it in comments."""
+WRAP_IN_TLS = """
+import os, pathlib
+from twisted.internet import endpoints, ssl
+
+def with_tls(endpoint):
+    files = {path.name: path.read_bytes() for path in pathlib.Path(os.environ["MADKV_CERTIFICATES"]).glob("*.*")}
+    mine = ssl.PrivateCertificate.loadPEM(files["client.pem"] + files["client.key"])
+    options = ssl.optionsForClientTLS("127.0.0.1", ssl.Certificate.loadPEM(files["ca.pem"]), mine)
+    return endpoints.wrapClientTLS(options, endpoint)
+"""
+"""What wire.md tells the reader to add to an AMP script. Other programs find their certificate by themselves."""
+
+
+def check(name: str, code: str, machine: StoreProcess) -> None:
+    if "MADKV_CERTIFICATES" in os.environ and "connectProtocol(TCP4" in code:
+        code = WRAP_IN_TLS + re.sub(r"TCP4ClientEndpoint\(.*?\)", r"with_tls(\g<0>)", code)
+    check_program(code, machine.address, PRINTED.get(name))
+
+
+@pytest.mark.parametrize("name", RELEASED)
+def test_a_released_program_does_what_its_comments_say(name: str, machine: StoreProcess) -> None:
+    check(name, RELEASED[name], machine)
+
+
+@pytest.mark.parametrize("name", CURRENT)
+@pytest.mark.parametrize("machine", ["tls"], indirect=True)
+def test_a_program_does_the_same_with_tls(name: str, machine: StoreProcess) -> None:
+    check(name, CURRENT[name], machine)
+
+
+@pytest.mark.usefixtures("git_history")
+def test_the_programs_of_every_release_are_found() -> None:
+    """Without the Git history there would silently be none. Then this test is skipped, or fails on CI."""
+    assert all(released_programs(commit) for commit in released.COMMITS)
+    examples = {path for commit in released.COMMITS for path in released.manual(commit) if path.startswith("examples/")}
+    tested = "counter fencing job_queue rate_limiter scheduler web_service".split()
+    assert examples == {f"examples/{name}.py" for name in tested}
