@@ -54,6 +54,8 @@ class Ownership:
             last += 1
         return KeyRange(self.ranges[at].start, self.ranges[last].end)
 
+    stretch_of = contiguous_range_of  # its name in 0.1.0
+
     def encode(self) -> bytes:
         """Encode the epoch, the number of ranges, and the bounds of each range."""
         parts = [_HEAD.pack(self.epoch, len(self.ranges))]

@@ -163,6 +163,11 @@ class Change(NamedTuple):
         """Return whether this attaches the key to a new lease."""
         return self.lease not in (0, KEPT)
 
+    @property
+    def binds(self) -> bool:
+        """The name of `attaches` in 0.1.0."""
+        return self.attaches
+
 
 ChangeFields = tuple[bytes, bytes | None, int, bool, int]
 """A Change, or a plain tuple of its fields, which is much cheaper to create."""
@@ -290,8 +295,12 @@ def decode_integer(data: bytes) -> int:
     raise ValueError(f"{shown(data)!r} is not an integer from -2**63 to 2**63-1")
 
 
-def encode_addition(number: int, ttl_ms: int = 0) -> bytes:
-    """Encode the value of an ADD. If it creates the key, `ttl_ms` is the key's TTL; 0 for none."""
+def encode_addition(number: int, ttl_ms: int = 0, *, life_ms: int = 0) -> bytes:
+    """Encode the value of an ADD. If it creates the key, `ttl_ms` is the key's TTL; 0 for none.
+
+    `life_ms` is the name of `ttl_ms` in 0.1.0.
+    """
+    ttl_ms = ttl_ms or life_ms
     return b"%d %d" % (number, ttl_ms) if ttl_ms else b"%d" % number
 
 
@@ -301,9 +310,9 @@ def decode_addition(data: bytes) -> tuple[int, int]:
     return decode_integer(number), decode_integer(ttl or b"0")
 
 
-def encode_expiring(value: bytes, ttl_ms: int) -> bytes:
-    """Encode the value of a PUT_FOR."""
-    return encode_number(ttl_ms) + value
+def encode_expiring(value: bytes, ttl_ms: int = 0, *, life_ms: int = 0) -> bytes:
+    """Encode the value of a PUT_FOR, which needs a TTL. `life_ms` is the name of `ttl_ms` in 0.1.0."""
+    return encode_number(ttl_ms or life_ms) + value
 
 
 def decode_expiring(data: bytes) -> tuple[int, bytes]:
