@@ -22,16 +22,35 @@ _RELEASED = {
     **{f"cluster {name}": "root" for name in ("status", "kill-node", "start-node", "replace-disk", "rolling-restart")},
 }
 """The long options of each command in release 846bc90, apart from --help."""
+_STORE = f"address dir managers {_TLS}"
+_ADDED = {
+    "start": "allow-partial-transactions like listen log-format log-level partitions peers secret-file splits tls-name",
+    "invite": "read write",
+    "certificates": "refresh",
+    **dict.fromkeys(("shell", "watch", "client", "lock", "transfer-leader"), _STORE),
+    **dict.fromkeys(("replace-disk", "remove", "move", "finish-upgrade", "revoke"), _STORE),
+    "status": f"nodes {_STORE}",
+    "backup": f"without-ttl-keys {_STORE}",
+    "restore": f"age {_STORE}",
+    "new-ca": f"secret-file {_STORE}",
+    "allow": f"cert read write {_STORE}",
+    "access": f"close json load {_STORE}",
+}
+"""The further long options of each command in release b46a8936. `put` and its kind accept no abbreviations."""
 
 
 class Parser(argparse.ArgumentParser):
-    """Resolves an ambiguous abbreviation to the released option that it matches, if there is exactly one.
+    """Resolves an ambiguous abbreviation as the first release did in which it matched exactly one option.
 
     The parsers of subcommands inherit this class.
     """
 
     def _get_option_tuples(self, option_string: str) -> list[Any]:
         matches = super()._get_option_tuples(option_string)
-        names = ["help", *_RELEASED.get(self.prog.partition(" ")[2], "").split()]
-        released = [match for match in matches if match[1].removeprefix("--") in names]
-        return released if len(released) == 1 else matches
+        names = ["help"]
+        for release in (_RELEASED, _ADDED):
+            names += release.get(self.prog.partition(" ")[2], "").split()
+            released = [match for match in matches if match[1].removeprefix("--") in names]
+            if len(released) == 1:
+                return released
+        return matches

@@ -1,4 +1,4 @@
-"""Rolling upgrade of `madkv start` from release 846bc90, and the downgrade back to it, with TLS and under load."""
+"""Rolling upgrade of `madkv start` from each release that has it, and the downgrade, with TLS and under load."""
 
 import os
 import subprocess
@@ -11,25 +11,29 @@ import pytest
 
 from madkv import __version__
 from madkv.client.blocking import BlockingClient
+from madkv.errors import Denied
 from madkv.levels import LATEST
-from madkv.ports import free_ports
+from madkv.ports import free_port_range, free_ports
+from madkv.tls import TLSFiles
 from tests.needs import need
 from tests.processes import madkv
 from tests.released import load
 from tests.released.content import PAIRS
-from tests.released.machines import Machines, command, program, wait_until
+from tests.released.machines import Machines, command, program, run, wait_until
+from tests.released.stores import RELEASES
 from tools.harness import released
 
 pytestmark = pytest.mark.ci
 
-OLD_VERSION, OLD_LEVEL = "0.1.0", 4
+LEVELS = {released.THIRD: 4, released.FOURTH: 5}
 ROUNDS_PER_STEP = 3
 
 
-@pytest.fixture(scope="module")
-def old(tmp_path_factory: pytest.TempPathFactory) -> Path:
+@pytest.fixture(scope="module", params=RELEASES)
+def old(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """An installed release, in a directory that is named after its commit."""
     need("history")
-    return released.install(tmp_path_factory.mktemp("released"), released.THIRD)
+    return released.install(tmp_path_factory.mktemp("released") / request.param, request.param)
 
 
 def addresses(count: int) -> list[str]:
@@ -71,9 +75,9 @@ def checked_load(machines: Machines, old: Path) -> Iterator[Callable[[], None]]:
 
 def check_progress_is_shown(machines: Machines, old: Path, upgraded: set[int]) -> None:
     """Check that both versions of `madkv status`, and this version's JSON output, show which nodes are upgraded."""
-    assert __version__ != OLD_VERSION
+    assert __version__ != RELEASES[old.name]
     expected = {
-        f"{group}.{number}": __version__ if number in upgraded else OLD_VERSION
+        f"{group}.{number}": __version__ if number in upgraded else RELEASES[old.name]
         for group in ("m", "s0")
         for number in range(len(machines.addresses))
     }
@@ -111,7 +115,7 @@ def test_three_machines_are_upgraded_downgraded_and_upgraded_again(old: Path, tm
                     wait_for_progress()
                     machines.lead(number)  # the followers now run the other version
                     wait_for_progress()
-                assert {node["level"] for node in machines.status()["nodes"]} == {OLD_LEVEL}
+                assert {node["level"] for node in machines.status()["nodes"]} == {LEVELS[old.name]}
             done = madkv("finish-upgrade", "--managers", machines.managers)
             assert done.returncode == 0, done.stderr
             wait_until(lambda: {node["level"] for node in machines.status()["nodes"]} == {LATEST}, machines.status)
@@ -135,3 +139,37 @@ def test_machines_of_both_versions_join_a_store_of_the_release(old: Path, tmp_pa
             check_progress_is_shown(machines, old, {0, 1})
             machines.lead(2)
             wait_for_progress()
+
+
+@pytest.mark.parametrize("old", [released.FOURTH], indirect=True)
+def test_partitions_rights_and_ttls_survive_an_upgrade_and_a_downgrade_at_level_5(old: Path, tmp_path: Path) -> None:
+    """The machine is killed before each change of version, so each version replays the other's log."""
+    address = f"127.0.0.1:{free_port_range(3)}"
+    keys = [b"a/spanning", b"z/spanning"]
+    with Machines(tmp_path, [address], tls=True, partitions=2) as machines, ExitStack() as stack:
+
+        def enrol(installed: Path | None, name: str) -> BlockingClient:
+            secret = machines.invite(installed, name, "--write", "a/", "--write", "z/")
+            run(installed, "certificates", "--join", address, *secret, "--dir", tmp_path / name)
+            files = TLSFiles(*(f"{tmp_path}/{name}/{file}" for file in ("ca.pem", "client.pem", "client.key")))
+            return stack.enter_context(BlockingClient(address, tls=files))
+
+        machines.start([0], old, address, "--secure", "--partitions", "2", "--splits", "m")
+        machines.wait_until_healthy()
+        web = enrol(old, "web")
+        # Each step's commands are those of the version that runs next.
+        for step, installed in enumerate((None, old)):
+            former = enrol(installed, f"former{step}")
+            former.transact(lambda txn, step=step: [txn.put(key, b"%d" % step, seconds=3600) for key in keys])
+            run(installed, "revoke", f"former{step}", "--managers", address)
+            run(installed, "new-ca", "--managers", address)
+            machines.kill(0)
+            run(installed, "check", machines.directory(0))
+            machines.start([0], installed)
+            machines.wait_until_healthy()
+            assert web.get_many(keys) == dict.fromkeys(keys, b"%d" % step)
+            assert all(0 < web.seconds_left(key) <= 3600 for key in keys)
+            with pytest.raises(Denied):
+                web.get(b"b/foreign")
+            with pytest.raises(Denied, match="was revoked"):
+                former.get(keys[0])

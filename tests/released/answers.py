@@ -35,6 +35,12 @@ AS_JSON = {
     "madkv check of a machine": "check {root}/machine --json",
     "madkv check of a backup": "check {root}/backup --json",
 }
+AS_JSON_WHILE_RUNNING = {
+    "madkv access": "access --json --dir {root}/machine",
+    "madkv status of a machine": "status --json --dir {root}/machine",
+    "madkv list": "list shell/ --json --address {managers}",
+    "madkv export": "export shell/ --address {managers}",
+}
 COMMANDS = (
     "status --managers {managers}",
     "status --managers {server}",
@@ -68,6 +74,26 @@ COMMANDS = (
     "certificates --dir {root}/certificates",
 )
 """Commands in execution order. A tab stands for a space within an argument."""
+KEY_COMMANDS = (
+    "put shell/text value --address {managers}",
+    "put shell/text other --if-absent --address {managers}",
+    "put shell/ttl \udcff --seconds 3600 --address {managers}",
+    "put shell/ttl value --seconds -1 --address {managers}",
+    "MADKV_ADDRESS={managers} get shell/text",
+    "get shell/nothing --address {managers}",
+    "list shell/ --values --address {managers}",
+    "export shell/ --address {managers}",
+    "import {root}/pairs.jsonl --address {managers}",
+    "import {root}/test_fixtures.py --address {managers}",
+    "import {root}/nothing --address {managers}",
+    "delete imported --address {managers}",
+    "delete imported --address {managers} --timeout 60",
+    "delete --prefix nothing/ --address {managers}",
+    "compact {root}/cluster/s0.0",
+)
+"""The commands that 0.2.0 added, apart from those for access control."""
+OWN_PROCESS = ("start", "put", "get", "delete", "list", "export", "import")
+"""`start` runs a reactor, which cannot run twice in one process. The others write directly to file descriptor 1."""
 VARIABLES = ("MADKV_TLS_CA", "MADKV_TLS_CERT", "MADKV_TLS_KEY")
 TLS_COMMANDS = (
     "invite web --dir {root}/machine",
@@ -76,8 +102,17 @@ TLS_COMMANDS = (
     "MADKV_TLS_CA={tls}/ca.pem MADKV_TLS_CERT={tls}/client.pem MADKV_TLS_KEY={tls}/client.key "
     "status --managers {machine}",
     "status --managers {machine} --tls-ca {tls}/ca.pem --tls-cert {tls}/client.pem --tls-key {tls}/client.key",
+    "invite shop --write shop/ --read config/ --dir {root}/machine",
+    "allow shop --write shop/ --write cart/ --dir {root}/machine",
+    "revoke web --dir {root}/machine",
+    "revoke nobody --dir {root}/machine",
+    "access --dir {root}/machine",
+    "access --close --dir {root}/machine",
+    "access --load {root}/nothing --dir {root}/machine",
 )
 """Commands to run against a `madkv start --secure` machine."""
+NEW_CA = "new-ca --dir {root}/machine"
+"""The last command for that machine, which goes on to replace its certificates."""
 PROGRAMS = (
     "madkv.client --managers {managers}",
     "madkv.client --managers {managers} --exit-on-error",
@@ -110,7 +145,8 @@ def fields(value: Any, path: str = "") -> Iterator[str]:
         for each in value:
             yield from fields(each, f"{path}[]")
     if isinstance(value, dict):
-        for name, each in value.items():
+        for key, each in value.items():
+            name = re.sub(r"^[0-9a-f]{16,}$", "ID", key)  # some objects are keyed by a random id
             yield f"{path}.{name}"
             if name not in OPAQUE:
                 yield from fields(each, f"{path}.{name}")
@@ -126,8 +162,8 @@ def run(command: str, places: dict[str, str]) -> tuple[int, str]:
         while words[0].startswith("MADKV_"):
             name, _, value = words.pop(0).partition("=")
             os.environ[name] = value
-        if words[0] == "start":  # `start` runs a reactor, which cannot run twice in one process
-            return run_module(["madkv.cli", *words]), ""
+        if words[0] in OWN_PROCESS:
+            return run_module(["madkv.cli", *words])
         try:
             status = main(words)
         except SystemExit as end:
@@ -135,10 +171,11 @@ def run(command: str, places: dict[str, str]) -> tuple[int, str]:
     return status, out.getvalue()
 
 
-def run_module(words: list[str], cwd: Path | None = None) -> int:
-    """Run `python -m`, and return its exit status."""
+def run_module(words: list[str], cwd: Path | None = None) -> tuple[int, str]:
+    """Run `python -m`, and return its exit status and output."""
     command = [sys.executable, "-m", *words]
-    return subprocess.run(command, input=b"invalid\n", capture_output=True, cwd=cwd, check=False).returncode
+    done = subprocess.run(command, input=b"invalid\n", capture_output=True, cwd=cwd, check=False)
+    return done.returncode, done.stdout.decode(errors="replace")
 
 
 def get(url: str) -> tuple[int, str]:
@@ -204,6 +241,7 @@ def record(checkout: Path) -> dict[str, dict[str, Any]]:
         root = Path(scratch)
         (root / "damaged").write_bytes(b"MadKV backup 1\n" + bytes(100))
         (root / "test_fixtures.py").write_text(FIXTURES_TEST)
+        (root / "pairs.jsonl").write_text('{"key": "imported", "value_base64": "/w==", "seconds": 3600}\n')
         ports = free_ports(10)
         ports, http = ports[:5], ports[5:]
         places = {"root": scratch, "python": sys.executable, "tls": f"{scratch}/machine/tls"}
@@ -218,9 +256,12 @@ def record(checkout: Path) -> dict[str, dict[str, Any]]:
 
         found = objects.record(places["managers"])
         missing_files = [f"{variable}=/nothing {COMMANDS[0]}" for variable in VARIABLES]
-        statuses = {command: run(command, places)[0] for command in (*COMMANDS, *missing_files, *TLS_COMMANDS)}
+        commands = (*COMMANDS, *KEY_COMMANDS, *missing_files, *TLS_COMMANDS)
+        statuses = {command: run(command, places)[0] for command in commands}
+        told = {name: re.split(r"\n(?=\{)", run(each, places)[1]) for name, each in AS_JSON_WHILE_RUNNING.items()}
+        statuses[NEW_CA] = run(NEW_CA, places)[0]
         for program in PROGRAMS:
-            statuses[f"python -m {program}"] = run_module(program.format(**places).split(), checkout)
+            statuses[f"python -m {program}"] = run_module(program.format(**places).split(), checkout)[0]
         texts = {path: get(pages["s0.0"] + path) for path in PATHS}
         found["paths"] = {f"/{path}": status for path, (status, _) in texts.items()}
         found["metrics"] = dict(each for page in pages.values() for each in metrics(get(page + "metrics")[1]))
@@ -230,12 +271,13 @@ def record(checkout: Path) -> dict[str, dict[str, Any]]:
             statuses[f"SIGTERM to {node}"] = nodes[node].wait()
         statuses[f"{COMMANDS[0]}, without s0.2"] = run(COMMANDS[0], places)[0]
         statuses["check {root}/machine"] = run("check {root}/machine", places)[0]
+        statuses["compact {root}/machine"] = run("compact {root}/machine", places)[0]
         found["exit statuses"] = statuses
 
         view = pages["s0.0"] + "cluster.json"
         for part in ("events", "history"):
             wait_until(lambda part=part: json.loads(get(view)[1])[part], f"the status page's {part}")
-        told = {f"/{path}": [texts[path][1]] for path in ("cluster.json", "healthz", "readyz")}
+        told |= {f"/{path}": [texts[path][1]] for path in ("cluster.json", "healthz", "readyz")}
         told["/cluster.json"].append(get(view)[1])
         told |= {name: [run(command, places)[1]] for name, command in AS_JSON.items()}
         told["log"] = (root / "s0.2.log").read_text().splitlines()

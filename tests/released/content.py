@@ -1,4 +1,4 @@
-"""The contents of the archived 846bc90 stores. That release runs this file, so it uses only the released API.
+"""The contents of the archived stores. Releases from 846bc90 on run this file, so it uses only that release's API.
 
     content.py ADDRESSES PREFIX     writes everything under the prefix, and prints a receipt as JSON
     content.py ADDRESSES            writes keys that expire a few seconds later

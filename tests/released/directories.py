@@ -13,6 +13,7 @@ import subprocess
 import tarfile
 import tempfile
 from contextlib import ExitStack
+from io import BytesIO
 from pathlib import Path
 
 import lmdb
@@ -35,6 +36,7 @@ from madkv.storage.directory import DATA_FILE, IDENTITY_FILE, Directory
 from madkv.storage.durable import DurableStorage
 from madkv.storage.machine_record import RECORD_FILE
 from madkv.storage.overlay import OverlaidPairs
+from madkv.storage.spare import SPARE_FILE
 from madkv.wire.transactions import (
     KEPT,
     Change,
@@ -263,13 +265,16 @@ async def _use_all(store: StoreProcess) -> None:
 
 
 def add_file(archive: tarfile.TarFile, path: Path, root: Path) -> None:
-    """Add a file by its path relative to `root`, trimming a data file's unused preallocated space."""
+    """Add a file by its path relative to `root`, trimming a data file's unused preallocated space.
+
+    A spare file only reserves disk space. Its random content is replaced with zeros, which compress.
+    """
     info = tarfile.TarInfo(str(path.relative_to(root)))
     info.size, info.mode = path.stat().st_size, path.stat().st_mode & 0o777
     if path.name == DATA_FILE:
         with lmdb.open(str(path.parent), readonly=True, lock=False, map_size=1 << 30, max_dbs=8) as env:
             info.size = (env.info()["last_pgno"] + 1) * env.stat()["psize"]
-    with path.open("rb") as file:
+    with BytesIO(bytes(info.size)) if path.name == SPARE_FILE else path.open("rb") as file:
         archive.addfile(info, file)
 
 

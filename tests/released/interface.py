@@ -45,6 +45,11 @@ TOOLS = (
     "madkv.testing.sim run",
     "madkv.testing.sim replay",
     *(f"tools.{name}" for name in "faults.coordinate faults.watched bench.watchers".split()),
+    *(f"tools.bench.{name}" for name in "across backup contention counting expiry idle partitions ratios".split()),
+    *(f"tools.bench.{name}" for name in "semaphores threads".split()),
+    *(f"tools.faults.{name}" for name in "full_disk growing partitions pods revoking".split()),
+    *(f"tools.{name}" for name in "lab exercises sim.elections mutations mutations.replay".split()),
+    *(f"tools.{name}" for name in "fuzzing.processes storage.measure".split()),
 )
 SIGNS = {"singular": "", "star": "*", "plus": "+"}
 DAEMONS = ("madkv.server.tap", "madkv.manager.tap")
@@ -121,7 +126,7 @@ def variables() -> dict[str, list[str]]:
     """Return the environment variables used by the product and the recipes. `answers` exercises the product's."""
     sources = [ROOT / "justw", ROOT / "Justfile", *(ROOT / "justmod").iterdir(), *(ROOT / "madkv").rglob("*.py")]
     text = "".join(path.read_text() for path in sources if path.is_file())
-    return {variable: [] for variable in sorted(re.findall(r"\bMADKV_[A-Z_]+", text))}
+    return {variable: [] for variable in sorted(re.findall(r"\bMADKV(?:_[A-Z]+)+\b", text))}
 
 
 def options_of_daemon(module: str) -> list[str]:
@@ -198,6 +203,7 @@ def interface() -> dict[str, dict[str, object]]:
         "daemons": {module: options_of_daemon(module) for module in DAEMONS},
         "amp": amp_commands(),
         "python": signatures(),
+        "exports": {"madkv": getattr(madkv, "__all__", [])},
         "errors": errors(),
         "limits": limits(),
         **answers.record(ROOT),

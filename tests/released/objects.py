@@ -20,7 +20,7 @@ UNDOCUMENTED |= {"confirm", "number_for", "writes", "keys_read", "contended", "n
 PROTOCOLS = {"__enter__", "__exit__", "__aenter__", "__aexit__", "__iter__", "__next__", "__aiter__", "__anext__"}
 RELEASED_PATHS = {
     path
-    for record in Path(__file__).parent.glob("???????.json")
+    for record in Path(__file__).parent.glob("[0-9a-f]*.json")
     for paths in json.loads(record.read_text() or "{}").get("types", {}).values()
     for path in paths
 }

@@ -1,9 +1,9 @@
-"""An archived store of format level 5, with two partitions and access control, and a check that this version serves it.
+"""Archived stores with two partitions and access control, and a check that this version serves them.
 
-    python -m tests.released.restricted                 creates the archive if it is missing; never regenerate it
-    python -m tests.released.restricted DIRECTORY       starts the unpacked store with this version, and verifies it
+    python -m tests.released.restricted                 creates a missing archive; never regenerate an existing one
+    python -m tests.released.restricted DIRECTORY       starts an unpacked store with this version, and verifies it
 
-As in stores.py, both run in a new network namespace, and the archive's private keys are throwaway test keys.
+As in stores.py, both run in a new network namespace, and the archives' private keys are throwaway test keys.
 """
 
 import json
@@ -27,21 +27,21 @@ from madkv.pki.machine_certificates import MachineCertificates
 from madkv.state.state_machine import StateMachine
 from tests.processes import ROOT, madkv
 from tests.released import content
-from tests.released.directories import add_file, flushed, opened
+from tests.released.directories import add_file, opened
 from tests.released.machines import Machines, program, run
-from tests.released.stores import BACKUP, FLUSHED, HERE, LOGGED, MANIFEST, verify_content
+from tests.released.stores import BACKUP, FLUSHED, LOGGED, MANIFEST, archive_of, install_timeless, verify_content
 from tools.common import namespace
+from tools.harness import released
 
-ARCHIVE = HERE / "level5-restricted.tar.xz"
+ARCHIVES = {writer: archive_of(writer, "restricted") for writer in ("level5", released.FOURTH)}
+"""The first was written by the version that completed format level 5, and the second by release 0.2.0."""
 FIRST, PARTITION_0, SECOND = "127.0.0.1:3777", "127.0.0.1:3778", "127.0.0.1:3787"
 NODES = ("m.0", "s0.0", "s1.0")
 PROGRAMS = {"flushed": FLUSHED, "logged": LOGGED}
 """The restricted programs. Each may write its prefix, also after SPLIT, and read the other's."""
 SPLIT = "z/"
-TIMELESS = {"machine/enrol_service.py": "PROGRAM_DAYS = 36_500", "pki/invitations.py": "SECONDS_MAX = 36_500 * 86_400"}
-"""The only patches to the version that wrote the archive: programs' certificates and invitations last for 100 years.
-TTLs, leases and sessions run on group time, which stands still in an archive.
-"""
+FLUSH = "import pathlib, tests.released.directories as d; d.flushed(*d.opened(pathlib.Path(sys.argv[1])))"
+"""Code that flushes the log of a stopped node to its tables."""
 
 
 @contextmanager
@@ -51,8 +51,8 @@ def client_with(certificates: Path) -> Iterator[BlockingClient]:
         yield store
 
 
-def enrol(directory: Path, secret: list[str]) -> None:
-    run(None, "certificates", "--join", FIRST, *secret, "--dir", directory)
+def enrol(installed: Path | None, directory: Path, secret: list[str]) -> None:
+    run(installed, "certificates", "--join", FIRST, *secret, "--dir", directory)
 
 
 def spanning(prefix: str) -> list[bytes]:
@@ -64,48 +64,45 @@ def populate(machines: Machines, installed: Path, name: str) -> dict[str, Any]:
     """Add a program with its data, a revoked one and an invitation. Then add and remove a machine."""
     root, prefix = machines.root, PROGRAMS[name]
     (other,) = set(PROGRAMS.values()) - {prefix}
-    enrol(root / name, machines.invite(installed, name, "--write", prefix, "--write", SPLIT + prefix, "--read", other))
-    enrol(root / f"{name}_revoked", machines.invite(installed, f"{name}_revoked", "--write", prefix))
-    run(None, "revoke", f"{name}_revoked", "--managers", FIRST)
+    rights = "--write", prefix, "--write", SPLIT + prefix, "--read", other
+    enrol(installed, root / name, machines.invite(installed, name, *rights))
+    enrol(installed, root / f"{name}_revoked", machines.invite(installed, f"{name}_revoked", "--write", prefix))
+    run(installed, "revoke", f"{name}_revoked", "--managers", FIRST)
     secret = machines.invite(installed, f"{name}_invited", "--read", prefix)
     with client_with(root / name) as store:
-        written = subprocess.check_output(program(None, content.__file__, f"{FIRST},{PARTITION_0}", prefix))
+        written = subprocess.check_output(program(installed, content.__file__, f"{FIRST},{PARTITION_0}", prefix))
         store.transact(lambda txn: [txn.put(key, b"1", seconds=content.DAY_SECONDS) for key in spanning(prefix)])
     machines.join(SECOND, installed, inviter=installed)
     shutil.copytree(machines.directory(1) / "tls", root / f"{name}_removed")
-    run(None, "remove", machines.addresses.pop(), "--managers", FIRST)
+    run(installed, "remove", machines.addresses.pop(), "--managers", FIRST)
     machines.processes.pop(1).wait()
     shutil.rmtree(machines.directory(1))
     machines.wait_until_healthy()
     return dict(json.loads(written), secret=secret)
 
 
-def make(scratch: Path) -> None:
+def make(commit: str, scratch: Path) -> None:
     """Populate a store, flush it, populate it again, kill it, and archive it with all certificates and a backup."""
-    installed = scratch / "installed"
-    shutil.copytree(ROOT / "madkv", installed / "madkv")
-    for file, patch in TIMELESS.items():
-        with (installed / "madkv" / file).open("a") as source:
-            print(patch, file=source)
+    installed = install_timeless(scratch / "released", commit)
     with Machines(scratch / "store", [FIRST], tls=True, partitions=2) as machines:
         machines.start([0], installed, FIRST, "--secure", "--partitions", "2", "--splits", SPLIT)
         machines.wait_until_healthy()
         receipts = {FLUSHED: populate(machines, installed, "flushed")}
         machines.stop(0)
         for node in NODES:
-            flushed(*opened(machines.directory(0) / node))
+            subprocess.run([*released.python(installed, FLUSH), machines.directory(0) / node], cwd=ROOT, check=True)
         machines.start([0], installed)
         machines.wait_until_healthy()
-        run(None, "new-ca", "--managers", FIRST)
+        run(installed, "new-ca", "--managers", FIRST)
         receipts[LOGGED] = populate(machines, installed, "logged")
         manifest = {"cluster": machines.status()["cluster"], "receipts": receipts}
         (machines.root / MANIFEST).write_text(json.dumps(manifest))
-        run(None, "backup", machines.root / BACKUP, "--managers", FIRST)
+        run(installed, "backup", machines.root / BACKUP, "--managers", FIRST)
     for node in NODES:
         store, machine, _ = opened(machines.directory(0) / node)
         assert 0 < store.applied_index < machine.last_applied, "a part is in the tables, and a part only in the log"
         store.close()
-    with tarfile.open(ARCHIVE, "w:xz") as archive:
+    with tarfile.open(ARCHIVES[commit], "w:xz") as archive:
         for path in sorted(filter(Path.is_file, machines.root.rglob("*"))):
             add_file(archive, path, machines.root)
 
@@ -136,7 +133,7 @@ def verify_rights(root: Path, name: str, receipt: dict[str, Any]) -> None:
                 store.delete(key)
     with client_with(root / f"{name}_revoked") as store, pytest.raises(Denied, match="was revoked"):
         store.get(own)
-    enrol(root / f"{name}_invited", receipt["secret"])
+    enrol(None, root / f"{name}_invited", receipt["secret"])
     with client_with(root / f"{name}_invited") as store:
         assert store.get(own) == b"7"
         with pytest.raises(Denied):
@@ -167,9 +164,9 @@ def main() -> None:
     namespace.enter("MADKV_STORES_NAMESPACE", ["--net"], "ip link set lo up")
     if sys.argv[1:]:
         verify(Path(sys.argv[1]))
-    elif not ARCHIVE.exists():
+    elif not ARCHIVES[released.FOURTH].exists():
         with tempfile.TemporaryDirectory(prefix="madkv-stores-") as scratch:
-            make(Path(scratch))
+            make(released.FOURTH, Path(scratch))
 
 
 if __name__ == "__main__":

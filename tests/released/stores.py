@@ -1,4 +1,4 @@
-"""Archived stores written by `madkv start` in release 846bc90, and a check that this version can serve them.
+"""Archived stores written by `madkv start` in each of RELEASES, and a check that this version can serve them.
 
     python -m tests.released.stores                 creates missing archives; never regenerate an existing one
     python -m tests.released.stores DIRECTORY       starts an unpacked store with this version, and verifies it
@@ -13,6 +13,7 @@ import subprocess
 import sys
 import tarfile
 import tempfile
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -28,35 +29,54 @@ from tools.common import namespace
 from tools.harness import released
 
 HERE = Path(__file__).parent
+RELEASES = {released.THIRD: "0.1.0", released.FOURTH: "0.2.0"}
+"""The releases that have `madkv start`, with the version that each reports."""
 STORES = {"one": (1, False), "one-tls": (1, True), "three": (3, False), "three-tls": (3, True)}
 """Each store's machine count, and whether it uses TLS."""
 ADDRESSES = ("127.0.0.1:3777", "127.0.0.1:3778", "127.0.0.1:3779")
 FLUSHED, LOGGED = "flushed/", "logged/"
 """The same content is written twice: one copy is flushed to the tables, the other is only in the log."""
 FLUSH_MIB = 16
-"""The release flushes after this many MiB of new pairs."""
+"""The releases flush after this many MiB of new pairs."""
 MANIFEST, BACKUP = "manifest.json", "backup"
-TIMELESS = """
+TIMELESS = {
+    released.THIRD: {
+        "cli.py": """
 from madkv.local import certificates, newcomers
 certificates._builder.__defaults__ = (7300,)
 certificates.Authority.certify.__kwdefaults__["age_days"] = 7300
 newcomers.PROGRAM_DAYS = 36_500
 """
-"""The only patch applied to the release. Certificates are backdated 20 years, and a program's is valid for 100 years
-like the CA's, so the archives work with any plausible clock. A machine reissues its own certificate on every start.
+    },
+    released.FOURTH: {
+        "machine/enrol_service.py": "PROGRAM_DAYS = 36_500",
+        "pki/invitations.py": "SECONDS_MAX = 36_500 * 86_400",
+    },
+}
+"""The only patches applied to each release, as lines to append to its files. They make the archives work with any
+plausible clock: certificates are backdated, and those of programs last for 100 years like the CA's, as do invitations.
+A machine reissues its own certificate on every start. TTLs, leases and sessions run on group time, which stands still
+in an archive.
 """
 
 
-def archive_of(name: str) -> Path:
+def archive_of(commit: str, name: str) -> Path:
     """Return the path of a store's archive, or of the backup archive."""
-    return HERE / f"{released.THIRD}-{name}.tar.xz"
+    return HERE / f"{commit}-{name}.tar.xz"
 
 
-def make(name: str, scratch: Path) -> None:
-    """Populate a store using the release, kill its machines, and archive their directories."""
-    installed = released.install(scratch / "released", released.THIRD)
-    cli = installed / "madkv" / "cli.py"
-    cli.write_text(cli.read_text() + TIMELESS)
+def install_timeless(root: Path, commit: str) -> Path:
+    """Install a release with its TIMELESS patches."""
+    installed = released.install(root, commit)
+    for file, patch in TIMELESS[commit].items():
+        with (installed / "madkv" / file).open("a") as source:
+            print(patch, file=source)
+    return installed
+
+
+def make(commit: str, name: str, scratch: Path) -> None:
+    """Populate a store using a release, kill its machines, and archive their directories."""
+    installed = install_timeless(scratch / "released", commit)
     count, tls = STORES[name]
     with Machines(scratch / "store", ADDRESSES[:count], tls) as machines:
 
@@ -77,7 +97,7 @@ def make(name: str, scratch: Path) -> None:
             store.delete_range(prefix=b"padding/")
         receipts[LOGGED] = json.loads(write(LOGGED))
         status = machines.status()
-        assert {node["version"] for node in status["nodes"]} == {"0.1.0"}
+        assert {node["version"] for node in status["nodes"]} == {RELEASES[commit]}
         manifest = {"name": name, "cluster": status["cluster"], "receipts": receipts}
         (machines.root / MANIFEST).write_text(json.dumps(manifest))
         run(installed, "backup", scratch / BACKUP, "--managers", machines.managers)
@@ -85,11 +105,11 @@ def make(name: str, scratch: Path) -> None:
     for directory in machines.root.glob("kv*/s0.*"):
         report = json.loads(run(installed, "check", directory, "--json"))
         assert min(report["pairs"], report["log"]["last"] - report["applied"]) > len(content.PAIRS), report
-    with tarfile.open(archive_of(name), "w:xz") as archive:
+    with tarfile.open(archive_of(commit, name), "w:xz") as archive:
         for path in sorted(filter(Path.is_file, machines.root.rglob("*"))):
             add_file(archive, path, machines.root)
-    if not archive_of(BACKUP).exists():
-        with tarfile.open(archive_of(BACKUP), "w:xz") as archive:
+    if not archive_of(commit, BACKUP).exists():
+        with tarfile.open(archive_of(commit, BACKUP), "w:xz") as archive:
             add_file(archive, scratch / BACKUP, scratch)
             add_file(archive, machines.root / MANIFEST, machines.root)
 
@@ -149,10 +169,10 @@ def main() -> None:
     if sys.argv[1:]:
         verify(Path(sys.argv[1]))
         return
-    for name in STORES:
-        if not archive_of(name).exists():
+    for commit, name in product(RELEASES, STORES):
+        if not archive_of(commit, name).exists():
             with tempfile.TemporaryDirectory(prefix="madkv-stores-") as scratch:
-                make(name, Path(scratch))
+                make(commit, name, Path(scratch))
 
 
 if __name__ == "__main__":

@@ -17,9 +17,12 @@ def parser_of(command: str):
     return parser
 
 
-def test_released_abbreviations_keep_their_meaning():
-    commands = json.loads((HERE / "846bc90.json").read_text())["commands"]
+@pytest.mark.parametrize("commit", ["846bc90", "b46a8936"])
+def test_released_abbreviations_keep_their_meaning(commit):
+    commands = json.loads((HERE / f"{commit}.json").read_text())["commands"]
     for command, flags in commands.items():
+        if command in ("put", "get", "delete", "list", "export", "import"):
+            continue  # they have never accepted abbreviations
         parser, names = parser_of(command), [each for each in flags if len(each) > 1 and "=" not in each]
         for flag in names:
             for short in (flag[:size] for size in range(1, len(flag))):
