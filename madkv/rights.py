@@ -117,12 +117,19 @@ class Row:
     keys: frozenset[bytes] = frozenset()
     """The hashes of its public keys."""
     revocations: int = 0
-    """How often the name was revoked. After the first time, only listed keys count for it, also in an open store."""
+    """How often the name, or some of its keys, were revoked. Each time voids the earlier invitations.
+
+    After the first time, only listed keys count for the name, also in an open store.
+    """
 
     @property
     def is_revoked(self) -> bool:
         """Return whether it was revoked, and has not received rights since."""
         return self.revocations > 0 and not self.read and not self.write
+
+
+def _row_json(row: Row) -> list[object]:
+    return [*(sorted(map(bytes.hex, each)) for each in (row.read, row.write, row.keys)), row.revocations]
 
 
 def checked_prefixes(prefixes: Iterable[bytes]) -> tuple[bytes, ...]:
@@ -189,31 +196,68 @@ class Table:
             return Rights(name, (b"",), (b"",))
         if row.is_revoked:
             return Rights(name, refusal=f"program {name} was revoked")
-        if key is not None and self._compares_keys(row) and key not in row.keys:
+        if key is not None and self.compares_keys(row) and key not in row.keys:
             why = "was revoked, or is not listed" if row.revocations else "is not listed"
             return Rights(name, refusal=f"this key of program {name} {why}")
         return Rights(name, row.read + row.write, row.write)
 
-    def _compares_keys(self, row: Row) -> bool:
+    def compares_keys(self, row: Row) -> bool:
+        """Return whether only the listed keys count for the program with this row, and not every key with its name."""
         return self.lists_keys and (self.is_closed or row.revocations > 0)
+
+    @property
+    def revoked(self) -> list[str]:
+        """Return the names of the revoked programs."""
+        return [name for name, row in self.programs.items() if row.is_revoked]
+
+    def without(self, names: Iterable[str]) -> "Table":
+        """Return the table without the rows of these programs."""
+        deleted = set(names)
+        return attrs.evolve(self, programs={name: row for name, row in self.programs.items() if name not in deleted})
+
+    @property
+    def free_bytes(self) -> int:
+        """Return by how much the encoded table may still grow. This is negative if it is too large."""
+        return TABLE_BYTES_MAX - len(self._json())
+
+    def why_full(self) -> str:
+        """Return the message for a full table: what fills it, and which commands make room."""
+        others, bare = self.without(revoked := self.revoked), self.without(self.programs)
+        parts = (
+            (others.free_bytes - self.free_bytes, f"revoked programs ({len(revoked):,})"),
+            (bare.free_bytes - others.free_bytes, f"programs with rights ({len(others.programs):,})"),
+            (TABLE_BYTES_MAX - bare.free_bytes, "machines and CAs"),
+        )
+        shares = ", ".join(f"{size // KIB} KiB for {what}" for size, what in sorted(parts, reverse=True) if size >= KIB)
+        advice = []
+        if revoked and self.lists_keys:
+            first = "" if self.is_closed else "`madkv access --close` and then "
+            advice.append(f"{first}`madkv access --prune` deletes the rows of revoked programs")
+        elif revoked:
+            advice.append("the rows of revoked programs must stay, because this store knows programs only by name")
+        if others.programs:
+            name, row = max(others.programs.items(), key=lambda each: len(json.dumps(_row_json(each[1]))))
+            advice.append(
+                f"`madkv revoke` frees a program's prefixes and keys, or with --key single keys (the largest row is "
+                f"{name}, with {len(row.read + row.write)} prefixes and {len(row.keys):,} keys)"
+            )
+        return f"the rights table is full, at {TABLE_BYTES_MAX // KIB} KiB: {shares}. To make room: {'; '.join(advice)}"
 
     def encode(self) -> bytes:
         """Encode the table as JSON, with bytes in hexadecimal. Raises Rejected if it exceeds TABLE_BYTES_MAX."""
-        programs = {
-            name: [*(sorted(map(bytes.hex, each)) for each in (row.read, row.write, row.keys)), row.revocations]
-            for name, row in self.programs.items()
-        }
+        if len(data := self._json()) > TABLE_BYTES_MAX:
+            raise Rejected(self.why_full())
+        return data
+
+    def _json(self) -> bytes:
         fields = attrs.asdict(self, recurse=False) | {
-            "programs": programs,
+            "programs": {name: _row_json(row) for name, row in self.programs.items()},
             "machines": {key.hex(): label for key, label in self.machines.items()},
             "removed": [*map(bytes.hex, self.removed)],
             "certificates": [*map(bytes.hex, self.certificates)],
             "authority": self.authority.hex(),
         }
-        data = json.dumps(fields, sort_keys=True, separators=(",", ":")).encode()
-        if len(data) > TABLE_BYTES_MAX:
-            raise Rejected(f"the rights table is full, at {TABLE_BYTES_MAX // KIB} KiB: revoke unused programs")
-        return data
+        return json.dumps(fields, sort_keys=True, separators=(",", ":")).encode()
 
     @classmethod
     def decode(cls, data: bytes) -> "Table":

@@ -2,6 +2,7 @@
 
 import argparse
 import os
+import re
 from pathlib import Path
 
 from madkv.cli.options import Commands, add_command, add_managers
@@ -58,14 +59,37 @@ def _allow(commands: Commands) -> argparse.ArgumentParser:
 
 
 def _revoke(commands: Commands) -> argparse.ArgumentParser:
-    return _add_change(
+    command = _add_change(
         commands,
         "revoke",
-        "operate.access:revoke program managers",
-        "shut out a program, also on its open connections",
+        "operate.access:revoke",
+        "shut out a program or some of its keys, also on open connections",
         "All of its keys and invitations stop working. A later invitation needs --read or --write, and admits only "
-        "the new key.",
+        "the new key. With --key or --cert, the program keeps its rights and its other keys, but not its invitations.",
     )
+    command.add_argument(
+        "--key",
+        type=_key_hash,
+        action="append",
+        default=[],
+        metavar="HASH",
+        help="revoke only this key, as `madkv access --json` shows it; may be repeated",
+    )
+    command.add_argument(
+        "--cert",
+        type=Path,
+        action="append",
+        default=[],
+        metavar="FILE",
+        help="revoke only the key of this certificate; may be repeated",
+    )
+    return command
+
+
+def _key_hash(text: str) -> bytes:
+    if not re.fullmatch("[0-9a-fA-F]{32}", text):
+        raise argparse.ArgumentTypeError(f"{text[:50]!r} is not 32 hexadecimal digits: see `madkv access --json`")
+    return bytes.fromhex(text)
 
 
 def _access(commands: Commands) -> argparse.ArgumentParser:
@@ -86,4 +110,11 @@ def _access(commands: Commands) -> argparse.ArgumentParser:
         "and its key is recorded",
     )
     either.add_argument("--load", type=Path, metavar="FILE", help="restore the rights from a saved output of --json")
+    either.add_argument(
+        "--prune",
+        nargs="*",
+        metavar="PROGRAM",
+        help="delete the rows of these revoked programs, or of all, to make room in the rights table; they stay "
+        "shut out",
+    )
     return command

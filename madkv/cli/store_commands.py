@@ -135,7 +135,13 @@ def _certificates(commands: Commands) -> None:
     )
     add_nodes(command, DEFAULT_ADDRESS)
     add_certificates(command, CERTIFICATES_DIRECTORY)
-    command.add_argument("--join", metavar="HOST:PORT", help="request a program's certificate from that machine")
+    either = command.add_mutually_exclusive_group()
+    either.add_argument(
+        "--program",
+        metavar="NAME",
+        help="with --ca: issue only this program's certificate, into a directory that suits MADKV_CERTIFICATES",
+    )
+    either.add_argument("--join", metavar="HOST:PORT", help="request a program's certificate from that machine")
     command.add_argument(
         "--refresh",
         metavar="HOST:PORT",

@@ -1,6 +1,7 @@
 """Keeps a running machine's CA and its list of machines up to date, and passes the CA's key on to listed machines."""
 
 import errno
+import json
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
@@ -11,11 +12,11 @@ from twisted.internet.interfaces import IDelayedCall
 from twisted.logger import Logger
 
 from madkv.addresses import Address
-from madkv.errors import MadKVError, Rejected
+from madkv.errors import InvalidArgument, MadKVError, Rejected
 from madkv.machine.peer_queries import QUERY_SECONDS_MAX, Peers
 from madkv.node.process import Process
 from madkv.os_errors import explain, explain_write
-from madkv.pki import rotation
+from madkv.pki import invitations, rotation
 from madkv.pki.authority import Authority, private_pem
 from madkv.pki.machine_certificates import own_key
 from madkv.rights import OPEN, Identity, Table
@@ -146,3 +147,21 @@ class CAKeeper(Service):
         if rotation.hash_of(key) != codec.take_bytes(box, b"ca"):
             raise Rejected("this machine does not have the key of that CA")
         return codec.fields(pem=private_pem(key))
+
+    def give_certificate(self) -> bytes:
+        """Handle GetCA. Raises MadKVError."""
+        return codec.fields(pem=Authority(self._directory).trust_anchor().public_bytes(Encoding.PEM))
+
+    def void_invitations(self, box: Box) -> bytes:
+        """Handle VoidInvitations. Raises MadKVError."""
+        try:
+            programs = json.loads(codec.take_blob(box, b"programs"))
+        except (ValueError, RecursionError):
+            programs = None
+        if not isinstance(programs, list) or not all(name and isinstance(name, str) for name in programs):
+            raise InvalidArgument("the argument 'programs' is not a JSON list of names")
+        try:
+            invitations.void(self._directory, set(programs))
+        except OSError as error:
+            raise Rejected(explain(error)) from None
+        return b""

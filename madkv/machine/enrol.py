@@ -13,20 +13,17 @@ from cryptography.x509.oid import NameOID
 
 from madkv.addresses import Address, parse_addresses, show_address
 from madkv.client.certificates import DIRECTORY_VARIABLE
-from madkv.client.connector import connector
-from madkv.client.io.event_loop import Loop, Unreachable
 from madkv.console import fail, say, tell
 from madkv.errors import InvalidArgument, MadKVError, Rejected
 from madkv.limits import ATTEMPT_SECONDS_MAX
 from madkv.machine.decision import STARTING_SECONDS_MAX
-from madkv.pki.authority import CA, DEFAULT_CLIENT, EPOCH, FOREVER, files
+from madkv.pki.authority import CA, DEFAULT_CLIENT, EPOCH, FOREVER, files, has_signed
 from madkv.pki.invitations import Secret, fingerprint
 from madkv.pki.machine_certificates import begin, own_key
+from madkv.pki.refresh import ask_machine, refresh
 from madkv.rpc.tls_context import fetch_chain
 from madkv.storage.directory import write_durably
-from madkv.tls import TLSFiles
 from madkv.wire import codec
-from madkv.wire.boxes import Box
 
 POLL_SECONDS = 0.2
 
@@ -49,10 +46,12 @@ def redeem(staging: Path, address: Address, secret: str, *, is_machine: bool) ->
     if is_machine and authority != chain[-1]:
         raise Rejected("the store has replaced its CA since this invitation: run `madkv invite` for a new one")
     write_durably(staging / f"{CA}.pem", authority.public_bytes(Encoding.PEM).decode())
-    response = _ask(address, mine, codec.fields(password=invitation.password, machine=is_machine))
+    response = ask_machine(address, mine, codec.CERTIFY, codec.fields(password=invitation.password, machine=is_machine))
     path = staging / (f"{CA}.key" if is_machine else f"{DEFAULT_CLIENT}.pem")
     write_durably(path, codec.take_answer_field(response, b"pem").decode())
     path.chmod(0o600)
+    if not is_machine and (authority != chain[-1] or not has_signed(authority, authority)):
+        refresh(staging, address)  # The store has replaced its CA, before or since the invitation.
 
 
 def release(staging: Path, address: Address, secret: str) -> None:
@@ -61,7 +60,7 @@ def release(staging: Path, address: Address, secret: str) -> None:
     if trusted.exists() and fingerprint(x509.load_pem_x509_certificate(trusted.read_bytes())) == invitation.authority:
         write_self_signed(staging)
         fields = codec.fields(password=invitation.password, machine=True, release=True)
-        _ask(address, files(staging, DEFAULT_CLIENT), fields)
+        ask_machine(address, files(staging, DEFAULT_CLIENT), codec.CERTIFY, fields)
 
 
 def wait_for(address: Address) -> None:
@@ -109,20 +108,3 @@ def write_self_signed(directory: Path) -> None:
     builder = x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number(), EPOCH, FOREVER)
     certificate = builder.sign(key, hashes.SHA256())
     write_durably(directory / f"{DEFAULT_CLIENT}.pem", certificate.public_bytes(Encoding.PEM).decode())
-
-
-def _ask(address: Address, mine: TLSFiles, fields: bytes) -> Box:
-    """Send a request to the machine that issued the invitation, verifying its certificate against the CA."""
-    loop = Loop(connector(mine))
-    loop.deadline = time.monotonic() + 2 * ATTEMPT_SECONDS_MAX
-
-    async def work() -> Box:
-        connection = await loop.connect(address, ATTEMPT_SECONDS_MAX)
-        return await connection.call(codec.CERTIFY, fields)
-
-    try:
-        return loop.run(work())
-    except Unreachable as error:
-        raise error.why from None
-    finally:
-        loop.close()

@@ -39,6 +39,13 @@ def run(options: argparse.Namespace) -> int:
         startup = Startup(reactor, DataDirectory(options.dir), process, secrets.token_hex(16))
         machine = await startup.run(partial(request_of, options))
         if await machine.until_serving():
+            if machine.file.record.tls is TLSMode.MANAGED:
+                from madkv.machine.key_lister import KeyLister  # It needs `cryptography`.
+
+                (lister := KeyLister(reactor, options.dir)).setServiceParent(process)
+                await lister.list_keys()  # A script may start its programs as soon as it sees the next line.
+            if not process.running:
+                return
             say(_serving_lines(machine))
             if machine.action is Action.FORCE_NEW_CLUSTER:
                 say(_next_steps(machine))

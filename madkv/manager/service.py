@@ -30,6 +30,8 @@ class LocalCA(Protocol):
     def table_changed(self, table: Table) -> None: ...
     def make(self, box: Box) -> bytes: ...
     def give_key(self, box: Box, caller: Identity) -> bytes: ...
+    def give_certificate(self) -> bytes: ...
+    def void_invitations(self, box: Box) -> bytes: ...
 
 
 class ManagerProtocol(RPCServerProtocol):
@@ -50,6 +52,8 @@ class ManagerProtocol(RPCServerProtocol):
             codec.SET_RIGHTS: partial(self._start, lambda box: self._keeper.set(box), None),
             codec.MAKE_CA: partial(self._start, self._make_ca, None),
             codec.GET_CA_KEY: partial(self._start, self._get_ca_key, None),
+            codec.GET_CA: partial(self._start, self._get_ca, None),
+            codec.VOID_INVITATIONS: partial(self._start, self._void_invitations, None),
         }
 
     def _authorise(self, need: Need, command: bytes) -> None:
@@ -126,6 +130,12 @@ class ManagerProtocol(RPCServerProtocol):
 
     async def _get_ca_key(self, box: Box) -> bytes:
         return self._ca.give_key(box, self.identity or Identity(frozenset()))
+
+    async def _get_ca(self, box: Box) -> bytes:
+        return self._ca.give_certificate()
+
+    async def _void_invitations(self, box: Box) -> bytes:
+        return self._ca.void_invitations(box)
 
     @property
     def _ca(self) -> LocalCA:

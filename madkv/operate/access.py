@@ -13,10 +13,13 @@ import attrs
 
 from madkv.addresses import show_address
 from madkv.console import run, tell
-from madkv.errors import InvalidArgument, MadKVError, Rejected, shown
+from madkv.errors import ClusterUnreachable, InvalidArgument, MadKVError, Rejected, shown
+from madkv.levels import RIGHTS_LEVEL
 from madkv.operate import rights, rights_file
 from madkv.operate.groups import Groups
-from madkv.operate.rights import NAME_CHARACTERS_MAX, check_name
+from madkv.operate.new_ca import machines_in
+from madkv.operate.prune import pruned
+from madkv.operate.rights import NAME_CHARACTERS_MAX, Current, check_name
 from madkv.partitions import group_name
 from madkv.rights import Row, Table, checked_prefixes
 from madkv.shell.words import show
@@ -51,6 +54,13 @@ def _warn_if_keyless(table: Table, name: str) -> None:
         tell(f"warning: no key is listed for {name}: use `madkv invite {name}`, or `madkv allow {name} --cert FILE`")
 
 
+def _with_tls(groups: Groups) -> Groups:
+    """Raise Rejected without TLS. The managers do so too, but never see a command that leaves the table as it is."""
+    if not groups.has_tls:
+        raise Rejected("rights need TLS, because a program is known by its certificate: see docs/tls.md")
+    return groups
+
+
 def allow(options: argparse.Namespace) -> int:
     """Run `madkv allow`, and return the exit status."""
 
@@ -65,7 +75,7 @@ def allow(options: argparse.Namespace) -> int:
                 raise Rejected(f"{name} has no rights to keep: give --read or --write")
             return rights.allowed(name, given, keys, table)
 
-        table = rights.change(Groups(options.managers), edit)
+        table = rights.change(_with_tls(Groups(options.managers)), edit)
         _warn_if_keyless(table, name)
         return describe(name, table.programs[name])
 
@@ -81,11 +91,18 @@ def _key_in(path: Path, name: str) -> bytes:
     return identity.key
 
 
-def revoke(program: str, managers: str) -> int:
+def revoke(options: argparse.Namespace) -> int:
     """Run `madkv revoke`, and return the exit status."""
 
     def work() -> str:
-        name, groups = check_name(program), Groups(managers)
+        name = check_name(options.program)
+        keys = {*options.key, *(_key_in(path, name) for path in options.cert)}
+        groups = _with_tls(Groups(options.managers))
+        if keys:
+            table = rights.change(groups, partial(rights.without_keys, name, keys))
+            _warn_if_keyless(table, name)
+            left = len(table.programs[name].keys)
+            return f"{name} keeps {left} of its {left + len(keys)} keys in every partition; its invitations are void"
         before = rights.read(groups).table
         if not before.is_closed and name not in before.programs and all(name != each for each, _ in _connected(groups)):
             tell(f"warning: no program named {name} has a row or is connected: check the name")
@@ -104,6 +121,8 @@ def access(options: argparse.Namespace) -> int:
     def work() -> str:
         saved, saved_authorities = (None, []) if options.load is None else rights_file.read(options.load)
         groups = Groups(options.managers)
+        if saved is not None or options.close or options.prune is not None:
+            _with_tls(groups)
         current, connected = rights.read(groups), _connected(groups)
         table = current.table  # After a move to the operator's CA, it still lists the former CAs.
         authorities = _authorities(table, groups.cluster_status.statuses) if current.has_own_ca else []
@@ -119,12 +138,38 @@ def access(options: argparse.Namespace) -> int:
             table = rights.change(groups, partial(_closed, current.has_own_ca, connected))
             for name in sorted(table.programs):
                 _warn_if_keyless(table, name)
+        elif options.prune is not None:
+            table = _prune(groups, current.has_own_ca, [*map(check_name, options.prune)])
         if options.json:
-            facts = rights_file.to_json(table, authorities)
+            facts = {"tls": groups.has_tls} | rights_file.to_json(table, authorities)
             return json.dumps(facts | {"connected": _connected_json(table, connected)}, indent=1)
-        return "\n".join(_lines(table, connected, authorities))
+        if not groups.has_tls:
+            kept = "; its rights table applies again with TLS" if table.is_closed or table.programs else ""
+            return (
+                f"this store has no TLS, and so no access control: anyone who can connect may do everything{kept}. "
+                "To enable TLS, see docs/tls.md"
+            )
+        return "\n".join(_lines(attrs.evolve(current, table=table), connected, authorities))
 
     return run("access", work)
+
+
+def _prune(groups: Groups, has_own_ca: bool, names: Sequence[str]) -> Table:
+    """Delete the rows of these revoked programs, or of all if `names` is empty. Raises MadKVError."""
+    deleted: set[str] = set()
+
+    def edit(table: Table) -> Table:
+        nonlocal deleted
+        # Poll after the read: a machine that joins later has no earlier invitations.
+        machines = machines_in(groups.survey().statuses) if has_own_ca else {}
+        if has_own_ca and not machines:
+            raise ClusterUnreachable("no manager leads: see `madkv status`")
+        deleted = set(names or table.revoked)
+        return pruned(table, deleted, machines.values())
+
+    table = rights.change(groups, edit)
+    tell(f"rows deleted: {len(deleted):,}")
+    return table
 
 
 def _authorities(table: Table, statuses: Statuses) -> list[str]:
@@ -180,26 +225,43 @@ def _connected_json(table: Table, connected: Connected) -> list[dict[str, object
     ]
 
 
-def _lines(table: Table, connected: Connected, authorities: Sequence[str] = ()) -> list[str]:
-    by_name: Counter[str] = Counter()
-    for (name, _), count in connected.items():
+def _policy(current: Current) -> str:
+    """Return which programs a store with TLS admits."""
+    if current.table.is_closed:
+        return "access is restricted: a program needs a row" + " and a listed certificate" * current.table.lists_keys
+    if not current.is_supported:
+        return (
+            "access is open: every certificate of the store's CA may use all keys. Access control needs format level "
+            f"{RIGHTS_LEVEL}: upgrade all nodes, and run `madkv finish-upgrade`"
+        )
+    return "access is open: a program without a row may do everything, until `madkv access --close`"
+
+
+def _cells(table: Table, name: str, connections: int, refused: int) -> tuple[str, str, str, str]:
+    """Return the line of one program. `refused` of its connections have a certificate that does not count."""
+    if (row := table.programs.get(name)) is None:
+        keys, what = ("0", "none: it has no row") if table.is_closed else ("any", "everything: it has no row")
+    elif row.is_revoked:
+        keys, what = "0", "revoked"
+    else:
+        keys = str(len(row.keys)) if table.compares_keys(row) else "any"
+        what = describe(name, row).removeprefix(f"{name} may ")
+    return name, keys, f"{connections} ({refused} refused)" if refused else str(connections), what
+
+
+def _lines(current: Current, connected: Connected, authorities: Sequence[str] = ()) -> list[str]:
+    table, by_name, refused = current.table, Counter[str](), Counter[str]()
+    for (name, key), count in connected.items():
         by_name[name] += count
+        refused[name] += count if table.rights_of_program(name, key).refusal else 0
     cells = [("program", "certificates", "connections", "rights")]
-    for name in sorted({*table.programs, *by_name}):
-        if (row := table.programs.get(name)) is None:
-            what = "none: it has no row" if table.is_closed else "everything: it has no row"
-        else:
-            what = "revoked" if row.is_revoked else describe(name, row).removeprefix(f"{name} may ")
-        cells.append((name, str(len(row.keys)) if row and table.lists_keys else "-", str(by_name[name]), what))
+    cells += [_cells(table, name, by_name[name], refused[name]) for name in sorted({*table.programs, *by_name})]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
-    lines = [
-        "access is restricted: a program needs a row" + " and a listed certificate" * table.lists_keys
-        if table.is_closed
-        else "access is open: a program without a row may do everything, until `madkv access --close`"
-    ]
+    signer = "the newest CA" if current.has_own_ca and table.authority else "the store's CA"
+    lines = [_policy(current), f"operators and nodes may do everything, with any certificate of {signer}"]
     if len(cells) > 1:
         lines += ["  ".join(map(str.ljust, each, widths)).rstrip() for each in cells]
-    if table.machines:
+    if table.machines and current.has_own_ca:
         lines.append(f"machines with a listed certificate: {', '.join(sorted(set(table.machines.values())))}")
     if authorities:
         lines.append(f"newest CA: {authorities[-1]}")

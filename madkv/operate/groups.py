@@ -102,6 +102,11 @@ class Groups:
             raise ClusterUnreachable("; ".join(self.cluster_status.ailments))
         return self.cluster_status.partition_map
 
+    @property
+    def has_tls(self) -> bool:
+        """Return whether the cluster uses TLS."""
+        return any(status and "certificate_days" in status for status in self.cluster_status.statuses.values())
+
     def call(self, group: int, command: bytes, fields: bytes, *, repeats: bool = True) -> Box:
         """Send a request to a group's leader, and return the response. Raises MadKVError.
 

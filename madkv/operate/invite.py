@@ -4,24 +4,25 @@ table.
 
 import argparse
 import os
+import shutil
 from functools import partial
 from pathlib import Path
 
 import attrs
 
 from madkv.addresses import parse_address, show_address
-from madkv.client.certificates import PLACES
+from madkv.client.certificates import DIRECTORY_VARIABLE, PLACES
 from madkv.console import fail, say, tell
 from madkv.errors import InvalidArgument, MadKVError, Rejected
 from madkv.local_addresses import advertised
 from madkv.operate import rights
 from madkv.operate.access import describe, rights_given
 from madkv.os_errors import explain_write
-from madkv.pki import authority, invitations
+from madkv.pki import authority, invitations, unlisted_keys
 from madkv.pki.authority import DIRECTORY, check_client_name
 from madkv.pki.identity import identity_in
-from madkv.rights import Row, Table
-from madkv.storage.directory import ADDRESSES_FILE, READERS_FILE
+from madkv.rights import OPEN, Row, Table
+from madkv.storage.directory import ADDRESSES_FILE, DATA_FILE, READERS_FILE
 from madkv.storage.files import is_disk_full, is_locked
 
 
@@ -73,12 +74,18 @@ def _make_row(root: Path, name: str, given: Row | None) -> tuple[Row | None, boo
 
     Return the row, and whether it is left to the enrolment: an invitation without prefixes needs no running store.
     """
+    before = OPEN
 
     def edit(table: Table) -> Table:
+        nonlocal before
+        before = table
         return attrs.evolve(rights.allowed(name, given, (), table), lists_keys=True)
 
     if given is not None:
-        return rights.change(rights.groups_in(root), edit).programs[name], False
+        table = rights.commit(groups := rights.groups_in(root), edit)
+        _warn_if_changed(name, before, table)  # also if a partition turns out to be behind
+        rights.await_groups(groups, table.version)
+        return table.programs[name], False
     try:
         if _is_running(root):
             is_supported = rights.read(groups := rights.groups_in(root)).is_supported
@@ -90,33 +97,111 @@ def _make_row(root: Path, name: str, given: Row | None) -> tuple[Row | None, boo
     return None, True
 
 
+def _warn_if_changed(name: str, before: Table, after: Table) -> None:
+    """Warn if an invitation has changed what the existing certificates with this name may do."""
+    had, has = before.rights_of_program(name), after.rights_of_program(name)
+    if not had.refusal and (had.readable, had.writable) != (has.readable, has.writable):
+        old = describe(name, before.programs.get(name, rights.ALL_KEYS))
+        tell(
+            f"warning: this has changed the rights of every program named {name}, also if it is running. Before: "
+            f"{old}. Now: {describe(name, after.programs[name])}. If you meant another program, restore the rights "
+            f"with `madkv allow {name}`, and invite it under another name"
+        )
+
+
+# --- madkv certificates -----------------------------------------------------------------------------------------------
+
+
 def certificates(options: argparse.Namespace) -> int:
-    """Run `madkv certificates`, and return the exit status. If --ca belongs to a store, list the clients there."""
-    root = options.ca and options.ca.resolve().parent
-    if not root or not (root / ADDRESSES_FILE).exists() or not (root / DIRECTORY).is_dir():
-        return authority.run(options)
-    names = [each.strip() for each in options.clients.split(",") if each.strip()]
-    if not names or (root / DIRECTORY).resolve() != options.ca.resolve():
-        return authority.run(options)
-    status = None
+    """Run `madkv certificates`, and return the exit status. If --ca belongs to a store, list the programs there."""
+    try:
+        files = _programs_in(options)
+        root = _store_of(options.ca) if files else None
+        done = _issue(options) if root is None else _issue_and_list(options, root, files)
+    except (MadKVError, OSError) as error:
+        return fail("certificates", error, 1)
+    if options.ca and files and options.program is None:
+        tell(
+            f"warning: {options.dir} also has the keys of an operator and of nodes, which may do everything, even "
+            "after `madkv revoke`: do not give it to a program. `--program NAME` issues only that program's certificate"
+        )
+    say(done)
+    return 0
+
+
+def _programs_in(options: argparse.Namespace) -> dict[str, Path]:
+    """Return the programs that the options name, each with its future certificate file. Raises InvalidArgument."""
+    if options.program is None:
+        return {name: options.dir / f"{name}.pem" for name in authority.clients_in(options)}
+    if options.ca is None:
+        raise InvalidArgument("--program needs --ca, the directory of the CA that the store trusts")
+    if options.managers or options.servers or options.clients != authority.DEFAULT_CLIENT:
+        raise InvalidArgument("--program issues only one certificate: omit --clients, --managers and --servers")
+    return {options.program: options.dir / f"{authority.DEFAULT_CLIENT}.pem"}
+
+
+def _store_of(ca: Path | None) -> Path | None:
+    """Return the data directory whose `tls` directory this is, if any."""
+    if ca is None:
+        return None
+    root = ca.resolve().parent
+    return root if (root / ADDRESSES_FILE).exists() and (root / DIRECTORY).resolve() == ca.resolve() else None
+
+
+def _issue(options: argparse.Namespace) -> str:
+    if options.program is None:
+        return authority.issue_all(options)
+    authority.make_for_program(options.dir, options.program, options.days, options.ca)
+    return f"the certificate is in {options.dir}; programs find it by {DIRECTORY_VARIABLE}={options.dir.absolute()}"
+
+
+def _issue_and_list(options: argparse.Namespace, root: Path, files: dict[str, Path]) -> str:
+    """Issue the certificates, and list the programs' keys in the store. Raises MadKVError and OSError.
+
+    If the store does not respond, its machine lists them later. If that cannot be arranged, no certificate remains.
+    """
     try:
         current = rights.read(groups := rights.groups_in(root))
-        for name in names:  # before any file is written
-            rights.check_not_revoked(name, current.table)
-        if not (status := authority.run(options)) and current.is_supported:
-            keys = {name: identity_in(options.dir / f"{name}.pem").key for name in names}
-            table = rights.change(groups, partial(_with_keys, keys))
-            tell("\n".join(describe(name, table.programs[name]) for name in names))
-            if names == [authority.DEFAULT_CLIENT] and names[0] not in current.table.programs:
-                tell(f"if you need only the operator's, run `madkv revoke {names[0]}`, and next time pass --clients ''")
-    except rights.WasRevoked as error:
-        return fail("certificates", error, 1)
+        table, why = current.table, ""
     except (MadKVError, OSError) as error:
-        tell(
-            f"warning: cannot list the clients in the store: {error}. If it refuses one, run "
-            f"`madkv allow NAME --cert {options.dir}/NAME.pem`, with --read or --write for a new program"
-        )
-    return authority.run(options) if status is None else status
+        is_running = _is_running(root)
+        table = OPEN if is_running else _stopped_table(root)
+        why = f"the store does not respond ({error})" if is_running else f"the machine in {root} is not running"
+    for name in files:  # before any file is written
+        rights.check_not_revoked(name, table)
+    done, is_new = _issue(options), authority.DEFAULT_CLIENT not in table.programs
+    try:
+        keys = {name: identity_in(path).key for name, path in files.items()}
+        if why:
+            for name, key in keys.items():
+                row = table.programs.get(name)
+                unlisted_keys.add(root / DIRECTORY, name, key, row.revocations if row else None)
+            tell(
+                f"{why}, so it will list {', '.join(keys)} once it serves, unless revoked. A program keeps its rights "
+                "or, if it has none yet, may write all keys"
+            )
+            return done
+        if not current.is_supported:
+            return done
+        table = rights.commit(groups, partial(_with_keys, keys))
+    except (MadKVError, OSError):
+        shutil.rmtree(options.dir)
+        raise
+    try:
+        rights.await_groups(groups, table.version)
+    except MadKVError as error:
+        tell(f"warning: {error}")
+    tell("\n".join(describe(name, table.programs[name]) for name in keys))
+    if is_new and options.program is None and [*keys] == [authority.DEFAULT_CLIENT]:
+        tell("if you need only the operator's, run `madkv revoke client`, and next time pass --clients ''")
+    return done
+
+
+def _stopped_table(root: Path) -> Table:
+    """Return the rights table as a stopped machine knows it. Raises MadKVError and OSError."""
+    from madkv.manager.logged_state import stopped_state  # It imports Twisted, which the other cases do not need.
+
+    return next((stopped_state(path.parent)[0].rights for path in root.glob(f"m.*/{DATA_FILE}")), OPEN)
 
 
 def _with_keys(keys: dict[str, bytes], table: Table) -> Table:

@@ -7,6 +7,7 @@ The machines do the rest by themselves (`madkv.pki.rotation`), so the command is
 
 import time
 from collections.abc import Collection, Mapping
+from functools import partial
 from pathlib import Path
 
 import attrs
@@ -16,6 +17,7 @@ from madkv.errors import ClusterUnreachable, MadKVError, Rejected, Removed, TLSE
 from madkv.node_id import parse_node
 from madkv.operate import rights
 from madkv.operate.groups import LEADERLESS_SECONDS_MAX, POLL_SECONDS, Groups
+from madkv.operate.prune import InvitationsKept, pruned
 from madkv.partitions import MANAGERS
 from madkv.rights import AUTHORITIES_MAX, Table
 from madkv.status.health import Statuses, slots_of
@@ -27,6 +29,8 @@ from madkv.wire.boxes import Box
 
 LISTING_SECONDS_MAX = 5.0
 """How long to wait for the key of a machine to be listed, such as right after `madkv finish-upgrade`."""
+LISTING_BYTES_MAX = 128
+"""By how much listing a machine's key can enlarge the table."""
 
 Machines = Mapping[str, str]
 """The address of each machine, by the name of its manager."""
@@ -58,7 +62,7 @@ def announcement(table: Table) -> str:
     return f"the new CA is {table.authority.hex()}; run `madkv certificates --refresh HOST:PORT` at each program"
 
 
-def _machines_in(statuses: Statuses, without_disk: bytes) -> Machines:
+def machines_in(statuses: Statuses, without_disk: bytes = b"") -> Machines:
     """Return the machines, except the one with this disk and those whose disks were retired."""
     slots = {parse_node(name): slot for name, slot in slots_of(statuses).items()}
     numbers = {node.replica or 0 for node, slot in slots.items() if node.group == "m" and slot["state"] != "vacant"}
@@ -76,14 +80,33 @@ def replace_ca(groups: Groups, *, disk: bytes = b"", key: bytes | None = None) -
         before, machines = _ready_table(groups, disk)
         if (table := _with_new_ca(before, machines, key)) == before:
             return table, machines
+        table = _with_room(table, machines)
         fields = codec.fields(disk=disk or None, rights=table)
         try:
-            if groups.call(MANAGERS, codec.REMOVE if disk else codec.SET_RIGHTS, fields).get(b"done") == b"True":
-                return table, machines
+            if groups.call(MANAGERS, codec.REMOVE if disk else codec.SET_RIGHTS, fields).get(b"done") != b"True":
+                continue
         except MadKVError:
-            if _is_shut_out(machines.values()):  # by this very entry, before the response arrived
-                return table, machines
-            raise
+            if not _is_shut_out(machines.values()):  # by this very entry, before the response arrived
+                raise
+        _report_pruning(before, table)
+        return table, machines
+
+
+def _with_room(table: Table, machines: Machines, spare_bytes: int = 0) -> Table:
+    """Return the table, without its revoked rows if it needs their room. Raises CAKept, or Rejected if it is full."""
+    if table.free_bytes >= spare_bytes:
+        return table
+    if (smallest := table.without(table.revoked)).free_bytes < spare_bytes:
+        raise Rejected(smallest.why_full())
+    try:
+        return pruned(table, table.revoked, machines.values())
+    except InvitationsKept as error:  # This must not block a removal: of two lost machines, neither could go first.
+        raise CAKept(f"the rights table has no room for a new CA: {error}, and then run `madkv new-ca`") from None
+
+
+def _report_pruning(before: Table, after: Table) -> None:
+    if count := len(before.revoked) - len(after.revoked):
+        tell(f"the rights table was full, so the rows of revoked programs were deleted ({count:,})")
 
 
 def _ready_table(groups: Groups, without_disk: bytes) -> tuple[Table, Machines]:
@@ -95,10 +118,15 @@ def _ready_table(groups: Groups, without_disk: bytes) -> tuple[Table, Machines]:
     while True:
         table = _replaceable(rights.read(groups))
         # Poll after the read: a machine that joins later changes the table's version, which fails the commit.
-        machines = _machines_in(groups.survey().statuses, without_disk)
+        machines = machines_in(groups.survey().statuses, without_disk)
         unlisted = ", ".join(sorted(machines.keys() - table.machines.values()))
         if machines and not unlisted:
             return table, machines
+        if machines and table.free_bytes < (needed := LISTING_BYTES_MAX * len(machines)):
+            # The managers list no key while the table is full.
+            edit = partial(_with_room, machines=machines, spare_bytes=needed)
+            _report_pruning(table, rights.commit(groups, edit))
+            deadline = time.monotonic() + LISTING_SECONDS_MAX
         if time.monotonic() >= deadline:
             if not machines:
                 raise ClusterUnreachable("no manager leads, or no other machine would be left: see `madkv status`")

@@ -64,8 +64,8 @@ def remove(address: str, managers: str) -> int:
 def _commit(groups: Groups, gone: str, disk: bytes) -> bool:
     """Remove a machine, and shut it out if possible. Return whether this command's certificate still counts."""
     statuses, why = groups.cluster_status.statuses, ""
-    has_tls = any(status and "certificate_days" in status for status in statuses.values())
-    if has_tls and sum(node.group == "m" for node in statuses) > 1:  # The managers refuse to remove the last machine.
+    # The managers refuse to remove the last machine.
+    if groups.has_tls and sum(node.group == "m" for node in statuses) > 1:
         try:
             table, staying = replace_ca(groups, disk=disk)
         except CAKept as error:

@@ -180,6 +180,22 @@ def revoked(name: str, table: Table) -> Table:
     return table if row.is_revoked else _with_row(table, name, Row(revocations=row.revocations + 1))
 
 
+def without_keys(name: str, keys: Iterable[bytes], table: Table) -> Table:
+    """Unlist some keys of a program, and void its invitations. Raises Rejected.
+
+    This counts as a revocation, since the key's holder could otherwise redeem its invitation again, and an older
+    `madkv access --json` would list the key again.
+    """
+    if (row := table.programs.get(name)) is None:
+        raise Rejected(f"this store has no program {name}: see `madkv access`")
+    if not table.compares_keys(row):
+        remedy = "run `madkv access --close` first, or " if table.lists_keys else ""
+        raise Rejected(f"this store accepts every key of {name}, listed or not: {remedy}revoke the whole program")
+    if unknown := set(keys := list(keys)) - row.keys:
+        raise Rejected(f"the key {min(unknown).hex()} is not listed for {name}: see `madkv access --json`")
+    return _with_row(table, name, attrs.evolve(row, keys=row.keys.difference(keys), revocations=row.revocations + 1))
+
+
 def _redeemed(name: str, revocations: int | None, key: bytes, table: Table, *, is_row_pending: bool = False) -> Table:
     if revocations is not None and name not in table.programs:  # after a recovery; it must not get all keys instead
         raise Rejected(f"this store has lost the rights of program {name}: invite it again, with --read or --write")

@@ -1,7 +1,7 @@
 """`madkv certificates`: creates a CA, and issues certificates for the nodes and clients of a cluster.
 
 A certificate directory contains `ca.pem` and `ca.key`, and `NAME.pem` and `NAME.key` for each node, each client and one
-operator. Files are never overwritten.
+operator. That of a single program has only `ca.pem`, `client.pem` and `client.key`. Files are never overwritten.
 """
 
 import argparse
@@ -9,10 +9,12 @@ import datetime
 import ipaddress
 import os
 import tempfile
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from cryptography import x509
+from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import (
@@ -82,6 +84,17 @@ class Authority:
         key = ec.generate_private_key(ec.SECP256R1())
         write(directory, CA, [authority_certificate(key, *_validity(days))], key)
         return cls(directory)
+
+    def trust_anchor(self) -> x509.Certificate:
+        """Return the certificate that holders of this CA's certificates should trust.
+
+        After a store has replaced its CA, the previous CA has signed this one under the same name. By default, OpenSSL
+        accepts only a chain that ends in a self-signed certificate, so this returns one for the same key.
+        """
+        own = self.certificate
+        if own.issuer != own.subject or has_signed(own, own):
+            return own
+        return authority_certificate(self.key, own.not_valid_before_utc, own.not_valid_after_utc, own.subject)
 
     def issue(
         self,
@@ -156,6 +169,14 @@ def authority_certificate(
         return builder.sign(key, _digest_for(key))
     # Only the key identifiers distinguish two CAs with the same name.
     return builder.add_extension(signer.key_id, critical=False).sign(signer.key, _digest_for(signer.key))
+
+
+def has_signed(issuer: x509.Certificate, certificate: x509.Certificate) -> bool:
+    """Return whether `issuer` has issued `certificate` directly."""
+    with suppress(ValueError, TypeError, InvalidSignature):
+        certificate.verify_directly_issued_by(issuer)
+        return True
+    return False
 
 
 def _digest_for(key: AuthorityKey) -> hashes.SHA256 | None:
@@ -257,6 +278,25 @@ def make(
     `ca` is the directory of an existing CA to use. Its certificate is copied, but its key is not. Raises
     CertificatesError and OSError.
     """
+    with _new_directory(directory, ca) as (staging, authority):
+        for node, where in hosts.items():
+            also = map(name_of, STORE) if [*hosts] == [SOLO] else ()
+            authority.issue(staging, node, name_of(node), where, days, also=also)
+        for client in clients:
+            authority.issue(staging, client, f"{SCHEME}{CLIENT}/{client}", days=days, is_node=False)
+        authority.issue(staging, OPERATOR, f"{SCHEME}{OPERATOR}/{OPERATOR}", days=days, is_node=False)
+
+
+def make_for_program(directory: Path, name: str, days: int, ca: Path) -> None:
+    """Like `make`, but only for one program, and with the file names that an invitation gives."""
+    check_client_name(name)
+    with _new_directory(directory, ca) as (staging, authority):
+        authority.issue(staging, DEFAULT_CLIENT, f"{SCHEME}{CLIENT}/{name}", days=days, is_node=False)
+
+
+@contextmanager
+def _new_directory(directory: Path, ca: Path | None) -> Iterator[tuple[Path, Authority]]:
+    """Yield a staging directory that has `ca.pem`, and its CA. Afterwards, rename it to `directory`."""
     authority = None if ca is None else Authority(ca)
     if directory.exists():
         raise CertificatesError(f"{directory} exists already, and nothing is overwritten: choose another directory")
@@ -267,28 +307,32 @@ def make(
         if authority is None:
             authority = Authority.make(whole_directory)
         else:
-            (whole_directory / f"{CA}.pem").write_bytes(authority.certificate.public_bytes(Encoding.PEM))
-        for node, where in hosts.items():
-            also = map(name_of, STORE) if [*hosts] == [SOLO] else ()
-            authority.issue(whole_directory, node, name_of(node), where, days, also=also)
-        for client in clients:
-            authority.issue(whole_directory, client, f"{SCHEME}{CLIENT}/{client}", days=days, is_node=False)
-        authority.issue(whole_directory, OPERATOR, f"{SCHEME}{OPERATOR}/{OPERATOR}", days=days, is_node=False)
+            (whole_directory / f"{CA}.pem").write_bytes(authority.trust_anchor().public_bytes(Encoding.PEM))
+        yield whole_directory, authority
         whole_directory.rename(directory)
 
 
 def run(options: argparse.Namespace) -> int:
     """Run `madkv certificates`, and return the exit status."""
     try:
-        hosts = _hosts(options)
-        clients = [each.strip() for each in options.clients.split(",") if each.strip()]
-        _check_clients(clients, taken=[CA, OPERATOR, *hosts])
-        make(options.dir, hosts, clients, options.days, options.ca)
+        say(issue_all(options))
     except (MadKVError, OSError) as error:
         return fail("certificates", error, 1)
-    advice = "" if options.ca else f"; keep {CA}.key secret"  # an existing CA's key is not copied
-    say(f"certificates of {', '.join((*hosts, *clients, OPERATOR))} are in {options.dir}{advice}")
     return 0
+
+
+def clients_in(options: argparse.Namespace) -> list[str]:
+    """Return the names in --clients."""
+    return [each.strip() for each in options.clients.split(",") if each.strip()]
+
+
+def issue_all(options: argparse.Namespace) -> str:
+    """Issue the certificates of the nodes, the clients and an operator, and say so. Raises MadKVError and OSError."""
+    hosts, clients = _hosts(options), clients_in(options)
+    _check_clients(clients, taken=[CA, OPERATOR, *hosts])
+    make(options.dir, hosts, clients, options.days, options.ca)
+    advice = "" if options.ca else f"; keep {CA}.key secret"  # an existing CA's key is not copied
+    return f"certificates of {', '.join((*hosts, *clients, OPERATOR))} are in {options.dir}{advice}"
 
 
 def _hosts(options: argparse.Namespace) -> dict[str, list[str]]:

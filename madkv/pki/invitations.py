@@ -14,6 +14,8 @@ import re
 import secrets
 import time
 from base64 import urlsafe_b64decode, urlsafe_b64encode
+from collections.abc import Collection
+from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
 
@@ -22,8 +24,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 
 from madkv.errors import InvalidArgument, Rejected
+from madkv.pki import unlisted_keys
 from madkv.pki.authority import CA
-from madkv.storage.directory import write_durably
+from madkv.storage.directory import sync_directory, write_durably
 
 SECONDS_MAX = 3600
 """How long an invitation is valid."""
@@ -113,7 +116,7 @@ def use(certificates: Path, password: bytes, key: bytes, *, is_machine: bool) ->
     try:
         invitation = Invitation(**json.loads(path.read_text()))
     except FileNotFoundError:
-        raise Rejected(f"this machine did not issue this invitation: {_NEW}") from None
+        raise Rejected(f"this machine did not issue this invitation, or it is void: {_NEW}") from None
     key_hash = sha256(key).hexdigest()
     if invitation.key not in ("", key_hash):
         raise Rejected(f"this invitation has already been used: {_NEW}")
@@ -135,6 +138,16 @@ def restore(certificates: Path, password: bytes, key: bytes) -> None:
     """Mark a machine's invitation as unused again. Only the key that redeemed it may do so. Raises Rejected."""
     invitation = use(certificates, password, key, is_machine=True)
     attrs.evolve(invitation, key="").write(_path(certificates, password))
+
+
+def void(certificates: Path, programs: Collection[str]) -> None:
+    """Durably delete the invitations and unlisted keys of these programs; "" stands for machines. Raises OSError."""
+    for path in (*(certificates / INVITATIONS).glob("*"), *unlisted_keys.paths(certificates)):
+        if path.suffix in ("", ".json"):
+            with suppress(FileNotFoundError, ValueError):  # Nobody can redeem a file that is not JSON.
+                if json.loads(path.read_text())["program"] in programs:
+                    path.unlink()
+                    sync_directory(path.parent)
 
 
 def _path(certificates: Path, password: bytes) -> Path:

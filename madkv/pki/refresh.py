@@ -2,23 +2,27 @@
 
 import argparse
 import os
+import time
 from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from madkv import console
 from madkv.addresses import Address, parse_addresses, show_address
 from madkv.client.certificates import DIRECTORY_VARIABLE
-from madkv.errors import InvalidArgument, Rejected
-from madkv.pki.authority import CA, DEFAULT_CLIENT, DIRECTORY, files
+from madkv.client.connector import connector
+from madkv.client.io.event_loop import Loop, Unreachable
+from madkv.errors import InvalidArgument, MadKVError, Rejected, UnknownCommand
+from madkv.limits import ATTEMPT_SECONDS_MAX
+from madkv.pki.authority import CA, DEFAULT_CLIENT, DIRECTORY, files, has_signed
 from madkv.pki.rotation import hash_of
 from madkv.rpc.tls_context import fetch_chain
 from madkv.storage.directory import write_durably
-from madkv.tls import read_pem
+from madkv.tls import TLSFiles, read_pem
+from madkv.wire import codec
+from madkv.wire.boxes import Box
 
 
 def run(options: argparse.Namespace) -> int:
@@ -47,12 +51,14 @@ def refresh(directory: Path, address: Address) -> str:
     except ValueError:
         raise Rejected(f"{path} holds no certificate in PEM format") from None
     leaf, *links = fetch_chain(address, mine)
-    newest = next((each for each in (*trusted, *links) if _has_signed(each, leaf)), None)
+    newest = next((each for each in (*trusted, *links) if has_signed(each, leaf)), None)
     if newest is None or not _descends(newest, links, trusted):
         raise Rejected(
             f"the CA of {show_address(address)} does not descend from the one in {path}: it is in another store, or "
             "has not caught up. Nothing was changed"
         )
+    if newest.issuer == newest.subject and not has_signed(newest, newest):
+        newest = _self_signed(newest, address, mine)
     if trusted == [newest]:
         return f"{path} already has the newest CA, {hash_of(newest).hex()}"
     before = path.stat()
@@ -69,15 +75,46 @@ def _descends(newest: x509.Certificate, links: Sequence[x509.Certificate], trust
     while current not in trusted:
         # A holder of an ordinary certificate could sign one too, but never has the name of the CA.
         issuers = (each for each in (*trusted, *left) if each != current and each.subject == current.subject)
-        issuer = next((each for each in issuers if _has_signed(each, current)), None)
+        issuer = next((each for each in issuers if has_signed(each, current)), None)
         if issuer is None:
             return False
         current, left = issuer, [each for each in left if each != issuer]
     return True
 
 
-def _has_signed(issuer: x509.Certificate, certificate: x509.Certificate) -> bool:
-    with suppress(ValueError, TypeError, InvalidSignature):
-        certificate.verify_directly_issued_by(issuer)
-        return True
-    return False
+def _self_signed(link: x509.Certificate, address: Address, mine: TLSFiles) -> x509.Certificate:
+    """Return a self-signed certificate of the same CA, which other TLS clients need; failing that, `link` itself."""
+    try:
+        response = ask_machine(address, mine, codec.GET_CA, b"", group="m")
+        anchor = x509.load_pem_x509_certificate(codec.take_answer_field(response, b"pem"))
+        if hash_of(anchor) == hash_of(link) and anchor.subject == link.subject and has_signed(anchor, anchor):
+            return anchor
+        why = "it has just changed its CA"
+    except UnknownCommand:
+        why = "it runs an older version of MadKV"
+    except (MadKVError, OSError, ValueError) as error:
+        why = str(error)
+    console.tell(
+        f"warning: {show_address(address)} gave no self-signed certificate of its CA: {why}. MadKV's clients need "
+        "none; for other TLS clients, run `madkv certificates --refresh HOST:PORT` later"
+    )
+    return link
+
+
+def ask_machine(address: Address, mine: TLSFiles, command: bytes, fields: bytes, group: str = "") -> Box:
+    """Send a request to a machine, or to its node of `group`, verifying its certificate against the CA."""
+    loop = Loop(connector(mine))
+    loop.deadline = time.monotonic() + 2 * ATTEMPT_SECONDS_MAX
+
+    async def work() -> Box:
+        connection = await loop.connect(address, ATTEMPT_SECONDS_MAX)
+        if group:
+            await connection.call(codec.HELLO, codec.hello_fields(group))
+        return await connection.call(command, fields)
+
+    try:
+        return loop.run(work())
+    except Unreachable as error:
+        raise error.why from None
+    finally:
+        loop.close()

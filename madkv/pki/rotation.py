@@ -11,7 +11,6 @@ Only the managers' log decides which CA is the newest. The machine first writes 
 was removed before it.
 """
 
-import json
 import time
 from pathlib import Path
 
@@ -21,6 +20,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_pem_private_key
 
 from madkv.errors import Rejected
+from madkv.pki import invitations, unlisted_keys
 from madkv.pki.authority import (
     CA,
     EPOCH,
@@ -31,7 +31,6 @@ from madkv.pki.authority import (
     authority_certificate,
     private_pem,
 )
-from madkv.pki.invitations import INVITATIONS
 from madkv.rights import MACHINES_FILE, OPEN, Table, key_hash
 from madkv.storage.directory import write_durably
 from madkv.tls import DAY_SECONDS
@@ -90,6 +89,8 @@ def adopt(directory: Path, table: Table) -> bool:
 
 def forget_store(directory: Path) -> None:
     """Keep only the CAs in a `tls` directory that may have been copied from another store."""
+    for path in unlisted_keys.paths(directory):
+        path.unlink()
     if (saved := read_table(directory)) != OPEN:
         kept = Table(authority=saved.authority, certificates=saved.certificates)
         write_durably(directory / MACHINES_FILE, kept.encode().decode())
@@ -132,9 +133,7 @@ def settle(directory: Path) -> None:
 
 def _void_invitations_of_machines(directory: Path) -> None:
     """Delete machines' invitations: with the old CA, a removed machine could intercept one and get the new key."""
-    for path in (directory / INVITATIONS).glob("*"):
-        if not path.suffix and not json.loads(path.read_text())["program"]:
-            path.unlink()
+    invitations.void(directory, [""])
 
 
 def _next(directory: Path, authority: bytes) -> Path:

@@ -5,7 +5,7 @@ from collections.abc import Hashable
 from typing import Any
 
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
-from twisted.logger import Logger
+from twisted.logger import Logger, LogLevel
 
 from madkv.limits import LEADERLESS_LOG_SECONDS, LOG_THROTTLE_SECONDS, TRANSIENT_SECONDS_MAX
 
@@ -16,9 +16,10 @@ REASONS_KEPT = 4
 class ThrottledLog:
     """A log that emits at most one line per LOG_THROTTLE_SECONDS, with a count of the lines suppressed before it."""
 
-    def __init__(self, clock: IReactorTime, log: Logger) -> None:
+    def __init__(self, clock: IReactorTime, log: Logger, level: Any = LogLevel.info) -> None:
         self._clock = clock
         self._log = log
+        self._level = level
         self._next = 0.0
         self._suppressed = 0
 
@@ -30,7 +31,7 @@ class ThrottledLog:
             return
         more = f" ({self._suppressed:,} similar lines suppressed)" if self._suppressed else ""
         self._next, self._suppressed = now + LOG_THROTTLE_SECONDS, 0
-        self._log.info("{line}{more}", line=line, more=more)
+        self._log.emit(self._level, "{line}{more}", line=line, more=more)
 
 
 class DeduplicatedLog:
@@ -43,7 +44,7 @@ class DeduplicatedLog:
     def __init__(self, clock: IReactorTime, log: Logger, kept: int) -> None:
         self._log = log
         self._logged: deque[Hashable] = deque(maxlen=kept)
-        self._throttled = ThrottledLog(clock, log)
+        self._throttled = ThrottledLog(clock, log, LogLevel.warn)
 
     def emit(self, key: Hashable, line: str) -> None:
         """Log the line, unless `key` was logged recently."""

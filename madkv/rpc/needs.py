@@ -44,6 +44,8 @@ NEEDS: dict[bytes, Need] = {
     codec.REPLACE_DISK: Need.OPERATOR,
     codec.MOVE: Need.OPERATOR,
     codec.REMOVE: Need.OPERATOR,
+    codec.GET_CA: Need.NOTHING,  # the handshake shows the same key
+    codec.VOID_INVITATIONS: Need.OPERATOR,
     codec.MAKE_CA: Need.OPERATOR,
     codec.GET_CA_KEY: Need.OPERATOR,  # and a listed machine's key
     **dict.fromkeys((codec.GET_RIGHTS, codec.SET_RIGHTS, codec.SYNC_RIGHTS, codec.LIST_PROGRAMS), Need.OPERATOR),

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IAddress, IReactorTime
 from twisted.internet.protocol import Factory, Protocol, connectionDone
-from twisted.logger import Logger
+from twisted.logger import Logger, LogLevel
 from twisted.python.failure import Failure
 
 from madkv import __version__
@@ -223,7 +223,7 @@ class RPCServerFactory(Factory):
         self.in_flight = InFlightRequests(clock, self.kind)
         self.refusals = DeduplicatedLog(clock, self.log, PEER_REFUSALS_KEPT)
         """The log of requests that a client's certificate does not authorise."""
-        self.denials = ThrottledLog(clock, self.log)
+        self.denials = ThrottledLog(clock, self.log, LogLevel.warn)
         """The log of calls that a program's rights do not cover."""
         self.table: Callable[[], Table] = lambda: OPEN
         """A function that returns the rights table that this node has applied."""

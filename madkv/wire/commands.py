@@ -397,6 +397,18 @@ class GetCAKey(amp.Command):
     arguments, response, errors = declare("ca -> pem", errors.Rejected)
 
 
+class GetCA(amp.Command):
+    """For any machine's manager: return a self-signed certificate of the CA that the machine uses."""
+
+    arguments, response, errors = declare("-> pem", errors.Rejected)
+
+
+class VoidInvitations(amp.Command):
+    """For any machine's manager: delete the machine's invitations for these programs, a JSON list of names."""
+
+    arguments, response, errors = declare("programs: Blob ->", errors.Rejected)
+
+
 class GetRights(amp.Command):
     """For the managers' leader: return the rights table (`madkv.rights`), and the managers' format level.
 

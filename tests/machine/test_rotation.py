@@ -295,6 +295,8 @@ def test_the_cas_in_the_table_are_ignored_after_tls_was_deleted(store: Store) ->
 
 def test_refresh_moves_only_forwards_and_only_within_the_store(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     def refresh_at(machine: Path) -> str:
+        # This response to GetCA is self-signed, but by the first CA.
+        monkeypatch.setattr(refresh, "ask_machine", lambda *_, group: {b"pem": (store.tls[2] / "ca.pem").read_bytes()})
         chain = x509.load_pem_x509_certificates((machine / "client.pem").read_bytes())
         monkeypatch.setattr(refresh, "fetch_chain", lambda address, mine: chain)
         return refresh.refresh(store.root / "web", ("127.0.0.1", 1))

@@ -17,7 +17,8 @@ from madkv.levels import LATEST
 from madkv.manager.placement import ClusterFSM
 from madkv.operate import access, invite, rights, rights_file
 from madkv.operate.access import _closed, _lines
-from madkv.operate.rights import _redeemed, allowed, revoked
+from madkv.operate.prune import pruned
+from madkv.operate.rights import _redeemed, allowed, revoked, without_keys
 from madkv.pki import authority
 from madkv.rights import OPEN, Row, Table
 from madkv.state.operations import RaiseLevel, SetRights
@@ -74,7 +75,7 @@ def test_a_row_without_prefixes_is_not_widened():
     table = attrs.evolve(UPGRADED, programs={"web": Row()})
     for after in (_redeemed("web", 0, ONE, table), _closed(True, Counter({("web", ONE): 1}), table)):
         assert after.programs["web"] == Row(keys=frozenset([ONE]))
-    assert _lines(table, Counter())[-1].endswith("do nothing")
+    assert _lines(rights.Current(table), Counter())[-1].endswith("do nothing")
 
 
 def test_a_misspelt_name_is_not_revoked_in_a_closed_store():
@@ -94,7 +95,76 @@ def test_closing_lists_the_connected_keys_that_count():
 
 def test_prefixes_stay_text():
     table = allowed("web", Row((b"\x1b[2J\n", b"a b"), (b"\xff",)), [], CLOSED)
-    assert _lines(table, Counter())[-1].endswith(r'write \xff and read \x1b[2J\n "a b"')
+    assert _lines(rights.Current(table), Counter())[-1].endswith(r'write \xff and read \x1b[2J\n "a b"')
+
+
+@pytest.mark.parametrize(
+    ("current", "policy", "certificates"),
+    [
+        (rights.Current(CLOSED, True, True), "needs a row and a listed certificate", "1"),
+        (rights.Current(attrs.evolve(CLOSED, lists_keys=False), False, True), "needs a row", "any"),
+        (rights.Current(UPGRADED, True, True), "until `madkv access --close`", "any"),
+        (rights.Current(OPEN, True, False), "run `madkv finish-upgrade`", "any"),
+    ],
+)
+def test_access_shows_which_certificates_count(current, policy, certificates):
+    lines = _lines(current, Counter({("web", ONE): 2, ("web", TWO): 1}))
+    assert lines[0].endswith(policy) and "operators and nodes may do everything" in lines[1]
+    assert lines[-1].split()[:3] == ["web", certificates, "3"]
+    assert ("(1 refused)" in lines[-1]) == (not counts(current.table, TWO))
+
+
+# --- Making room ------------------------------------------------------------------------------------------------------
+
+
+def test_a_revoked_key_returns_neither_by_its_invitation_nor_by_an_old_file(tmp_path):
+    before = _redeemed("web", 0, TWO, CLOSED)
+    after = without_keys("web", [TWO], before)
+    assert (counts(after, ONE), counts(after, TWO), after.programs["web"].write) == (True, False, WEB.write)
+    with pytest.raises(Rejected, match="was revoked after this invitation"):
+        _redeemed("web", 0, TWO, after)
+    assert rights_file.merged(saved(before, tmp_path), after) == after
+
+
+@pytest.mark.parametrize(
+    ("table", "key", "why"),
+    [
+        (UPGRADED, ONE, "run `madkv access --close` first"),
+        (attrs.evolve(CLOSED, lists_keys=False), ONE, "listed or not: revoke the whole program"),
+        (CLOSED, TWO, "is not listed for web"),
+        (CLOSED.without(["web"]), ONE, "has no program web"),
+    ],
+)
+def test_a_key_is_revoked_only_where_its_listing_decides(table, key, why):
+    with pytest.raises(Rejected, match=why):
+        without_keys("web", [key], table)
+
+
+@pytest.mark.parametrize(
+    ("table", "why"),
+    [
+        (revoked("web", UPGRADED), "this store is open"),
+        (revoked("web", attrs.evolve(CLOSED, lists_keys=False)), "only by name"),
+        (CLOSED, "web is not a revoked program"),
+    ],
+)
+def test_a_row_that_keeps_a_program_out_or_gives_it_rights_is_not_deleted(table, why):
+    with pytest.raises(Rejected, match=why):
+        pruned(table, ["web"], [])
+
+
+def test_a_full_table_says_what_fills_it_and_what_makes_room():
+    def message(table: Table, programs: dict[str, Row]) -> str:
+        with pytest.raises(Rejected) as refusal:
+            attrs.evolve(table, programs={**table.programs, **programs}).encode()
+        return str(refusal.value)
+
+    gone = {f"{number:0200}": Row(revocations=1) for number in range(1300)}
+    assert re.search(r"KiB: 27\d KiB for revoked programs \(1,300\).*: `madkv access --prune`", message(CLOSED, gone))
+    assert "`madkv access --close` and then `madkv access --prune`" in message(UPGRADED, gone)
+    assert "--prune" not in message(attrs.evolve(CLOSED, lists_keys=False), gone)
+    said = message(CLOSED, {"job": attrs.evolve(WEB, keys=frozenset(n.to_bytes(16) for n in range(8000)))})
+    assert "--key" in said and "job, with 2 prefixes and 8,000 keys" in said and "--prune" not in said
 
 
 # --- The file ---------------------------------------------------------------------------------------------------------
@@ -202,7 +272,7 @@ def test_a_version_cannot_be_skipped(manager):
 
 
 def test_a_name_with_a_space_can_be_limited_and_revoked(manager, monkeypatch):
-    monkeypatch.setattr(access, "Groups", lambda _: SimpleNamespace(map=SimpleNamespace(replicas=[])))
+    monkeypatch.setattr(access, "Groups", lambda _: SimpleNamespace(map=SimpleNamespace(replicas=[]), has_tls=True))
     with pytest.raises(Rejected, match="`madkv revoke` 'my app'"):
         _closed(False, Counter({("my app", ONE): 1}), OPEN)
     assert main(["allow", "my app", "--write", "a/", "--address", "127.0.0.1:1"]) == 0
@@ -214,7 +284,7 @@ def test_a_name_with_a_space_can_be_limited_and_revoked(manager, monkeypatch):
 @pytest.mark.parametrize("has_own_ca", [True, False])
 def test_only_a_store_that_issues_certificates_shows_a_newest_ca(has_own_ca, monkeypatch, capsys):
     status = SimpleNamespace(statuses={"m.0": {"ca": "ab12"}})
-    groups = SimpleNamespace(map=SimpleNamespace(replicas=[]), cluster_status=status)
+    groups = SimpleNamespace(map=SimpleNamespace(replicas=[]), cluster_status=status, has_tls=True)
     monkeypatch.setattr(access, "Groups", lambda _: groups)
     monkeypatch.setattr(rights, "read", lambda _: rights.Current(CLOSED, has_own_ca))
     assert main(["access", "--address", "127.0.0.1:1"]) == 0

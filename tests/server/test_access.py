@@ -5,6 +5,7 @@ from typing import Any
 
 from twisted.internet.defer import succeed
 from twisted.internet.task import Clock
+from twisted.logger import Logger, LogLevel, formatEvent
 from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.errors import Busy, Denied, InvalidArgument, Locked, NotLeader, UnknownSession
@@ -85,15 +86,16 @@ class OneReplicaTest(SynchronousTestCase):
         self.assertEqual(str(self.web.get(b"web/a")), "program web was revoked, so it may not read the key 'web/a'")
 
     def test_denials_are_counted_and_logged_at_a_bounded_rate(self) -> None:
-        lines: list[str] = []
-        self.patch(self.factory.denials, "_log", SimpleNamespace(info=lambda _, line, more: lines.append(line + more)))
+        events: list[Any] = []
+        self.patch(self.factory.denials, "_log", Logger(observer=events.append))
         for _ in range(20):
             self.web.get(b"other/a")
             self.web.write(PUT, b"other/a")
         self.clock.advance(LOG_THROTTLE_SECONDS)
         self.web.call(codec.READ, blob(b"keys", encode_keys([b"web/a", b"x"])))
         self.assertEqual(self.factory.errors["Denied"], 41)
-        self.assertEqual(len(lines), 2)
+        self.assertEqual([each["log_level"] for each in events], [LogLevel.warn] * 2, "the default log omits info")
+        lines = list(map(formatEvent, events))
         self.assertRegex(lines[1], r"^denied a call from .*: program web may not read the key 'x' \(39 similar")
 
     def test_a_denied_key_does_not_fail_the_others_of_its_message(self) -> None:

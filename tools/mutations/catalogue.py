@@ -142,7 +142,11 @@ LISTS = (
         "rights table",
         "madkv",
         RIGHTS_TABLE,
-        (tests("tests/operate/test_rights_edits.py"), tests("tests/e2e/test_access_commands.py")),
+        (
+            tests("tests/operate/test_rights_edits.py"),
+            tests("tests/e2e/test_access_commands.py"),
+            tests("tests/e2e/test_rights_upkeep.py"),
+        ),
     ),
     MutationSuite(
         "disk space",
@@ -425,6 +429,9 @@ REQUIRED: dict[str, tuple[str, ...]] = {
         "rights table: a revocation keeps the keys for the next invitation",
         "rights table: an open store compares no keys after a revocation",
         "rights table: an invitation outlives a revocation",
+        "rights table: an open store deletes revoked rows",
+        "rights table: a deleted row leaves its invitations",
+        "rights table: a revoked key redeems its invitation again",
         "rights table: an old file undoes a revocation",
         "rights table: closing lists a revoked key that is still connected",
         "rights table: a forced cluster takes the manager's older table",

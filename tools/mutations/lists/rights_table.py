@@ -3,6 +3,13 @@
 from tools.mutations.mutation import Mutation
 
 MUTATIONS: list[Mutation] = [
+    ("an open store deletes revoked rows", "operate/prune.py", [("if not table.is_closed:", "if False:")]),
+    ("a deleted row leaves its invitations", "operate/prune.py", [("in machines if names else ():", "in ():")]),
+    (
+        "a revoked key redeems its invitation again",
+        "operate/rights.py",
+        [("row.keys.difference(keys), revocations=row.revocations + 1)", "row.keys.difference(keys))")],
+    ),
     (
         "a revocation keeps the keys for the next invitation",
         "operate/rights.py",
