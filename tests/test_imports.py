@@ -117,6 +117,11 @@ def is_allowed(module: str, imported: str) -> bool:
     return ("attrs" if top == "attr" else top) in allowed
 
 
+def test_only_dial_builds_endpoints() -> None:
+    users = [name for name, found in graph().items() if name.startswith("madkv") and "madkv.rpc.endpoint" in found]
+    assert users == ["madkv.rpc.client"]
+
+
 def test_no_package_imports_one_above_it() -> None:
     assert len(graph()) > 300
     assert [(module, each) for module, found in graph().items() for each in found if not is_allowed(module, each)] == []

@@ -13,7 +13,6 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, TypeVar
 
-from twisted.internet import error
 from twisted.internet.defer import CancelledError, Deferred, fail
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -40,9 +39,7 @@ from madkv.client.core.inflight import CallsInFlight, ReplicaRef
 from madkv.client.core.topology import Topology
 from madkv.client.io.system import check_files, is_quiet, monotonic_seconds, new_client_id, process_mark
 from madkv.errors import Abandoned, InvalidArgument, TLSError
-from madkv.limits import CONNECT_SECONDS_MAX
-from madkv.rpc.client import RPCClientProtocol
-from madkv.rpc.endpoint import connect, endpoint_to
+from madkv.rpc.client import CONNECTION_ERRORS, RPCClientProtocol, dial
 from madkv.tls import TLSFiles, tls_files
 from madkv.wire.writes import DELETE, PUT, SWAP
 
@@ -284,12 +281,7 @@ def _log(line: str) -> None:
 class ReactorDriver(Driver):
     """The Driver for a Twisted reactor."""
 
-    unreachable: tuple[type[Exception], ...] = (
-        error.ConnectError,
-        error.ConnectingCancelledError,
-        error.ConnectionClosed,
-        error.DNSLookupError,
-    )
+    unreachable: tuple[type[Exception], ...] = CONNECTION_ERRORS
     cancelled: type[BaseException] = CancelledError
     process_mark = staticmethod(process_mark)
     new_client_id = staticmethod(new_client_id)
@@ -359,15 +351,17 @@ class ReactorDriver(Driver):
             if process_mark() != mark:
                 raise Abandoned(FORKED)
         check_files()
-        endpoint = endpoint_to(address, self._reactor, CONNECT_SECONDS_MAX)
+        credentials = None
         if self._tls is not None:
             from madkv.rpc.tls import Credentials
 
             try:  # reread the files for each connection, so that long-lived clients pick up renewed certificates
-                endpoint = Credentials(self._tls).connecting(endpoint, self._reactor, address)
+                credentials = Credentials(self._tls)
             except InvalidArgument as error:
                 raise TLSError(str(error)) from None
-        return await connect(endpoint, lambda: RPCClientProtocol(self._reactor, try_seconds))
+        return await dial(
+            self._reactor, address, partial(RPCClientProtocol, self._reactor, try_seconds), tls=credentials
+        )
 
 
 def _driver_of_this_process(tls: TLSFiles | None) -> ReactorDriver:

@@ -3,6 +3,7 @@
 import errno
 import json
 from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import attrs
@@ -18,8 +19,7 @@ from madkv.machine.answers import Answer, Peer
 from madkv.node.node import ALL_ROLES, ANY_IPV4, ANY_IPV6
 from madkv.node_id import parse_node
 from madkv.os_errors import holder_of_port
-from madkv.rpc.client import RPCClientProtocol
-from madkv.rpc.endpoint import connect, endpoint_to
+from madkv.rpc.client import CONNECTION_ERRORS, RPCClientProtocol, dial
 from madkv.rpc.protocol import BoxProtocol
 from madkv.status.query import Status, read_status
 from madkv.wire import codec
@@ -54,18 +54,13 @@ class Peers:
         return calling.addTimeout(seconds_max, self.reactor, timed_out)
 
     async def _call(self, address: Address, command: bytes, fields: bytes, seconds_max: float) -> Box:
-        endpoint = endpoint_to(address, self.reactor, seconds_max)
-        if self.tls is not None:
-            endpoint = self.tls.connecting(endpoint, self.reactor, address)
+        build = partial(RPCClientProtocol, self.reactor, seconds_max)
         try:
-            connection = await connect(endpoint, lambda: RPCClientProtocol(self.reactor, seconds_max))
-            try:
+            with await dial(self.reactor, address, build, tls=self.tls, seconds=seconds_max) as connection:
                 return await connection.call(command, fields)
-            finally:
-                connection.abort()
         except error.ConnectionRefusedError:
             raise NoResponse("") from None
-        except (error.ConnectError, error.ConnectionClosed, error.DNSLookupError) as failure:
+        except CONNECTION_ERRORS as failure:
             why = str(failure).rstrip(".")
             raise (TLSError if TLS_REQUIRED in why or "certificate" in why else NoResponse)(why) from None
 
@@ -88,13 +83,15 @@ class Peers:
     async def _query(self, address: Address) -> Answer:
         answer = await self._query_once(address)
         # A machine aborts handshakes when it closes its StartupPort, which looks the same as a peer without TLS.
+        # So query once more before concluding that the peer is incompatible.
         return await self._query_once(address) if answer.peer is Peer.INCOMPATIBLE else answer
 
     async def _query_once(self, address: Address) -> Answer:
         try:
             return self._answer_in(await self.status(address, "m"), address)
         except MadKVError as failure:
-            # A peer that has shut this machine out is running, so --alone must be refused.
+            # Removed means that the peer has shut this machine out. That peer is still running, so it must not count
+            # as silent, or --alone would be allowed.
             return Answer(Peer.INCOMPATIBLE if isinstance(failure, (TLSError, Removed)) else Peer.SILENT, str(failure))
 
     def _answer_in(self, status: Status, address: Address) -> Answer:
@@ -146,7 +143,8 @@ class StartupPort(Factory):
         """Listen on an IP address, or on all interfaces if `bind` is empty. Idempotent. Raises Rejected."""
         if port in self._ports:
             return
-        # Replicas connect as soon as the machine is admitted, and reject its temporary certificate.
+        # Replicas connect as soon as the machine is admitted, and reject its temporary certificate. Those failed
+        # handshakes are expected, so they are not logged.
         factory = self if tls is None else tls.listening(self, self.reactor, ALL_ROLES, logs=False)
         for interface in (bind,) if bind else (ANY_IPV6, ANY_IPV4):  # The IPv6 wildcard accepts IPv4 too.
             try:

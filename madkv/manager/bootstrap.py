@@ -22,7 +22,6 @@ from collections.abc import Callable
 
 import attrs
 from twisted.internet.defer import CancelledError, Deferred
-from twisted.internet.error import ConnectError, ConnectingCancelledError, ConnectionClosed, DNSLookupError
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -30,6 +29,7 @@ from twisted.python.failure import Failure
 from madkv.errors import Busy, InvalidArgument, MadKVError, ProtocolError, Rejected
 from madkv.manager.cluster_state import cluster_id
 from madkv.raft.configuration import DISK_ID_BYTES, Configuration, Member
+from madkv.rpc.client import CONNECTION_ERRORS
 from madkv.rpc.log_throttle import TransientFailureLog
 from madkv.settings import Settings, check_ports
 from madkv.wire import codec
@@ -38,10 +38,7 @@ from madkv.wire.boxes import Box
 POLL_SECONDS = 0.2
 """The delay between a response or failure and the next request to the same peer."""
 
-_EXPECTED = (
-    *(MadKVError, ConnectError, ConnectingCancelledError, ConnectionClosed, DNSLookupError, TimeoutError),
-    CancelledError,
-)
+_EXPECTED = (*CONNECTION_ERRORS, MadKVError, TimeoutError, CancelledError)
 
 
 @attrs.frozen

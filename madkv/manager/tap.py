@@ -7,17 +7,18 @@ managers' group when a disk is replaced.
 """
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from twisted.application.service import IService
 from twisted.internet.defer import Deferred
-from twisted.internet.error import ConnectError, ConnectionClosed, DNSLookupError
+from twisted.internet.error import ConnectionClosed
 from twisted.internet.interfaces import IDelayedCall
 from twisted.python import usage
 
 from madkv.addresses import Address, parse_addresses, show_address
 from madkv.errors import MadKVError, Rejected, UnknownCommand, shown
-from madkv.limits import CONNECT_SECONDS_MAX, REPLICAS_MAX
+from madkv.limits import REPLICAS_MAX
 from madkv.manager.address_order import SLOW, Place
 from madkv.manager.bootstrap import Bootstrap, IntroduceRequest, IntroduceResponse
 from madkv.manager.cluster_state import VOTERS_MAX, ClusterState, cluster_id
@@ -38,8 +39,7 @@ from madkv.partitions import MANAGERS
 from madkv.raft.configuration import Configuration, Member
 from madkv.replica.interfaces import FSM
 from madkv.rights import OPEN
-from madkv.rpc.client import RPCClientProtocol
-from madkv.rpc.endpoint import connect, endpoint_to
+from madkv.rpc.client import CONNECTION_ERRORS, RPCClientProtocol, dial
 from madkv.settings import Settings, check_group_size
 from madkv.state.operations import FillManager, Found, Operation
 from madkv.storage.overlay import OverlaidPairs
@@ -236,21 +236,16 @@ class Manager(Node):
             accepted.append(address)
             return RPCClientProtocol(self.reactor, PROBE_SECONDS_MAX)
 
-        endpoint = endpoint_to(address, self.reactor, PROBE_SECONDS_MAX)
-        if self.tls is not None:
-            endpoint = self.tls.connecting(endpoint, self.reactor, address)
         try:
-            connection = await connect(endpoint, build)
-            try:
-                hello = await connection.call(codec.HELLO, codec.integer(b"version", codec.PROTOCOL_VERSION))
-            except ConnectionClosed:
-                if connection.is_overdue:
-                    return SLOW
-                raise
-            finally:
-                connection.abort()
+            with await dial(self.reactor, address, build, tls=self.tls, seconds=PROBE_SECONDS_MAX) as connection:
+                try:
+                    hello = await connection.call(codec.HELLO, codec.integer(b"version", codec.PROTOCOL_VERSION))
+                except ConnectionClosed:
+                    if connection.is_overdue:
+                        return SLOW
+                    raise
             node = parse_node(hello.get(b"node", b"").decode("ascii", "replace"))
-        except (ConnectError, ConnectionClosed, DNSLookupError, MadKVError) as error:
+        except (*CONNECTION_ERRORS, MadKVError) as error:
             return str(error).rstrip(".")
         cluster = hello.get(b"cluster", b"")
         self._former.recognise(shown(cluster), show_address(address))
@@ -264,16 +259,12 @@ class Manager(Node):
         return Deferred.fromCoroutine(self._send_introduce_to(peer, self.setup.peers[peer], request))
 
     async def _send_introduce_to(self, peer: int, address: Address, request: IntroduceRequest) -> IntroduceResponse:
-        endpoint = endpoint_to(address, self.reactor, CONNECT_SECONDS_MAX)
-        if self.tls is not None:
-            endpoint = self.tls.connecting(endpoint, self.reactor, address, f"{self.setup.group}.{peer}")
-        connection = await connect(endpoint, lambda: RPCClientProtocol(self.reactor))
+        build, node = partial(RPCClientProtocol, self.reactor), f"{self.setup.group}.{peer}"
         try:
-            return IntroduceResponse.read(await connection.call(codec.INTRODUCE, request.fields()))
+            with await dial(self.reactor, address, build, tls=self.tls, node=node) as connection:
+                return IntroduceResponse.read(await connection.call(codec.INTRODUCE, request.fields()))
         except UnknownCommand:
             raise MadKVError(f"{show_address(address)} is not the p2p port of a manager; see --peers") from None
-        finally:
-            connection.abort()
 
     async def _introduce(self, box: Box) -> bytes:
         request = IntroduceRequest.read(box)

@@ -19,11 +19,9 @@ from madkv.errors import MadKVError
 from madkv.limits import PEER_CONNECT_SECONDS_MAX, PEER_HELLO_SECONDS_MAX, RETRY_SECONDS_MIN
 from madkv.node.clones import CloneGuard
 from madkv.node.options import Setup
-from madkv.node.peer_link import CONNECTION_ERRORS
 from madkv.node.peers import PeerLinks
 from madkv.node_id import parse_node
-from madkv.rpc.client import RPCClientProtocol
-from madkv.rpc.endpoint import connect, endpoint_to
+from madkv.rpc.client import CONNECTION_ERRORS, RPCClientProtocol, dial
 from madkv.settings import shifted
 from madkv.tls import check_hello
 from madkv.wire import codec
@@ -88,9 +86,10 @@ class Discovery:
         if now < self._next_round or self._is_stopped:
             return
         self._next_round = now + ROUND_SECONDS_MIN
-        links.ping()  # Another machine or cluster may have taken over an address that only appears connected.
+        # A link may still look connected after another machine or cluster has taken over its address. A ping finds out.
+        links.ping()
         cache = links.address_cache
-        # A manager has its machine's address.
+        # A manager is cached at its machine's address. If each partition has its own port, add this group's offset.
         cached = [
             shifted(each, setup.port_offset * name.startswith("m")) for name in cache for each in cache.candidates(name)
         ]
@@ -121,7 +120,7 @@ class Discovery:
                 probed(response)
 
         def failed(failure: Any) -> None:
-            if not failure.check(*CONNECTION_ERRORS, CancelledError, DeferredTimeout):
+            if not failure.check(*CONNECTION_ERRORS, MadKVError, CancelledError, DeferredTimeout):
                 self._links.log.failure("a probe failed unexpectedly", failure)
 
         probe: Deferred[Any] = Deferred.fromCoroutine(self._query(address, command))
@@ -131,11 +130,16 @@ class Discovery:
 
     async def _query(self, address: Address, command: bytes) -> Box | None:
         links = self._links
-        endpoint = endpoint_to(address, self._reactor, PEER_CONNECT_SECONDS_MAX, RETRY_SECONDS_MIN, links.source)
-        if self._tls is not None:  # As on a link, the certificate need not cover the address.
-            endpoint = self._tls.connecting(endpoint, self._reactor, ("", address[1]))
-        connection = await connect(endpoint, lambda: RPCClientProtocol(self._reactor))
-        try:
+        with await dial(
+            self._reactor,
+            address,
+            partial(RPCClientProtocol, self._reactor),
+            tls=self._tls,
+            checks_host=False,  # The address may be one that the peer connected from, and not in its certificate.
+            seconds=PEER_CONNECT_SECONDS_MAX,
+            stagger_seconds=RETRY_SECONDS_MIN,
+            source=links.source,
+        ) as connection:
             hello: Box = await connection.call(codec.HELLO, codec.hello_fields(links.group))
             check_hello(connection.certified, hello)
             node = hello.get(b"node", b"").decode("ascii", "replace")
@@ -143,5 +147,3 @@ class Discovery:
             if node.partition(".")[0] != links.group or hello.get(b"cluster") != links.cluster.encode():
                 return None
             return await connection.call(command, b"") if command else hello
-        finally:
-            connection.abort()

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any, Protocol
 import attrs
 from twisted.internet.defer import CancelledError, Deferred, succeed
 from twisted.internet.defer import TimeoutError as DeferredTimeout
-from twisted.internet.error import ConnectError, ConnectingCancelledError, ConnectionLost, DNSLookupError
 from twisted.internet.interfaces import IDelayedCall, ISystemHandle
 from twisted.internet.protocol import connectionDone
 from twisted.logger import Logger
@@ -26,8 +25,7 @@ from madkv.limits import (
 from madkv.node.address_cache import AddressCache
 from madkv.node.clones import Incarnation
 from madkv.raft.configuration import Member
-from madkv.rpc.client import RPCClientProtocol
-from madkv.rpc.endpoint import connect, endpoint_to
+from madkv.rpc.client import CONNECTION_ERRORS, RPCClientProtocol, dial
 from madkv.rpc.keepalive import DeadPeerDetector
 from madkv.rpc.log_throttle import TransientFailureLog
 from madkv.rpc.protocol import why_lost
@@ -46,7 +44,6 @@ WORKED_SECONDS_MIN = 0.1
 """A connection that lasted this long resets the backoff. Otherwise repeated resets of single links would keep all of a
 leader's links down at the same time, and cause an election.
 """
-CONNECTION_ERRORS = (MadKVError, ConnectError, ConnectingCancelledError, ConnectionLost, DNSLookupError)
 
 
 def advertised_in(hello: Box, peer_host: str) -> Address | None:
@@ -214,7 +211,7 @@ class Link:
             while (address := self._next_address()) is not None:
                 self._tried.append(address)
                 why = await self._connect_once(address)
-                if self.is_stopped:  # a cancelled attempt looks like a failed one
+                if self.is_stopped:  # `stop` cancelled the attempt, which may have reported that as a failure
                     return
                 self._failures.emit(self._peer, why)
                 self._links.on_unreachable()
@@ -257,11 +254,10 @@ class Link:
         This uses a separate connection, because the first release closes any connection that sends this command.
         """
         if self.protocol is None or self._found is None:
-            raise MadKVError("there is no connection to it")  # Another node may have taken over its address.
+            # While the link is down, another node may have taken over the peer's address, and would answer instead.
+            raise MadKVError("there is no connection to it")
         try:
-            protocol = await connect(
-                self._endpoint_to(self._found), lambda: RPCClientProtocol(self._reactor, PEER_HELLO_SECONDS_MAX)
-            )
+            protocol = await self._dial(self._found, partial(RPCClientProtocol, self._reactor, PEER_HELLO_SECONDS_MAX))
             try:
                 request = protocol.call(codec.KNOWN_LEVEL, codec.fields(group=self._links.group))
                 return take_answer_integer(await request, b"level")
@@ -269,26 +265,31 @@ class Link:
                 await protocol.abort()
         except UnknownCommand:
             return 1
-        except (ConnectError, ConnectingCancelledError, ConnectionLost, DNSLookupError) as error:
+        except CONNECTION_ERRORS as error:
             raise MadKVError(str(error)) from None
 
-    def _endpoint_to(self, address: Address) -> Any:
-        # RETRY_SECONDS_MIN staggers the connection attempts to a host name's addresses. It is short because it also
-        # delays the point at which the last attempt fails.
-        source = self._links.source
-        endpoint = endpoint_to(address, self._reactor, PEER_CONNECT_SECONDS_MAX, RETRY_SECONDS_MIN, source)
-        if self._tls is None:
-            return endpoint
-        # A certificate may list only the host name, and not the IP address that the peer connected from.
-        named = address if address == self._address else ("", address[1])
-        return self._tls.connecting(endpoint, self._reactor, named, self._name)
+    def _dial(self, address: Address, build: Callable[[], RPCClientProtocol]) -> Deferred[RPCClientProtocol]:
+        return dial(
+            self._reactor,
+            address,
+            build,
+            tls=self._tls,
+            node=self._name,
+            # Any address but the configured one may be an IP address that the peer connected from, while its
+            # certificate lists only a host name. For those, the node's name is all that is checked.
+            checks_host=address == self._address,
+            seconds=PEER_CONNECT_SECONDS_MAX,
+            # If the peer is down, the attempt fails only when its last address has failed, so keep this short.
+            stagger_seconds=RETRY_SECONDS_MIN,
+            source=self._links.source,
+        )
 
     async def _connect_once(self, address: Address) -> str:
         """Connect, and wait until the connection closes. Return a log line with the reason."""
         self._peer, self._is_refused = f"{self._name} ({show_address(address)})", False
         try:
-            attempt = connect(self._endpoint_to(address), lambda: OutgoingProtocol(self._reactor))
-            # The endpoint's timeout applies to each address of a name, but not to name resolution.
+            attempt = self._dial(address, partial(OutgoingProtocol, self._reactor))
+            # The timeout of `dial` applies to each address of a name, but not to name resolution.
             protocol: Any = await attempt.addTimeout(2 * PEER_CONNECT_SECONDS_MAX, self._reactor)
             try:
                 why = await self._use(protocol, address)
@@ -310,7 +311,7 @@ class Link:
             return f"no connection to {self._peer}: it is not a p2p port; see --peers"
         except DeferredTimeout:
             return f"no connection to {self._peer}: no answer"
-        except CONNECTION_ERRORS as error:
+        except (*CONNECTION_ERRORS, MadKVError) as error:
             return f"no connection to {self._peer}: {error}"
         except CancelledError:
             raise

@@ -1,14 +1,30 @@
-"""The client side of an RPC connection."""
+"""The client side of an RPC connection. Nodes and the Twisted client open every connection with `dial`."""
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from twisted.internet.defer import Deferred, succeed
-from twisted.internet.error import ConnectionLost
+from twisted.internet.error import ConnectError, ConnectionClosed, ConnectionLost, DNSLookupError
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.protocol import connectionDone
 from twisted.python.failure import Failure
 
-from madkv.limits import ATTEMPT_SECONDS_MAX
+from madkv.addresses import Address
+from madkv.limits import ATTEMPT_SECONDS_MAX, CONNECT_SECONDS_MAX
+from madkv.rpc.endpoint import ATTEMPT_SECONDS, connect, endpoint_to
 from madkv.rpc.protocol import BoxProtocol, why_lost
 from madkv.wire.pending_calls import Caller
+
+if TYPE_CHECKING:  # at run time, OpenSSL is imported only with TLS
+    from madkv.rpc.tls import Credentials
+
+P = TypeVar("P", bound="RPCClientProtocol")
+
+CONNECTION_ERRORS = (ConnectError, ConnectionClosed, DNSLookupError)
+"""Twisted's errors for a connection that could not be made, or that closed during a request.
+
+A failed TLS handshake and an error in a response are MadKVErrors instead.
+"""
 
 
 class CallLost(ConnectionLost):
@@ -19,7 +35,10 @@ class CallLost(ConnectionLost):
 
 
 class RPCClientProtocol(BoxProtocol, Caller):
-    """One connection to a node. Responses are delivered as Deferreds."""
+    """One connection to a node. Responses are delivered as Deferreds.
+
+    As a context manager, it aborts the connection at the end of the block, without waiting until it is closed.
+    """
 
     waiter = Deferred
     succeed = staticmethod(Deferred.callback)
@@ -28,7 +47,7 @@ class RPCClientProtocol(BoxProtocol, Caller):
     box_received = Caller.box_received
 
     def __init__(self, clock: IReactorTime, try_seconds: float = ATTEMPT_SECONDS_MAX) -> None:
-        """Prepare a connection; Caller describes `try_seconds`."""
+        """Prepare a connection. `try_seconds` is how long the node may stay silent while a request is outstanding."""
         BoxProtocol.__init__(self, clock)
         Caller.__init__(self, try_seconds)
         self._now = clock.seconds
@@ -36,6 +55,12 @@ class RPCClientProtocol(BoxProtocol, Caller):
         self._why_dropped = ""
         self.closed: Deferred[None] = Deferred()
         """Fires once the connection is closed and all pending requests have failed."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.abort()
 
     def fileno(self) -> int | None:
         """Return the socket's file descriptor, or None if there is no socket, as in tests."""
@@ -48,7 +73,7 @@ class RPCClientProtocol(BoxProtocol, Caller):
         super().drop(why)
 
     def log_closed(self, line: str) -> None:
-        """Log nothing: the client reports one failure for all of its attempts."""
+        """Log nothing. A caller may try several connections, and reports a single failure for all of them."""
 
     def abort(self) -> Deferred[None]:
         """Abort the connection. The Deferred fires once it is closed and all pending requests have failed."""
@@ -77,3 +102,35 @@ class RPCClientProtocol(BoxProtocol, Caller):
         super().connectionLost(reason)
         self.fail_all(self._why_dropped or why_lost(reason))
         self.closed.callback(None)
+
+
+def dial(
+    reactor: Any,
+    address: Address,
+    build: Callable[[], P],
+    *,
+    tls: "Credentials | None",
+    node: str = "",
+    checks_host: bool = True,
+    seconds: float = CONNECT_SECONDS_MAX,
+    stagger_seconds: float = ATTEMPT_SECONDS,
+    source: str = "",
+) -> Deferred[P]:
+    """Connect to a node once. The Deferred fires with the protocol that `build` returns.
+
+    It fails with one of CONNECTION_ERRORS, or with TLSError. For a single request, use the result as a context manager:
+
+        with await dial(reactor, address, partial(RPCClientProtocol, reactor), tls=tls) as connection:
+            return await connection.call(command, fields)
+
+    With `tls`, the other side must present a node's certificate. If `node` is given, the certificate must name that
+    node. Unless `checks_host` is false, it must also be valid for the host in `address`.
+
+    `seconds` limits the TCP connect to each of the host's IP addresses, but not name resolution or the TLS handshake.
+    If the host has several addresses, the attempts start `stagger_seconds` apart. `source` is the local IP address to
+    bind; if it is empty, the system chooses.
+    """
+    endpoint = endpoint_to(address, reactor, seconds, stagger_seconds, source)
+    if tls is not None:
+        endpoint = tls.connecting(endpoint, reactor, address if checks_host else ("", address[1]), node)
+    return connect(endpoint, build)

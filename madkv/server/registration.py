@@ -4,10 +4,10 @@ A server keeps serving clients when the managers are unreachable, because a grou
 """
 
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import attrs
-from twisted.internet import error
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IDelayedCall
 from twisted.logger import Logger
@@ -25,13 +25,11 @@ from madkv.errors import (
     VersionMismatch,
     shown,
 )
-from madkv.limits import CONNECT_SECONDS_MAX
 from madkv.partitions import MANAGERS
 from madkv.raft.configuration import Configuration
 from madkv.ranges import Ownership
 from madkv.rights import Table
-from madkv.rpc.client import RPCClientProtocol
-from madkv.rpc.endpoint import connect, endpoint_to
+from madkv.rpc.client import CONNECTION_ERRORS, RPCClientProtocol, dial
 from madkv.rpc.log_throttle import TransientFailureLog
 from madkv.tls import check_hello
 from madkv.wire import codec
@@ -118,8 +116,8 @@ class Assignment:
                 None if rights is None else Table.decode(rights),
                 codec.take_ports(box, b"preferred") if box.get(b"preferred") else (),
             )
-        except (ValueError, MadKVError) as error_found:
-            raise ProtocolError(f"a manager's answer is malformed: {error_found}") from None
+        except (ValueError, MadKVError) as error:
+            raise ProtocolError(f"a manager's answer is malformed: {error}") from None
 
 
 class Registration:
@@ -142,8 +140,8 @@ class Registration:
     ) -> None:
         """Set up the registration of `claim`. Each attempt calls `has_vote`, `leads` and `members` for `Claim.fields`.
 
-        `accepted` receives each assignment. If this server is rejected, `rejected` receives the error, and whether the
-        only cause is that none of the addresses leads to a manager of its cluster.
+        `accepted` receives each assignment. If this server is rejected, `rejected` receives the error and a flag. The
+        flag is true if no manager of this cluster has refused the server, because none of the addresses leads to one.
         """
         self._reactor = reactor
         self._router = Router(None, managers)
@@ -212,12 +210,13 @@ class Registration:
             is_unverified = False
             claim = self._claim.fields(self.cluster, self._has_vote(), self._leads(), **self._members())
             assignment = Assignment.read(await connection.call(codec.REGISTER, claim))
-        except error.ConnectingCancelledError:
-            raise CancelledError from None
-        except (error.ConnectError, error.ConnectionClosed, error.DNSLookupError, MadKVError) as problem:
+        except (*CONNECTION_ERRORS, MadKVError) as problem:
             if isinstance(problem, NotLeader) and self._connection is not None:
-                await self._connection.abort()  # The next handshake names the managers that have joined since.
-            # A machine that is shut out gets Removed in response to Hello already.
+                # The leader may be a manager that joined after this connection was made. Reconnect, because the
+                # response to Hello lists all managers.
+                await self._connection.abort()
+            # A machine that is shut out gets Removed as the response to Hello, before it can verify the manager. That
+            # refusal is final all the same.
             return self._failed(problem, is_unverified and not isinstance(problem, Removed))
         self._tries = RetryState(self._router, MANAGERS, self._tries.replica)
         # A manager on a newly joined machine may be the next leader.
@@ -251,7 +250,9 @@ class Registration:
             self._log_failure(f"the manager at {show_address(self._address)} refuses this server: {problem}{advice}")
         else:
             self._log_failure(f"waiting for the manager at {show_address(self._address)}: {problem}")
-        if is_taken:  # Even if this server has no store, its machine's manager may be a voter.
+        if is_taken:
+            # Keep trying instead of exiting. This server may have no store yet, but its machine would exit too, and
+            # the manager there may be a voter that its group needs.
             return AGAIN_SECONDS
         if is_unverified or not is_refused:
             try:
@@ -274,10 +275,8 @@ class Registration:
             return connection
         if connection is not None:
             await connection.abort()
-        endpoint = endpoint_to(self._address, self._reactor, CONNECT_SECONDS_MAX)
-        if self._tls is not None:
-            endpoint = self._tls.connecting(endpoint, self._reactor, self._address)
-        connection = await connect(endpoint, lambda: RPCClientProtocol(self._reactor, CALL_SECONDS_MAX))
+        build = partial(RPCClientProtocol, self._reactor, CALL_SECONDS_MAX)
+        connection = await dial(self._reactor, self._address, build, tls=self._tls)
         try:
             hello = await connection.call(codec.HELLO, codec.hello_fields("m"))
             check_hello(connection.certified, hello)

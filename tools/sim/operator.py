@@ -11,11 +11,9 @@ from twisted.python.failure import Failure
 
 from madkv.addresses import Address
 from madkv.errors import Interrupted, NotLeader, ProtocolError, Refused, Rejected
-from madkv.limits import CONNECT_SECONDS_MAX
 from madkv.manager.placement import ClusterFSM
 from madkv.manager.slot import Slot
-from madkv.rpc.client import RPCClientProtocol
-from madkv.rpc.endpoint import connect, endpoint_to
+from madkv.rpc.client import RPCClientProtocol, dial
 from madkv.wire import codec
 from madkv.wire.boxes import Box, field
 from tools.sim.nodes import API_PORT, MAN_PORT, Node, NodeGroup
@@ -113,8 +111,7 @@ class Operator:
             node.start()
 
     async def _ask(self, address: Address, command: bytes, fields: bytes) -> Box:
-        endpoint = endpoint_to(address, self._reactor, CONNECT_SECONDS_MAX)
-        connection = await connect(endpoint, lambda: RPCClientProtocol(self._reactor))
+        connection = await dial(self._reactor, address, lambda: RPCClientProtocol(self._reactor), tls=None)
         try:
             await connection.call(codec.HELLO, codec.integer(b"version", codec.PROTOCOL_VERSION))
             try:
