@@ -37,9 +37,9 @@ GROUPS: dict[str, dict[str, list[str]]] = {
     "Certificates and rights": {
         "invite": ["madkv invite", "madkv invite web --write shop/ --read settings/"],
         "certificates": ["madkv certificates", "madkv certificates --join 192.0.2.1:3777 --secret @invitation.txt"],
-        "access": ["madkv access", "madkv access --json > rights.json"],
+        "access": ["madkv access", "madkv access --json > rights.json", "madkv access --prune"],
         "allow": ["madkv allow web --write shop/ --read settings/"],
-        "revoke": ["madkv revoke web"],
+        "revoke": ["madkv revoke web", "madkv revoke web --cert old/client.pem"],
         "new-ca": ["madkv new-ca"],
     },
     "Machines and nodes": {

@@ -11,6 +11,7 @@ from pathlib import Path
 import attrs
 
 from madkv.errors import Rejected
+from madkv.small_files import read_text
 from madkv.storage.directory import write_durably
 
 
@@ -42,7 +43,7 @@ def paths(certificates: Path) -> list[Path]:
 def read(path: Path) -> UnlistedKey:
     """Read a file. Raises OSError, or Rejected if it is malformed."""
     try:
-        fields = json.loads(path.read_text())
+        fields = json.loads(read_text(path))
         return UnlistedKey(fields["program"], bytes.fromhex(fields["key"]), fields["revocations"])
     except (ValueError, TypeError, KeyError) as error:
         raise Rejected(f"{path} cannot be read: {error}") from None
