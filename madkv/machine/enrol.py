@@ -22,6 +22,7 @@ from madkv.pki.invitations import Secret, fingerprint
 from madkv.pki.machine_certificates import begin, own_key
 from madkv.pki.refresh import ask_machine, refresh
 from madkv.rpc.tls_context import fetch_chain
+from madkv.small_files import read_bytes
 from madkv.storage.directory import write_durably
 from madkv.wire import codec
 
@@ -57,7 +58,7 @@ def redeem(staging: Path, address: Address, secret: str, *, is_machine: bool) ->
 def release(staging: Path, address: Address, secret: str) -> None:
     """Release a machine's invitation for reuse, if `redeem` may have consumed it. Raises MadKVError and OSError."""
     invitation, trusted = Secret.read(secret), staging / f"{CA}.pem"
-    if trusted.exists() and fingerprint(x509.load_pem_x509_certificate(trusted.read_bytes())) == invitation.authority:
+    if trusted.exists() and fingerprint(x509.load_pem_x509_certificate(read_bytes(trusted))) == invitation.authority:
         write_self_signed(staging)
         fields = codec.fields(password=invitation.password, machine=True, release=True)
         ask_machine(address, files(staging, DEFAULT_CLIENT), codec.CERTIFY, fields)

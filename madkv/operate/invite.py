@@ -22,6 +22,7 @@ from madkv.pki import authority, invitations, unlisted_keys
 from madkv.pki.authority import DIRECTORY, check_client_name
 from madkv.pki.identity import identity_in
 from madkv.rights import OPEN, Row, Table
+from madkv.small_files import read_text
 from madkv.storage.directory import ADDRESSES_FILE, DATA_FILE, READERS_FILE
 from madkv.storage.files import is_disk_full, is_locked
 
@@ -42,7 +43,7 @@ def invite(options: argparse.Namespace) -> int:
             raise Rejected(f"the store in {root} does not issue its own certificates: see docs/tls.md")
         if (root / DIRECTORY).stat().st_uid != os.geteuid():
             raise Rejected(f"{root} belongs to another user: run this as the user of the store")
-        here = show_address(advertised(parse_address((root / ADDRESSES_FILE).read_text())))
+        here = show_address(advertised(parse_address(read_text(root / ADDRESSES_FILE, errors="replace"))))
         row, is_pending = _make_row(root, options.program, given) if options.program else (None, False)
         revocations = row.revocations if row else None
         secret = invitations.invite(root / DIRECTORY, options.program, revocations, is_row_pending=is_pending)

@@ -18,6 +18,7 @@ from madkv.local_addresses import LOOPBACK
 from madkv.operate.groups import Groups, at_leader
 from madkv.partitions import MANAGERS, group_name
 from madkv.rights import OPEN, Row, Table
+from madkv.small_files import read_text
 from madkv.storage.directory import ADDRESSES_FILE
 from madkv.storage.machine_record import read_record
 from madkv.tls import TLSFiles
@@ -48,7 +49,9 @@ def groups_in(root: Path) -> Groups:
     """Return the groups of the store that has this data directory, reached with the machine's own certificate."""
     record = read_record(root)  # Release 846bc90 wrote none.
     host, port = (
-        parse_address((root / ADDRESSES_FILE).read_text()) if record is None else record.listen or record.address
+        parse_address(read_text(root / ADDRESSES_FILE, errors="replace"))
+        if record is None
+        else record.listen or record.address
     )
     files = TLSFiles(*(str(root / DIRECTORY / name) for name in FILES))
     return Groups(show_address((LOOPBACK if host in WILDCARDS else host, port)), files)

@@ -28,6 +28,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from madkv.addresses import ascii_host, parse_address
 from madkv.console import fail, say
 from madkv.errors import MadKVError
+from madkv.small_files import read_bytes
 from madkv.tls import CA_DAYS, CLIENT, DAYS, OPERATOR, SCHEME, VARIABLES, TLSFiles, name_of
 from madkv.topology import Topology, addresses
 
@@ -62,8 +63,8 @@ class Authority:
     def __init__(self, directory: Path) -> None:
         """Load the CA. Raises CertificatesError if it is missing or unusable."""
         try:
-            self.certificate = x509.load_pem_x509_certificate((directory / f"{CA}.pem").read_bytes())
-            key = load_pem_private_key((directory / f"{CA}.key").read_bytes(), None)
+            self.certificate = x509.load_pem_x509_certificate(read_bytes(directory / f"{CA}.pem"))
+            key = load_pem_private_key(read_bytes(directory / f"{CA}.key"), None)
             extensions = self.certificate.extensions
         except (OSError, ValueError, TypeError) as error:
             raise CertificatesError(f"{directory} has no CA to use: {error}") from None

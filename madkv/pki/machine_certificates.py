@@ -133,6 +133,7 @@ def copy_authority(directory: Path, staging: Path) -> None:
     for name in (f"{DEFAULT_CLIENT}.key", MACHINES_FILE):
         (staging / name).unlink(missing_ok=True)
         if (directory / name).exists():
+            read_bytes(directory / name)  # refuses a huge file before it fills the disk
             shutil.copy(directory / name, staging)
 
 

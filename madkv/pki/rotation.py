@@ -32,6 +32,7 @@ from madkv.pki.authority import (
     private_pem,
 )
 from madkv.rights import MACHINES_FILE, OPEN, Table, key_hash
+from madkv.small_files import read_bytes, read_text
 from madkv.storage.directory import write_durably
 from madkv.tls import DAY_SECONDS
 
@@ -65,7 +66,7 @@ def read_key(pem: bytes) -> AuthorityKey:
 def read_table(directory: Path) -> Table:
     """Return a machine's copy of the table. Raises CertificatesError and OSError."""
     try:
-        return Table.decode((directory / MACHINES_FILE).read_bytes())
+        return Table.decode(read_bytes(directory / MACHINES_FILE))
     except FileNotFoundError:
         return OPEN
     except ValueError as error:
@@ -120,14 +121,14 @@ def settle(directory: Path) -> None:
     table, key_file, certificate_file = read_table(directory), directory / f"{CA}.key", directory / f"{CA}.pem"
     if (path := _next(directory, table.authority)).exists():
         _void_invitations_of_machines(directory)
-        write_durably(key_file, path.read_text())
+        write_durably(key_file, read_text(path))
         key_file.chmod(0o600)
         path.unlink()
     for unused in directory.glob("next-*.key"):  # its command was interrupted or refused
         if unused.stat().st_mtime < time.time() - DAY_SECONDS:
             unused.unlink()
-    link = links_in(table).get(hash_of(read_key(key_file.read_bytes()))) if table.certificates else None
-    if link is not None and certificate_file.read_bytes() != (pem := link.public_bytes(Encoding.PEM)):
+    link = links_in(table).get(hash_of(read_key(read_bytes(key_file)))) if table.certificates else None
+    if link is not None and read_bytes(certificate_file) != (pem := link.public_bytes(Encoding.PEM)):
         write_durably(certificate_file, pem.decode())
 
 

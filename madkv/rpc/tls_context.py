@@ -165,12 +165,17 @@ def _accepted_chain(context: SSL.Context, files: TLSFiles) -> list[x509.Certific
 def fetch_chain(address: Address, files: TLSFiles) -> list[x509.Certificate]:
     """Return the certificates that the node at an address presents, its own first, without verifying them.
 
-    Only our own certificate is sent. Raises OSError and TLSError.
+    Only our own certificate is sent. Raises InvalidArgument, OSError and TLSError.
     """
     context = SSL.Context(SSL.TLS_METHOD)
     context.set_min_proto_version(SSL.TLS1_3_VERSION)
-    context.use_certificate_file(files.certificate)
-    context.use_privatekey_file(files.key)
+    _certificates("tls-cert", files.certificate)  # These give better messages than OpenSSL, and bound the files' size.
+    _private_key(files.key)
+    try:
+        context.use_certificate_file(files.certificate)
+        context.use_privatekey_file(files.key)
+    except SSL.Error as error:
+        raise InvalidArgument(f"{files.certificate} and its key cannot be used: {reason_of(error)}") from None
     connection = SSL.Connection(context, None)
     connection.set_connect_state()
     with socket.create_connection(address, CONNECT_SECONDS_MAX) as sock:

@@ -224,7 +224,10 @@ class _Scanner:
             self._take(":")
             if self.peek() in ("{", "["):
                 raise InvalidLine(self.line, f"{name[:40]!r} holds an object or an array: write it as a string")
-            yield _Member(name, self._scalar(), line)
+            value = self._scalar()
+            if isinstance(value, str) and len(value) > STRING_CHARACTERS_MAX:  # `parse` holds several values at once
+                raise InvalidLine(self.line, _TOO_LONG)
+            yield _Member(name, value, line)
             line, following = self.line, self.peek()
             if following not in (",", "}"):
                 self.line = line  # it is missing after the value, and not in the next line
@@ -245,8 +248,6 @@ class _Scanner:
             if error.msg.startswith("Unterminated") and self._chunks is not None:
                 raise InvalidLine(self.line, _TOO_LONG) from None
             raise self._error(re.sub("( starting)? at$", "", error.msg.lower()), error.pos) from None
-        if isinstance(value, str) and len(value) > STRING_CHARACTERS_MAX:  # `parse` holds several values at once
-            raise InvalidLine(self.line, _TOO_LONG)
         return value
 
     def _error(self, problem: str, at: int) -> InvalidLine:
