@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from madkv.client.blocking import BlockingClient
+from madkv.wire.commands import COMMANDS
 from tests.examples.running import DOCUMENTS, check_program, current_programs
 from tests.processes import ROOT, StoreProcess
-from tools.fixtures.amp_commands import COMMANDS
 
 EXAMPLES = current_programs()
 

@@ -554,3 +554,7 @@ class Introduce(amp.Command):
         "replica: Integer, disk, ports, age: Integer, settings: Blob -> replica: Integer, disk, seen, cluster, first?",
         errors.Rejected,
     )
+
+
+COMMANDS = tuple(each for each in globals().values() if isinstance(each, type) and issubclass(each, amp.Command))
+"""All commands of this module, which must be declared above this line."""

@@ -12,7 +12,9 @@ from collections.abc import Iterator
 from importlib import import_module
 
 import pytest
+from twisted.protocols import amp
 
+from madkv.wire import commands
 from tests.processes import ROOT
 from tools.harness import released
 
@@ -24,7 +26,6 @@ PEER_PROTOCOL = {"madkv/wire/peer.py", "madkv/server/peers.py"}
 """wire.md names these files, but for the protocol between replicas, which is not a public interface."""
 INTERNAL = {"check_values", "fromBytes", "toBytes"}
 """A server's validation of requests, which shared a file with an encoding in 0e996ea, and hooks of AMP arguments."""
-INTERNAL |= {"COMMANDS"}
 TWO_PHASE_SCRIPT = """
 from madkv.wire import across, transactions
 
@@ -96,3 +97,8 @@ def test_a_script_with_the_names_of_846bc90_encodes_as_it_did_in_that_release(tm
     roots = released.install(tmp_path, released.THIRD), ROOT
     old, new = (subprocess.check_output(released.python(root, TWO_PHASE_SCRIPT), text=True) for root in roots)
     assert new == old != ""
+
+
+def test_the_list_of_commands_is_complete() -> None:
+    declared = [each for each in vars(commands).values() if inspect.isclass(each) and issubclass(each, amp.Command)]
+    assert list(commands.COMMANDS) == declared

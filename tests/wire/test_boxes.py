@@ -19,7 +19,7 @@ from madkv.server.registration import Claim
 from madkv.settings import Settings
 from madkv.wire import codec, commands
 from madkv.wire.boxes import Box, blob, field, join_blob, parse_boxes, split_blob
-from tools.fixtures.amp_commands import COMMANDS
+from madkv.wire.commands import COMMANDS
 from tools.fixtures.peers import hello_fields
 
 END = b"\0\0"

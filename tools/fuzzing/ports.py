@@ -27,8 +27,8 @@ from madkv.server.service import ServerFactory
 from madkv.state.operations import Own
 from madkv.storage.memory import MemoryStore
 from madkv.wire import codec
+from madkv.wire import commands as amp_commands
 from madkv.wire.boxes import Box, blob, field, parse_boxes
-from tools.fixtures import amp_commands
 from tools.fixtures.managers import SETTINGS, Manager, register_fields
 from tools.fixtures.peers import CLUSTER, hello_fields, member, raft_box, snapshot_piece
 from tools.fixtures.replicas import Alone, started_replica
