@@ -14,10 +14,13 @@ HTTP = ["prometheus-client>=0.20,<1"]
 # Required by the backends in `madkv.contrib`.
 DJANGO = ["Django>=5.2,<7"]
 LIMITS = ["limits>=5.8,<6"]
+# Required by the Lua scripts of `madkv gateway`.
+GATEWAY = ["lupa>=2.4,<3"]
 TEST = [
     *HTTP,
     *DJANGO,
     *LIMITS,
+    *GATEWAY,
     "coverage>=7.10,<8",
     "Flask-Limiter>=4.1,<5",
     "gevent>=24.2,<28; platform_python_implementation == 'CPython'",
@@ -28,6 +31,7 @@ TEST = [
     "pytest-timeout>=2.3,<3",
     "pytest-twisted>=1.14.2,<2",
     "pytest-xdist>=3.7,<4",
+    "redis>=8.2,<9",
     "ruff>=0.17,<0.18",
     "uvloop>=0.21,<1; sys_platform != 'win32' and platform_python_implementation == 'CPython'",
 ]
@@ -67,6 +71,7 @@ setup(
     ],
     package_data={
         "madkv": ["py.typed"],
+        "madkv.gateway": ["sandbox.lua"],
         "madkv.monitor": ["page/*"],
     },
     install_requires=[
@@ -82,6 +87,7 @@ setup(
         "http": HTTP,
         "django": DJANGO,
         "limits": LIMITS,
+        "gateway": GATEWAY,
         "recipes": RECIPES,
         "bench": BENCH,
         "report": REPORT,

@@ -55,8 +55,11 @@ REQUIREMENTS = {
     "gevent": Requirement(lambda: find_spec("gevent") and find_spec("gunicorn"), "no gevent and gunicorn modules"),
     "git": _program("git", package="git"),
     "logrotate": _program("logrotate", package="logrotate"),
+    "npm": _program("npm", package="npm"),
     "promtool": _program("promtool", package="prometheus"),
     "ps": _program("ps", package="procps"),
+    "redis-server": _program("redis-server", package="redis-server"),
+    "redis-tools": _program("redis-cli", package="redis-tools"),
     "systemd-analyze": _program("systemd-analyze", package="systemd"),
     "xz": Requirement(lambda: find_spec("_lzma"), "no lzma module in Python, which reads .xz files"),
     "history": Requirement(

@@ -44,6 +44,7 @@ LAYERS = {
     "madkv.operate": "attrs",
     "madkv.local": "attrs",
     "madkv.machine": "attrs cryptography twisted",
+    "madkv.gateway": "attrs lupa OpenSSL prometheus_client twisted zope",
     "madkv.cli": "",
     "madkv.bench": "",
     "madkv.testing": "",

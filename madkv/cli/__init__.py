@@ -13,7 +13,14 @@ from importlib import import_module
 from types import ModuleType
 
 from madkv import __version__
-from madkv.cli import access_commands, client_commands, key_commands, operator_commands, store_commands
+from madkv.cli import (
+    access_commands,
+    client_commands,
+    gateway_commands,
+    key_commands,
+    operator_commands,
+    store_commands,
+)
 from madkv.cli import help as help_command
 from madkv.cli.local_store import locate
 from madkv.cli.options import Default, add_tls
@@ -23,7 +30,15 @@ from madkv.tls import OPTIONS, VARIABLES, tls_files
 WITHOUT_TLS = ("check", "compact", "cluster", "certificates", "invite", "help")
 """Commands that contact no node, or only nodes whose certificates they manage themselves."""
 FOR_OPERATORS = ("replace-disk", "remove", "new-ca", "move", "transfer-leader", "finish-upgrade")
-_DECLARATIONS = help_command, store_commands, key_commands, client_commands, operator_commands, access_commands
+_DECLARATIONS = (
+    help_command,
+    store_commands,
+    key_commands,
+    client_commands,
+    gateway_commands,
+    operator_commands,
+    access_commands,
+)
 
 
 def main(argv: Sequence[str] | None = None) -> int:

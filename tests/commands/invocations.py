@@ -26,7 +26,7 @@ NOT_RUN = {
     r"^madkv start --peers": "needs several hosts; tests/machine/test_fail_closed.py runs it on loopback",
     r"^(python3 -m venv /opt/|ln -s |useradd |cp contrib/|systemctl )": "changes the system's configuration",
     r"^pip install (\.|'\.\[http\]')$": "this is how the `plain` and `http` sets are installed for these tests",
-    r"^pip install '\.\[(django|limits)\]'$": "part of the `dev` set; test_dependencies.py checks what each provides",
+    r"^pip install '\.\[(django|limits|gateway)\]'$": "in the `dev` set; test_dependencies.py checks what each adds",
     r"^(git checkout|kill|export MADKV_ADDRESS)\b": "not a command of MadKV",
     r"\./justw test\b": "runs the test suite; `.ci/run` begins with it, in a fresh clone",
     r"^\./justw utils::ycsb": "downloads from the internet; tests/tools/test_setup.py runs it against a local server",
@@ -182,6 +182,7 @@ INVOCATIONS = {
     ),
     "madkv export": Invocation(service="madkv start"),
     "madkv finish-upgrade": Invocation(arguments="--managers $managers", service="madkv cluster"),
+    "madkv gateway": until("serving on", arguments="--prefix web/", service="madkv start"),
     "madkv get": Invocation(arguments="colour", script="madkv put {last} green\n{command}", service="madkv start"),
     "madkv help": Invocation(),
     "madkv import": Invocation(

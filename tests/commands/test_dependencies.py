@@ -32,6 +32,8 @@ from tests.processes import ROOT
 OPTIONAL = {
     "madkv.contrib.django": "django",
     "madkv.contrib.limits": "limits",
+    "madkv.gateway.lua": "gateway",
+    "madkv.gateway.monitor": "http",
     "madkv.monitor.metrics": "http",
     "madkv.monitor.service": "http",
     "tools.bench.peers": "peers",

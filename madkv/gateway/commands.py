@@ -1,0 +1,102 @@
+"""The table of commands, in which the other modules register theirs. No I/O."""
+
+import enum
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+import attrs
+
+from madkv.gateway.resp import Error, Reply, Words, as_text
+from madkv.gateway.view import View
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+SYNTAX_ERROR = "ERR syntax error"
+WRONG_ARITY = "ERR wrong number of arguments"
+QUOTED_BYTES_MAX = 128
+
+
+class Kind(enum.Enum):
+    """What a command uses, which decides where and how it can run."""
+
+    READ = "reads nothing but the values of the keys that it names, so it needs no transaction"
+    INSPECT = "reads TTLs or ranges"
+    WRITE = "may write"
+    SCRIPT = "runs a script"
+    SESSION = "uses the connection's state or the script cache; it ends a batch, and scripts cannot call it"
+    KEYSPACE = "is a coroutine that pages through a database; neither MULTI nor scripts can contain it"
+    CONTROL = "is implemented by the connection"
+
+
+@attrs.frozen
+class Command:
+    """A command or a subcommand."""
+
+    name: str
+    arity: int
+    """The number of words, including the name. A negative number is a minimum."""
+    kind: Kind
+    function: Callable[..., Any]
+    """Takes a View and the arguments, and returns a Reply or raises Error."""
+
+
+Call = tuple[Command, Words]
+"""A command and its arguments."""
+
+COMMANDS: dict[bytes, Command] = {}
+_WITH_SUBCOMMANDS: set[bytes] = set()
+
+
+def command(names: str, arity: int, kind: Kind) -> Callable[[F], F]:
+    """Register a function under one or more names. A subcommand is named as in `client|setname`."""
+
+    def register(function: F) -> F:
+        for name in names.split():
+            COMMANDS[name.encode()] = Command(name, arity, kind, function)
+            if "|" in name:
+                _WITH_SUBCOMMANDS.add(name.partition("|")[0].encode())
+        return function
+
+    return register
+
+
+def wrong_arity(name: str) -> Error:
+    """Return the error for a wrong number of arguments."""
+    return Error(f"{WRONG_ARITY} for '{name}' command")
+
+
+def look_up(words: Words) -> Call:
+    """Return the call for a request. Raises Error if the command is unknown, or has the wrong number of arguments."""
+    name = words[0].lower()
+    if name in _WITH_SUBCOMMANDS:
+        if len(words) == 1:
+            raise wrong_arity(name.decode())
+        found, arguments = COMMANDS.get(b"%b|%b" % (name, words[1].lower())), words[2:]
+        if found is None:
+            quoted = as_text(words[1][:QUOTED_BYTES_MAX])
+            raise Error(f"ERR unknown subcommand '{quoted}'. Try {name.decode().upper()} HELP.")
+    else:
+        found, arguments = COMMANDS.get(name), words[1:]
+        if found is None or "|" in found.name:
+            raise _unknown(words)
+    if len(words) != found.arity and not 0 < -found.arity <= len(words):
+        raise wrong_arity(found.name)
+    return found, arguments
+
+
+def _unknown(words: Words) -> Error:
+    quoted = b""
+    for word in words[1:]:
+        if len(quoted) >= QUOTED_BYTES_MAX:
+            break
+        quoted += b"'%b' " % word[: QUOTED_BYTES_MAX - len(quoted)].partition(b"\0")[0]
+    name = as_text(words[0][:QUOTED_BYTES_MAX])
+    return Error(f"ERR unknown command '{name}', with args beginning with: {as_text(quoted)}")
+
+
+def run_call(view: View, call: Call) -> Reply:
+    """Run a command, and return its reply, which may be an Error. Raises Refusal."""
+    try:
+        return call[0].function(view, *call[1])
+    except Error as error:
+        return error.with_traceback(None)

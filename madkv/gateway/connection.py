@@ -1,0 +1,390 @@
+"""A Redis client's connection: the order of its commands, batching, MULTI and WATCH, and backpressure."""
+
+from collections import Counter
+from collections.abc import Callable, Coroutine
+from functools import partial
+from itertools import count
+from typing import Any
+
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.interfaces import IPushProducer
+from twisted.internet.protocol import Factory, Protocol, connectionDone
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+from zope.interface import implementer
+
+from madkv.errors import Denied, InvalidArgument, MadKVError, OutOfSpace, Rejected
+from madkv.gateway import containers, keyspace, sorted_sets  # noqa: F401  (importing them registers their commands)
+from madkv.gateway.commands import Call, Command, Kind, command, look_up
+from madkv.gateway.execute import Executor, Job, Watch
+from madkv.gateway.limits import BATCH_COMMANDS_MAX, BUFFER_BYTES_MAX, CONNECTIONS_MAX, TIMEOUT_SECONDS
+from madkv.gateway.resp import NULL_ARRAY, Error, MalformedRequest, Parser, Refusal, Words, encode, size_of
+from madkv.gateway.view import Session, full_key
+from madkv.histogram import Histogram
+from madkv.limits import TRANSACTION_BYTES_MAX
+from madkv.rpc.log_throttle import ThrottledLog
+
+Step = Callable[[], Coroutine[Any, Any, None]]
+"""A command that cannot share a batch, because it changes how later commands run."""
+
+OK, QUEUED = encode("OK", 2), encode("QUEUED", 2)
+TIMED_OUT = f"ERR no answer from MadKV in {TIMEOUT_SECONDS} s: a write may or may not take effect, even later"
+BATCH_BYTES = TRANSACTION_BYTES_MAX // 4
+"""A batch ends once its requests have this size, so that it will probably fit into a transaction."""
+SLICE_SECONDS = 0.01
+"""How long a connection may work through its input before the others get their turn."""
+FAILURES = "timeout", "denied", "out_of_space", "refused", "other"
+_NOT_EXECUTED = Refusal, InvalidArgument, Rejected
+_ERRORS = Error, Refusal, MadKVError, CancelledError
+
+
+@implementer(IPushProducer)
+class Connection(Protocol):
+    """Executes one client's commands in order. Those that have arrived in the meantime run as one batch."""
+
+    transport: Any
+    log = Logger()
+
+    def __init__(self, gateway: "Gateway", session: Session) -> None:
+        self._gateway = gateway
+        self._executor = gateway.executor
+        self._session = session
+        self._parser = Parser()
+        self._watch = Watch()
+        self._queued: list[Call] | None = None  # the commands since MULTI
+        self._queued_bytes = 0
+        self._is_multi_refused = False  # whether one of them was refused, so that the EXEC must fail
+        self._is_open = True
+        self._is_working = False
+        self._is_reading = True
+        self._slice_ends_at = 0.0
+        self._unread_bytes: int | None = None  # the replies since the transport's buffer became full, if it is
+        self._drained: Deferred[None] | None = None
+
+    # --- The transport ------------------------------------------------------------------------------------------------
+
+    def connectionMade(self) -> None:
+        """Admit the client, unless there are too many."""
+        gateway = self._gateway
+        self.transport.registerProducer(self, True)
+        if len(gateway.connections) >= gateway.connections_max:
+            gateway.closings.emit(f"refused a connection: there are {gateway.connections_max:,} already")
+            self._write(encode(Error("ERR max number of clients reached"), 2))
+            self._close()
+            return
+        gateway.connections.add(self)
+        if hasattr(self.transport.getHost(), "port"):  # not a Unix socket
+            self.transport.setTcpNoDelay(True)
+            self.transport.setTcpKeepAlive(True)
+
+    def dataReceived(self, data: bytes) -> None:
+        """Buffer the input, and execute it unless earlier commands are still running."""
+        if self._is_open:
+            self._parser.feed(data)
+            if self._is_working:
+                self._throttle()
+            else:
+                self._is_working = True
+                Deferred.fromCoroutine(self._work())
+
+    def connectionLost(self, reason: Failure = connectionDone) -> None:
+        """Drop the commands that have not started."""
+        self._is_open = False
+        self.resumeProducing()
+        self._gateway.forget(self)
+
+    def pauseProducing(self) -> None:
+        """Start to count unread replies. Many clients send a whole pipeline before they read, so do not stop yet."""
+        self._unread_bytes = self._unread_bytes or 0
+
+    def resumeProducing(self) -> None:
+        """Continue, since the transport has sent all replies."""
+        drained, self._drained, self._unread_bytes = self._drained, None, None
+        if drained is not None:
+            drained.callback(None)
+
+    def stopProducing(self) -> None:
+        """Do nothing: `connectionLost` follows."""
+
+    def finish(self) -> None:
+        """Close the connection after the reply to the running batch."""
+        self._is_open = False
+        if not self._is_working:
+            self._close()
+
+    def _write(self, data: bytes) -> None:
+        self.transport.write(data)
+        if self._unread_bytes is not None:
+            self._unread_bytes += len(data)
+
+    def _close(self) -> None:
+        self._is_open = False
+        self.transport.unregisterProducer()
+        self.transport.loseConnection()
+
+    def _throttle(self) -> None:
+        """Pause reading while the connection holds too much. An idle one must read, to complete its next request."""
+        held_bytes = self._parser.unparsed_bytes + self._queued_bytes + (self._unread_bytes or 0)
+        should_read = not self._is_working or held_bytes < BUFFER_BYTES_MAX
+        if self._is_open and should_read != self._is_reading:
+            self._is_reading = should_read
+            (self.transport.resumeProducing if should_read else self.transport.pauseProducing)()
+
+    # --- Batches ------------------------------------------------------------------------------------------------------
+
+    async def _work(self) -> None:
+        self._slice_ends_at = self._gateway.reactor.seconds() + SLICE_SECONDS
+        try:
+            while self._is_open:
+                jobs, step = self._next_batch()
+                if jobs:
+                    await self._execute(jobs)
+                if step is not None and self._is_open:
+                    await self._attempt(step)
+                if not self._parser.unparsed_bytes or not (jobs or step):
+                    break
+                await self._give_way()
+        except Exception:
+            self.log.failure("closing a connection after an unexpected failure")
+            self._is_open = False
+        self._is_working = False
+        if not self._is_open:
+            self._close()
+        elif not self._is_reading:
+            self._throttle()
+
+    async def _give_way(self) -> None:
+        """Wait while the client is far behind with reading, and let other connections run."""
+        reactor = self._gateway.reactor
+        self._throttle()
+        if reactor.seconds() > self._slice_ends_at:
+            await deferLater(reactor, 0)
+            self._slice_ends_at = reactor.seconds() + SLICE_SECONDS
+        if self._is_far_behind:
+            self._drained = Deferred()
+            await self._drained
+
+    @property
+    def _is_far_behind(self) -> bool:
+        return self._is_open and (self._unread_bytes or 0) > BUFFER_BYTES_MAX // 2
+
+    def _next_batch(self) -> tuple[list[Job], Step | None]:
+        """Take the waiting requests that can run as one transaction, and the step that follows them, if any."""
+        jobs: list[Job] = []
+        commands = size_bytes = 0
+        while commands < BATCH_COMMANDS_MAX and size_bytes < BATCH_BYTES and self._parser.unparsed_bytes:
+            try:
+                request = self._parser.next_request(self._session.is_authenticated)
+            except MalformedRequest as error:
+                self._gateway.closings.emit(f"closed a connection after a protocol error: {str(error)!a}")
+                return [*jobs, encode(Error(f"ERR Protocol error: {error}"), 2)], self._end
+            if request is None:
+                break
+            request_bytes = 0 if isinstance(request, Error) else size_of(request)
+            job = self._refuse(request) if isinstance(request, Error) else self._plan(request, request_bytes)
+            if callable(job):
+                return jobs, job
+            jobs.append(job)
+            commands += 0 if isinstance(job, bytes) else len(job) if isinstance(job, list) else 1
+            size_bytes += request_bytes
+        return jobs, None
+
+    def _plan(self, words: Words, size_bytes: int) -> Job | Step:
+        """Decide how a request runs. The state of MULTI advances here, because it never depends on the store."""
+        try:
+            known, arguments = call = look_up(words)
+            if not self._session.is_authenticated and known.name not in ("auth", "hello", "quit"):
+                raise Error("NOAUTH Authentication required.")
+        except Error as error:
+            if words[0].lower() == b"exec":
+                reason = str(error).removeprefix("ERR ")
+                return self._discard_with(Error(f"EXECABORT Transaction discarded because of: {reason}"))
+            return self._refuse(error)
+        self._gateway.commands[known.name] += 1
+        if self._queued is not None and (known.kind is not Kind.CONTROL or known.name == "unwatch"):
+            return self._queue(self._queued, call, size_bytes)
+        if known.kind is Kind.CONTROL:
+            step: Job | Step = known.function(self, *arguments)
+            return step
+        if known.kind is Kind.KEYSPACE:
+            return partial(self._page_through, known.function, arguments)
+        return partial(self._execute, [call]) if known.kind is Kind.SESSION else call
+
+    async def _execute(self, jobs: list[Job]) -> None:
+        """Run a batch, and reply. If the store refuses the batch as a whole, run its commands singly."""
+        gateway, job = self._gateway, jobs[0]
+        if self._is_far_behind:
+            await self._give_way()
+        if not self._is_open:
+            return None
+        began = gateway.reactor.seconds()
+        try:
+            if len(jobs) == 1 and isinstance(job, tuple) and job[0].name == "keys" and not self._watch.states:
+                return await self._page_through(keyspace.keys, job[1])
+            self._session, replies = await self._executor.run(self._session, jobs, self._watch)
+        except _ERRORS as error:
+            if len(jobs) == 1 or not isinstance(error, _NOT_EXECUTED):
+                failed = gateway.reply_for(error)
+                return self._write(b"".join([each if isinstance(each, bytes) else failed for each in jobs]))
+        else:
+            return self._write(replies)
+        finally:
+            gateway.batch_seconds.add(gateway.reactor.seconds() - began)
+        for job in jobs:
+            await self._give_way()
+            await self._execute([job])
+        return None
+
+    async def _attempt(self, step: Step) -> None:
+        if self._is_far_behind:
+            await self._give_way()
+        try:
+            await step()
+        except _ERRORS as error:
+            self._write(self._gateway.reply_for(error))
+
+    async def _page_through(self, function: Callable[..., Any], arguments: Words) -> None:
+        reply = await function(self._gateway.keyspace, self._session, *arguments)
+        await self._executor.watch(self._watch)
+        self._write(encode(reply, self._session.protocol))
+
+    async def _end(self) -> None:
+        self._is_open = False
+
+    # --- The commands that the connection implements ------------------------------------------------------------------
+
+    def _refuse(self, error: Error) -> Job:
+        """Reject a request before it runs. Within MULTI, that also dooms the EXEC."""
+        self._is_multi_refused = True
+        return encode(error, 2)
+
+    def _queue(self, queued: list[Call], call: Call, size_bytes: int) -> Job:
+        if call[0].kind is Kind.KEYSPACE:
+            return self._refuse(Error(f"ERR Command not allowed inside a transaction: {call[0].name.upper()}"))
+        if self._queued_bytes + size_bytes > BUFFER_BYTES_MAX:
+            return self._refuse(Error(f"ERR the commands of a MULTI have at most {BUFFER_BYTES_MAX:,} bytes"))
+        if call[0].name == "unwatch":  # the EXEC ends the watch before it would run
+            call = _QUEUED_UNWATCH
+        queued.append(call)
+        self._queued_bytes += size_bytes
+        return QUEUED
+
+    def _discard_with(self, reply: str | Error) -> Step:
+        self._queued, self._queued_bytes = None, 0
+
+        async def discard() -> None:
+            self._watch = Watch()
+            self._write(encode(reply, 2))
+
+        return discard
+
+    @command("multi", 1, Kind.CONTROL)
+    def _multi(self) -> Job:
+        if self._queued is not None:
+            return encode(Error("ERR MULTI calls can not be nested"), 2)
+        self._queued, self._is_multi_refused = [], False
+        return OK
+
+    @command("discard", 1, Kind.CONTROL)
+    def _discard(self) -> Job | Step:
+        return encode(Error("ERR DISCARD without MULTI"), 2) if self._queued is None else self._discard_with("OK")
+
+    @command("exec", 1, Kind.CONTROL)
+    def _exec(self) -> Job | Step:
+        if (calls := self._queued) is None:
+            return encode(Error("ERR EXEC without MULTI"), 2)
+        if self._is_multi_refused:
+            return self._discard_with(Error("EXECABORT Transaction discarded because of previous errors."))
+        self._queued, self._queued_bytes = None, 0
+        if self._watch.states:
+            return partial(self._exec_watched, calls)
+        return partial(self._execute, [calls]) if any(each.kind is Kind.SESSION for each, _ in calls) else calls
+
+    async def _exec_watched(self, calls: list[Call]) -> None:
+        watch, self._watch = self._watch, Watch()
+        self._session, replies = await self._executor.run_unless_changed(self._session, calls, watch)
+        self._write(replies or encode(NULL_ARRAY, self._session.protocol))
+
+    @command("watch", -2, Kind.CONTROL)
+    def _start_watching(self, *keys: bytes) -> Job | Step:
+        if self._queued is not None:
+            return encode(Error("ERR WATCH inside MULTI is not allowed"), 2)
+
+        async def watch() -> None:
+            await self._executor.watch(self._watch, [full_key(self._session.prefix, key) for key in keys])
+            self._write(OK)
+
+        return watch
+
+    @command("unwatch", 1, Kind.CONTROL)
+    def _unwatch(self) -> Step:
+        return self._discard_with("OK")
+
+    @command("quit", -1, Kind.CONTROL)
+    def _quit(self, *ignored: bytes) -> Step:
+        async def reply_and_end() -> None:
+            self._write(OK)
+            await self._end()
+
+        return reply_and_end
+
+
+_QUEUED_UNWATCH: Call = Command("unwatch", 1, Kind.READ, lambda view: "OK"), []
+
+
+class Gateway(Factory):
+    """What all connections share."""
+
+    noisy = False
+    log = Logger()
+
+    def __init__(self, reactor: Any, executor: Executor, prefixes: tuple[bytes, ...], password: bytes | None) -> None:
+        self.reactor = reactor
+        self.executor = executor
+        self.keyspace = keyspace.Keyspace(executor)
+        self.prefixes = prefixes
+        self.connections: set[Connection] = set()
+        self.connections_max = CONNECTIONS_MAX
+        self.closings = ThrottledLog(reactor, self.log)
+        self.commands: Counter[str] = Counter()
+        self.failures = dict.fromkeys(FAILURES, 0)
+        self.batch_seconds = Histogram()
+        self._password = password
+        self._numbers = count(1)
+        self._all_closed: Deferred[None] | None = None
+
+    def buildProtocol(self, addr: object) -> Connection:
+        """Return a connection to database 0."""
+        prefixes, password = self.prefixes, self._password
+        return Connection(self, Session(next(self._numbers), prefixes, prefixes[0], password, password is None))
+
+    def reply_for(self, error: Exception) -> bytes:
+        """Return the reply for a command that raised an error, and count failures."""
+        if isinstance(error, Error):
+            return encode(error, 2)
+        if isinstance(error, CancelledError):
+            # The connection stays open: if it closed, the client would send the command again.
+            reason, text = "timeout", TIMED_OUT
+        elif isinstance(error, Denied):
+            reason, text = "denied", f"NOPERM {error}"
+        elif isinstance(error, OutOfSpace):
+            reason, text = "out_of_space", f"OOM {error}"
+        else:
+            reason, text = "refused" if isinstance(error, _NOT_EXECUTED) else "other", f"ERR {error}"
+        self.failures[reason] += 1
+        return encode(Error(text), 2)
+
+    def forget(self, connection: Connection) -> None:
+        """Note that a connection has closed."""
+        self.connections.discard(connection)
+        if self._all_closed is not None and not self.connections and not self._all_closed.called:
+            self._all_closed.callback(None)
+
+    async def close_connections(self) -> None:
+        """Close each connection after its running batch. Do not wait long for clients that do not read."""
+        if self.connections:
+            self._all_closed = Deferred()
+            for connection in list(self.connections):
+                connection.finish()
+            await self._all_closed.addTimeout(TIMEOUT_SECONDS + 0.25, self.reactor, lambda *_: None)

@@ -1,0 +1,128 @@
+"""The commands that page through a database. They are not atomic, and each page has its own timeout."""
+
+import secrets
+from collections.abc import AsyncIterator
+from itertools import count
+
+from twisted.internet.defer import Deferred
+
+from madkv.gateway.commands import SYNTAX_ERROR, Kind, command
+from madkv.gateway.execute import Executor
+from madkv.gateway.keys import Glob
+from madkv.gateway.limits import CURSORS_MAX
+from madkv.gateway.numbers import integer
+from madkv.gateway.resp import Error, Reply, check_reply_size
+from madkv.gateway.session import is_flush_mode
+from madkv.gateway.values import type_of
+from madkv.gateway.view import Session
+from madkv.limits import KEY_BYTES_MAX, MIB
+
+PAGE_PAIRS, PAGE_BYTES = 1000, 4 * MIB
+SCAN_COUNT = 100
+"""The default of COUNT. That of Redis, 10, would need many more round trips and cursors."""
+
+Page = list[tuple[bytes, bytes]]
+
+
+class Keyspace:
+    """Reads pages of keys, and remembers where the latest SCANs stopped."""
+
+    def __init__(self, executor: Executor) -> None:
+        self.executor = executor
+        self._cursors: dict[int, bytes] = {}  # oldest first
+        # Clients take a cursor for a number, and JavaScript's are exact below 2**53. The random start keeps a restarted
+        # gateway from mistaking an old cursor for one of its own.
+        self._numbers = count(1 + secrets.randbelow(2**52))
+
+    def new_cursor(self, key: bytes) -> int:
+        """Return a cursor that resumes at this Redis key."""
+        self._cursors[number := next(self._numbers)] = key
+        if len(self._cursors) > CURSORS_MAX:
+            del self._cursors[next(iter(self._cursors))]
+        return number
+
+    def key_at(self, cursor: bytes) -> bytes:
+        """Return the Redis key at which a cursor resumes. Raises Error."""
+        number = int(cursor) if cursor.isdigit() and len(cursor) <= 20 else -1
+        if number and number not in self._cursors:
+            raise Error("ERR invalid cursor")
+        return self._cursors.get(number, b"")
+
+    def page(self, prefix: bytes, start: bytes, pairs_max: int = PAGE_PAIRS) -> Deferred[tuple[Page, bytes | None]]:
+        """Return some pairs with this prefix, from `start` on, and the next key if there is one."""
+        prefix = prefix[:KEY_BYTES_MAX]
+        start, end = max(prefix, start[:KEY_BYTES_MAX]), prefix.ljust(KEY_BYTES_MAX, b"\xff")
+
+        async def read() -> tuple[Page, bytes | None]:
+            page: Page = []
+            size_bytes = 0
+            async for key, value in self.executor.store.pairs(start, end, limit=pairs_max + 1):
+                if len(page) == pairs_max or size_bytes > PAGE_BYTES:
+                    return page, key
+                page.append((key, value))
+                size_bytes += len(value)
+            return page, None
+
+        return self.executor.limit(Deferred.fromCoroutine(read()))
+
+    async def pages(self, prefix: bytes) -> AsyncIterator[list[bytes]]:
+        """Yield all keys with this prefix, in pages that are not empty."""
+        start: bytes | None = prefix
+        while start is not None:
+            page, start = await self.page(prefix, start)
+            if page:
+                yield [key for key, _ in page]
+
+
+@command("scan", -2, Kind.KEYSPACE)
+async def scan(keyspace: Keyspace, session: Session, cursor: bytes, *words: bytes) -> Reply:
+    start, prefix = keyspace.key_at(cursor), session.prefix
+    pattern, pairs_max, wanted_type = b"*", SCAN_COUNT, None
+    for at in range(0, len(words), 2):
+        option = words[at].lower() if at + 1 < len(words) else None
+        if option == b"match":
+            pattern = words[at + 1]
+        elif option == b"type":
+            wanted_type = words[at + 1].lower()
+        elif option != b"count" or (pairs_max := integer(words[at + 1])) < 1:
+            raise Error(SYNTAX_ERROR)
+    glob = Glob(pattern)
+    page, following = await keyspace.page(prefix + glob.start, prefix + start, min(pairs_max, PAGE_PAIRS))
+    found = [key[len(prefix) :] for key, value in page if wanted_type is None or type_of(value) == wanted_type]
+    number = 0 if following is None else keyspace.new_cursor(following[len(prefix) :])
+    return [b"%d" % number, list(filter(glob.matches, found))]
+
+
+async def keys(keyspace: Keyspace, session: Session, pattern: bytes) -> Reply:
+    """Implement a lone KEYS, which must work in a database that is too large for a transaction to read."""
+    glob, found, size_bytes = Glob(pattern), [], 0
+    async for page in keyspace.pages(session.prefix + glob.start):
+        matches = list(filter(glob.matches, [key[len(session.prefix) :] for key in page]))
+        found += matches
+        check_reply_size(size_bytes := size_bytes + sum(map(len, matches)))
+    return found
+
+
+@command("dbsize", 1, Kind.KEYSPACE)
+async def dbsize(keyspace: Keyspace, session: Session) -> Reply:
+    return sum([len(page) async for page in keyspace.pages(session.prefix)])
+
+
+@command("flushdb", -1, Kind.KEYSPACE)
+async def flushdb(keyspace: Keyspace, session: Session, *words: bytes) -> Reply:
+    return await _flush(keyspace, (session.prefix,), words)
+
+
+@command("flushall", -1, Kind.KEYSPACE)
+async def flushall(keyspace: Keyspace, session: Session, *words: bytes) -> Reply:
+    return await _flush(keyspace, session.prefixes, words)
+
+
+async def _flush(keyspace: Keyspace, prefixes: tuple[bytes, ...], words: tuple[bytes, ...]) -> Reply:
+    if not is_flush_mode(words):
+        raise Error(SYNTAX_ERROR)
+    executor = keyspace.executor
+    for prefix in prefixes:
+        async for page in keyspace.pages(prefix):
+            await executor.limit(executor.store.delete_range(page[0], page[-1]))
+    return "OK"

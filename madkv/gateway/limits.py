@@ -1,0 +1,19 @@
+"""The gateway's limits, which docs/limits.md lists. Those of the store apply too. No I/O."""
+
+from madkv.limits import MIB
+
+CONNECTIONS_MAX = 10_000
+BUFFER_BYTES_MAX = 16 * MIB
+"""The size of a request or a reply, and of what a connection may hold before the gateway stops reading from it."""
+BATCH_COMMANDS_MAX = 128
+TIMEOUT_SECONDS = 2.5
+"""How long the store has to answer. The error must precede a client's own timeout, after which it would resend."""
+CURSORS_MAX = 1024
+
+SCRIPT_SECONDS_MAX = 0.1
+"""The CPU time of one run of a script."""
+SCRIPT_MEMORY_BYTES_MAX = 64 * MIB
+ROUNDS_MAX = 100
+"""How often commands may run again after a fetch. Only a script that derives keys from values needs more than a few."""
+SCRIPTS_MAX = 1000
+SCRIPT_BYTES_MAX = 1 * MIB

@@ -1,0 +1,84 @@
+"""The gateway's HTTP port: probes and metrics. docs/monitoring.md describes them."""
+
+import json
+from collections.abc import Iterator
+from itertools import accumulate
+
+from prometheus_client import CollectorRegistry, GCCollector, PlatformCollector, ProcessCollector, generate_latest
+from prometheus_client.core import (
+    CounterMetricFamily,
+    GaugeMetricFamily,
+    HistogramMetricFamily,
+    InfoMetricFamily,
+    Metric,
+)
+from prometheus_client.registry import Collector
+from twisted.internet.defer import CancelledError
+from twisted.web import http
+
+from madkv import __version__
+from madkv.addresses import Address, is_loopback
+from madkv.errors import Denied, MadKVError, Unauthorized
+from madkv.gateway.connection import Gateway
+from madkv.monitor.metrics import CONTENT_TYPE
+from madkv.monitor.port import JSON, Response, Site
+
+
+def site_for(gateway: Gateway, address: Address) -> Site:
+    """Return the factory for the HTTP port at this address."""
+    registry = CollectorRegistry()
+    for collector in (ProcessCollector, PlatformCollector, GCCollector):
+        collector(registry=registry)
+    registry.register(_Metrics(gateway))
+
+    async def metrics() -> Response:
+        return Response(CONTENT_TYPE, generate_latest(registry))
+
+    async def healthz() -> Response:
+        return _probe([])  # any response proves that the reactor runs, and a restart would not bring the store back
+
+    async def readyz() -> Response:
+        return _probe(await _not_ready(gateway))
+
+    site = Site(gateway.reactor, {b"/metrics": metrics, b"/healthz": healthz, b"/readyz": readyz})
+    site.is_on_loopback = is_loopback(address[0])
+    return site
+
+
+async def _not_ready(gateway: Gateway) -> list[str]:
+    """Read a key of each database, and return the reason if that fails."""
+    executor = gateway.executor
+    for prefix in gateway.prefixes:
+        try:
+            await executor.limit(executor.store.key_info(prefix))
+        except CancelledError:
+            return ["the store does not answer"]
+        except MadKVError as error:
+            if isinstance(error, Unauthorized) or not isinstance(error, Denied):  # rights may cover a part of a prefix
+                return [str(error)]
+    return []
+
+
+def _probe(reasons: list[str]) -> Response:
+    body = json.dumps({"node": "gateway", "ok": not reasons, "reasons": reasons}, indent=2).encode() + b"\n"
+    return Response(JSON, body, http.SERVICE_UNAVAILABLE if reasons else http.OK)
+
+
+class _Metrics(Collector):
+    def __init__(self, gateway: Gateway) -> None:
+        self._gateway = gateway
+
+    def collect(self) -> Iterator[Metric]:
+        gateway, seconds = self._gateway, self._gateway.batch_seconds
+        yield InfoMetricFamily("madkv_gateway", "The gateway's version.", {"version": __version__})
+        yield GaugeMetricFamily("madkv_gateway_connections", "Open Redis connections.", len(gateway.connections))
+        for name, label, counts, description in (
+            ("commands", "command", gateway.commands, "Commands received."),
+            ("failures", "reason", gateway.failures, "Batches that the store refused or did not answer."),
+        ):
+            family = CounterMetricFamily(f"madkv_gateway_{name}", description, labels=[label])
+            for value, count in sorted(counts.items()):
+                family.add_metric([value], count)
+            yield family
+        buckets = list(zip([*map(str, seconds.bounds), "+Inf"], accumulate(seconds.counts), strict=True))
+        yield HistogramMetricFamily("madkv_gateway_batch_seconds", "The time to run a batch.", buckets, seconds.total)

@@ -1,0 +1,96 @@
+"""Validates the options of `madkv gateway`, and reads the files that they name."""
+
+import argparse
+import codecs
+import os
+from ipaddress import ip_address
+from itertools import permutations
+from pathlib import Path
+
+import attrs
+
+from madkv.addresses import Address, parse_address
+from madkv.errors import InvalidArgument, shown
+from madkv.gateway.resp import UNAUTHENTICATED_WORD_BYTES_MAX
+from madkv.limits import KEY_BYTES_MAX
+from madkv.local_addresses import resolve
+from madkv.monitor.option import LOOPBACK, parse_http
+from madkv.settings import about
+
+
+@attrs.frozen
+class Options:
+    """What a gateway serves, and where."""
+
+    prefixes: tuple[bytes, ...]
+    listen: Address | Path
+    """An IP address and a port, or the path of a Unix socket."""
+    password: bytes | None = attrs.field(repr=False)
+    certificate_and_key: tuple[Path, Path] | None
+    http: Address | None
+
+
+def options_of(given: argparse.Namespace) -> Options:
+    """Return the validated options. Raises InvalidArgument and OSError."""
+    with about("--prefix"):
+        prefixes = _prefixes(given.prefix)
+    with about("--listen"):
+        listen = _endpoint(given.listen)
+    with about("--http"):
+        http = None if given.http is None else _resolved(parse_http(given.http))
+    with about("--password-file"):
+        password = None if given.password_file is None else _password(given.password_file)
+    if (given.listen_cert is None) != (given.listen_key is None):
+        raise InvalidArgument("give both --listen-cert and --listen-key, or neither")
+    if given.insecure and given.listen_cert is not None:
+        raise InvalidArgument("--insecure turns TLS off: omit it, or --listen-cert and --listen-key")
+    if not isinstance(listen, Path) and not ip_address(listen[0]).is_loopback:
+        if password is None:
+            raise InvalidArgument(f"other machines can reach {given.listen}, so it needs --password-file")
+        if given.listen_cert is None and not given.insecure:
+            raise InvalidArgument(
+                f"other machines can reach {given.listen}, so it needs --listen-cert and --listen-key, or --insecure "
+                "to send the password and all data in the clear"
+            )
+    files = None if given.listen_cert is None else (given.listen_cert, given.listen_key)
+    return Options(prefixes, listen, password, files, http)
+
+
+def _prefixes(texts: list[str]) -> tuple[bytes, ...]:
+    prefixes = tuple(map(os.fsencode, texts))
+    for prefix in prefixes:
+        if not prefix:
+            raise InvalidArgument("it must not be empty, because FLUSHDB would then delete all keys of the store")
+        if len(prefix) >= KEY_BYTES_MAX:
+            raise InvalidArgument(f"{len(prefix):,} bytes leave no room in a key, which has at most {KEY_BYTES_MAX}")
+    for inner, outer in permutations(prefixes, 2):
+        if inner.startswith(outer):
+            raise InvalidArgument(f"{shown(outer)} contains {shown(inner)}, but databases must not share keys")
+    return prefixes
+
+
+def _endpoint(text: str) -> Address | Path:
+    if "://" not in text and ("/" in text or text.endswith((".sock", ".socket"))):
+        return Path(text)
+    return _resolved(parse_address(f"{LOOPBACK}:{text}" if text.isdigit() else text, port_min=0))
+
+
+def _resolved(address: Address) -> Address:
+    """Replace a host name by an IP address, preferring IPv4."""
+    if not (found := resolve(address[0])):
+        raise InvalidArgument(f"cannot resolve {address[0]}")
+    return min(found, key=lambda ip: ":" in ip), address[1]
+
+
+def _password(path: Path) -> bytes:
+    """Return the file's only line, without surrounding white space. Editors may have added a byte-order mark."""
+    with path.open("rb") as file:
+        data = file.read(UNAUTHENTICATED_WORD_BYTES_MAX + 1)
+    if len(data) > UNAUTHENTICATED_WORD_BYTES_MAX:
+        raise InvalidArgument(f"{path} has more than {UNAUTHENTICATED_WORD_BYTES_MAX:,} bytes")
+    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        data = data.decode("utf-16", errors="replace").encode()
+    lines = data.removeprefix(codecs.BOM_UTF8).strip().splitlines()
+    if len(lines) != 1:
+        raise InvalidArgument(f"{path} must have one line, the password; it has {len(lines)}")
+    return lines[0]

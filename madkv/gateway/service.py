@@ -1,0 +1,129 @@
+"""The `madkv gateway` command: the Twisted service, its start and its shutdown."""
+
+import argparse
+import signal
+from pathlib import Path
+from typing import Any
+
+from twisted.application.service import Service
+from twisted.internet.defer import Deferred
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from madkv.addresses import show_address
+from madkv.client.api import TwistedClient
+from madkv.console import say, tell
+from madkv.errors import Denied, MadKVError, Rejected, shown
+from madkv.gateway.connection import Gateway
+from madkv.gateway.execute import Executor
+from madkv.gateway.limits import CONNECTIONS_MAX
+from madkv.gateway.options import Options, options_of
+from madkv.gateway.ports import ListenCertificate, listen
+from madkv.levels import EXPIRY_LEVEL
+from madkv.limits import CONNECTIONS_MIN, FILES_RESERVED
+from madkv.node.logs import last_line, log_to_stderr
+from madkv.node.process import EXIT_FAILED, Process, raise_file_limit
+from madkv.node.reactor import installed_reactor
+from madkv.os_errors import explain
+
+PROGRAM = "madkv gateway"
+
+
+class GatewayService(Service):
+    """Accepts Redis clients from the start. Until the store answers, their commands time out."""
+
+    log = Logger()
+
+    def __init__(self, reactor: Any, store: TwistedClient, options: Options) -> None:
+        self._reactor = reactor
+        self._store = store
+        self._options = options
+        self._gateway = Gateway(reactor, Executor(reactor, store), options.prefixes, options.password)
+        self._ports: list[Any] = []
+        self._serving_lines = ""
+
+    def startService(self) -> None:
+        """Start listening. Raises MadKVError and OSError."""
+        super().startService()
+        options = self._options
+        factory: Any = self._gateway
+        self._fit_into_file_limit()
+        if options.certificate_and_key is not None:
+            from twisted.protocols.tls import TLSMemoryBIOFactory
+
+            factory = TLSMemoryBIOFactory(ListenCertificate(*options.certificate_and_key), False, factory)
+        self._ports.append(port := listen(self._reactor, options.listen, factory))
+        where = options.listen if isinstance(options.listen, Path) else _address_of(port)
+        tls = " with TLS" if options.certificate_and_key else ""
+        self._serving_lines = f"gateway to {', '.join(map(shown, options.prefixes))}; serving on {where}{tls}"
+        if options.http is not None:
+            from madkv.gateway.monitor import site_for
+
+            site = site_for(self._gateway, options.http)
+            self._ports.append(port := listen(self._reactor, options.http, site))
+            self._serving_lines += f"\nmetrics at http://{_address_of(port)}/metrics"
+
+    def _fit_into_file_limit(self) -> None:
+        files = raise_file_limit(CONNECTIONS_MAX + FILES_RESERVED)
+        if 0 <= files < CONNECTIONS_MAX + FILES_RESERVED:
+            self._gateway.connections_max = allowed = max(files - FILES_RESERVED, CONNECTIONS_MIN)
+            self.log.warn(
+                "{files:,} open files allow {these:,} connections: see ulimit -Hn", files=files, these=allowed
+            )
+
+    async def announce(self) -> None:
+        """Wait until the store answers, and print the serving line. Raises MadKVError if the store is unsuitable."""
+        for prefix in self._options.prefixes:
+            try:
+                await self._store.key_info(prefix)
+            except Denied as error:  # the certificate may cover a part of the prefix, or be given rights later
+                self.log.warn("commands may fail with NOPERM: {why}", why=str(error))
+            except Rejected as error:
+                raise Rejected(f"cannot use this store, which must have format level {EXPIRY_LEVEL}: {error}") from None
+        say(self._serving_lines)
+
+    def stopService(self) -> Deferred[None]:
+        """Stop listening, answer the commands that are running, and close the client."""
+        super().stopService()
+        return Deferred.fromCoroutine(self._stop())
+
+    async def _stop(self) -> None:
+        for port in self._ports:
+            await port.stopListening()
+        await self._gateway.close_connections()
+        await self._store.close()
+
+
+def _address_of(port: Any) -> str:
+    return show_address((port.getHost().host, port.getHost().port))
+
+
+def run(given: argparse.Namespace) -> int:
+    """Run a gateway until a signal stops it. Return the exit status."""
+    reactor = installed_reactor()
+    process = Process(PROGRAM, [], reactor=reactor)
+
+    async def serve() -> None:
+        options = options_of(given)
+        service = GatewayService(reactor, TwistedClient(reactor, given.server, managers=given.managers), options)
+        service.setServiceParent(process)
+        await service.announce()
+
+    def failed(failure: Failure) -> None:
+        if process.is_stopping:  # the signal came before the store answered
+            return
+        if isinstance(error := failure.value, (MadKVError, OSError)):
+            tell(last_line(PROGRAM, explain(error) if isinstance(error, OSError) else str(error)))
+        else:
+            process.log.failure("the start failed unexpectedly", failure)
+        process.status = EXIT_FAILED
+        process.shut_down()
+
+    log_to_stderr(given.log_level, given.log_format, "gateway", lambda: False)
+    # Scripts that renew certificates send SIGHUP. Here there is nothing to reload: new connections read new files.
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    process.startService()
+    reactor.addSystemEventTrigger("before", "shutdown", process.stopService)
+    reactor.callLater(0, lambda: Deferred.fromCoroutine(serve()).addErrback(failed))
+    reactor.run()
+    return process.status

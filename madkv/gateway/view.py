@@ -1,0 +1,194 @@
+"""The view on which commands run: the pairs that were fetched so far, and the writes of earlier commands. No I/O.
+
+If a command needs something that was not fetched, the view notes that in `missing`, and reports the key as absent. The
+executor then fetches all missing items, and runs the commands again on a new view. So a command must have no effect
+except on its view, and must raise any Error before it changes the view.
+"""
+
+import enum
+from typing import Any, TypeVar
+
+import attrs
+
+from madkv.gateway.resp import Error, Refusal
+from madkv.gateway.values import (
+    WRONG_TYPE,
+    Hash,
+    List,
+    Set,
+    SortedSet,
+    Value,
+    decode_container,
+    decode_string,
+    encode_string,
+    type_of,
+)
+from madkv.limits import EXPIRY_SECONDS_MAX, KEY_BYTES_MAX, TRANSACTION_BYTES_MAX, VALUE_BYTES_MAX
+
+C = TypeVar("C", Hash, Set, SortedSet, List)
+
+TTL_MS_MAX = 1000 * EXPIRY_SECONDS_MAX
+PERMANENT, LEASED, KEEP = 0, -1, -2
+"""What stands in place of a TTL in ms: none; the key is attached to a lease; a write keeps what the key has."""
+
+
+class Item(enum.IntEnum):
+    """What can be fetched for a key."""
+
+    VALUE = enum.auto()
+    TTL = enum.auto()
+    KEYS = enum.auto()
+    """All keys that start with it."""
+
+
+Need = tuple[Item, bytes]
+
+
+@attrs.frozen
+class Session:
+    """The state of a connection that its commands can read and replace."""
+
+    number: int
+    prefixes: tuple[bytes, ...]
+    """The prefix of each database."""
+    prefix: bytes
+    """That of the selected database."""
+    password: bytes | None = attrs.field(default=None, repr=False)
+    is_authenticated: bool = True
+    protocol: int = 2
+    name: bytes | None = None
+
+
+@attrs.frozen
+class Script:
+    """A Lua script that has compiled."""
+
+    digest: bytes
+    source: bytes
+    function: object
+    may_write: bool
+
+
+class Random:
+    """The generator `drand48` of POSIX, so a script that calls `math.randomseed` gets the same numbers as in Redis."""
+
+    def __init__(self, seed: int) -> None:
+        self._state = (seed & 0xFFFF_FFFF) << 16 | 0x330E
+
+    def next(self) -> int:
+        """Return an integer from 0 to 2**31 - 1."""
+        self._state = (self._state * 0x5DEECE66D + 0xB) % 2**48
+        return self._state >> 17
+
+
+def full_key(prefix: bytes, key: bytes) -> bytes:
+    """Return the store's key for a Redis key. Raises Refusal if it is too long."""
+    if len(prefix) + len(key) > KEY_BYTES_MAX:
+        raise Refusal(f"a key has at most {KEY_BYTES_MAX - len(prefix)} bytes after the prefix; this has {len(key):,}")
+    return prefix + key
+
+
+def check_length(length: int) -> None:
+    """Raise Refusal if a value of this length cannot be stored."""
+    if length > VALUE_BYTES_MAX:
+        raise Refusal(f"a value or container has at most {VALUE_BYTES_MAX:,} bytes; this one would have {length:,}")
+
+
+class View:
+    """One run of some commands. Its methods take Redis keys, while its attributes have the keys of the store."""
+
+    def __init__(self, session: Session, scripts: Any, fetched: dict[Need, Any], now_us: int) -> None:
+        """`scripts` is the gateway's `ScriptCache`. `now_us` is the Unix time, and also seeds the random numbers."""
+        self.session = session
+        self.scripts = scripts
+        self.now_us, self.now_ms = now_us, now_us // 1000
+        self.random = Random(now_us)
+        self.missing: dict[Need, None] = {}
+        self.written: dict[bytes, tuple[Value | None, int]] = {}
+        """The new value and TTL of each key; the value is None for a deleted key."""
+        self.used_scripts: dict[bytes, Script] = {}
+        """The scripts to cache, by digest."""
+        self.flushes_scripts = False
+        self.log: list[tuple[int, bytes]] = []
+        """The levels and messages of `redis.log`."""
+        self._fetched = fetched
+        self._decoded: dict[bytes, Value] = {}
+        self._written_bytes = 0  # of strings; containers are measured when they are encoded
+
+    def _fetch(self, item: Item, key: bytes) -> Any:
+        try:
+            return self._fetched[item, key]
+        except KeyError:
+            self.missing[item, key] = None
+            return None
+
+    def value(self, key: bytes) -> Value | None:
+        """Return a key's value of any type, or None if it does not exist."""
+        key = full_key(self.session.prefix, key)
+        if key in self.written:
+            return self.written[key][0]
+        return self._decoded.get(key) or self._fetch(Item.VALUE, key)
+
+    def exists(self, key: bytes) -> bool:
+        """Return whether a key exists."""
+        return self.value(key) is not None
+
+    def string(self, key: bytes) -> bytes | None:
+        """Return a key's string, or None if it does not exist. Raises Error for another type."""
+        return decode_string(self.value(key))
+
+    def container(self, key: bytes, kind: type[C]) -> C:
+        """Return a key's container, which is empty if the key does not exist. Raises Error for another type.
+
+        The caller may modify it, and must then pass it to `update`.
+        """
+        value: Any = self.value(key)
+        if value is None:
+            return kind()
+        if type_of(value) != kind.TYPE:
+            raise Error(WRONG_TYPE)
+        if isinstance(value, bytes):
+            value, key = decode_container(value, kind), self.session.prefix + key
+            if key in self.written:  # it was renamed, or given a TTL
+                self._write(key, value, self.written[key][1])
+            else:
+                self._decoded[key] = value
+        container: C = value
+        return container
+
+    def ttl_ms(self, key: bytes) -> int | None:
+        """Return a key's remaining time, PERMANENT or LEASED; or None if it does not exist."""
+        exists, key = self.exists(key), self.session.prefix + key
+        ttl_ms = self.written[key][1] if key in self.written else KEEP
+        if ttl_ms == KEEP and (exists or (Item.VALUE, key) in self.missing):  # the latter saves a round
+            ttl_ms = self._fetch(Item.TTL, key) or PERMANENT
+        return ttl_ms if exists else None
+
+    def keys(self, start: bytes) -> list[bytes]:
+        """Return the keys that start with these bytes, in order."""
+        prefix = self.session.prefix
+        start = (prefix + start)[:KEY_BYTES_MAX]
+        found = {key for key in self._fetch(Item.KEYS, start) or () if key not in self.written}
+        found |= {key for key, (value, _) in self.written.items() if value is not None and key.startswith(start)}
+        return [key[len(prefix) :] for key in sorted(found)]
+
+    def put(self, key: bytes, value: Value | None, ttl_ms: int = PERMANENT) -> None:
+        """Replace a key's value and TTL. None deletes the key."""
+        key = full_key(self.session.prefix, key)
+        self._write(key, value, PERMANENT if value is None else min(ttl_ms, TTL_MS_MAX))
+
+    def update(self, key: bytes, value: Value) -> None:
+        """Set a key's string or container, and keep its TTL or lease. An empty container deletes the key."""
+        written = self.written.get(self.session.prefix + key)
+        ttl_ms = PERMANENT if not self.exists(key) else KEEP if written is None else written[1]
+        self.put(key, encode_string(value) if isinstance(value, bytes) else value or None, ttl_ms)
+
+    def _write(self, key: bytes, value: Value | None, ttl_ms: int) -> None:
+        if key in self.written and isinstance(old := self.written[key][0], bytes):
+            self._written_bytes -= len(old)
+        if isinstance(value, bytes):
+            check_length(len(value))
+            self._written_bytes += len(value)
+            if self._written_bytes > TRANSACTION_BYTES_MAX:
+                raise Refusal(f"a command, MULTI or script writes at most {TRANSACTION_BYTES_MAX:,} bytes")
+        self.written[key] = value, ttl_ms
