@@ -27,6 +27,7 @@ GROUPS: dict[str, dict[str, list[str]]] = {
         "lock": ["madkv lock nightly --wait 60 -- ./report.sh"],
         "export": ["madkv export settings/ > pairs.jsonl"],
         "import": ["madkv import pairs.jsonl"],
+        "gateway": ["madkv gateway --prefix web/", "madkv gateway --prefix web/ --listen /run/web/redis.sock"],
     },
     "Backups and disks": {
         "backup": ["madkv backup monday.backup"],

@@ -7,8 +7,8 @@ import re
 from collections.abc import Callable
 from functools import partial
 from hashlib import sha1
-from importlib.resources import files
 from itertools import count, takewhile
+from pathlib import Path
 from typing import Any, NoReturn
 
 from lupa import lua51
@@ -35,6 +35,7 @@ from madkv.gateway.resp import (
 )
 from madkv.gateway.view import Random, Script, View
 from madkv.limits import KIB, MIB
+from madkv.small_files import read_bytes
 
 DEPTH_MAX = 100
 """How deep the tables of a result may be nested. A table can contain itself."""
@@ -74,7 +75,7 @@ class Sandbox:
             self._next_random,
             self._seed_random,
         ]
-        source = files(__package__).joinpath("sandbox.lua").read_bytes()
+        source = read_bytes(Path(__file__).with_name("sandbox.lua"))
         self._compile, self._run = self._lua.execute(source, *map(self._callback, functions), SCRIPT_SECONDS_MAX)
 
     def compile(self, source: bytes) -> object:
