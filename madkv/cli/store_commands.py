@@ -9,6 +9,7 @@ from pathlib import Path
 from madkv.addresses import DEFAULT_ADDRESS, Address, parse_address
 from madkv.cli.access_commands import add_prefixes
 from madkv.cli.options import Commands, add_command
+from madkv.client.certificates import PLACES
 from madkv.errors import MadKVError
 from madkv.local.options import add_certificates, add_cluster, add_nodes
 
@@ -29,8 +30,8 @@ def _start(commands: Commands) -> None:
         "machine.start:run",
         "run a durable store on this machine, until Ctrl-C",
         "The first start creates a store in an empty directory. Later starts recover its data.",
-        "0 stopped by a signal; 1 failed to start or to keep running, with the reason on stderr; 3 the machine was "
-        "removed from its store",
+        "0 stopped by a signal, or prepared; 1 failed to start or to keep running, with the reason on stderr; 3 the "
+        "machine was removed from its store",
     )
     command.add_argument(
         "address",
@@ -121,7 +122,12 @@ def _invite(commands: Commands) -> None:
         "program", nargs="?", default="", metavar="PROGRAM", help="the program's name; omit it for a machine"
     )
     add_prefixes(command)
-    command.add_argument("--dir", type=Path, metavar="DIR", help="the data directory, as for `madkv start`")
+    command.add_argument(
+        "--dir",
+        type=Path,
+        metavar="DIR",
+        help=f"the data directory of `madkv start`; default: any of {', '.join(PLACES)}",
+    )
 
 
 def _certificates(commands: Commands) -> None:
