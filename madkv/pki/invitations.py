@@ -26,6 +26,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from madkv.errors import InvalidArgument, Rejected
 from madkv.pki import unlisted_keys
 from madkv.pki.authority import CA
+from madkv.small_files import read_bytes, read_text
 from madkv.storage.directory import sync_directory, write_durably
 
 SECONDS_MAX = 3600
@@ -78,6 +79,16 @@ class Invitation:
     A later revocation voids the invitation.
     """
 
+    @classmethod
+    def read(cls, path: Path) -> "Invitation":
+        """Read a file. Raises FileNotFoundError, and Rejected if it is damaged."""
+        try:
+            return cls(**json.loads(read_bytes(path)))
+        except FileNotFoundError:
+            raise
+        except (OSError, ValueError, TypeError, RecursionError):
+            raise Rejected(f"the record of this invitation cannot be read: {_NEW}") from None
+
     def write(self, path: Path) -> None:
         """Write the file durably."""
         # Release 846bc90 cannot read a count of revocations, and never runs in a store that has one.
@@ -97,7 +108,10 @@ def invite(
 
     `certificates` is the machine's `tls` directory.
     """
-    authority = x509.load_pem_x509_certificate((certificates / f"{CA}.pem").read_bytes())
+    try:
+        authority = x509.load_pem_x509_certificate(read_bytes(certificates / f"{CA}.pem"))
+    except ValueError:
+        raise Rejected(f"{certificates / CA}.pem is not a certificate in PEM format") from None
     directory, now = certificates / INVITATIONS, time.time()
     directory.mkdir(exist_ok=True)
     for old in directory.iterdir():
@@ -114,7 +128,7 @@ def use(certificates: Path, password: bytes, key: bytes, *, is_machine: bool) ->
     """Redeem the invitation with this password for this public key, and return it. Raises Rejected."""
     path = _path(certificates, password)
     try:
-        invitation = Invitation(**json.loads(path.read_text()))
+        invitation = Invitation.read(path)
     except FileNotFoundError:
         raise Rejected(f"this machine did not issue this invitation, or it is void: {_NEW}") from None
     key_hash = sha256(key).hexdigest()
@@ -144,8 +158,8 @@ def void(certificates: Path, programs: Collection[str]) -> None:
     """Durably delete the invitations and unlisted keys of these programs; "" stands for machines. Raises OSError."""
     for path in (*(certificates / INVITATIONS).glob("*"), *unlisted_keys.paths(certificates)):
         if path.suffix in ("", ".json"):
-            with suppress(FileNotFoundError, ValueError):  # Nobody can redeem a file that is not JSON.
-                if json.loads(path.read_text())["program"] in programs:
+            with suppress(FileNotFoundError, ValueError, RecursionError):  # Nobody can redeem a file that is not JSON.
+                if json.loads(read_text(path))["program"] in programs:
                     path.unlink()
                     sync_directory(path.parent)
 

@@ -45,5 +45,5 @@ def read(path: Path) -> UnlistedKey:
     try:
         fields = json.loads(read_text(path))
         return UnlistedKey(fields["program"], bytes.fromhex(fields["key"]), fields["revocations"])
-    except (ValueError, TypeError, KeyError) as error:
+    except (ValueError, TypeError, KeyError, RecursionError) as error:
         raise Rejected(f"{path} cannot be read: {error}") from None
