@@ -163,6 +163,8 @@ def test_partitions_rights_and_ttls_survive_an_upgrade_and_a_downgrade_at_level_
             former.transact(lambda txn, step=step: [txn.put(key, b"%d" % step, seconds=3600) for key in keys])
             run(installed, "revoke", f"former{step}", "--managers", address)
             run(installed, "new-ca", "--managers", address)
+            if installed == old:  # The release refuses a request with such a TTL, but has to apply its log entry.
+                web.put(b"a/short", b"", seconds=0.001)
             machines.kill(0)
             run(installed, "check", machines.directory(0))
             machines.start([0], installed)
@@ -173,3 +175,4 @@ def test_partitions_rights_and_ttls_survive_an_upgrade_and_a_downgrade_at_level_
                 web.get(b"b/foreign")
             with pytest.raises(Denied, match="was revoked"):
                 former.get(keys[0])
+        wait_until(lambda: web.get(b"a/short") is None, lambda: "a key does not expire")
