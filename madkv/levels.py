@@ -5,7 +5,8 @@ Each group has a level in its replicated state. Level 1 is the format of commit 
 identically in a group at that level. A group can therefore mix versions, and each node can be rolled back. Once all
 members support the next level, one log entry raises the group to it (`operations.RaiseLevel`). A level never decreases.
 
-To add a level, increase LATEST, add its session limits, and list its new operations in `operations.SINCE`.
+To add a level, increase LATEST, add its session limits, name its features in `madkv.wire.features`, and list its new
+operations in `operations.SINCE`.
 
 This module also decodes the entry that raises a level and the table row that stores it, because the storage and peer
 layers read them too.
@@ -48,20 +49,6 @@ from madkv.limits import (
 
 LATEST = 5
 """The highest level that this version of MadKV supports."""
-JOINT_CONSENSUS_LEVEL = 5
-"""The lowest level at which a group's log may contain joint configurations."""
-FORMER_ADDRESSES_LEVEL = 5
-"""The lowest level at which a forced new cluster records the addresses of the lost machines."""
-REMOVED_ALONE_LEVEL = 5
-"""From this level on, a removed machine can force a new cluster. Earlier versions would not recreate its slots."""
-STEPPED_EXPIRY_LEVEL = 5
-"""The lowest level at which leases expire in steps, as keys with a TTL do at level 4."""
-DISK_SPACE_LEVEL = 5
-"""The lowest level at which replicas report their disk space, and writes are refused for lack of it."""
-EXPIRY_LEVEL = 5
-"""The lowest level at which keys have exact deadlines, which are indexed on disk (`madkv.state.expiry`)."""
-RIGHTS_LEVEL = 5
-"""The lowest level at which a log may contain the rights table (`madkv.rights`)."""
 
 
 @attrs.frozen

@@ -26,6 +26,7 @@ from madkv.shell.words import WORDS_MAX
 from madkv.storage import environment
 from madkv.storage.data_file import FULL_FRACTION
 from madkv.storage.memory import MemoryStore
+from madkv.wire.features import EXPIRY_LEVEL
 from madkv.wire.transactions import Checks, encode_transaction
 from tests.processes import ROOT
 
@@ -61,9 +62,9 @@ TIED = {
     "prepared": (PARTS.transactions_max, PARTS.ranges_max, PARTS.bytes_max),
     "TTL of a key": (
         *(EXPIRY_SECONDS_MIN, EXPIRY_SECONDS_MAX),
-        *(levels.EXPIRY_LEVEL, LEASE_SECONDS_MIN, LEVEL_4_EXPIRY_SECONDS_MAX),
+        *(EXPIRY_LEVEL, LEASE_SECONDS_MIN, LEVEL_4_EXPIRY_SECONDS_MAX),
     ),
-    "keys with a TTL": (LEASES.indexed_keys_max, levels.EXPIRY_LEVEL, LEASES.expiring_keys_max),
+    "keys with a TTL": (LEASES.indexed_keys_max, EXPIRY_LEVEL, LEASES.expiring_keys_max),
     "partitions; replicas": (PARTITIONS_MAX, *range(1, REPLICAS_MAX + 1, 2)),
     # Input of commands
     "a certificate, a key": (small_files.BYTES_MAX,),

@@ -13,7 +13,7 @@ import attrs
 
 from madkv.addresses import Address
 from madkv.errors import Rejected
-from madkv.levels import LATEST, REMOVED_ALONE_LEVEL
+from madkv.levels import LATEST
 from madkv.manager.cluster_state import cluster_id
 from madkv.manager.logged_state import READ_BYTES, state_in
 from madkv.partitions import MANAGERS
@@ -35,6 +35,7 @@ from madkv.storage.directory import (
 )
 from madkv.storage.durable import DurableStorage
 from madkv.storage.records import Damaged
+from madkv.wire.features import REMOVED_ALONE_LEVEL
 from madkv.wire.transactions import encode_number, token_at
 from madkv.wire.writes import RAISE_TOKEN, single
 

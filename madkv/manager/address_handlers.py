@@ -14,13 +14,7 @@ from pathlib import Path
 
 import attrs
 
-from madkv.addresses import (
-    WILDCARDS,
-    Address,
-    is_loopback,
-    parse_nodes,
-    show_address,
-)
+from madkv.addresses import WILDCARDS, Address, is_loopback, parse_nodes, show_address
 from madkv.errors import Busy, InvalidArgument, Rejected
 from madkv.manager.address_order import SLOW, Place, Probe
 from madkv.manager.cluster_state import ClusterState
@@ -30,8 +24,9 @@ from madkv.raft.configuration import Configuration, Member
 from madkv.replica.proposals import result_of
 from madkv.replica.replica import Replica
 from madkv.settings import Settings
-from madkv.state.operations import SINCE, Move, Operation
+from madkv.state.operations import Move, Operation
 from madkv.wire import codec
+from madkv.wire.features import MOVE_LEVEL
 
 
 @attrs.define(eq=False)
@@ -71,7 +66,7 @@ class AddressHandlers:
         if waiting is not None:
             raise Busy(waiting)
         addresses = self.addresses()
-        if state.level < SINCE[Move] and self._settings is not None:
+        if state.level < MOVE_LEVEL and self._settings is not None:
             # Only the leader discovers whether servers have moved since bootstrap.
             for place, given in self._settings.addresses.items():
                 if given != addresses[place]:
@@ -98,7 +93,7 @@ class AddressHandlers:
             return
         self._found[state.epoch, place] = given
         move = Move(tuple((*each, address) for each, address in self._found_now().items()))
-        if state.level >= SINCE[Move]:
+        if state.level >= MOVE_LEVEL:
             try:
                 state.check_move(move)
             except Rejected:  # Two servers that have swapped addresses move together, once both are found.
@@ -158,7 +153,7 @@ class AddressHandlers:
 
         Raises InvalidArgument, Rejected, NotLeader, Busy, Interrupted.
         """
-        await self._require_level(SINCE[Move], "changing an address")
+        await self._require_level(MOVE_LEVEL, "changing an address")
         addresses = parse_nodes(text)
         await self._read_barrier()
         state = self._founded()

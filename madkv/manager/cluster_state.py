@@ -22,16 +22,8 @@ from madkv.raft.configuration import Configuration, Member
 from madkv.ranges import KeyRange, Ownership
 from madkv.rights import OPEN
 from madkv.settings import Settings, check_ports
-from madkv.state.operations import (
-    SINCE,
-    Appoint,
-    Dismiss,
-    FillManager,
-    Found,
-    Join,
-    Move,
-    Register,
-)
+from madkv.state.operations import Appoint, Dismiss, FillManager, Found, Join, Move, Register
+from madkv.wire.features import MACHINES_LEVEL
 
 NAMES_SHOWN = 8
 VOTERS_MAX = 5
@@ -206,7 +198,7 @@ class ClusterState:
             )
         if replica not in self.replicas(partition):
             raise Rejected(f"there is no replica {replica}: the managers' --server-rf is {size}")
-        if self.level >= SINCE[Join] and partition in self.first_configurations:
+        if self.level >= MACHINES_LEVEL and partition in self.first_configurations:
             return  # The group may have grown since its replicas started, and they may have moved.
         self.check_peers(claim, size)
         for other in range(size):
@@ -278,7 +270,7 @@ class ClusterState:
         nodes: dict[Address, tuple[int, int]] = {}
         for place, address in after.items():
             other = nodes.setdefault(address, place)
-            if other != place and (self.level < SINCE[Join] or other[1] != place[1]):
+            if other != place and (self.level < MACHINES_LEVEL or other[1] != place[1]):
                 names = f"{self.name_of(*other)} and {self.name_of(*place)}"
                 raise Rejected(f"{names} cannot both be at {show_address(address)}: move both with one command")
 

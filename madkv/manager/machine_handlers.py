@@ -6,12 +6,7 @@ Until every replica of a group has registered, its disks hold no data, and sever
 
 from collections.abc import Callable
 
-from madkv.addresses import (
-    WILDCARDS,
-    Address,
-    is_loopback,
-    show_address,
-)
+from madkv.addresses import WILDCARDS, Address, is_loopback, show_address
 from madkv.errors import Busy, Rejected
 from madkv.levels import LATEST
 from madkv.manager.address_handlers import AddressHandlers
@@ -20,8 +15,9 @@ from madkv.node_id import parse_node
 from madkv.partitions import MANAGERS
 from madkv.raft.configuration import Member
 from madkv.replica.interfaces import TICK_SECONDS
-from madkv.state.operations import SINCE, Join, Move, Remove, Vacate
+from madkv.state.operations import Join, Move, Remove, Vacate
 from madkv.wire import codec
+from madkv.wire.features import MACHINES_LEVEL
 
 LOST_SECONDS = 5.0
 """How long a disk must be silent before an empty one replaces it. Peer discovery finds a moved machine sooner."""
@@ -42,7 +38,7 @@ class MachineHandlers(AddressHandlers):
 
         Raises Rejected, NotLeader, Busy, Interrupted.
         """
-        await self._require_level(SINCE[Join], "adding a machine")
+        await self._require_level(MACHINES_LEVEL, "adding a machine")
         await self._read_barrier()
         state = self._founded()
         if waiting := state.waiting_message():  # The bootstrap is still in progress.
@@ -125,7 +121,7 @@ class MachineHandlers(AddressHandlers):
 
     async def remove(self, remove: Remove) -> None:
         """Remove a machine. Raises Rejected, NotLeader, Busy, Interrupted."""
-        await self._require_level(SINCE[Remove], "removing a machine")
+        await self._require_level(MACHINES_LEVEL, "removing a machine")
         await self._read_barrier()
         self._founded()
         await self._propose(remove)

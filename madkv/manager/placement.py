@@ -36,7 +36,7 @@ import attrs
 
 from madkv.addresses import Address, parse_address, show_address
 from madkv.errors import Busy, InvalidArgument, Rejected
-from madkv.levels import FORMER_ADDRESSES_LEVEL, LEVEL_KEY, decode_level, encode_level
+from madkv.levels import LEVEL_KEY, decode_level, encode_level
 from madkv.manager.cluster_state import ClusterState
 from madkv.manager.slot import Slot
 from madkv.partitions import MANAGERS
@@ -62,6 +62,7 @@ from madkv.state.operations import (
     encode,
 )
 from madkv.state.session_rows import TIME_KEY, decode_time, encode_time
+from madkv.wire.features import FORMER_ADDRESSES_LEVEL
 
 _FOUND_KEY, _RIGHTS_KEY = b"f", b"g"
 _SLOT_KEY = struct.Struct(">cHH")

@@ -11,11 +11,7 @@ from pathlib import Path
 
 import attrs
 
-from madkv.addresses import (
-    Address,
-    show_address,
-    show_nodes,
-)
+from madkv.addresses import Address, show_address, show_nodes
 from madkv.errors import Busy, NotLeader, Rejected, shown
 from madkv.manager.address_order import Place, check_order
 from madkv.manager.bootstrap import IntroduceRequest, IntroduceResponse
@@ -25,8 +21,9 @@ from madkv.manager.register_request import RegisterRequest
 from madkv.manager.slot import Slot
 from madkv.partitions import MANAGERS
 from madkv.raft.configuration import Configuration, Member
-from madkv.state.operations import SINCE, FillManager, Join, Register
+from madkv.state.operations import FillManager, Register
 from madkv.wire import codec
+from madkv.wire.features import MACHINES_LEVEL
 
 
 def new_cluster_advice(directory: Path) -> str:
@@ -103,7 +100,7 @@ class Registrar(MachineHandlers):
             return fields
         published = state.addresses[place]
         given = published if self._settings is None else self._settings.addresses.get(place, published)
-        if request.address is not None and state.level >= SINCE[Join]:
+        if request.address is not None and state.level >= MACHINES_LEVEL:
             if partition == 0 and request.address != published:
                 await self._follow_machine(place, request.address)
         elif given != published:

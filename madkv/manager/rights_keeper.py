@@ -9,7 +9,6 @@ from collections.abc import Awaitable, Callable
 import attrs
 
 from madkv.errors import InvalidArgument, Rejected
-from madkv.levels import RIGHTS_LEVEL
 from madkv.manager.cluster_state import ClusterState
 from madkv.partitions import MANAGERS
 from madkv.replica.proposals import result_of
@@ -18,6 +17,7 @@ from madkv.rights import OPEN, Table
 from madkv.state.operations import Evict, SetRights
 from madkv.wire import codec
 from madkv.wire.boxes import Box
+from madkv.wire.features import RIGHTS_LEVEL
 
 
 @attrs.frozen

@@ -17,11 +17,12 @@ from madkv.raft.configuration import DISK_ID_BYTES
 from madkv.rights import Identity, Table
 from madkv.rpc.needs import Need
 from madkv.rpc.server import RPCServerFactory, RPCServerProtocol
-from madkv.state.operations import SINCE, Join, Remove
+from madkv.state.operations import Join, Remove
 from madkv.tls import check_claim, check_joining
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field
 from madkv.wire.codec import take_bytes, take_text
+from madkv.wire.features import MACHINES_LEVEL
 
 
 class LocalCA(Protocol):
@@ -106,7 +107,7 @@ class ManagerProtocol(RPCServerProtocol):
     async def _join(self, box: Box) -> bytes:
         join = Join(_disk_in(box), parse_address(take_text(box, b"address")))
         # Release 846bc90, which introduced Join, does not send its level.
-        known_level = codec.take_integer(box, b"known_level") if b"known_level" in box else SINCE[Join]
+        known_level = codec.take_integer(box, b"known_level") if b"known_level" in box else MACHINES_LEVEL
         check = partial(self._check, "machine", check_joining)
         response = await self._registrar.join(
             join, check, replaces=box.get(b"replaces") == b"True", known_level=known_level

@@ -21,7 +21,6 @@ from twisted.logger import Logger
 
 from madkv.addresses import Address, is_loopback, show_address
 from madkv.errors import MadKVError
-from madkv.levels import JOINT_CONSENSUS_LEVEL
 from madkv.limits import TRANSFER_LAG_ENTRIES_MAX
 from madkv.monitor.daemon import NodeInternals
 from madkv.node.address_cache import AddressCache
@@ -43,6 +42,7 @@ from madkv.storage.directory import Directory, new_disk_id
 from madkv.storage.durable import DurableStorage
 from madkv.storage.overlay import OverlaidPairs
 from madkv.tls import ROLES, name_of, roles_of
+from madkv.wire.features import JOINT_CONSENSUS_LEVEL
 
 if TYPE_CHECKING:  # at run time, OpenSSL is imported only with TLS
     from madkv.rpc.tls import Credentials

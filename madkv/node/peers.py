@@ -54,10 +54,10 @@ from madkv.raft.bounds import DEFAULT_BOUNDS
 from madkv.raft.configuration import Member
 from madkv.raft.messages import Message, SnapshotChunk
 from madkv.rpc.protocol import BoxProtocol
-from madkv.state.operations import SINCE, Join
 from madkv.storage.snapshot import CHUNK_BYTES
 from madkv.wire import codec
 from madkv.wire.boxes import COMMAND, Box, blob, field
+from madkv.wire.features import MACHINES_LEVEL
 from madkv.wire.peer import Encoder
 
 if TYPE_CHECKING:  # at run time, OpenSSL is imported only with TLS
@@ -212,7 +212,7 @@ class PeerLinks:
         """Encode the PeerHello response. If machines can join the group, it lists the other replicas' addresses."""
         fields = field(b"disk", self.member.disk) + self._machine_fields()
         # After a restart, the level is unknown until the log has been replayed.
-        if self.level() < SINCE[Join] and self._links.keys() <= self._addresses.keys():
+        if self.level() < MACHINES_LEVEL and self._links.keys() <= self._addresses.keys():
             return fields
         entries = [
             f"{replica}={show_address(each)}" for replica, link in self._links.items() for each in link.addresses

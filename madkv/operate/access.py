@@ -14,7 +14,6 @@ import attrs
 from madkv.addresses import show_address
 from madkv.console import run, tell
 from madkv.errors import ClusterUnreachable, InvalidArgument, MadKVError, Rejected, shown
-from madkv.levels import RIGHTS_LEVEL
 from madkv.operate import rights, rights_file
 from madkv.operate.groups import Groups
 from madkv.operate.new_ca import machines_in
@@ -26,6 +25,7 @@ from madkv.shell.words import show
 from madkv.status.health import Statuses
 from madkv.status.query import PARALLEL_QUERIES_MAX, ask
 from madkv.wire import codec
+from madkv.wire.features import RIGHTS_LEVEL
 
 Connected = Counter[tuple[str, bytes]]
 """The number of open connections by program and key."""

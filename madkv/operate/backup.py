@@ -8,11 +8,11 @@ from typing import Any
 from madkv import __version__
 from madkv.console import fail, run, say, show_progress
 from madkv.errors import MadKVError
-from madkv.levels import EXPIRY_LEVEL
 from madkv.operate.backup_file import BackupPoint, BackupWriter, NotABackup, Record, Summary, verify
 from madkv.operate.consistent_read import read_all
 from madkv.operate.groups import Groups, now
 from madkv.status.health import size
+from madkv.wire.features import EXPIRY_LEVEL
 
 SOUND, DAMAGED, NOT_CHECKED = 0, 1, 2
 

@@ -29,10 +29,11 @@ from madkv.shell.keys import read_page
 from madkv.status.query import Status, read_status
 from madkv.wire import codec
 from madkv.wire.boxes import Box
+from madkv.wire.features import BASIC_LEVEL, EXPIRY_LEVEL, TTL_LEVEL
 from madkv.wire.pages import PageRange
 from madkv.wire.transactions import Checks, decode_verdict, encode_expiring, encode_transaction
 from madkv.wire.ttls import LEASED, NO_TTL
-from madkv.wire.writes import EXPIRE, PUT, PUT_FOR, TRANSACT, level_of
+from madkv.wire.writes import PUT, PUT_FOR, TRANSACT
 
 BATCH_RECORDS_MAX = 1000
 CONCURRENT_BATCHES = 4
@@ -66,7 +67,7 @@ class Precheck:
         status = await calls.read(codec.STATUS, key, b"", _status_in)
         self._map, partition = calls.router.map, calls.router.group_of(key)
         # Released nodes omit some fields: in-memory servers the level, and all of them the keys with a TTL.
-        level = level_of(PUT_FOR) if calls.router.is_single else 1
+        level = TTL_LEVEL if calls.router.is_single else BASIC_LEVEL
         defaults = {"level": level, "expiring_keys": 0, "expiring_keys_max": LEASE_LIMITS.expiring_keys_max}
         self._statuses[partition] = defaults | status
         return partition
@@ -83,7 +84,7 @@ class Precheck:
         status = self._statuses[partition]
         # Level 4 counts the 8 bytes of a TTL as part of the value.
         fits_level_4 = ttl_ms <= 1000 * LEVEL_4_EXPIRY_SECONDS_MAX and len(value) + 8 <= VALUE_BYTES_MAX
-        if status["level"] < (needed := level_of(PUT_FOR if fits_level_4 else EXPIRE)):
+        if status["level"] < (needed := TTL_LEVEL if fits_level_4 else EXPIRY_LEVEL):
             raise Rejected(
                 f"the TTL of {key[:40]!r} needs format level {needed}, and {group_name(partition)} is at level "
                 f"{status['level']}: upgrade all nodes, and run `madkv finish-upgrade`"

@@ -13,7 +13,6 @@ from madkv.addresses import WILDCARDS, parse_address, show_address
 from madkv.client.certificates import DIRECTORY, FILES
 from madkv.client.core.inflight import CallsInFlight
 from madkv.errors import InvalidArgument, MadKVError, ProtocolError, Rejected, TimedOut, UnknownCommand
-from madkv.levels import RIGHTS_LEVEL
 from madkv.local_addresses import LOOPBACK
 from madkv.operate.groups import Groups, at_leader
 from madkv.partitions import MANAGERS, group_name
@@ -24,6 +23,7 @@ from madkv.storage.machine_record import read_record
 from madkv.tls import TLSFiles
 from madkv.wire import codec
 from madkv.wire.boxes import Box
+from madkv.wire.features import RIGHTS_LEVEL
 from madkv.wire.pending_calls import Caller
 
 WAIT_SECONDS_MAX = 10.0

@@ -17,13 +17,13 @@ from itertools import islice
 import attrs
 
 from madkv.errors import Busy, MadKVError
-from madkv.levels import DISK_SPACE_LEVEL
 from madkv.limits import KIB
 from madkv.replica.interfaces import FSM
 from madkv.replica.proposals import Proposals
 from madkv.replica.space import BATCH_SHARE, BOOKKEEPING_BYTES_MAX, NEARLY_FULL, WRITE_FACTOR, Space
 from madkv.state.operations import WriteBatch
 from madkv.state.sessions import RECORD_OVERHEAD_BYTES, Session
+from madkv.wire.features import DISK_SPACE_LEVEL
 from madkv.wire.writes import REFUSE, RENEW, Write, Writes
 
 PIPELINED_BYTES_MAX, SESSION_SHARE = BOOKKEEPING_BYTES_MAX // 2, 8

@@ -17,10 +17,11 @@ from twisted.logger import Logger
 from madkv.errors import Busy, MadKVError
 from madkv.limits import ENTRY_LONG_WRITES_MAX, ENTRY_READS_MAX, ENTRY_WRITES_MAX
 from madkv.state.operations import Operation, Outcome, Result, Settle, WriteBatch
-from madkv.wire.writes import ADD, DELETE, EXPIRE, PUT, PUT_FOR, SWAP, Writes
+from madkv.wire.features import BATCH_LEVEL
+from madkv.wire.writes import KEY, KINDS, Writes
 
-_WEIGHTS = dict.fromkeys((PUT, SWAP, DELETE, ADD, PUT_FOR, EXPIRE), 1)
-_LONG_WEIGHTS = dict.fromkeys((PUT, DELETE, PUT_FOR), ENTRY_WRITES_MAX // ENTRY_LONG_WRITES_MAX)
+_WEIGHTS = {number: 1 for number, kind in KINDS.items() if kind.scope == KEY}
+_LONG_WEIGHTS = {number: ENTRY_WRITES_MAX // ENTRY_LONG_WRITES_MAX for number, kind in KINDS.items() if kind.is_blind}
 _READ_WEIGHT = ENTRY_WRITES_MAX // ENTRY_READS_MAX
 """The share of an entry's budget that each kind of write consumes, normally and in a store with long values. All other
 kinds weigh _READ_WEIGHT.
@@ -129,7 +130,7 @@ class Proposals:
         messages: list[Writes] = []
         callers: list[Callback] = []
         size_bytes = weight = 0
-        weight_max = 1 if level == 1 else ENTRY_WRITES_MAX
+        weight_max = 1 if level < BATCH_LEVEL else ENTRY_WRITES_MAX
         weight_of = (_LONG_WEIGHTS if has_long_values else _WEIGHTS).get
         while queued:
             writes, callback = queued.popleft()

@@ -10,7 +10,6 @@ from collections.abc import Callable, Sequence
 import attrs
 
 from madkv.errors import Busy
-from madkv.levels import DISK_SPACE_LEVEL
 from madkv.raft.configuration import Member
 from madkv.raft.core import RaftCore, Role
 from madkv.raft.messages import Message, SnapshotChunk, SnapshotReply
@@ -19,6 +18,7 @@ from madkv.replica.events import Events
 from madkv.replica.interfaces import Storage
 from madkv.replica.space import Space
 from madkv.storage.snapshot import SnapshotHead, SnapshotReader
+from madkv.wire.features import DISK_SPACE_LEVEL
 
 RESEND_TICKS, FIRST_RESEND_TICKS_MAX = 4, 50
 """A chunk is retransmitted after twice the time that its predecessor took, within these bounds, and then at doubling

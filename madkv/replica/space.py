@@ -35,7 +35,6 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.logger import Logger
 
 from madkv.errors import Busy, MadKVError
-from madkv.levels import DISK_SPACE_LEVEL
 from madkv.limits import ENTRY_BYTES_MAX, KIB, MIB, SMALL_ENTRY_BYTES
 from madkv.raft.bounds import ELECTION_TICKS
 from madkv.raft.configuration import Member, quorum_value
@@ -44,23 +43,10 @@ from madkv.raft.messages import Message, SnapshotChunk, SpaceReport
 from madkv.raft.progress import Flow
 from madkv.replica.interfaces import FSM, AppliedPairs, Storage
 from madkv.storage.room import RESERVE_BYTES_MIN, Room
-from madkv.wire.transactions import Change, decode_number, decode_transaction
-from madkv.wire.two_phase import decode_commit, decode_prepare
-from madkv.wire.writes import (
-    ADD,
-    COMMIT,
-    EXPIRE,
-    GRANT,
-    PREPARE,
-    PUT,
-    PUT_FOR,
-    REFUSE,
-    RENEW,
-    SWAP,
-    TRANSACT,
-    Write,
-    Writes,
-)
+from madkv.wire.features import DISK_SPACE_LEVEL
+from madkv.wire.transactions import Change, decode_number
+from madkv.wire.validation import read_write_set
+from madkv.wire.writes import COMMIT, EXPIRE, KINDS, PREPARE, REFUSE, RENEW, SWAP, TRANSACTION, Write, Writes
 
 AMPLE_BYTES = 1024 * MIB
 """With this much spare space, any burst of writes fits, and a follower reports nothing."""
@@ -105,21 +91,19 @@ NEARLY_FULL = "the disks are nearly full"
 def _changes_of(write: Write) -> Sequence[Change] | None:
     """Return the write set of a transaction; None for any other write."""
     kind, _, _, value = write
-    if kind == TRANSACT:
-        return decode_transaction(value)[1]
-    if kind == PREPARE:
-        return decode_prepare(value).changes
-    return decode_commit(value)[2] if kind == COMMIT else None
+    return read_write_set(kind, value)[1] if KINDS[kind].scope == TRANSACTION else None
 
 
 def growth_of(write: Write) -> int:
-    """Return about how many bytes of disk space a write takes; 0 if it must go on when the disk is full."""
+    """Estimate the disk space that a write takes, in bytes. Return 0 for a write that is allowed on a full disk."""
     kind, _, key, value = write
+    if not KINDS[kind].grows:
+        return 0
     if kind == EXPIRE:
         # A first TTL adds two rows. A later one moves a row, which fills a new page and need not free the old one.
         return WRITE_FACTOR * 2 * (len(key) + len(value)) if decode_number(value) else 0
     if (changes := _changes_of(write)) is None:
-        return WRITE_FACTOR * (len(key) + len(value)) if kind in (PUT, SWAP, ADD, PUT_FOR, GRANT) else 0
+        return WRITE_FACTOR * (len(key) + len(value))
     is_free = len(value) <= SMALL_ENTRY_BYTES and all(change.value is None for change in changes)
     return 0 if is_free else WRITE_FACTOR * len(value)
 

@@ -10,7 +10,6 @@ from twisted.internet.interfaces import IReactorTime
 
 from madkv.errors import Busy, InvalidArgument, MadKVError, NotLeader, WrongPartition
 from madkv.histogram import Histogram
-from madkv.levels import RIGHTS_LEVEL
 from madkv.limits import CLIENT_ID_BYTES
 from madkv.rights import UNLIMITED, Rights
 from madkv.rpc.protocol import BATCH_RESPONSES
@@ -21,6 +20,7 @@ from madkv.server.stale_map import StaleMapDetector
 from madkv.state.operations import OpenSession, Outcome
 from madkv.state.owners import checked_owner, owner_of
 from madkv.wire.boxes import Box
+from madkv.wire.features import RIGHTS_LEVEL
 from madkv.wire.outcomes import ASK_AGAIN
 from madkv.wire.two_phase import FORGET, QUERY_STATUS, Step
 from madkv.wire.writes import Writes

@@ -13,17 +13,9 @@ from madkv.state.owners import owner_of
 from madkv.state.state_machine import StateMachine
 from madkv.wire import writes as kinds
 from madkv.wire.changes import WatchRange
-from madkv.wire.transactions import (
-    Change,
-    Checks,
-    Verdict,
-    decode_number,
-    decode_range_delete,
-    decode_transaction,
-    encode_verdict,
-)
+from madkv.wire.transactions import Verdict, decode_number, decode_range_delete, encode_verdict
 from madkv.wire.turns import Footprint
-from madkv.wire.two_phase import decode_commit, decode_prepare
+from madkv.wire.validation import read_write_set
 from madkv.wire.writes import Writes
 
 NO_SESSION = 2**62
@@ -142,15 +134,11 @@ def _renew(rights: Rights, machine: StateMachine, key: bytes, value: bytes) -> R
     return refusal
 
 
-def _transaction(
-    decode: Callable[[bytes], tuple[Checks, list[Change]]],
-    rights: Rights,
-    machine: StateMachine,
-    key: bytes,
-    value: bytes,
-) -> Refusal:
-    """Check a read set too: whether it holds tells whether a guessed value is right."""
-    checks, changes = decode(value)
+def _transaction(kind: int, rights: Rights, machine: StateMachine, key: bytes, value: bytes) -> Refusal:
+    """Check the read set as well as the write set. Otherwise, a program could test guesses for a value that it may not
+    read, because the verdict reveals whether the read set was valid.
+    """
+    checks, changes = read_write_set(kind, value)
     for check in checks:
         if not check.is_range:
             if not check.key.startswith(rights.read):
@@ -170,20 +158,21 @@ def _write_all(rights: Rights, machine: StateMachine, key: bytes, value: bytes) 
     return denial(rights, "write all keys, which this kind of write needs")
 
 
-RULES: dict[int, Callable[[Rights, StateMachine, bytes, bytes], Refusal]] = {
-    **dict.fromkeys((kinds.PUT, kinds.SWAP, kinds.DELETE, kinds.ADD, kinds.PUT_FOR, kinds.EXPIRE), _write_key),
-    kinds.DELETE_RANGE: _write_range,
-    kinds.GRANT: _write_key,
-    kinds.RENEW: _renew,
-    kinds.REVOKE: _own_lease,
-    kinds.TRANSACT: partial(_transaction, decode_transaction),
-    kinds.PREPARE: partial(_transaction, lambda value: decode_prepare(value)[2:]),
-    kinds.COMMIT: partial(_transaction, lambda value: decode_commit(value)[1:]),
-    kinds.RAISE_TOKEN: _write_all,
+Rule = Callable[[Rights, StateMachine, bytes, bytes], Refusal]
+_RULES_BY_SCOPE: dict[int, Rule] = {
+    kinds.KEY: _write_key,
+    kinds.RANGE: _write_range,
+    kinds.LEASED_KEYS: _own_lease,
+    kinds.GROUP: _write_all,
 }
-"""What each kind of write needs of a limited program."""
-if _undeclared := sorted(kinds.KINDS[kind] for kind in kinds.KINDS.keys() - RULES.keys()):
-    raise AssertionError(f"declare in madkv/server/checks.py what these kinds of write need: {_undeclared}")
+RULES: dict[int, Rule] = {kinds.GRANT: _write_key, kinds.RENEW: _renew}
+"""What each kind of write needs of a limited program. It follows from the kind's scope, except for LEASE."""
+for _number, _kind in kinds.CLIENT_KINDS.items():
+    if _kind.scope == kinds.TRANSACTION:
+        RULES[_number] = partial(_transaction, _number)
+    elif _kind.scope != kinds.LEASE:
+        RULES[_number] = _RULES_BY_SCOPE[_kind.scope]
+kinds.assert_complete(set(RULES), f"RULES in {__name__}")
 
 
 def refusals(writes: Writes, rights: Rights, machine: StateMachine) -> list[Refusal] | None:

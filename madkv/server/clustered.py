@@ -17,7 +17,6 @@ from twisted.internet.threads import deferToThread
 from madkv.addresses import Address, show_address
 from madkv.client.api import ReactorDriver
 from madkv.errors import Busy, Interrupted, NotLeader, ProtocolError, Rejected, Removed
-from madkv.levels import RIGHTS_LEVEL
 from madkv.node.node import NO_MEMBERS, Node
 from madkv.node.options import Setup
 from madkv.node.replica_host import ReplicaHost
@@ -37,8 +36,9 @@ from madkv.state.state_machine import StateMachine
 from madkv.storage.overlay import OverlaidPairs
 from madkv.wire import codec
 from madkv.wire.boxes import Box
+from madkv.wire.features import LEASE_LEVEL, RIGHTS_LEVEL
 from madkv.wire.transactions import encode_number, token_at
-from madkv.wire.writes import RAISE_TOKEN, Writes, level_of, single
+from madkv.wire.writes import RAISE_TOKEN, Writes, single
 
 HANDOVER_SECONDS_MAX = 10.0
 """How long a removed machine keeps running, so that its groups have time to replace it as a voter."""
@@ -168,7 +168,7 @@ class ClusteredServer(Node):
         Unix time.
         """
         owned = self._owned().ranges
-        if level < level_of(RAISE_TOKEN) or not owned:  # The managers may not have assigned ranges to a new group yet.
+        if level < LEASE_LEVEL or not owned:  # The managers may not have assigned ranges to a new group yet.
             return None
         return single(RAISE_TOKEN, owned[0].start or b"\0", encode_number(token_at(time.time())))
 

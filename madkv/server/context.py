@@ -23,9 +23,17 @@ from madkv.server.watches import Watches
 from madkv.state.state_machine import StateMachine
 from madkv.wire import codec
 from madkv.wire.boxes import field
-from madkv.wire.writes import KINDS
+from madkv.wire.writes import CLIENT_KINDS
 
-CALLS = ("get", "scan", "watch", *KINDS.values(), "open_session", "close_session", "settle")
+CALLS = (
+    "get",
+    "scan",
+    "watch",
+    *[kind.name for kind in CLIENT_KINDS.values()],
+    "open_session",
+    "close_session",
+    "settle",
+)
 """The labels under which requests are counted. `scan` counts each page. `watch` counts each response, and its latency
 excludes the wait for a change.
 """

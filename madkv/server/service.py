@@ -15,7 +15,6 @@ from twisted.python.failure import Failure
 from madkv.arguments import check_key, check_scan
 from madkv.errors import Denied, InvalidArgument, MadKVError, NotLeader, WrongPartition
 from madkv.histogram import Histogram
-from madkv.levels import EXPIRY_LEVEL
 from madkv.limits import SCAN_PAGE_PAIRS, VALUE_BYTES_MAX
 from madkv.ranges import EVERYTHING, KeyRange
 from madkv.replica.interfaces import READS_SLICE_SECONDS
@@ -35,13 +34,13 @@ from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field
 from madkv.wire.changes import WatchRange, take_watch
 from madkv.wire.codec import take_blob, take_bytes, take_integer
+from madkv.wire.features import EXPIRY_LEVEL, TRANSACTION_LEVEL
 from madkv.wire.keys import take_keys
 from madkv.wire.outcomes import ASK_AGAIN, AskAgain, encode_outcomes
 from madkv.wire.pages import PageRange, take_range
 from madkv.wire.ttls import answer_time_left, ttls_field, wants_ttls
 from madkv.wire.turns import key_range, take_ranges
 from madkv.wire.two_phase import TransactionId
-from madkv.wire.writes import TRANSACT, level_of
 
 ReadEncoder = Callable[[bytes, Any], bytes]
 """A function that encodes a read's response, given its tag and the pairs at the time that the read is released."""
@@ -194,7 +193,7 @@ class ServerProtocol(WritingProtocol):
                 ranges = readable_parts(ranges, rights)
             reply = partial(self._answer_turn, tag, keys)
             is_follower = self._service.lock_waits.prepared.transactions and not self._service.replica.leads
-            if is_follower or not ranges or (level is not None and level.level < level_of(TRANSACT)):
+            if is_follower or not ranges or (level is not None and level.level < TRANSACTION_LEVEL):
                 # Do not queue a transaction on a follower: it would wait for locks, and only a leader checks the level.
                 reply(True)
             elif box.get(b"renew") != b"True":

@@ -29,6 +29,7 @@ from madkv.state.operations import CloseSession, OpenSession, Outcome, Settle
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field, join_blob
 from madkv.wire.codec import take_blob, take_bytes, take_integer, take_session
+from madkv.wire.features import TWO_PHASE_LEVEL
 from madkv.wire.outcomes import ASK_AGAIN, answer_writes, encode_outcomes
 from madkv.wire.transactions import (
     Change,
@@ -47,6 +48,7 @@ from madkv.wire.writes import (
     COMMIT,
     DELETE,
     EXPIRE,
+    KEY,
     KINDS,
     PREPARE,
     PUT,
@@ -55,22 +57,12 @@ from madkv.wire.writes import (
     TRANSACT,
     Write,
     Writes,
-    level_of,
     single,
     take_turns,
     take_writes,
 )
 
 NO_TURNS: dict[int, int] = {}
-TWO_PHASE_LEVEL = 4
-NEWER_KINDS = {
-    **dict.fromkeys(range(TRANSACT, PREPARE), "a transaction, lease or range delete"),
-    **dict.fromkeys((PREPARE, COMMIT), "a cross-partition transaction"),
-    ADD: "a counter",
-    PUT_FOR: "a key with a TTL",
-    EXPIRE: "changing a key's TTL",
-}
-"""How error messages describe the kinds of writes that need a format level above 1."""
 _SWAPPED = encode_verdict(Verdict())
 
 
@@ -128,7 +120,7 @@ class WritingProtocol(CheckingProtocol):
         """
         service = self._service
         if service.level is not None:
-            await service.level.require(TWO_PHASE_LEVEL, NEWER_KINDS[COMMIT])
+            await service.level.require(TWO_PHASE_LEVEL, KINDS[COMMIT].what)
         for action, transaction in steps:
             if action in (QUERY_STATUS, FORGET) and (partition := transaction.partition) != service.partition:
                 raise InvalidArgument(f"partition {partition} coordinates this transaction, not {service.partition}")
@@ -360,15 +352,15 @@ class WritingProtocol(CheckingProtocol):
             else:
                 counts[write[0]] += 1
         for kind, count in counts.items():
-            self._service.times[KINDS[kind]].add(seconds, count)
+            self._service.times[KINDS[kind].name].add(seconds, count)
 
 
 def _requirement(write: Write) -> tuple[int, str]:
     """Return the format level that a write needs, and how error messages describe it."""
-    kind, needed = write[0], level_needed(write)
-    if needed == level_of(kind):
-        return needed, NEWER_KINDS[kind]
-    if kind in (ADD, PUT_FOR):
+    kind, needed = KINDS[write[0]], level_needed(write)
+    if needed == kind.level:
+        return needed, kind.what
+    if kind.scope == KEY:
         return needed, f"a TTL outside {LEASE_SECONDS_MIN} to {LEVEL_4_EXPIRY_SECONDS_MAX:,} s"
     return needed, "a TTL in a transaction or compare-and-swap"
 

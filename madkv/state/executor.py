@@ -9,7 +9,7 @@ from contextlib import closing
 from typing import NamedTuple
 
 from madkv.errors import Busy, InvalidArgument, Locked, MadKVError, Rejected, WrongPartition, shown
-from madkv.levels import EXPIRY_LEVEL, STEPPED_EXPIRY_LEVEL, LeaseLimits, PrepareLimits
+from madkv.levels import LeaseLimits, PrepareLimits
 from madkv.ranges import EVERYTHING, KeyRange, Ownership
 from madkv.state.expiry import Expiry
 from madkv.state.leases import Leases
@@ -17,6 +17,7 @@ from madkv.state.operations import Expire, Outcome
 from madkv.state.pairs import Pairs
 from madkv.state.prepared import CommitId, PreparedTransactions
 from madkv.wire.changes import Change as Changed
+from madkv.wire.features import EXPIRY_LEVEL, KEEP_LEASE_LEVEL, REATTACH_LEVEL, STEPPED_EXPIRY_LEVEL
 from madkv.wire.transactions import (
     KEPT,
     NONE_TO_KEEP,
@@ -38,7 +39,21 @@ from madkv.wire.transactions import (
 )
 from madkv.wire.ttls import LEASED, NO_TTL
 from madkv.wire.two_phase import PreparedTransaction, TransactionId, decode_commit, decode_prepare
-from madkv.wire.writes import ADD, COMMIT, DELETE_RANGE, EXPIRE, GRANT, PREPARE, PUT_FOR, RENEW, REVOKE, TRANSACT
+from madkv.wire.writes import (
+    ADD,
+    COMMIT,
+    DELETE_RANGE,
+    EXPIRE,
+    GRANT,
+    KEY,
+    KINDS,
+    PREPARE,
+    PUT_FOR,
+    RAISE_TOKEN,
+    RENEW,
+    REVOKE,
+    TRANSACT,
+)
 
 LOCKED = "the key is locked by a cross-partition transaction"
 """The error message for a request that conflicts with a lock of a prepared transaction."""
@@ -84,9 +99,10 @@ class Executor:
     def execute(self, kind: int, key: bytes, value: bytes, entry: Entry, commit_id: CommitId) -> Outcome:
         """Execute a write whose key the group owns. If the outcome is an error, nothing visible was modified.
 
-        `commit_id` holds the write's session and sequence number.
+        `commit_id` holds the write's session and sequence number. An unknown kind raises AssertionError, which stops
+        the replica. An error as the outcome would let it diverge from replicas that can execute the write.
         """
-        if kind in (ADD, PUT_FOR, EXPIRE):
+        if kind in KINDS and KINDS[kind].scope == KEY:
             if self._is_locked(key):
                 return Locked(LOCKED)
             if self.expiry.is_hidden(key):
@@ -95,7 +111,8 @@ class Executor:
                 return self._expire(key, decode_number(value), entry)
             if kind == ADD:
                 return self._add(key, *decode_addition(value), entry)
-            return self._put_for(key, *decode_expiring(value), entry)
+            if kind == PUT_FOR:
+                return self._put_for(key, *decode_expiring(value), entry)
         self._reset_budget(entry)
         leases, now_ms = self.leases, entry.time_ms
         if kind == TRANSACT:
@@ -106,12 +123,12 @@ class Executor:
             return self._commit(*decode_commit(value), entry, commit_id)
         if kind == DELETE_RANGE:
             return self._delete_range(key, *decode_range_delete(value), entry)
-        number = decode_number(value)
         if kind == GRANT:
             if len(leases) >= self._limits.leases_max:
                 return Busy(f"all {self._limits.leases_max:,} leases are in use")
-            return encode_number(leases.grant(number, now_ms, self.level >= STEPPED_EXPIRY_LEVEL))
+            return encode_number(leases.grant(decode_number(value), now_ms, self.level >= STEPPED_EXPIRY_LEVEL))
         if kind in (RENEW, REVOKE):
+            number = decode_number(value)
             if not leases.is_alive(number, now_ms):
                 return False
             if kind == RENEW:
@@ -127,8 +144,10 @@ class Executor:
             leases.revoke(number)
             self.expire_leases(entry)
             return True
-        leases.raise_token(number)
-        return True
+        if kind == RAISE_TOKEN:
+            leases.raise_token(decode_number(value))
+            return True
+        raise AssertionError(f"the executor does not know writes of kind {kind}")
 
     def expire_leases(self, entry: Entry) -> None:
         """Delete the keys of expired and revoked leases, within the entry's budget. Later entries delete the rest."""
@@ -191,7 +210,7 @@ class Executor:
 
     def _lease_is_lost(self, change: Change, entry: Entry) -> bool:
         """Return whether a change requires a lease that is no longer alive."""
-        if change.lease == KEPT and self.level >= 4:
+        if change.lease == KEPT and self.level >= KEEP_LEASE_LEVEL:
             return False
         return change.lease != 0 and not self.leases.is_alive(change.lease, entry.time_ms)
 
@@ -224,7 +243,7 @@ class Executor:
         if len(leases.attached) - leases.expiring + self.prepared.attaching + new <= self._limits.bound_keys_max:
             return False
         changed = {change.key for change in changes if change.key in leases.attached and not leases.has_ttl(change.key)}
-        return self.level < 4 or new > len(changed)
+        return self.level < REATTACH_LEVEL or new > len(changed)
 
     def _conflict(self, checks: Checks, skipped: list[bytes]) -> bytes | None:
         """Validate the read set. Return the key of the first check that fails."""

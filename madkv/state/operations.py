@@ -10,7 +10,7 @@ import attrs
 
 from madkv.addresses import Address, parse_address, show_address
 from madkv.errors import InvalidArgument, MadKVError
-from madkv.levels import ENTRY_VERSION, EXPIRY_LEVEL, LEASE_LIMITS, RAISE_KIND, RIGHTS_LEVEL, decode_raise
+from madkv.levels import ENTRY_VERSION, LEASE_LIMITS, RAISE_KIND, decode_raise
 from madkv.limits import CLIENT_ID_BYTES, EXPIRY_EVENTS_MAX
 from madkv.partitions import MANAGERS
 from madkv.raft.configuration import DISK_ID_BYTES, Configuration
@@ -18,6 +18,15 @@ from madkv.ranges import Ownership
 from madkv.rights import Table
 from madkv.settings import Settings
 from madkv.state.owners import checked_owner
+from madkv.wire.features import (
+    BATCH_LEVEL,
+    EXPIRY_LEVEL,
+    LEASE_LEVEL,
+    MACHINES_LEVEL,
+    MOVE_LEVEL,
+    RIGHTS_LEVEL,
+    TWO_PHASE_LEVEL,
+)
 from madkv.wire.two_phase import Step, decode_steps, encode_steps
 from madkv.wire.writes import DELETE, PUT, Writes, decode_writes, single
 
@@ -240,9 +249,10 @@ Operation = (
 )
 
 SINCE: dict[type[Operation], int] = {
-    Move: 2,
-    Tick: 3,
-    **dict.fromkeys((Join, Appoint, Remove, Dismiss, GoAlone, Settle), 4),
+    Move: MOVE_LEVEL,
+    Tick: LEASE_LEVEL,
+    **dict.fromkeys((Join, Appoint, Remove, Dismiss, GoAlone), MACHINES_LEVEL),
+    Settle: TWO_PHASE_LEVEL,
     Expire: EXPIRY_LEVEL,
     SetRights: RIGHTS_LEVEL,
     Evict: RIGHTS_LEVEL,
@@ -291,7 +301,7 @@ def encode(time_ms: int, operation: Operation, level: int = 1) -> bytes:
     The payload holds the operation and the proposer's group time in milliseconds.
     """
     if isinstance(operation, WriteBatch):
-        if level == 1:
+        if level < BATCH_LEVEL:
             return _encode_single(time_ms, *operation)
         return b"".join((_HEAD.pack(ENTRY_VERSION, _BATCH, time_ms), *[each.data for each in operation]))
     kind, rest = _encode_rare(operation)

@@ -20,10 +20,11 @@ from typing import Any
 import attrs
 
 from madkv.errors import ProtocolError
-from madkv.levels import DISK_SPACE_LEVEL, LATEST, decode_raise
+from madkv.levels import LATEST, decode_raise
 from madkv.raft import messages
 from madkv.raft.configuration import DISK_ID_BYTES, Configuration, Member
 from madkv.raft.messages import Append, Entry, EntryKind, Message, SnapshotChunk
+from madkv.wire.features import DISK_SPACE_LEVEL
 
 VERSION = 1
 INDEX_MAX = 2**63 - 1

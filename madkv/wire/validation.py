@@ -1,4 +1,6 @@
-"""Validation of the values of client writes, for all kinds above DELETE, and the format level that they need."""
+"""Validates and decodes the values of client writes above DELETE, and finds the format level that they need."""
+
+from collections.abc import Callable
 
 from madkv.errors import InvalidArgument
 from madkv.limits import (
@@ -12,6 +14,7 @@ from madkv.limits import (
     TRANSACTION_BYTES_MAX,
     TRANSACTION_READ_BYTES_MAX,
 )
+from madkv.wire.features import BASIC_LEVEL, EXPIRY_LEVEL
 from madkv.wire.transactions import (
     Change,
     Checks,
@@ -20,7 +23,7 @@ from madkv.wire.transactions import (
     decode_range_delete,
     decode_transaction,
 )
-from madkv.wire.two_phase import decode_commit, decode_prepare
+from madkv.wire.two_phase import PARTITIONS_BYTES, decode_commit, decode_partitions, decode_prepare
 from madkv.wire.writes import (
     ADD,
     COMMIT,
@@ -28,13 +31,18 @@ from madkv.wire.writes import (
     DELETE_RANGE,
     EXPIRE,
     GRANT,
+    KINDS,
     PREPARE,
+    PUT,
     PUT_FOR,
     RAISE_TOKEN,
+    RENEW,
+    REVOKE,
+    SWAP,
     TRANSACT,
     Write,
     Writes,
-    level_of,
+    assert_complete,
 )
 
 
@@ -50,54 +58,69 @@ def level_needed(write: Write) -> int:
     """Like `check_values`, for one write. Some TTLs need a higher level than their kind of write."""
     kind, sequence, key, value = write
     if kind <= DELETE:
-        return 1
+        return BASIC_LEVEL
     try:
-        return level_of(EXPIRE if _check_value(kind, key, value) else kind)
+        needs_exact_deadline = _VALIDATORS[kind](key, value)
     except ValueError as error:
         raise InvalidArgument(f"write {sequence} is malformed: {error}") from None
+    return max(KINDS[kind].level, EXPIRY_LEVEL) if needs_exact_deadline else KINDS[kind].level
 
 
-def _check_value(kind: int, key: bytes, value: bytes) -> bool:
-    """Validate a value, or raise ValueError. Return whether it uses TTLs in a way that level 4 does not support."""
+def read_write_set(kind: int, value: bytes) -> tuple[Checks, list[Change]]:
+    """Decode the read set and the write set of a write whose scope is TRANSACTION. Raises ValueError."""
     if kind == TRANSACT:
-        return _check_transaction(value, *decode_transaction(value))
+        return decode_transaction(value)
     if kind == PREPARE:
-        return _check_transaction(value, *decode_prepare(value)[2:])
+        return decode_prepare(value)[2:]
     if kind == COMMIT:
-        partitions, checks, changes = decode_commit(value)
-        if not partitions:
-            raise ValueError("a COMMIT without participants")
-        return _check_transaction(value, checks, changes)
-    if kind in (ADD, PUT_FOR, EXPIRE):
-        if kind == PUT_FOR:
-            ttl_ms = decode_number(value[:8])
-        else:
-            ttl_ms = decode_addition(value)[1] if kind == ADD else decode_number(value)
-        if not ttl_ms and kind != PUT_FOR:
-            return False
-        _check_ttl(ttl_ms)
-        return not LEASE_SECONDS_MIN <= ttl_ms / 1000 <= LEVEL_4_EXPIRY_SECONDS_MAX
-    if kind == DELETE_RANGE:
-        limit, before = decode_range_delete(value)
-        if not 0 < limit <= RANGE_DELETE_PAIRS_MAX or len(before or b"") > KEY_BYTES_MAX + 1:
-            raise ValueError(f"a range delete of up to {limit:,} pairs; {RANGE_DELETE_PAIRS_MAX:,} are allowed")
-        if before is not None and before <= key:
-            raise ValueError("a range that ends before it starts")
-        return False
-    number = decode_number(value)
-    if kind == GRANT and not LEASE_SECONDS_MIN <= number / 1000 <= LEASE_SECONDS_MAX:
-        raise ValueError(f"a lease's TTL is {LEASE_SECONDS_MIN} to {LEASE_SECONDS_MAX:,} s, not {number / 1000:,} s")
-    if kind == RAISE_TOKEN and number > TOKEN_MAX:
+        return decode_commit(value)[1:]
+    raise AssertionError(f"a write of kind {kind} has no read set")
+
+
+# Each validator takes a write's key and value, and raises ValueError if the value is invalid. It returns whether the
+# value uses TTLs in a way that needs EXPIRY_LEVEL.
+
+
+def _check_number(key: bytes, value: bytes) -> bool:
+    decode_number(value)
+    return False
+
+
+def _check_grant(key: bytes, value: bytes) -> bool:
+    if not LEASE_SECONDS_MIN <= (seconds := decode_number(value) / 1000) <= LEASE_SECONDS_MAX:
+        raise ValueError(f"a lease's TTL is {LEASE_SECONDS_MIN} to {LEASE_SECONDS_MAX:,} s, not {seconds:,} s")
+    return False
+
+
+def _check_token(key: bytes, value: bytes) -> bool:
+    if decode_number(value) > TOKEN_MAX:
         raise ValueError(f"a token above {TOKEN_MAX:,}")
     return False
 
 
-def _check_ttl(ttl_ms: int) -> None:
+def _check_range_delete(key: bytes, value: bytes) -> bool:
+    limit, before = decode_range_delete(value)
+    if not 0 < limit <= RANGE_DELETE_PAIRS_MAX or len(before or b"") > KEY_BYTES_MAX + 1:
+        raise ValueError(f"a range delete of up to {limit:,} pairs; {RANGE_DELETE_PAIRS_MAX:,} are allowed")
+    if before is not None and before <= key:
+        raise ValueError("a range that ends before it starts")
+    return False
+
+
+def _check_optional_ttl(ttl_ms: int) -> bool:
+    return ttl_ms != 0 and _check_ttl(ttl_ms)
+
+
+def _check_ttl(ttl_ms: int) -> bool:
     if not 0 < ttl_ms <= 1000 * EXPIRY_SECONDS_MAX:
         raise ValueError(f"a key expires after 1 ms to {EXPIRY_SECONDS_MAX:,} s, not {ttl_ms:,} ms")
+    return not LEASE_SECONDS_MIN <= ttl_ms / 1000 <= LEVEL_4_EXPIRY_SECONDS_MAX
 
 
-def _check_transaction(value: bytes, checks: Checks, changes: list[Change]) -> bool:
+def _check_transaction(kind: int, value: bytes) -> bool:
+    checks, changes = read_write_set(kind, value)
+    if kind == COMMIT and not decode_partitions(value[:PARTITIONS_BYTES]):
+        raise ValueError("a COMMIT without participants")
     if len(value) > TRANSACTION_BYTES_MAX:
         raise ValueError(f"a transaction of {len(value):,} bytes; at most {TRANSACTION_BYTES_MAX:,} are allowed")
     if not checks and not changes:
@@ -117,3 +140,19 @@ def _check_transaction(value: bytes, checks: Checks, changes: list[Change]) -> b
     if ttls_ms:
         _check_ttl(max(ttls_ms))
     return bool(ttls_ms) or any(check.is_deadline for check in checks)
+
+
+_VALIDATORS: dict[int, Callable[[bytes, bytes], bool]] = {
+    TRANSACT: lambda key, value: _check_transaction(TRANSACT, value),
+    GRANT: _check_grant,
+    RENEW: _check_number,
+    REVOKE: _check_number,
+    DELETE_RANGE: _check_range_delete,
+    RAISE_TOKEN: _check_token,
+    PREPARE: lambda key, value: _check_transaction(PREPARE, value),
+    COMMIT: lambda key, value: _check_transaction(COMMIT, value),
+    ADD: lambda key, value: _check_optional_ttl(decode_addition(value)[1]),
+    PUT_FOR: lambda key, value: _check_ttl(decode_number(value[:8])),
+    EXPIRE: lambda key, value: _check_optional_ttl(decode_number(value)),
+}
+assert_complete({PUT, SWAP, DELETE, *_VALIDATORS}, "the validators in madkv/wire/validation.py")

@@ -1,8 +1,14 @@
-"""A batch of writes from one session. Its encoding is the same in a client's message and in the log.
+"""The kinds of writes, and the encoding of a batch of writes from one session.
 
-The data starts with the session (8 bytes), the floor (8) and the write count (2). Each write follows with its kind (1),
-sequence number (8), key length (2) and value length (4). All keys and values come last. Numbers are big-endian. The
-line client loads this module at start-up, so it imports almost nothing.
+Scheduling, rights, batching, disk space and the type of an outcome all derive from the table of kinds.
+`madkv.wire.two_phase` describes the values of PREPARE and COMMIT, and `madkv.wire.transactions` those of the other
+kinds above DELETE. docs/architecture.md says how to add a kind.
+
+A batch has the same encoding in a client's message and in the log. It starts with the session (8 bytes), the floor (8)
+and the write count (2). Each write follows with its kind (1), sequence number (8), key length (2) and value length (4).
+All keys and values come last. Numbers are big-endian.
+
+The line client loads this module at start-up, so it imports almost nothing.
 """
 
 import struct
@@ -10,20 +16,113 @@ import struct
 from madkv.errors import InvalidArgument
 from madkv.limits import KEY_BYTES_MAX, SESSION_CALLS_MAX, VALUE_BYTES_MAX
 from madkv.wire.boxes import field
+from madkv.wire.features import (
+    BASIC_LEVEL,
+    COUNTER_LEVEL,
+    DISK_SPACE_LEVEL,
+    EXPIRY_LEVEL,
+    LEASE_LEVEL,
+    TRANSACTION_LEVEL,
+    TTL_LEVEL,
+    TWO_PHASE_LEVEL,
+)
 
-PUT, SWAP, DELETE = 1, 2, 3
-TRANSACT, GRANT, RENEW, REVOKE, DELETE_RANGE, RAISE_TOKEN = range(4, 10)
-PREPARE, COMMIT, ADD, PUT_FOR, EXPIRE = range(10, 15)
-"""Kinds of writes. The numbers are part of the encoding and never change.
+# --- Kinds ------------------------------------------------------------------------------------------------------------
 
-TRANSACT to RAISE_TOKEN were introduced in format level 3, PREPARE to PUT_FOR in level 4, and EXPIRE in level 5.
-`madkv.wire.two_phase` describes PREPARE and COMMIT, and `madkv.wire.transactions` the others.
+KEY, TRANSACTION, RANGE, LEASE, LEASED_KEYS, GROUP = range(6)
+"""The scope of a write, which is what it accesses. Its footprint and the rights that it needs follow from this.
+
+* KEY: only its key.
+* TRANSACTION: the read set and the write set in its value (`validation.read_write_set`).
+* RANGE: the keys from its key up to the bound in its value (`transactions.encode_range_delete`).
+* LEASE: a lease, but no pair.
+* LEASED_KEYS: the lease whose number is its value, and all keys that are attached to it.
+* GROUP: state that belongs to the whole group, but no pair.
 """
-REFUSE = 15
-"""Replaces a write in the log when the disks are full (`madkv.replica.space`). Since level 5. No client sends it."""
-_NAMES = "put swap delete transact grant renew revoke delete_range raise_token prepare commit add put_for expire"
-KINDS = dict(enumerate(_NAMES.split(), PUT))
-"""The labels under which servers count writes."""
+
+
+class Kind:
+    """The properties of a kind of write. None has a default, so a new kind cannot omit one."""
+
+    __slots__ = ("grows", "is_blind", "level", "name", "returns_bytes", "scope", "what")
+
+    def __init__(
+        self, name: str, what: str, *, level: int, scope: int, is_blind: bool, returns_bytes: bool, grows: bool
+    ) -> None:
+        self.name = name
+        """The label under which servers count these writes."""
+        self.what = what
+        """How an error message describes the write if the group's format level is too low."""
+        self.level = level
+        """The lowest format level that supports it. Some values need a higher one: see `validation.level_needed`."""
+        self.scope = scope
+        self.is_blind = is_blind
+        """Whether it replaces or deletes one key without reading the old value. More such writes fit into an entry."""
+        self.returns_bytes = returns_bytes
+        """Whether its outcome is bytes or None. Otherwise, it is a bool."""
+        self.grows = grows
+        """Whether it can add data, and must therefore be refused when the disks are nearly full."""
+
+
+KINDS: dict[int, Kind] = {}
+"""Every kind that a log may contain, by its number. The numbers are part of the encoding and never change."""
+
+
+def _declare(number: int, kind: Kind) -> int:
+    assert number not in KINDS, f"{kind.name} has the same number as {KINDS[number].name}"
+    KINDS[number] = kind
+    return number
+
+
+_COORDINATION, _TWO_PHASE = "a transaction, lease or range delete", "a cross-partition transaction"
+# fmt: off
+PUT = _declare(1, Kind("put", "a put",
+    level=BASIC_LEVEL, scope=KEY, is_blind=True, returns_bytes=False, grows=True))
+SWAP = _declare(2, Kind("swap", "a swap",
+    level=BASIC_LEVEL, scope=KEY, is_blind=False, returns_bytes=True, grows=True))
+DELETE = _declare(3, Kind("delete", "a delete",
+    level=BASIC_LEVEL, scope=KEY, is_blind=True, returns_bytes=False, grows=False))
+TRANSACT = _declare(4, Kind("transact", _COORDINATION,
+    level=TRANSACTION_LEVEL, scope=TRANSACTION, is_blind=False, returns_bytes=True, grows=True))
+GRANT = _declare(5, Kind("grant", _COORDINATION,
+    level=LEASE_LEVEL, scope=LEASE, is_blind=False, returns_bytes=True, grows=True))
+RENEW = _declare(6, Kind("renew", _COORDINATION,
+    level=LEASE_LEVEL, scope=LEASE, is_blind=False, returns_bytes=False, grows=False))
+REVOKE = _declare(7, Kind("revoke", _COORDINATION,
+    level=LEASE_LEVEL, scope=LEASED_KEYS, is_blind=False, returns_bytes=False, grows=False))
+DELETE_RANGE = _declare(8, Kind("delete_range", _COORDINATION,
+    level=TRANSACTION_LEVEL, scope=RANGE, is_blind=False, returns_bytes=True, grows=False))
+RAISE_TOKEN = _declare(9, Kind("raise_token", _COORDINATION,
+    level=LEASE_LEVEL, scope=GROUP, is_blind=False, returns_bytes=False, grows=False))
+PREPARE = _declare(10, Kind("prepare", _TWO_PHASE,
+    level=TWO_PHASE_LEVEL, scope=TRANSACTION, is_blind=False, returns_bytes=True, grows=True))
+COMMIT = _declare(11, Kind("commit", _TWO_PHASE,
+    level=TWO_PHASE_LEVEL, scope=TRANSACTION, is_blind=False, returns_bytes=True, grows=True))
+ADD = _declare(12, Kind("add", "a counter",
+    level=COUNTER_LEVEL, scope=KEY, is_blind=False, returns_bytes=True, grows=True))
+PUT_FOR = _declare(13, Kind("put_for", "a key with a TTL",
+    level=TTL_LEVEL, scope=KEY, is_blind=True, returns_bytes=False, grows=True))
+EXPIRE = _declare(14, Kind("expire", "changing a key's TTL",
+    level=EXPIRY_LEVEL, scope=KEY, is_blind=False, returns_bytes=False, grows=True))
+REFUSE = _declare(15, Kind("refuse", "a refused write",
+    level=DISK_SPACE_LEVEL, scope=GROUP, is_blind=False, returns_bytes=False, grows=False))
+"""Replaces a write in the log when the disks are full (`madkv.replica.space`). No client sends it."""
+# fmt: on
+
+CLIENT_KINDS = {number: kind for number, kind in KINDS.items() if number != REFUSE}
+"""The kinds that a client may send."""
+
+
+def assert_complete(declared: set[int], where: str) -> None:
+    """Raise AssertionError unless `declared` has every kind that a client may send.
+
+    A module with a table of its own calls this when it is imported, so that a new kind cannot be forgotten there.
+    """
+    if missing := [kind.name for number, kind in CLIENT_KINDS.items() if number not in declared]:
+        raise AssertionError(f"add these kinds of write to {where}: {', '.join(missing)}")
+
+
+# --- Batches ----------------------------------------------------------------------------------------------------------
 
 Write = tuple[int, int, bytes, bytes]
 """Kind, sequence number, key and value. The value of a Delete is empty."""
@@ -82,11 +181,6 @@ def encode_write(session: int, kind: int, sequence: int, key: bytes, value: byte
     return _ONE.pack(session, sequence, 1, kind, sequence, len(key), len(value)) + key + value
 
 
-def level_of(kind: int) -> int:
-    """Return the lowest format level that supports this kind of write. See also `validation.level_needed`."""
-    return 1 if kind <= DELETE else 3 if kind <= RAISE_TOKEN else 4 if kind <= PUT_FOR else 5
-
-
 def turns_field(turns: list[tuple[int, int]]) -> bytes:
     """Encode the `turns` field of Write, which maps the sequence numbers of transactions to their turns."""
     return field(b"turns", b",".join([b"%d:%d" % each for each in turns])) if turns else b""
@@ -112,7 +206,7 @@ def decode_writes(data: bytes, at: int = 0) -> tuple[Writes, int]:
         at = table_at + count * WRITE_BYTES
         writes: list[Write] = []
         for kind, sequence, key_bytes, value_bytes in _WRITE.iter_unpack(data[table_at:at]):
-            if kind not in KINDS and kind != REFUSE:
+            if kind not in KINDS:
                 raise ValueError(f"a write of kind {kind}")
             value_at = at + key_bytes
             end = value_at + value_bytes

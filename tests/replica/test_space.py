@@ -73,7 +73,7 @@ def test_only_writes_that_add_data_count_as_growth() -> None:
 
     assert transaction(b"") and not transaction(None)
     others = kinds.KINDS.keys() - {kinds.TRANSACT, kinds.PREPARE, kinds.COMMIT}
-    growing = {kinds.KINDS[kind] for kind in others if growth_of((kind, 1, b"k", encode_number(1)))}
+    growing = {kinds.KINDS[kind].name for kind in others if growth_of((kind, 1, b"k", encode_number(1)))}
     assert growing == {"put", "swap", "add", "put_for", "grant", "expire"}
 
 

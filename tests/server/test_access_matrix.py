@@ -295,8 +295,8 @@ CASES: dict[str, Callable[[str, Holder], Iterator[Case]]] = {
 
 
 def test_every_command_and_kind_of_write_is_documented() -> None:
-    assert RULES.keys() == kinds.KINDS.keys()
-    sent = {name.upper() for kind, name in kinds.KINDS.items() if kind <= kinds.EXPIRE}
+    assert RULES.keys() == kinds.CLIENT_KINDS.keys()
+    sent = {kind.name.upper() for kind in kinds.CLIENT_KINDS.values()}
     assert set(documented()) == {command.decode() for command in NEEDS} | sent
 
 

@@ -13,11 +13,12 @@ from madkv.server.service import ServerFactory
 from madkv.server.txn import turns
 from madkv.wire import codec
 from madkv.wire.boxes import blob, field
+from madkv.wire.features import TRANSACTION_LEVEL
 from madkv.wire.outcomes import ASK_AGAIN, decode_outcomes
 from madkv.wire.transactions import Change, Checks, decode_verdict, encode_range_delete, encode_transaction
 from madkv.wire.turns import Range, key_range, read_request
 from madkv.wire.two_phase import PreparedTransaction, TransactionId, encode_prepare
-from madkv.wire.writes import ADD, DELETE_RANGE, PREPARE, PUT, TRANSACT, Write, encode_writes, level_of, turns_field
+from madkv.wire.writes import ADD, DELETE_RANGE, PREPARE, PUT, TRANSACT, Write, encode_writes, turns_field
 from tests.server.test_service import LaterReplica
 from tools.fixtures.connections import Client
 
@@ -279,7 +280,7 @@ class TurnQueueTest(SynchronousTestCase):
 
     def test_a_group_without_transactions_has_no_turns(self) -> None:
         """A deposed leader accepts turn requests, and may be the leader again by the time the turn is released."""
-        level: Any = SimpleNamespace(level=level_of(TRANSACT) - 1, is_missing=lambda level: False)
+        level: Any = SimpleNamespace(level=TRANSACTION_LEVEL - 1, is_missing=lambda level: False)
         self.factory.level = level
         self.two.request_turn()
         self.one.add(None, turn=0)

@@ -18,7 +18,7 @@ from madkv.wire.transactions import (
     encode_transaction,
 )
 from madkv.wire.two_phase import PreparedTransaction, TransactionId, encode_commit, encode_prepare
-from madkv.wire.writes import ADD, COMMIT, DELETE_RANGE, KINDS, PREPARE, PUT_FOR, TRANSACT
+from madkv.wire.writes import ADD, CLIENT_KINDS, COMMIT, DELETE_RANGE, PREPARE, PUT_FOR, TRANSACT
 from tests.raft.group import Group
 from tools.fixtures.writes import entry
 from tools.linearizability.checker import check
@@ -135,7 +135,7 @@ def test_every_kind_of_write_has_a_description():
         ADD: encode_addition(7, 0),
         PUT_FOR: encode_expiring(b"v", 1500),
     }
-    texts = [operation_text(entry(kind, b"k", values.get(kind, number))) for kind in KINDS]
+    texts = [operation_text(entry(kind, b"k", values.get(kind, number))) for kind in CLIENT_KINDS]
     assert len(set(texts)) == len(texts)
     kept = encode_transaction(Checks(), [Change(b"k", b"v", KEPT)])
     assert operation_text(entry(TRANSACT, b"k", kept)).startswith("PUT k v with its current lease")

@@ -2,10 +2,11 @@
 
 from typing import Any
 
-from madkv.levels import EXPIRY_LEVEL, LATEST
+from madkv.levels import LATEST
 from madkv.state.operations import Expire, Operation, RaiseLevel, Tick
 from madkv.state.state_machine import StateMachine
 from madkv.storage.memory import MemoryStore
+from madkv.wire.features import EXPIRY_LEVEL
 from madkv.wire.transactions import (
     Change,
     Checks,

@@ -6,12 +6,13 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from madkv.errors import ProtocolError
-from madkv.levels import DISK_SPACE_LEVEL, LATEST
+from madkv.levels import LATEST
 from madkv.raft import messages
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.messages import Append, Entry, EntryKind, Heartbeat, Message, SnapshotChunk, Vote
 from madkv.state import operations
 from madkv.state.operations import CloseSession, RaiseLevel
+from madkv.wire.features import DISK_SPACE_LEVEL
 from madkv.wire.peer import INDEX_MAX, Encoder, decode
 from tools.fixtures.peers import snapshot_piece
 

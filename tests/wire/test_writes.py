@@ -11,6 +11,7 @@ from madkv.wire.writes import (
     DELETE,
     KINDS,
     PUT,
+    REFUSE,
     SWAP,
     Write,
     Writes,
@@ -22,7 +23,7 @@ from madkv.wire.writes import (
 
 NUMBERS = st.integers(0, 2**64 - 1)
 WRITES = st.lists(
-    st.tuples(st.integers(PUT, max(KINDS)), NUMBERS, st.binary(max_size=20), st.binary(max_size=20)), min_size=1
+    st.tuples(st.sampled_from(list(KINDS)), NUMBERS, st.binary(max_size=20), st.binary(max_size=20)), min_size=1
 )
 
 
@@ -57,6 +58,7 @@ def test_client_writes_are_validated() -> None:
         (1, 0, [(PUT, 1, b"k", b"v")]),
         (1, 2, [(PUT, 1, b"k", b"v")]),
         (1, 1, [(0, 1, b"k", b"v")]),
+        (1, 1, [(REFUSE, 1, b"k", b"v")]),
         (1, 1, [(max(KINDS) + 1, 1, b"k", b"v")]),
         (1, 1, [(PUT, 1, b"", b"v")]),
         (1, 1, [(PUT, 1, b"k" * 512, b"v")]),

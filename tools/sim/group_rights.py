@@ -8,10 +8,10 @@ from collections.abc import Callable
 from typing import Any
 
 from madkv.errors import MadKVError
-from madkv.levels import RIGHTS_LEVEL
 from madkv.raft.configuration import Member
 from madkv.rights import Row, Table
 from madkv.state.operations import OpenSession, Operation, Result, SetRights
+from madkv.wire.features import RIGHTS_LEVEL
 from madkv.wire.writes import Writes
 from tools.sim.clients import Client
 from tools.sim.group import each_write

@@ -14,12 +14,13 @@ from twisted.internet.error import ConnectError, ConnectionClosed
 from twisted.internet.protocol import Factory, Protocol
 
 from madkv.errors import Interrupted, NotLeader, ProtocolError, Refused, Rejected
-from madkv.levels import JOINT_CONSENSUS_LEVEL, LATEST
+from madkv.levels import LATEST
 from madkv.manager.cluster_state import VOTERS_MAX
 from madkv.manager.placement import ClusterFSM
 from madkv.raft.configuration import Configuration, Member
 from madkv.state.operations import Appoint, Dismiss, Join, Operation, Remove, Result
 from madkv.wire import codec
+from madkv.wire.features import JOINT_CONSENSUS_LEVEL
 from tools.sim.cluster_simulation import ClusterSimulation, GroupFaults
 from tools.sim.invariants import check_configurations
 from tools.sim.nodes import API_PORT, MAN_PORT, Node, NodeGroup

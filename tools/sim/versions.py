@@ -6,13 +6,14 @@ levels. These checks fail if any other unsupported data reaches it, because the 
 
 from collections.abc import Iterable
 
-from madkv.levels import JOINT_CONSENSUS_LEVEL, LATEST, LEVEL_KEY, decode_raise
+from madkv.levels import LATEST, LEVEL_KEY, decode_raise
 from madkv.raft.configuration import Configuration
 from madkv.raft.messages import Append, EntryKind, Message, SnapshotChunk
 from madkv.state.leases import is_row
 from madkv.state.operations import WriteBatch, decode
 from madkv.state.prepared import PreparedTransactions
 from madkv.storage.snapshot import SESSIONS, records_of
+from madkv.wire.features import JOINT_CONSENSUS_LEVEL
 from madkv.wire.validation import level_needed
 from tools.sim.fake_storage import FakeDisk
 

@@ -29,20 +29,9 @@ from madkv.errors import (
 from madkv.limits import VALUE_BYTES_MAX
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field
+from madkv.wire.features import EXPIRY_LEVEL
 from madkv.wire.outcomes import ASK_AGAIN, take_write_outcomes
-from madkv.wire.writes import (
-    ADD,
-    COMMIT,
-    DELETE,
-    DELETE_RANGE,
-    GRANT,
-    PREPARE,
-    REVOKE,
-    SWAP,
-    TRANSACT,
-    encode_writes,
-    turns_field,
-)
+from madkv.wire.writes import ADD, COMMIT, DELETE, GRANT, KINDS, PREPARE, REVOKE, encode_writes, turns_field
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:  # importing `typing` would double the line client's start-up time
@@ -52,8 +41,6 @@ if TYPE_CHECKING:  # importing `typing` would double the line client's start-up 
     from madkv.client.core.groups import Groups
     from madkv.wire.pending_calls import Caller
 
-BYTES_OUTCOME_KINDS = frozenset((SWAP, TRANSACT, GRANT, DELETE_RANGE, PREPARE, COMMIT, ADD))
-"""The kinds of write whose outcome is not a bool."""
 TWO_PHASE_KINDS = frozenset((PREPARE, COMMIT))
 """The two-phase commit writes, which must not be rerouted.
 
@@ -230,9 +217,7 @@ class Writer(WriteQueue):
             elif type(outcome) is Locked:
                 session.not_executed(write)
                 left.append(write)
-            elif not isinstance(outcome, Exception) and isinstance(outcome, bool) == (
-                write.kind in BYTES_OUTCOME_KINDS
-            ):
+            elif not isinstance(outcome, Exception) and isinstance(outcome, bool) == KINDS[write.kind].returns_bytes:
                 left.append(write)
                 why = why or ProtocolError("the outcome belongs to another kind of write")
             elif not isinstance(outcome, Exception):
@@ -393,7 +378,7 @@ def _refusal(version: int, write: Write) -> MadKVError | None:
 
     if version < codec.ADD_VERSION and write.kind >= ADD:
         what = "counters and keys with a TTL"
-    elif level_needed((write.kind, write.sequence, write.key, write.value)) > 4:
+    elif level_needed((write.kind, write.sequence, write.key, write.value)) >= EXPIRY_LEVEL:
         what = "`expire`, TTLs above 31 days, and TTLs in transactions and compare_and_swap"
     elif len(write.value) > VALUE_BYTES_MAX:
         if write.uncertain:  # unlike the others, this write is valid at level 4 if the leader runs this version

@@ -4,10 +4,10 @@ from collections.abc import Iterator
 
 from madkv.limits import KEY_BYTES_MAX
 from madkv.state.leases import Leases
-from madkv.wire.transactions import Change, Checks, decode_number, decode_range_delete, decode_transaction
+from madkv.wire.transactions import Change, Checks, decode_number, decode_range_delete
 from madkv.wire.turns import Footprint, Range, key_range
-from madkv.wire.two_phase import decode_commit, decode_prepare
-from madkv.wire.writes import ADD, COMMIT, DELETE, DELETE_RANGE, EXPIRE, PREPARE, PUT_FOR, REVOKE, TRANSACT, Write
+from madkv.wire.validation import read_write_set
+from madkv.wire.writes import GROUP, KEY, KINDS, LEASE, LEASED_KEYS, RANGE, TRANSACTION, Write
 
 NO_END = b"\xff" * (KEY_BYTES_MAX + 1)
 """A bound that sorts after every key."""
@@ -16,18 +16,17 @@ NO_END = b"\xff" * (KEY_BYTES_MAX + 1)
 def footprint_of(write: Write, leases: Leases, now_ms: int) -> Footprint:
     """Return the keys and ranges that a write accesses. `now_ms` is the group time."""
     kind, _, key, value = write
-    if kind <= DELETE or kind in (ADD, PUT_FOR, EXPIRE):
+    scope = KINDS[kind].scope
+    if scope == KEY:
         return {key_range(key): True}
-    if kind == TRANSACT:
-        return _of_transaction(*decode_transaction(value))
-    if kind == PREPARE:
-        return _of_transaction(*decode_prepare(value)[2:])
-    if kind == COMMIT:
-        return _of_transaction(*decode_commit(value)[1:])
-    if kind == DELETE_RANGE:
+    if scope == TRANSACTION:
+        return _of_transaction(*read_write_set(kind, value))
+    if scope == RANGE:
         return {(key, decode_range_delete(value)[1] or NO_END): True}
-    if kind == REVOKE and leases.is_alive(number := decode_number(value), now_ms):
-        return dict.fromkeys(map(key_range, leases.keys_of(number)), True)
+    if scope == LEASED_KEYS:
+        number = decode_number(value)
+        return dict.fromkeys(map(key_range, leases.keys_of(number)), True) if leases.is_alive(number, now_ms) else {}
+    assert scope in (LEASE, GROUP), f"the scope of {KINDS[kind].name} has no footprint"
     return {}
 
 

@@ -9,7 +9,7 @@ NEVER = "if False:"
 UNCHECKED: list[Mutation] = [
     ("a command without a declared need is served", "rpc/needs.py", [("if command not in NEEDS:", NEVER)]),
     ("any certificate may send operators' commands", "rpc/needs.py", [("if need is Need.OPERATOR:", NEVER)]),
-    ("a token is raised without the right", CHECKS, [("RAISE_TOKEN: _write_all", "RAISE_TOKEN: _write_key")]),
+    ("a token is raised without the right", CHECKS, [("kinds.GROUP: _write_all", "kinds.GROUP: _write_key")]),
     (
         "a counter is not checked",
         CHECKS,
@@ -29,7 +29,7 @@ TRANSACTIONS: list[Mutation] = [
     ("a later change escapes", CHECKS, [("    for change in changes:\n", "    for change in changes[:1]:\n")]),
 ]
 RANGES: list[Mutation] = [
-    ("a range delete is checked by its start", CHECKS, [("DELETE_RANGE: _write_range", "DELETE_RANGE: _write_key")]),
+    ("a range delete is checked by its start", CHECKS, [("kinds.RANGE: _write_range", "kinds.RANGE: _write_key")]),
     (
         "a range is read if its start may be",
         CHECKS,

@@ -1,0 +1,46 @@
+"""The format level that introduced each feature. `madkv.levels` explains levels.
+
+Code that depends on a group's level compares it with one of these names, never with a number. The line client loads
+this module at start-up, so it imports nothing.
+"""
+
+BASIC_LEVEL = 1
+"""Put, Swap, Delete and sessions. Every group supports them."""
+
+BATCH_LEVEL = 2
+"""A log entry may hold several writes."""
+MOVE_LEVEL = 2
+"""A node may change its address."""
+
+TRANSACTION_LEVEL = 3
+"""Single-partition transactions and range deletes."""
+LEASE_LEVEL = 3
+"""Leases and fencing tokens."""
+
+TWO_PHASE_LEVEL = 4
+"""Cross-partition transactions."""
+COUNTER_LEVEL = 4
+"""Counters."""
+TTL_LEVEL = 4
+"""Keys with a TTL. Until EXPIRY_LEVEL, they are attached to ownerless leases."""
+KEEP_LEASE_LEVEL = 4
+"""A transaction may modify a key and leave it attached to its lease."""
+REATTACH_LEVEL = 4
+"""A key that is already attached may be attached again while the group is at its limit of attached keys."""
+MACHINES_LEVEL = 4
+"""Machines may join and leave, and their replicas may be standbys."""
+
+JOINT_CONSENSUS_LEVEL = 5
+"""A group's log may contain joint configurations."""
+FORMER_ADDRESSES_LEVEL = 5
+"""A forced new cluster records the addresses of the lost machines."""
+REMOVED_ALONE_LEVEL = 5
+"""A removed machine can force a new cluster. Earlier versions would not recreate its slots."""
+STEPPED_EXPIRY_LEVEL = 5
+"""Leases expire in steps, as keys with a TTL do at level 4."""
+DISK_SPACE_LEVEL = 5
+"""Replicas report their disk space, and writes are refused for lack of it."""
+EXPIRY_LEVEL = 5
+"""Keys have exact deadlines, which are indexed on disk (`madkv.state.expiry`)."""
+RIGHTS_LEVEL = 5
+"""A log may contain the rights table (`madkv.rights`)."""
