@@ -20,14 +20,9 @@ if TYPE_CHECKING:
     from madkv.client.aio import AsyncClient
     from madkv.client.api import DeferredTransaction, TwistedClient
     from madkv.client.blocking import BlockingClient
-    from madkv.client.coordination.blocking import (
-        BlockingLease,
-        BlockingLiveCopy,
-        BlockingLock,
-        BlockingSemaphore,
-        BlockingTransaction,
-        BlockingWatch,
-    )
+    from madkv.client.blocking.leases import BlockingLease, BlockingLock, BlockingSemaphore
+    from madkv.client.blocking.transactions import BlockingTransaction
+    from madkv.client.blocking.watches import BlockingLiveCopy, BlockingWatch
     from madkv.client.coordination.key_info import KeyInfo
     from madkv.client.coordination.leases import AsyncLease, Lease
     from madkv.client.coordination.live_copy import AsyncLiveCopy, LiveCopy
@@ -120,9 +115,9 @@ _MODULES = {
     "client.aio": "AsyncClient",
     "client.api": "TwistedClient DeferredTransaction",
     "client.blocking": "BlockingClient",
-    "client.coordination.blocking": (
-        "BlockingLease BlockingLiveCopy BlockingLock BlockingSemaphore BlockingTransaction BlockingWatch"
-    ),
+    "client.blocking.leases": "BlockingLease BlockingLock BlockingSemaphore",
+    "client.blocking.transactions": "BlockingTransaction",
+    "client.blocking.watches": "BlockingLiveCopy BlockingWatch",
     "client.coordination.key_info": "KeyInfo",
     "client.coordination.leases": "AsyncLease Lease",
     "client.coordination.live_copy": "AsyncLiveCopy LiveCopy",

@@ -377,8 +377,8 @@ OUT_OF_FILES_SECONDS = 5.0
 """How long a request waits for a free file descriptor for its connection before it fails."""
 POOL_IDLE_MIN = 2
 POOL_IDLE_SECONDS = 2.0
-"""A blocking client keeps enough connections open for POOL_IDLE_MIN concurrent calls. It closes any others after they
-have been idle for between one and two times POOL_IDLE_SECONDS.
+"""A blocking client keeps enough connections open for POOL_IDLE_MIN concurrent calls. Once any others have been idle
+for POOL_IDLE_SECONDS, the next call closes them.
 """
 CLOSE_SECONDS_MAX = 1.0
 """How long a closing client tries to close its sessions."""

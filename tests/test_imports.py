@@ -30,6 +30,7 @@ LAYERS = {
     "madkv.client.io": "",
     "madkv.client.coordination": "",
     "madkv.client": "twisted zope",
+    "madkv.client.coordination.blocking": "",  # only forwards a released import path
     "madkv.coordination": "",
     "madkv.pytest_plugin": "pytest",
     "madkv.contrib": "asgiref django limits",

@@ -24,8 +24,8 @@ from types import FrameType
 from typing import NoReturn
 
 from madkv.client.blocking import BlockingClient
-from madkv.client.coordination.blocking import BlockingLock
-from madkv.client.io.background import block_signals
+from madkv.client.blocking.background import block_signals
+from madkv.client.blocking.leases import BlockingLock
 from madkv.client.io.system import monotonic_seconds
 from madkv.errors import LockTaken, MadKVError
 from madkv.shell.descendants import adopt_orphans, terminate_tree

@@ -25,11 +25,11 @@ from typing import Any
 
 import psutil
 
-from madkv.client import shared
-from madkv.client.blocking import BlockingClient
-from madkv.client.coordination import blocking, leases
+from madkv.client.blocking import BlockingClient, background, process_state
+from madkv.client.blocking import leases as blocking_leases
+from madkv.client.blocking import watches as blocking_watches
+from madkv.client.coordination import leases
 from madkv.client.core import inflight
-from madkv.client.io import background
 from madkv.errors import Abandoned, InUse, LeaseLost, LockLost
 
 THREADS, CALLS = 6, 20
@@ -270,7 +270,7 @@ def stress(address: str, seed: int, is_secure: bool) -> None:
     main = Interrupted(run, "main")
     signal.signal(signal.SIGALRM, main.handle)
     sys.unraisablehook = main.unraisable
-    shared.CLOSE_SECONDS_MAX = rng.choice([0, PATIENCE_SECONDS])  # with 0, `close` aborts other threads' calls
+    process_state.CLOSE_SECONDS_MAX = rng.choice([0, PATIENCE_SECONDS])  # with 0, `close` aborts other threads' calls
 
     for _ in range(8):  # after each `close`, the threads race to start a new background thread
         acquire_together(run)
@@ -315,7 +315,7 @@ def main() -> None:
     warnings.filterwarnings("ignore", "coroutine|.*fork")  # an interrupted call may not have started its coroutine
     threading.excepthook = lambda event: fail("".join(traceback.format_exception(event.exc_value)))
     inflight.CLOSE_SECONDS_MAX = PATIENCE_SECONDS
-    for module in (background, blocking, leases):
+    for module in (background, blocking_leases, blocking_watches, leases):
         module.RELEASE_SECONDS_MAX = PATIENCE_SECONDS
     warm_up = Worker(Run(address, -1), "imports")  # a fork during another thread's import would hang the child
     for call in warm_up.calls:

@@ -18,12 +18,12 @@ from typing import Any
 import pytest
 
 from madkv.addresses import parse_address
-from madkv.client import blocking, shared
+from madkv.client import blocking
 from madkv.client.__main__ import _Client
-from madkv.client.blocking import BlockingClient
-from madkv.client.coordination.blocking import BlockingTransaction
+from madkv.client.blocking import BlockingClient, background, process_state
+from madkv.client.blocking.transactions import BlockingTransaction
 from madkv.client.core import inflight, retry
-from madkv.client.io import background, event_loop
+from madkv.client.io import event_loop
 from madkv.errors import (
     Abandoned,
     InUse,
@@ -70,7 +70,7 @@ def hold_writes(direction: str, box: Box) -> Fate:
 
 
 @pytest.mark.parametrize("timeout", [0, -1, float("nan"), "5", b"5", [], 1j])
-def test_an_invalid_timeout(timeout: Any) -> None:
+def test_an_invalid_timeout_is_refused(timeout: Any) -> None:
     with pytest.raises(InvalidArgument, match="timeout must be a number of seconds above 0"):
         BlockingClient("127.0.0.1:1", timeout=timeout)
 
@@ -216,7 +216,7 @@ def test_an_unresponsive_address_does_not_delay_the_next(
             client.get(b"use.addresses")
 
 
-def test_an_address_of_a_family_that_the_system_lacks(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_address_of_an_unsupported_family_is_skipped(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
     """Names can resolve to IPv6 addresses even on hosts without IPv6."""
     address = server.host, int(server.port)
     resolve(monkeypatch, (address, LACKING), (address, socket.AF_INET))
@@ -421,7 +421,7 @@ def interrupt(*_: object) -> None:
     raise KeyboardInterrupt
 
 
-def test_ctrl_c_while_an_exit_stack_waits_for_a_lock(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ctrl_c_cancels_an_exit_stacks_wait_for_a_lock(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
     """The lock would never be released, because its block is never entered."""
     submit = background.Waker.submit
 
@@ -442,7 +442,9 @@ def test_ctrl_c_while_an_exit_stack_waits_for_a_lock(server: ServerProcess, monk
 
 
 @pytest.mark.filterwarnings("ignore:coroutine")  # the interrupted method never starts its coroutine
-def test_ctrl_c_at_the_end_of_a_lock(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ctrl_c_at_the_end_of_a_block_still_releases_the_lock(
+    server: ServerProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with BlockingClient(server.address) as client, BlockingClient(server.address) as other:
         with (
             monkeypatch.context() as patched,
@@ -454,7 +456,9 @@ def test_ctrl_c_at_the_end_of_a_lock(server: ServerProcess, monkeypatch: pytest.
             pass
 
 
-def test_threads_that_enter_a_lock_at_the_same_moment(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_one_of_two_threads_enters_the_same_lock_object(
+    server: ServerProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The thread that is rejected does not release the other's lock."""
     with BlockingClient(server.address) as client, ThreadPoolExecutor(1) as pool:
         lock = client.lock(b"use.moment", seconds=60)
@@ -472,7 +476,7 @@ def test_threads_that_enter_a_lock_at_the_same_moment(server: ServerProcess, mon
         lock.__exit__()
 
 
-def test_ctrl_c_in_the_thread_that_renews_locks(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ctrl_c_in_the_background_thread_is_passed_on(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
     """With gevent, the renewal thread is a greenlet and may run signal handlers. Their exceptions go to the main
     greenlet.
     """
@@ -621,7 +625,7 @@ def test_closing_takes_no_time_after_a_lock(server: ServerProcess, monkeypatch: 
         pass
 
 
-def test_several_threads_one_after_another(server: ServerProcess) -> None:
+def test_threads_can_use_a_client_one_after_another(server: ServerProcess) -> None:
     with BlockingClient(server.address) as client:
         for number in range(5):
             with ThreadPoolExecutor(1) as pool:
@@ -629,7 +633,7 @@ def test_several_threads_one_after_another(server: ServerProcess) -> None:
                 assert old == (b"%d" % (number - 1) if number else None)
 
 
-def test_many_threads_that_do_not_wait_for_each_other(server: ServerProcess) -> None:
+def test_concurrent_threads_get_their_own_responses(server: ServerProcess) -> None:
     """Each call receives its own response."""
     answers: list[tuple[bytes, bytes | None]] = []
 
@@ -648,7 +652,9 @@ def test_many_threads_that_do_not_wait_for_each_other(server: ServerProcess) -> 
         assert len(answers) == 800 and all(key == value for key, value in answers)
 
 
-def test_a_signal_handler_that_interrupts_a_call(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_signal_handler_cannot_make_a_call_during_another(
+    server: ServerProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
     refusals: list[InUse] = []
 
     def handle(number: int, frame: FrameType | None) -> None:
@@ -739,7 +745,7 @@ def test_a_child_forked_in_a_transaction_cannot_commit_it(server: ServerProcess)
 @pytest.mark.filterwarnings("ignore:.*fork")
 def test_resumed_images_elect_one_leader(server: ServerProcess, proxy: Proxy, monkeypatch: pytest.MonkeyPatch) -> None:
     """A restored image can detect that it is a copy only from its idle connection being closed."""
-    for module in (blocking, shared):
+    for module in (blocking.client, process_state):
         monkeypatch.setattr(module, "process_mark", lambda: (1, 0))
     monkeypatch.setattr(event_loop.Loop, "process_mark", lambda _: (1, 0))
     with BlockingClient(proxy.address) as client:
@@ -781,7 +787,7 @@ def no_open_files() -> Iterator[None]:
         yield
 
 
-def test_a_process_without_open_files(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_call_fails_without_a_free_descriptor(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
     """The client retries in case descriptors are freed soon, and eventually fails."""
     notices: list[str] = []
     with BlockingClient(server.address, notice=notices.append) as client:
@@ -794,12 +800,12 @@ def test_a_process_without_open_files(server: ServerProcess, monkeypatch: pytest
         assert client.put(b"use.files", b"2") is False
 
 
-def test_a_first_lock_without_open_files(server: ServerProcess) -> None:
+def test_the_first_lock_fails_without_a_free_descriptor(server: ServerProcess) -> None:
     with BlockingClient(server.address) as client, no_open_files(), pytest.raises(OutOfFiles):
         client.lock(b"use.files.lock").acquire()
 
 
-def test_the_line_client_waits_for_open_files(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_line_client_waits_for_a_free_descriptor(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
     """The line client retries indefinitely, so this test gives it a timeout."""
     monkeypatch.setattr(retry, "OUT_OF_FILES_SECONDS", 0.0)
     with closing(_Client(server.address, None)) as client:

@@ -72,7 +72,7 @@ def test_the_imports_inside_functions_are_loaded_with_the_client() -> None:
     }
     for client in "blocking", "aio":
         loaded = loaded_by(f"madkv.client.{client}")
-        assert {each for each in late if each[1] not in loaded} <= {("blocking", "asyncio")}
+        assert {each for each in late if each[1] not in loaded} <= {("leases", "asyncio")}
 
 
 @pytest.mark.ci

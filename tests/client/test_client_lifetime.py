@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from madkv.client.blocking import BlockingClient, plain
-from madkv.client.io.system import is_in_signal_handler
+from madkv.client.io.interrupts import is_in_signal_handler
 from madkv.client.io.tls import secure
 from madkv.errors import Abandoned
 from tests.client.test_shared_client import other, pool, run_program, store

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from madkv.client.coordination.blocking import BlockingTransaction
+from madkv.client.blocking.transactions import BlockingTransaction
 from madkv.client.coordination.operations import compare_and_swap
 from madkv.client.coordination.transactions import AsyncTransaction, transact
 from madkv.errors import InvalidArgument, LockLost, Rejected, TimedOut

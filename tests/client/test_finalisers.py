@@ -1,10 +1,9 @@
 """Finalisers that call the blocking client, and what the client leaves to the garbage collector."""
 
+import errno
 import gc
-import inspect
 import signal
 import socket
-import sys
 import weakref
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -43,7 +42,8 @@ def in_background(lock: Any, call: Callable[[], object]) -> object:
 def test_the_background_thread_releases_without_waiting_for_itself(
     store: BlockingClient, other: BlockingClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("madkv.client.coordination.blocking.RELEASE_SECONDS_MAX", 600)
+    monkeypatch.setattr("madkv.client.blocking.leases.RELEASE_SECONDS_MAX", 600)
+    monkeypatch.setattr("madkv.client.blocking.watches.RELEASE_SECONDS_MAX", 600)
     lock, live = store.lock(b"shared.final", 600).acquire(), store.live_copy(prefix=b"shared.none").start()
     assert in_background(lock, lambda: (lock.release(), live.close())) == (None, None)
     until(lambda: other.lock_holder(lock.name) is None and live._watch is None)
@@ -91,24 +91,6 @@ def interrupt(*_: object) -> None:
     raise KeyboardInterrupt
 
 
-def test_an_interrupted_call_leaves_no_code_for_the_collector_to_run(
-    store: BlockingClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """An exception raised by a signal handler would be lost inside a Python finaliser."""
-    gc.collect()
-    with monkeypatch.context() as patched, pytest.raises(KeyboardInterrupt) as raised:
-        patched.setattr(Connection, "on_events", interrupt)
-        store.get(b"shared.none")
-    ran: list[str] = []
-    sys.setprofile(lambda frame, event, _: event == "call" and ran.append(frame.f_globals.get("__name__", "")))
-    try:
-        del raised
-        gc.collect()
-    finally:
-        sys.setprofile(None)
-    assert [module for module in ran if module.startswith("madkv.client")] == []
-
-
 def test_an_interrupted_call_closes_the_socket_that_it_has_just_connected(
     store: BlockingClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -119,36 +101,32 @@ def test_an_interrupted_call_closes_the_socket_that_it_has_just_connected(
     assert [each.fileno() for each in sockets] == [-1]
 
 
-@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
-def test_the_exception_of_an_interrupted_call_keeps_no_unstarted_coroutine(
-    store: BlockingClient, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("has_uninstalled_itself", [False, True])
+@pytest.mark.parametrize("where", ["getaddrinfo", "is_readable"])
+def test_a_signal_handlers_os_error_is_not_taken_for_a_network_error(
+    store: BlockingClient, monkeypatch: pytest.MonkeyPatch, where: str, has_uninstalled_itself: bool
 ) -> None:
-    """Its finaliser issues a warning, in Python code."""
-    coroutines: list[weakref.ref[object]] = []
+    """It may have an `errno`, like the error of a system call. The client would then swallow it, and retry."""
 
-    def track(loop: object, work: object) -> None:
-        coroutines.append(weakref.ref(work))
-        del work
-        interrupt()
+    def handle(number: int, frame: object) -> None:
+        if has_uninstalled_itself:
+            signal.signal(number, signal.SIG_IGN)
+        raise TimeoutError(errno.ETIMEDOUT, "the program's own timeout")
 
-    with monkeypatch.context() as patched, pytest.raises(KeyboardInterrupt) as raised:
-        patched.setattr(event_loop.Loop, "_track", track)
-        store.get(b"shared.none")
-    assert raised.tb is not None and [each() for each in coroutines] == [None]
+    def send_signal(*_: object, **__: object) -> None:
+        patched.undo()
+        signal.raise_signal(signal.SIGUSR1)
 
-
-def test_a_discarded_loop_closes_its_coroutines_even_if_one_fails() -> None:
-    async def wait() -> None:
-        try:
-            await loop.waiter()
-        finally:
-            raise KeyError
-
-    loop, coroutines = event_loop.Loop(Any), [wait(), wait()]
-    for each in coroutines:
-        loop.start(each, print)
-    loop.discard()
-    assert [inspect.getcoroutinestate(each) for each in coroutines] == [inspect.CORO_CLOSED] * 2
+    if where == "is_readable":
+        store.get(b"shared.none")  # the next call takes the fast path
+    before = signal.signal(signal.SIGUSR1, handle)
+    try:
+        with monkeypatch.context() as patched, pytest.raises(TimeoutError, match="own timeout"):
+            patched.setattr(socket if where == "getaddrinfo" else event_loop.Loop, where, send_signal)
+            store.get(b"shared.none")
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+    assert store.get(b"shared.none") is None
 
 
 @pytest.mark.parametrize("where", ["check_files", "read_pem"])

@@ -10,7 +10,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.threads import deferToThread
 
 from madkv.client.blocking import BlockingClient
-from madkv.client.io.background import Background
+from madkv.client.blocking.background import Background
 from madkv.errors import Abandoned, InUse, InvalidArgument, TimedOut
 from madkv.state.operations import Expire
 from madkv.wire.transactions import encode_expiring

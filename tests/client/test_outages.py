@@ -173,7 +173,7 @@ POLLING = "lock", "semaphore", "lock_wait", "semaphore_wait", "watch", "live_cop
 @pytest_twisted.ensureDeferred
 async def test_each_call_behaves_as_documented(outage: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Only an outage of a call's own partition that outlasts `timeout` or `wait` makes it fail."""
-    monkeypatch.setattr("madkv.client.coordination.blocking.RELEASE_SECONDS_MAX", 0.1)
+    monkeypatch.setattr("madkv.client.blocking.leases.RELEASE_SECONDS_MAX", 0.1)
     monkeypatch.setattr("madkv.client.coordination.leases.RELEASE_SECONDS_MAX", 1000)  # no failed call may wait for it
     async with Cluster(*THREE) as cluster:
         own = cluster.groups[2]
@@ -249,7 +249,7 @@ async def is_emptied(client: BlockingClient, prefix: bytes) -> bool:
 async def test_a_later_block_does_not_stop_a_pending_release(
     timeout: float | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("madkv.client.coordination.blocking.RELEASE_SECONDS_MAX", 0.1)
+    monkeypatch.setattr("madkv.client.blocking.leases.RELEASE_SECONDS_MAX", 0.1)
     async with Cluster(*THREE) as cluster:
         store = BlockingClient(managers=cluster.managers_text, timeout=timeout, notice=lambda _: None)
 

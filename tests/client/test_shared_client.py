@@ -22,14 +22,14 @@ from twisted.internet.defer import Deferred
 from twisted.internet.threads import deferToThread
 
 from madkv.addresses import show_address
-from madkv.client import blocking, shared
 from madkv.client.aio import AsyncClient
 from madkv.client.api import TwistedClient
-from madkv.client.blocking import BlockingClient
+from madkv.client.blocking import BlockingClient, background, process_state
+from madkv.client.blocking.client import _notify
+from madkv.client.blocking.pool import Pool
 from madkv.client.core import groups, inflight
-from madkv.client.io import background, event_loop, trimmer
+from madkv.client.io import event_loop
 from madkv.client.io.connection import Connection
-from madkv.client.io.pool import Pool
 from madkv.errors import Abandoned
 from madkv.limits import POOL_IDLE_MIN
 from tests.certified import Certificates
@@ -103,7 +103,7 @@ def run_program(server: ServerProcess, text: str) -> str:
 
 def test_the_threads_of_a_child_get_the_same_state(store: BlockingClient, monkeypatch: pytest.MonkeyPatch) -> None:
     def in_child() -> object:
-        meet_in(monkeypatch, shared.SharedState, 4)
+        meet_in(monkeypatch, process_state.ProcessState, 4)
         with ThreadPoolExecutor(4) as threads:
             states = set(threads.map(lambda _: store._process_state.in_this_process(), range(4)))
             return len(states), sorted(threads.map(store.add, [b"shared.count"] * 4))
@@ -159,10 +159,10 @@ print(sorted(each.get() for each in done), store.delete(b"shared.greenlets"))
     assert run_program(server, program) == "[1, 2, 3, 4, 5, 6] True\n"
 
 
-def test_connections_are_closed_after_a_burst(
+def test_the_next_call_closes_the_connections_that_have_been_idle_since_a_burst(
     server: ServerProcess, store: BlockingClient, pool: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(trimmer, "POOL_IDLE_SECONDS", 0.01)
+    monkeypatch.setattr("madkv.client.blocking.pool.POOL_IDLE_SECONDS", 600)
     before, entered, leave = connections_to(server), threading.Semaphore(0), threading.Event()
 
     def function(txn: Any) -> None:
@@ -175,8 +175,11 @@ def test_connections_are_closed_after_a_burst(
     assert connections_to(server) >= 8
     leave.set()
     assert [call.result(30) for call in calls] == [None] * 8
-    until(lambda: connections_to(server) <= before + POOL_IDLE_MIN)
+    assert store.get(b"shared.burst") == b""
+    assert connections_to(server) >= 8, "connections that were used recently stay open"
+    monkeypatch.setattr("madkv.client.blocking.pool.POOL_IDLE_SECONDS", 0)
     assert store.delete(b"shared.burst")
+    assert connections_to(server) <= before + POOL_IDLE_MIN
 
 
 def test_an_interrupted_write_has_no_effect_after_another_threads_write(
@@ -480,7 +483,7 @@ def test_notice_may_be_a_coroutine_function() -> None:
             call.cancel()
 
     asyncio.run(main())
-    blocking._notify(notice, "a line")
+    _notify(notice, "a line")
     assert lines.get(timeout=30) == "a line"
 
 

@@ -10,10 +10,8 @@ from typing import Any
 
 import pytest
 
-from madkv.client import shared
-from madkv.client.blocking import BlockingClient
+from madkv.client.blocking import BlockingClient, background, process_state
 from madkv.client.core.write_queue import Write
-from madkv.client.io import background
 from madkv.client.io.system import READABLE, SelectPoll
 from madkv.errors import InvalidArgument, LockLost, TimedOut, WriteTimedOut
 from madkv.wire.writes import PUT
@@ -28,7 +26,7 @@ __all__ = ["other", "pool", "store"]
 def test_leaving_a_block_spares_what_another_thread_began_during_it(
     store: BlockingClient, pool: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(shared, "CLOSE_SECONDS_MAX", 0)
+    monkeypatch.setattr(process_state, "CLOSE_SECONDS_MAX", 0)
     started, left = threading.Event(), threading.Event()
 
     def function(txn: Any) -> None:

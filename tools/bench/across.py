@@ -16,7 +16,7 @@ from statistics import median
 
 from madkv.client.aio import AsyncClient
 from madkv.client.blocking import BlockingClient
-from madkv.client.coordination.blocking import BlockingTransaction
+from madkv.client.blocking.transactions import BlockingTransaction
 from madkv.client.coordination.transactions import AsyncTransaction
 from tools.common.entry_point import run_tool
 from tools.common.options import Parser, whole

@@ -22,7 +22,7 @@ from tempfile import TemporaryDirectory
 
 from madkv.client.aio import AsyncClient
 from madkv.client.blocking import BlockingClient
-from madkv.client.coordination.blocking import BlockingTransaction
+from madkv.client.blocking.transactions import BlockingTransaction
 from madkv.client.coordination.transactions import AsyncTransaction
 from madkv.errors import MadKVError
 from madkv.operate.backup import backup

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from madkv.client.blocking import BlockingClient
-from madkv.client.coordination.blocking import BlockingTransaction
+from madkv.client.blocking.transactions import BlockingTransaction
 from madkv.errors import LockLost, OutcomeUnknown
 from madkv.operate.backup_file import BackupReader
 

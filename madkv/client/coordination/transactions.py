@@ -25,7 +25,7 @@ from madkv.client.coordination.store_ops import Prefetched, StoreOps, Turn
 from madkv.client.coordination.transaction_base import Lease as Lease
 from madkv.client.coordination.transaction_base import Transaction as Transaction
 from madkv.client.coordination.two_phase import ReadWriteSet
-from madkv.client.io.system import is_from_signal_handler
+from madkv.client.io.interrupts import is_from_signal_handler
 from madkv.errors import Denied, InvalidArgument, LeaseLost, Rejected, shown
 from madkv.limits import (
     CONFLICT_SECONDS_MAX,

@@ -1,5 +1,5 @@
 """The clients' I/O: sockets, TLS and event loops.
 
-For the blocking client, start with fast_path.py, which falls back to event_loop.py. pool.py and background.py add
-support for multiple threads. aio_connection.py serves the asyncio client, and the Twisted client uses `madkv.rpc`.
+The line client and the blocking client share fast_path.py, which falls back to event_loop.py. aio_connection.py serves
+the asyncio client, and the Twisted client uses `madkv.rpc`.
 """

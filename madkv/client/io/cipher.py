@@ -4,7 +4,7 @@ import socket
 import ssl
 
 from madkv.alternative_names import URI, alternative_names, texts
-from madkv.client.io.event_loop import is_from_system
+from madkv.client.io.interrupts import is_from_signal_handler
 from madkv.errors import TLSError
 from madkv.tls import NO_TLS, NODES, certificate_error, explain, identities_among, role_mismatch
 
@@ -67,7 +67,7 @@ class Cipher:
         try:
             sock.send(self._outgoing.read())
         except OSError as error:
-            if not is_from_system(error):
+            if is_from_signal_handler(error):
                 raise
 
     def encrypt(self, data: bytes) -> bytes:

@@ -7,7 +7,8 @@ import socket
 import struct
 import time
 
-from madkv.client.io.event_loop import READ_BYTES, Unreachable, Waiter, is_from_system
+from madkv.client.io.event_loop import READ_BYTES, Unreachable, Waiter
+from madkv.client.io.interrupts import is_from_signal_handler
 from madkv.client.io.system import READABLE, WRITABLE
 from madkv.errors import ProtocolError, TLSError
 from madkv.limits import AMP_VALUE_BYTES_MAX, STALL_SECONDS
@@ -112,7 +113,7 @@ class Connection(Caller):
                 if cipher is not None and received:
                     received = cipher.decrypt(received)
         except OSError as error:
-            if not is_from_system(error):
+            if is_from_signal_handler(error):
                 raise
         except TLSError as error:
             self._fast_call = began, data, unsent, error.with_traceback(None)
@@ -192,7 +193,7 @@ class Connection(Caller):
             except BlockingIOError:
                 return
             except OSError as error:
-                if not is_from_system(error):
+                if is_from_signal_handler(error):
                     raise
                 self.close(error)
             except TLSError as error:
@@ -215,6 +216,6 @@ class Connection(Caller):
         try:
             self._outgoing = self._outgoing[self.socket.send(self._outgoing, DONT_WAIT) :]
         except OSError as error:
-            if not is_from_system(error):
+            if is_from_signal_handler(error):
                 raise
             # If the connection is lost, `recv` will report why.

@@ -1,4 +1,4 @@
-"""A minimal event loop for the blocking client. It runs in the calling thread, for the duration of a call.
+"""A minimal event loop for the blocking client and the commands. It runs in the calling thread, during a call.
 
 A signal handler can raise any exception at any line. Such an exception propagates to the client's caller, and the loop
 is never used again. Errors from system calls are converted to Unreachable, so an OSError that escapes this module can
@@ -13,23 +13,19 @@ import errno
 import os
 import socket
 import time
-from _weakref import ref  # `weakref` would add a millisecond to the line client's start-up
 from collections import deque
 from functools import partial
 
 from madkv.client.core.driver import Driver
 from madkv.client.core.groups import FORKED
 from madkv.client.core.link import CLOSED
-from madkv.client.io.inherited import close_in_children
+from madkv.client.io.interrupts import is_from_signal_handler
 from madkv.client.io.system import (
     READABLE,
     READER_GONE,
     WRITABLE,
-    blocking_function,
     check_files,
-    is_from_signal_handler,
     monotonic_seconds,
-    native,
     new_client_id,
     new_poll,
     process_mark,
@@ -41,13 +37,10 @@ READ_BYTES = 120 * 1024
 """The size of one `recv`. From 128 KiB on, glibc would map and unmap the buffer for each one."""
 ABANDON_POLL_SECONDS = 1.0
 """How often a loop without a connection checks whether another thread has abandoned it."""
-_SOCKET_PACKAGES = "madkv", "socket", "ssl", "gevent", "eventlet"
-"""The packages from which the client's system calls are made."""
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:  # importing typing would take as long as half of all other imports here
     from collections.abc import Callable, Coroutine, Generator
-    from types import FrameType, TracebackType
     from typing import Any, TypeVar
 
     from madkv.addresses import Address
@@ -68,41 +61,6 @@ class Unreachable(Exception):
 
 class Cancelled(BaseException):
     """Raised in a coroutine whose result is no longer needed."""
-
-
-def socket_class() -> type[socket.socket]:
-    """Return the original socket class, bypassing gevent's monkey-patching.
-
-    A gevent socket belongs to the hub of its creator's thread, and cannot be closed once that thread has exited. The
-    client waits only in `poll`, so other greenlets still run.
-    """
-    kind: type[socket.socket] = native(socket, "socket")
-    return kind
-
-
-def is_from_system(error: OSError) -> bool:
-    """Return whether this error came from a system call, rather than from a signal handler that interrupted it."""
-    trace = error.__traceback__
-    while trace is not None and trace.tb_next is not None:
-        trace = trace.tb_next
-    return trace is not None and _is_own(trace.tb_frame)
-
-
-def clear_own_frames(trace: TracebackType | None) -> None:
-    """Drop the locals of an interrupted call, up to the first frame of the program's code.
-
-    They may hold a coroutine or a socket that the call had no time to register. See `Loop.discard`.
-    """
-    while trace is not None and _is_own(trace.tb_frame):
-        try:
-            trace.tb_frame.clear()
-        except RuntimeError:
-            pass  # it is still running
-        trace = trace.tb_next
-
-
-def _is_own(frame: FrameType) -> bool:
-    return str(frame.f_globals.get("__name__")).split(".")[0] in _SOCKET_PACKAGES
 
 
 class Waiter:
@@ -181,7 +139,7 @@ class Event:
 
 
 class Loop(Driver):
-    """The Driver of the blocking client."""
+    """A Driver that waits in `poll`. The blocking client uses a subclass, which supports gevent and forks."""
 
     unreachable: tuple[type[Exception], ...] = (Unreachable,)
     cancelled: type[BaseException] = Cancelled
@@ -199,7 +157,6 @@ class Loop(Driver):
         self._timers: dict[object, tuple[float, Callable[[], object]]] = {}
         self.files: dict[int, Any] = {}
         """The connections and connecting sockets, by file descriptor."""
-        self._tracked: dict[ref[Any], None] = {}  # weak references to all sockets and coroutines, for `discard`
         self.deadline: float | None = None
         """The `time.monotonic` value at which `wait` raises TimedOut."""
         self.is_abandoned = False
@@ -211,24 +168,6 @@ class Loop(Driver):
             file.socket.close()
         self.files.clear()
 
-    def discard(self) -> None:
-        """Close all files, along with any coroutines and unregistered sockets left behind by an interrupted call.
-
-        Otherwise the garbage collector would close them at an arbitrary time, and an exception raised by a signal
-        handler at that moment would be lost.
-        """
-        self.close()
-        for each in [alive() for alive in self._tracked.copy()]:
-            try:
-                if each is not None:
-                    each.close()
-            except Exception as error:  # cleanup can fail in the state that the interrupt left
-                if is_from_signal_handler(error):
-                    raise
-
-    def _track(self, closable: object) -> None:
-        self._tracked[ref(closable, self._tracked.pop)] = None
-
     def abandon(self) -> None:
         """Make `wait` raise Abandoned in the thread that runs this loop. Called from another thread."""
         self.is_abandoned = True
@@ -238,7 +177,7 @@ class Loop(Driver):
             try:
                 file.socket.shutdown(socket.SHUT_RDWR)
             except OSError as error:
-                if not is_from_system(error):
+                if is_from_signal_handler(error):
                     raise
 
     # --- Running ------------------------------------------------------------------------------------------------------
@@ -259,9 +198,12 @@ class Loop(Driver):
         """Run the loop until the waiter completes, and return its result. Raises TimedOut or Abandoned."""
         while not waiter.is_done:
             if self._ready:
-                # Pop one at a time, because the background thread continues after an error.
+                # If a callback raises, the background thread calls `wait` again. Pop the callbacks one at a time, so
+                # that the others are still queued then.
                 for _ in range(len(self._ready)):
-                    if self._ready:  # The reads of a transaction's function run this loop too, and may have emptied it.
+                    # A transaction's function runs inside a callback, and its reads call `wait` too. They may have
+                    # emptied the queue.
+                    if self._ready:
                         self._ready.popleft()()
             elif not self._run_timers():
                 self._poll()
@@ -315,7 +257,7 @@ class Loop(Driver):
 
     def new_poll(self) -> Poll:
         """Return a poll object that also reports when `abandon_fd` loses its reader."""
-        poll = new_poll()
+        poll = self._empty_poll()
         if self._abandon_fd is not None:
             poll.register(self._abandon_fd, 0)
         return poll
@@ -354,7 +296,6 @@ class Loop(Driver):
 
     def start(self, work: Coroutine[Any, Any, T], done: Callable[[Any, Any], object]) -> Task:
         """Start a coroutine, running it synchronously until it first suspends."""
-        self._track(work)
         return Task(work, done)
 
     def soon(self, do: Callable[[], object]) -> None:
@@ -373,7 +314,7 @@ class Loop(Driver):
         # Given a str, Python would import the IDNA codec, which takes as long as the rest of this method.
         name = host.encode() if host.isascii() else host
         try:
-            found = blocking_function(socket, "getaddrinfo")(name, port, type=socket.SOCK_STREAM)
+            found = self._resolve(name, port)
         except OSError as error:
             raise _unreachable(error) from None
         failures: list[Unreachable] = []
@@ -383,20 +324,22 @@ class Loop(Driver):
                     sock = await self._connected(resolved, seconds_max)
                 except Unreachable as failure:
                     failures.append(failure)
-                else:
+                    continue
+                try:
                     return await self._connection_of(self, sock, address, try_seconds)
+                except BaseException:
+                    sock.close()
+                    raise
         raise failures[0]
 
     async def _connected(self, resolved: Any, seconds_max: float) -> socket.socket:
         """Connect to one `getaddrinfo` result."""
         family, kind, protocol, _, address = resolved
         try:
-            sock = socket_class()(family, kind, protocol)
+            sock = self._new_socket(family, kind, protocol)
         except OSError as error:
             raise _unreachable(error) from None
         try:
-            self._track(sock)
-            close_in_children(sock)
             sock.setblocking(False)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -414,7 +357,18 @@ class Loop(Driver):
             raise
         return sock
 
+    # --- System calls that gevent replaces ----------------------------------------------------------------------------
+
+    def _empty_poll(self) -> Poll:
+        return new_poll()
+
+    def _resolve(self, host: bytes | str, port: int) -> list[Any]:
+        return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+
+    def _new_socket(self, family: int, kind: int, protocol: int) -> socket.socket:
+        return socket.socket(family, kind, protocol)
+
 
 def _unreachable(error: OSError) -> Exception:
     """Wrap a system call's error in Unreachable; return a signal handler's error unchanged."""
-    return Unreachable(error.with_traceback(None)) if is_from_system(error) else error
+    return error if is_from_signal_handler(error) else Unreachable(error.with_traceback(None))

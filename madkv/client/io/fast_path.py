@@ -9,7 +9,6 @@ from functools import partial
 
 from madkv.client.core.scan import RangeRead
 from madkv.client.core.write_queue import Write
-from madkv.client.io.system import NO_FINALISER, Finalised
 from madkv.errors import MadKVError, TimedOut, WriteTimedOut, WrongPartition
 from madkv.wire import codec
 from madkv.wire.boxes import blob
@@ -31,18 +30,22 @@ _FOUND = {b"\0": False, b"\1": True}
 """The encoded outcomes of a single Put or Delete."""
 
 
-class FastPath(Finalised):
+class FastPath:
     """The calls, sessions and connections that one thread is using. Only one call may run at a time."""
 
     def __init__(self, loop: Loop, calls: CallsInFlight) -> None:
         """`calls` must use `loop` as its driver."""
         self.loop = loop
         self.calls = calls
-        self._finalise = loop.close
         self._connections: dict[int, Connection] = {}
         """Per partition: an idle connection to its leader. Cleared whenever a call leaves the fast path."""
-        self.is_unused = False
-        """Whether this object has been idle since the last `Pool.trim`."""
+        self.idle_since: float | None = None
+        """When the pool first noticed that this object is idle, by `time.monotonic`; None if it has not yet."""
+
+    def __del__(self) -> None:
+        # The loop and its connections form a reference cycle, which would keep the sockets open.
+        if hasattr(self, "loop"):  # a signal handler may have interrupted `__init__`
+            self.loop.close()
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key."""
@@ -148,16 +151,16 @@ class FastPath(Finalised):
         try:
             self.run(self.calls.close(waited_seconds))
         except MadKVError:
-            pass  # for example, the stdout reader is gone; the sessions will expire
+            pass  # for example, nobody reads the line client's output any more; the sessions will expire
         finally:
-            self._discard_loop()
+            self.loop.close()
 
     def retire(self) -> None:
         """Close all sessions and connections of an idle FastPath without waiting for a response."""
         for group, session in self.calls.sessions():
             if session.index is not None:
                 self.calls.send_oneway(group, codec.CLOSE_SESSION, codec.integer(b"session", session.index))
-        self._discard_loop()
+        self.loop.close()
 
     def discard(self) -> None:
         """Close the connections after a call was aborted at an arbitrary point.
@@ -170,11 +173,7 @@ class FastPath(Finalised):
             for index in (session.index, session.to_close):
                 if index is not None and abandoned is not None:
                     abandoned[group, index] = session.boot
-        self._discard_loop()
-
-    def _discard_loop(self) -> None:
-        self.loop.discard()
-        self._finalise = NO_FINALISER
+        self.loop.close()
 
     def _caller(self, key: bytes) -> Connection | None:
         """Return a connection for a fast-path call on this key, or None if there is none."""

@@ -11,18 +11,13 @@ import os
 import select
 import sys
 import time
-from functools import partial
-from itertools import pairwise
-from operator import attrgetter
 
+from madkv.client.io.interrupts import is_from_signal_handler
 from madkv.errors import OutOfFiles
 from madkv.limits import CLIENT_ID_BYTES
 
 READABLE, WRITABLE, GONE, UNKNOWN = 0x1, 0x4, 0x8 | 0x10, 0x20
 """POLLIN; POLLOUT; POLLERR and POLLHUP; POLLNVAL. `select` does not define them on every system."""
-
-NO_FINALISER = tuple
-"""A no-op callable that is implemented in C. See Finalised."""
 
 READER_GONE = "the process that reads the answers has closed its end"
 
@@ -51,63 +46,29 @@ class SelectPoll:
         return list(found.items())
 
 
-class GreenPoll:
-    """A substitute for gevent's poll object, which crashes if a thread other than its creator uses it."""
-
-    def __init__(self) -> None:
-        self._events: dict[int, int] = {}
-
-    def register(self, fd: int, events: int) -> None:
-        """Register interest in events on a file."""
-        self._events[fd] = events
-
-    def poll(self, milliseconds: float | None = None) -> list[tuple[int, int]]:
-        """Return the ready files, each with its events."""
-        poll: select.poll = blocking_function(select, "poll")()
-        for fd, events in self._events.items():
-            poll.register(fd, events)
-        return poll.poll(milliseconds)
-
-
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
-    from types import FrameType, ModuleType
-    from typing import Any
+    from types import ModuleType
+    from typing import Any, Protocol
 
-    Poll = select.poll | SelectPoll | GreenPoll
+    class Poll(Protocol):
+        """The methods of `select.poll` that the client uses."""
+
+        def register(self, fd: int, events: int, /) -> None: ...
+        def poll(self, milliseconds: float | None = None, /) -> list[tuple[int, int]]: ...
 
 
 def new_poll() -> "Poll":
-    """Return a poll object that any thread may use."""
+    """Return a poll object."""
     if not hasattr(select, "poll"):  # on some macOS builds, and under eventlet
         return SelectPoll()
-    return GreenPoll() if polls_with_gevent() else select.poll()
-
-
-def polls_with_gevent() -> bool:
-    """Return whether gevent has replaced the function `select.poll` with its class."""
-    return isinstance(getattr(select, "poll", None), type)
+    return select.poll()
 
 
 def native(module: "ModuleType", name: str) -> "Any":
     """Return a module's original function or class, bypassing gevent's monkey-patching."""
     get_original = getattr(sys.modules.get("gevent.monkey"), "get_original", None)  # its import may be in progress
     return getattr(module, name) if get_original is None else get_original(module.__name__, name)
-
-
-def blocking_function(module: "ModuleType", name: str) -> "Any":
-    """Return a module's function, bypassing gevent's version in a thread without a hub, except the main thread.
-
-    Such a thread has no greenlets to yield to. gevent's version would create a hub, and two threads that create their
-    first hubs at the same time can deadlock on the monkey-patched import lock.
-    """
-    function = getattr(module, name)
-    if (getattr(function, "__module__", None) or "").startswith("gevent."):
-        hub = sys.modules["gevent.hub"]
-        if hub._get_hub() is None and hub.get_thread_ident() != hub.MAIN_THREAD_IDENT:  # `get_hub` would create one
-            return native(module, name)
-    return function
 
 
 def reports_reader_loss(fd: int) -> bool:
@@ -142,53 +103,6 @@ def process_mark() -> tuple[int, int]:
     only the process id changes. Conversely, a child in a new PID namespace can have its parent's process id.
     """
     return os.getpid(), _forks
-
-
-def is_from_signal_handler(error: BaseException) -> bool:
-    """Return whether a signal handler raised this exception.
-
-    A handler that has uninstalled itself is recognised by its last argument, which is the frame that it interrupted.
-    """
-    frames, trace = [], error.__traceback__
-    while trace is not None:
-        frames.append(trace.tb_frame)
-        trace = trace.tb_next
-    for caller, frame in pairwise(frames):
-        values = list(frame.f_locals.values())  # free of side effects, because the exception has left this frame
-        values += [each[-1] for each in values if type(each) is tuple and each]  # `*args`
-        if any(each is caller for each in values):
-            return True
-    return _runs_installed_handler(frames[1:])
-
-
-def is_in_signal_handler() -> bool:
-    """Return whether the caller is an installed signal handler, or was called by one."""
-    frames, frame = [], sys._getframe().f_back
-    while frame is not None:
-        frames.append(frame)
-        frame = frame.f_back
-    return _runs_installed_handler(frames)
-
-
-def _runs_installed_handler(frames: "list[FrameType]") -> bool:
-    signal = sys.modules.get("_signal")  # `signal.getsignal` would call `repr` on each handler
-    if signal is None or not frames or sys.is_finalizing():
-        return False
-    handlers = [signal.getsignal(number) for number in signal.valid_signals()]
-    functions = [each.func if isinstance(each, partial) else each for each in handlers if callable(each)]
-    codes = [getattr(each, "__code__", None) or getattr(type(each).__call__, "__code__", None) for each in functions]
-    return any(frame.f_code in codes for frame in frames)
-
-
-class Finalised:
-    """An object that calls `_finalise` when it is garbage-collected.
-
-    Python ignores any exception that a signal handler raises during a finaliser. Handlers run only while Python code is
-    executing, so no exception can be lost as long as `_finalise` is NO_FINALISER, which runs no Python code.
-    """
-
-    _finalise: "Callable[[], object]" = NO_FINALISER
-    __del__ = property(attrgetter("_finalise"))
 
 
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))

@@ -10,8 +10,9 @@ import time
 from madkv.addresses import Address
 from madkv.client.io.cipher import Cipher, names_of
 from madkv.client.io.connection import Connection
-from madkv.client.io.event_loop import READ_BYTES, Loop, is_from_system
-from madkv.client.io.system import READABLE, is_from_signal_handler
+from madkv.client.io.event_loop import READ_BYTES, Loop
+from madkv.client.io.interrupts import is_from_signal_handler
+from madkv.client.io.system import READABLE
 from madkv.errors import InvalidArgument, TLSError
 from madkv.limits import CONNECT_SECONDS_MAX
 from madkv.tls import NO_TLS, TLSFiles, read_pem
@@ -68,20 +69,16 @@ async def secure(files: TLSFiles, loop: Loop, sock: socket.socket, address: Addr
     """Perform the TLS handshake on this socket, and return the connection. Raises TLSError."""
     deadline = time.monotonic() + CONNECT_SECONDS_MAX
     received = b""
-    try:
-        cipher = Cipher(fresh_context(files), address[0])
-        while True:
-            try:
-                if cipher.handshake(sock, received):
-                    return Connection(loop, sock, try_seconds, cipher, names_of(cipher.tls))
-                await loop.event(sock, READABLE, deadline)
-                received = sock.recv(READ_BYTES)
-            except OSError as error:
-                if not is_from_system(error):
-                    raise
-                received = b""
-            if not received:
-                raise TLSError(NO_TLS)
-    except BaseException:
-        sock.close()
-        raise
+    cipher = Cipher(fresh_context(files), address[0])
+    while True:
+        try:
+            if cipher.handshake(sock, received):
+                return Connection(loop, sock, try_seconds, cipher, names_of(cipher.tls))
+            await loop.event(sock, READABLE, deadline)
+            received = sock.recv(READ_BYTES)
+        except OSError as error:
+            if is_from_signal_handler(error):
+                raise
+            received = b""
+        if not received:
+            raise TLSError(NO_TLS)

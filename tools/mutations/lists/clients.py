@@ -5,14 +5,14 @@ from tools.mutations.mutation import Mutation
 MUTATIONS: list[Mutation] = [
     (
         "each thread of a child creates its own state",
-        "shared.py",
+        "blocking/process_state.py",
         [
             ("return self._children.setdefault(new.process, new)", "return new"),
         ],
     ),
     (
         "each thread starts its own background thread",
-        "shared.py",
+        "blocking/process_state.py",
         [
             (
                 "(background := slot.setdefault(None, new)) is new:",
@@ -22,12 +22,12 @@ MUTATIONS: list[Mutation] = [
     ),
     (
         "a watch survives close",
-        "shared.py",
+        "blocking/process_state.py",
         [("for pool in self._watches.copy().values():", "for pool in ():")],
     ),
     (
         "an inner with block releases locks",
-        "shared.py",
+        "blocking/process_state.py",
         [("background.close_since(since)", "background.close_since(None)")],
     ),
     (
@@ -37,7 +37,7 @@ MUTATIONS: list[Mutation] = [
     ),
     (
         "StopIteration becomes RuntimeError",
-        "coordination/blocking.py",
+        "blocking/transactions.py",
         [("elif isinstance(error, StopIteration):", "elif False:")],
     ),
 ]

@@ -1,11 +1,11 @@
 """The per-process state shared by all threads that use one blocking client.
 
-It owns the topology, the connection pools, and the background thread with its locks, leases and live copies. Like
-`madkv.client.io.pool`, it uses no mutex: singletons are published with `dict.setdefault`, and any thread that loses the
-race discards its own instance.
+It owns the topology, the connection pools, and the background thread with its locks, leases and live copies. Like the
+pool, it uses no mutex. If two threads create the same object, each tries to publish its own with `dict.setdefault`, and
+the loser of the race discards it.
 
-The pools shrink to two calls' worth of connections within four seconds after a burst. If a `lease.put` or `set_value`
-is interrupted or times out, the next write to its key waits for it, and so does any transaction, `put_many` or
+A `lease.put` or `set_value` runs on the background thread, and continues there if its caller is interrupted or times
+out. To keep writes in order, the next write to its key waits for it, and so does any transaction, `put_many` or
 `delete_range`.
 """
 
@@ -18,20 +18,20 @@ from functools import partial
 from types import FrameType
 from weakref import proxy, ref
 
+from madkv.client.blocking.background import Background, BackgroundWrites
+from madkv.client.blocking.inherited import close_inherited
+from madkv.client.blocking.pool import Pool, WatchPool, next_serial
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.core.topology import KnownAddresses, Topology
-from madkv.client.io.background import Background, BackgroundWrites
 from madkv.client.io.event_loop import Loop
 from madkv.client.io.fast_path import FastPath
-from madkv.client.io.inherited import close_inherited
-from madkv.client.io.pool import Pool, WatchPool, is_caller, next_serial
-from madkv.client.io.system import Finalised, is_in_signal_handler, process_mark
-from madkv.client.io.trimmer import Trimmer
+from madkv.client.io.interrupts import is_caller, is_in_signal_handler
+from madkv.client.io.system import process_mark
 from madkv.errors import Abandoned
-from madkv.limits import CLOSE_SECONDS_MAX, POOL_IDLE_MIN
+from madkv.limits import CLOSE_SECONDS_MAX
 
 
-class SharedState(Finalised):
+class ProcessState:
     """Everything that a blocking client has open in one process. After `close`, it reconnects on demand."""
 
     def __init__(
@@ -42,33 +42,35 @@ class SharedState(Finalised):
         self._notice = notice
         self._topology = Topology(addresses)
         self._abandoned_sessions: dict[tuple[int, int], bytes | None] = {}  # see `Groups.abandoned_sessions`
-        # A reference cycle would keep an unreferenced client's sockets open.
-        self._new_path = partial(SharedState._open_path, proxy(self))
+        # The pools get only a weak reference, because a cycle would keep an unreferenced client's sockets open.
+        self._new_path = partial(ProcessState._open_path, proxy(self))
         self.pool = Pool(self._new_path)
         self.lease_puts = BackgroundWrites()
-        self._trimmer: dict[None, Trimmer] = {}  # empty until the first burst
         self._watches: dict[ref[object], WatchPool] = {}
         self._backgrounds: dict[None, Background] = {}  # empty, or the head of a chain of `Background.successor`
-        self._children: dict[object, SharedState] = {}
+        self._children: dict[object, ProcessState] = {}
         self._is_used = False
         # The thread id and serial number of each open `with client:` block. A block that owns the client has no number.
         self._blocks: dict[object, tuple[int, int | None]] = {}
         # For each running `exit_block` call, whether its block is the last one, and that block's serial number.
         self._exiting: dict[FrameType, tuple[bool, int | None]] = {}
 
-    def in_this_process(self) -> SharedState:
+    def __del__(self) -> None:
+        # The attribute is missing if a signal handler has interrupted `__init__`.
+        if (background := _current_slot(getattr(self, "_backgrounds", {})).get(None)) is not None:
+            background.close_soon()
+
+    def in_this_process(self) -> ProcessState:
         """Return this object, or its replacement if the process has forked. All threads get the same replacement."""
         if self.process == process_mark():
             return self
-        new = SharedState(self._topology.addresses, self._new_loop, self._notice)
+        new = ProcessState(self._topology.addresses, self._new_loop, self._notice)
         new._is_used = self._is_used
         close_inherited()
         return self._children.setdefault(new.process, new)
 
     def _open_path(self) -> FastPath:
         """Return a new FastPath, initialised with the client's current routing information."""
-        if len(self.pool.taken) >= POOL_IDLE_MIN and not sys.is_finalizing():
-            self._trimmer.setdefault(None, Trimmer(self.pool)).start()
         return self._path(self._notice)
 
     def _path(self, notice: Callable[[str], object]) -> FastPath:
@@ -92,7 +94,6 @@ class SharedState(Finalised):
             raise Abandoned("the interpreter is shutting down, and runs no background thread any more")
         slot = self._background_slot()
         if (background := slot.get(None)) is None:
-            self._finalise = partial(_close_soon, slot)
             new = Background(self._path, self._notice, self.lease_puts)
             if (background := slot.setdefault(None, new)) is new:
                 new.start_thread()
@@ -122,11 +123,13 @@ class SharedState(Finalised):
     def exit_block(self, close_client: Callable[[], object]) -> None:
         """Exit a `with client:` block by calling the client's `close`, which a subclass may have overridden.
 
-        Within that call, `close` is limited to what the block owns, and does nothing if another block is still open.
+        That method takes no arguments, so the block is recorded under this frame, where `close` finds it. It then
+        closes only what the block owns, or nothing if another block is still open.
         """
         blocks, thread = self._blocks.copy(), _thread.get_ident()
-        # Fall back to another thread's block, since a generator may have moved between threads. There may be no block
-        # at all if it was entered before a fork.
+        # Normally this is the innermost block of the current thread. But a generator can enter a block in one thread
+        # and leave it in another, so fall back to the latest block of any thread. If the block was entered before a
+        # fork, this process has no record of it at all.
         own = [key for key in blocks if blocks[key][0] == thread] or [None, *blocks]
         _, since = self._blocks.pop(own[-1], (thread, next_serial()))
         try:
@@ -157,16 +160,9 @@ class SharedState(Finalised):
             self.pool.close(CLOSE_SECONDS_MAX)
         else:
             self.pool.close_idle()
-        if (trimmer := self._trimmer.get(None)) is not None:
-            trimmer.finish()
 
 
 def _current_slot(slot: dict[None, Background]) -> dict[None, Background]:
     while (background := slot.get(None)) is not None and background.is_closed:
         slot = background.successor
     return slot
-
-
-def _close_soon(slot: dict[None, Background]) -> None:
-    if (background := _current_slot(slot).get(None)) is not None:
-        background.close_soon()

@@ -1,18 +1,12 @@
-"""Closes the blocking client's sockets in a forked child.
-
-Imports are kept light for the line client's start-up.
-"""
-
-from __future__ import annotations
+"""Closes the blocking client's sockets in a forked child."""
 
 import os
-from _weakref import ref  # `weakref` would add a millisecond to the line client's start-up
+import socket
+from weakref import ref
 
-from madkv.client.io.system import is_from_signal_handler, polls_with_gevent, process_mark
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    import socket
+from madkv.client.blocking.green import polls_with_gevent
+from madkv.client.io.interrupts import is_from_signal_handler
+from madkv.client.io.system import process_mark
 
 _CAN_FORK = hasattr(os, "register_at_fork")  # not on Windows
 _sockets: dict[ref[socket.socket], tuple[object, object]] = {}
@@ -28,8 +22,9 @@ def close_in_children(sock: socket.socket) -> None:
 def close_inherited() -> None:
     """Close this process's copies of its parent's sockets, which does not affect the parent's connections.
 
-    This runs at the fork, because a daemon goes on to close all descriptors and to reuse their numbers. After a fork
-    that bypasses Python's hooks it runs later, so each descriptor is closed only if it is still the same socket.
+    A daemon closes all descriptors after the fork, and then reuses their numbers for other files. So this function runs
+    right at the fork, while the numbers still belong to the client. If a fork bypasses Python's hooks, it runs only at
+    the child's first call. It therefore checks that each descriptor is still the same socket.
     """
     for alive, (process, identity) in _sockets.copy().items():
         if process != process_mark() and (sock := alive()) is not None and sock.fileno() >= 0:

@@ -15,15 +15,16 @@ from types import FrameType
 from typing import Any, Protocol, TypeVar
 from weakref import WeakKeyDictionary
 
+from madkv.client.blocking.green import Opener, join, socket_class, start_daemon
+from madkv.client.blocking.inherited import close_in_children
+from madkv.client.blocking.pool import next_serial
 from madkv.client.core.groups import ignore_result
 from madkv.client.core.link import CLOSED
 from madkv.client.core.writer import MAY_STILL_APPLY
-from madkv.client.io.event_loop import ABANDON_POLL_SECONDS, READ_BYTES, Loop, Waiter, is_from_system, socket_class
+from madkv.client.io.event_loop import ABANDON_POLL_SECONDS, READ_BYTES, Loop, Waiter
 from madkv.client.io.fast_path import FastPath
-from madkv.client.io.inherited import close_in_children
-from madkv.client.io.pool import is_caller, next_serial
-from madkv.client.io.system import READABLE, is_from_signal_handler, process_mark, raise_if_out_of_files
-from madkv.client.io.threads import Opener, block_signals, join, start_daemon
+from madkv.client.io.interrupts import is_caller, is_from_signal_handler
+from madkv.client.io.system import READABLE, process_mark, raise_if_out_of_files
 from madkv.errors import Abandoned, InUse, TimedOut, WriteTimedOut
 from madkv.limits import RELEASE_SECONDS_MAX
 
@@ -33,7 +34,10 @@ IsKept = Callable[[int, "User"], bool]
 """A predicate that takes a user's serial number and the user, and returns whether to keep it open."""
 
 GRACE_SECONDS = 0.1
-"""How much longer than its timeout a write is awaited. Its own error, if it comes in time, names the node."""
+"""How long a caller keeps waiting for a background write after the client's timeout.
+
+The write itself times out at about the same moment. Its error is the better one, because it names the node.
+"""
 
 _running: "set[Background]" = set()
 """The threads that have not stopped yet, including those of garbage-collected clients."""
@@ -68,12 +72,15 @@ class BackgroundWrites(dict[BackgroundWrite, None]):
     """The background writes that may still be running."""
 
     def wait(self, key: bytes | None, seconds: float | None) -> None:
-        """Wait for the writes to `key`, or for all interrupted ones if it is None. Raises TimedOut and Abandoned."""
+        """Wait up to `seconds` for the writes to `key`. Raises TimedOut and Abandoned.
+
+        If `key` is None, wait for the writes to all keys whose callers were interrupted or have timed out.
+        """
         deadline = None if seconds is None else time.monotonic() + seconds
         for write in list(self):
             if write.is_interrupted if key is None else write.key == key:
                 was_closed = write.background.is_closed
-                with suppress(Abandoned, InUse):  # the thread has stopped, or is the caller
+                with suppress(Abandoned, InUse):  # the background thread has stopped, or this code is running in it
                     write.background.run(self._until_done(write), _seconds_until(deadline))
                 if write.is_interrupted and not write.is_running:
                     self.pop(write, None)  # it may never have been submitted
@@ -131,7 +138,7 @@ class Background:
             work.close()
             raise InUse("a finaliser or `notice` is running in the client's background thread, and cannot wait for it")
         outcome: deque[tuple[T, BaseException | None]] = deque()
-        # Not an Event, because a signal handler's exception could leave its internal lock held
+        # An Event would not do, because a signal handler's exception could leave its internal lock held.
         finished = threading.Lock()
         finished.acquire()
 
@@ -148,7 +155,9 @@ class Background:
                 if left <= 0:
                     raise TimedOut("no answer in time")
                 if not finished.acquire(timeout=min(left, ABANDON_POLL_SECONDS)) and not self._claim:
-                    self.start_thread()  # the creator was interrupted, or could not start a thread
+                    # No thread has claimed the loop yet. Whoever created this object may have been interrupted, or
+                    # failed to start the thread.
+                    self.start_thread()
         finally:
             self._waiting.pop(finished, None)
         if not outcome:
@@ -195,7 +204,10 @@ class Background:
             raise
 
     def finish(self, work: Coroutine[Any, Any, None], seconds: float) -> None:
-        """Run a cleanup coroutine, and wait up to `seconds` for it. The background thread itself does not wait."""
+        """Run a cleanup coroutine on the background thread, and wait up to `seconds` for it.
+
+        If the caller is the background thread itself, waiting would block the coroutine, so this only starts it.
+        """
         if self._is_current():
             self.start(work)
             return
@@ -242,7 +254,10 @@ class Background:
     # --- Closing ------------------------------------------------------------------------------------------------------
 
     def close(self, is_kept: IsKept, may_stop: bool = True) -> None:
-        """Close all users except those that `is_kept` selects. Stop the thread if none remain, and `may_stop`."""
+        """Close all users except those that `is_kept` selects.
+
+        If no user remains and `may_stop` is true, also stop the thread.
+        """
         deadline = time.monotonic() + RELEASE_SECONDS_MAX
         self.finish(self._close(is_kept, may_stop), RELEASE_SECONDS_MAX)
         if self.is_closed and self._thread is not None and self._can_join():
@@ -258,7 +273,8 @@ class Background:
             lambda serial, user: (
                 since is not None and (serial < since or user._is_block or user._opener.runs_beside(own))
             ),
-            # Another thread may be waiting for a release, or may have left it to be retried in the background.
+            # Another thread may be waiting for a release, or may have left one to be retried in the background.
+            # Stopping would abort that release, so the end of an inner block leaves the thread running then.
             may_stop=since is None or not (self._waiting or self.calls.revocations.count),
         )
 
@@ -314,7 +330,9 @@ class Background:
             _running.discard(self)
             for finished in list(self._waiting):
                 self._wake(finished)
-        if self.calls.is_forked():  # `threading` has forgotten this greenlet, and would print a KeyError if it exited
+        if self.calls.is_forked():
+            # Under gevent, this greenlet has survived a fork, but `threading` has forgotten it, and would print a
+            # KeyError if it exited. So it waits forever.
             threading.Event().wait()
 
 
@@ -344,7 +362,7 @@ class Waker:
         try:
             self._wake_socket.send(b"\0")
         except OSError as error:  # a wake-up is already pending, or the loop has stopped
-            if not is_from_system(error):
+            if is_from_signal_handler(error):
                 raise
 
     def on_events(self, events: int) -> None:
@@ -410,6 +428,16 @@ class _LastThread(threading.Thread):
         while running := [each for each in _other_threads() if not each.daemon]:
             running[0].join()
         close_all()
+
+
+def block_signals() -> Iterable[int] | None:
+    """Block all signals in this thread, and return its previous mask; None on Windows.
+
+    Signals are then delivered to the main thread, which runs the handlers and might otherwise not wake up.
+    """
+    if not hasattr(signal, "pthread_sigmask"):
+        return None
+    return signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
 
 
 def _raise(error: BaseException) -> None:

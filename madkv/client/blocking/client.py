@@ -1,9 +1,7 @@
-"""The blocking client: synchronous calls over plain sockets.
+"""The public methods of the blocking client.
 
-    with BlockingClient("127.0.0.1:3777") as store:
-        store.put(b"key", b"value")
-
-Its methods import nothing, because a child forked during another thread's import hangs on the same import.
+They never import a module. If the program forked while another thread was in the middle of an import, the child would
+hang when it imported the same module.
 """
 
 from __future__ import annotations
@@ -18,19 +16,15 @@ from typing import Any, Self, TypeVar
 from madkv.addresses import Address
 from madkv.arguments import as_seconds, check_key, check_keys, check_pairs, check_scan, check_value
 from madkv.client.base import BaseClient
+from madkv.client.blocking.background import Background
+from madkv.client.blocking.leases import BlockingLease, BlockingLock, BlockingSemaphore, call_in_thread
+from madkv.client.blocking.loop import BlockingLoop
+from madkv.client.blocking.pool import WatchPool
+from madkv.client.blocking.process_state import ProcessState
+from madkv.client.blocking.transactions import BlockingTransaction, transact_blocking
+from madkv.client.blocking.watches import BlockingLiveCopy, BlockingWatch
 from madkv.client.certificates import default_tls_files
 from madkv.client.connector import connector
-from madkv.client.connector import plain as plain  # pickles of earlier releases refer to it
-from madkv.client.coordination.blocking import (
-    BlockingLease,
-    BlockingLiveCopy,
-    BlockingLock,
-    BlockingSemaphore,
-    BlockingTransaction,
-    BlockingWatch,
-    call_in_thread,
-    transact_blocking,
-)
 from madkv.client.coordination.key_info import KeyInfo
 from madkv.client.coordination.locks import lock_holder
 from madkv.client.coordination.operations import (
@@ -47,12 +41,8 @@ from madkv.client.coordination.store_ops import StoreOps
 from madkv.client.coordination.watches import BatchedChanges, Change, SingleChanges
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.core.pairs import Pages, PairsIterator
-from madkv.client.io.background import Background
-from madkv.client.io.event_loop import Loop
 from madkv.client.io.fast_path import FastPath
-from madkv.client.io.pool import WatchPool
 from madkv.client.io.system import process_mark
-from madkv.client.shared import SharedState
 from madkv.errors import InUse, InvalidArgument
 from madkv.tls import TLSFiles
 from madkv.wire.codec import Pair
@@ -109,15 +99,15 @@ class BlockingClient(BaseClient):
         self._begin()
 
     def _begin(self) -> None:
-        new_loop = partial(Loop, self._connect, self._abandon_fd)
-        self._process_state = SharedState(self._known_addresses, new_loop, partial(_notify, self._notice))
+        new_loop = partial(BlockingLoop, self._connect, self._abandon_fd)
+        self._process_state = ProcessState(self._known_addresses, new_loop, partial(_notify, self._notice))
 
     # Some private methods are name-mangled, because subclasses written for earlier releases may use the same names.
 
-    def __state(self) -> SharedState:
-        """Return the client's shared state for the current process."""
-        shared = self._process_state = self._process_state.in_this_process()
-        return shared
+    def __state(self) -> ProcessState:
+        """Return the client's state for the current process."""
+        state = self._process_state = self._process_state.in_this_process()
+        return state
 
     def __enter__(self) -> Self:
         self.__state().enter_block()
@@ -130,12 +120,16 @@ class BlockingClient(BaseClient):
             if error is None:
                 raise  # otherwise the block's own exception takes precedence
 
-    def _call(self, operation: Callable[..., Result], *arguments: Any, user: object = None) -> Result:
+    def _call(self, operation: Callable[..., Result], *arguments: Any) -> Result:
         """Return `operation(path, *arguments)`, with exclusive use of a FastPath. See `Pool.call`."""
-        shared = self._process_state
-        if shared.process != process_mark():
-            shared = self.__state()
-        return shared.pool.call(self._timeout, operation, arguments, user)
+        state = self._process_state
+        if state.process != process_mark():
+            state = self.__state()
+        return state.pool.call(self._timeout, operation, arguments, None)
+
+    def __call_as(self, user: object, operation: Callable[..., Result], *arguments: Any) -> Result:
+        """Like `_call`, but on behalf of an iterator or a transaction rather than the current thread."""
+        return self.__state().pool.call(self._timeout, operation, arguments, user)
 
     def __run(self, work: Callable[[CallsInFlight], Coroutine[Any, Any, Result]]) -> Result:
         """Run the coroutine `work(calls)` as one call, and return its result."""
@@ -146,7 +140,10 @@ class BlockingClient(BaseClient):
         return self.__run(lambda calls: work(StoreOps(calls)))
 
     def __after_lease_puts(self, key: bytes | None = None) -> None:
-        """Wait for a `lease.put` of this key, or for all interrupted ones, so that none overtakes the next write."""
+        """Before a write, wait for any earlier `lease.put` of the same key, which would otherwise overwrite it.
+
+        A call that can write many keys passes None, and waits for every `lease.put` that was interrupted.
+        """
         self.__state().lease_puts.wait(key, self._timeout)
 
     # --- Operations ---------------------------------------------------------------------------------------------------
@@ -305,7 +302,7 @@ class BlockingClient(BaseClient):
         to each page.
         """
         pages = Pages(start, end, prefix, limit, reverse)
-        return PairsIterator(pages, lambda: self._call(FastPath.read_page, pages, user=pages))
+        return PairsIterator(pages, lambda: self.__call_as(pages, FastPath.read_page, pages))
 
     def watch(
         self, start: bytes | str | None = None, end: bytes | str | None = None, *, prefix: bytes | str | None = None
@@ -367,7 +364,7 @@ class BlockingClient(BaseClient):
             return result
 
         # The transaction counts as a separate pool user, because the function may make other calls on this client.
-        answer: tuple[Result, Exception | None] = self._call(transact_blocking, attempt, user=object())
+        answer: tuple[Result, Exception | None] = self.__call_as(object(), transact_blocking, attempt)
         result, error = answer
         try:
             if error is not None:

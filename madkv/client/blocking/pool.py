@@ -10,16 +10,16 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from itertools import count
 from types import FrameType
 from typing import Any, TypeVar
 
 from madkv.client.core.link import CLOSED
-from madkv.client.io.event_loop import clear_own_frames
 from madkv.client.io.fast_path import FastPath
-from madkv.client.io.system import is_from_signal_handler
+from madkv.client.io.interrupts import is_caller, is_from_signal_handler, is_running
 from madkv.errors import Abandoned, InUse, MadKVError
-from madkv.limits import POOL_IDLE_MIN
+from madkv.limits import POOL_IDLE_MIN, POOL_IDLE_SECONDS
 
 POLL_SECONDS = 0.01
 """The interval at which `close` polls for other threads' calls to finish."""
@@ -47,12 +47,14 @@ class Pool:
         call in progress.
         """
         idle, taken, thread = self.idle, self.taken, _thread.get_ident()
-        if thread in taken:
+        if is_thread_taken := thread in taken:
             self.check_not_interrupted()
-        if user is None:
-            user = object() if thread in taken else thread  # greenlets may share a thread id
-        else:
+        if user is not None:
             self._reclaim(user)
+        elif is_thread_taken and thread in taken:  # another greenlet of this thread is in a call
+            user = object()
+        else:
+            user = thread
         try:
             path = idle.pop()
         except IndexError:
@@ -63,7 +65,7 @@ class Pool:
             idle.append(path)
             raise InUse("another thread is waiting for the next item of this iterator")
         try:
-            path.is_unused = False
+            path.idle_since = None
             path.loop.deadline = None if timeout is None else time.monotonic() + timeout
             result = operation(path, *arguments)
         except BaseException as error:
@@ -71,14 +73,14 @@ class Pool:
             if not isinstance(error, MadKVError) or path.loop.is_abandoned or is_from_signal_handler(error):
                 path.discard()
                 taken.pop(user, None)
-                if not isinstance(error, MadKVError):
-                    clear_own_frames(error.__traceback__)
             else:
                 taken.pop(user, None)
                 idle.append(path)
             raise
         taken.pop(user, None)
         idle.append(path)
+        if len(idle) > POOL_IDLE_MIN:
+            _trim(idle, path)
         return result
 
     def _grow(self) -> FastPath:
@@ -87,10 +89,13 @@ class Pool:
         return self._new_path()
 
     def _reclaim(self, user: object) -> None:
-        """Clean up after this user's last call, if a signal handler's exception aborted the call's own cleanup."""
+        """Discard this user's FastPath if its call has ended without returning it.
+
+        That happens if a signal handler raises an exception just before or during the call's own cleanup.
+        """
         entry = self.taken.get(user)
         # Look the entry up again, because the call may just have completed and returned its FastPath to the pool.
-        if entry is not None and not _is_running(entry[0]) and self.taken.get(user) is entry:
+        if entry is not None and not is_running(entry[0]) and self.taken.get(user) is entry:
             entry[1].discard()
             self.taken.pop(user, None)
 
@@ -101,32 +106,17 @@ class Pool:
         if (entry := self.taken.get(thread)) is not None and is_caller(entry[0]):
             raise InUse("a signal handler has interrupted a call on this client, and cannot make another one")
 
-    def trim(self) -> bool:
-        """Close the FastPaths that have not been used since the last `trim`, down to POOL_IDLE_MIN. Does not block.
-
-        Return whether more than POOL_IDLE_MIN idle FastPaths remain.
-        """
-        idle = self.idle
-        try:
-            while len(idle) > POOL_IDLE_MIN and idle[0].is_unused:
-                idle.popleft().retire()
-        except IndexError:
-            pass  # other threads have taken the rest
-        for path in list(idle):
-            path.is_unused = True
-        return len(self.idle) + len(self.taken) > POOL_IDLE_MIN
-
     def close(self, grace_seconds: float) -> None:
         """Close all FastPaths. Running calls raise Abandoned unless they finish in `grace_seconds`."""
-        # Order matters: the running calls return their FastPaths to the old deque, so no later call can get an
-        # abandoned one.
+        # The running calls may be abandoned below, and no later call must get one of their FastPaths. So first list
+        # them, and then replace the deque: they will return their FastPaths to the old one.
         running = self.taken.copy()
         idle, self.idle = self.idle, deque()
         deadline = time.monotonic() + grace_seconds
         for user, (frame, path) in running.items():
-            while _is_running(frame) and not is_caller(frame) and time.monotonic() < deadline:
+            while is_running(frame) and not is_caller(frame) and time.monotonic() < deadline:
                 time.sleep(POLL_SECONDS)  # The fast path does not signal the end of a call.
-            if _is_running(frame):
+            if is_running(frame):
                 path.loop.abandon()
             self._reclaim(user)
         _close_paths(idle)
@@ -154,6 +144,18 @@ class WatchPool(Pool):
             raise Abandoned(CLOSED)
 
 
+def _trim(idle: deque[FastPath], returned: FastPath) -> None:
+    """After a burst of concurrent calls, close the surplus FastPaths that have been idle for POOL_IDLE_SECONDS."""
+    now = time.monotonic()
+    with suppress(IndexError):  # other threads have taken the rest
+        # To save time, a call reads the clock only if there is a surplus. So the first few FastPaths in the queue may
+        # have no time yet either.
+        for path in (returned, *(idle[at] for at in range(POOL_IDLE_MIN))):
+            path.idle_since = path.idle_since or now
+        while len(idle) > POOL_IDLE_MIN and now - (idle[0].idle_since or now) > POOL_IDLE_SECONDS:
+            idle.popleft().retire()
+
+
 def _close_paths(idle: deque[FastPath]) -> None:
     began = time.monotonic()
     for _ in range(len(idle)):  # bounded, because other threads may keep adding FastPaths
@@ -162,20 +164,3 @@ def _close_paths(idle: deque[FastPath]) -> None:
         except IndexError:
             return
         path.close(time.monotonic() - began)
-
-
-def _is_running(frame: FrameType) -> bool:
-    """Return whether a thread or greenlet is still executing this frame."""
-    try:
-        frame.clear()
-    except RuntimeError:
-        return True
-    return False
-
-
-def is_caller(frame: FrameType) -> bool:
-    """Return whether a frame is on the current stack."""
-    each = sys._getframe().f_back
-    while each is not None and each is not frame:
-        each = each.f_back
-    return each is frame

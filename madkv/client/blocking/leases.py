@@ -1,0 +1,198 @@
+"""Locks, semaphores and leases for the blocking client.
+
+A background thread acquires and renews them, so that they stay alive while the program is busy.
+"""
+
+import _thread
+import threading
+import weakref
+from collections.abc import Callable, Coroutine
+from datetime import timedelta
+from functools import partial
+from typing import Any, Self
+
+from madkv.arguments import as_seconds, check_key
+from madkv.client.blocking.background import Background
+from madkv.client.blocking.green import Opener
+from madkv.client.coordination.leases import Lease
+from madkv.client.coordination.locks import Lock
+from madkv.client.coordination.semaphores import Semaphore
+from madkv.client.coordination.store_ops import StoreOps
+from madkv.client.core.link import SingleFlight
+from madkv.client.io.interrupts import is_from_signal_handler
+from madkv.errors import Abandoned, MadKVError
+from madkv.limits import RELEASE_SECONDS_MAX
+
+
+def call_in_thread(callback: Callable[[], object], name: str) -> None:
+    """Run a user callback in a new thread. If it returns a coroutine, run the coroutine in a new event loop."""
+
+    def call() -> None:
+        if isinstance(work := callback(), Coroutine):
+            import asyncio  # it imports `ssl`, which gevent must patch first
+
+            asyncio.run(work)
+
+    threading.Thread(target=call, name=name, daemon=True).start()
+
+
+class _Exit:
+    """A descriptor that creates a new `__exit__` object for each `with` statement on a lock or lease.
+
+    A signal handler's exception can abort the statement after the lock was acquired, but without `__exit__` running.
+    The statement holds the only reference to this object, so a weakref callback notices that, and releases the lock.
+    """
+
+    def __get__(self, lease: "BlockingLease | None", owner: type) -> Callable[..., None]:
+        if lease is None:
+            return _leave
+        leaving = partial(_leave, lease)
+        lease._leaving = _thread.get_ident(), weakref.ref(leaving)
+        return leaving
+
+
+def _leave(lease: "BlockingLease", *_: object) -> None:
+    lease.release()
+
+
+class BlockingLease(Lease):
+    """A lease as a context manager. The client's background thread acquires and renews it."""
+
+    __exit__ = _Exit()
+    _opener: Opener
+    _is_block: bool
+
+    def __init__(self, new_background: "Callable[[], Background]", *options: Any) -> None:
+        """See Lease and Lock for the options. `new_background` returns the client's background thread."""
+        super().__init__(*options)
+        self._callback = self._on_lost
+        self._new_background = new_background
+        self._background: Background
+        self._entering: SingleFlight | None = None
+        # The thread id and `__exit__` object of the most recent `with` statement.
+        self._leaving: tuple[int, Callable[[], object]] = 0, lambda: None
+        self._block: object = None
+
+    def __enter__(self) -> Self:
+        return self._open(is_block=True)
+
+    def acquire(self) -> Self:
+        """Acquire the lock or lease without a `with` block, and return it. Call `release` when done.
+
+        Keep a reference until then: if the object is garbage-collected, it is released at the next renewal. It is also
+        released when the process exits normally.
+        """
+        return self._open(is_block=False)
+
+    def _open(self, is_block: bool) -> Self:
+        self._check_free()
+        while not self._open_in(self._new_background(), is_block):
+            pass
+        return self
+
+    def _open_in(self, background: Background, is_block: bool) -> bool:
+        """Acquire the lease on this background thread. Return False if the thread was closed before the attempt."""
+        own = weakref.proxy(self)  # a reference cycle would keep a dropped lock alive
+        opener = Opener()
+        entering = SingleFlight(background.calls.driver, lambda: own._enter(background, entering, opener, is_block))
+        thread, leaving_of = self._leaving
+        if thread == _thread.get_ident() and (leaving := leaving_of()) is not None:
+            self._block = weakref.ref(leaving, lambda _: background.start(self._give_up(entering)))
+            del leaving
+        try:
+            background.run(entering.wait())
+        except Abandoned:
+            if self._entering is not entering and background.is_closed:
+                return False
+            if background.is_closed or background.calls.is_forked():
+                raise
+            raise self.lost(f"{self.shown} was released by another thread") from None
+        except BaseException as error:
+            if not isinstance(error, MadKVError) or is_from_signal_handler(error):
+                # The caller was interrupted, but the background thread would go on and acquire the lease.
+                background.start(self._give_up(entering))
+            raise
+        return True
+
+    async def _enter(self, background: Background, entering: SingleFlight, opener: Opener, is_block: bool) -> None:
+        self._check_free()  # two threads may try to enter simultaneously
+        background.add(self)
+        self._background, self._entering, self._opener, self._is_block = background, entering, opener, is_block
+        self._new_ops = partial(StoreOps, background.calls, is_for_locks=True)
+        if self._callback is not None:  # use a separate thread, so that the callback can release this lock
+            self._on_lost = partial(background.call_user, call_in_thread, self._callback, "madkv on_lost")
+        await self._begin()
+
+    async def _release(self, seconds_max: float | None = None) -> None:
+        self._background.users.pop(self, None)
+        await super()._release(seconds_max)
+
+    async def _shut_down(self) -> None:
+        await self._give_up(self._entering)
+
+    async def _give_up(self, entering: SingleFlight | None) -> None:
+        """Release this lease if `entering` acquired it, and cancel `entering` if it is still in progress."""
+        if entering is not None:
+            await entering.cancel()
+        if entering is self._entering:
+            await self._release()
+
+    def release(self) -> None:
+        """Release the lock or lease. Do nothing if it was not acquired, or is already released.
+
+        If another thread is waiting for it in `acquire` or `with`, that thread gets LockLost or LeaseLost.
+        """
+        if self._entering is None:
+            return  # the lease was never used
+        background, timeout = self._background, self._background.calls.wait_timeout
+        if background.calls.is_forked() or background.calls.closed:
+            self._block = None  # the lease belongs to the parent process, or was released when the client closed
+            return
+        seconds = RELEASE_SECONDS_MAX if timeout is None else min(timeout, RELEASE_SECONDS_MAX)
+        background.finish(self._give_up(self._entering), seconds)
+        # Clear this last, so that the weakref callback releases the lease if a signal handler raises earlier.
+        self._block = None
+
+    def wait_until_lost(self, timeout: float | timedelta | None = None) -> bool:
+        """Wait until the lock or lease is lost, or is released by another thread, and return True.
+
+        Return False if `timeout` seconds elapse first.
+        """
+        seconds = None if timeout is None else as_seconds(timeout)
+        try:
+            return not self.is_held or self._background.run(self._until_lost(seconds))
+        except Abandoned:  # the client was closed
+            return True
+
+    def put(self, key: bytes | str, value: bytes | str) -> None:
+        """Set the value of a key and attach it to this lease or lock, so that it is deleted on release or expiry.
+
+        Any later write to the key detaches it, except `txn.put` with `keep_lease`. Raises LeaseLost or LockLost if the
+        lease or lock is no longer held.
+        """
+        self.check()
+        key = check_key(key)  # later writes look this one up by its key
+        self._background.run_write(key, partial(self._put, key, value))
+
+    async def number_for(self, key: bytes) -> int:
+        """Run `Lease.number_for` from a transaction's thread."""
+        self.check()
+        return self._background.run(super().number_for(key))
+
+    async def confirm(self) -> None:
+        """Run `Lease.confirm` from a transaction's thread."""
+        self.check()
+        self._background.run(super().confirm())
+
+
+class BlockingLock(BlockingLease, Lock):
+    """A lock as a context manager."""
+
+    def set_value(self, value: bytes | str) -> None:
+        """Set the value that `lock_holder` reports, keeping the token. Raises LockLost if the lock is not held."""
+        self.check()
+        self._background.run_write(self.name, partial(self._set_value, value))
+
+
+class BlockingSemaphore(BlockingLock, Semaphore):
+    """A semaphore permit as a context manager."""

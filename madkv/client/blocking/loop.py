@@ -1,0 +1,29 @@
+"""The blocking client's event loop. Unlike the line client, it runs in programs that may fork or use gevent."""
+
+from __future__ import annotations
+
+import socket
+from typing import TYPE_CHECKING, Any
+
+from madkv.client.blocking.green import GreenPoll, blocking_function, polls_with_gevent, socket_class
+from madkv.client.blocking.inherited import close_in_children
+from madkv.client.io.event_loop import Loop
+
+if TYPE_CHECKING:
+    from madkv.client.io.system import Poll
+
+
+class BlockingLoop(Loop):
+    """A Loop that any thread or greenlet may run, and whose sockets are closed in a forked child."""
+
+    def _empty_poll(self) -> Poll:
+        return GreenPoll() if polls_with_gevent() else super()._empty_poll()
+
+    def _resolve(self, host: bytes | str, port: int) -> list[Any]:
+        found: list[Any] = blocking_function(socket, "getaddrinfo")(host, port, type=socket.SOCK_STREAM)
+        return found
+
+    def _new_socket(self, family: int, kind: int, protocol: int) -> socket.socket:
+        sock = socket_class()(family, kind, protocol)
+        close_in_children(sock)
+        return sock
