@@ -205,14 +205,21 @@ def test_new_ca_and_remove_make_room(tmp_path: Path) -> None:
 @pytest.mark.usefixtures("git_history")
 def test_rows_stay_while_a_machine_cannot_void_its_invitations(tmp_path: Path) -> None:
     old, root, other = released.install(tmp_path / "released", released.FOURTH), tmp_path / "first", tmp_path / "second"
-    with StoreProcess(root, "--secure"), StoreProcess(tmp_path / "third", *invitation(root)[2:]):
+    with StoreProcess(root, "--secure"), StoreProcess(tmp_path / "third", *invitation(root)[2:]) as third:
         with Process(released.madkv(old, "start", free_address(), "--dir", str(other), *invitation(root)[2:])):
             await_machines(root, 3)
+            succeed("new-ca", "--dir", root)
+            done = madkv(*invitation(other, "late"), "--dir", tmp_path / "late")
+            assert done.returncode == 0 and "gave no self-signed certificate" in done.stderr, done
             unused = invitation(other, "web")
             succeed("revoke", "web", "--dir", root)
             assert "runs an older version" in madkv_refusal(1, "access", "--prune", "--dir", root)
-        assert "Start or remove it" in madkv_refusal(1, "access", "--prune", "--dir", root)
-        assert table_of(root).revoked == ["web"]
+            third.stop()
+            assert "Start or remove it" in madkv_refusal(1, "access", "--prune", "--dir", root)
+            fill(root, Row(revocations=1))
+            done = madkv("remove", third.address, "--dir", root)  # A full table does not block the removal itself.
+            assert done.returncode == 0 and "no room for a new CA" in done.stderr, done
+            assert "web" in table_of(root).revoked
         with StoreProcess(other):
             succeed("access", "--prune", "--dir", root)
             invitation(root, "web")
