@@ -19,12 +19,12 @@ from madkv.gateway.execute import Executor
 from madkv.gateway.limits import CONNECTIONS_MAX
 from madkv.gateway.options import Options, options_of
 from madkv.gateway.ports import ListenCertificate, listen
-from madkv.levels import EXPIRY_LEVEL
 from madkv.limits import CONNECTIONS_MIN, FILES_RESERVED
 from madkv.node.logs import last_line, log_to_stderr
 from madkv.node.process import EXIT_FAILED, Process, raise_file_limit
 from madkv.node.reactor import installed_reactor
 from madkv.os_errors import explain
+from madkv.wire.features import EXPIRY_LEVEL
 
 PROGRAM = "madkv gateway"
 
