@@ -184,7 +184,6 @@ class Manager(Node):
     def attach(self, host: ReplicaHost) -> None:
         """Serve requests from this replica, and start periodic reconciliation."""
         self._service.transfer_leader, self._service.raise_level = host.transfer_leader, host.level.raise_to
-        host.level.is_new = lambda: self._fsm.founded is None
         self._logged = LoggedState(host, self._fsm)
         self._service.why_unavailable = self._logged.why_unavailable
         has_tls, has_own_ca = self.tls is not None, self.tls is not None and self.tls.enrol_factory is not None
@@ -205,6 +204,10 @@ class Manager(Node):
             self.clone_guard.exit,
         )
         self._next_reconcile = self.reactor.callLater(0, self._reconcile)
+
+    def is_new(self) -> bool:
+        """Return whether the cluster has not been bootstrapped yet."""
+        return self._fsm.founded is None
 
     def _decided(self, first: Configuration) -> None:
         self._bootstrap = None

@@ -27,6 +27,7 @@ from madkv.node.address_cache import AddressCache
 from madkv.node.clones import CloneGuard
 from madkv.node.options import Setup
 from madkv.node.peer_port import Introduce, PeerFactory
+from madkv.node.peers import PeerLinks
 from madkv.node.process import STOP_SECONDS_MAX, Process, is_in_background
 from madkv.node.replica_host import Dependencies, ReplicaHost
 from madkv.os_errors import holder_of_port
@@ -42,7 +43,9 @@ from madkv.storage.directory import Directory, new_disk_id
 from madkv.storage.durable import DurableStorage
 from madkv.storage.overlay import OverlaidPairs
 from madkv.tls import ROLES, name_of, roles_of
+from madkv.wire.boxes import Box
 from madkv.wire.features import JOINT_CONSENSUS_LEVEL
+from madkv.wire.writes import Writes
 
 if TYPE_CHECKING:  # at run time, OpenSSL is imported only with TLS
     from madkv.rpc.tls import Credentials
@@ -96,7 +99,7 @@ class Node(Service):
         self._service = service
         self.client_factory: Any = service
         """The client port's factory: the service, or a Mux over several. None if another node owns that Mux."""
-        self.peer_service = PeerFactory(reactor, introduce, setup.node)
+        self.peer_service = PeerFactory(reactor, setup.node, self._current_links, introduce=introduce)
         self._ports: list[IListeningPort] = []
         self._is_warned = False
         self._directory: Any = None
@@ -119,6 +122,25 @@ class Node(Service):
     def attach(self, host: ReplicaHost) -> None:
         """Wire up the replica, which is about to start."""
         raise AssertionError("subclasses use their replica")
+
+    def is_new(self) -> bool:
+        """See `LevelPolicy`."""
+        raise AssertionError("subclasses know whether their group is empty")
+
+    def must_be_latest(self) -> bool:
+        """See `LevelPolicy`."""
+        return False
+
+    def following(self, level: int) -> Writes | None:
+        """See `LevelPolicy`."""
+        return None
+
+    def peer_hello_fields(self) -> bytes:
+        """Return additional fields for the PeerHello response."""
+        return b""
+
+    def peer_greeted(self, response: Box) -> None:
+        """Handle a peer's PeerHello response."""
 
     def leadership_changed(self) -> None:
         """Handle a change or loss of the group's leader. This runs inside the replica's step."""
@@ -197,6 +219,9 @@ class Node(Service):
         """Return whether this node has opened its store."""
         return self._host is not None
 
+    def _current_links(self) -> PeerLinks | None:
+        return self._host.links if self._host is not None and self._host.accepts_peers else None
+
     def internals(self) -> NodeInternals:
         """Return the components of this node that exist so far."""
         if (host := self._host) is None:
@@ -236,9 +261,8 @@ class Node(Service):
         try:
             host = self._host = ReplicaHost(self, self._directory.identity, self.open_dependencies(first))
             self._service.cluster = self._directory.identity.cluster.encode()
-            host.links.source = self.setup.bind
             self.attach(host)
-            host.start(self.peer_service)
+            host.start()
             self.address_cache.run = lambda write: self.reactor.callInThread(
                 write
             )  # a slow disk must not block the replica

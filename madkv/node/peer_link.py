@@ -25,6 +25,7 @@ from madkv.limits import (
 from madkv.node.address_cache import AddressCache
 from madkv.node.clones import Incarnation
 from madkv.raft.configuration import Member
+from madkv.raft.messages import Message
 from madkv.rpc.client import CONNECTION_ERRORS, RPCClientProtocol, dial
 from madkv.rpc.keepalive import DeadPeerDetector
 from madkv.rpc.log_throttle import TransientFailureLog
@@ -102,19 +103,53 @@ class OutgoingProtocol(RPCClientProtocol):
             self.disconnected.callback(self._why_dropped or why_lost(reason))
 
 
+class PeerEvents(Protocol):
+    """What the links report to their replica's host, and what they ask of it."""
+
+    def receive(self, message: Message) -> None:
+        """Handle a message to this member. Messages are ordered per connection."""
+
+    def format_level(self) -> int:
+        """Return the group's format level."""
+
+    def hello_fields(self) -> bytes:
+        """Return additional fields for the PeerHello response."""
+
+    def hello_answered(self, response: Box) -> None:
+        """Handle a peer's PeerHello response."""
+
+    def outgoing_changed(self, what: str, replica: int) -> None:
+        """Handle a change of the connection to a peer: `lost` when it closes, and `back` when it is re-established."""
+
+    def incoming_changed(self, member: Member, is_open: bool) -> None:
+        """Handle the opening or closing of a peer's incoming connection."""
+
+    def unreachable(self) -> None:
+        """Handle a link that is left without a connection."""
+
+    def misconfigured(self, why: str) -> None:
+        """Handle the rejection of this replica by a majority of its group."""
+
+    def rival_found(self, where: str, is_older: bool) -> None:
+        """Handle a peer's report that it is connected to another process with this disk id, which runs at `where`."""
+
+    def removed(self, why: str) -> None:
+        """Handle a peer that has forced a new cluster. This replica belongs to the old one, which must stop serving."""
+
+    def is_former(self, cluster: str, where: str) -> bool:
+        """Return whether the peer at `where` belongs to a former cluster of this store."""
+
+
 class LinkOwner(Protocol):
     """The part of `PeerLinks` that a link uses."""
 
     log: Logger
     group: str
     source: str
+    events: PeerEvents
     address_cache: AddressCache
     was_accepted: bool
     is_stopped: bool
-    on_event: Callable[[str, int], None]
-    on_unreachable: Callable[[], None]
-    on_removed: Callable[[str], None]
-    on_rival: Callable[[str, bool], None]
 
     def name_of(self, replica: int) -> str: ...
     def hello_request(self, to: int) -> bytes: ...
@@ -214,9 +249,9 @@ class Link:
                 if self.is_stopped:  # `stop` cancelled the attempt, which may have reported that as a failure
                     return
                 self._failures.emit(self._peer, why)
-                self._links.on_unreachable()
+                self._links.events.unreachable()
             if not self._tried:
-                self._links.on_unreachable()
+                self._links.events.unreachable()
                 self._failures.emit(self._peer, f"looking for {self._name}: its address is not known yet")
             # The delay runs from the start of one attempt to the start of the next, however long an attempt takes.
             seconds = max(0.0, started_at + self._delay - clock.seconds())
@@ -302,7 +337,7 @@ class Link:
             self._delay = RETRY_SECONDS_MAX
             why = f"{self._peer} refuses this replica: {error}"
             if isinstance(error, Removed):
-                self._links.on_removed(why)
+                self._links.events.removed(why)
             elif isinstance(error, Rejected) and address == self._address and not self._was_found:
                 self._is_refused = True
                 self._links.peer_rejected(self._replica, why)
@@ -325,7 +360,7 @@ class Link:
         response = await protocol.call(codec.PEER_HELLO, hello).addTimeout(PEER_HELLO_SECONDS_MAX, self._reactor)
         if b"rival" in response:
             where = shown(response[b"rival"], 300)
-            links.on_rival(where, response.get(b"is_older") == b"True")
+            links.events.rival_found(where, response.get(b"is_older") == b"True")
             self._delay = RETRY_SECONDS_MAX
             return f"it is connected to a copy of this replica at {where}; stop that one"
         protocol.incarnation = Incarnation.read(response, self._reactor.seconds())
@@ -340,13 +375,13 @@ class Link:
         links.peer_accepted(self, Member(self._replica, protocol.disk))
         links.hello_response_received(response, address[0])
         if self._was_lost:
-            links.on_event("back", self._replica)
+            links.events.outgoing_changed("back", self._replica)
         self._failures.forget(self._peer)
         links.log.info("connected to {peer}", peer=self._peer)
         since = self._reactor.seconds()
         why = await protocol.disconnected
         self._was_lost = True
-        links.on_event("lost", self._replica)
+        links.events.outgoing_changed("lost", self._replica)
         if (lasted := self._reactor.seconds() - since) >= WORKED_SECONDS_MIN:
             self._delay = RETRY_SECONDS_MIN
         if lasted >= RETRY_SECONDS_MAX:

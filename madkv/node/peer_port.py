@@ -101,7 +101,7 @@ class PeerProtocol(BoxProtocol):
         if message.sender != self._sender:
             raise ProtocolError(f"{self._sender} sent a message claiming to be {message.sender}")
         if message.to == links.member and not links.is_stopped:  # A late message may be for this node's previous disk.
-            links.receive(message)
+            links.events.receive(message)
 
     def _handle_request(self, command: bytes | None, box: Box) -> None:
         tag = box.get(ASK)
@@ -131,7 +131,7 @@ class PeerProtocol(BoxProtocol):
         if self._sender is not None:
             raise ProtocolError("a second PeerHello")
         factory = self._factory
-        links = factory.links
+        links = factory.current_links()
         replica, host = -1, getattr(self.transport.getPeer(), "host", "")
         try:
             if links is None or links.is_stopped:
@@ -219,7 +219,7 @@ def _check_hello(links: PeerLinks, box: Box, certified: frozenset[str] | None, h
     check_claim(certified, other)
     if cluster != links.cluster:
         advertised = advertised_in(box, host)
-        if links.is_former(cluster, host if advertised is None else show_address(advertised)):
+        if links.events.is_former(cluster, host if advertised is None else show_address(advertised)):
             raise Removed(
                 f"it has forced the new cluster {links.cluster}: keep this directory, which may have writes that the "
                 f"new cluster lacks. To join it, start this machine {REJOIN}"
@@ -242,26 +242,23 @@ class PeerFactory(Factory):
     noisy = False
     log = Logger()
 
-    def __init__(self, reactor: Any, introduce: Introduce | None = None, node: str = "a node") -> None:
-        """Prepare the factory, which responds to PeerHello with Busy until `attach`.
+    def __init__(
+        self, reactor: Any, node: str, current_links: Callable[[], PeerLinks | None], *, introduce: Introduce | None
+    ) -> None:
+        """Prepare the factory. `node` is the name reported to a client that connects to this port by mistake.
 
-        `introduce` handles a bootstrapping manager's Introduce, and is None on servers. `node` is the name reported to
-        a client that connects to this port by mistake.
+        `current_links` returns None until the node's replica accepts peers, and PeerHello fails with Busy meanwhile.
+        `introduce` handles a bootstrapping manager's Introduce, and is None on servers.
         """
         self._reactor = reactor
         self.node = node
+        self.current_links = current_links
         self.introduce = introduce
-        self.links: PeerLinks | None = None
         self.connections: dict[PeerProtocol, None] = {}  # ordered, so that simulations are deterministic
         self._unidentified: dict[PeerProtocol, None] = {}  # no PeerHello yet; oldest first
         self._refusals = DeduplicatedLog(reactor, self.log, PEER_REFUSALS_KEPT)
         self.close_log = ThrottledLog(reactor, self.log)
         """The log of closed connections, throttled because other programs may open many."""
-
-    def attach(self, links: PeerLinks) -> None:
-        """Start accepting peers for this replica."""
-        assert self.links is None
-        self.links = links
 
     def buildProtocol(self, addr: IAddress | None) -> PeerProtocol:
         """Return a protocol for a connection."""

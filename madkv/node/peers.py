@@ -28,7 +28,7 @@ If two replicas disagree, one of them is misconfigured. A replica that no peer h
 its group rejects is at fault, and exits. Any other replica logs the mismatch and retries.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -49,7 +49,7 @@ from madkv.limits import (
 )
 from madkv.node.address_cache import AddressCache
 from madkv.node.clones import Incarnation
-from madkv.node.peer_link import HINTS_MAX, Link, OutgoingProtocol
+from madkv.node.peer_link import HINTS_MAX, Link, OutgoingProtocol, PeerEvents
 from madkv.raft.bounds import DEFAULT_BOUNDS
 from madkv.raft.configuration import Member
 from madkv.raft.messages import Message, SnapshotChunk
@@ -73,13 +73,14 @@ _RAFT = field(COMMAND, codec.RAFT)
 _END = b"\0\0"
 
 
-@attrs.define(eq=False, slots=False)
+@attrs.define(eq=False, slots=False, kw_only=True)
 class PeerLinks:
     """One replica's connections to and from its peers. Call `start` and `stop` once each."""
 
     log = Logger()
 
     _reactor: Any
+    events: PeerEvents
     cluster: str
     group: str
     member: Member
@@ -87,14 +88,13 @@ class PeerLinks:
     """This replica's p2p port."""
     _addresses: dict[int, Address]
     """The configured peer addresses by replica number."""
-    receive: Callable[[Message], None]
-    """The callback for messages to this member, which are ordered per connection."""
-    _on_misconfigured: Callable[[str], None]
-    """The callback, with a one-line reason, for when this replica is misconfigured."""
-    _tls: "Credentials | None" = None
-    level: Callable[[], int] = lambda: 1
-    """A function that returns the group's format level."""
-    address_cache: AddressCache = attrs.field(factory=AddressCache)
+    _tls: "Credentials | None"
+    address_cache: AddressCache
+    advertised: Address | None
+    """The machine's address as the operator gave it; None for a separate daemon."""
+    incarnation: Incarnation
+    source: str
+    """The source IP address of outgoing connections, which peers connect back to; empty to let the system choose."""
 
     def __attrs_post_init__(self) -> None:
         assert self.member.replica not in self._addresses
@@ -104,33 +104,6 @@ class PeerLinks:
         self._rejected_by: set[int] = set()
         self.incoming: dict[Member, BoxProtocol] = {}
         """Incoming connections that have completed PeerHello."""
-        self.on_event: Callable[[str, int], None] = lambda what, replica: None
-        """Called with `lost` when the connection to a peer closes, and with `back` when it is re-established."""
-        self.on_incoming: Callable[[Member, bool], None] = lambda member, is_open: None
-        """Called when a peer's incoming connection opens or closes."""
-        self.on_unreachable: Callable[[], None] = lambda: None
-        """Called whenever a link is left without a connection."""
-        self.on_rival: Callable[[str, bool], None] = lambda where, is_older: None
-        """Called if a peer is connected to another process with this disk id. It receives that process's address, and
-        whether that process is the older one.
-        """
-        self.on_removed: Callable[[str], None] = lambda why: None
-        """Called if a peer has forced a new cluster. The old cluster, to which this replica belongs, must then stop
-        serving.
-        """
-        self.is_former: Callable[[str, str], bool] = lambda cluster, where: False
-        """A function that returns whether the peer at `where` belongs to a former cluster of this store."""
-        self.advertised: Address | None = None
-        """The machine's address as the operator gave it; None for a separate daemon."""
-        self.incarnation = Incarnation()
-        self.hello_fields: Callable[[], bytes] = lambda: b""
-        """A hook that returns additional fields for the PeerHello response."""
-        self.on_hello: Callable[[Box], object] = lambda response: None
-        """Called with each PeerHello response from a peer."""
-        self.source = ""
-        """The source IP address of outgoing connections, which peers connect back to; empty to let the system
-        choose.
-        """
         self.dropped = 0
         """The number of messages dropped because a peer's send buffer was full."""
         self.is_stopped = False
@@ -177,7 +150,7 @@ class PeerLinks:
     def hello_request(self, to: int) -> bytes:
         """Encode the PeerHello request for the replica `to`."""
         fields = codec.fields(
-            version=self.level(),
+            version=self.events.format_level(),
             cluster=self.cluster,
             group=self.group,
             **self.member._asdict(),
@@ -212,18 +185,18 @@ class PeerLinks:
         """Encode the PeerHello response. If machines can join the group, it lists the other replicas' addresses."""
         fields = field(b"disk", self.member.disk) + self._machine_fields()
         # After a restart, the level is unknown until the log has been replayed.
-        if self.level() < MACHINES_LEVEL and self._links.keys() <= self._addresses.keys():
+        if self.events.format_level() < MACHINES_LEVEL and self._links.keys() <= self._addresses.keys():
             return fields
         entries = [
             f"{replica}={show_address(each)}" for replica, link in self._links.items() for each in link.addresses
         ]
-        return fields + field(b"addresses", ",".join(entries).encode()) + self.hello_fields()
+        return fields + field(b"addresses", ",".join(entries).encode()) + self.events.hello_fields()
 
     def hello_response_received(self, response: Box, peer_host: str) -> None:
         """Process a PeerHello response from a peer on `peer_host`."""
         for replica, (host, port) in _addresses_in(response):
             self.add_hint(replica, (peer_host if is_loopback(host) and not is_loopback(peer_host) else host, port))
-        self.on_hello(response)
+        self.events.hello_answered(response)
 
     @property
     def replicas(self) -> frozenset[int]:
@@ -317,13 +290,13 @@ class PeerLinks:
             self._close_guest_link(member)
         for link in filter(None, (self._links.get(member.replica), self._guests.get(member))):
             link.reconnect_now(addresses)
-        self.on_incoming(member, True)
+        self.events.incoming_changed(member, True)
 
     def peer_disconnected(self, member: Member) -> BoxProtocol:
         """Unregister a peer's incoming connection, and return it."""
         self._seen_at.pop(member, None)
         self._close_guest_link(member)
-        self.on_incoming(member, False)
+        self.events.incoming_changed(member, False)
         return self.incoming.pop(member)
 
     def peer_accepted(self, link: Link, by: Member) -> None:
@@ -343,7 +316,7 @@ class PeerLinks:
         if not self.was_accepted and not self.is_stopped:
             self._rejected_by.add(replica)
             if len(self._rejected_by) > (len(self._links) + 1) // 2:
-                self._on_misconfigured(why)
+                self.events.misconfigured(why)
 
     def name_of(self, replica: int) -> str:
         """Return the name of a replica in this group."""

@@ -1,10 +1,10 @@
 """Runs one replica in a node: connects it to its storage, timers and peer links, and reports its status."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 import attrs
-from twisted.internet.defer import Deferred, succeed
+from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
 from madkv.addresses import WILDCARDS, parse_address
@@ -15,7 +15,6 @@ from madkv.node.address_cache import AddressCache
 from madkv.node.clones import CloneGuard, Incarnation
 from madkv.node.discovery import Discovery
 from madkv.node.options import Setup
-from madkv.node.peer_port import PeerFactory
 from madkv.node.peers import PeerLinks
 from madkv.node.process import Process
 from madkv.raft.bounds import STALLED_TICKS
@@ -23,11 +22,12 @@ from madkv.raft.configuration import Member
 from madkv.raft.messages import Message
 from madkv.raft.progress import Flow
 from madkv.replica.disk import Disk
-from madkv.replica.group_level import GroupLevel
+from madkv.replica.group_level import GroupLevel, LevelPolicy
 from madkv.replica.interfaces import FSM, TICK_SECONDS, Tuning
 from madkv.replica.replica import Replica
 from madkv.rpc.log_throttle import RepeatingWarning, ThrottledLog
 from madkv.storage.directory import Identity
+from madkv.wire.boxes import Box
 
 if TYPE_CHECKING:  # at run time, OpenSSL is imported only with TLS
     from madkv.rpc.tls import Credentials
@@ -49,10 +49,11 @@ class Dependencies:
     tuning: Tuning
     links: Callable[..., Any] = PeerLinks
     """The PeerLinks factory."""
-    close_disk: Callable[[], Deferred[None]] = lambda: succeed(None)
+    close_disk: Callable[[], Deferred[None]] | None = None
+    """Stops the disk's thread; None if the disk has none."""
 
 
-class Owner(Protocol):
+class Owner(LevelPolicy, Protocol):
     """The parts of a Node that its replica uses."""
 
     setup: Setup
@@ -65,10 +66,12 @@ class Owner(Protocol):
     def create_fsm(self, pairs: Any) -> FSM: ...
     def leadership_changed(self) -> None: ...
     def members_changed(self) -> None: ...
+    def peer_hello_fields(self) -> bytes: ...
+    def peer_greeted(self, response: Box) -> None: ...
 
 
 class ReplicaHost:
-    """A node's running replica. Its store stays open until `stop`."""
+    """A node's running replica. Its store stays open until `stop`. It is the `PeerEvents` of its links."""
 
     log = Logger()
 
@@ -78,7 +81,7 @@ class ReplicaHost:
         reactor = self._reactor = node.reactor
         group = self.group = setup.group
         self._cluster = identity.cluster
-        self._on_leader_change = node.leadership_changed
+        self._node = node
         self._waiting_for_change: list[Deferred[None]] = []
         self._leader_changed = reactor.seconds()
         line = "group {group} has had no leader for {seconds:.0f} s, as far as this replica knows"
@@ -92,46 +95,54 @@ class ReplicaHost:
         self._guard = node.clone_guard
         self._setup = setup
         self._has_reported_loss = False
-        self._discovery: Discovery | None = None
-        self.links = dependencies.links(
-            reactor,
-            identity.cluster,
-            group,
-            self.member,
-            setup.p2p_port or 0,
-            setup.peers,
-            self._receive,
-            lambda why: failed(Rejected(why)),
-            node.tls,
-            lambda: self.fsm.level,
-            node.address_cache,
-        )
-        self.replica: Replica = Replica(
+        self.accepts_peers = False
+        """Whether the links have started. A machine at a new address first checks that it is not a clone."""
+        self.replica = Replica(
             self.member,
             self.storage,
             self.pairs,
-            dependencies.disk,
-            reactor,
-            self.links.send,
-            dependencies.draw,
-            failed,
-            dependencies.tuning,
+            disk=dependencies.disk,
+            clock=reactor,
+            send=self._send,
+            draw=dependencies.draw,
+            failed=failed,
+            tuning=dependencies.tuning,
             machine=self.fsm,
             leadership_changed=self._leadership_changed,
             members_changed=node.members_changed,
         )
-        self.level = GroupLevel(self.replica, group, self.links.known_level, reactor)
-        self.links.on_event = lambda what, replica: self.replica.events.add(what, peer=replica)
-        self.links.on_incoming = self.replica.connection_changed
-        self.links.on_removed = lambda why: node.process.leave(why)
-        self.links.is_former = lambda *peer: any(each.recognise_former(*peer) for each in node.process.nodes)
+        advertised, incarnation = None, Incarnation()
         if setup.address is not None:
-            address, self._discovery = parse_address(setup.address), Discovery(reactor, setup, self.links, node.tls)
-            self.links.advertised = None if address[0] in WILDCARDS else address
-            self.links.incarnation = Incarnation(b"%016x" % dependencies.draw(1 << 64), reactor.seconds())
-            self.links.on_unreachable, self.links.on_rival = self._discovery.search, self._guard.rival_found
+            address = parse_address(setup.address)
+            advertised = None if address[0] in WILDCARDS else address
+            incarnation = Incarnation(b"%016x" % dependencies.draw(1 << 64), reactor.seconds())
+        self.links: PeerLinks = dependencies.links(
+            reactor=reactor,
+            events=self,
+            cluster=identity.cluster,
+            group=group,
+            member=self.member,
+            port=setup.p2p_port or 0,
+            addresses=setup.peers,
+            tls=node.tls,
+            address_cache=node.address_cache,
+            advertised=advertised,
+            incarnation=incarnation,
+            source=setup.bind,
+        )
+        self.level = GroupLevel(
+            replica=self.replica, group=group, known=self.links.known_level, clock=reactor, policy=node
+        )
+        self._discovery = None if setup.address is None else Discovery(reactor, setup, self.links, node.tls)
+        """None for a separate daemon, which finds its peers only through its options and the managers."""
 
-    def _receive(self, message: Message) -> None:
+    def _send(self, messages: Sequence[Message]) -> None:
+        self.links.send(messages)
+
+    # --- PeerEvents ---------------------------------------------------------------------------------------------------
+
+    def receive(self, message: Message) -> None:
+        """Pass a message to the replica, and react if it reveals that this disk has lost acknowledged entries."""
         self.replica.receive(message)
         if not self.replica.core.lost_index:
             return
@@ -148,11 +159,55 @@ class ReplicaHost:
                 how=REJOIN if self._setup.address else "on an empty directory",
             )
 
-    def start(self, peer_service: PeerFactory) -> None:
+    def format_level(self) -> int:
+        """Return the group's format level."""
+        return self.fsm.level
+
+    def hello_fields(self) -> bytes:
+        """Return the node's fields for the PeerHello response."""
+        return self._node.peer_hello_fields()
+
+    def hello_answered(self, response: Box) -> None:
+        """Pass a peer's PeerHello response to the node."""
+        self._node.peer_greeted(response)
+
+    def outgoing_changed(self, what: str, replica: int) -> None:
+        """Record the event for Status."""
+        self.replica.events.add(what, peer=replica)
+
+    def incoming_changed(self, member: Member, is_open: bool) -> None:
+        """Tell the replica, which starts an election early if its leader's connection has closed."""
+        self.replica.connection_changed(member, is_open)
+
+    def unreachable(self) -> None:
+        """On a machine, search for the peer at other addresses."""
+        if self._discovery is not None:
+            self._discovery.search()
+
+    def misconfigured(self, why: str) -> None:
+        """Exit."""
+        self._node.process.fail(Rejected(why))
+
+    def rival_found(self, where: str, is_older: bool) -> None:
+        """On a machine, exit if this process is the younger of the two."""
+        if self._setup.address is not None:
+            self._guard.rival_found(where, is_older)
+
+    def removed(self, why: str) -> None:
+        """Shut down."""
+        self._node.process.leave(why)
+
+    def is_former(self, cluster: str, where: str) -> bool:
+        """Return whether any node of this process recognises `cluster` as a former cluster of the store."""
+        return any(each.recognise_former(cluster, where) for each in self._node.process.nodes)
+
+    # --- Lifecycle and leadership -------------------------------------------------------------------------------------
+
+    def start(self) -> None:
         """Connect to the peers, accept their connections, and start the replica."""
 
         def connect() -> None:
-            peer_service.attach(self.links)
+            self.accepts_peers = True
             self.links.start()
 
         for member in sorted(self.replica.core.configuration.members):
@@ -173,7 +228,8 @@ class ReplicaHost:
         if self._discovery is not None:
             self._discovery.stop()
         await self.links.stop()
-        await self._close_disk()
+        if self._close_disk is not None:
+            await self._close_disk()
         self.storage.close()
 
     async def _until(self, predicate: Callable[[], bool]) -> None:
@@ -275,4 +331,4 @@ class ReplicaHost:
         for change in waiting:
             if not change.called:  # its timeout may already have fired it
                 change.callback(None)
-        self._on_leader_change()
+        self._node.leadership_changed()

@@ -8,7 +8,7 @@ and is stuck until it is upgraded. Its disk remains unchanged.
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 import attrs
 from twisted.internet.defer import Deferred, DeferredList
@@ -37,7 +37,23 @@ member may hang.
 """
 
 
-@attrs.define(eq=False, slots=False)
+class LevelPolicy(Protocol):
+    """The decisions about a group's format level that depend on what the group stores."""
+
+    def is_new(self) -> bool:
+        """Return whether the group is still empty, so that its initial level may be undecided."""
+
+    def must_be_latest(self) -> bool:
+        """Return whether a new group must start at the latest level.
+
+        It then waits for unreachable or older members however long they take, instead of starting at a lower level.
+        """
+
+    def following(self, level: int) -> Writes | None:
+        """Return the writes to append directly after the entry that raises the group to this level."""
+
+
+@attrs.define(eq=False, slots=False, kw_only=True)
 class GroupLevel:
     """Reads and raises the format level of one replica's group."""
 
@@ -50,14 +66,9 @@ class GroupLevel:
     the reason if there is no response.
     """
     _clock: IReactorTime
+    _policy: LevelPolicy
 
     def __attrs_post_init__(self) -> None:
-        self.following: Callable[[int], Writes | None] = lambda level: None
-        """Returns the writes to append directly after the entry that raises the group to this level."""
-        self.is_new: Callable[[], bool] = lambda: False
-        """Returns whether the group is still empty, so that its initial level may be undecided."""
-        self.must_be_latest: Callable[[], bool] = lambda: False
-        """Returns whether a new group waits for its members however long they take, rather than start at its level."""
         self._is_initialised = False
         self._is_initialising = False
         # For `require`: the cached responses, their expiry, whether a query is in progress, and its waiters.
@@ -87,7 +98,7 @@ class GroupLevel:
             if blockers := await self._blockers(level):
                 raise Rejected("; ".join(blockers))
             if members == replica.core.configuration.members:
-                await result_of(partial(replica.propose, following=self.following(level)), RaiseLevel(level))
+                await result_of(partial(replica.propose, following=self._policy.following(level)), RaiseLevel(level))
                 self.log.info("group {group} has format level {number}", group=self._group, number=self.level)
         return self.level
 
@@ -112,7 +123,7 @@ class GroupLevel:
             return
         if isinstance(result, (NotLeader, Interrupted)):
             raise result
-        if self.is_new():
+        if self._policy.is_new():
             raise Busy(f"group {self._group} is new, and has not chosen its format level yet")
         blockers = await self._cached_blockers(level, seconds_max)
         first = f"{'; '.join(blockers)}. Then" if blockers else "first"
@@ -193,7 +204,7 @@ class GroupLevel:
                         return  # The next leader takes over.
                     # A leader also rejects proposals during a leadership transfer. Returning in that case would make
                     # `then` retry in a busy loop until the transfer finishes.
-                    if self._clock.seconds() >= deadline and self.must_be_latest():
+                    if self._clock.seconds() >= deadline and self._policy.must_be_latest():
                         deadline += WARNING_SECONDS
                         line = "the new group {group} needs format level {number} for its rights table: {why}"
                         self.log.warn(line, group=self._group, number=LATEST, why=error)

@@ -35,7 +35,6 @@ from madkv.replica.snapshot_transfer import SnapshotStreams
 from madkv.replica.space import Space
 from madkv.replica.ticks import Ticks
 from madkv.state.operations import Expire, Operation, RaiseLevel, Settle, WriteBatch
-from madkv.state.state_machine import StateMachine
 from madkv.wire.writes import Writes
 
 
@@ -47,17 +46,18 @@ class Replica:
         member: Member,
         storage: Storage,
         pairs: AppliedPairs,
+        *,
         disk: Disk,
         clock: IReactorTime,
         send: Callable[[Sequence[Message]], None],
         draw: Callable[[int], int],
         failed: Callable[[Exception], None],
-        tuning: Tuning | None = None,
-        machine: FSM | None = None,
-        leadership_changed: Callable[[], None] = lambda: None,
-        members_changed: Callable[[], None] = lambda: None,
+        tuning: Tuning,
+        machine: FSM,
+        leadership_changed: Callable[[], None],
+        members_changed: Callable[[], None],
     ) -> None:
-        """Resume from the state in `storage`. `machine` defaults to a StateMachine over `pairs`.
+        """Resume from the state in `storage`.
 
         `clock` schedules calls and measures group time, so its `seconds` must be monotonic. `send` posts messages,
         which may be lost. `draw(n)` returns a random integer below n. `failed` is called once on a fatal error: the
@@ -65,8 +65,8 @@ class Replica:
         changes, including to none. `members_changed` is called when a membership change that this replica proposed is
         committed.
         """
-        self._tuning = Tuning() if tuning is None else tuning
-        self.state_machine: FSM = StateMachine(pairs) if machine is None else machine
+        self._tuning = tuning
+        self.state_machine = machine
         self.state_machine.restore(self.state_machine.decode_rows(storage.sessions()), storage.applied_index)
         self.core = RaftCore(
             member,

@@ -141,7 +141,6 @@ class ClusteredServer(Node):
         self._service.replica, self._service.level = host.replica, host.level
         self._service.lock_waits.attach(host.fsm)
         self._service.expirer.attach(host.replica)
-        host.links.hello_fields, host.links.on_hello = self._service.hello_fields, self._peer_greeted
         self._service.watches.attach(host.replica, self._service.cluster, self.setup.group.encode())
         self._service.since_leader_contact = lambda: host.replica.core.elapsed * TICK_SECONDS
         assert isinstance(host.fsm, StateMachine)
@@ -150,16 +149,21 @@ class ClusteredServer(Node):
         self._service.backups = Backups(self.reactor, host, self._owned, self._service.lock_waits, deferToThread)
         self._balancer = LeaderBalancer(self.reactor, host, self._service.backups)
         self._service.transfer_leader, self._service.sync_rights = self._balancer.transfer_and_pin, self._sync_rights
-        self._service.raise_level, host.level.following = host.level.raise_to, self._skipped_tokens
-        host.level.is_new = lambda: not self._owned().epoch
-        # Below the level of rights, the group would be open to every program.
-        host.level.must_be_latest = lambda: self._assignment is not None and self._assignment.rights is not None
+        self._service.raise_level = host.level.raise_to
+
+    def is_new(self) -> bool:
+        """Return whether the group has never owned a range."""
+        return not self._owned().epoch
+
+    def must_be_latest(self) -> bool:
+        """Return whether the store has a rights table. Below RIGHTS_LEVEL, the group would be open to every program."""
+        return self._assignment is not None and self._assignment.rights is not None
 
     def driver(self) -> ReactorDriver:
         """Return the driver for requests to other partitions."""
         return ReactorDriver(self.reactor, self.tls_files)
 
-    def _skipped_tokens(self, level: int) -> Writes | None:
+    def following(self, level: int) -> Writes | None:
         """Return the write that raises the fencing token counter above any token issued by the cluster that the backup
         came from.
 
@@ -179,7 +183,12 @@ class ClusteredServer(Node):
     def _known_managers(self) -> list[Address]:
         return [*dict.fromkeys((*self._managers, *self.address_cache.of("m")))]
 
-    def _peer_greeted(self, answer: Box) -> None:
+    def peer_hello_fields(self) -> bytes:
+        """Tell peers the managers' addresses."""
+        return self._service.hello_fields()
+
+    def peer_greeted(self, answer: Box) -> None:
+        """Note the managers that a peer knows."""
         assert self._registration is not None
         with suppress(ProtocolError):  # a malformed hint is no reason to drop the connection
             self._registration.heard_of.update(dict.fromkeys(codec.take_managers(answer)))

@@ -20,10 +20,10 @@ from madkv.limits import (
     UNIDENTIFIED_SECONDS_MAX,
 )
 from madkv.node.peer_port import PeerFactory, PeerProtocol
-from madkv.node.peers import PeerLinks
 from madkv.raft.messages import Message
 from madkv.wire import codec
 from madkv.wire.boxes import COMMAND, ERROR_CODE, ERROR_DESCRIPTION, Box, field, parse_boxes
+from tools.fixtures.links import RecordedEvents, peer_links
 from tools.fixtures.peers import CLUSTER, LogCase, heartbeat, hello_fields, member, raft_box, snapshot_piece
 
 
@@ -36,13 +36,11 @@ class IncomingTest(LogCase):
         self.received: list[Message] = []
         self.introduced: list[Box] = []
         self.introduce_result: Any = field(b"replica", b"0")
-        self.factory = PeerFactory(self.clock, self._introduce)
+        self.factory = PeerFactory(self.clock, "a node", lambda: self.links, introduce=self._introduce)
         addresses: dict[int, Address] = {1: ("127.0.0.1", 1001), 2: ("127.0.0.1", 1002)}
         self.misconfigurations: list[str] = []
-        self.links = PeerLinks(
-            self.clock, CLUSTER, "s0", member(0), 1000, addresses, self.received.append, self.misconfigurations.append
-        )
-        self.factory.attach(self.links)
+        events = RecordedEvents(self.received.append, self.misconfigurations.append)
+        self.links = peer_links(self.clock, CLUSTER, member(0), 1000, addresses, events)
 
     def tearDown(self) -> None:
         for protocol in list(self.factory.connections):
@@ -134,7 +132,7 @@ class IncomingTest(LogCase):
         self.assertEqual(self.misconfigurations, [])
 
     def test_peer_hello_is_busy_until_the_replica_starts(self) -> None:
-        self.factory.links = None
+        self.factory.current_links = lambda: None
         transport, answer = self.ask(codec.PEER_HELLO, hello_fields(cluster="another"))
         self.assertEqual((answer[ERROR_CODE], answer[ERROR_DESCRIPTION]), (Busy.code, b"it is starting"))
         self.assertTrue(transport.disconnecting)
@@ -269,7 +267,7 @@ class IncomingTest(LogCase):
         self.assertEqual(self.introduced[0][b"replica"], b"2")
 
     def test_introduce_resets_the_handshake_timeout(self) -> None:
-        self.factory.links = None
+        self.factory.current_links = lambda: None
         self.introduce_result = later = Deferred()
         protocol, transport = self.connect()
         self.clock.advance(UNIDENTIFIED_SECONDS_MAX - 1)

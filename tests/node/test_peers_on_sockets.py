@@ -26,6 +26,7 @@ from madkv.raft.messages import ENTRY_OVERHEAD_BYTES, Append, Entry, EntryKind, 
 from madkv.rpc.tls import Credentials
 from madkv.tls import SERVER
 from tests.certified import Certificates
+from tools.fixtures.links import RecordedEvents, peer_links
 from tools.fixtures.peers import CLUSTER, heartbeat, member, snapshot_piece
 
 network: Any = reactor
@@ -48,19 +49,9 @@ class Replicas:
         addresses = {other: ("127.0.0.1", port) for other, port in self.ports.items() if other != number}
         certificates = self.certificates
         tls = None if certificates is None else Credentials(certificates.of(f"s0.{number}"))
-        links = PeerLinks(
-            network,
-            CLUSTER,
-            "s0",
-            member(number, disk),
-            self.ports[number],
-            addresses,
-            self.received[number].append,
-            self.misconfigurations.append,
-            tls,
-        )
-        peers = PeerFactory(network)
-        peers.attach(links)
+        events = RecordedEvents(self.received[number].append, self.misconfigurations.append)
+        links = peer_links(network, CLUSTER, member(number, disk), self.ports[number], addresses, events, tls=tls)
+        peers = PeerFactory(network, "a node", lambda: links, introduce=None)
         factory: Any = peers if tls is None else tls.listening(peers, network, frozenset({SERVER}))
         self.listening[number] = network.listenTCP(self.ports[number], factory, interface="127.0.0.1")
         self.links[number] = links

@@ -17,12 +17,12 @@ from madkv.limits import PEER_CONNECT_SECONDS_MAX, PEER_HELLO_SECONDS_MAX, RETRY
 from madkv.node.address_cache import AddressCache
 from madkv.node.peer_link import HINTS_MAX
 from madkv.node.peer_port import PeerFactory, PeerProtocol
-from madkv.node.peers import PeerLinks
 from madkv.raft.messages import Message
 from madkv.server.clustered import _Starting
 from madkv.server.service import ServerFactory
 from madkv.wire import codec
 from madkv.wire.boxes import COMMAND, Box, field
+from tools.fixtures.links import RecordedEvents, peer_links
 from tools.fixtures.peers import CLUSTER, LogCase, heartbeat, hello_fields, member
 
 
@@ -40,12 +40,10 @@ class LinksTest(LogCase):
         self.clock = MemoryReactorClock()
         self.network = ConnectionCompleter(self.clock)
         self.received: list[Message] = []
-        self.factory = PeerFactory(self.clock)
+        self.factory = PeerFactory(self.clock, "a node", lambda: self.other, introduce=None)
         self.misconfigurations: list[str] = []
-        self.other = PeerLinks(
-            self.clock, CLUSTER, "s0", member(1), 1001, {0: ("127.0.0.1", 1000)}, self.received.append, self.fail
-        )
-        self.factory.attach(self.other)
+        events = RecordedEvents(self.received.append, self.fail)
+        self.other = peer_links(self.clock, CLUSTER, member(1), 1001, {0: ("127.0.0.1", 1000)}, events)
         self.clock.listenTCP(1001, self.factory)
         self.start("127.0.0.1")
         self.pump: IOPump | None = None
@@ -53,9 +51,9 @@ class LinksTest(LogCase):
     def start(self, host: str | None, address_cache: AddressCache | None = None) -> None:
         """Start replica 0 with its peer configured at `host`, or with no configured address."""
         addresses = {} if host is None else {1: (host, 1001)}
-        self.links = PeerLinks(
-            *(self.clock, CLUSTER, "s0", member(0), 1000, addresses, self._never, self.misconfigurations.append),
-            address_cache=AddressCache() if address_cache is None else address_cache,
+        self.events = RecordedEvents(self._never, self.misconfigurations.append)
+        self.links = peer_links(
+            self.clock, CLUSTER, member(0), 1000, addresses, self.events, address_cache=address_cache
         )
         self.links.start()
 
@@ -95,8 +93,7 @@ class LinksTest(LogCase):
         self.pump.flush()
 
     def test_disconnects_and_reconnects_are_reported(self) -> None:
-        events: list[tuple[str, int]] = []
-        self.links.on_event = lambda what, replica: events.append((what, replica))
+        events = self.events.outgoing
         self.connect()
         self.assertEqual((events, self.links.connected), ([], {1: True}), "the first connection is not an event")
         self.lose()
@@ -136,7 +133,7 @@ class LinksTest(LogCase):
 
     def test_peer_hello_carries_the_format_level(self) -> None:
         """The first release then refuses the connection with a message that names both versions."""
-        self.links.level = lambda: LATEST + 1
+        self.events.level = LATEST + 1
         self.connect()
         refusal = f"knows format levels up to {LATEST}, the other one is at level {LATEST + 1}"
         self.assertEqual((self.logged(refusal), self.links.connected), (2, {1: False}))
@@ -171,8 +168,7 @@ class LinksTest(LogCase):
 
     def connect_from(self, host: str, ports: str, **changed: Any) -> PeerProtocol:
         """Simulate the peer connecting from `host` and advertising these ports."""
-        factory = PeerFactory(self.clock)
-        factory.attach(self.links)
+        factory = PeerFactory(self.clock, "a node", lambda: self.links, introduce=None)
         incoming = factory.buildProtocol(None)
         incoming.makeConnection(StringTransport(peerAddress=IPv4Address("TCP", host, 50000)))
         incoming.dataReceived(codec.request(1, codec.PEER_HELLO, hello_fields(replica=1, ports=ports, **changed)))
@@ -261,10 +257,9 @@ class LinksTest(LogCase):
 
     def test_a_peer_advertises_the_cached_address_of_a_moved_replica(self) -> None:
         """The reporting peer still has the old address in its options, and has restarted since."""
-        self.factory.links = PeerLinks(
-            *(self.clock, CLUSTER, "s0", member(1), 1001, {2: ("10.0.0.2", 1002)}, self._never, self.fail),
-            level=lambda: LATEST,
-            address_cache=cached({"s0.2": ("10.0.0.9", 1002)}),
+        events, cache = RecordedEvents(self._never, self.fail, LATEST), cached({"s0.2": ("10.0.0.9", 1002)})
+        self.other = peer_links(
+            self.clock, CLUSTER, member(1), 1001, {2: ("10.0.0.2", 1002)}, events, address_cache=cache
         )
         self.connect()
         self.assertEqual(self.links.address_cache["s0.2"], ("10.0.0.9", 1002))
@@ -301,8 +296,8 @@ class LinksTest(LogCase):
 
     def test_a_retired_disk_does_not_shadow_its_replacement(self) -> None:
         """The retired disk is running again at the configured address."""
-        old = PeerFactory(self.clock)
-        old.attach(attrs.evolve(self.other, member=member(1, b"o"), receive=self._never))
+        replaced = attrs.evolve(self.other, member=member(1, b"o"), events=RecordedEvents(self._never, self.fail))
+        old = PeerFactory(self.clock, "a node", lambda: replaced, introduce=None)
         self.clock.tcpServers.clear()
         self.clock.listenTCP(1001, old)
         self.clock.listenTCP(2001, self.factory)
@@ -429,9 +424,9 @@ class LinksTest(LogCase):
         self.assertEqual(len(self.lines), 3)
 
     def test_a_starting_peer_is_retried(self) -> None:
-        self.factory.links = None
+        self.factory.current_links = lambda: None
         self.connect()
-        self.factory.links = self.other
+        self.factory.current_links = lambda: self.other
         self.clock.advance(RETRY_SECONDS_MIN)
         self.connect()
         self.deliver(heartbeat(0, 1))

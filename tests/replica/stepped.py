@@ -12,10 +12,11 @@ from madkv.raft.core import Role
 from madkv.raft.messages import Message
 from madkv.replica.disk import Done, Work, outcome_of
 from madkv.replica.interfaces import Tuning
-from madkv.replica.replica import Replica
+from madkv.state.state_machine import StateMachine
 from madkv.storage.batch import Batch
 from madkv.storage.overlay import OverlaidPairs
 from madkv.wire.writes import PUT, Writes, single
+from tools.fixtures.replicas import unobserved_replica
 from tools.fixtures.writes import only
 from tools.sim.fake_storage import FakeDisk, FakeStorage
 
@@ -79,9 +80,9 @@ class Machine:
         self.disk = SteppedDisk()
         self.storage = FailingStorage(self.disk_image, group.configuration)
         self.pairs = OverlaidPairs(self.storage)
-        self.replica = Replica(
-            self.member, self.storage, self.pairs, self.disk, group.clock,
-            group.network.extend, self._draw, self.failures.append, group.tuning,
+        self.replica = unobserved_replica(
+            self.member, self.storage, self.pairs, disk=self.disk, clock=group.clock, send=group.network.extend,
+            draw=self._draw, failed=self.failures.append, tuning=group.tuning, machine=StateMachine(self.pairs),
         )  # fmt: skip
         self.replica.start()
 

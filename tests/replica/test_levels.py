@@ -15,13 +15,14 @@ from madkv.operate.groups import Groups
 from madkv.partitions import MANAGERS, PartitionMap
 from madkv.raft.configuration import Configuration
 from madkv.raft.messages import TimeoutNow
-from madkv.replica.group_level import INITIALISE_SECONDS_MAX, GroupLevel
+from madkv.replica.group_level import INITIALISE_SECONDS_MAX
 from madkv.replica.interfaces import Tuning
 from madkv.state.operations import RaiseLevel
 from madkv.status import health
 from madkv.status.survey import ClusterStatus
 from madkv.wire import codec
 from tests.replica.stepped import TICK_SECONDS, Group
+from tools.fixtures.links import level_of_group
 
 
 class Members:
@@ -36,7 +37,7 @@ class Members:
         for voters, learners in ((3, 0), (2, 0), (2, 1)):
             self.change(voters, learners)
         self.clock = Clock()
-        self.group_level = GroupLevel(self.leader, "s0", self.ask, self.clock)
+        self.group_level = level_of_group(self.leader, self.ask, self.clock)
 
     def change(self, voters: int, learners: int) -> None:
         members = [machine.member for machine in self.group.machines]
@@ -129,7 +130,7 @@ def test_concurrent_callers_share_one_query() -> None:
     """Clients may use a new level's requests long before the operator raises it."""
     members = Members(2, 2)
     asked: list[Deferred[int]] = []
-    group_level = GroupLevel(members.leader, "s0", lambda number: asked.append(Deferred()) or asked[-1], members.clock)
+    group_level = level_of_group(members.leader, lambda number: asked.append(Deferred()) or asked[-1], members.clock)
     errors: list[str] = []
 
     def call(count: int = 1) -> None:

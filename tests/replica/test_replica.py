@@ -10,12 +10,12 @@ from madkv.raft.bounds import SLOW_TICKS_MAX
 from madkv.raft.core import Role
 from madkv.raft.messages import Append, Heartbeat
 from madkv.ranges import KeyRange, Ownership
-from madkv.replica.group_level import GroupLevel
 from madkv.replica.interfaces import BROADCAST_AFTER_SECONDS
 from madkv.state.operations import OpenSession, Own
 from madkv.wire.transactions import encode_number
 from madkv.wire.writes import RAISE_TOKEN, SWAP, single
 from tests.replica.stepped import ELECTION_TICKS_MAX, Group, ReplicaTestCase, put
+from tools.fixtures.links import FixedPolicy, level_of_group
 
 
 class ProposeTest(ReplicaTestCase):
@@ -196,8 +196,8 @@ class ProposeTest(ReplicaTestCase):
         group = self.make(3)
         leader, successor = group.elect(0), group.machines[1]
         group.settle()
-        group_level = GroupLevel(leader.replica, "s0", lambda number: succeed(LATEST), group.clock)
-        group_level.following = lambda level: single(RAISE_TOKEN, b"k", encode_number(99))
+        policy = FixedPolicy(following=lambda level: single(RAISE_TOKEN, b"k", encode_number(99)))
+        group_level = level_of_group(leader.replica, lambda number: succeed(LATEST), group.clock, policy)
         Deferred.fromCoroutine(group_level.raise_to(LATEST))
         while successor.replica.core.log.last_index == leader.replica.last_applied:
             group.clock.advance(0)

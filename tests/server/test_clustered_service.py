@@ -12,7 +12,7 @@ from madkv.levels import LATEST
 from madkv.limits import SCAN_PAGE_PAIRS
 from madkv.raft.configuration import Configuration, Member
 from madkv.ranges import NOTHING, KeyRange, Ownership
-from madkv.replica.group_level import ANSWER_SECONDS, GroupLevel
+from madkv.replica.group_level import ANSWER_SECONDS
 from madkv.server.clustered import _Starting
 from madkv.server.service import ServerFactory
 from madkv.state.operations import Own, RaiseLevel
@@ -25,6 +25,7 @@ from madkv.wire.outcomes import decode_outcomes
 from madkv.wire.transactions import encode_number
 from madkv.wire.writes import ADD, GRANT, PUT, SWAP, Write, encode_writes
 from tools.fixtures.connections import Client
+from tools.fixtures.links import level_of_group
 from tools.fixtures.replicas import Alone
 
 ME = Member(0, bytes(16))
@@ -62,7 +63,7 @@ class ClusteredServiceTest(SynchronousTestCase):
         """
         self.own()
         clock: Any = self.clock
-        self.factory.level = GroupLevel(self.replica, "s0", lambda number: fail(MadKVError("no others")), clock)
+        self.factory.level = level_of_group(self.replica, lambda number: fail(MadKVError("no others")), clock)
         session = int(self.client.call(codec.OPEN_SESSION, field(b"client_id", b"c" * 16))[b"session"])
 
         def write(*writes: Write) -> list[Any]:
@@ -88,7 +89,7 @@ class ClusteredServiceTest(SynchronousTestCase):
     def test_counters_need_a_higher_level_than_leases(self) -> None:
         self.own()
         clock: Any = self.clock
-        self.factory.level = GroupLevel(self.replica, "s0", lambda number: fail(MadKVError("no others")), clock)
+        self.factory.level = level_of_group(self.replica, lambda number: fail(MadKVError("no others")), clock)
         self.replica.propose(RaiseLevel(3), lambda outcome: None)
         session = int(self.client.call(codec.OPEN_SESSION, field(b"client_id", b"c" * 16))[b"session"])
         together = encode_writes(session, 1, [(ADD, 1, b"m", b"5"), (GRANT, 2, b"m", encode_number(1000))])
@@ -109,7 +110,7 @@ class ClusteredServiceTest(SynchronousTestCase):
         """A hung member does not respond when queried for its format level."""
         self.own()
         clock: Any = self.clock
-        self.factory.level = level = GroupLevel(self.replica, "s0", lambda number: Deferred(), clock)
+        self.factory.level = level = level_of_group(self.replica, lambda number: Deferred(), clock)
         self.patch(self.replica.core, "configuration", Configuration(frozenset({ME, Member(1, b"1" * 16)})))
         session = int(self.client.call(codec.OPEN_SESSION, field(b"client_id", b"c" * 16))[b"session"])
         grant = GRANT, 2, b"m", encode_number(1000)

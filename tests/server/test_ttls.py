@@ -9,7 +9,6 @@ from madkv.errors import Busy
 from madkv.levels import LATEST, LeaseLimits
 from madkv.limits import EXPIRY_SECONDS_MAX, RETRY_SECONDS_MAX, SCAN_PAGE_BYTES, TURN_SECONDS_MAX, VALUE_BYTES_MAX
 from madkv.ranges import KeyRange, Ownership
-from madkv.replica.group_level import GroupLevel
 from madkv.replica.interfaces import Tuning
 from madkv.replica.space import PINNED_BATCH_SECONDS
 from madkv.server import expirer, watches
@@ -36,6 +35,7 @@ from madkv.wire.turns import read_request
 from madkv.wire.two_phase import RESOLVE_ABORT, PreparedTransaction, TransactionId, encode_prepare, encode_steps
 from madkv.wire.writes import GRANT, PREPARE, PUT, PUT_FOR, TRANSACT
 from tests.server.test_progress import Caller
+from tools.fixtures.links import level_of_group
 from tools.fixtures.replicas import Alone, started_replica
 
 STEP_SECONDS = 1 / 256
@@ -53,7 +53,7 @@ class OnServer(SynchronousTestCase):
         for operation in (RaiseLevel(self.level), Own(Ownership(1, (KeyRange(b"", None),)))):
             self.replica.propose(operation, lambda outcome: None)
         self.factory = ServerFactory(self.clock, self.replica, b"s0", b"", ownership=lambda: self.machine.ownership)
-        self.factory.level = GroupLevel(self.replica, "s0", self.fail, self.clock)
+        self.factory.level = level_of_group(self.replica, self.fail, self.clock)
         self.factory.lock_waits.attach(self.machine)
         self.factory.watches.attach(self.replica, b"s0")
         self.factory.expirer.attach(self.replica)

@@ -17,7 +17,6 @@ from madkv.levels import SessionLimits
 from madkv.limits import BOX_SECONDS_MAX, UNIDENTIFIED_SECONDS_MAX
 from madkv.manager.bootstrap import Bootstrap, IntroduceRequest
 from madkv.node.peer_port import PeerFactory
-from madkv.node.peers import PeerLinks
 from madkv.raft.configuration import Member
 from madkv.raft.messages import Heartbeat, Message
 from madkv.ranges import KeyRange, Ownership
@@ -29,6 +28,7 @@ from madkv.storage.memory import MemoryStore
 from madkv.wire import codec
 from madkv.wire import commands as amp_commands
 from madkv.wire.boxes import Box, blob, field, parse_boxes
+from tools.fixtures.links import RecordedEvents, peer_links
 from tools.fixtures.managers import SETTINGS, Manager, register_fields
 from tools.fixtures.peers import CLUSTER, hello_fields, member, raft_box, snapshot_piece
 from tools.fixtures.replicas import Alone, started_replica
@@ -363,14 +363,15 @@ def peers(data: bytes) -> None:
         async def introduce(box: Box) -> bytes:
             return bootstrap.respond(IntroduceRequest.read(box)).fields()
 
-        factory = PeerFactory(clock, introduce)
         addresses = {1: ("127.0.0.1", 1001), 2: ("127.0.0.1", 1002)}
-        links = PeerLinks(clock, CLUSTER, "s0", member(0), 1000, addresses, received.append, lambda why: None)
-        if draw.byte() % 8:
-            factory.attach(links)
+        links = peer_links(
+            clock, CLUSTER, member(0), 1000, addresses, RecordedEvents(received.append, lambda why: None)
+        )
+        has_started = bool(draw.byte() % 8)
+        factory = PeerFactory(clock, "a node", lambda: links if has_started else None, introduce=introduce)
         fuzzed, honest = FuzzedConnection(factory), Connection(factory)
         sent = 0
-        if factory.links is not None:
+        if has_started:
             honest.call(codec.PEER_HELLO, hello_fields(replica=2, disk=b"h" * 16))
         while draw.more:
             action = draw.byte() % 8
@@ -390,7 +391,7 @@ def peers(data: bytes) -> None:
             elif action == 6:
                 fuzzed.is_desynchronised = True
                 fuzzed.send(draw.text())
-            elif sent < 8 and factory.links is not None:
+            elif sent < 8 and has_started:
                 sent += 1
                 honest.send(raft_box(Heartbeat(Member(2, b"h" * 16), member(0), sent, 0, 0)))
             fuzzed.check_responses()

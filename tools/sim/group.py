@@ -83,8 +83,9 @@ class Machine:
         clock: Any = self.clock  # implements the subset of IReactorTime that a replica uses
         expirer = self._expirer = Expirer(clock, TurnQueue(clock, LockWaits(clock)))
         replica = Replica(
-            self.member, storage, self.pairs, self.disk, clock, self._send, world.rng.randrange,
-            self._failed, group.tuning, group.state_machine(self.pairs, self.known_level), expirer.wake,
+            self.member, storage, self.pairs, disk=self.disk, clock=clock, send=self._send, draw=world.rng.randrange,
+            failed=self._failed, tuning=group.tuning, machine=group.state_machine(self.pairs, self.known_level),
+            leadership_changed=expirer.wake, members_changed=lambda: None,
         )  # fmt: skip
         self._begin(replica, storage)
         expirer.attach(replica)

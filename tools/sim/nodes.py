@@ -301,7 +301,7 @@ class _Simulated(node.Node):
         self._directory.made()
         disk = _Disk(place, self.reactor)
         return Dependencies(
-            storage, OverlaidPairs(storage), disk, group.world.rng.randrange, group.tuning, lambda *_: _Links(place)
+            storage, OverlaidPairs(storage), disk, group.world.rng.randrange, group.tuning, lambda **_: _Links(place)
         )
 
     def attach(self, host: ReplicaHost) -> None:

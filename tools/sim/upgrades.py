@@ -5,10 +5,10 @@ from twisted.python.failure import Failure
 
 from madkv.errors import MadKVError
 from madkv.levels import LATEST
-from madkv.replica.group_level import GroupLevel
 from madkv.state.state_machine import StateMachine
 from madkv.wire.transactions import encode_number
 from madkv.wire.writes import RAISE_TOKEN, single
+from tools.fixtures.links import FixedPolicy, level_of_group
 from tools.sim.group import Group, Machine
 
 ANSWER_SECONDS_MAX = 2.0
@@ -80,9 +80,10 @@ class Upgrades:
         machines = [machine for machine in self._group.machines if machine.member in members]
         is_raised = leader.replica.state_machine.level >= latest  # An old version may have joined since.
         old = [(machine, machine.replica) for machine in machines if machine.known_level < latest and not is_raised]
-        group_level = GroupLevel(leader.replica, "s0", lambda number: self._ask(leader, number), leader.clock)  # type: ignore[arg-type]
+        policy = FixedPolicy()
         if isinstance(leader.replica.state_machine, StateMachine):  # not the managers' state machine
-            group_level.following = lambda level: single(RAISE_TOKEN, b"k", encode_number(level)) if level > 2 else None
+            policy.following = lambda level: single(RAISE_TOKEN, b"k", encode_number(level)) if level > 2 else None
+        group_level = level_of_group(leader.replica, lambda number: self._ask(leader, number), leader.clock, policy)
         self.has_tried = self._is_trying = True
 
         def raised(level: int) -> None:

@@ -20,8 +20,16 @@ MUTATIONS: list[Mutation] = [
     ("a suspicion never expires", _SUSPICION, [("self._state.ticks >= self._expiry_tick", "False")]),
     ("a split vote waits for a timeout", _SUSPICION, [(" or is_split\n", "\n")]),
     ("a candidate gives up on outstanding votes", _SUSPICION, [(" and votes.keys() >= set(rivals)", "")]),
-    ("closed connections do not reach Raft", "node/peers.py", [("        self.on_incoming(member, False)\n", "")]),
-    ("reconnections do not reach Raft", "node/peers.py", [("        self.on_incoming(member, True)\n", "")]),
+    (
+        "closed connections do not reach Raft",
+        "node/peers.py",
+        [("        self.events.incoming_changed(member, False)\n", "")],
+    ),
+    (
+        "reconnections do not reach Raft",
+        "node/peers.py",
+        [("        self.events.incoming_changed(member, True)\n", "")],
+    ),
     ("a new leader is not pushed", "server/leader_news.py", [("in list(self._subscribers):", "in ():")]),
     ("a client leaves a leader that is only slow", _CLIENT, [("if replica != leader and link", "if link")]),
     ("a client acts on one report repeatedly", _CLIENT, [("self._abandoned_in.get(link, 0) < term", "term")]),

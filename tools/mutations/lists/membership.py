@@ -72,7 +72,7 @@ MUTATIONS: list[Mutation] = [
     (
         "a former majority keeps running",
         "node/peer_link.py",
-        [("self._links.on_removed(why)", "pass")],
+        [("self._links.events.removed(why)", "pass")],
     ),
     (
         "the former addresses are not polled",
