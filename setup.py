@@ -27,6 +27,7 @@ TEST = [
     "gunicorn>=23,<29; sys_platform != 'win32'",
     "hypothesis>=6.100,<7",
     "mypy-zope>=1.0.11,<2",
+    "pyright>=1.1.400,<2",
     "pytest>=8.3,<10",
     "pytest-timeout>=2.3,<3",
     "pytest-twisted>=1.14.2,<2",

@@ -3,6 +3,5 @@
 from madkv import BlockingClient
 
 with BlockingClient("127.0.0.1:3777") as store:
-    for _ in range(100):
-        visits = store.add(b"visits")
-    print(visits)
+    totals = [store.add(b"visits") for _ in range(100)]
+    print(totals[-1])

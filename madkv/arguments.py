@@ -14,7 +14,9 @@ from madkv.limits import EXPIRY_SECONDS_MAX, EXPIRY_SECONDS_MIN, KEY_BYTES_MAX, 
 TYPE_CHECKING = False
 if TYPE_CHECKING:  # avoids imports during the line client's start-up
     from datetime import timedelta
-    from typing import Any
+    from typing import Any, TypeVar, overload
+
+    T = TypeVar("T")
 
 
 def _encode(text: object, what: str) -> bytes:
@@ -135,16 +137,23 @@ def range_of(
     return prefix, shorter[:-1] + bytes([shorter[-1] + 1]) if shorter else None
 
 
-class ValuesByKey(dict[bytes, "Any"]):
+class ValuesByKey(dict[bytes, bytes | None]):
     """A result whose keys are bytes, but can also be looked up as text."""
 
     __slots__ = ()
 
-    def __getitem__(self, key: bytes | str) -> Any:
+    def __getitem__(self, key: bytes | str) -> bytes | None:
         return super().__getitem__(_encode(key, "key") if isinstance(key, str) else key)
 
     def __contains__(self, key: object) -> bool:
         return super().__contains__(_encode(key, "key") if isinstance(key, str) else key)
+
+    if TYPE_CHECKING:
+
+        @overload  # type: ignore[override]
+        def get(self, key: bytes | str, /) -> bytes | None: ...
+        @overload
+        def get(self, key: bytes | str, default: T, /) -> bytes | T | None: ...
 
     def get(self, key: bytes | str, default: Any = None) -> Any:
         """Return the value of a key, or `default` if there is no such key."""

@@ -55,6 +55,7 @@ REQUIREMENTS = {
     "gevent": Requirement(lambda: find_spec("gevent") and find_spec("gunicorn"), "no gevent and gunicorn modules"),
     "git": _program("git", package="git"),
     "logrotate": _program("logrotate", package="logrotate"),
+    "node": _program("node", package="nodejs"),
     "npm": _program("npm", package="npm"),
     "promtool": _program("promtool", package="prometheus"),
     "ps": _program("ps", package="procps"),

@@ -18,6 +18,7 @@ from functools import partial
 from typing import Any, Literal, Self, TypeVar
 
 from madkv.addresses import Address
+from madkv.arguments import ValuesByKey
 from madkv.client.base import InFlightClient
 from madkv.client.certificates import default_tls_files
 from madkv.client.connector import connector
@@ -223,7 +224,7 @@ class AsyncClient(InFlightClient):
         """Return whether a key exists, its remaining time, its deadline, and whether it is attached to a lease."""
         return await self._ops().key_info(key)
 
-    async def get_many(self, keys: Iterable[bytes | str]) -> dict[bytes, bytes | None]:
+    async def get_many(self, keys: Iterable[bytes | str]) -> ValuesByKey:
         """Return a dict of the values of `keys`, all as of one point in time. Missing keys map to None."""
         return await self._current_calls().get_many(keys)
 

@@ -18,6 +18,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from madkv.addresses import Address
+from madkv.arguments import ValuesByKey
 from madkv.client.base import InFlightClient
 from madkv.client.certificates import default_tls_files
 from madkv.client.coordination.key_info import KeyInfo
@@ -205,7 +206,7 @@ class TwistedClient(InFlightClient):
         """Return whether a key exists, its remaining time, its deadline, and whether it is attached to a lease."""
         return self._deferred(self._ops().key_info(key))
 
-    def get_many(self, keys: Iterable[bytes | str]) -> Deferred[dict[bytes, bytes | None]]:
+    def get_many(self, keys: Iterable[bytes | str]) -> Deferred[ValuesByKey]:
         """Return a dict of the values of `keys`, all as of one point in time. Missing keys map to None."""
         return self._deferred(self._current_calls().get_many(keys))
 

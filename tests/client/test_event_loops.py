@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import weakref
 from collections.abc import Iterator
 from contextlib import closing
 
@@ -126,6 +127,22 @@ def test_an_unreferenced_lock_lasts_until_the_client_is_closed(store: AsyncClien
     gc.collect()
     asyncio.run(store.get("loops/none"))
     assert is_taken(other)
+
+
+def test_a_dropped_client_lives_until_it_has_released_its_lock(server: ServerProcess, other: BlockingClient) -> None:
+    async def main() -> None:
+        client = AsyncClient(server.address)
+        await take(client, seconds=1)
+        alive = weakref.ref(client)
+        del client
+        gc.collect()
+        assert alive() is not None
+        while alive() is not None:
+            await asyncio.sleep(0.2)
+            gc.collect()
+
+    asyncio.run(asyncio.wait_for(main(), 60))
+    until(lambda: not is_taken(other))
 
 
 def test_a_block_that_the_end_of_the_loop_cancels_releases_its_lock(store: AsyncClient, other: BlockingClient) -> None:

@@ -49,7 +49,13 @@ INTERNAL = set(
     "shown".split()
 )
 """Members without an underscore that only MadKV itself uses."""
-ALIASES = {"Address": "tuple[str, int]", "Key": "bytes | str", "Pair": "tuple[bytes, bytes]"}
+ALIASES = {
+    "Address": "tuple[str, int]",
+    "Key": "bytes | str",
+    "Pair": "tuple[bytes, bytes]",
+    "Pairs": "Mapping[bytes, bytes]",
+    "ValuesByKey": "dict[bytes, bytes | None]",
+}
 """Names in annotations that users cannot import, with their meaning."""
 BACKENDS = {"django": "MadKVCache SessionStore", "limits": "MadKVStorage"}
 SIGNATURE_WIDTH = 110

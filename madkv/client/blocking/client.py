@@ -14,7 +14,7 @@ from types import CoroutineType
 from typing import Any, Self, TypeVar
 
 from madkv.addresses import Address
-from madkv.arguments import as_seconds, check_key, check_keys, check_pairs, check_scan, check_value
+from madkv.arguments import ValuesByKey, as_seconds, check_key, check_keys, check_pairs, check_scan, check_value
 from madkv.client.base import BaseClient
 from madkv.client.blocking.background import Background
 from madkv.client.blocking.leases import BlockingLease, BlockingLock, BlockingSemaphore, call_in_thread
@@ -262,7 +262,7 @@ class BlockingClient(BaseClient):
         """
         return self.__run_ops(lambda ops: ops.key_info(key))
 
-    def get_many(self, keys: Iterable[bytes | str]) -> dict[bytes, bytes | None]:
+    def get_many(self, keys: Iterable[bytes | str]) -> ValuesByKey:
         """Return a dict of the values of `keys`, all as of one point in time. Missing keys map to None.
 
         Its keys are `bytes`; if you passed any as `str`, you can also look them up that way. Raises the same errors as

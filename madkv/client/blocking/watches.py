@@ -10,7 +10,7 @@ from madkv.arguments import as_seconds
 from madkv.client.blocking.background import Background
 from madkv.client.blocking.green import Opener
 from madkv.client.blocking.pool import WatchPool
-from madkv.client.coordination.live_copy import LiveCopy
+from madkv.client.coordination.live_copy import LiveCopy, Pairs
 from madkv.client.coordination.watches import Change, Item, Watch, WatchedRange
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.io.fast_path import FastPath
@@ -141,9 +141,7 @@ class BlockingLiveCopy(LiveCopy):
         if self._calls is not None and not self._calls.is_forked():
             self._background.finish(self._close_async(), RELEASE_SECONDS_MAX)
 
-    def newer_than(
-        self, pairs: Mapping[bytes, bytes], timeout: float | timedelta | None = None
-    ) -> Mapping[bytes, bytes]:
+    def newer_than(self, pairs: Mapping[bytes, bytes], timeout: float | timedelta | None = None) -> Pairs:
         """Wait until the copy differs from the snapshot `pairs`, and return the new snapshot.
 
         A change that arrives between reading `pairs` and this call is not missed. After `timeout` seconds, return

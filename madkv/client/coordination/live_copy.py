@@ -9,7 +9,7 @@ therefore stops instead of keeping the client alive.
 
 from collections.abc import Callable, Mapping
 from types import MappingProxyType
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self, TypeVar, cast, overload
 from weakref import ref
 
 from madkv.arguments import ValuesByKey
@@ -18,7 +18,21 @@ from madkv.client.coordination.watches import Change, Watch, WatchedRange
 from madkv.client.core.inflight import CallsInFlight
 from madkv.errors import Abandoned, InUse, InvalidArgument
 
-Pairs = Mapping[bytes, bytes]
+if TYPE_CHECKING:
+    T = TypeVar("T")
+
+    class Pairs(Mapping[bytes, bytes]):
+        """The type of a snapshot, which is a read-only view of a ValuesByKey, so its keys can be looked up as text."""
+
+        def __getitem__(self, key: bytes | str, /) -> bytes: ...
+        @overload
+        def get(self, key: bytes | str, /) -> bytes | None: ...
+        @overload
+        def get(self, key: bytes | str, default: T, /) -> bytes | T: ...
+        def get(self, key: bytes | str, default: object = None, /) -> object: ...
+
+else:
+    Pairs = Mapping[bytes, bytes]
 
 
 class LiveCopy:
@@ -75,7 +89,7 @@ class LiveCopy:
 
     def _publish(self, watch: Watch[list[Change]], pairs: dict[bytes, bytes]) -> None:
         if watch is self._watch and self._calls is not None:
-            self._pairs = MappingProxyType(ValuesByKey(pairs))
+            self._pairs = cast(Pairs, MappingProxyType(ValuesByKey(pairs)))
             self._waiters.wake_all(self._calls.driver)
 
     def _on_done(self, watch: Watch[list[Change]], error: BaseException | None) -> None:
@@ -94,7 +108,7 @@ class LiveCopy:
     async def _close_async(self) -> None:
         self._close()
 
-    async def _newer(self, pairs: Pairs | None, seconds: float | None = None) -> Pairs:
+    async def _newer(self, pairs: Mapping[bytes, bytes] | None, seconds: float | None = None) -> Pairs:
         """Wait up to `seconds` for a snapshot newer than `pairs`, and return the current snapshot."""
         if self._error is None and self._pairs is pairs and self._calls is not None and self._watch is not None:
             awaited = self._watch.awaited
@@ -162,7 +176,7 @@ class AsyncLiveCopy(LiveCopy):
         """Stop following changes. Closing the client also does this."""
         await self._close_async()
 
-    async def newer_than(self, pairs: Pairs) -> Pairs:
+    async def newer_than(self, pairs: Mapping[bytes, bytes]) -> Pairs:
         """Wait until the copy differs from the snapshot `pairs`, and return the new snapshot.
 
         A change that arrives between reading `pairs` and this call is not missed. Raises the same errors as the `pairs`

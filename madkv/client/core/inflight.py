@@ -272,7 +272,7 @@ class CallsInFlight(Groups):
             reads: list[GroupRead] = [RangeRead(*read, end) for read in self.router.subranges(start, None, end)]
             return [pair for read in await read_atomically(self, reads) for pair in read.pairs]
 
-    async def get_many(self, keys: Iterable[bytes | str]) -> dict[bytes, bytes | None]:
+    async def get_many(self, keys: Iterable[bytes | str]) -> ValuesByKey:
         """Return the values of keys, as of one point in time."""
         check_keys(keys)
         keys = list(keys)
@@ -282,7 +282,9 @@ class CallsInFlight(Groups):
             await self.ensure_map()
             for group_read in await read_atomically(self, keys_by_group(self.router, values)):
                 values.update(group_read.pairs)
-        return ValuesByKey(values) if any(isinstance(key, str) for key in keys) else values
+        if any(isinstance(key, str) for key in keys):
+            return ValuesByKey(values)
+        return values  # type: ignore[return-value]  # without a text key, a plain dict does the same, and faster
 
     @property
     def for_watches(self) -> CallsInFlight:
