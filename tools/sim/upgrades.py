@@ -1,20 +1,39 @@
 """Rolling upgrades and rollbacks of a simulated group, and raising its format level."""
 
+from typing import Any
+
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
 from madkv.errors import MadKVError
 from madkv.levels import LATEST
+from madkv.replica.group_level import GroupLevel
 from madkv.state.state_machine import StateMachine
+from madkv.wire.features import LEASE_LEVEL
 from madkv.wire.transactions import encode_number
-from madkv.wire.writes import RAISE_TOKEN, single
-from tools.fixtures.links import FixedPolicy, level_of_group
+from madkv.wire.writes import RAISE_TOKEN, Writes, single
 from tools.sim.group import Group, Machine
 
 ANSWER_SECONDS_MAX = 2.0
 UPGRADE_CHANCE = 0.7
 OLD_LEVELS = 1, 2, 3, 4
 """The highest format level of each older version."""
+
+
+class _Policy:
+    """The `LevelPolicy` of a group that holds data. The managers have no fencing tokens."""
+
+    def __init__(self, *, has_tokens: bool) -> None:
+        self._has_tokens = has_tokens
+
+    def is_new(self) -> bool:
+        return False
+
+    def must_be_latest(self) -> bool:
+        return False
+
+    def following(self, level: int) -> Writes | None:
+        return single(RAISE_TOKEN, b"k", encode_number(level)) if self._has_tokens and level >= LEASE_LEVEL else None
 
 
 class Upgrades:
@@ -80,10 +99,15 @@ class Upgrades:
         machines = [machine for machine in self._group.machines if machine.member in members]
         is_raised = leader.replica.state_machine.level >= latest  # An old version may have joined since.
         old = [(machine, machine.replica) for machine in machines if machine.known_level < latest and not is_raised]
-        policy = FixedPolicy()
-        if isinstance(leader.replica.state_machine, StateMachine):  # not the managers' state machine
-            policy.following = lambda level: single(RAISE_TOKEN, b"k", encode_number(level)) if level > 2 else None
-        group_level = level_of_group(leader.replica, lambda number: self._ask(leader, number), leader.clock, policy)
+        clock: Any = leader.clock
+        policy = _Policy(has_tokens=isinstance(leader.replica.state_machine, StateMachine))
+        group_level = GroupLevel(
+            replica=leader.replica,
+            group="s0",
+            known=lambda number: self._ask(leader, number),
+            clock=clock,
+            policy=policy,
+        )
         self.has_tried = self._is_trying = True
 
         def raised(level: int) -> None:
