@@ -43,7 +43,8 @@ class VisiblePairs:
 
     def pairs(self, start: bytes = b"", before: bytes | None = None) -> Generator[Pair, None, None]:
         """Return the pairs with start <= key < before. One step may skip any number of keys, so servers use `walk`."""
-        return ((key, value) for key, value in self.walk(start, before) if value is not None)
+        with closing(self.walk(start, before)) as walk:
+            yield from ((key, value) for key, value in walk if value is not None)
 
     def count(self, start: bytes, end: bytes) -> int:
         """Return an upper bound on the number of keys from `start` to `end` inclusive. Only in memory."""

@@ -187,7 +187,8 @@ class DurableStorage(StoredState):
     def exists(self, key: bytes) -> bool:
         """Return whether a key exists, without reading or checking its value. Raises Damaged."""
         try:
-            found: bool = self._read().cursor(db=self._pairs_table).set_key(key)
+            with self._read().cursor(db=self._pairs_table) as cursor:
+                found: bool = cursor.set_key(key)
         except lmdb.Error as error:
             raise Damaged(f"{self._path} cannot be read: {error}") from None
         return found

@@ -228,36 +228,40 @@ class OverlaidTable:
             if near is not None:
                 low, high = empty.around(near)
                 start, before = (start, low) if reverse else (high, before)
-            for pair in self._walk_all(start, before, reverse):
-                yield pair
-                if pair[1] is not None:
-                    near = None
-                    continue
-                key = pair[0]
-                if near is None:
-                    near, passed = key + b"\0" if reverse else key, 0
-                passed += 1
-                if passed % TOMBSTONE_RUN == 0:
-                    far = key if reverse else key + b"\0"
-                    if far not in (empty.add(far, near) if reverse else empty.add(near, far)):
-                        break  # An earlier walk has already traversed the tombstones that follow.
-            else:
-                return
+            with closing(self._walk_all(start, before, reverse)) as walk:
+                for pair in walk:
+                    yield pair
+                    if pair[1] is not None:
+                        near = None
+                        continue
+                    key = pair[0]
+                    if near is None:
+                        near, passed = key + b"\0" if reverse else key, 0
+                    passed += 1
+                    if passed % TOMBSTONE_RUN == 0:
+                        far = key if reverse else key + b"\0"
+                        if far not in (empty.add(far, near) if reverse else empty.add(near, far)):
+                            break  # An earlier walk has already traversed the tombstones that follow.
+                else:
+                    return
 
     def _walk_all(self, start: bytes, before: bytes | None, reverse: bool) -> Walk:
         """Merge the keys of all three layers."""
         overlays = self._frozen, self._filling
-        walk = self._store.walk(start, before, reverse, (self._filling.values, self._frozen.values))
+        walk = stored = self._store.walk(start, before, reverse, (self._filling.values, self._frozen.values))
         for overlay in overlays:
             keys = overlay.keys(start, before, reverse)
             first = next(keys, None)
             if first is not None:
                 walk = _overlaid(walk, first, keys, overlay.values, reverse)
-        return walk
+        return walk if walk is stored else _closing_with(walk, stored)
 
     def pairs(self, start: bytes = b"", before: bytes | None = None) -> Generator[tuple[bytes, bytes], None, None]:
         """Return the pairs with start <= key < before in key order. Nothing may be applied during the iteration."""
-        return ((key, value) for key, value in self.walk(start, before) if value is not None)
+        with closing(self.walk(start, before)) as walk:
+            for key, value in walk:
+                if value is not None:
+                    yield key, value
 
     def unflushed(self, start: bytes = b"") -> Table:
         """Return a copy of the changes from `start` on that the store may not have yet."""
@@ -351,6 +355,12 @@ class OverlayReadView:
         keys = iter(sorted(self._changes))
         walk = _overlaid(self._stored, next(keys, None), keys, self._changes, reverse=False)
         return ((key, value) for key, value in walk if value is not None)
+
+
+def _closing_with(walk: Walk, stored: Walk) -> Walk:
+    """Yield from a merged walk. Closing this generator also closes the store's walk beneath it, and so its cursor."""
+    with closing(stored):
+        yield from walk
 
 
 def _size(values: Iterable[bytes | None]) -> int:
