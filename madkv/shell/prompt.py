@@ -341,8 +341,9 @@ class Shell(cmd.Cmd):
         """
         bounds = self._words(line, "watch START END | PREFIX", _is_range)
         try:
-            for change in self._client.watch(**_range(bounds)):
-                self._say(format_change(change))
+            with contextlib.closing(self._client.watch(**_range(bounds))) as changes:
+                for change in changes:
+                    self._say(format_change(change))
         except KeyboardInterrupt:
             self._say("")
 
@@ -472,8 +473,9 @@ def watch(prefix: str, server: str | None, managers: str | None) -> int:
         client = BlockingClient(
             server, managers=managers, notice=lambda text: print(f"madkv: {text}", file=sys.stderr), abandon_fd=reader
         )
-        for change in client.watch(prefix=os.fsencode(prefix)):
-            print(format_change(change), flush=True)
+        with contextlib.closing(client.watch(prefix=os.fsencode(prefix))) as changes:
+            for change in changes:
+                print(format_change(change), flush=True)
     except (Abandoned, BrokenPipeError):
         os.dup2(os.open(os.devnull, os.O_WRONLY), STDOUT)  # otherwise the flush of stdout at exit would fail too
         return 1

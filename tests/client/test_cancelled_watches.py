@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest_twisted  # type: ignore[import-untyped]
 from twisted.internet.defer import CancelledError, Deferred
-from twisted.internet.threads import deferToThread
 
 from madkv.client.blocking import BlockingClient
 from madkv.errors import Abandoned
@@ -18,7 +17,6 @@ from tests.client.cluster_in_process import (
     THREE,
     ClientOf,
     Cluster,
-    InLoop,
     failure_of,
     network,
     result_of,
@@ -60,12 +58,11 @@ async def cancel(wait: Deferred[Any]) -> None:
         await wait
 
 
-def close(store: Any, watcher: Watcher) -> Deferred[Any]:
-    if isinstance(store, InLoop):
-        return store._run(watcher._watch.aclose())
-    if hasattr(watcher._watch, "aclose"):
-        return Deferred.fromCoroutine(watcher._watch.aclose())
-    return deferToThread(watcher._watch.close)
+async def close(store: Any, closable: Any) -> None:
+    async def program(client: Any) -> None:
+        await result_of(closable.close())
+
+    await run_program(store, program)
 
 
 @IN_FLIGHT
@@ -92,11 +89,11 @@ async def test_a_closed_watch_frees_its_places(face: str) -> None:
         await until_waiting(cluster, 1, 1, 1)
         await store.put(b"a", b"1")
         assert await wait == (b"a", b"1")
-        await close(store, watcher)  # between two changes
+        await close(store, watcher._watch)  # between two changes
         await until_waiting(cluster, 0, 0, 0)
         wait = watcher.next()
         await until_waiting(cluster, 1, 1, 1)
-        await close(store, watcher)  # while a reader waits
+        await close(store, watcher._watch)  # while a reader waits
         assert isinstance(await failure_of(wait), Abandoned)
         await until_waiting(cluster, 0, 0, 0)
 
@@ -111,12 +108,8 @@ async def test_a_closed_live_copy_frees_its_places(face: str) -> None:
     async with patient_cluster() as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         copy = await run_program(store, start)
         await until_waiting(cluster, 1, 1, 1)
-        await run_program(store, lambda client: closed(copy))
+        await close(store, copy)
         await until_waiting(cluster, 0, 0, 0)
-
-
-async def closed(copy: Any) -> None:
-    await result_of(copy.close())
 
 
 @IN_FLIGHT

@@ -253,7 +253,7 @@ class Watch(Generic[Item]):
     """An endless iterator that yields each Change to a range, for one reader at a time.
 
     It issues requests only while the reader is waiting, so the reader can stop at any time. Cancelling a wait loses no
-    changes: the next wait resumes at the same position. A cancelled wait, like `aclose`, frees the watch's places on
+    changes: the next wait resumes at the same position. A cancelled wait, like `close`, frees the watch's places on
     the servers.
     """
 
@@ -293,11 +293,11 @@ class Watch(Generic[Item]):
         changes = self._watched.changes
         return [changes.popleft() for _ in range(len(changes))]
 
-    async def aclose(self) -> None:
+    async def close(self) -> None:
         """Free this watch's places on the servers. A waiting reader gets Abandoned; a later read resumes the watch.
 
-        Call it, or use `contextlib.aclosing`, if you stop reading between two changes of a range that spans several
-        partitions. Otherwise the idle partitions keep its places for up to 10 seconds.
+        Call it if you stop reading between two changes of a range that spans several partitions. Otherwise the idle
+        partitions keep its places for up to 10 seconds.
         """
         self._cancel_polls()
         if self._reader is not None and self._calls is not None:
