@@ -15,6 +15,7 @@ from tools.mutations.lists.monitoring import MUTATIONS as MONITORING
 from tools.mutations.lists.new_ca import MUTATIONS as NEW_CA
 from tools.mutations.lists.nodes import MUTATIONS as NODES
 from tools.mutations.lists.raft import MUTATIONS as RAFT
+from tools.mutations.lists.resources import MUTATIONS as RESOURCES
 from tools.mutations.lists.rights_table import MUTATIONS as RIGHTS_TABLE
 from tools.mutations.lists.simulated_rights import MUTATIONS as SIMULATED_RIGHTS
 from tools.mutations.lists.simulation import MUTATIONS as SIMULATION
@@ -66,6 +67,15 @@ LISTS = (
             tests(*CRASHES),
             tests("tests/storage", *(f"--ignore={file}" for file in (*CRASHES, FAKE_PARITY))),
             tests(FAKE_PARITY),
+        ),
+    ),
+    MutationSuite(
+        "resources",
+        "madkv",
+        RESOURCES,
+        (
+            tests("tests/storage/test_reader_slots.py", "tests/client/test_cancelled_watches.py"),
+            tests("tests/e2e/test_resources.py", "-m", "ci", "-k", "backup"),
         ),
     ),
     MutationSuite(
@@ -569,6 +579,12 @@ REQUIRED: dict[str, tuple[str, ...]] = {
         "failover: a new leader is not pushed",
         "failover: a client leaves a leader that is only slow",
         "failover: a client acts on one report repeatedly",
+    ),
+    "a scarce resource that is released late": (
+        "resources: a finished backup stays in a reference cycle",
+        "resources: a closed reader keeps its transaction",
+        "resources: a backup may take the replica's reader slot",
+        "resources: a cancelled watch keeps its place",
     ),
     "LMDB opened with sync=False": ("storage: LMDB with sync off",),
     "LMDB opened with metasync=False": ("storage: LMDB with metasync off",),

@@ -1,0 +1,26 @@
+"""Mutations that leave a reader slot, a read view or a watch's place to the garbage collector or to a timeout."""
+
+from tools.mutations.mutation import Mutation
+
+MUTATIONS: list[Mutation] = [
+    (
+        "a finished backup stays in a reference cycle",
+        "server/backups.py",
+        [("            self._unpin = None  #", "            #")],
+    ),
+    (
+        "a closed reader keeps its transaction",
+        "storage/reader.py",
+        [("            self.get = self.cursor = self.stat = _closed\n", "")],
+    ),
+    (
+        "a backup may take the replica's reader slot",
+        "storage/durable.py",
+        [("        self._read()  # or the new transaction would take the reserved slot\n", "")],
+    ),
+    (
+        "a cancelled watch keeps its place",
+        "client/coordination/watches.py",
+        [("            if self._reader is reader:\n                self._cancel_polls()\n", "")],
+    ),
+]
