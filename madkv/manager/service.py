@@ -7,18 +7,17 @@ from typing import Any, Protocol
 from twisted.internet.interfaces import IReactorTime
 
 from madkv.addresses import parse_address, show_address
-from madkv.errors import Busy, InvalidArgument, Rejected, Unauthorized
+from madkv.errors import Busy, InvalidArgument, Rejected
 from madkv.histogram import Histogram
+from madkv.manager.authoriser import ManagerAuthoriser
 from madkv.manager.register_request import RegisterRequest
 from madkv.manager.registrar import Registrar
 from madkv.manager.rights_keeper import RightsKeeper
 from madkv.partitions import MANAGERS
 from madkv.raft.configuration import DISK_ID_BYTES
 from madkv.rights import Identity, Table
-from madkv.rpc.needs import Need
 from madkv.rpc.server import RPCServerFactory, RPCServerProtocol
 from madkv.state.operations import Join, Remove
-from madkv.tls import check_claim, check_joining
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field
 from madkv.wire.codec import take_bytes, take_text
@@ -39,32 +38,27 @@ class ManagerProtocol(RPCServerProtocol):
     """One connection."""
 
     _service: "ManagerFactory"
+    authoriser: ManagerAuthoriser
 
     def __init__(self, service: "ManagerFactory", clock: IReactorTime) -> None:
         super().__init__(service, clock)
         self._responders |= {
-            codec.GET_MAP: partial(self._start, self._get_map, service.times["get_map"]),
-            codec.REGISTER: partial(self._start, self._register, service.times["register"]),
-            codec.REPLACE_DISK: partial(self._start, self._replace_disk, service.times["replace_disk"]),
-            codec.MOVE: partial(self._start, self._move, service.times["move"]),
-            codec.JOIN: partial(self._start, self._join, service.times["join"]),
-            codec.REMOVE: partial(self._start, self._remove, service.times["remove"]),
-            codec.GET_RIGHTS: partial(self._start, lambda box: self._keeper.get(box), None),
-            codec.SET_RIGHTS: partial(self._start, lambda box: self._keeper.set(box), None),
-            codec.MAKE_CA: partial(self._start, self._make_ca, None),
-            codec.GET_CA_KEY: partial(self._start, self._get_ca_key, None),
-            codec.GET_CA: partial(self._start, self._get_ca, None),
-            codec.VOID_INVITATIONS: partial(self._start, self._void_invitations, None),
+            codec.GET_MAP: partial(self.start, self._get_map, service.times["get_map"]),
+            codec.REGISTER: partial(self.start, self._register, service.times["register"]),
+            codec.REPLACE_DISK: partial(self.start, self._replace_disk, service.times["replace_disk"]),
+            codec.MOVE: partial(self.start, self._move, service.times["move"]),
+            codec.JOIN: partial(self.start, self._join, service.times["join"]),
+            codec.REMOVE: partial(self.start, self._remove, service.times["remove"]),
+            codec.GET_RIGHTS: partial(self.start, lambda box: self._keeper.get(box), None),
+            codec.SET_RIGHTS: partial(self.start, lambda box: self._keeper.set(box), None),
+            codec.MAKE_CA: partial(self.start, self._make_ca, None),
+            codec.GET_CA_KEY: partial(self.start, self._get_ca_key, None),
+            codec.GET_CA: partial(self.start, self._get_ca, None),
+            codec.VOID_INVITATIONS: partial(self.start, self._void_invitations, None),
         }
 
-    def _authorise(self, need: Need, command: bytes) -> None:
-        """Do not refuse a program for good by a table that may predate its invitation."""
-        try:
-            super()._authorise(need, command)
-        except Unauthorized as refusal:
-            if need is Need.ADMISSION and not self._keeper.is_current:
-                raise Busy(f"this manager has no leader, or is catching up. As far as it knows, {refusal}") from None
-            raise
+    def _create_authoriser(self) -> ManagerAuthoriser:
+        return ManagerAuthoriser(self, self._service, lambda: self._keeper.is_current)
 
     async def _get_map(self, box: Box) -> bytes:
         if why := self._service.why_unavailable():
@@ -74,9 +68,7 @@ class ManagerProtocol(RPCServerProtocol):
     async def _register(self, box: Box) -> bytes:
         request = RegisterRequest.read(box)
         partition, replica = request.register.partition, request.register.replica
-        # A sole replica's certificate may carry either name.
-        names = [f"s{partition}.{replica}", *([f"s{partition}"] if replica == 0 else [])]
-        self._check("registration", check_claim, *names)
+        self.authoriser.check_registration(partition, replica)
         response = await self._registrar.register(request)
         if request.address is not None and self.identity is not None:
             await self._keeper.list_machine((partition, replica), request.register.disk, self.identity.key)
@@ -87,14 +79,6 @@ class ManagerProtocol(RPCServerProtocol):
         table = self._service.table()
         is_behind = b"rights" in box and codec.take_integer(box, b"rights") < table.version
         return codec.fields(rights=table) if is_behind else b""
-
-    def _check(self, what: str, check: Callable[..., None], *nodes: str) -> None:
-        """Verify that the certificate matches these nodes, and log a refusal."""
-        try:
-            check(self.certified, *nodes)
-        except Rejected as refusal:
-            self._service.refusals.emit(str(refusal), f"refused the {what} from {self.peer}: {refusal}")
-            raise
 
     async def _replace_disk(self, box: Box) -> bytes:
         await self._registrar.replace_disk(take_text(box, b"node"))
@@ -108,9 +92,8 @@ class ManagerProtocol(RPCServerProtocol):
         join = Join(_disk_in(box), parse_address(take_text(box, b"address")))
         # Release 846bc90, which introduced Join, does not send its level.
         known_level = codec.take_integer(box, b"known_level") if b"known_level" in box else MACHINES_LEVEL
-        check = partial(self._check, "machine", check_joining)
         response = await self._registrar.join(
-            join, check, replaces=box.get(b"replaces") == b"True", known_level=known_level
+            join, self.authoriser.check_join, replaces=box.get(b"replaces") == b"True", known_level=known_level
         )
         # Until its key is listed, a new CA would shut the machine out.
         if self.identity is not None and (number := self._keeper.state.number_of(join.disk)) is not None:

@@ -8,7 +8,7 @@ and is stuck until it is upgraded. Its disk remains unchanged.
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, NoReturn, Protocol
 
 import attrs
 from twisted.internet.defer import Deferred, DeferredList
@@ -129,6 +129,14 @@ class GroupLevel:
         first = f"{'; '.join(blockers)}. Then" if blockers else "first"
         has = f"group {self._group} has level {self.level}"
         raise Rejected(f"{what} needs format level {level}, and {has}: {first} run {COMMAND}")
+
+    async def refuse(self, level: int, what: str) -> NoReturn:
+        """Fail a request that arrived before the group was known to have `level`.
+
+        Raises as `require` does. If the group turns out to have the level, raises Busy so that the client retries.
+        """
+        await self.require(level, what)
+        raise Busy("the group's format level has just been raised: retry the call")
 
     async def _cached_blockers(self, level: int, seconds_max: float) -> list[str]:
         """Return `_blockers`, sharing one query among all callers, since each query opens new connections.

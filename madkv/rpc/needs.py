@@ -24,7 +24,7 @@ class Need(Enum):
     ADMISSION = auto()
     """A certificate that the rights table does not refuse. It reveals the store's layout, including split keys."""
     KEYS = auto()
-    """Rights on its keys, which `madkv.server.checks` verifies when a write is proposed or a read is answered."""
+    """Rights on its keys, which `madkv.server.authoriser` verifies when a write is proposed or a read is answered."""
     NODE = auto()
     """A certificate that still counts, and whose names the handler compares with those in the request."""
     OPERATOR = auto()
@@ -52,10 +52,13 @@ NEEDS: dict[bytes, Need] = {
 }
 
 
-def check_need(need: Need, command: str, identity: Identity, rights: Rights) -> None:
-    """Raise Rejected unless the caller may send a command with this need. Rights on keys are checked later."""
+def check_need(need: Need, command: str, identity: Identity | None, rights: Rights) -> None:
+    """Raise Rejected unless the caller may send a command with this need. Rights on keys are checked later.
+
+    `identity` is None without TLS, in which case every client counts as an operator.
+    """
     if need is Need.OPERATOR:
-        check_operator(identity.names, command)
+        check_operator(None if identity is None else identity.names, command)
     if rights.refusal:
         raise Unauthorized(rights.refusal)
 

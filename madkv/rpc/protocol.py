@@ -101,7 +101,8 @@ class BoxProtocol(Protocol):
         self._outgoing: list[bytes] = []
         self._outgoing_bytes = 0
         self._is_flush_due = False
-        self._unread_by_peer = False
+        self.unread_by_peer = False
+        """Whether the remote side has stopped reading what this side sends."""
         self.is_held = False
         self._next_slice: IDelayedCall | None = None
         self._is_paused = False  # for any of the three reasons above; see `_stop_reading` and `_resume`
@@ -327,7 +328,7 @@ class BoxProtocol(Protocol):
 
     def _resume_slice(self) -> None:
         self._next_slice = None
-        if (self.is_held or self._unread_by_peer) and self._is_busy:
+        if (self.is_held or self.unread_by_peer) and self._is_busy:
             self._set_busy(is_busy=False)  # it is blocked on something other than its next time slice
         self._resume()
 
@@ -361,12 +362,12 @@ class BoxProtocol(Protocol):
 
     def pauseProducing(self) -> None:
         """Stop handling boxes, because the remote side is not reading their responses."""
-        self._unread_by_peer = True
+        self.unread_by_peer = True
         self._stop_reading()
 
     def resumeProducing(self) -> None:
         """Resume now that the remote side has read all responses."""
-        self._unread_by_peer = False
+        self.unread_by_peer = False
         self._resume()
 
     def stopProducing(self) -> None:
@@ -381,7 +382,7 @@ class BoxProtocol(Protocol):
 
     def _resume(self) -> None:
         """Resume, unless another reason to pause remains."""
-        self._is_paused = self.is_held or self._unread_by_peer or self._next_slice is not None
+        self._is_paused = self.is_held or self.unread_by_peer or self._next_slice is not None
         if not self.open or self._is_abandoned or self._is_paused:
             return
         self._handle()

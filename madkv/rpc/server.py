@@ -16,16 +16,17 @@ from twisted.logger import Logger, LogLevel
 from twisted.python.failure import Failure
 
 from madkv import __version__
-from madkv.errors import Busy, Denied, InternalError, MadKVError, ProtocolError, Rejected, Unauthorized, VersionMismatch
+from madkv.errors import Busy, Denied, InternalError, MadKVError, ProtocolError, Unauthorized, VersionMismatch
 from madkv.histogram import Histogram
 from madkv.levels import LATEST
 from madkv.limits import CONNECTIONS_MAX, PEER_REFUSALS_KEPT
-from madkv.rights import OPEN, UNLIMITED, Rights, Table
+from madkv.rights import OPEN, Table
 from madkv.rpc.admission import Admission
+from madkv.rpc.authoriser import CommandAuthoriser
 from madkv.rpc.backpressure import InFlightRequests, Quota, Throttled
 from madkv.rpc.log_throttle import DeduplicatedLog, ThrottledLog
-from madkv.rpc.needs import Need, Responders, check_need
-from madkv.rpc.protocol import BoxProtocol
+from madkv.rpc.needs import Need, Responders
+from madkv.rpc.protocol import BATCH_RESPONSES, BoxProtocol
 from madkv.wire import codec
 from madkv.wire.boxes import ASK, COMMAND, Box, blob, field
 from madkv.wire.codec import take_integer
@@ -42,47 +43,49 @@ class RPCServerProtocol(BoxProtocol):
     """One client's connection. Subclasses add their commands to `_responders`, and declare them in `needs.py`."""
 
     log = Logger()
+    authoriser: CommandAuthoriser
+    """The object that makes all of this connection's access checks."""
 
     def __init__(self, service: "RPCServerFactory", clock: IReactorTime) -> None:
         super().__init__(clock, service.admission)
         self._service = service
-        self._quota = Quota(service.in_flight, self)
+        self.quota = Quota(service.in_flight, self)
+        """The requests in flight."""
         self.accepts_pushes = False
         """Whether the client accepts unsolicited messages."""
-        self._table: Table | None = None  # the table from which `_rights` was computed
-        self._rights = UNLIMITED
         self._responders = Responders()
         self._responders |= {
             codec.HELLO: self._hello,
             codec.STATUS: self._status,
-            codec.TRANSFER_LEADER: partial(self._start, self._transfer_leader, None),
-            codec.RAISE_LEVEL: partial(self._start, self._raise_level, None),
-            codec.SYNC_RIGHTS: partial(self._start, self._sync_rights, None),
+            codec.TRANSFER_LEADER: partial(self.start, self._transfer_leader, None),
+            codec.RAISE_LEVEL: partial(self.start, self._raise_level, None),
+            codec.SYNC_RIGHTS: partial(self.start, self._sync_rights, None),
             codec.LIST_PROGRAMS: self._list_programs,
         }
 
     @property
     def has_requests(self) -> bool:
         """Return whether a request is in flight."""
-        return self._quota.count > 0
-
-    def rights(self) -> Rights:
-        """Return what the client may do, according to the table that this node has applied."""
-        table = self._service.table()
-        if table is not self._table:
-            self._table, self._rights = table, table.rights_of(self.identity)
-        return self._rights
+        return self.quota.count > 0
 
     def connectionMade(self) -> None:
-        """Register the connection."""
+        """Register the connection, and create its authoriser now that the client's certificate is known."""
         super().connectionMade()
+        self.authoriser = self._create_authoriser()
         self._service.connections[self] = None
+        if self.identity is None and self._service.credentials is not None:
+            # A client without a certificate may do everything, so a node with TLS must never serve one.
+            self.hold()  # data that has already arrived must not be handled either
+            self.drop("it presented no certificate")
+
+    def _create_authoriser(self) -> CommandAuthoriser:
+        return CommandAuthoriser(self, self._service)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         """Unregister the connection."""
         super().connectionLost(reason)
         self._service.connections.pop(self, None)
-        self._quota.leave()
+        self.quota.leave()
 
     def box_received(self, box: Box) -> None:
         """Dispatch one request."""
@@ -94,45 +97,53 @@ class RPCServerProtocol(BoxProtocol):
         if entry is None:
             shown = command[:40].decode("ascii", "backslashreplace")
             line = f"this {self._service.kind} has no command {shown!r}"
-            self._respond(tag, codec.answer_error_code(tag, codec.UNHANDLED, line))
+            self.respond(tag, codec.answer_error_code(tag, codec.UNHANDLED, line))
             return
         responder, need = entry
         try:
-            if self.identity is not None and need not in _UNCHECKED_HERE:
-                self._authorise(need, command)
+            if need not in _UNCHECKED_HERE:
+                self.authoriser.check_command(need, command)
             responder(tag, box)
         except Throttled:
             self._boxes.appendleft(box)
             self.hold()
         except Exception as error:
-            self._respond(tag, self._error_response(tag, error))
+            self.respond(tag, self.error_response(tag, error))
 
-    def _authorise(self, need: Need, command: bytes) -> None:
-        """Raise Rejected, and log it, unless the client has the certificate that a command needs."""
-        assert self.identity is not None
-        try:
-            check_need(need, command.decode(), self.identity, self.rights())
-        except Rejected as refusal:
-            if not isinstance(refusal, Denied):  # `_note_error` logs those
-                self._service.refusals.emit(str(refusal), f"refused a request from {self.peer}: {refusal}")
-            raise
+    # --- Responses ----------------------------------------------------------------------------------------------------
 
-    def _note_error(self, error: MadKVError) -> None:
+    def note_error(self, error: MadKVError) -> None:
         """Count an error that the client receives, and log a denial."""
         self._service.errors[(Denied if isinstance(error, Denied) else type(error)).__name__] += 1
         if isinstance(error, Denied):
             self._service.denials.emit(f"denied a call from {self.peer}: {error}")
 
-    def _respond(self, tag: bytes, box: bytes) -> None:
-        if tag:  # an untagged request expects no response
+    def respond(self, tag: bytes, box: bytes) -> None:
+        """Send a response, unless the request had no tag and so expects none."""
+        if tag:
             self.send(box)
 
-    def _error_response(self, tag: bytes, error: Exception) -> bytes:
+    def finish_call(self, tag: bytes, answer: bytes, size_bytes: int, calls: int) -> None:
+        """Respond to requests that `quota` has counted, and release their share of it.
+
+        If the client has many other requests in flight, the response is batched with theirs.
+        """
+        if tag:
+            if self.quota.count - calls < BATCH_RESPONSES - 1:
+                self.send(answer)
+            else:
+                self.send_batched(answer)
+        self.quota.end(size_bytes, calls)
+
+    def error_response(self, tag: bytes, error: Exception) -> bytes:
+        """Count an error and encode its response. An unexpected exception is logged, and becomes InternalError."""
         if not isinstance(error, MadKVError):
             self.log.failure("a request failed unexpectedly", Failure(error))
             error = InternalError(f"the {self._service.kind} failed: see its log")
-        self._note_error(error)
+        self.note_error(error)
         return codec.answer_error(tag, error)
+
+    # --- Commands that every node serves ------------------------------------------------------------------------------
 
     def _hello(self, tag: bytes, box: Box) -> None:
         service = self._service
@@ -144,18 +155,18 @@ class RPCServerProtocol(BoxProtocol):
             )
         fields = codec.integer(b"version", version) + field(b"node", service.node) + field(b"boot", service.boot)
         fields += field(b"role", service.role) + field(b"cluster", service.cluster)
-        if not (refusal := self.rights().refusal):
+        if not (refusal := self.authoriser.why_refused()):
             fields += service.hello_fields()
         elif box.get(b"to") == b"m" and service.kind == "server":  # The client needs the managers' addresses.
             raise Unauthorized(refusal)
         if service.takes_writes:
             fields += codec.integer(b"writes", codec.TTL_VERSION)
-        self._respond(tag, codec.answer(tag, fields))
+        self.respond(tag, codec.answer(tag, fields))
 
     def _status(self, tag: bytes, box: Box) -> None:
         service = self._service
         facts = {"node": service.node.decode(), "version": __version__, **service.counted(), **service.status()}
-        self._respond(tag, codec.answer(tag, blob(b"status", json.dumps(facts).encode())))
+        self.respond(tag, codec.answer(tag, blob(b"status", json.dumps(facts).encode())))
 
     async def _transfer_leader(self, box: Box) -> bytes:
         return codec.integer(b"term", await self._service.transfer_leader(take_integer(box, b"replica")))
@@ -170,16 +181,16 @@ class RPCServerProtocol(BoxProtocol):
         identities = [each.identity for each in self._service.connections if each.identity is not None]
         counts = Counter((name, identity.key.hex()) for identity in identities for name in identity.programs)
         listed = json.dumps([[*program, count] for program, count in counts.items()])
-        self._respond(tag, codec.answer_blob(tag, b"programs", listed.encode()))
+        self.respond(tag, codec.answer_blob(tag, b"programs", listed.encode()))
 
     # --- Asynchronous requests --------------------------------------------------------------------------------------
 
-    def _start(self, handler: Handler, times: Histogram | None, tag: bytes, box: Box) -> None:
+    def start(self, handler: Handler, times: Histogram | None, tag: bytes, box: Box) -> None:
         """Run a handler, and respond when it finishes.
 
         The request counts as in flight until then, and its latency is recorded in `times`.
         """
-        self._quota.begin(0)
+        self.quota.begin(0)
         Deferred.fromCoroutine(self._finish(handler, times, tag, box)).addErrback(
             lambda failure: self.log.failure("a response failed unexpectedly", failure)
         )
@@ -191,10 +202,10 @@ class RPCServerProtocol(BoxProtocol):
             if times is not None:
                 times.add(self._clock.seconds() - started_at)
         except Exception as error:
-            answer = self._error_response(tag, error)
+            answer = self.error_response(tag, error)
         finally:
-            self._quota.end(0)
-        self._respond(tag, answer)
+            self.quota.end(0)
+        self.respond(tag, answer)
 
 
 class RPCServerFactory(Factory):

@@ -1,4 +1,4 @@
-"""The per-server state on which the read path (`service`) and the write path (`writing`) both operate."""
+"""The per-server state on which the read path (`reading`) and the write path (`writing`) both operate."""
 
 from collections.abc import Callable
 from typing import Any
@@ -112,7 +112,7 @@ class ServerContext(RPCServerFactory):
         has_new = not set(managers) <= set(self.managers)
         self.managers = managers
         for connection in list(self.connections) if has_new else ():
-            if connection.accepts_pushes and not connection.rights().refusal:
+            if connection.accepts_pushes and not connection.authoriser.why_refused():
                 connection.send(codec.unanswered(codec.NEWS, self.hello_fields()))
 
     def hello_fields(self) -> bytes:

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from hashlib import blake2b
 from math import inf
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
@@ -22,9 +22,7 @@ from madkv.errors import Busy
 from madkv.limits import CALLS_PER_CONNECTION_MAX, CHANGES_RESPONSE_BYTES_MAX, SCAN_PAGE_BYTES, WATCHES_MAX
 from madkv.ranges import Ownership
 from madkv.replica.replica import Replica
-from madkv.rights import Rights
 from madkv.rpc.protocol import SLICE_SECONDS
-from madkv.server.checks import readable_parts
 from madkv.server.txn.footprints import NO_END
 from madkv.server.txn.lock_waits import check_free
 from madkv.state.state_machine import StateMachine
@@ -32,7 +30,7 @@ from madkv.wire import codec
 from madkv.wire.boxes import blob, field
 from madkv.wire.changes import Change, WatchRange, encode_changes
 from madkv.wire.ttls import ttls_field
-from madkv.wire.turns import Range, key_range
+from madkv.wire.turns import Footprint, Range, key_range
 
 Name = TypeVar("Name")
 
@@ -46,6 +44,14 @@ to all of it.
 """
 BLOCK_RANGES_MAX = 64
 """The number of ranges in one block of the index."""
+
+
+class ReadFilter(Protocol):
+    """The part of a connection's `Authoriser` that hides the keys that its client may not read."""
+
+    def readable_keys(self, keys: list[bytes]) -> list[bytes]: ...
+    def readable_parts(self, ranges: Footprint) -> Footprint: ...
+    def readable_changes(self, entries: list[tuple[int, list[Change]]]) -> list[tuple[int, list[Change]]]: ...
 
 
 class Waiting:
@@ -124,11 +130,11 @@ class Waits:
         return [waiting for block in self._blocks for same in block.values() for waiting in same]
 
 
-def _validated(request: WatchRange, rights: Rights) -> Iterable[Range]:
+def _validated(request: WatchRange, authoriser: ReadFilter) -> Iterable[Range]:
     """Return the readable keys whose locks delay the response to a watch that does not wait for a change."""
     if request.keys is not None:
-        return [key_range(key) for key in request.keys if key.startswith(rights.read)]
-    return readable_parts({(request.start, request.before or NO_END): False}, rights)
+        return [key_range(key) for key in authoriser.readable_keys(request.keys)]
+    return authoriser.readable_parts({(request.start, request.before or NO_END): False})
 
 
 def _end_of(ranges: Iterable[Range]) -> bytes:
@@ -287,10 +293,10 @@ class Watches:
         assert request.after is not None
         return codec.answer(tag, blob(b"changes", b"") + field(b"position", request.after))
 
-    def answer(self, request: WatchRange, tag: bytes, rights: Rights) -> bytes:
+    def answer(self, request: WatchRange, tag: bytes, authoriser: ReadFilter) -> bytes:
         """Encode the response to a watch. Call this only once its `first_key` can be read linearizably.
 
-        It ignores the changes and locks of keys that `rights` do not allow reading.
+        It ignores the changes and locks of keys that the client may not read.
         """
         replica, machine = self._replica, self._machine
         assert replica is not None and machine is not None
@@ -300,11 +306,9 @@ class Watches:
         if machine.prepared.transactions and not request.seconds:
             # A scan is validating that its pairs form a snapshot, and a prepared transaction may already have
             # committed.
-            check_free(machine.prepared, *_validated(request, rights))
+            check_free(machine.prepared, *_validated(request, authoriser))
         entries, scanned = changes.after(index, request.start, request.before, SCAN_PAGE_BYTES)
-        if not rights.is_unlimited:
-            entries = [(at, [each for each in changed if each[0].startswith(rights.read)]) for at, changed in entries]
-            entries = [entry for entry in entries if entry[1]]
+        entries = authoriser.readable_changes(entries)
         position = self._position(machine.last_applied if scanned is None else scanned)
         data = encode_changes(entries)
         fields = blob(b"changes", data) + field(b"position", position)

@@ -1,6 +1,7 @@
 """A server's write path: from a client request to a proposal, and from its outcomes to the response."""
 
 from collections import defaultdict
+from collections.abc import Callable
 from functools import partial
 from itertools import compress
 from operator import not_
@@ -11,6 +12,7 @@ from twisted.internet.interfaces import IReactorTime
 
 from madkv.arguments import check_key, check_value
 from madkv.errors import Busy, InvalidArgument, Locked, MadKVError, WrongPartition
+from madkv.histogram import Histogram
 from madkv.limits import (
     CLIENT_ID_BYTES,
     EXPIRY_SECONDS_MAX,
@@ -19,9 +21,12 @@ from madkv.limits import (
     SESSIONS_PER_CONNECTION_MAX,
 )
 from madkv.replica.proposals import result_of
-from madkv.server.checking import NO_WRITES, CheckingProtocol, WritesEncoder
-from madkv.server.checks import NO_SESSION
+from madkv.rpc.needs import Responder
+from madkv.rpc.server import Handler, RPCServerProtocol
+from madkv.server.authoriser import Authoriser
+from madkv.server.client_map import ClientMap
 from madkv.server.context import ServerContext
+from madkv.server.permissions import NO_SESSION, Refusal
 from madkv.server.txn.admission import admit
 from madkv.server.txn.lock_waits import Blocked
 from madkv.server.txn.turns import Deferral
@@ -62,18 +67,36 @@ from madkv.wire.writes import (
     take_writes,
 )
 
+WritesEncoder = Callable[[bytes, list[Outcome]], bytes]
+"""A function that encodes the response to writes, given their tag and outcomes."""
 NO_TURNS: dict[int, int] = {}
 _SWAPPED = encode_verdict(Verdict())
 
 
-class WritingProtocol(CheckingProtocol):
-    """The write and session commands of one client's connection. ServerProtocol adds the other commands."""
+class WriteHandlers:
+    """The write and session commands of one client's connection."""
 
-    def __init__(self, service: ServerContext, clock: IReactorTime) -> None:
-        super().__init__(service, clock)
+    def __init__(
+        self,
+        connection: RPCServerProtocol,
+        service: ServerContext,
+        authoriser: Authoriser,
+        *,
+        client_map: ClientMap,
+        clock: IReactorTime,
+    ) -> None:
+        self._connection = connection
+        self._service = service
+        self._authoriser = authoriser
+        self._client_map = client_map
+        self._quota = connection.quota
+        self._seconds = clock.seconds
         self._client_ids: set[bytes] = set()  # clients that have opened sessions on this connection
-        self._epoch = service.epoch  # the epoch of this client's map; a guess unless its Hello has one
-        self._responders |= {
+
+    def responders(self) -> dict[bytes, Responder]:
+        """Return the responder for each command."""
+        times = self._service.times
+        return {
             codec.WRITE: self._write_batch,
             codec.SWAP: partial(self._write_single, SWAP),
             codec.PUT: partial(self._write_single, PUT),
@@ -82,12 +105,17 @@ class WritingProtocol(CheckingProtocol):
             codec.PUT_FOR: partial(self._write_single, PUT_FOR),
             codec.EXPIRE: partial(self._write_single, EXPIRE),
             codec.COMPARE_AND_SWAP: partial(self._write_single, TRANSACT),
-            codec.OPEN_SESSION: partial(self._start_checked, self._open_session, service.times["open_session"]),
-            codec.CLOSE_SESSION: partial(self._start_checked, self._close_session, service.times["close_session"]),
+            codec.OPEN_SESSION: partial(self._start_with_latest_table, self._open_session, times["open_session"]),
+            codec.CLOSE_SESSION: partial(self._start_with_latest_table, self._close_session, times["close_session"]),
             codec.SETTLE: self._settle,
         }
 
     # --- Sessions -----------------------------------------------------------------------------------------------------
+
+    def _start_with_latest_table(self, handler: Handler, times: Histogram, tag: bytes, box: Box) -> None:
+        """Start a handler once the latest rights table is known. It must ask the authoriser before it first waits."""
+        self._authoriser.latest_rights()
+        self._connection.start(handler, times, tag, box)
 
     async def _open_session(self, box: Box) -> bytes:
         client_id = take_bytes(box, b"client_id")
@@ -98,25 +126,32 @@ class WritingProtocol(CheckingProtocol):
             if len(self._client_ids) >= SESSIONS_PER_CONNECTION_MAX:
                 raise Busy(f"a connection opens sessions for at most {SESSIONS_PER_CONNECTION_MAX} clients")
             self._client_ids.add(client_id)
-        if self.identity is not None and self.rights().refusal:
-            return codec.integer(b"session", NO_SESSION)
-        return codec.integer(b"session", await self._executed(self._owned_session(client_id)))
+        operation = self._authoriser.session_to_open(client_id)
+        return codec.integer(b"session", NO_SESSION if operation is None else await self._executed(operation))
 
     async def _close_session(self, box: Box) -> bytes:
         session = take_integer(box, b"session")
-        await (self._executed(CloseSession(session)) if self._may_close(session) else self._confirm_leadership())
+        if self._authoriser.may_close(session):
+            await self._executed(CloseSession(session))
+            return b""
+        # The request is ignored. But a deposed leader may not know the session, so confirm the leadership first.
+        confirmed: Deferred[Any] = Deferred()
+        self._service.replica.read(b"", confirmed.callback, self._connection)
+        if (error := self._lost_leadership(await confirmed)) is not None:
+            raise error
         return b""
 
     def _settle(self, tag: bytes, box: Box) -> None:
         """Resolve cross-partition transactions, or report their status."""
         steps, service = take_steps(take_blob(box, b"steps")), self._service
-        owner = self._settling_owner(steps, box)
+        owner = self._authoriser.settling_owner(steps, box.get(b"owner", b""))
         if tag or not service.lock_waits.resolver.add(steps, owner, service.replica.propose):
-            self._start(partial(self._settle_now, steps, owner), service.times["settle"], tag, box)
+            self._connection.start(partial(self._settle_now, steps, owner), service.times["settle"], tag, box)
 
     async def _settle_now(self, steps: list[Step], owner: bytes, _: Box) -> bytes:
-        """Return the result of each step. A request without steps probes whether the group supports two-phase
-        commit.
+        """Return the result of each step.
+
+        A client sends a request without steps to find out whether the group supports two-phase commit.
         """
         service = self._service
         if service.level is not None:
@@ -132,33 +167,14 @@ class WritingProtocol(CheckingProtocol):
         try:
             return await result_of(self._service.replica.propose, operation)
         except MadKVError as refusal:
-            raise self._refusal(refusal) from None
-
-    # --- Map changes --------------------------------------------------------------------------------------------------
-
-    def _hello(self, tag: bytes, box: Box) -> None:
-        if b"epoch" in box and self._service.managers:
-            self._epoch = take_integer(box, b"epoch")
-        super()._hello(tag, box)
-
-    def announce_new_map(self) -> None:
-        """Raise WrongPartition once, so that the client refreshes its map while this server is still reachable.
-
-        A client that knows only one machine could not find the others once that machine had failed.
-        """
-        service = self._service
-        if self._epoch and not service.may_announce_map():
-            return
-        known, self._epoch = self._epoch, service.epoch
-        if 0 < known < service.epoch:
-            raise WrongPartition("nodes have moved or joined: ask a manager for the partition map", service.epoch)
+            raise self._client_map.error_for(refusal) from None
 
     # --- Writes -------------------------------------------------------------------------------------------------------
 
     def _write_batch(self, tag: bytes, box: Box) -> None:
         writes = take_writes(take_blob(box, b"writes"))
         if self._needs_higher_level(writes):
-            self._start(partial(self._write_older_kinds, writes), None, tag, box)
+            self._connection.start(partial(self._write_older_kinds, writes), None, tag, box)
             return
         turns = take_turns(box[b"turns"]) if b"turns" in box else {}
         self._propose_writes(tag, writes, answer_writes, turns, PREPARE in [write[0] for write in writes.writes])
@@ -168,16 +184,15 @@ class WritingProtocol(CheckingProtocol):
         if max(writes.writes)[0] <= DELETE:
             return False
         level, needed = self._service.level, check_values(writes)
-        # Writes of the newest kinds may stay queued here until this replica becomes the leader, so it is not enough to
-        # check its current role.
+        # A follower normally leaves this check to the leader. But writes of the newest kinds may stay queued here until
+        # this replica becomes the leader, so they are checked whatever its current role.
         return level is not None and (level.is_missing(needed) or level.level < needed >= TWO_PHASE_LEVEL)
 
-    async def _refuse(self, needed: int, what: str, _: Box) -> bytes:
-        """Reject a request that needs a higher format level."""
+    async def _refuse(self, write: Write, _: Box) -> bytes:
+        """Reject a write that needs a higher format level."""
         level = self._service.level
         assert level is not None, "only a clustered server restricts write kinds"
-        await level.require(needed, what)
-        raise Busy("the group's format level has just been raised: retry the call")
+        await level.refuse(*_requirement(write))
 
     async def _write_older_kinds(self, writes: Writes, _: Box) -> bytes:
         """Execute the writes that the group's format level allows, and reject the others.
@@ -206,7 +221,7 @@ class WritingProtocol(CheckingProtocol):
         answered: Deferred[Any] = Deferred()
         if not writes:
             answered.callback([])
-        elif (busy := self._recheck(subset := Writes(message.session, message.floor, writes))) is not None:
+        elif (busy := self._authoriser.recheck(subset := Writes(message.session, message.floor, writes))) is not None:
             answered.callback(busy)
         else:
             self._service.replica.propose(subset, answered.callback)
@@ -218,7 +233,7 @@ class WritingProtocol(CheckingProtocol):
         check_key(key)
         writes = single(kind, key, _take_value(kind, key, box), *take_session(box))
         if self._needs_higher_level(writes):
-            self._start(partial(self._refuse, *_requirement(writes.writes[0])), None, tag, box)
+            self._connection.start(partial(self._refuse, writes.writes[0]), None, tag, box)
             return
         self._propose_writes(tag, writes, _swapped_response if kind == TRANSACT else _single_response)
 
@@ -234,15 +249,20 @@ class WritingProtocol(CheckingProtocol):
 
         `turns` maps sequence numbers to the turns that these writes themselves belong to.
         """
-        if self._epoch != self._service.epoch:
-            self.announce_new_map()
-        if self.identity is not None and (writes := self._permitted(tag, writes, encode, turns)) is NO_WRITES:
-            return
+        if self._client_map.epoch != self._service.epoch:
+            self._client_map.announce_new_map()
+        if (refusals := self._authoriser.refusals(writes)) is not None:
+            writes = self._drop_refused(tag, writes, encode, turns, refusals)
+            if not writes.writes:
+                return
         turn_queue, lock_waits, blockers = self._service.turn_queue, self._service.lock_waits, None
         if turn_queue.turns or lock_waits.prepared.transactions or has_prepare:
-            admitted = [admit(write, (self, turns.get(write[1], 0)), turn_queue, lock_waits) for write in writes.writes]
+            admitted = [
+                admit(write, (self._connection, turns.get(write[1], 0)), turn_queue, lock_waits)
+                for write in writes.writes
+            ]
             if tag and any(each.refusal is not None for each in admitted):  # the client resends the other writes
-                self._respond(tag, answer_writes(tag, [each.refusal or ASK_AGAIN for each in admitted]))
+                self._connection.respond(tag, answer_writes(tag, [each.refusal or ASK_AGAIN for each in admitted]))
                 return
             if tag and not all(each.waits for each in admitted):
                 # Unblocked writes proceed now, and the client resends the blocked ones. A client that requested no
@@ -263,13 +283,14 @@ class WritingProtocol(CheckingProtocol):
         propose = partial(self._propose_after_wait, tag, writes, encode, now, turns)
         blockers[0].turn.deferred.append(Deferral(footprint, now, propose))
         for _, sequence, _, _ in writes.writes:  # two transactions must not hold turns while they wait for each other
-            turn_queue.release((self, turns.get(sequence, 0)), is_used=True)
+            turn_queue.release((self._connection, turns.get(sequence, 0)), is_used=True)
 
     def _wait_for_locks(
         self, tag: bytes, writes: Writes, encode: WritesEncoder, began: float, turns: dict[int, int]
     ) -> bool:
-        """If locks block all the writes, queue them, or reject them once they have timed out. Return whether they were
-        queued or rejected.
+        """Handle writes that are all blocked by the locks of prepared transactions, and return whether they were.
+
+        Such writes are queued until the locks are released, or rejected if they have already waited too long.
         """
         lock_waits = self._service.lock_waits
         if not self._service.replica.leads:
@@ -288,10 +309,12 @@ class WritingProtocol(CheckingProtocol):
     def _propose_after_wait(
         self, tag: bytes, writes: Writes, encode: WritesEncoder, began: float, turns: dict[int, int]
     ) -> None:
-        if (busy := self._recheck(writes)) is None:
+        if (busy := self._authoriser.recheck(writes)) is None:
             self._propose_now(tag, writes, encode, began, turns)
         else:
-            self._finish_call(tag, self._error_response(tag, busy), len(writes.data), len(writes.writes))
+            self._connection.finish_call(
+                tag, self._connection.error_response(tag, busy), len(writes.data), len(writes.writes)
+            )
 
     def _propose_now(
         self, tag: bytes, writes: Writes, encode: WritesEncoder, began: float, turns: dict[int, int]
@@ -308,17 +331,17 @@ class WritingProtocol(CheckingProtocol):
         except Exception as error:
             turn_queue.pending.remove(writes)
             self._quota.end(len(writes.data), len(writes.writes))
-            self._respond(tag, self._error_response(tag, error))
+            self._connection.respond(tag, self._connection.error_response(tag, error))
         for kind, sequence, _, _ in writes.writes if turns else ():
             if sequence in turns:
-                owner = self, turns[sequence]
+                owner = self._connection, turns[sequence]
                 if kind in (PREPARE, COMMIT):
                     turn_queue.use(owner)
                 else:
                     turn_queue.release(owner, is_used=True)
 
     def _is_in_turn(self, turns: dict[int, int], sequence: int) -> bool:
-        return self._service.turn_queue.is_granted((self, turns.get(sequence)))
+        return self._service.turn_queue.is_granted((self._connection, turns.get(sequence)))
 
     def _written(
         self, tag: bytes, writes: Writes, encode: WritesEncoder, began: float, result: list[Outcome] | MadKVError
@@ -337,11 +360,11 @@ class WritingProtocol(CheckingProtocol):
         if is_waiting:
             return
         if isinstance(result, MadKVError):
-            answer = self._error_response(tag, self._refusal(result))
+            answer = self._connection.error_response(tag, self._client_map.error_for(result))
         else:
             self._count(writes, result, self._seconds() - began)
             answer = encode(tag, result)
-        self._finish_call(tag, answer, len(writes.data), len(writes.writes))
+        self._connection.finish_call(tag, answer, len(writes.data), len(writes.writes))
 
     def _count(self, writes: Writes, outcomes: list[Outcome], seconds: float) -> None:
         """Add writes to the counters that Status reports."""
@@ -353,6 +376,50 @@ class WritingProtocol(CheckingProtocol):
                 counts[write[0]] += 1
         for kind, count in counts.items():
             self._service.times[KINDS[kind].name].add(seconds, count)
+
+    # --- Writes that the authoriser has refused -----------------------------------------------------------------------
+
+    def _drop_refused(
+        self, tag: bytes, writes: Writes, encode: WritesEncoder, turns: dict[int, int], refusals: list[Refusal]
+    ) -> Writes:
+        """Handle a message of which some writes are refused, and return the writes that are still to be proposed.
+
+        Normally none are: the response tells the client to resend the permitted ones. A client that requested no
+        response cannot do that, so its permitted writes are proposed now.
+        """
+        for (_, sequence, _, _), refusal in zip(writes.writes, refusals, strict=True):
+            if refusal is not None and sequence in turns:
+                self._service.turn_queue.release((self._connection, turns[sequence]))
+        if not tag:
+            self._note_refusals(refusals)
+            passing = [write for write, refusal in zip(writes.writes, refusals, strict=True) if refusal is None]
+            return Writes(writes.session, writes.floor, passing)
+        self._quota.begin(0, len(refusals))
+        outcomes = [ASK_AGAIN if refusal is None else refusal for refusal in refusals]
+        self._service.replica.read(b"", partial(self._send_refusals, tag, encode, outcomes), self._connection)
+        return Writes(writes.session, writes.floor, [])
+
+    def _send_refusals(self, tag: bytes, encode: WritesEncoder, outcomes: list[Any], read: object) -> None:
+        """Respond with the refusals if this replica is still the leader. A deposed leader may lack a newer table."""
+        if (error := self._lost_leadership(read)) is None:
+            self._note_refusals(outcomes)
+            self._connection.finish_call(tag, encode(tag, outcomes), 0, len(outcomes))
+        else:
+            self._connection.finish_call(tag, self._connection.error_response(tag, error), 0, len(outcomes))
+
+    def _note_refusals(self, outcomes: list[Any]) -> None:
+        for outcome in outcomes:
+            if isinstance(outcome, MadKVError):
+                self._connection.note_error(outcome)
+
+    def _lost_leadership(self, read: object) -> MadKVError | None:
+        """Interpret the result of a read that only serves to confirm the leadership. Return its error, or None.
+
+        WrongPartition is no error here, because the group need not own the key of such a read.
+        """
+        if isinstance(read, MadKVError) and not isinstance(read, WrongPartition):
+            return self._client_map.error_for(read)
+        return None
 
 
 def _requirement(write: Write) -> tuple[int, str]:

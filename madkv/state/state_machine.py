@@ -96,7 +96,7 @@ class StateMachine:
         self.ownership = first_ownership
         """The ranges that the group owns, as of `last_applied`."""
         self.rights = OPEN
-        """The rights table, as of `last_applied`. Applying a write never consults it (`madkv.server.checks`)."""
+        """The rights table, as of `last_applied`. Applying a write never consults it (`madkv.server.permissions`)."""
         self._rights_changed = False
         self.time_ms = 0
         """The group time: the latest timestamp of any applied operation. It never decreases."""

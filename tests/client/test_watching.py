@@ -200,7 +200,13 @@ def old_server(build: Callable[[Any], Any]) -> Callable[[Any], Any]:
 
     def without_watch(address: Any) -> Any:
         protocol = build(address)
-        del protocol._responders[codec.WATCH]
+        connection_made = protocol.connectionMade
+
+        def forget_watch() -> None:
+            connection_made()
+            del protocol._responders[codec.WATCH]
+
+        protocol.connectionMade = forget_watch
         return protocol
 
     return without_watch

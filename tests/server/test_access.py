@@ -13,7 +13,7 @@ from madkv.limits import LOG_THROTTLE_SECONDS
 from madkv.ranges import EVERYTHING
 from madkv.rights import Rights, Row, Table
 from madkv.server.backups import Backups
-from madkv.server.checks import readable_parts
+from madkv.server.permissions import readable_parts
 from madkv.server.txn.recovery import Recovery
 from madkv.state import operations
 from madkv.state.operations import OpenSession, SetRights, Settle, WriteBatch

@@ -20,7 +20,7 @@ from madkv.ranges import EVERYTHING, KeyRange, Ownership
 from madkv.rights import Row
 from madkv.rpc.needs import NEEDS, Responders
 from madkv.server.backups import Backups
-from madkv.server.checks import RULES
+from madkv.server.permissions import RULES
 from madkv.state.operations import Own
 from madkv.state.state_machine import StateMachine
 from madkv.wire import codec

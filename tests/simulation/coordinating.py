@@ -13,8 +13,8 @@ from typing import Any
 
 from twisted.internet.defer import Deferred
 
-from madkv.server import service, watches
-from madkv.server.service import ServerProtocol
+from madkv.server import reading, watches
+from madkv.server.reading import ReadHandlers
 from madkv.server.txn.recovery import OtherPartitions
 from madkv.server.txn.resolve import Resolver
 from madkv.state.prepared import PreparedTransactions
@@ -22,7 +22,7 @@ from madkv.wire.two_phase import QUERY_STATUS
 from tools.sim.coordination import ACCOUNTS, CoordinationSimulation, Worker
 from tools.sim.seeds import silence_logs
 
-_answer, _settle = ServerProtocol._values_answer, OtherPartitions.settle
+_answer, _settle = ReadHandlers._values_answer, OtherPartitions.settle
 
 
 def _read_on(self: Any, keys: Any, began: Any, tag: Any, get: Any, fields: Any = b"", blocked: Any = ()) -> Any:
@@ -55,9 +55,9 @@ class Bank(CoordinationSimulation):
 
 MUTATIONS: dict[str, list[tuple[Any, str, Callable[..., Any]]]] = {
     "reads ignore prepared transactions": [
-        (service, "check_free", lambda *_: None),
+        (reading, "check_free", lambda *_: None),
         (watches, "check_free", lambda *_: None),
-        (ServerProtocol, "_values_answer", _read_on),
+        (ReadHandlers, "_values_answer", _read_on),
         (Resolver, "undecided", lambda *_: None),
         (Resolver, "value_of", lambda self, key, get: get(key)),
     ],

@@ -58,7 +58,16 @@ LAYERS: tuple[tuple[str, tuple[str, ...]], ...] = (
     ("raft", ("madkv/raft/", "madkv.raft")),
     ("storage", ("madkv/storage/", "madkv.storage", "madkv/replica/disk.py", "sortedcontainers")),
     ("state machine", ("madkv/state/", "madkv.state", "madkv/ranges.py")),
-    ("service", ("madkv/server/service.py", "madkv/server/writing.py", "madkv/arguments.py", "madkv/histogram.py")),
+    (
+        "service",
+        (
+            "madkv/server/reading.py",
+            "madkv/server/writing.py",
+            "madkv/server/authoriser.py",
+            "madkv/arguments.py",
+            "madkv/histogram.py",
+        ),
+    ),
     ("replica", ("madkv/replica/", "madkv/server/", "madkv.server", "madkv/node/", "madkv.node")),
 )
 """Path fragments of each layer. A sample belongs to the first layer that matches its innermost frame's file."""

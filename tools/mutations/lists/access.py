@@ -2,57 +2,70 @@
 
 from tools.mutations.mutation import Mutation
 
-CHECKS, CHECKING, SERVICE = "server/checks.py", "server/checking.py", "server/service.py"
+PERMISSIONS, AUTHORISER = "server/permissions.py", "server/authoriser.py"
+READING, WRITING = "server/reading.py", "server/writing.py"
 MACHINE, BARRIER = "state/state_machine.py", "server/rights_barrier.py"
 NEVER = "if False:"
 
 UNCHECKED: list[Mutation] = [
     ("a command without a declared need is served", "rpc/needs.py", [("if command not in NEEDS:", NEVER)]),
     ("any certificate may send operators' commands", "rpc/needs.py", [("if need is Need.OPERATOR:", NEVER)]),
-    ("a token is raised without the right", CHECKS, [("kinds.GROUP: _write_all", "kinds.GROUP: _write_key")]),
+    ("a token is raised without the right", PERMISSIONS, [("kinds.GROUP: _write_all", "kinds.GROUP: _write_key")]),
     (
         "a counter is not checked",
-        CHECKS,
+        PERMISSIONS,
         [("if kind > kinds.DELETE or not key", "if kind <= kinds.DELETE and not key")],
     ),
-    ("a single read is not checked", SERVICE, [("elif not read.key.startswith(rights.read):", "elif False:")]),
+    ("a single read is not checked", AUTHORISER, [("elif not key.startswith(rights.read):", "elif rights.refusal:")]),
     (
         "the keys of a Read are not checked",
-        SERVICE,
-        [("if prefixes is not None and not key.startswith(prefixes):", NEVER)],
+        READING,
+        [("if key in denials:", NEVER)],
     ),
-    ("a program without a row makes backups", SERVICE, [("self._authorise(Need.OPERATOR, codec.BACKUP)", "pass")]),
+    (
+        "a program without a row makes backups",
+        AUTHORISER,
+        [("self.check_command(Need.OPERATOR, codec.BACKUP)", "pass")],
+    ),
 ]
 TRANSACTIONS: list[Mutation] = [
-    ("a value in a read set escapes", CHECKS, [("if not check.key.startswith(rights.read):", NEVER)]),
-    ("a range in a read set escapes", CHECKS, [("may_read_range(check.key, check.before or None)", "read")]),
-    ("a later change escapes", CHECKS, [("    for change in changes:\n", "    for change in changes[:1]:\n")]),
+    ("a value in a read set escapes", PERMISSIONS, [("if not check.key.startswith(rights.read):", NEVER)]),
+    ("a range in a read set escapes", PERMISSIONS, [("may_read_range(check.key, check.before or None)", "read")]),
+    ("a later change escapes", PERMISSIONS, [("    for change in changes:\n", "    for change in changes[:1]:\n")]),
 ]
 RANGES: list[Mutation] = [
-    ("a range delete is checked by its start", CHECKS, [("kinds.RANGE: _write_range", "kinds.RANGE: _write_key")]),
+    ("a range delete is checked by its start", PERMISSIONS, [("kinds.RANGE: _write_range", "kinds.RANGE: _write_key")]),
     (
         "a range is read if its start may be",
-        CHECKS,
+        PERMISSIONS,
         [("if not rights.may_read_range(start, before):", "if not start.startswith(rights.read):")],
     ),
-    ("a watch shows the keys between two prefixes", "server/watches.py", [("if not rights.is_unlimited:", NEVER)]),
-    ("a turn covers unreadable keys", SERVICE, [("ranges = readable_parts(ranges, rights)", "pass")]),
+    (
+        "a watch shows the keys between two prefixes",
+        "server/watches.py",
+        [("entries = authoriser.readable_changes(entries)", "pass")],
+    ),
+    (
+        "a turn covers unreadable keys",
+        READING,
+        [("ranges = self._authoriser.ranges_for_turn(ranges)", "self._authoriser.ranges_for_turn(ranges)")],
+    ),
 ]
 OWNERS: list[Mutation] = [
     (
         "another's lease is renewed or revoked",
-        CHECKS,
+        PERMISSIONS,
         [("return False if _is_foreign(", "return None if _is_foreign(")],
     ),
-    ("a key is attached to another's lease", CHECKS, [("if _is_foreign(rights, machine, lease):", NEVER)]),
-    ("the next lease is guessed", CHECKS, [("return number > leases.token", "return False")]),
-    ("another's session is used", CHECKS, [("machine.owner_of_session(session) == owner_of(rights)", "True")]),
+    ("a key is attached to another's lease", PERMISSIONS, [("if _is_foreign(rights, machine, lease):", NEVER)]),
+    ("the next lease is guessed", PERMISSIONS, [("return number > leases.token", "return False")]),
+    ("another's session is used", PERMISSIONS, [("machine.owner_of_session(session) == owner_of(rights)", "True")]),
     (
         "another's session is closed",
-        CHECKING,
+        AUTHORISER,
         [("self._service.machine.owner_of_session(session) == owner_of(rights)", "True")],
     ),
-    ("another's client id opens its session", CHECKING, [("blake2b(client_id + owner,", "blake2b(client_id,")]),
+    ("another's client id opens its session", AUTHORISER, [("blake2b(client_id + owner,", "blake2b(client_id,")]),
     (
         "another's transaction is resolved",
         MACHINE,
@@ -70,7 +83,7 @@ OWNERS: list[Mutation] = [
     ),
     ("recovery aborts another's transaction", "server/txn/recovery.py", [("Settle(batch, owner)", "Settle(batch)")]),
     ("a session from before owners stays open", "state/owners.py", [("if not owner:  #", "if False:  #")]),
-    ("a lock in a lost prefix is renewed", CHECKS, [("RENEW: _renew", "RENEW: _own_lease")]),
+    ("a lock in a lost prefix is renewed", PERMISSIONS, [("RENEW: _renew", "RENEW: _own_lease")]),
     (
         "a restart forgets the owner of a lease",
         "state/leases.py",
@@ -98,15 +111,15 @@ DIVERGENCE: list[Mutation] = [
 REVOCATION: list[Mutation] = [
     (
         "an open connection keeps its rights",
-        "rpc/server.py",
+        "rpc/authoriser.py",
         [("if table is not self._table:", "if self._table is None:")],
     ),
     ("a waiting watch outlasts its right", MACHINE, [("self.history.added(None)  # waiting", "pass  # waiting")]),
     ("a backup outlasts its right", "server/backups.py", [("            backup.check()\n", "")]),
     (
         "a waiting write outlasts its right",
-        "server/writing.py",
-        [("if (busy := self._recheck(writes)) is None:", "if (busy := None) is None:")],
+        WRITING,
+        [("if (busy := self._authoriser.recheck(writes)) is None:", "if (busy := None) is None:")],
     ),
     ("a write is proposed behind the table", BARRIER, [("if term is None or self._proposed or", "if term is None or")]),
     (
@@ -127,16 +140,16 @@ REVOCATION: list[Mutation] = [
     ),
 ]
 ANSWERS: list[Mutation] = [
-    ("one denied key fails its whole Read", SERVICE, [("None, len(keys), check=_each_key)", "None, len(keys))")]),
+    ("one denied key fails its whole Read", READING, [("None, len(keys), authorise=_each_key)", "None, len(keys))")]),
     (
         "one denied key fails its whole Write",
-        CHECKING,
-        [("[ASK_AGAIN if refusal is None else refusal for", "[refusal or found[0] for")],
+        WRITING,
+        [("[ASK_AGAIN if refusal is None else refusal for", "[refusal or refusals[0] for")],
     ),
-    ("get_many across two prefixes is denied", CHECKS, [("(spans_keys and start", "(False and start")]),
+    ("get_many across two prefixes is denied", PERMISSIONS, [("(spans_keys and start", "(False and start")]),
     (
         "the retry of an executed write is denied",
-        CHECKS,
+        PERMISSIONS,
         [("is_known = session in (0, NO_SESSION)", "is_known = True")],
     ),
     (
@@ -156,7 +169,7 @@ ANSWERS: list[Mutation] = [
     ),
     (
         "a deposed leader denies a write",
-        CHECKING,
+        WRITING,
         [("if (error := self._lost_leadership(read)) is None:", "if (error := None) is None:")],
     ),
     (

@@ -17,7 +17,7 @@ MUTATIONS: list[Mutation] = [
     (
         "a server registered with the certificate of another one",
         "manager/service.py",
-        [('        self._check("registration", check_claim, *names)\n', "")],
+        [("        self.authoriser.check_registration(partition, replica)\n", "")],
     ),
     ("any certificate may join", "manager/machine_handlers.py", [('        check(f"m.{number}")\n', "")]),
     (

@@ -187,11 +187,11 @@ MUTATIONS: list[tuple[str, str, list[tuple[str, str]]]] = [
     ),
     (
         "a replica that does not lead answers a watch",
-        "madkv/server/service.py",
+        "madkv/server/reading.py",
         [
             (
-                'self._read(tag, first, encode, 0, service.times["watch"], check=check)',
-                "self._respond(tag, encode(tag, first))",
+                'self._read(tag, first, encode, 0, service.times["watch"], authorise=authorise)',
+                "self._connection.respond(tag, encode(tag, first))",
             )
         ],
     ),

@@ -1,0 +1,470 @@
+"""A server's read path: gets, scans, watches, turns and backups, from a client request to the response."""
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+import attrs
+from twisted.internet.interfaces import IReactorTime
+
+from madkv.arguments import check_key, check_scan
+from madkv.errors import Denied, InvalidArgument, MadKVError, NotLeader, WrongPartition
+from madkv.histogram import Histogram
+from madkv.limits import SCAN_PAGE_PAIRS, VALUE_BYTES_MAX
+from madkv.ranges import EVERYTHING, KeyRange
+from madkv.replica.interfaces import READS_SLICE_SECONDS
+from madkv.rpc.needs import Responder
+from madkv.rpc.server import RPCServerProtocol
+from madkv.server.authoriser import Authorise, Authoriser
+from madkv.server.client_map import ClientMap
+from madkv.server.context import ServerContext
+from madkv.server.pages import Pairs, read_page
+from madkv.server.txn.lock_waits import STARVATION_WAITS, Blocked, check_free
+from madkv.server.txn.pending import Get
+from madkv.state.executor import not_owned
+from madkv.state.visible import ScanView, VisiblePairs
+from madkv.storage.memory import MemoryStore, ReadView
+from madkv.storage.records import Damaged
+from madkv.wire import codec
+from madkv.wire.boxes import Box, blob, field
+from madkv.wire.changes import WatchRange, take_watch
+from madkv.wire.codec import take_blob, take_bytes, take_integer
+from madkv.wire.features import EXPIRY_LEVEL, TRANSACTION_LEVEL
+from madkv.wire.keys import take_keys
+from madkv.wire.outcomes import ASK_AGAIN, AskAgain, encode_outcomes
+from madkv.wire.pages import PageRange, take_range
+from madkv.wire.ttls import answer_time_left, ttls_field, wants_ttls
+from madkv.wire.turns import key_range, take_ranges
+from madkv.wire.two_phase import TransactionId
+
+ReadEncoder = Callable[[bytes, Any], bytes]
+"""A function that encodes a read's response, given its tag and the pairs at the time that the read is released."""
+
+
+class ReadHandlers:
+    """The commands of one client's connection that change no data."""
+
+    def __init__(
+        self,
+        connection: RPCServerProtocol,
+        service: ServerContext,
+        authoriser: Authoriser,
+        *,
+        client_map: ClientMap,
+        clock: IReactorTime,
+    ) -> None:
+        self._connection = connection
+        self._service = service
+        self._authoriser = authoriser
+        self._client_map = client_map
+        self._quota = connection.quota
+        self._seconds = clock.seconds
+        self._parked: list[_Read] = []
+        """Reads that were released while the client was not consuming its responses."""
+
+    def responders(self) -> dict[bytes, Responder]:
+        """Return the responder for each command."""
+        return {
+            codec.GET: self._get,
+            codec.READ: self._get_many,
+            codec.TIME_LEFT: self._time_left,
+            codec.SCAN: self._scan,
+            codec.PAGE: self._page,
+            codec.WATCH: self._watch,
+            codec.CANCEL_WATCH: self._cancel_watch,
+            codec.SUBSCRIBE_LEADER: self._subscribe_leader,
+            codec.TURN: self._take_turn,
+            codec.BACKUP: self._start_backup,
+        }
+
+    def close(self) -> None:
+        """Release the client's resources, because its connection has closed."""
+        service = self._service
+        for kept in (service.cursors, service.watches, service.turn_queue, service.leader_news, service.backups):
+            if kept is not None:
+                kept.close_all_of(self._connection)
+        for read in self._unpark():
+            self._quota.end(read.size_bytes, read.calls)
+
+    def retry_parked(self) -> None:
+        """Retry the parked reads, now that the client has consumed all earlier responses."""
+        for read in self._unpark():
+            self._service.replica.read(read.key, partial(self._released, read), self._connection)
+
+    def _unpark(self) -> list["_Read"]:
+        parked, self._parked = self._parked, []
+        self._quota.unpark()
+        return parked
+
+    def _subscribe_leader(self, tag: bytes, box: Box) -> None:
+        self._service.leader_news.subscribe(self._connection)
+        self._connection.respond(tag, codec.answer(tag, b""))
+
+    # --- Reads --------------------------------------------------------------------------------------------------------
+
+    def _get(self, tag: bytes, box: Box) -> None:
+        key = take_bytes(box, b"key")
+        check_key(key)
+
+        def answer(tag: bytes, pairs: Pairs) -> bytes:
+            resolver = self._service.lock_waits.resolver
+            if not resolver.prepared.transactions:
+                return codec.answer_value(tag, pairs.get(key))
+            if (transaction := resolver.undecided(key)) is not None:
+                raise Blocked(transaction, [(key, key + b"\0")])
+            return codec.answer_value(tag, resolver.value_of(key, pairs.get))
+
+        is_linearizable = box.get(b"unchecked") != b"True" or not self._authoriser.may_read_stale(key)
+        self._read(tag, key, answer, len(key), self._service.times["get"], is_linearizable=is_linearizable)
+
+    def _time_left(self, tag: bytes, box: Box) -> None:
+        service, key = self._service, take_bytes(box, b"key")
+        check_key(key)
+
+        def answer(tag: bytes, pairs: Pairs) -> bytes:
+            check_free(service.lock_waits.prepared, key_range(key))  # a prepared TTL has no deadline until it commits
+            return answer_time_left(tag, pairs.exists(key), service.machine.deadline_of(key), service.replica.now_ms())
+
+        if (level := service.level) is not None and level.level < EXPIRY_LEVEL:
+            self._connection.start(lambda _: level.refuse(EXPIRY_LEVEL, "reading a key's TTL"), None, tag, box)
+        else:
+            self._read(tag, key, answer, len(key), service.times["get"])
+
+    def _get_many(self, tag: bytes, box: Box) -> None:
+        keys = take_keys(take_blob(box, b"keys"))
+        began, needs_position = self._seconds(), box.get(b"positioned") == b"True"
+
+        def answer(tag: bytes, pairs: Pairs) -> bytes:
+            blocked: list[bytes] = []
+            get, resolver = pairs.get, self._service.lock_waits.resolver
+            if resolver.prepared.transactions:
+                readable = self._authoriser.readable_keys(keys)
+                if needs_position:  # the values must be consistent with the returned position
+                    check_free(resolver.prepared, *map(key_range, readable))
+                blocked = [key for key in readable if resolver.undecided(key) is not None]
+                if len(blocked) == len(keys):
+                    check_free(resolver.prepared, *map(key_range, keys))
+                get = partial(resolver.value_of, get=get)
+            position = field(b"position", self._service.watches.position) if needs_position else b""
+            return self._values_answer(keys, began, tag, get, position, blocked)
+
+        self._read(tag, keys[0], answer, sum(map(len, keys)), None, len(keys), authorise=_each_key)
+
+    def _values_answer(
+        self,
+        keys: list[bytes],
+        began: float,
+        tag: bytes,
+        get: Get,
+        fields: bytes = b"",
+        blocked: Sequence[bytes] = (),
+    ) -> bytes:
+        """Encode the response to a Read, and count its gets. `fields` are extra response fields.
+
+        Reading 64 values from a slow disk could delay the replica's Raft messages for too long. So the response stops
+        after READS_SLICE_SECONDS, or after VALUE_BYTES_MAX of values, and tells the client to request the other keys
+        again. It does the same for the `blocked` keys.
+        """
+        ownership = EVERYTHING if self._service.ownership is None else self._service.ownership()
+        outcomes: list[bytes | MadKVError | AskAgain | None] = []
+        size_bytes = answered = 0
+        deadline = self._seconds() + READS_SLICE_SECONDS
+        denials = self._authoriser.denials(keys)
+        for key in keys:
+            if key in denials:
+                outcomes.append(denied := denials[key])
+                self._connection.note_error(denied)
+            elif size_bytes >= VALUE_BYTES_MAX or (outcomes and self._seconds() >= deadline) or key in blocked:
+                outcomes.append(ASK_AGAIN)
+            elif ownership is not EVERYTHING and ownership.range_of(key) is None:
+                outcomes.append(not_owned(ownership))
+                self._service.errors[WrongPartition.__name__] += 1
+            else:
+                value = get(key)
+                size_bytes += len(value or b"")
+                fits = size_bytes <= VALUE_BYTES_MAX
+                outcomes.append(value if fits else ASK_AGAIN)
+                answered += fits
+        self._service.times["get"].add(self._seconds() - began, answered)
+        if fields:
+            return codec.answer(tag, blob(b"outcomes", encode_outcomes(outcomes)) + fields)
+        return codec.answer_blob(tag, b"outcomes", encode_outcomes(outcomes))
+
+    def _take_turn(self, tag: bytes, box: Box) -> None:
+        owner, level = (self._connection, take_integer(box, b"turn")), self._service.level
+        if b"keys" in box:
+            keys, ranges = take_keys(take_blob(box, b"keys")), take_ranges(box)
+            ranges = self._authoriser.ranges_for_turn(ranges)
+            reply = partial(self._answer_turn, tag, keys)
+            is_follower = self._service.lock_waits.prepared.transactions and not self._service.replica.leads
+            if is_follower or not ranges or (level is not None and level.level < TRANSACTION_LEVEL):
+                # Let the transaction try without a turn. On a follower it would wait for locks in vain. If the format
+                # level is too low, its commit gets the leader's explanation.
+                reply(True)
+            elif box.get(b"renew") != b"True":
+                self._service.turn_queue.request(owner, ranges, reply)
+            elif tag:
+                self._service.turn_queue.renew(owner, reply)
+            else:
+                self._service.turn_queue.extend(owner)
+        else:
+            self._service.turn_queue.release(owner)
+            self._connection.respond(tag, codec.answer(tag, b""))
+
+    def _answer_turn(self, tag: bytes, keys: list[bytes], may_try: bool) -> None:
+        # If the client is not consuming its responses, the values for many turns could fill a gigabyte of buffers.
+        if may_try and not self._authoriser.is_awaiting_table() and not self._connection.unread_by_peer:
+            self._service.replica.peek(keys[0], partial(self._peeked, tag, keys, self._seconds()))
+        else:
+            self._connection.respond(tag, codec.answer(tag, b""))
+
+    def _peeked(self, tag: bytes, keys: list[bytes], began: float, result: Any) -> None:
+        try:
+            self._authoriser.check_read(keys[0], result, _each_key)
+        except Denied as denied:
+            self._connection.respond(tag, self._connection.error_response(tag, denied))
+            return
+        if isinstance(result, MadKVError):
+            answer = self._connection.error_response(tag, self._client_map.error_for(result))
+            if isinstance(result, NotLeader):
+                self._service.turn_queue.release_all()
+        else:
+            resolver, get = self._service.lock_waits.resolver, result.get
+            blocked: list[bytes] = []
+            if resolver.prepared.transactions:
+                blocked = [key for key in keys if resolver.undecided(key) is not None]
+                get = partial(resolver.value_of, get=get)
+            get = self._service.turn_queue.pending.expected(get)
+            answer = self._values_answer(keys, began, tag, get, blocked=blocked)
+        self._connection.respond(tag, answer)
+
+    def _scan(self, tag: bytes, box: Box) -> None:
+        times, with_ttls = self._service.times["scan"], wants_ttls(box)
+        start, end = take_bytes(box, b"start"), take_bytes(box, b"end")
+        check_scan(start, end)
+        if self._service.ownership is not None:
+            cursor = box.get(b"cursor")
+            if cursor is not None:
+                check_key(cursor)
+            request = PageRange(start if cursor is None else cursor + b"\0", end + b"\0")  # \0: the next possible key
+            encode = partial(self._stretch_answer, request, with_ttls)
+            authorise = partial(self._authoriser.check_range, request.start, request.before)
+            self._read(tag, request.start, encode, len(start) + len(end), times, authorise=authorise)
+        elif b"cursor" in box:
+            began = self._seconds()
+            view = self._service.cursors.take(take_integer(box, b"cursor"), self._connection)
+            self._connection.respond(tag, self._page_answer(tag, view, with_ttls))
+            times.add(self._seconds() - began)
+        else:
+            first_page = partial(self._first_page_answer, start, end, with_ttls)
+            authorise = partial(self._authoriser.check_range, start, end + b"\0")
+            self._read(tag, start, first_page, len(start) + len(end), times, authorise=authorise)
+
+    def _stretch_answer(self, request: PageRange, with_ttls: bool, tag: bytes, pairs: Pairs) -> bytes:
+        """Return a page from the contiguous owned range in which the request starts. Each page is a separate read."""
+        assert self._service.ownership is not None
+        stretch = self._service.ownership().contiguous_range_of(request.start)
+        assert stretch is not None, "the replica refuses to read what is not owned"
+        page, rest = self._page_of(pairs, request, stretch)
+        fields = self._pairs_fields(page, with_ttls) + field(b"position", self._service.watches.position)
+        if rest is not None:  # The cursor is the last key examined.
+            fields += field(b"until", rest) if rest == stretch.end else field(b"cursor", rest[:-1])
+        return codec.answer(tag, fields)
+
+    def _page(self, tag: bytes, box: Box) -> None:
+        request = take_range(box)
+        size_bytes = len(request.start) + len(request.before or b"")
+        encode = partial(self._range_answer, request, wants_ttls(box))
+        authorise = partial(self._authoriser.check_range, request.start, request.before)
+        self._read(tag, request.first_key, encode, size_bytes, self._service.times["scan"], authorise=authorise)
+
+    def _range_answer(self, request: PageRange, with_ttls: bool, tag: bytes, pairs: Pairs) -> bytes:
+        service = self._service
+        owned = (EVERYTHING if service.ownership is None else service.ownership()).range_of(request.first_key)
+        assert owned is not None, "the replica refuses to read what is not owned"
+        page, rest = self._page_of(pairs, request, owned)
+        fields = self._pairs_fields(page, with_ttls) + codec.integer(b"index", service.replica.last_applied)
+        return codec.answer(tag, fields if rest is None else fields + field(b"rest", rest))
+
+    def _pairs_fields(self, page: list[codec.Pair], with_ttls: bool, view: ScanView | None = None) -> bytes:
+        """Encode a page, optionally with its TTLs: those in `view`, or else the current ones."""
+        fields = blob(b"pairs", codec.encode_pairs(page))
+        if not with_ttls:
+            return fields
+        deadline_of = (view or self._service.machine).deadline_of
+        return fields + ttls_field([deadline_of(key) for key, _ in page], self._service.replica.now_ms())
+
+    def _page_of(self, pairs: Pairs, request: PageRange, owned: KeyRange) -> tuple[list[codec.Pair], bytes | None]:
+        """Return the result of `read_page`. Raises Blocked if a prepared transaction will write a key in the page."""
+        page, rest = read_page(pairs, request, owned, self._service.scan_page_pairs)
+        if not page and rest not in (None, owned.start, owned.end):  # the page consists of hidden or deleted keys
+            self._service.expirer.hurry()
+        if (prepared := self._service.lock_waits.prepared).transactions:
+            if request.reverse:
+                check_free(prepared, (request.start if rest is None else rest, request.before))
+            else:
+                check_free(prepared, (request.start, request.before if rest is None else rest))
+        return page, rest
+
+    def _first_page_answer(
+        self, start: bytes, end: bytes, with_ttls: bool, tag: bytes, pairs: MemoryStore | VisiblePairs
+    ) -> bytes:
+        if (prepared := self._service.lock_waits.prepared).transactions:
+            check_free(prepared, (start, end + b"\0"))
+        if pairs.count(start, end) > SCAN_PAGE_PAIRS:
+            self._service.cursors.check_room(self._connection)  # fail before the costly encoding of the page
+        view = self._service.machine.scan_view(start, end) if with_ttls else pairs.read_view(start, end)
+        return self._page_answer(tag, view, with_ttls)
+
+    def _page_answer(self, tag: bytes, view: ReadView | ScanView, with_ttls: bool) -> bytes:
+        try:
+            if with_ttls and not isinstance(view, ScanView):
+                raise InvalidArgument("the argument 'ttls' must be in the first request of a scan too")
+            fields = self._pairs_fields(view.page(), with_ttls, view if isinstance(view, ScanView) else None)
+            if view.done or not self._connection.open:
+                view.close()
+            else:
+                fields += codec.integer(b"cursor", self._service.cursors.keep(view, self._connection))
+            return codec.answer(tag, fields)
+        except BaseException:
+            view.close()
+            raise
+
+    def _watch(self, tag: bytes, box: Box) -> None:
+        request = take_watch(box)
+        if self._authoriser.may_wait(request):
+            self._service.watches.wait(request, self._connection, tag, partial(self._answer_watch, tag, request))
+        else:  # Only a linearizable read may end in a denial, because a deposed leader may lack a new right.
+            self._answer_watch(tag, request, is_unchanged=False)
+
+    def _cancel_watch(self, tag: bytes, box: Box) -> None:
+        self._service.watches.cancel(self._connection, take_bytes(box, b"tag"))
+        self._connection.respond(tag, codec.answer(tag, b""))
+
+    def _answer_watch(self, tag: bytes, request: WatchRange, is_unchanged: bool) -> None:
+        service = self._service
+        if is_unchanged:
+            self._connection.respond(tag, service.watches.answer_unchanged(request, tag))
+            return
+        first = service.watches.first_key(request)
+        try:
+            encode, authorise = partial(self._watch_answer, request), partial(self._authoriser.check_watch, request)
+            self._read(tag, first, encode, 0, service.times["watch"], authorise=authorise)
+        except MadKVError as error:
+            self._connection.respond(tag, self._connection.error_response(tag, error))
+
+    def _watch_answer(self, request: WatchRange, tag: bytes, pairs: Pairs) -> bytes:
+        return self._service.watches.answer(request, tag, self._authoriser)
+
+    def _read(
+        self,
+        tag: bytes,
+        key: bytes,
+        encode: ReadEncoder,
+        size_bytes: int,
+        times: Histogram | None,
+        calls: int = 1,
+        is_linearizable: bool = True,
+        authorise: Authorise | None = None,
+    ) -> None:
+        """Respond to a read once `key` can be read linearizably, or without that wait if `is_linearizable` is False.
+
+        The read counts as `calls` requests towards the limits. Its latency is added to `times`. If `times` is None,
+        `encode` must record the latency itself. The client needs the right to read `key`, unless `authorise` decides
+        instead.
+        """
+        if self._client_map.epoch != self._service.epoch:
+            self._client_map.announce_new_map()
+        if not tag:
+            return  # The client wants no response. Without responses, no backpressure would limit its reads.
+        self._service.expirer.reads += 1
+        self._quota.begin(size_bytes, calls)
+        try:
+            read = _Read(tag, key, encode, size_bytes, times, self._seconds(), calls, authorise)
+            if is_linearizable:
+                self._service.replica.read(key, partial(self._released, read), self._connection)
+            else:
+                self._service.replica.peek(key, partial(self._released, read))
+        except BaseException:
+            self._quota.end(size_bytes, calls)
+            raise
+
+    def _released(self, read: "_Read", result: Any) -> None:
+        """Respond to a read with the current pairs, or with an error.
+
+        An unexpected failure affects only this request. Only Damaged propagates, because it must stop the replica.
+        While the client is not consuming its responses, the read is parked and retried later: the responses to all
+        in-flight reads could otherwise buffer a gigabyte.
+        """
+        if not self._connection.open:
+            self._quota.end(read.size_bytes, read.calls)
+            return
+        if self._connection.unread_by_peer:
+            self._parked.append(read)
+            self._quota.park()
+            return
+        try:
+            self._authoriser.check_read(read.key, result, read.authorise)
+            if isinstance(result, MadKVError):
+                answer = self._connection.error_response(read.tag, self._client_map.error_for(result))
+            else:
+                answer = read.encode(read.tag, result)
+                if read.times is not None:
+                    read.times.add(self._seconds() - read.began)
+        except Damaged:
+            raise
+        except Blocked as blocked:
+            read.waited_for |= {blocked.transaction}
+            claim = blocked.footprint if len(read.waited_for) > STARVATION_WAITS else None
+            if self._service.lock_waits.wait(blocked.transaction, read.began, partial(self._retry_read, read), claim):
+                return
+            answer = self._connection.error_response(read.tag, blocked)
+        except Exception as error:
+            answer = self._connection.error_response(read.tag, error)
+        self._connection.finish_call(read.tag, answer, read.size_bytes, read.calls)
+
+    def _retry_read(self, read: "_Read") -> None:
+        """Retry a read after a lock wait. It was already released once, so it needs no new leadership check."""
+        self._service.replica.peek(read.key, partial(self._released, read))
+
+    # --- Backups ------------------------------------------------------------------------------------------------------
+
+    def _start_backup(self, tag: bytes, box: Box) -> None:
+        self._authoriser.check_backup(is_first_page=b"cursor" not in box)
+        self._connection.start(self._backup, None, tag, box)
+
+    async def _backup(self, box: Box) -> bytes:
+        backups = self._service.backups
+        if backups is None:
+            if self._service.ownership is None:
+                raise InvalidArgument("this server keeps its pairs in memory; only a cluster can be backed up")
+            raise NotLeader("this server is starting")
+        waits = box.get(b"waits") == b"True"
+        if b"cursor" in box:
+            return await backups.resume(take_integer(box, b"cursor"), self._connection, waits=waits)
+        keys = KeyRange(box.get(b"start", b""), box.get(b"before"))
+        check_scan(keys.start, b"")
+        authorise = partial(self._authoriser.check_range, keys.start, keys.end)
+        return await backups.begin(
+            self._connection, self._service.watches, keys, authorise, waits=waits, with_ttls=wants_ttls(box)
+        )
+
+
+def _each_key() -> None:
+    """Authorise a read of several keys as a whole. `_values_answer` then denies its keys one by one."""
+
+
+@attrs.define(eq=False)
+class _Read:
+    """An outstanding Get, Read or scan page."""
+
+    tag: bytes
+    key: bytes
+    encode: ReadEncoder
+    size_bytes: int
+    times: Histogram | None
+    began: float
+    calls: int
+    authorise: Authorise | None
+    waited_for: frozenset[TransactionId] = frozenset()
+    """The cross-partition transactions whose locks it has waited for."""
