@@ -107,7 +107,9 @@ class Lease:
     @property
     def seconds_left(self) -> float:
         """How long the lease is guaranteed to last without another renewal; 0 if it may have expired."""
-        grants = self._grants  # read this before `_is_acquired`, since another thread may release the lease in between
+        # Another thread may be releasing the lease: it clears `_is_acquired`, and then `_grants`. Read them in the
+        # opposite order, because an acquired lease without grants counts as held.
+        grants = self._grants
         ops = self._ops
         if not self._is_acquired or ops is None or ops.process_mark() != self._process:
             return 0.0
@@ -313,7 +315,9 @@ async def _keep_alive(owner: Callable[[], Lease | None], seconds: float, grant: 
             await _keep_revoking(grant, ops)
             return
         keys = [grant.key, *lease._resource_keys]
-        try:  # a signal handler's exception in this thread can strand a renewal, so limit its duration
+        try:
+            # Under gevent, a signal handler can raise an exception in the middle of the renewal, which then never
+            # finishes. So give up on it in time for another attempt.
             if not await ops.within(0 if is_disconnected else seconds / 2, keys, lease._renew_once(grant, ops)):
                 if grant in lease._grants:  # otherwise the owner released it during this renewal
                     ops.notice(f"{lease.shown} was lost")

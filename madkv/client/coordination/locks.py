@@ -85,9 +85,9 @@ class Lock(Lease):
             self._holder = None  # the lock may be released from now on, even if the store stops responding
             if position is not None and seconds < 1:
                 await ops.pause(seconds)
-            # The first watch only obtains a position, so the loop rechecks the lock in case it was released before
-            # then.
             else:
+                # Without a position, a watch returns one immediately. The loop then checks the lock again, because it
+                # may have been released before that position.
                 position = await ops.watch(*self._watched, position, int(min(seconds, WATCH_SECONDS_MAX)))
 
     def _refusal(self, why: str) -> LockTaken:
@@ -134,7 +134,11 @@ class Lock(Lease):
         return await super()._grant_for(key)
 
     async def _set_value(self, value: bytes | str) -> None:
-        """Calls run one at a time, in order, so that one whose caller has stopped waiting cannot overtake the next."""
+        """Implement `set_value`.
+
+        A call continues even if its caller has stopped waiting, and could then overwrite the value of a later call. So
+        the calls run one at a time, in order.
+        """
         value = check_value(value)
         ops = self._current_ops()
         self.check()

@@ -27,7 +27,10 @@ FIRST_KEY = b"\0"
 PUT_MANY_PAIRS = 1000
 """The number of pairs that `put_many` has in flight. They fit into one session."""
 _NOT_EXECUTED = InvalidArgument, Rejected, OutOfFiles
-"""The errors which say that a call had no effect. A call of several writes adds what the others did."""
+"""The errors which say that a call had no effect.
+
+If a call consists of several writes, the others may have had an effect, so it adds that to the message.
+"""
 
 
 async def add(calls: CallsInFlight, key: bytes | str, number: int, seconds: float | timedelta | None) -> int:

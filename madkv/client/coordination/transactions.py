@@ -396,7 +396,9 @@ async def _execute_two_phase(ops: StoreOps, rw_sets: dict[int, ReadWriteSet], re
         check_participant(checks)
     try:
         return await ops.execute_two_phase(rw_sets, recovery_seconds)
-    except Denied:  # also a Rejected if the managers refused the map while a group was unreachable
+    except Denied:
+        # If a group is unreachable and the managers refuse to send the map, the error is both Denied and Rejected. It
+        # says nothing about partitions, so it must not be reworded below.
         raise
     except Rejected as why:
         for checks, changes in rw_sets.values():
