@@ -1,0 +1,78 @@
+"""The Python examples of the manual and of examples/ pass mypy and pyright, as they would in a user's project."""
+
+import json
+import re
+import subprocess
+import sys
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+
+from tests.examples.running import DOCUMENTS, current_programs
+from tests.needs import need
+from tests.processes import ROOT
+
+pytestmark = pytest.mark.ci
+
+LOOKUPS = """
+from typing import assert_type
+
+from madkv import AsyncClient, BlockingClient, TwistedClient
+
+def use(store: BlockingClient) -> None:
+    values = store.get_many(["colour"])
+    assert_type(values["colour"], bytes | None)
+    assert_type(values.get("colour"), bytes | None)
+    assert_type(list(values), list[bytes])
+    plain: dict[bytes, bytes | None] = values
+    with store.live_copy(prefix="settings/") as copy:
+        assert_type(copy.pairs["settings/colour"], bytes)
+        assert_type(copy.pairs.get("settings/colour"), bytes | None)
+        assert_type(copy.newer_than(copy.pairs).get("settings/colour", b""), bytes)
+        assert_type(dict(copy.pairs), dict[bytes, bytes])
+
+async def use_async(store: AsyncClient | TwistedClient) -> None:
+    assert_type((await store.get_many(["colour"]))["colour"], bytes | None)
+    async with store.live_copy(prefix="settings/") as copy:
+        assert_type((await copy.newer_than(copy.pairs))["settings/colour"], bytes)
+"""
+"""What api.md promises about looking up keys by `str`, which no example shows for all clients."""
+MISTAKE = "import madkv\nmadkv.BlockingClient().get_many([])[1]\n"
+"""A program that both checkers must reject. They would accept it if they could not find MadKV's annotations."""
+
+
+@pytest.fixture(scope="module")
+def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return a directory with one file for each program."""
+    programs = current_programs() | {"lookups": LOOKUPS, "mistake": MISTAKE}
+    programs |= {f"example-{path.stem}": path.read_text() for path in ROOT.glob("examples/*.py")}
+    for path in DOCUMENTS:
+        # Blocks marked `py` are fragments, which may continue each other. In api.md they are only signatures.
+        fragments = re.findall(r"```py\n(.*?)```", path.read_text(), re.DOTALL)
+        if fragments and path.name != "api.md":
+            programs[f"{path.name}-fragments"] = "\n".join(fragments)
+    assert len(programs) > 25
+    directory = tmp_path_factory.mktemp("examples")
+    for name, code in programs.items():
+        (directory / (re.sub(r"\W", "_", name) + ".py")).write_text(code)
+    return directory
+
+
+def check(*command: str | Path) -> None:
+    """Run a type checker, and assert that it finds only the deliberate mistake."""
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert set(re.findall(r"(\w+)\.py:.* error:", done.stdout)) == {"mistake"}, done.stdout + done.stderr
+
+
+def test_the_examples_pass_mypy(project: Path, tmp_path: Path) -> None:
+    options = ["--config-file=", "--check-untyped-defs", "--follow-imports=silent", f"--cache-dir={tmp_path}"]
+    check(sys.executable, "-m", "mypy", *options, *project.glob("*.py"))
+
+
+def test_the_examples_pass_pyright(project: Path) -> None:
+    """The package's `pyright` command may look for updates, so this runs the bundled program directly."""
+    need("node")
+    (project / "pyrightconfig.json").write_text(json.dumps({"extraPaths": [str(ROOT)]}))
+    program = Path(find_spec("pyright").origin).parent / "dist/index.js"
+    check("node", program, "--project", project, "--pythonpath", sys.executable)
