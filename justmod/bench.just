@@ -101,3 +101,9 @@ threads *options:
 [positional-arguments]
 profile *options:
     @exec {{ python }} --with=bench -m tools.bench.profile "$@"
+
+# measure the gateway with redis-benchmark, next to Redis, and its CPU time and memory; options: calls=20000 runs=3
+[no-exit-message]
+[positional-arguments]
+gateway *options:
+    @exec {{ python }} --with=dev -m tools.bench.gateway "$@"

@@ -85,3 +85,9 @@ disk *options:
 [positional-arguments]
 pods *options:
     @exec {{ python }} -m tools.faults.pods --just {{ just }} "$@"
+
+# kill the leader of three machines while Redis clients use two gateways, with TLS; options: kills=20 seed=
+[no-exit-message]
+[positional-arguments]
+gateway *options:
+    @exec {{ python }} --with=dev -m tools.faults.gateways "$@"

@@ -111,6 +111,7 @@ INVOCATIONS = {
     "bench::counting": completes("bound", "clients=2 rf=1 seconds=0.5"),
     "bench::cpu": completes("bound", "calls=1000 runs=1 starts=1"),
     "bench::expiry": completes("bound", "keys=300 against=100 expiring=100 puts=64 seconds=0.2 rounds=1 clients=1"),
+    "bench::gateway": Invocation("--help"),  # It needs Redis; tests/gateway/test_tools.py runs it.
     "bench::growth": Invocation("records=20 against=10 repeats=1 seconds=0.2 clients=1"),
     "bench::idle": Invocation("seconds=0.5 settle=0.1"),
     "bench::load": Invocation("system=madkv-rf1 kind=write size=100 in-flight=4 rate=100 seconds=0.5"),
@@ -124,6 +125,7 @@ INVOCATIONS = {
     "chaos::coordinate": completes("Locks: ", f"seconds=3 {SMALL_CLUSTER}"),
     "chaos::disk": Invocation("--help"),  # It needs loop mounts; tests/e2e/test_machine.py runs it.
     "chaos::flood": completes(HISTORY_CHECKED, "seconds=1 idle=10 half=2"),
+    "chaos::gateway": Invocation("--help"),  # tests/gateway/test_tools.py runs it.
     "chaos::grow": until("meanwhile: ", options="seconds=1 clients=1"),
     "chaos::killall": completes(HISTORY_CHECKED, f"rounds=1 {SMALL_CLUSTER}"),
     "chaos::machine": completes(HISTORY_CHECKED, "cases=frozen seconds=3 clients=2"),

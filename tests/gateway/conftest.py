@@ -3,6 +3,7 @@
 import pytest
 
 from madkv import BlockingClient
+from tests.gateway.programs import patient
 from tests.processes import ServerProcess
 from tools.harness.gateway import RespClient, running_gateway
 
@@ -17,7 +18,7 @@ def backend():
 def gateway(backend, tmp_path_factory):
     """A gateway whose databases 0 and 1 are `web/` and `other/`. It must log no traceback."""
     log = tmp_path_factory.mktemp("gateway") / "gateway.log"
-    with running_gateway(backend.address, log, "--prefix", "web/", "--prefix", "other/") as server:
+    with running_gateway(backend.address, log, "--prefix", "web/", "--prefix", "other/", program=patient()) as server:
         yield server
     assert "Traceback" not in log.read_text()
 

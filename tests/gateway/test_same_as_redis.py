@@ -6,6 +6,7 @@ from contextlib import ExitStack
 import pytest
 
 from tests import SEED
+from tests.gateway.programs import patient
 from tests.gateway.random_commands import CONNECTION_TEMPLATES, TTL_STEP_SECONDS, RandomCommands
 from tests.needs import need
 from tests.processes import StoreProcess
@@ -32,7 +33,7 @@ def partitioned_gateway(tmp_path_factory):
     root = tmp_path_factory.mktemp("partitions")
     with (
         StoreProcess(root / "store", "--splits", "web/c,web/m:2") as store,
-        running_gateway(store.address, root / "gateway.log", "--prefix", "web/", "--prefix", "other/") as server,
+        running_gateway(store.address, root / "log", "--prefix=web/", "--prefix=other/", program=patient()) as server,
     ):
         yield server
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from tools.fuzzing import clients, disk, ports, state, wire
+from tools.fuzzing import clients, disk, gateway, ports, state, wire
 
 Check = Callable[[bytes], None]
 
@@ -22,5 +22,6 @@ TARGETS: dict[str, Check] = {
         *(disk.stored_records, disk.identity, disk.pages),
         *(clients.client_connections, clients.statuses, clients.lines, clients.options),
         *(ports.solo_server, ports.clustered_server, ports.manager, ports.peers),
+        *(gateway.resp_requests, gateway.redis_commands),
     )
 }

@@ -14,6 +14,7 @@ from madkv.local.cluster import LOOPBACK, START_SECONDS_MAX, ClusterError
 from madkv.ports import free_ports
 
 ANSWER_SECONDS_MAX = 60.0
+MADKV = sys.executable, "-m", "madkv.cli"
 
 Word = bytes | str | int
 
@@ -94,10 +95,10 @@ class Server(NamedTuple):
 
 
 @contextmanager
-def running_gateway(store: str, log: Path, *options: str | Path) -> Iterator[Server]:
+def running_gateway(store: str, log: Path, *options: str | Path, program: Sequence[str] = MADKV) -> Iterator[Server]:
     """Run a gateway to the store at this address. Raises ClusterError if it does not start."""
     [port] = free_ports(1)
-    command = [sys.executable, "-m", "madkv.cli", "gateway", "--address", store, "--listen", str(port), *options]
+    command = [*program, "gateway", "--address", store, "--listen", str(port), *options]
     with _running(command, log, "serving on") as pid:
         yield Server(pid, port)
 

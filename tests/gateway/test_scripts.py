@@ -1,0 +1,102 @@
+"""The sandbox and the limits of Lua scripts, and that they run as if only once."""
+
+from hashlib import sha1
+
+import pytest
+
+from madkv.gateway.limits import ROUNDS_MAX, SCRIPTS_MAX
+
+FOLLOW = """local key, steps = 'link0', 0
+while key do redis.call('incr', 'steps') key = redis.call('get', key) end
+return redis.call('get', 'steps')"""
+
+
+@pytest.mark.parametrize(
+    "name",
+    "os io debug package require python load loadstring loadfile dofile getfenv setfenv coroutine collectgarbage "
+    "newproxy print xpcall cjson cmsgpack".split(),
+)
+def test_a_script_cannot_use(call, name):
+    assert f"nonexistent global variable '{name}'" in call("eval", f"return {name}", 0).text
+
+
+def test_a_script_gets_no_bytecode_and_no_python_object(call):
+    assert call("eval", "return {type(string.dump), type(('').dump), type(redis.call)}", 0) == [
+        b"nil",
+        b"nil",
+        b"function",
+    ]
+    assert "Error compiling script" in call("eval", b"\x1bLuaQ\0\1\4\x08\4\x08\0", 0).text
+
+
+def test_a_script_cannot_select_another_database(call):
+    assert "not allowed from script" in call("eval", "redis.call('select', 1)", 0).text
+
+
+@pytest.mark.parametrize(
+    "attempt",
+    [
+        *("table.insert(math, 1)", "table.insert(_G, 1)", "rawset(string, 1, 1)", "getmetatable('').__index[1] = 1"),
+        *("getmetatable(math).__index = {1}", "setmetatable(math, {__index = {1}})", "table.insert(KEYS, 1)"),
+    ],
+)
+def test_a_script_leaves_no_state_behind(call, attempt):
+    call("eval", attempt, 0)
+    assert call("eval", "return math[1] or string[1] or ('')[1] or rawget(_G, 1) or KEYS[1] or 'clean'", 0) == b"clean"
+
+
+@pytest.mark.parametrize(
+    ("body", "limit"),
+    [
+        ("while true do end", "0.1 s of CPU time"),
+        ("while true do pcall(function() while true do end end) end", "0.1 s of CPU time"),
+        ("while true do redis.pcall('get', 'k') end", "0.1 s of CPU time"),
+        ("table.sort({1, 2}, function() while true do end end)", "0.1 s of CPU time"),
+        ("local s = ('x'):rep(4096) while true do s = s .. s end", "64 MiB of memory"),
+        ("local s = ('x'):rep(4096) pcall(function() while true do s = s .. s end end)", "64 MiB of memory"),
+        ("local s = ('x'):rep(2^19) for i = 1, 1000 do redis.call('rpush', 'l', s) end", "the script needs more"),
+        ("local t = {} for i = 1, 1000 do t[i] = redis.call('echo', ('x'):rep(2^10):rep(2^9) .. i) end", "needs more"),
+        ("local t = {('x'):rep(4096)} for i = 1, 60 do t = {t, t} end return t", "a reply has at most"),
+        ("redis.pcall('get', ('k'):rep(600))", "a key has at most"),
+    ],
+)
+def test_a_script_beyond_a_limit_writes_nothing_and_spares_its_neighbours(call, store, body, limit):
+    script = f"redis.call('set', 'written', 1) {body}"
+    first, refusal, last = call.pipeline(
+        [["incr", "n"], ["eval", script, 0], ["eval", "return redis.call('incr', 'n')", 0]]
+    )
+    assert (first, last) == (1, 2) and limit in refusal.text
+    assert dict(store.scan()) == {b"web/n": b"2"}
+
+
+def test_a_table_that_contains_itself_is_cut_off(call):
+    reply = call("eval", "local t = {} t[1] = t return t", 0)
+    while isinstance(reply, list):
+        [reply] = reply
+    assert reply.text == "ERR reached lua stack limit"
+
+
+def test_a_script_that_finds_its_keys_one_by_one_takes_effect_once(call, store):
+    store.put_many({f"web/link{number}": f"link{number + 1}" for number in range(ROUNDS_MAX)})
+    assert "more than 100 rounds" in call("eval", FOLLOW, 0).text
+    store.delete("web/link9")
+    assert call("eval", FOLLOW, 0) == b"10"
+
+
+def test_a_key_from_the_time_or_a_random_number_is_the_same_in_every_round(call, store):
+    assert call("eval", "return redis.call('incr', redis.call('time')[2] .. math.random())", 0) == 1
+    assert len(store.scan()) == 1
+    assert len({call("eval", "return tostring(math.random())", 0) for _ in range(5)}) > 1
+
+
+def test_a_discarded_run_does_not_load_a_script(call):
+    script = b"return 'loaded by the second command'"
+    replies = call.pipeline([["evalsha", sha1(script).hexdigest(), 0], ["eval", script, 0], ["incr", "n"]])
+    assert replies[0].text.startswith("NOSCRIPT") and replies[2] == 1
+
+
+def test_the_least_recently_used_script_is_forgotten(call):
+    first, second, *_ = call.pipeline([["script", "load", f"return {number}"] for number in range(SCRIPTS_MAX)])
+    assert call("evalsha", first, 0) == 0
+    call("script", "load", "return 'one more'")
+    assert call("script", "exists", first, second) == [1, 0]

@@ -1,0 +1,217 @@
+"""The `madkv gateway` process: its options, start and stop, access, probes, and a store that does not answer."""
+
+import codecs
+import json
+import signal
+import socket
+import ssl
+import urllib.error
+import urllib.request
+from contextlib import ExitStack, contextmanager
+
+import pytest
+
+from madkv.cli import _parser
+from madkv.errors import InvalidArgument
+from madkv.gateway.connection import TIMED_OUT
+from madkv.gateway.options import options_of
+from madkv.limits import CONNECTIONS_MIN
+from madkv.pki.authority import Authority, files, words
+from madkv.ports import free_ports
+from tests.gateway.programs import patient
+from tests.processes import Process, ServerProcess, StoreProcess, free_address, madkv, madkv_command, with_files
+from tools.harness import released
+from tools.harness.gateway import RespClient, request, running_gateway
+
+
+def options(*given):
+    return options_of(_parser().parse_args(["gateway", *map(str, given)]))
+
+
+def gateway_words(address, *more, listen="0"):
+    return ["gateway", "--address", address, "--prefix", "web/", "--listen", str(listen), *map(str, more)]
+
+
+@contextmanager
+def serving(command):
+    """Run a gateway, and yield its process and its port."""
+    with Process(command) as process:
+        yield process, int(process.wait_for(r"serving on 127\.0\.0\.1:(\d+)")[1])
+
+
+def fetch(port, path):
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    try:
+        with opener.open(f"http://127.0.0.1:{port}{path}", timeout=60) as response:
+            return response.status, response.read().decode()
+    except urllib.error.HTTPError as error:
+        with error:
+            return error.code, error.read().decode()
+
+
+@pytest.fixture
+def password(tmp_path):
+    (path := tmp_path / "password").write_text("open sesame\n")
+    return path
+
+
+@pytest.mark.parametrize(
+    ("given", "why"),
+    [
+        ("--prefix=", "--prefix: it must not be empty"),
+        ("--prefix=a/ --prefix=a/b/", "a/ contains a/b/"),
+        ("--prefix=a/ --prefix=a/", "a/ contains a/"),
+        (f"--prefix={'p' * 511}", "leave no room"),
+        ("--prefix=a --listen=redis://localhost:1", "--listen: .* is not an address"),
+        ("--prefix=a --listen=0.0.0.0:1 --insecure", "needs --password-file"),
+        ("--prefix=a --listen=[::]:1 --password-file=PASSWORD", "needs --listen-cert and --listen-key, or --insecure"),
+        ("--prefix=a --listen-cert=c", "give both"),
+        ("--prefix=a --listen-cert=c --listen-key=k --insecure", "--insecure turns TLS off"),
+        ("--prefix=a --password-file=/dev/null", "must have one line"),
+        ("--prefix=a --password-file=/dev/zero", "has more than 16,384 bytes"),
+    ],
+)
+def test_unsafe_or_invalid_options_are_refused(given, why, password):
+    with pytest.raises(InvalidArgument, match=why):
+        options(*given.replace("PASSWORD", str(password)).split())
+
+
+@pytest.mark.parametrize(
+    "data", ["sé sam".encode(), codecs.BOM_UTF8 + " sé sam\r\n\n".encode(), "sé sam\r\n".encode("utf-16")]
+)
+def test_a_password_file_may_come_from_any_editor(data, password):
+    password.write_bytes(data)
+    found = options("--prefix=a", "--listen=0.0.0.0:1", "--insecure", "--password-file", password)
+    assert found.password == "sé sam".encode()
+
+
+def test_a_start_that_fails_says_why_in_one_line(backend, gateway, password):
+    for given, why in (
+        (gateway_words(backend.address, listen=gateway.port), f"cannot listen on 127.0.0.1:{gateway.port}"),
+        (gateway_words(backend.address, listen=password), f"cannot listen on {password}"),
+        (gateway_words(backend.address, "--listen-cert", password, "--listen-key", password), "no usable certificate"),
+    ):
+        done = madkv(*given)
+        assert (done.returncode, done.stdout, done.stderr.count("\n")) == (1, "", 1) and why in done.stderr
+    assert password.read_text() == "open sesame\n"
+
+
+@pytest.mark.ci
+def test_it_waits_for_the_store_and_keeps_connections_through_an_outage():
+    address, (port, http) = free_address(), free_ports(2)
+    with Process(madkv_command(*gateway_words(address, "--http", http, "--log-format=json", listen=port))) as process:
+        assert json.loads(process.wait_for(f".*{address}.*")[0])["node"] == "gateway"
+        with RespClient(port) as call:
+            assert call.pipeline([["set", "k", 1], ["select", 0], ["ping"]]) == [(TIMED_OUT,), "OK", "PONG"]
+            assert (fetch(http, "/healthz")[0], fetch(http, "/readyz")[0], process.lines["stdout"]) == (200, 503, [])
+            with ServerProcess(listen=address) as server:
+                process.wait_for(f"^gateway to web/; serving on 127.0.0.1:{port}$")
+                while (reply := call("hset", "h", "f", 1)) == (TIMED_OUT,):  # the client may still be backing off
+                    pass
+                assert reply in (0, 1)
+                server.signal(signal.SIGSTOP)
+                try:
+                    replies = call.pipeline([["multi"], ["hlen", "h"], ["incr", "n"], ["exec"], ["dbsize"]])
+                finally:
+                    server.signal(signal.SIGCONT)
+                assert replies == ["OK", "QUEUED", "QUEUED", (TIMED_OUT,), (TIMED_OUT,)]
+        assert 'madkv_gateway_failures_total{reason="timeout"} 0.0' not in fetch(http, "/metrics")[1]
+        assert process.stop() == 0 and "Traceback" not in process.output
+
+
+def test_probes_metrics_the_connection_limit_and_a_clean_stop(backend, store):
+    command = with_files(200, [*patient(), *gateway_words(backend.address, "--http", 0)])
+    with serving(command) as (process, port), ExitStack() as stack:
+        http = process.wait_for(r"metrics at http://127.0.0.1:(\d+)/metrics")[1]
+        clients = [stack.enter_context(RespClient(port)) for _ in range(CONNECTIONS_MIN)]
+        assert [client("incr", "n") for client in clients][-1] == CONNECTIONS_MIN
+        assert stack.enter_context(RespClient(port)).read().text == "ERR max number of clients reached"
+        assert fetch(http, "/readyz")[0] == 200
+        metrics = fetch(http, "/metrics")[1].splitlines()
+        for name in ("connections", 'commands_total{command="incr"}', "batch_seconds_count"):
+            assert f"madkv_gateway_{name} {CONNECTIONS_MIN}.0" in metrics
+
+        process.signal(signal.SIGHUP)
+        clients[0].socket.sendall(request("select", 0) + request("incr", "n") + request("select", 0) * 100)
+        assert clients[0].read() == "OK"
+        process.signal(signal.SIGTERM)
+        assert clients[0].read() == CONNECTIONS_MIN + 1
+        assert process.wait() == 0 and "Traceback" not in process.output
+
+
+def test_a_unix_socket_survives_a_kill_and_works_without_lupa(backend, store, tmp_path_factory):
+    path = tmp_path_factory.mktemp("s") / "s"
+    with socket.socket(socket.AF_UNIX) as stale:
+        stale.bind(str(path))
+    with Process([*patient("sys.modules['lupa'] = None"), *gateway_words(backend.address, listen=path)]) as process:
+        process.wait_for(f"serving on {path}$")
+        with RespClient(path) as call:
+            assert call("zadd", "z", 1, "m") == 1 and "'.[gateway]'" in call("eval", "return 1", 0).text
+        assert path.stat().st_mode & 0o777 == 0o660
+        assert process.stop() == 0 and not path.exists()
+
+
+def test_the_password_and_a_renewed_certificate(backend, store, password, tmp_path):
+    def new_certificate():
+        Authority.make(tmp_path).issue(tmp_path, "gateway", "urn:gateway", ["127.0.0.1"])
+        return ssl.create_default_context(cafile=tmp_path / "ca.pem")
+
+    tls = new_certificate()
+    given = (
+        "--password-file",
+        password,
+        "--listen-cert",
+        tmp_path / "gateway.pem",
+        "--listen-key",
+        tmp_path / "gateway.key",
+    )
+    with serving([*patient(), *gateway_words(backend.address, *given)]) as (process, port):
+        with RespClient(port, tls) as call:
+            attempts = [
+                ["set", "k", 1],
+                ["multi"],
+                ["exec"],
+                ["hello", 3],
+                ["auth", "open"],
+                ["auth", "ada", "open sesame"],
+            ]
+            codes = [reply.text.split()[0] for reply in call.pipeline(attempts)]
+            assert codes == ["NOAUTH", "NOAUTH", "EXECABORT", "NOAUTH", "WRONGPASS", "WRONGPASS"]
+            assert call.pipeline([["auth", "open sesame"], ["mget", *"k" * 20]]) == ["OK", [None] * 20]
+        with RespClient(port, tls) as call:
+            assert call("mget", *"k" * 20).text == "ERR Protocol error: unauthenticated multibulk length"
+        for name in ("ca.pem", "ca.key", "gateway.pem", "gateway.key"):
+            (tmp_path / name).unlink()
+        RespClient(port, tls).close()
+        process.wait_for("keeping the previous certificate")
+        with RespClient(port, new_certificate()) as call:
+            assert call("hello", 3, "auth", "default", "open sesame")[0] == "%"
+            assert call("get", "k") == ("_", "")
+            call("set", "v", bytes(500_000))
+            assert call.pipeline([["get", "v"]] * 40) == [bytes(500_000)] * 40
+        assert "Traceback" not in process.output
+
+
+@pytest.mark.ci
+def test_the_certificate_decides_what_clients_may_do(tmp_path):
+    with StoreProcess(tmp_path / "store", "--secure") as store:
+        invitation = madkv("invite", "web", "--write", "web/own/", "--read", "web/", "--dir", tmp_path / "store")
+        assert madkv(*invitation.stdout.split()[1:], "--dir", tmp_path / "web").returncode == 0
+        given = "--prefix=web/", "--prefix=other/", *words(files(tmp_path / "web", "client"))
+        with (
+            running_gateway(store.address, tmp_path / "log", *given, program=patient()) as gateway,
+            RespClient(gateway.port) as call,
+        ):
+            replies = call.pipeline([["incr", "own/n"], ["incr", "n"], ["incr", "own/n"], ["flushdb"], ["get", "n"]])
+            replies += call.pipeline([["select", 1], ["get", "n"], ["mget", "a", "b"], ["scan", 0]])
+    outcomes = [reply.text.split()[0] if isinstance(reply, tuple) else reply for reply in replies]
+    assert outcomes == [1, "NOPERM", 2, "OK", None, "OK", "NOPERM", "NOPERM", "NOPERM"]
+
+
+@pytest.mark.ci
+def test_a_store_of_an_earlier_format_level_is_refused(git_history, tmp_path):
+    address, installed = free_address(), released.install(tmp_path / "old", released.THIRD)
+    with Process(released.madkv(installed, "start", address, "--dir", str(tmp_path / "store"))) as store:
+        store.wait_for("serving on")
+        done = madkv(*gateway_words(address))
+    assert done.returncode == 1 and "must have format level 5" in done.stderr

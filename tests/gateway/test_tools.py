@@ -1,0 +1,27 @@
+"""Short runs of the gateway's fault test and benchmark."""
+
+import subprocess
+import sys
+
+import pytest
+
+from tests import SEED
+from tests.needs import need
+from tests.processes import ROOT
+
+
+def run(module, *options):
+    return subprocess.run([sys.executable, "-m", module, *options], cwd=ROOT, capture_output=True, text=True)
+
+
+@pytest.mark.ci
+def test_no_write_is_lost_or_repeated_when_leaders_are_killed():
+    done = run("tools.faults.gateways", "kills=2", f"seed={SEED}")
+    assert done.returncode == 0 and "Kill 2: " in done.stdout, done.stdout + done.stderr
+
+
+@pytest.mark.full
+def test_the_benchmark_prints_all_figures():
+    need("redis-server", "redis-tools")
+    done = run("tools.bench.gateway", "calls=200", "runs=1", "connections=20")
+    assert all(part in done.stdout for part in ("INCR, 50 conn.", "CPU per limiter: ", "Memory: ", "bounds: ")), done
