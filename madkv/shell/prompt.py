@@ -8,7 +8,7 @@ import os
 import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any
+from typing import IO, Any
 
 from madkv.client.blocking import BlockingClient
 from madkv.client.coordination.watches import Change
@@ -17,7 +17,17 @@ from madkv.console import tell
 from madkv.errors import Abandoned, MadKVError
 from madkv.limits import KEY_BYTES_MAX, MIB
 from madkv.shell.terminal import CANONICAL_BYTES_MAX, TRUNCATED, is_pasting, line_editing
-from madkv.shell.words import ESCAPED, SEPARATORS, parse_ttl, read_arguments, show, show_field, show_ttl
+from madkv.shell.words import (
+    ESCAPED,
+    SEPARATORS,
+    ends_in_quote,
+    opens_quote,
+    parse_ttl,
+    read_arguments,
+    show,
+    show_field,
+    show_ttl,
+)
 
 KEYS_REMEMBERED = 1000
 PAIRS_SHOWN = 100
@@ -100,8 +110,8 @@ class Shell(cmd.Cmd):
         self._interactive = interactive
         self._line_number = 0
         self._warnings: set[str] = set()
-        self.has_failed = False
-        """Whether a line of piped input has failed."""
+        self.failed_line = 0
+        """The number of the last line of piped input that has failed; 0 if none has."""
         if interactive:
             self.intro = f"MadKV at {where}. Type help for the commands, Ctrl-D to leave."
         else:
@@ -111,9 +121,10 @@ class Shell(cmd.Cmd):
         """Run commands until the input ends. For piped input, `cmd` would read a line of any length into memory."""
         if self._interactive:
             return super().cmdloop(intro)
-        while True:
+        source: IO[str] | None = self.stdin
+        while source is not None:
             self.stdout.flush()  # the writer may wait for the response before it sends the next line
-            text = self.stdin.readline(LINE_CHARACTERS_MAX + 1)
+            text = source.readline(LINE_CHARACTERS_MAX + 1)
             line = self.precmd(text.rstrip("\r\n") if text else "EOF")
             if self._line_number == 1 and line.startswith(UTF_16_MARKS):
                 return self._fail("the input is in UTF-16: save it as UTF-8")
@@ -121,6 +132,32 @@ class Shell(cmd.Cmd):
                 return self._fail(f"a line has at most {LINE_CHARACTERS_MAX:,} characters; the rest was not run")
             if self.onecmd(line):
                 return None
+            if source is self.stdin and self.failed_line == self._line_number and opens_quote(line):
+                source = self._skip_quoted_lines()
+        return None
+
+    def _skip_quoted_lines(self) -> IO[str] | None:
+        """Skip the rest of quoted text with line breaks. Return the input that is left to run, or None to stop.
+
+        Such text is a value, perhaps from `shlex.quote`, and must not be taken for commands. If the quote is never
+        closed, it was a typing error, and the lines are commands after all.
+        """
+        ahead, length, last = io.StringIO(), 0, self._line_number
+        while text := self.stdin.readline(LINE_CHARACTERS_MAX + 1 - length):
+            length += ahead.write(text)
+            last += 1
+            if length > LINE_CHARACTERS_MAX:
+                self._fail(f"the quote is not closed within {LINE_CHARACTERS_MAX:,} characters; the rest was not run")
+                return None
+            if not ends_in_quote(f"'{text}"):
+                self._fail(
+                    f"its quoted text goes on to line {last}, so those lines were not run; "
+                    "store text with line breaks with `madkv put` or `madkv import`"
+                )
+                self._line_number = last
+                return self.stdin
+        ahead.seek(0)
+        return ahead
 
     def _words(self, line: str, usage: str, fits: Callable[[list[bytes]], bool] | None = None) -> list[bytes]:
         """Split a line into arguments that `fits` accepts; by default, as many as `usage` names. Raises _Usage."""
@@ -171,7 +208,7 @@ class Shell(cmd.Cmd):
         if self._interactive:
             self._say(text)
         else:
-            self.has_failed = True
+            self.failed_line = self._line_number
             self._tell(text)
 
     def _tell(self, text: str) -> None:
@@ -450,7 +487,7 @@ def run_shell(server: str | None, managers: str | None = None) -> int:
             while True:
                 try:
                     shell.cmdloop()
-                    return EXIT_LINE_FAILED if shell.has_failed else 0
+                    return EXIT_LINE_FAILED if shell.failed_line else 0
                 except KeyboardInterrupt:
                     if not interactive:
                         return EXIT_INTERRUPTED

@@ -65,6 +65,21 @@ def read_arguments(line: str, fits: Callable[[list[bytes]], bool]) -> Arguments:
     return Arguments(posix, _POSIX if is_doubtful else "", is_literal=False)
 
 
+def opens_quote(line: str) -> bool:
+    """Return whether a line has no literal reading, and ends between single quotes, as the first of several may."""
+    try:
+        _limited(_literal_words(line))
+    except ValueError:
+        return ends_in_quote(line)
+    return False
+
+
+def ends_in_quote(line: str) -> bool:
+    """Return whether a POSIX shell would be between single quotes at the end of a line."""
+    incomplete = (part[0] for part in _POSIX_PART.finditer(line) if part.lastindex is None)
+    return next(incomplete, "") == "'"
+
+
 def _limited(words: Iterator[str]) -> list[bytes]:
     taken = [word.encode("utf-8", "surrogateescape") for word in islice(words, WORDS_MAX + 1)]
     if len(taken) > WORDS_MAX:

@@ -21,7 +21,7 @@ import pytest
 from madkv.cli import main
 from madkv.client.blocking import BlockingClient
 from madkv.client.coordination.watches import Change
-from madkv.shell.prompt import Shell, format_change, run_shell
+from madkv.shell.prompt import LINE_CHARACTERS_MAX, Shell, format_change, run_shell
 from madkv.wire.boxes import COMMAND, Box
 from tests.client.proxy import Fate, Proxy
 from tests.needs import need
@@ -239,6 +239,30 @@ def test_scripts_for_the_posix_quoting_of_the_first_version_work_or_get_one_warn
     with BlockingClient(own_server.address) as client:
         values = [value for _, value in client.pairs(prefix="quoted-")]
     assert values == [b"O'Brien", b"dark green", b"1", rb"O\'Brien", rb"C:\\tmp"]
+
+
+@pytest.mark.parametrize("first", ["note", "it's a note", ""])
+def test_the_lines_of_a_quoted_value_are_not_run_as_commands(empty_store: str, first: str) -> None:
+    value = shlex.quote(f"{first}\ndelete kept\n# Ada's\ndelete kept\n")
+    done = piped(empty_store, f"put kept 1\nput note {value}\nput after 2\nfetch\n")
+    with BlockingClient(empty_store) as client:
+        assert list(client.pairs()) == [(b"after", b"2"), (b"kept", b"1")]
+    _, skipped, last = done.stderr.splitlines()
+    assert skipped.startswith("madkv shell: line 2: its quoted text goes on to line 6, so those lines were not run")
+    assert (done.returncode, last.split(": ")[1]) == (1, "line 8")
+
+
+def test_the_lines_after_a_stray_apostrophe_are_run(empty_store: str) -> None:
+    done = piped(empty_store, "# 'tis a comment\nput a it's late\nput b it's\nput c 'open\nput d 'x y'\nfetch\n")
+    with BlockingClient(empty_store) as client:
+        assert list(client.pairs()) == [(b"b", b"it's"), (b"d", b"x y")]
+    assert re.findall(r"line (\d+)", done.stderr) == ["2", "4", "6"]
+
+
+def test_nothing_is_run_after_quoted_text_that_is_too_long(empty_store: str) -> None:
+    done = piped(empty_store, "put a '" + f"{'x' * (LINE_CHARACTERS_MAX // 4)}\n" * 5 + "put b 1\n'\n")
+    assert (done.returncode, done.stdout) == (1, "")
+    assert done.stderr.endswith("characters; the rest was not run\n")
 
 
 def test_a_script_in_utf_16_is_refused_with_the_reason(own_server: ServerProcess) -> None:
