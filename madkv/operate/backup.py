@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from madkv import __version__
-from madkv.console import fail, run, say, show_progress
+from madkv.console import fail, run, say, show_progress, tell
 from madkv.errors import MadKVError
 from madkv.operate.backup_file import BackupPoint, BackupWriter, NotABackup, Record, Summary, verify
 from madkv.operate.consistent_read import read_all
@@ -22,6 +22,8 @@ def backup(path: Path, managers: str, force: bool = False, without_ttl_keys: boo
 
     Return the exit status, as `run` does. The file is created only on success.
     """
+    if path == Path("-"):  # Many tools take this for stdout, so the user may be piping the summary into an archive.
+        tell("madkv backup: warning: the backup goes to a file with the name `-`; stdout gets only a summary")
 
     def work() -> str:
         with BackupWriter(path, force=force) as writer:

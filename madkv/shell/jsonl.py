@@ -24,7 +24,13 @@ TOKEN_CHARACTERS_MAX = 6 * VALUE_BYTES_MAX + 2
 STRING_CHARACTERS_MAX = 4 * math.ceil(VALUE_BYTES_MAX / 3)
 """The longest value in base64."""
 SHORT_LINE_CHARACTERS_MAX = 4096
+HEAD_BYTES = 12
+"""Enough to recognise the encoding, or another kind of file."""
 
+_OTHER_FILES = {
+    b"\x1f\x8b": "compressed: decompress it first",
+    b"MadKV backup": "a backup: load it with `madkv restore`",
+}
 _TOO_LONG = f"a value has at most {VALUE_BYTES_MAX:,} bytes"
 _INVISIBLE = re.compile("[\x7f-\x9f\u2028\u2029\ufeff]")  # valid in JSON, but terminals and editors act on them
 _SPACE = re.compile("[ \t\n\ufeff]*")  # concatenated files have a byte-order mark in the middle
@@ -163,8 +169,11 @@ class _Scanner:
 
     def __init__(self, chunks: Iterator[bytes]) -> None:
         head = b""
-        while len(head) < 4 and (chunk := next(chunks, b"")):
+        while len(head) < HEAD_BYTES and (chunk := next(chunks, b"")):
             head += chunk
+        for beginning, kind in _OTHER_FILES.items():
+            if head.startswith(beginning):
+                raise InvalidLine(1, f"this file is {kind}")
         self._encoding = json.detect_encoding(head)
         self._decoder = io.IncrementalNewlineDecoder(codecs.getincrementaldecoder(self._encoding)(_UNDECODABLE), True)
         self._chunks: Iterator[bytes] | None = chain([head], chunks)

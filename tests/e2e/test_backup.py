@@ -120,6 +120,14 @@ def test_backup_replaces_only_regular_files(full: Cluster, tmp_path: Path) -> No
         assert path.lstat().st_ino == before.st_ino
 
 
+@pytest.mark.ci
+def test_backup_warns_that_a_dash_is_not_stdout(full: Cluster, tmp_path: Path) -> None:
+    command = madkv_command("backup", "-", "--managers", full.address)
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
+    assert "warning: the backup goes to a file with the name `-`" in done.stderr
+    assert verify(tmp_path / "-").pairs == len(PAIRS)
+
+
 @pytest.mark.parametrize("redirection", [">/dev/full", "2>/dev/full", "| true", "2>&-", ">&-"])
 @pytest.mark.ci
 def test_a_failed_stdout_does_not_affect_the_result(full: Cluster, tmp_path: Path, redirection: str) -> None:

@@ -1,5 +1,6 @@
 """The file format of `madkv export` and `madkv import`."""
 
+import gzip
 import json
 import random
 from itertools import chain, islice, repeat
@@ -7,6 +8,7 @@ from itertools import chain, islice, repeat
 import pytest
 
 from madkv.limits import VALUE_BYTES_MAX
+from madkv.operate.backup_file import MAGIC
 from madkv.shell import jsonl
 from madkv.shell.jsonl import InvalidLine, Row, format_line, parse
 from madkv.wire.ttls import LEASED
@@ -83,6 +85,13 @@ def test_an_error_names_its_line(data: bytes, message: str) -> None:
     with pytest.raises(InvalidLine) as error:
         parsed(data)
     assert str(error.value).startswith(message)
+
+
+def test_a_compressed_file_and_a_backup_are_recognised() -> None:
+    with pytest.raises(InvalidLine, match="is compressed: decompress it first"):
+        parsed(gzip.compress(GOOD))
+    with pytest.raises(InvalidLine, match="is a backup: load it with `madkv restore`"):
+        parsed(MAGIC + bytes(100))
 
 
 def test_the_longest_spelling_of_a_value_is_read_and_an_endless_one_is_refused() -> None:
