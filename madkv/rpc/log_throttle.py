@@ -11,26 +11,35 @@ from madkv.limits import LEADERLESS_LOG_SECONDS, LOG_THROTTLE_SECONDS, TRANSIENT
 
 REASONS_KEPT = 4
 """How many recent messages are remembered per key: attempts to reach a node may fail for alternating reasons."""
+SOURCES_MAX = 16
+"""How many sources a ThrottledLog tells apart at a time. Any others share one line per interval."""
 
 
 class ThrottledLog:
-    """A log that emits at most one line per LOG_THROTTLE_SECONDS, with a count of the lines suppressed before it."""
+    """A log that emits at most one line per LOG_THROTTLE_SECONDS, with a count of the lines suppressed before it.
+
+    If the caller names the source of each line, the limit applies to each source, so that a noisy one hides no other.
+    """
 
     def __init__(self, clock: IReactorTime, log: Logger, level: Any = LogLevel.info) -> None:
         self._clock = clock
         self._log = log
         self._level = level
-        self._next = 0.0
-        self._suppressed = 0
+        self._sources: dict[Hashable, tuple[float, int]] = {}  # when the next line is due, and the suppressed lines
 
-    def emit(self, line: str) -> None:
+    def emit(self, line: str, source: Hashable = None) -> None:
         """Log the line, or count it as suppressed."""
         now = self._clock.seconds()
-        if now < self._next:
-            self._suppressed += 1
+        if source not in self._sources and len(self._sources) >= SOURCES_MAX:
+            self._sources = {each: state for each, state in self._sources.items() if now < state[0]}
+            if len(self._sources) >= SOURCES_MAX:
+                source = None
+        due, suppressed = self._sources.get(source, (0.0, 0))
+        if now < due:
+            self._sources[source] = due, suppressed + 1
             return
-        more = f" ({self._suppressed:,} similar lines suppressed)" if self._suppressed else ""
-        self._next, self._suppressed = now + LOG_THROTTLE_SECONDS, 0
+        more = f" ({suppressed:,} similar lines suppressed)" if suppressed else ""
+        self._sources[source] = now + LOG_THROTTLE_SECONDS, 0
         self._log.emit(self._level, "{line}{more}", line=line, more=more)
 
 

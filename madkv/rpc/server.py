@@ -116,7 +116,8 @@ class RPCServerProtocol(BoxProtocol):
         """Count an error that the client receives, and log a denial."""
         self._service.errors[(Denied if isinstance(error, Denied) else type(error)).__name__] += 1
         if isinstance(error, Denied):
-            self._service.denials.emit(f"denied a call from {self.peer}: {error}")
+            names = self.identity and self.identity.names
+            self._service.denials.emit(f"denied a call from {self.peer}: {error}", names)
 
     def respond(self, tag: bytes, box: bytes) -> None:
         """Send a response, unless the request had no tag and so expects none."""

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from functools import partial
 
 from madkv.errors import Denied, MadKVError, UnknownSession
+from madkv.limits import KEY_BYTES_MAX
 from madkv.rights import Rights
 from madkv.state.owners import owner_of
 from madkv.state.state_machine import StateMachine
@@ -50,6 +51,8 @@ def _range(start: bytes, before: bytes | None) -> str:
     first = f"from {_quoted(start)}" if start > b"\0" else "from the first"
     if before is None:
         return f"all keys {first} on" if start > b"\0" else "all keys"
+    if before == start.ljust(KEY_BYTES_MAX, b"\xff") + b"\0":
+        return f"all keys that start with {_quoted(start)}" if start else "all keys"
     if before.endswith(b"\0"):
         return f"all keys {first} through {_quoted(before[:-1])}"
     return f"all keys {first} up to {_quoted(before)}"

@@ -12,6 +12,7 @@ from madkv.errors import Busy, Denied, InvalidArgument, Locked, NotLeader, Unkno
 from madkv.limits import LOG_THROTTLE_SECONDS
 from madkv.ranges import EVERYTHING
 from madkv.rights import Rights, Row, Table
+from madkv.rpc.log_throttle import SOURCES_MAX
 from madkv.server.backups import Backups
 from madkv.server.permissions import readable_parts
 from madkv.server.txn.recovery import Recovery
@@ -97,6 +98,29 @@ class OneReplicaTest(SynchronousTestCase):
         self.assertEqual([each["log_level"] for each in events], [LogLevel.warn] * 2, "the default log omits info")
         lines = list(map(formatEvent, events))
         self.assertRegex(lines[1], r"^denied a call from .*: program web may not read the key 'x' \(39 similar")
+
+    def test_a_program_that_is_denied_all_the_time_does_not_hide_another(self) -> None:
+        events: list[Any] = []
+        self.patch(self.factory.denials, "_log", Logger(observer=events.append))
+        for program in (self.web, self.web, self.other, self.other):
+            program.get(b"secret")
+        denials = [formatEvent(each).partition(": ")[2] for each in events]
+        self.assertEqual(denials, [f"program {name} may not read the key 'secret'" for name in ("web", "other")])
+
+    def test_many_denied_programs_are_logged_at_a_bounded_rate(self) -> None:
+        events: list[Any] = []
+        self.patch(self.factory.denials, "_log", Logger(observer=events.append))
+        for number in range(2 * SOURCES_MAX):
+            Program(self.factory, f"unlisted{number}").get(b"secret")
+        self.assertEqual(len(events), SOURCES_MAX + 1)
+        self.clock.advance(LOG_THROTTLE_SECONDS)
+        for program in (self.web, self.other):
+            program.get(b"secret")
+        self.assertEqual(len(events), SOURCES_MAX + 3, "programs that have become quiet make room")
+
+    def test_a_denied_scan_of_a_prefix_names_the_prefix(self) -> None:
+        box = self.web.call(codec.SCAN, codec.fields(start=b"jobs/", end=b"jobs/".ljust(511, b"\xff")))
+        self.assertEqual(str(error_in(box)), "program web may not read all keys that start with 'jobs/'")
 
     def test_a_denied_key_does_not_fail_the_others_of_its_message(self) -> None:
         message = self.web.message((PUT, b"other/a", b"1"), (PUT, b"web/a", b"1"))
