@@ -14,6 +14,7 @@ import pytest
 
 from madkv import levels, small_files
 from madkv.client.coordination.leases import CLOCK_ERROR
+from madkv.gateway import limits as gateway
 from madkv.limits import *
 from madkv.operate import backup_file, rights_file
 from madkv.pki.machine_certificates import SECRET_CHARACTERS
@@ -103,6 +104,15 @@ TIED = {
     "partial messages, queued": (BUFFERED_BYTES_MAX,),
     "old values for open scans": (MemoryStore()._undo_bytes_max,),
     "recent changes": (CHANGES_BYTES_MAX, BOX_BYTES_MAX),
+    # The gateway
+    "connections of Redis clients": (gateway.CONNECTIONS_MAX,),
+    "a Redis request": (gateway.BUFFER_BYTES_MAX,),
+    "unparsed input": (gateway.BUFFER_BYTES_MAX,),
+    "waiting commands": (gateway.BATCH_COMMANDS_MAX,),
+    "the store's answer": (gateway.TIMEOUT_SECONDS,),
+    "a script's run": (gateway.SCRIPT_SECONDS_MAX, gateway.SCRIPT_MEMORY_BYTES_MAX, gateway.ROUNDS_MAX),
+    "cached scripts": (gateway.SCRIPTS_MAX, gateway.SCRIPT_BYTES_MAX),
+    "SCAN cursors": (gateway.CURSORS_MAX,),
     # Disk
     "The data file": (
         environment.MAP_BYTES,

@@ -184,7 +184,7 @@ INVOCATIONS = {
     ),
     "madkv export": Invocation(service="madkv start"),
     "madkv finish-upgrade": Invocation(arguments="--managers $managers", service="madkv cluster"),
-    "madkv gateway": until("serving on", arguments="--prefix web/", service="madkv start"),
+    "madkv gateway": until("serving on", before=SERVICES["madkv start"], arguments="--prefix web/"),
     "madkv get": Invocation(arguments="colour", script="madkv put {last} green\n{command}", service="madkv start"),
     "madkv help": Invocation(),
     "madkv import": Invocation(

@@ -1,8 +1,10 @@
 """Ordinary uses of real Redis packages through a gateway, each with a refusal where it has one."""
 
 import json
+import re
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -11,10 +13,14 @@ from django.core.cache.backends.redis import RedisCache
 from flask import Flask
 from flask_limiter import Limiter
 
+from madkv.gateway import connection  # noqa: F401  (importing it registers all commands)
+from madkv.gateway.commands import COMMANDS
 from tests.needs import need
-from tests.processes import COMMAND_SECONDS_MAX
+from tests.processes import COMMAND_SECONDS_MAX, ROOT
 
 pytestmark = pytest.mark.ci
+
+PAGE = (ROOT / "docs/redis-clients.md").read_text()
 
 
 @pytest.fixture
@@ -70,9 +76,27 @@ def test_flask_limiter(url, strategy):
     assert [app.test_client().get("/").status_code for _ in range(5)] == [200, 200, 200, 429, 429]
 
 
-def test_ioredis_with_rate_limiter_flexible(gateway, store, tmp_path):
+@pytest.fixture(scope="module")
+def node_project(tmp_path_factory):
     need("npm")
-    project = shutil.copytree(Path(__file__).with_name("node"), tmp_path / "node")
+    project = shutil.copytree(Path(__file__).with_name("node"), tmp_path_factory.mktemp("node") / "project")
     output_of("npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund", "--prefer-offline", cwd=project)
-    seen = json.loads(output_of("node", "limit.js", gateway.port, cwd=project))
+    return project
+
+
+def test_ioredis_with_rate_limiter_flexible(gateway, store, node_project):
+    seen = json.loads(output_of("node", "limit.js", gateway.port, cwd=node_project))
     assert seen == {"admitted": 150, "refused": 50, "multi": [[None, 1], [None, {"name": "Ada"}]]}
+
+
+def test_the_examples_of_the_manual(gateway, store, node_project):
+    python, node = re.findall(r"```(?:py|js)\n(.*?)```", PAGE.replace("6379", str(gateway.port)), re.DOTALL)
+    assert output_of(sys.executable, "-c", python) == "b'ada'\n"
+    assert output_of("node", "-e", node, cwd=node_project) == "ada\n"
+    assert store.get("web/job/7") == b"ada"
+
+
+def test_the_manual_lists_exactly_the_commands_that_exist():
+    table = "\n".join(re.findall(r"(?m)^\| .*", PAGE.partition("\n## Commands")[2].partition("\n## ")[0]))
+    listed = re.findall(r"(?<=[|,] )[A-Z]+(?: [A-Z]+)?", table.replace("| TTLs", ""))
+    assert sorted(name.lower().replace(" ", "|").encode() for name in listed) == sorted(COMMANDS)

@@ -2,6 +2,7 @@
 
 import codecs
 import json
+import re
 import signal
 import socket
 import ssl
@@ -19,7 +20,7 @@ from madkv.limits import CONNECTIONS_MIN
 from madkv.pki.authority import Authority, files, words
 from madkv.ports import free_ports
 from tests.gateway.programs import patient
-from tests.processes import Process, ServerProcess, StoreProcess, free_address, madkv, madkv_command, with_files
+from tests.processes import ROOT, Process, ServerProcess, StoreProcess, free_address, madkv, madkv_command, with_files
 from tools.harness import released
 from tools.harness.gateway import RespClient, request, running_gateway
 
@@ -130,6 +131,8 @@ def test_probes_metrics_the_connection_limit_and_a_clean_stop(backend, store):
         metrics = fetch(http, "/metrics")[1].splitlines()
         for name in ("connections", 'commands_total{command="incr"}', "batch_seconds_count"):
             assert f"madkv_gateway_{name} {CONNECTIONS_MIN}.0" in metrics
+        documented = re.findall(r"`(madkv_gateway_\w+)", (ROOT / "docs/monitoring.md").read_text())
+        assert {line.split()[2] for line in metrics if line.startswith("# TYPE madkv_")} == set(documented)
 
         process.signal(signal.SIGHUP)
         clients[0].socket.sendall(request("select", 0) + request("incr", "n") + request("select", 0) * 100)
