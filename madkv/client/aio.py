@@ -360,6 +360,8 @@ async def _drop(calls: CallsInFlight, driver: "AsyncioDriver", suspended: Suspen
         has_leases = bool(calls.at_close)
         if has_leases and not calls.closed and not calls.is_forked():
             suspended.suspend()
+            with suppress(asyncio.CancelledError):
+                await suspended.renew_due()
         # `release_locks` spares the suspended leases. It stops their renewals, and completes any release that the end
         # of the loop has interrupted.
         while has_leases and not calls.is_dropped and not calls.is_forked():

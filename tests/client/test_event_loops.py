@@ -5,6 +5,7 @@ import gc
 import weakref
 from collections.abc import Iterator
 from contextlib import closing
+from unittest.mock import patch
 
 import pytest
 
@@ -98,6 +99,16 @@ def test_renewals_resume_in_the_next_loop(store: AsyncClient, other: BlockingCli
             await asyncio.sleep(0.01)
 
     asyncio.run(asyncio.wait_for(wait_for_renewal(), 60))
+
+
+@KINDS
+def test_a_loop_with_one_short_call_completes_a_renewal_that_is_due(store: AsyncClient, kind: str) -> None:
+    held = asyncio.run(take(store, kind))
+    for grant in held._grants:
+        grant.expires_at -= 400
+    with patch.object(aio, "CLOSE_SECONDS_MAX", 60):  # for a busy machine
+        asyncio.run(store.get("loops/none"))
+    assert held.seconds_left > 400
 
 
 def test_a_lock_expires_between_loops(store: AsyncClient, other: BlockingClient) -> None:

@@ -9,6 +9,7 @@ import atexit
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any, Self
 from weakref import WeakMethod, WeakSet
 
@@ -20,7 +21,7 @@ from madkv.client.coordination.waiters import Waiters
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.io.event_loop import Loop
 from madkv.errors import InvalidArgument, MadKVError
-from madkv.limits import RELEASE_SECONDS_MAX
+from madkv.limits import CLOSE_SECONDS_MAX, RELEASE_SECONDS_MAX
 
 CANCEL = "cancel"
 
@@ -124,6 +125,22 @@ class SuspendedLeases:
         _to_release.difference_update([each for each in list(_to_release) if not each._unexpired()])
         if self._cleanups:
             _to_release.add(self)
+
+    async def renew_due(self) -> None:
+        """Try to complete the renewals that are due, before the connections close.
+
+        The end of a loop cancels the background renewals. A renewal takes longer than one ordinary call, so a program
+        that runs each call in its own loop would never complete one.
+        """
+        now = self._calls.driver.now()
+        due = [
+            (lease, grant)
+            for lease in self._leases
+            for grant in lease._grants
+            if grant.renews_at(lease.seconds) <= now < grant.expires_at
+        ]
+        if due and (ops := due[0][0]._ops) is not None:  # All leases of a client use the same connections.
+            await ops.finish([partial(lease._renew_once, grant) for lease, grant in due], CLOSE_SECONDS_MAX)
 
     def resume(self, ops: StoreOps) -> None:
         """Renew the leases in the running event loop, and make the client's `close` release them."""

@@ -61,6 +61,10 @@ class Grant:
         self.client: object = None
         """Keeps an asyncio client alive, so that it can revoke the grant even if the program drops the client."""
 
+    def renews_at(self, seconds: float) -> float:
+        """Return when a renewal is due: after a third of the lease's `seconds`."""
+        return self.expires_at - seconds * 2 / 3
+
 
 class Lease:
     """A lease, which the client renews in the background. Keys attached to it are deleted when it is gone.
@@ -309,7 +313,7 @@ class Lease:
 async def _keep_alive(owner: Callable[[], Lease | None], seconds: float, grant: Grant, ops: StoreOps) -> None:
     """Renew a grant until it is released or lost. Revoke it if its owner has been garbage-collected."""
     while True:
-        is_disconnected = await ops.rest(max(0.0, grant.expires_at - seconds * 2 / 3 - ops.now()))
+        is_disconnected = await ops.rest(max(0.0, grant.renews_at(seconds) - ops.now()))
         lease = owner()
         if lease is None:
             await _keep_revoking(grant, ops)
