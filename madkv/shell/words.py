@@ -24,7 +24,10 @@ _LITERAL = (
     "backslashes and quotes in a word that does not start with a quote are now kept, and version 0.1.0 removed them; "
     "put the word in single quotes"
 )
-_POSIX = "double quotes and backslashes were removed as in a POSIX shell; to keep them, put the word in single quotes"
+_POSIX = (
+    "quotes and backslashes were removed as in a POSIX shell; to keep them, put the word in single quotes or, if it "
+    "contains any, in double quotes"
+)
 
 
 class Arguments(NamedTuple):
@@ -60,9 +63,18 @@ def read_arguments(line: str, fits: Callable[[list[bytes]], bool]) -> Arguments:
             return Arguments(words)
         if fits(words):
             return Arguments(words, _LITERAL)
-    # `shlex.quote` puts only an apostrophe in double quotes. Anything else may be pasted text, such as "a":1.
-    is_doubtful = any(part[2] not in (None, "'") for part in _POSIX_PART.finditer(line))
-    return Arguments(posix, _POSIX if is_doubtful else "", is_literal=False)
+    return Arguments(posix, _POSIX if _may_be_pasted(line) else "", is_literal=False)
+
+
+def _may_be_pasted(line: str) -> bool:
+    """Return whether a line has quotes that `shlex.quote` would not write, as in "a":1 or {'a':'b c'}.
+
+    That function puts only an apostrophe in double quotes, and never opens a quote right after unquoted text.
+    """
+    return any(
+        part[2] not in (None, "'") or (part[4] and line.startswith("'", part.end()))
+        for part in _POSIX_PART.finditer(line)
+    )
 
 
 def opens_quote(line: str) -> bool:

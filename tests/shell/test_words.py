@@ -44,7 +44,15 @@ def test_every_line_that_shlex_accepts_keeps_its_meaning_or_gets_a_warning() -> 
         assert words == expected or (is_literal and warning), line
 
 
-@pytest.mark.parametrize(("line", "word"), [('"a":1', b"a:1"), (r'"\\host\my share"', rb"\host\my share")])
+@pytest.mark.parametrize(
+    ("line", "word"),
+    [
+        ('"a":1', b"a:1"),
+        (r'"\\host\my share"', rb"\host\my share"),
+        ("{'name':'Ada Lovelace'}", b"{name:Ada Lovelace}"),
+        ("it's Bob's", b"its Bobs"),
+    ],
+)
 def test_text_that_may_have_been_pasted_loses_no_character_without_a_warning(line: str, word: bytes) -> None:
     words, warning, _ = read(line, 1)
     assert words == [word] and "single quotes" in warning
