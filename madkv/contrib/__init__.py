@@ -1,5 +1,6 @@
 """Backends for other frameworks, each an optional extra; see docs/integrations.md.
 
-`django.py` is a cache and a session engine, and `limits.py` a storage for rate limiters. `common.py` has what they
-share: the client, the key names and the TTLs.
+`django.py` is a cache and a session engine, and `limits.py` has the storages for rate limiters. They reach the store
+through `connection.py`, which applies the circuit breaker in `breaker.py`. `common.py` has the shared clients, the key
+names and the TTLs.
 """

@@ -31,7 +31,7 @@ def needs_extra(extra: str, package: str) -> Iterator[None]:
 
 
 def shared_client(address: str, timeout: float | None = TIMEOUT_SECONDS, tls: TLSFiles | None = None) -> BlockingClient:
-    """Return this process's client with these settings. An empty address stands for the client's default.
+    """Return this process's client with these settings. Raises InvalidArgument, also if the address is empty.
 
     Django creates a backend per thread, or per request under ASGI. A client for each would open a connection and a
     session every time, and forget the addresses that it has discovered.
@@ -45,9 +45,10 @@ def shared_client(address: str, timeout: float | None = TIMEOUT_SECONDS, tls: TL
 class Namespace:
     """The keys of one backend, which start with `FRAMEWORK/NAME/`."""
 
-    def __init__(self, framework: str, name: str) -> None:
+    def __init__(self, framework: str, name: object) -> None:
+        text = name if isinstance(name, bytes) else str(name)  # the frameworks format any prefix, even None
         # Without quoting, clearing the namespace `shop` would also clear `shop/sessions`.
-        self.prefix = f"{framework}/{quote(name, safe='')}/".encode()
+        self.prefix = f"{framework}/{quote(text, safe='')}/".encode()
 
     def key(self, name: str) -> bytes:
         """Return the store's key for a name of any length."""

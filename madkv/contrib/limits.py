@@ -1,19 +1,23 @@
-"""A storage for the `limits` package, on which Flask-Limiter and SlowAPI are built.
+"""Storages for the `limits` package, on which Flask-Limiter and SlowAPI are built.
 
-    import madkv.contrib.limits  # registers the scheme
+    import madkv.contrib.limits  # registers madkv:// and async+madkv://
 
     limiter = Limiter(get_remote_address, app=app, storage_uri="madkv://kv0:3777,kv1:3777,kv2:3777")
 
 Windows follow the wall clock. Each strategy has its own keys, so an application can switch between them.
 """
 
+import asyncio
 import struct
 import time
+from contextlib import AbstractContextManager
 
-from madkv import BlockingTransaction, MadKVError, TLSFiles
-from madkv.contrib.common import TIMEOUT_SECONDS, Namespace, needs_extra, shared_client, ttl_until
+from madkv import BlockingClient, BlockingTransaction, MadKVError, TLSFiles
+from madkv.contrib.common import TIMEOUT_SECONDS, Namespace, needs_extra, ttl_until
+from madkv.contrib.connection import Connection
 
 with needs_extra("limits", "limits"):
+    from limits.aio import storage as aio
     from limits.storage import MovingWindowSupport, SlidingWindowCounterSupport, Storage
 
 HIT = struct.Struct("!dQ")
@@ -25,26 +29,47 @@ GRACE_SECONDS = 2 * TIMEOUT_SECONDS
 class MadKVStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
     """The storage for `madkv://ADDRESS`, with all three strategies.
 
-    `key_prefix` separates applications that share a store. `timeout` and `tls` are those of the client. Calls raise the
-    client's errors, or `limits.errors.StorageError` with `wrap_exceptions`.
+    `key_prefix` separates applications that share a store. `timeout` and `tls` are those of the client. With
+    `fail_fast=False`, every call waits for the timeout during an outage. Calls raise the client's errors, or
+    `limits.errors.StorageError` with `wrap_exceptions`.
     """
 
     STORAGE_SCHEME = ["madkv"]
 
     def __init__(
         self,
-        uri: str = "madkv://",
+        uri: str | None = "madkv://",
         wrap_exceptions: bool = False,
         key_prefix: str = "",
         timeout: float | None = TIMEOUT_SECONDS,
         tls: TLSFiles | None = None,
+        fail_fast: bool = True,
     ) -> None:
         super().__init__(uri, wrap_exceptions)
-        self.store = shared_client(uri.removeprefix("madkv://").removesuffix("/"), timeout, tls)
+        self.key_prefix = key_prefix
+        self._connection = Connection((uri or "").split("://")[-1].removesuffix("/"), timeout, tls, fail_fast)
         self._namespace = Namespace("limits", key_prefix)
+
+    @property
+    def store(self) -> BlockingClient:
+        """The process's client. Do not close it. Its calls wait during an outage."""
+        return self._connection.client
+
+    @store.setter
+    def store(self, client: BlockingClient) -> None:
+        self._connection.assign(client)
+
+    @property
+    def storage(self) -> BlockingClient:
+        """The same as `store`, under the name that `flask limiter config` expects."""
+        return self.store
 
     def _key(self, key: str, part: object) -> bytes:
         return self._namespace.key(f"{key}/{part}")
+
+    def _calling(self, key: str) -> AbstractContextManager[BlockingClient]:
+        """Provide the client for calls on a limit. Its keys are neighbours, so one of them stands for all."""
+        return self._connection.calling(self._key(key, ""))
 
     @property
     def base_exceptions(self) -> type[Exception]:
@@ -52,35 +77,41 @@ class MadKVStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
 
     def check(self) -> bool:
         try:
-            self.store.get(self._namespace.prefix)
+            with self._connection.calling(self._namespace.prefix) as store:
+                store.get(self._namespace.prefix)
         except MadKVError:
             return False
         return True
 
     def reset(self) -> int:
         """Delete all keys with this storage's `key_prefix`, and return their number."""
-        return self.store.delete_range(prefix=self._namespace.prefix)
+        return self._connection.delete_prefix(self._namespace.prefix)
 
     def clear(self, key: str) -> None:
-        for part in (self.get_expiry(key), "fixed", "moving"):
-            self.store.delete(self._key(key, part))
+        deadline = self.get_expiry(key)
+        with self._calling(key) as store:
+            for part in (deadline, "fixed", "moving"):
+                store.delete(self._key(key, part))
 
     # --- Fixed window: one key holds the deadline, which names the window's counter. Hits on it never conflict --------
 
     def incr(self, key: str, expiry: int, amount: int = 1) -> int:
         name = self._key(key, "fixed")
-        while (deadline := float((stored := self.store.get(name)) or 0)) <= time.time():
-            deadline = time.time() + expiry
-            if self.store.compare_and_swap(name, stored, repr(deadline).encode(), seconds=_ttl(deadline)):
-                break
-        return self.store.add(self._key(key, deadline), amount, seconds=_ttl(deadline))
+        with self._calling(key) as store:
+            while (deadline := float((stored := store.get(name)) or 0)) <= time.time():
+                deadline = time.time() + expiry
+                if store.compare_and_swap(name, stored, repr(deadline).encode(), seconds=_ttl(deadline)):
+                    break
+            return store.add(self._key(key, deadline), amount, seconds=_ttl(deadline))
 
     def get(self, key: str) -> int:
         deadline = self.get_expiry(key)
-        return int(self.store.get(self._key(key, deadline)) or 0) if deadline > time.time() else 0
+        with self._calling(key) as store:
+            return int(store.get(self._key(key, deadline)) or 0) if deadline > time.time() else 0
 
     def get_expiry(self, key: str) -> float:
-        return max(float(self.store.get(self._key(key, "fixed")) or 0), time.time())
+        with self._calling(key) as store:
+            return max(float(store.get(self._key(key, "fixed")) or 0), time.time())
 
     # --- Moving window: one key holds the log of the admitted hits ----------------------------------------------------
 
@@ -96,43 +127,113 @@ class MadKVStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
                 txn.put(name, b"".join(HIT.pack(*hit) for hit in [*hits, (now, amount)]), seconds=_ttl(now + expiry))
             return True
 
-        return self.store.transact(acquire)
+        with self._calling(key) as store:
+            return store.transact(acquire)
 
     def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
-        hits = _recent(self.store.get(self._key(key, "moving")), expiry)
+        with self._calling(key) as store:
+            hits = _recent(store.get(self._key(key, "moving")), expiry)
         return min((at for at, _ in hits), default=time.time()), sum(cost for _, cost in hits)
 
     # --- Sliding window counter: a counter for each period, numbered from the epoch -----------------------------------
 
     def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         now = time.time()
-        previous, seconds_left, current, _ = self._sliding_window(key, expiry, now)
+        previous, current, seconds_left = self._sliding_window(key, expiry, now)
         allowed = limit - int(previous * seconds_left / expiry)
         if current + amount > allowed:
             return False
         name, ttl = self._periods(key, expiry, now)[1], _ttl(now + seconds_left + expiry)
-        if self.store.add(name, amount, seconds=ttl) <= allowed:
-            return True
-        self.store.add(name, -amount, seconds=ttl)  # concurrent hits came first, and a refused hit does not count
-        return False
+        with self._calling(key) as store:
+            if store.add(name, amount, seconds=ttl) <= allowed:
+                return True
+            store.add(name, -amount, seconds=ttl)  # concurrent hits came first, and a refused hit does not count
+            return False
 
     def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
-        return self._sliding_window(key, expiry, time.time())
+        previous, current, seconds_left = self._sliding_window(key, expiry, time.time())
+        return (
+            previous,
+            seconds_left if previous else 0.0,
+            current,
+            seconds_left + expiry if previous or current else 0.0,
+        )
 
     def clear_sliding_window(self, key: str, expiry: int) -> None:
-        for name in self._periods(key, expiry, time.time()):
-            self.store.delete(name)
+        with self._calling(key) as store:
+            for name in self._periods(key, expiry, time.time()):
+                store.delete(name)
 
-    def _sliding_window(self, key: str, expiry: int, now: float) -> tuple[int, float, int, float]:
-        """Return the previous period's count and the seconds until it no longer matters, then the current period's."""
+    def _sliding_window(self, key: str, expiry: int, now: float) -> tuple[int, int, float]:
+        """Return the counts of the previous and the current period, and the seconds until the current one ends."""
         previous, current = self._periods(key, expiry, now)
-        counts, seconds_left = self.store.get_many([previous, current]), expiry - now % expiry
-        return int(counts[previous] or 0), seconds_left, int(counts[current] or 0), seconds_left + expiry
+        with self._calling(key) as store:
+            counts = store.get_many([previous, current])
+        return int(counts[previous] or 0), int(counts[current] or 0), expiry - now % expiry
 
     def _periods(self, key: str, expiry: int, now: float) -> tuple[bytes, bytes]:
         """Return the keys of the previous and the current period's counter."""
         period = int(now // expiry)
         return self._key(key, period - 1), self._key(key, period)
+
+
+class AsyncMadKVStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindowCounterSupport):
+    """The storage of `limits.aio` for `async+madkv://ADDRESS`. It has the options and the keys of MadKVStorage.
+
+    Its calls run in the event loop's default executor, so it works in any number of event loops.
+    """
+
+    STORAGE_SCHEME = ["async+madkv"]
+
+    def __init__(
+        self,
+        uri: str | None = "async+madkv://",
+        wrap_exceptions: bool = False,
+        key_prefix: str = "",
+        timeout: float | None = TIMEOUT_SECONDS,
+        tls: TLSFiles | None = None,
+        fail_fast: bool = True,
+    ) -> None:
+        super().__init__(uri, wrap_exceptions)
+        self.key_prefix = key_prefix
+        self._blocking = MadKVStorage(uri, key_prefix=key_prefix, timeout=timeout, tls=tls, fail_fast=fail_fast)
+
+    @property
+    def base_exceptions(self) -> type[Exception]:
+        return MadKVError
+
+    async def check(self) -> bool:
+        return await asyncio.to_thread(self._blocking.check)
+
+    async def reset(self) -> int:
+        return await asyncio.to_thread(self._blocking.reset)
+
+    async def clear(self, key: str) -> None:
+        await asyncio.to_thread(self._blocking.clear, key)
+
+    async def incr(self, key: str, expiry: int, amount: int = 1) -> int:
+        return await asyncio.to_thread(self._blocking.incr, key, expiry, amount)
+
+    async def get(self, key: str) -> int:
+        return await asyncio.to_thread(self._blocking.get, key)
+
+    async def get_expiry(self, key: str) -> float:
+        return await asyncio.to_thread(self._blocking.get_expiry, key)
+
+    async def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
+        return await asyncio.to_thread(self._blocking.acquire_entry, key, limit, expiry, amount)
+
+    async def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
+        return await asyncio.to_thread(self._blocking.get_moving_window, key, limit, expiry)
+
+    async def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
+        return await asyncio.to_thread(self._blocking.acquire_sliding_window_entry, key, limit, expiry, amount)
+
+    async def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
+        return await asyncio.to_thread(self._blocking.get_sliding_window, key, expiry)
+
+    async def clear_sliding_window(self, key: str, expiry: int) -> None:
+        await asyncio.to_thread(self._blocking.clear_sliding_window, key, expiry)
 
 
 def _recent(log: bytes | None, expiry: int) -> list[tuple[float, int]]:

@@ -1,13 +1,16 @@
 """How both backends find the store."""
 
+import asyncio
+import time
 from pathlib import Path
 
 import pytest
 
-from madkv import BlockingClient
+from madkv import BlockingClient, InvalidArgument
+from madkv.client.coordination import operations
 from madkv.contrib import common
 from madkv.contrib.django import MadKVCache
-from madkv.contrib.limits import MadKVStorage
+from madkv.contrib.limits import AsyncMadKVStorage, MadKVStorage
 from tests.certified import Certificates
 from tests.processes import ServerProcess
 
@@ -31,3 +34,49 @@ def test_the_tls_option(tmp_path: Path) -> None:
         assert cache.add("key", 1) and storage.check() and cache.store is storage.store
         assert MadKVStorage(f"madkv://{server.address}", tls=certificates.of_another_ca).store is not cache.store
         cache.store.close()
+
+
+def test_a_backend_from_before_the_fixture_reaches_only_the_fixture(request: pytest.FixtureRequest) -> None:
+    with ServerProcess() as real, BlockingClient(real.address) as real_store, pytest.MonkeyPatch.context() as patch:
+        patch.setenv("MADKV_ADDRESS", real.address)
+        cache, storage, async_storage = MadKVCache("", {}), MadKVStorage(), AsyncMadKVStorage()
+        cache.set("real", 1)
+        storage.incr("real", 60)
+        patch.undo()
+        before, store = real_store.scan(), request.getfixturevalue("madkv_store")
+        cache.clear()
+        storage.reset()
+        cache.set("test", 1)
+        asyncio.run(async_storage.incr("test", 60))
+        assert real_store.scan() == before and len(before) == 3
+        assert cache.store.scan() == storage.store.scan() == store.scan() != []
+
+
+def test_the_address_is_needed_only_by_the_first_call(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("MADKV_ADDRESS", raising=False)
+    monkeypatch.setattr(common, "_clients", {})
+    cache, storage = MadKVCache(None, {"OPTIONS": {"ignore_outages": True}}), MadKVStorage(None)
+    for get in (cache.get, storage.get):
+        with pytest.raises(InvalidArgument, match="MADKV_ADDRESS"):
+            get("key")
+
+
+def test_an_application_can_assign_its_own_client(madkv_store: BlockingClient, silent_address: str) -> None:
+    cache, storage = MadKVCache(silent_address, {}), MadKVStorage(f"madkv://{silent_address}")
+    cache.store = storage.store = madkv_store
+    assert cache.add("key", 1) and storage.incr("key", 60) == 1
+    assert len(madkv_store.scan()) == 3
+
+
+def test_clearing_outlasts_the_timeout_while_it_makes_progress(
+    madkv_address: str, madkv_store: BlockingClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each batch takes 40 of the timeout's 60 seconds, on a clock that the test advances."""
+    madkv_store.put_many({f"{name}//{number}": "" for name in ("django", "limits") for number in range(3500)})
+    monotonic, decode, batches = time.monotonic, operations.decode_deleted, []
+    monkeypatch.setattr(time, "monotonic", lambda: monotonic() + 40 * len(batches))
+    monkeypatch.setattr(operations, "decode_deleted", lambda outcome: batches.append(outcome) or decode(outcome))
+    monkeypatch.setattr(common, "_clients", {})
+    MadKVCache(madkv_address, {"OPTIONS": {"timeout": 60}}).clear()
+    assert MadKVStorage(f"madkv://{madkv_address}", timeout=60).reset() == 3500
+    assert len(batches) >= 8 and madkv_store.scan() == []

@@ -1,18 +1,21 @@
 """The cache and the sessions, through Django itself and against a real server."""
 
 import asyncio
+import pickle
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
+from unittest import mock
 
 import pytest
 from django import conf  # not `settings` itself, which fails when trial inspects this module
+from django.contrib.sessions.backends import cached_db
 from django.contrib.sessions.middleware import SessionMiddleware
 from django.core.cache import InvalidCacheBackendError, caches
 from django.http import HttpRequest, HttpResponse
 from django.test import RequestFactory, override_settings
 
-from madkv import BlockingClient, InvalidArgument, TimedOut
+from madkv import BlockingClient, InvalidArgument, OutOfSpace, TimedOut
 from madkv.contrib.django import DELETE_KEYS_MAX, MadKVCache, SessionStore
 from madkv.limits import VALUE_BYTES_MAX
 from tests.contrib.conftest import WallClock
@@ -32,6 +35,13 @@ def configured(address: str, **options: Any) -> override_settings:
 def cache(madkv_address: str) -> Iterator[MadKVCache]:
     with configured(madkv_address):
         yield caches["default"]
+
+
+class Removed:
+    """Its pickle needs a module that does not exist."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return __import__, ("removed_by_a_deployment",)
 
 
 def ttls(store: BlockingClient) -> list[float | None]:
@@ -140,9 +150,71 @@ def test_long_keys_are_distinct_and_can_be_deleted(cache: MadKVCache, madkv_stor
     assert list(madkv_store.pairs()) == []
 
 
-def test_a_value_that_is_too_long_is_refused(cache: MadKVCache) -> None:
+def test_a_value_that_is_too_long_is_refused_and_its_old_entry_deleted(cache: MadKVCache) -> None:
+    cache.set_many(dict.fromkeys(["one", "many", "short", "added"], "old"))
     with pytest.raises(InvalidArgument):
-        cache.set("key", bytes(VALUE_BYTES_MAX))
+        cache.set("one", bytes(VALUE_BYTES_MAX))
+    with pytest.raises(InvalidArgument):
+        cache.set_many({"many": bytes(VALUE_BYTES_MAX), "short": "new"})
+    assert not cache.add("added", bytes(VALUE_BYTES_MAX))
+    assert cache.get_many(["one", "many", "short", "added"]) == {"short": "new", "added": "old"}
+
+
+def test_a_cached_db_session_that_is_too_long_is_read_from_the_database(cache: MadKVCache) -> None:
+    session, data = cached_db.SessionStore("akeyofsomeuser"), {"step": 2, "upload": "x" * VALUE_BYTES_MAX}
+    cache.set(session.cache_key, {"step": 1})
+    cache.set(session.cache_key, data)  # as `save` does
+    row = mock.Mock(session_data=session.encode(data), expire_date=DAY)
+    with mock.patch.object(session, "_get_session_from_db", return_value=row):
+        assert session["step"] == 2
+
+
+def test_a_full_disk_leaves_no_old_entry(cache: MadKVCache) -> None:
+    cache.set("key", "old")
+    with mock.patch.object(cache.store, "put_many", side_effect=OutOfSpace("full")), pytest.raises(OutOfSpace):
+        cache.set("key", "new")
+    assert "key" not in cache
+
+
+def test_the_asynchronous_bulk_methods_make_one_call_each(cache: MadKVCache) -> None:
+    values = {f"key{number}": number for number in range(50)}
+    cache.store = mock.Mock(wraps=cache.store)
+    assert asyncio.run(cache.aset_many(values, version=2)) == []
+    assert asyncio.run(cache.aget_many(values, version=2)) == values
+    asyncio.run(cache.adelete_many(values, version=2))
+    assert [name for name, *_ in cache.store.method_calls] == ["put_many", "get_many", "transact"]
+    assert cache.get_many(values, version=2) == {}
+
+
+def test_bulk_calls_without_keys_need_no_store(silent_address: str) -> None:
+    cache = MadKVCache(silent_address, {"OPTIONS": {"timeout": 0.05}})
+    assert (cache.get_many([]), cache.set_many({}), cache.delete_many([])) == ({}, [], None)
+
+
+@pytest.mark.parametrize("prefix", [None, 7])
+def test_settings_are_read_as_by_the_backends_of_django(madkv_address: str, prefix: object) -> None:
+    options = dict.fromkeys(["timeout", "tls", "fail_fast", "ignore_outages"])
+    for location in (None, [], madkv_address):
+        cache = MadKVCache(location, {"KEY_PREFIX": prefix, "TIMEOUT": None, "KEY_FUNCTION": None, "OPTIONS": options})
+        assert cache.add("key", 1) and pickle.loads(pickle.dumps(cache)).get("key") == 1
+        cache.clear()
+    assert MadKVCache("kv0:1;kv1:1", {}).store is MadKVCache(["kv0:1", "kv1:1"], {}).store
+
+
+def test_the_backend_timeout_is_relative_and_can_be_overridden(cache: MadKVCache) -> None:
+    assert [cache.get_backend_timeout(each) for each in (10, -5, None)] == [10, 0, None]
+    with mock.patch.object(cache, "get_backend_timeout", return_value=DAY):
+        cache.set("key", 1, 1000)
+    assert ttls(cache.store) == [pytest.approx(DAY, abs=300)]
+
+
+def test_an_entry_that_cannot_be_unpickled_can_be_found_and_deleted(cache: MadKVCache) -> None:
+    cache.set("key", Removed())
+    with pytest.raises(ImportError):
+        cache.get("key")
+    assert asyncio.run(cache.ahas_key("key")) and cache.touch("key") and cache.delete("key")
+    cache.store.put("django//:1:key", "junk")
+    assert cache.get("key") is None and cache.add("key", 1)
 
 
 def test_threads_and_requests_share_one_client(cache: MadKVCache, madkv_address: str) -> None:
@@ -176,6 +248,14 @@ def test_a_session_lasts_for_its_age(cache: MadKVCache, clock: WallClock) -> Non
     assert visit(key) == (2, key)
     assert asyncio.run(SessionStore(key).aget("visits")) == 2
     clock.now += 90 * DAY
+    visits, new_key = visit(key)
+    assert visits == 1 and new_key != key
+
+
+def test_a_session_that_cannot_be_unpickled_starts_afresh(cache: MadKVCache) -> None:
+    _, key = visit("")
+    cache.set(SessionStore(key).cache_key, {"visits": 5, "basket": Removed()})
+    assert asyncio.run(SessionStore(key).aget("visits")) is None
     visits, new_key = visit(key)
     assert visits == 1 and new_key != key
 

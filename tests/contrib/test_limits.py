@@ -1,11 +1,13 @@
 """The storage, through `limits` and Flask-Limiter themselves and against a real server."""
 
+import asyncio
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from flask import Flask
 from flask_limiter import Limiter
 from limits import parse
+from limits.aio.strategies import STRATEGIES as ASYNC_STRATEGIES
 from limits.errors import StorageError
 from limits.storage import storage_from_string
 from limits.strategies import STRATEGIES, RateLimiter
@@ -111,3 +113,39 @@ def test_flask_limiter_refuses_requests_over_the_limit(madkv_address: str, strat
     responses = [app.test_client().get("/") for _ in range(3)]
     found = [(each.status_code, each.headers["X-RateLimit-Remaining"]) for each in responses]
     assert found == [(200, "1"), (200, "0"), (429, "0")]
+
+
+@pytest.mark.parametrize("strategy", STRATEGIES)
+def test_the_asynchronous_storage_shares_the_limits_of_the_blocking_one(madkv_address: str, strategy: str) -> None:
+    storage = storage_from_string(f"async+madkv://{madkv_address}", key_prefix="shop")
+    limiter, blocking = ASYNC_STRATEGIES[strategy](storage), limiter_of(strategy, madkv_address, key_prefix="shop")
+
+    async def use() -> None:
+        assert await storage.check() and admitted(blocking, 3) == 3
+        assert sum(await asyncio.gather(*(limiter.hit(LIMIT, "ada") for _ in range(12)))) == 7
+        assert not await limiter.test(LIMIT, "ada")
+        assert await limiter.get_window_stats(LIMIT, "ada") == blocking.get_window_stats(LIMIT, "ada")
+        await limiter.clear(LIMIT, "ada")
+        assert await limiter.hit(LIMIT, "ada", cost=10) and await storage.reset() > 0
+
+    for _ in range(2):  # in two event loops
+        asyncio.run(use())
+
+
+def test_the_asynchronous_storage_wraps_errors_once(silent_address: str) -> None:
+    storage = storage_from_string(f"async+madkv://{silent_address}", timeout=0.05, wrap_exceptions=True)
+    with pytest.raises(StorageError) as raised:
+        asyncio.run(storage.incr("key", 1))
+    assert isinstance(raised.value.storage_error, TimedOut) and not asyncio.run(storage.check())
+
+
+def test_an_unused_sliding_window_has_no_time_left(madkv_address: str) -> None:
+    storage = MadKVStorage(f"madkv://{madkv_address}", key_prefix=None)
+    assert storage.get_sliding_window("key", HOUR) == (0, 0, 0, 0)
+    storage.acquire_sliding_window_entry("key", 10, HOUR)
+    assert storage.get_sliding_window("key", HOUR) == (0, 0, 1, 2 * HOUR)
+
+
+def test_the_storage_has_the_attributes_that_flask_limiter_shows(madkv_address: str) -> None:
+    storage = MadKVStorage(f"madkv://{madkv_address}", key_prefix="shop")
+    assert (storage.storage, storage.key_prefix) == (storage.store, "shop")

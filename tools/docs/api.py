@@ -57,7 +57,7 @@ ALIASES = {
     "ValuesByKey": "dict[bytes, bytes | None]",
 }
 """Names in annotations that users cannot import, with their meaning."""
-BACKENDS = {"django": "MadKVCache SessionStore", "limits": "MadKVStorage"}
+BACKENDS = {"django": "MadKVCache SessionStore", "limits": "MadKVStorage AsyncMadKVStorage"}
 SIGNATURE_WIDTH = 110
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 

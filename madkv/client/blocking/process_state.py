@@ -29,6 +29,7 @@ from madkv.client.io.interrupts import is_caller, is_in_signal_handler
 from madkv.client.io.system import process_mark
 from madkv.errors import Abandoned
 from madkv.limits import CLOSE_SECONDS_MAX
+from madkv.partitions import PartitionMap
 
 
 class ProcessState:
@@ -80,6 +81,15 @@ class ProcessState:
         calls = CallsInFlight(loop, self._topology, None, lambda line: loop.is_abandoned or notice(line))
         calls.abandoned_sessions = self._abandoned_sessions
         return FastPath(loop, calls)
+
+    def unpooled_path(self) -> FastPath:
+        """Return a new FastPath that issues no notices. The caller must close it."""
+        return self._path(lambda line: None)
+
+    @property
+    def partition_map(self) -> PartitionMap | None:
+        """The newest map that a manager has sent."""
+        return self._topology.map
 
     def watch_pool(self, watch: object) -> WatchPool:
         """Return the pool of a watch. It is dropped when `watch` is garbage-collected."""

@@ -256,6 +256,10 @@ class Groups:
             return None
         return connection
 
+    def reached_addresses(self, group: int) -> set[Address]:
+        """Return the addresses at which a group has completed a handshake. The connections may have closed since."""
+        return {at for (of, _, at), link in self._links.items() if of == group and link.connection is not None}
+
     def send_oneway(self, group: int, command: bytes, fields: bytes) -> None:
         """Send a request that needs no response, if there is a connection to the group."""
         replica = self.router.preferred(group)

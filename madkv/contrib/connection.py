@@ -1,0 +1,154 @@
+"""How a backend reaches its store: the address, the shared client, and the circuit breaker around its calls."""
+
+import logging
+import os
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import closing, contextmanager
+
+from madkv import BlockingClient, TimedOut, TLSFiles
+from madkv.addresses import ADDRESS_VARIABLE
+from madkv.client.blocking.backend_calls import Probe, delete_prefix, partition_map
+from madkv.contrib.breaker import CircuitBreaker, Partition, first_probe_seconds, is_outage
+from madkv.contrib.common import TIMEOUT_SECONDS, shared_client
+from madkv.errors import InvalidArgument
+from madkv.limits import KEY_BYTES_MAX
+
+log = logging.getLogger("madkv")
+
+
+class Guard:
+    """Applies a circuit breaker to the calls that the backends make on one client."""
+
+    def __init__(self, client: BlockingClient) -> None:
+        self._client = client
+        self._breaker = CircuitBreaker()
+        self._probes: dict[Partition, Probe] = {}  # a thread removes a probe while it uses it
+
+    def check(self, keys: Iterable[bytes]) -> None:
+        """Raise TimedOut if the circuit of any of these keys is open, unless a probe closes it."""
+        if not self._breaker.failed_at:
+            return
+        for partition, (key, *_) in by_partition(self._client, keys).items():
+            seconds = self._breaker.admit(partition, time.monotonic())
+            if seconds is not None and not (seconds and self._has_recovered(partition, key, seconds)):
+                raise TimedOut(f"{_name(partition)} has not answered since an earlier call timed out")
+
+    def _has_recovered(self, partition: Partition, key: bytes, seconds: float) -> bool:
+        probe = self._probes.pop(partition, None)
+        if probe is None or probe.is_inherited:
+            probe = Probe(self._client)
+        try:
+            probe.run([_next_to(key)], seconds)
+            if partition not in self._breaker.failed_at:
+                return True  # another thread's probe was answered
+            if probe.answered:
+                self._breaker.close(partition)
+                log.warning("%s answers again", _name(partition))
+                return True
+            self._breaker.open(partition, time.monotonic())
+            self._probes.setdefault(partition, probe)
+            return False
+        finally:
+            if self._probes.get(partition) is not probe:
+                probe.close()
+
+    def timed_out(self, keys: Iterable[bytes], waited_seconds: float) -> None:
+        """Probe the store after a call on these keys has timed out, and open the circuits that have an outage."""
+        called = {partition: _next_to(key) for partition, (key, *_) in by_partition(self._client, keys).items()}
+        if all(partition in self._breaker.failed_at for partition in called):
+            return
+        # Probe the other partitions too: if the whole store is down, they should not cost a timeout each.
+        probed: dict[Partition, bytes] = {}
+        if (partitions := partition_map(self._client)) is not None:
+            probed.update(zip(partitions.owners, map(_next_to, partitions.starts), strict=True))
+        probed |= called
+        with closing(Probe(self._client)) as probe:
+            probe.run(probed.values(), first_probe_seconds(waited_seconds))
+            shares = {partition: probe.responding_share(key) for partition, key in probed.items()}
+        for partition in called if any(shares.values()) else probed:
+            if is_outage(waited_seconds, probed[partition] in probe.answered, shares[partition]):
+                if partition not in self._breaker.failed_at:
+                    log.warning("%s does not answer; calls to it fail at once until it does", _name(partition))
+                if (outdated := self._probes.pop(partition, None)) is not None:
+                    outdated.close()
+                self._breaker.open(partition, time.monotonic())
+
+
+_guards: dict[BlockingClient, Guard] = {}
+
+
+class Connection:
+    """A backend's settings, and its way to the store.
+
+    A backend without an address reads MADKV_ADDRESS for every call. Frameworks create their backends early, and one
+    that kept the address of that moment would bypass a pytest fixture and reach the real store.
+    """
+
+    def __init__(
+        self, address: str, timeout: float | None = TIMEOUT_SECONDS, tls: TLSFiles | None = None, fail_fast: bool = True
+    ) -> None:
+        """Raises InvalidArgument for an invalid address or option."""
+        self._settings = timeout, tls
+        self._fails_fast = as_flag("fail_fast", fail_fast, default=True) and timeout is not None
+        self._fixed_client = shared_client(address, timeout, tls) if address else None
+        self._initial_address = os.environ.get(ADDRESS_VARIABLE, "")  # for programs that unset the variable later
+
+    @property
+    def client(self) -> BlockingClient:
+        """The client for the next call. Raises InvalidArgument if there is no address."""
+        if self._fixed_client is not None:
+            return self._fixed_client
+        return shared_client(os.environ.get(ADDRESS_VARIABLE) or self._initial_address, *self._settings)
+
+    def assign(self, client: BlockingClient) -> None:
+        """Use the application's own client from now on, without a circuit breaker."""
+        self._fixed_client, self._fails_fast = client, False
+
+    @contextmanager
+    def calling(self, *keys: bytes) -> Iterator[BlockingClient]:
+        """Provide the client for calls on these keys. Raises TimedOut at once if they are known to be unreachable."""
+        client = self.client
+        if not self._fails_fast:
+            yield client
+            return
+        guard = _guards.get(client) or _guards.setdefault(client, Guard(client))
+        guard.check(keys)
+        began = time.monotonic()
+        try:
+            yield client
+        except TimedOut:
+            guard.timed_out(keys, time.monotonic() - began)
+            raise
+
+    def delete_prefix(self, prefix: bytes) -> int:
+        """Delete all keys with a prefix, and return their number. The timeout applies to each batch."""
+        partitions = partition_map(self.client)
+        starts = [] if partitions is None else [start for start in partitions.starts if start.startswith(prefix)]
+        with self.calling(prefix, *starts) as client:
+            return delete_prefix(client, prefix)
+
+
+def as_flag(option: str, value: object, default: bool) -> bool:
+    """Return the value of a boolean option. Raises InvalidArgument for text, since "False" would count as true."""
+    if value not in (True, False, None):
+        raise InvalidArgument(f"{option} must be True or False; it is {value!r}")
+    return default if value is None else bool(value)
+
+
+def by_partition(client: BlockingClient, keys: Iterable[bytes]) -> dict[Partition, list[bytes]]:
+    """Group keys by their partition, as far as the client knows it."""
+    partitions = partition_map(client)
+    groups: dict[Partition, list[bytes]] = {}
+    for key in keys:
+        groups.setdefault(None if partitions is None else partitions.partition_of(key), []).append(key)
+    return groups
+
+
+def _next_to(key: bytes) -> bytes:
+    """Return a key to probe. The call's own key may have a large value, or be locked by a transaction."""
+    return key[: KEY_BYTES_MAX - 1] + b"\0"
+
+
+def _name(partition: Partition) -> str:
+    return "the store" if partition is None else f"partition {partition}"
