@@ -116,8 +116,7 @@ def test_a_server_allows_16_384_pending_watches():
     clock = Clock()
     replica = started_replica(MemoryStore(), clock)
     never = SimpleNamespace(seconds=clock.seconds, callLater=lambda seconds, do: SimpleNamespace(cancel=lambda: None))
-    watches = Watches(never)
-    watches.attach(replica, b"log")
+    watches = Watches(never, replica, [b"log"])
     position = watches._position(replica.state_machine.last_applied)
 
     def wait(owner):

@@ -101,7 +101,7 @@ def _address_of(port: Any) -> str:
 def run(given: argparse.Namespace) -> int:
     """Run a gateway until a signal stops it. Return the exit status."""
     reactor = installed_reactor()
-    process = Process(PROGRAM, [], reactor=reactor)
+    process = Process(PROGRAM, reactor)
 
     async def serve() -> None:
         options = options_of(given)

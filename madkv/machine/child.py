@@ -22,7 +22,7 @@ from madkv.monitor.probes import not_ready, unhealthy
 from madkv.node.logs import log_to_stderr
 from madkv.node.process import Process
 from madkv.node.reactor import installed_reactor
-from madkv.rpc.mux import Mux
+from madkv.raft.configuration import Configuration
 from madkv.server.clustered import ClusteredServer
 
 if TYPE_CHECKING:  # at run time, prometheus_client is imported only with --http
@@ -34,16 +34,21 @@ PR_SET_PDEATHSIG = 1
 class ChildServer(ClusteredServer):
     """A server that learns about the other nodes of its machine from the parent's polls."""
 
-    def __init__(self, start: Start, reactor: Any) -> None:
-        super().__init__(start.setup, start.managers, reactor)
-        group = self.setup.group.encode()
-        self.client_factory = Mux(reactor, {group: self.client_factory}, {group: self.peer_service})
+    def __init__(self, start: Start, process: Process) -> None:
+        super().__init__(start.setup, process, start.managers, may_begin_serving=self._have_peers_joined)
+        self._listed = start.listed
         self._is_warned = True  # The parent warns once if the machine's ports lack TLS.
         self.polled = Poll()
         """The last poll."""
         self._former_seen: dict[tuple[str, str], None] = {}
-        if start.listed:
-            self.may_begin_serving = lambda ready: have_peers_joined(start.listed, self.polled.manager_voters, ready)
+
+    def _have_peers_joined(self, ready: Configuration) -> bool:
+        return not self._listed or have_peers_joined(self._listed, self.polled.manager_voters, ready)
+
+    def poll_received(self, poll: Poll) -> None:
+        """Record what the parent knows about the other nodes of the machine."""
+        self.polled = poll
+        self.client_port.note_status_page(poll.http)
 
     @property
     def is_outgoing_voter(self) -> bool:
@@ -83,13 +88,12 @@ class ParentPipe(Pipe):
     def _handle(self, message: object) -> None:
         process = self._process
         if isinstance(message, Start):
-            self.server = ChildServer(message, process.reactor)
+            self.server = ChildServer(message, process)
             process.host([self.server], message.files)
             return
         assert self.server is not None
         if isinstance(message, Poll):
-            self.server.polled = message
-            self.server.internals().service.http = message.http
+            self.server.poll_received(message)
             if message.http and self._metrics is None:
                 self._start_metrics(self.server)
             self.send(self.server.report())
@@ -113,7 +117,7 @@ class ChildProcess(Process):
     """A process that leaves its exit message and its removal to the parent."""
 
     def __init__(self, node: str, reactor: Any) -> None:
-        super().__init__(node, [], reactor=reactor)
+        super().__init__(node, reactor)
         self.pipe = ParentPipe(self)
 
     def refuse(self, why: str) -> NoReturn:

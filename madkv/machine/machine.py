@@ -18,7 +18,7 @@ from madkv.machine.decision import LEADERLESS_SECONDS_MAX, Action, Request, have
 from madkv.machine.join import Joined
 from madkv.machine.pipe import Poll, Start
 from madkv.manager.cluster_state import ClusterState
-from madkv.manager.tap import Manager
+from madkv.manager.manager import Manager
 from madkv.monitor.option import http_port
 from madkv.monitor.probes import process_not_ready
 from madkv.node.node import Node
@@ -26,7 +26,7 @@ from madkv.node.options import Setup
 from madkv.node.process import Process
 from madkv.os_errors import explain, explain_write
 from madkv.partitions import MANAGERS, group_name
-from madkv.rpc.mux import Mux
+from madkv.raft.configuration import Configuration
 from madkv.server.clustered import ClusteredServer
 from madkv.settings import Settings, port_offset, shifted
 from madkv.storage.files import is_disk_full
@@ -73,30 +73,21 @@ class Machine:
         if record.is_founder:
             settings = Settings.of_machine(request.advertised, record.partition_ports or 1, record.splits)
         self.manager = self.create_manager(self._setup(MANAGERS), settings, None if joined is None else joined.first)
-        self.manager.observe_state = self._state_observed
-        if listed := len(request.peers):
-            for server in self.servers:
-                server.may_begin_serving = lambda ready: have_peers_joined(listed, self._manager_voters, ready)
         self.children: Children | None = None
         if record.port_per_partition:
-            starts = [Start(each, managers, files, listed) for each in setups]
+            starts = [Start(each, managers, files, len(request.peers)) for each in setups]
             children = [Child(process, each, self._poll, self.manager.recognise_former) for each in starts]
             self.children = Children(process, children, [request.log_format, *filter(None, [request.log_level])])
-        self.nodes: list[Node] = [*self.servers, self.manager]
+        self.nodes: list[Node[Any]] = [*self.servers, self.manager]
         """The nodes in start order. A server is first, as the port must be open before the manager bootstraps."""
-        services: dict[bytes, Any] = {node.setup.group.encode(): node.client_factory for node in self.nodes}
-        peers = {node.setup.group.encode(): node.peer_service for node in self.nodes}
-        for node in self.nodes:
-            node.client_factory = None
-        self.nodes[0].client_factory = Mux(process.reactor, services, peers)
 
     def create_server(self, setup: Setup, managers: list[Address]) -> ClusteredServer:
         """Return a server. Simulations override this."""
-        return ClusteredServer(setup, managers, self._process.reactor)
+        return ClusteredServer(setup, self._process, managers, may_begin_serving=self._may_begin_serving)
 
     def create_manager(self, setup: Setup, settings: Settings | None, first: bytes | None) -> Manager:
         """Return the manager. Simulations override this."""
-        return Manager(setup, settings, self._process.reactor, first)
+        return Manager(setup, self._process, settings, joins=first, observer=self._state_observed)
 
     def _setup(self, partition: int) -> Setup:
         request, number, before = self.request, self.file.record.number, self.file.record.address
@@ -134,7 +125,7 @@ class Machine:
     @property
     def cluster(self) -> str:
         """The cluster's id; empty until the first node has a store."""
-        return str(self.nodes[0].internals().service.cluster.decode())
+        return self.nodes[0].service.cluster.decode()
 
     async def until_serving(self) -> bool:
         """Wait until all servers are ready, and complete the record. Return False if the process shuts down first.
@@ -192,6 +183,10 @@ class Machine:
         replica = self.manager.internals().replica
         return len(replica.core.configuration.voters) if replica and replica.core.has_stable_configuration else 0
 
+    def _may_begin_serving(self, ready: Configuration) -> bool:
+        listed = len(self.request.peers)
+        return not listed or have_peers_joined(listed, self._manager_voters, ready)
+
     def _poll(self) -> Poll:
         assert self.children is not None
         manager = self.manager
@@ -200,7 +195,7 @@ class Machine:
             manager.is_outgoing_voter or any(child.report.is_outgoing_voter for child in self.children.all),
             manager.former_clusters,
             bool(self.file.record.peers),
-            manager.internals().service.http,
+            manager.client_port.http,
         )
 
     def _state_observed(self, state: ClusterState) -> None:

@@ -28,7 +28,7 @@ _HOW = {Action.BOOTSTRAP: "new ", Action.JOIN: "joined ", Action.FORCE_NEW_CLUST
 def run(options: argparse.Namespace) -> int:
     """Run a machine until a signal stops it. Return the exit status."""
     reactor = installed_reactor()
-    process = Process(PROGRAM, [], reactor=reactor)
+    process = Process(PROGRAM, reactor)
     machine: Machine | None = None
 
     def logs_elections() -> bool:
@@ -76,7 +76,7 @@ def _serving_lines(machine: Machine) -> str:
     if count := machine.file.record.partition_ports:
         port = machine.request.address[1]
         line += f", with {count} partitions on ports {port + 1} to {port + count}"
-    http = machine.manager.internals().service.http
+    http = machine.manager.client_port.http
     return f"{line}\nstatus page at http://{http}/" if http else line
 
 

@@ -30,7 +30,7 @@ The applied state occupies the table that servers use for sessions. The managers
 """
 
 import struct
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 
 import attrs
 
@@ -42,6 +42,7 @@ from madkv.manager.slot import Slot
 from madkv.partitions import MANAGERS
 from madkv.raft.configuration import DISK_ID_BYTES, Configuration, Member
 from madkv.rights import OPEN, Table
+from madkv.state.listeners import Listeners
 from madkv.state.operations import (
     Appoint,
     Dismiss,
@@ -77,11 +78,11 @@ class ClusterFSM(ClusterState):
 
     tick_due_ms = visible = None
     """Always None: nothing here expires."""
-    rights_changed: Callable[[Table], None] = staticmethod(lambda table: None)
-    """Called within the step that applies or restores a rights table."""
 
     def __init__(self) -> None:
         super().__init__()
+        self.rights_changed: Listeners[[Table]] = Listeners()
+        """Called within the step that applies or restores a rights table."""
         self.time_ms = 0
         self.last_applied = 0
         self._changed: dict[bytes, bytes | None] = {}

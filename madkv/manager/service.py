@@ -2,13 +2,12 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Protocol
+from typing import Protocol
 
 from twisted.internet.interfaces import IReactorTime
 
 from madkv.addresses import parse_address, show_address
 from madkv.errors import Busy, InvalidArgument, Rejected
-from madkv.histogram import Histogram
 from madkv.manager.authoriser import ManagerAuthoriser
 from madkv.manager.register_request import RegisterRequest
 from madkv.manager.registrar import Registrar
@@ -16,7 +15,8 @@ from madkv.manager.rights_keeper import RightsKeeper
 from madkv.partitions import MANAGERS
 from madkv.raft.configuration import DISK_ID_BYTES
 from madkv.rights import Identity, Table
-from madkv.rpc.server import RPCServerFactory, RPCServerProtocol
+from madkv.rpc.client_port import ClientPort
+from madkv.rpc.server import GroupAdmin, RPCServerFactory, RPCServerProtocol
 from madkv.state.operations import Join, Remove
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field
@@ -49,8 +49,8 @@ class ManagerProtocol(RPCServerProtocol):
             codec.MOVE: partial(self.start, self._move, service.times["move"]),
             codec.JOIN: partial(self.start, self._join, service.times["join"]),
             codec.REMOVE: partial(self.start, self._remove, service.times["remove"]),
-            codec.GET_RIGHTS: partial(self.start, lambda box: self._keeper.get(box), None),
-            codec.SET_RIGHTS: partial(self.start, lambda box: self._keeper.set(box), None),
+            codec.GET_RIGHTS: partial(self.start, lambda box: self._service.keeper.get(box), None),
+            codec.SET_RIGHTS: partial(self.start, lambda box: self._service.keeper.set(box), None),
             codec.MAKE_CA: partial(self.start, self._make_ca, None),
             codec.GET_CA_KEY: partial(self.start, self._get_ca_key, None),
             codec.GET_CA: partial(self.start, self._get_ca, None),
@@ -58,20 +58,20 @@ class ManagerProtocol(RPCServerProtocol):
         }
 
     def _create_authoriser(self) -> ManagerAuthoriser:
-        return ManagerAuthoriser(self, self._service, lambda: self._keeper.is_current)
+        return ManagerAuthoriser(self, self._service, lambda: self._service.keeper.is_current)
 
     async def _get_map(self, box: Box) -> bytes:
         if why := self._service.why_unavailable():
             raise Busy(why)
-        return blob(b"map", self._registrar.partition_map().encode())
+        return blob(b"map", self._service.registrar.partition_map().encode())
 
     async def _register(self, box: Box) -> bytes:
         request = RegisterRequest.read(box)
         partition, replica = request.register.partition, request.register.replica
         self.authoriser.check_registration(partition, replica)
-        response = await self._registrar.register(request)
+        response = await self._service.registrar.register(request)
         if request.address is not None and self.identity is not None:
-            await self._keeper.list_machine((partition, replica), request.register.disk, self.identity.key)
+            await self._service.keeper.list_machine((partition, replica), request.register.disk, self.identity.key)
         return response + self._newer_rights(box)
 
     def _newer_rights(self, box: Box) -> bytes:
@@ -81,32 +81,32 @@ class ManagerProtocol(RPCServerProtocol):
         return codec.fields(rights=table) if is_behind else b""
 
     async def _replace_disk(self, box: Box) -> bytes:
-        await self._registrar.replace_disk(take_text(box, b"node"))
+        await self._service.registrar.replace_disk(take_text(box, b"node"))
         return b""
 
     async def _move(self, box: Box) -> bytes:
-        await self._registrar.move(take_text(box, b"nodes"))
+        await self._service.registrar.move(take_text(box, b"nodes"))
         return b""
 
     async def _join(self, box: Box) -> bytes:
         join = Join(_disk_in(box), parse_address(take_text(box, b"address")))
         # Release 846bc90, which introduced Join, does not send its level.
         known_level = codec.take_integer(box, b"known_level") if b"known_level" in box else MACHINES_LEVEL
-        response = await self._registrar.join(
+        response = await self._service.registrar.join(
             join, self.authoriser.check_join, replaces=box.get(b"replaces") == b"True", known_level=known_level
         )
         # Until its key is listed, a new CA would shut the machine out.
-        if self.identity is not None and (number := self._keeper.state.number_of(join.disk)) is not None:
-            await self._keeper.list_machine((MANAGERS, number), join.disk, self.identity.key)
+        if self.identity is not None and (number := self._service.keeper.state.number_of(join.disk)) is not None:
+            await self._service.keeper.list_machine((MANAGERS, number), join.disk, self.identity.key)
         return response
 
     async def _remove(self, box: Box) -> bytes:
         disk = _disk_in(box)
         if b"rights" in box:
-            response = await self._keeper.set(box, evicted=disk)
-            self._registrar.changed()
+            response = await self._service.keeper.set(box, evicted=disk)
+            self._service.registrar.changed()
             return response
-        await self._registrar.remove(Remove(disk))
+        await self._service.registrar.remove(Remove(disk))
         return b""
 
     async def _make_ca(self, box: Box) -> bytes:
@@ -127,19 +127,6 @@ class ManagerProtocol(RPCServerProtocol):
             raise Rejected("this machine does not issue its own certificates: see docs/tls.md#new-certificates")
         return self._service.ca
 
-    @property
-    def _registrar(self) -> Registrar:
-        registrar = self._service.registrar
-        if registrar is None:
-            raise Busy("this manager is waiting for the others")
-        return registrar
-
-    @property
-    def _keeper(self) -> RightsKeeper:
-        if self._service.keeper is None:
-            raise Busy("this manager is waiting for the others")
-        return self._service.keeper
-
 
 def _disk_in(box: Box) -> bytes:
     disk = take_bytes(box, b"disk")
@@ -148,26 +135,44 @@ def _disk_in(box: Box) -> bytes:
     return disk
 
 
-class ManagerFactory(RPCServerFactory):
-    """One manager's service: its registrar and its connections."""
+class ManagerService(RPCServerFactory):
+    """How a manager presents itself, whether or not it has a store."""
 
     kind = "manager"
-    connection = ManagerProtocol
     role = b"manager"
+    calls = ("get_map", "register", "replace_disk", "move", "join", "remove")
 
-    def __init__(self, clock: IReactorTime, node: bytes, status: Callable[[], dict[str, Any]]) -> None:
-        super().__init__(clock, node, b"", status)
-        self.times = {name: Histogram() for name in ("get_map", "register", "replace_disk", "move", "join", "remove")}
-        self.registrar: Registrar | None = None
-        """The request handlers; None until the managers have bootstrapped."""
-        self.keeper: RightsKeeper | None = None
-        """The handlers for the rights table; None until then, too."""
-        self.ca: LocalCA | None = None
-        """The CA of this manager's machine, if it issues its own certificates."""
-        self.why_unavailable: Callable[[], str | None] = lambda: None
+
+class ManagerFactory(ManagerService):
+    """The service of a manager that has a store: its request handlers and its connections."""
+
+    connection = ManagerProtocol
+
+    def __init__(
+        self,
+        port: ClientPort,
+        node: bytes,
+        admin: GroupAdmin,
+        *,
+        cluster: bytes,
+        registrar: Registrar,
+        keeper: RightsKeeper,
+        ca: LocalCA | None,
+        why_unavailable: Callable[[], str | None],
+    ) -> None:
+        super().__init__(port, node, admin, cluster=cluster, boot=b"")
+        self.registrar = registrar
+        self.keeper = keeper
+        self.ca = ca
+        """The CA of this manager's machine; None unless the machine issues its own certificates."""
+        self.why_unavailable = why_unavailable
         """A function that returns why a restarted manager has no partition map yet, or None."""
+
+    def table(self) -> Table:
+        """Return the rights table that the replica has applied."""
+        return self.keeper.state.rights
 
     def hello_fields(self) -> bytes:
         """Return the new addresses of moved managers, since servers and clients were configured with the old ones."""
-        moved = [] if self.registrar is None else self.registrar.moved_managers()
+        moved = self.registrar.moved_managers()
         return field(b"managers", ",".join(map(show_address, moved)).encode()) if moved else b""

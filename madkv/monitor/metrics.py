@@ -142,8 +142,8 @@ class _Daemon(Collector):
         named = {"node": self._node, "version": __version__}
         named |= {name: str(status.get(name, "")) for name in ("group", "cluster")}
         yield InfoMetricFamily("madkv", "Which node this is.", named)
-        if internals.service.credentials is not None:
-            expires, due = internals.service.credentials.expires, internals.service.credentials.due
+        if internals.service.port.credentials is not None:
+            expires, due = internals.service.port.credentials.expires, internals.service.port.credentials.due
             yield _gauge("certificate_expires_timestamp_seconds", "When the node's certificate expires.", expires)
             yield _gauge("certificate_due_timestamp_seconds", "When the certificate is due for renewal.", due)
         yield from _of_node(internals, status)

@@ -67,8 +67,8 @@ class MonitorService(Service):
         where: Any = port.getHost()
         self._site.is_on_loopback = is_loopback(where.host)
         for each in self._internals():
-            each.service.http = show_address((where.host, where.port))
-        url = f"http://{internals.service.http}/"
+            each.service.port.note_status_page(show_address((where.host, where.port)))
+        url = f"http://{internals.service.port.http}/"
         self.log.info("the status page of {node} is at {url}", node=node, url=url)
         self._poller.start()
 

@@ -41,8 +41,7 @@ class AddressCache(dict[str, Address]):
         `arguments` lists the addresses of other nodes on this node's command line.
         """
         super().__init__()
-        self.run: Callable[[Callable[[], None]], object] = lambda write: write()
-        """The executor for writes: synchronous at first, and a thread once the node is serving."""
+        self._in_background: Callable[[Callable[[], None]], object] | None = None
         self._header = f"arguments {arguments}"
         self._path = None if directory is None else directory / ADDRESSES_FILE
         self._names: dict[str, Address] = {}  # by node: the host name that an IP address has superseded
@@ -82,7 +81,7 @@ class AddressCache(dict[str, Address]):
             self._names.pop(name, None)
 
     def record(self, found: Mapping[str, Address]) -> None:
-        """Store these nodes' addresses. They are durable once `run` has executed the write, unless the disk fails."""
+        """Store these nodes' addresses. They are durable on return, until `write_in_background` is called."""
         if found.items() <= self.items():
             return
         for name, address in found.items():
@@ -90,7 +89,14 @@ class AddressCache(dict[str, Address]):
         if self._path is not None:
             lines = [f"{name} {show_address(each)}" for name in sorted(self) for each in self.candidates(name)[::-1]]
             self._text = "\n".join((self._header, *lines)) + "\n"
-            self.run(self._write)
+            if self._in_background is None:
+                self._write()
+            else:
+                self._in_background(self._write)
+
+    def write_in_background(self, run: Callable[[Callable[[], None]], object]) -> None:
+        """From now on, pass each write of the file to `run`, which executes it on another thread."""
+        self._in_background = run
 
     def _write(self) -> None:
         """Write the latest text rather than the text at scheduling time, since threads may run in any order."""

@@ -29,6 +29,9 @@ from madkv.errors import MadKVError
 from madkv.limits import CONNECTIONS_MAX, CONNECTIONS_MIN, FILES_RESERVED, TLS_CONNECTIONS_MAX
 from madkv.node.logs import last_line, observe
 from madkv.node.options import Setup
+from madkv.node.peer_port import PeerFactory
+from madkv.rpc.admission import Admission
+from madkv.rpc.client_port import ClientPort
 from madkv.storage.files import is_disk_full
 from madkv.tls import TLSFiles, span
 
@@ -60,10 +63,10 @@ _TO_DAEMON_LOG = _ToDaemonLog(logging.WARNING)
 class HostedNode(Protocol):
     """The part of `Node` that its process uses."""
 
-    reactor: Any
     setup: Setup
     display_name: str
-    process: "Process"
+    client_port: ClientPort
+    peer_service: PeerFactory
 
     @property
     def has_store(self) -> bool: ...
@@ -78,23 +81,15 @@ class Process(MultiService):
 
     log = Logger()
 
-    def __init__(
-        self,
-        program: str,
-        nodes: Sequence[HostedNode],
-        tls_files: TLSFiles | None = None,
-        observer: ILogObserver | None = None,
-        reactor: Any = None,
-    ) -> None:
-        """Prepare a process for these nodes, without opening any file or port.
+    def __init__(self, program: str, reactor: Any, observer: ILogObserver | None = None) -> None:
+        """Prepare a process, without opening any file or port. It has no nodes until `host`.
 
-        `program` prefixes the exit message. `observer` is the log observer for twistd's application. A process without
-        nodes needs a `reactor`, and can `host` nodes once it runs.
+        `program` prefixes the exit message. `observer` is the log observer for twistd's application.
         """
         super().__init__()
-        self.reactor = reactor or nodes[0].reactor
+        self.reactor = reactor
         self.program = program
-        self.tls_files = tls_files
+        self.tls_files: TLSFiles | None = None
         self.tls: Credentials | None = None
         """The credentials for all connections, set before the nodes start; None without TLS."""
         self.enrol_factory: Factory | None = None
@@ -105,27 +100,23 @@ class Process(MultiService):
         """Called after `reload_certificates` has read the files."""
         self.before_exit: Callable[[], object] = lambda: None
         """Called by `exit_now`, to end the child processes."""
-        self.connections_max = CONNECTIONS_MAX
-        """The client connection limit, reduced if the system allows too few open files."""
-        self.nodes = nodes
+        self.admission = Admission(reactor, CONNECTIONS_MAX)
+        """The limits on the client connections of all nodes."""
+        self.nodes: Sequence[HostedNode] = ()
         self._observer = observer
         self.is_stopping = False
         self.status = 0
         """The exit status after a graceful shutdown."""
-        self._adopt_nodes()
-
-    def _adopt_nodes(self) -> None:
-        for node in self.nodes:
-            node.process = self
-        for node in self.nodes:
-            node.setServiceParent(self)
 
     def host(self, nodes: Sequence[HostedNode], tls_files: TLSFiles | None) -> None:
-        """Start these nodes in a running process that has none, unless it is shutting down."""
-        if not self.is_stopping:
-            self.nodes, self.tls_files = nodes, tls_files
+        """Adopt the nodes of this process, unless it is shutting down. If it is already running, they start now."""
+        if self.is_stopping:
+            return
+        self.nodes, self.tls_files = nodes, tls_files
+        if self.running:
             self._prepare_for_nodes()
-            self._adopt_nodes()
+        for node in nodes:
+            node.setServiceParent(self)
 
     # --- Failures ---------------------------------------------------------------------------------------------------
 
@@ -200,10 +191,10 @@ class Process(MultiService):
 
     def _prepare_for_nodes(self) -> None:
         if self.tls_files is not None:
-            self.connections_max = TLS_CONNECTIONS_MAX
             # If connecting requires a certificate, local users must not be able to read the files either.
             os.umask(0o077)
-        self._fit_into_file_limit()
+        usual = CONNECTIONS_MAX if self.tls_files is None else TLS_CONNECTIONS_MAX
+        self.admission.limit_to(self._fit_into_file_limit(usual))
         self._read_certificates()
 
     @property
@@ -253,25 +244,26 @@ class Process(MultiService):
                 "the certificate of {node} expires in {time}", node=self._display_name, time=span(self.tls.seconds_left)
             )
 
-    def _fit_into_file_limit(self) -> None:
-        """Raise the open-file limit. If it is still too low, accept fewer connections, since each needs a
-        descriptor.
+    def _fit_into_file_limit(self, usual: int) -> int:
+        """Raise the open-file limit, and return how many client connections to accept.
+
+        Each connection needs a descriptor, so if the limit is still too low, that is fewer than `usual`.
         """
-        usual = self.connections_max
         files = raise_file_limit(usual + FILES_RESERVED)
         if files == resource.RLIM_INFINITY or files >= usual + FILES_RESERVED:
-            return
-        self.connections_max = files - FILES_RESERVED
-        if self.connections_max < CONNECTIONS_MIN:
+            return usual
+        connections_max = files - FILES_RESERVED
+        if connections_max < CONNECTIONS_MIN:
             self.refuse(
                 f"{files:,} open files are too few, {CONNECTIONS_MIN + FILES_RESERVED:,} are needed: see ulimit -Hn"
             )
         self.log.warn(
             "{files:,} open files allow {these:,} client connections, not {usual:,}: see ulimit -Hn",
             files=files,
-            these=self.connections_max,
+            these=connections_max,
             usual=usual,
         )
+        return connections_max
 
     def _handle_signals(self) -> None:
         """Shut down on SIGTERM or SIGINT with status 0, whereas twistd would die from the signal.

@@ -1,7 +1,7 @@
 """Runs one replica in a node: connects it to its storage, timers and peer links, and reports its status."""
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 import attrs
 from twisted.internet.defer import Deferred
@@ -29,9 +29,6 @@ from madkv.rpc.log_throttle import RepeatingWarning, ThrottledLog
 from madkv.storage.directory import Identity
 from madkv.wire.boxes import Box
 
-if TYPE_CHECKING:  # at run time, OpenSSL is imported only with TLS
-    from madkv.rpc.tls import Credentials
-
 LEADER_TRANSFER_SECONDS_MAX = 1.5
 """How long a leader waits for a leadership transfer to complete."""
 
@@ -53,7 +50,7 @@ class Dependencies:
     """Stops the disk's thread; None if the disk has none."""
 
 
-class Owner(LevelPolicy, Protocol):
+class Owner(Protocol):
     """The parts of a Node that its replica uses."""
 
     setup: Setup
@@ -61,9 +58,14 @@ class Owner(LevelPolicy, Protocol):
     process: Process
     address_cache: AddressCache
     clone_guard: CloneGuard
-    tls: "Credentials | None"
+    directory: Any
 
     def create_fsm(self, pairs: Any) -> FSM: ...
+
+
+class Role(LevelPolicy, Protocol):
+    """What a server or a manager does with its replica. `madkv.node.serving.Serving` describes the methods."""
+
     def leadership_changed(self) -> None: ...
     def members_changed(self) -> None: ...
     def peer_hello_fields(self) -> bytes: ...
@@ -75,13 +77,14 @@ class ReplicaHost:
 
     log = Logger()
 
-    def __init__(self, node: Owner, identity: Identity, dependencies: Dependencies) -> None:
-        """Prepare the replica for this disk identity. Raises MadKVError."""
+    def __init__(self, node: Owner, role: Role, dependencies: Dependencies) -> None:
+        """Prepare the replica, without calling `role`. Raises MadKVError."""
+        identity: Identity = node.directory.identity
         setup, failed = node.setup, node.process.fail
         reactor = self._reactor = node.reactor
         group = self.group = setup.group
         self._cluster = identity.cluster
-        self._node = node
+        self._process, self._role = node.process, role
         self._waiting_for_change: list[Deferred[None]] = []
         self._leader_changed = reactor.seconds()
         line = "group {group} has had no leader for {seconds:.0f} s, as far as this replica knows"
@@ -109,7 +112,7 @@ class ReplicaHost:
             tuning=dependencies.tuning,
             machine=self.fsm,
             leadership_changed=self._leadership_changed,
-            members_changed=node.members_changed,
+            members_changed=role.members_changed,
         )
         advertised, incarnation = None, Incarnation()
         if setup.address is not None:
@@ -124,16 +127,16 @@ class ReplicaHost:
             member=self.member,
             port=setup.p2p_port or 0,
             addresses=setup.peers,
-            tls=node.tls,
+            tls=node.process.tls,
             address_cache=node.address_cache,
             advertised=advertised,
             incarnation=incarnation,
             source=setup.bind,
         )
         self.level = GroupLevel(
-            replica=self.replica, group=group, known=self.links.known_level, clock=reactor, policy=node
+            replica=self.replica, group=group, known=self.links.known_level, clock=reactor, policy=role
         )
-        self._discovery = None if setup.address is None else Discovery(reactor, setup, self.links, node.tls)
+        self._discovery = None if setup.address is None else Discovery(reactor, setup, self.links, node.process.tls)
         """None for a separate daemon, which finds its peers only through its options and the managers."""
 
     def _send(self, messages: Sequence[Message]) -> None:
@@ -165,11 +168,11 @@ class ReplicaHost:
 
     def hello_fields(self) -> bytes:
         """Return the node's fields for the PeerHello response."""
-        return self._node.peer_hello_fields()
+        return self._role.peer_hello_fields()
 
     def hello_answered(self, response: Box) -> None:
         """Pass a peer's PeerHello response to the node."""
-        self._node.peer_greeted(response)
+        self._role.peer_greeted(response)
 
     def outgoing_changed(self, what: str, replica: int) -> None:
         """Record the event for Status."""
@@ -186,7 +189,7 @@ class ReplicaHost:
 
     def misconfigured(self, why: str) -> None:
         """Exit."""
-        self._node.process.fail(Rejected(why))
+        self._process.fail(Rejected(why))
 
     def rival_found(self, where: str, is_older: bool) -> None:
         """On a machine, exit if this process is the younger of the two."""
@@ -195,11 +198,11 @@ class ReplicaHost:
 
     def removed(self, why: str) -> None:
         """Shut down."""
-        self._node.process.leave(why)
+        self._process.leave(why)
 
     def is_former(self, cluster: str, where: str) -> bool:
         """Return whether any node of this process recognises `cluster` as a former cluster of the store."""
-        return any(each.recognise_former(cluster, where) for each in self._node.process.nodes)
+        return any(each.recognise_former(cluster, where) for each in self._process.nodes)
 
     # --- Lifecycle and leadership -------------------------------------------------------------------------------------
 
@@ -331,4 +334,4 @@ class ReplicaHost:
         for change in waiting:
             if not change.called:  # its timeout may already have fired it
                 change.callback(None)
-        self._node.leadership_changed()
+        self._role.leadership_changed()

@@ -71,7 +71,7 @@ class Admission:
     def __init__(self, clock: IReactorTime, connections_max: int, bytes_max: int = BUFFERED_BYTES_MAX) -> None:
         self._clock = clock
         self.connections_max = connections_max
-        """The connection limit. It may be lowered before the port opens."""
+        """The connection limit."""
         self._bytes_max = bytes_max
         self.busy = 0
         """The number of connections that used up their last time slice with boxes still queued."""
@@ -91,6 +91,10 @@ class Admission:
         self._refusals = ThrottledLog(clock, self.log)
         self.close_log = ThrottledLog(clock, self.log)
         """The log of closed connections, throttled because a client that sends garbage may open many."""
+
+    def limit_to(self, connections_max: int) -> None:
+        """Change the connection limit. Call this before the port opens."""
+        self.connections_max = connections_max
 
     @property
     def count(self) -> int:

@@ -38,9 +38,7 @@ class Mux(Factory):
         self.services = services
         self.peers = peers
         self.admission = next(iter(services.values())).admission
-        """One limit for the clients of all nodes, since they share this process's file descriptors and memory."""
-        for service in services.values():
-            service.admission = self.admission
+        """The limits on client connections, which all nodes of a process share."""
         self.overflow: dict[_Unrouted, None] = {}
         """Unrouted connections beyond that limit, oldest first."""
 
@@ -56,7 +54,7 @@ class Mux(Factory):
 
     def buildProtocol(self, addr: IAddress | None) -> "_Unrouted":
         """Return a protocol that waits for the first message."""
-        return _Unrouted(self, addr, within_limit=self.admission.count < self.admission.connections_max)
+        return _Unrouted(self, within_limit=self.admission.count < self.admission.connections_max)
 
     def service_for(self, first: Box, head: bytes) -> Any:
         """Return the factory for a connection, given its first message or the head of a long one."""
@@ -69,10 +67,9 @@ class Mux(Factory):
 class _Unrouted(BoxProtocol):
     """A connection that is still waiting for its first message."""
 
-    def __init__(self, mux: Mux, address: IAddress | None, *, within_limit: bool) -> None:
+    def __init__(self, mux: Mux, *, within_limit: bool) -> None:
         super().__init__(mux.clock, mux.admission if within_limit else None)
         self._mux = mux
-        self._address = address
         self._data = b""
         self._timeout: IDelayedCall | None = None
 
@@ -109,14 +106,6 @@ class _Unrouted(BoxProtocol):
         else:
             if not boxes and len(self._data) < FIRST_BYTES_MAX:
                 return
-        transport: Any = self.transport
         service = self._mux.service_for(boxes[0] if boxes else {}, self._data[:HEAD_BYTES])
-        self.connectionLost()  # unregister first, so that the connection is not counted twice
-        protocol: Any = service.buildProtocol(self._address)
-        if protocol is None:
-            transport.abortConnection()
-            return
-        transport.unregisterProducer()
-        transport.protocol = protocol
-        protocol.makeConnection(transport)
-        protocol.dataReceived(self._data)
+        if (protocol := self.hand_over(service)) is not None:
+            protocol.dataReceived(self._data)

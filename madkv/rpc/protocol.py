@@ -16,7 +16,7 @@ from typing import Any
 
 from twisted.internet.error import ConnectionDone, ConnectionLost
 from twisted.internet.interfaces import IDelayedCall, IPushProducer, IReactorTime, ITCPTransport
-from twisted.internet.protocol import Protocol, connectionDone
+from twisted.internet.protocol import Factory, Protocol, connectionDone
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
@@ -183,6 +183,22 @@ class BoxProtocol(Protocol):
         if self.unsent_bytes:
             self.transport.unregisterProducer()  # Otherwise Twisted would wait for this protocol to produce more.
         self.transport.loseConnection()
+
+    def hand_over(self, factory: Factory) -> Any:
+        """Give the transport to a new protocol of `factory`, and return that. If it refuses, abort and return None.
+
+        Input that this protocol has buffered is dropped, so the caller must pass it on.
+        """
+        transport = self.transport
+        self.connectionLost()  # unregister first, so that the connection is not counted twice
+        protocol: Any = factory.buildProtocol(transport.getPeer())
+        if protocol is None:
+            transport.abortConnection()
+            return None
+        transport.unregisterProducer()
+        transport.protocol = protocol
+        protocol.makeConnection(transport)
+        return protocol
 
     @property
     def unsent_bytes(self) -> int:

@@ -7,23 +7,22 @@ import json
 from collections import Counter
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IAddress, IReactorTime
-from twisted.internet.protocol import Factory, Protocol, connectionDone
+from twisted.internet.protocol import Factory, connectionDone
 from twisted.logger import Logger, LogLevel
 from twisted.python.failure import Failure
 
 from madkv import __version__
-from madkv.errors import Busy, Denied, InternalError, MadKVError, ProtocolError, Unauthorized, VersionMismatch
+from madkv.errors import Denied, InternalError, MadKVError, ProtocolError, Unauthorized, VersionMismatch
 from madkv.histogram import Histogram
-from madkv.levels import LATEST
-from madkv.limits import CONNECTIONS_MAX, PEER_REFUSALS_KEPT
-from madkv.rights import OPEN, Table
-from madkv.rpc.admission import Admission
+from madkv.limits import PEER_REFUSALS_KEPT
+from madkv.rights import Table
 from madkv.rpc.authoriser import CommandAuthoriser
 from madkv.rpc.backpressure import InFlightRequests, Quota, Throttled
+from madkv.rpc.client_port import ClientPort
 from madkv.rpc.log_throttle import DeduplicatedLog, ThrottledLog
 from madkv.rpc.needs import Need, Responders
 from madkv.rpc.protocol import BATCH_RESPONSES, BoxProtocol
@@ -31,12 +30,25 @@ from madkv.wire import codec
 from madkv.wire.boxes import ASK, COMMAND, Box, blob, field
 from madkv.wire.codec import take_integer
 
-if TYPE_CHECKING:  # at run time, OpenSSL is imported only with TLS
-    from madkv.rpc.tls import Credentials
-
 Handler = Callable[[Box], Coroutine[Deferred[Any], Any, bytes]]
 """A coroutine function that returns a response's encoded fields, or raises the error to respond with."""
 _UNCHECKED_HERE = Need.KEYS, Need.NOTHING
+
+
+class GroupAdmin(Protocol):
+    """A node's handlers for the commands that concern its whole group."""
+
+    def status(self) -> dict[str, Any]:
+        """Return JSON-serialisable values for the Status response."""
+
+    async def transfer_leader(self, replica: int) -> int:
+        """Transfer the group's leadership to this replica, and return the new term."""
+
+    async def raise_level(self, level: int) -> int:
+        """Raise the group's format level, and return the resulting level."""
+
+    async def sync_rights(self, version: int) -> int:
+        """Return the version of a partition's rights table, if it is at least the given one."""
 
 
 class RPCServerProtocol(BoxProtocol):
@@ -73,7 +85,7 @@ class RPCServerProtocol(BoxProtocol):
         super().connectionMade()
         self.authoriser = self._create_authoriser()
         self._service.connections[self] = None
-        if self.identity is None and self._service.credentials is not None:
+        if self.identity is None and self._service.port.credentials is not None:
             # A client without a certificate may do everything, so a node with TLS must never serve one.
             self.hold()  # data that has already arrived must not be handled either
             self.drop("it presented no certificate")
@@ -170,13 +182,13 @@ class RPCServerProtocol(BoxProtocol):
         self.respond(tag, codec.answer(tag, blob(b"status", json.dumps(facts).encode())))
 
     async def _transfer_leader(self, box: Box) -> bytes:
-        return codec.integer(b"term", await self._service.transfer_leader(take_integer(box, b"replica")))
+        return codec.integer(b"term", await self._service.admin.transfer_leader(take_integer(box, b"replica")))
 
     async def _raise_level(self, box: Box) -> bytes:
-        return codec.integer(b"level", await self._service.raise_level(take_integer(box, b"level")))
+        return codec.integer(b"level", await self._service.admin.raise_level(take_integer(box, b"level")))
 
     async def _sync_rights(self, box: Box) -> bytes:
-        return codec.integer(b"version", await self._service.sync_rights(take_integer(box, b"version")))
+        return codec.integer(b"version", await self._service.admin.sync_rights(take_integer(box, b"version")))
 
     def _list_programs(self, tag: bytes, box: Box) -> None:
         identities = [each.identity for each in self._service.connections if each.identity is not None]
@@ -222,65 +234,51 @@ class RPCServerFactory(Factory):
     """The protocol class."""
     takes_writes = False
     """Whether it supports the Write command."""
+    calls: tuple[str, ...]
+    """The labels under which requests are counted."""
 
-    def __init__(self, clock: IReactorTime, node: bytes, boot: bytes, status: Callable[[], dict[str, Any]]) -> None:
-        """Prepare the service of `node`. `status` returns JSON-serialisable values for the Status response."""
-        self._clock = clock
+    def __init__(self, port: ClientPort, node: bytes, admin: GroupAdmin, *, cluster: bytes, boot: bytes) -> None:
+        """Prepare the service of `node`.
+
+        `cluster` is the cluster's id, which is empty without a store. `boot` identifies one run of an in-memory server,
+        and is empty on other nodes.
+        """
+        clock = self._clock = port.clock
+        self.port = port
         self.node = node
+        self.admin = admin
+        self.cluster = cluster
         self.boot = boot
-        self.status = status
-        self.cluster = b""
-        """The cluster's id, empty until it is known."""
-        self.admission = Admission(clock, CONNECTIONS_MAX)
+        self.admission, self.errors = port.admission, port.errors
         self.in_flight = InFlightRequests(clock, self.kind)
         self.refusals = DeduplicatedLog(clock, self.log, PEER_REFUSALS_KEPT)
         """The log of requests that a client's certificate does not authorise."""
         self.denials = ThrottledLog(clock, self.log, LogLevel.warn)
         """The log of calls that a program's rights do not cover."""
-        self.table: Callable[[], Table] = lambda: OPEN
-        """A function that returns the rights table that this node has applied."""
-        self.transfer_leader: Callable[[int], Coroutine[Deferred[Any], Any, int]] = self._no_group_yet
-        """A hook that transfers the group's leadership to the given replica, and returns the new term."""
-        self.raise_level: Callable[[int], Coroutine[Deferred[Any], Any, int]] = self._no_group_yet
-        """A hook that raises the group's format level, and returns the resulting level."""
-        self.sync_rights: Callable[[int], Coroutine[Deferred[Any], Any, int]] = self._no_group_yet
-        """A hook that returns the version of a partition's rights table, if it is at least the given one."""
-        self.http = ""
-        """The address of the node's status page, or empty."""
-        self.credentials: Credentials | None = None
-        """The node's certificate and key; None without TLS."""
-        self.is_exposed = False
-        """Whether the node accepts remote connections without TLS."""
         self.connections: dict[RPCServerProtocol, None] = {}  # ordered, so that simulations are deterministic
-        self.times: dict[str, Histogram] = {}
+        self.times = {name: Histogram() for name in self.calls}
         """Latencies of successful requests, by command."""
-        self.errors: Counter[str] = Counter()
-        """Counts of error responses, by error name."""
-        self._started_at = 0.0
 
-    def buildProtocol(self, addr: IAddress | None) -> Protocol | None:
+    def buildProtocol(self, addr: IAddress | None) -> RPCServerProtocol | None:
         """Return a protocol, or None to refuse the connection if the limit is reached."""
         return self.connection(self, self._clock) if self.admission.admits(getattr(addr, "host", "")) else None
 
-    async def _no_group_yet(self, number: int) -> int:
-        raise Busy(f"this {self.kind} is not part of a group yet")
+    def table(self) -> Table:
+        """Return the rights table that this node has applied."""
+        raise AssertionError("subclasses return their table")
+
+    def status(self) -> dict[str, Any]:
+        """Return the node's state for the Status response."""
+        return self.admin.status()
 
     def hello_fields(self) -> bytes:
         """Return additional encoded fields for the Hello response."""
         return b""
 
-    def startFactory(self) -> None:
-        """Start the uptime clock when the port opens. Until then the process may still replace the reactor's clock."""
-        self._started_at = self._clock.seconds()
-
     def counted(self) -> dict[str, Any]:
         """Return the service's counters for the Status response."""
         return {
-            **({} if self.credentials is None else self.credentials.facts()),
-            **({"exposed": True} if self.is_exposed else {}),
-            **({"http": self.http} if self.http else {}),
-            "known_level": LATEST,
-            "uptime": round(self._clock.seconds() - self._started_at, 3),
+            **self.port.facts(),
             "connections": len(self.connections),
             "in_flight": self.in_flight.count,
             "calls": {name: times.counts.copy() for name, times in self.times.items()},

@@ -1,21 +1,21 @@
 """The per-server state on which the read path (`reading`) and the write path (`writing`) both operate."""
 
 from collections.abc import Callable
-from typing import Any
+from math import inf
 
-from twisted.internet.interfaces import IReactorTime
-
-from madkv.histogram import Histogram
 from madkv.limits import SCAN_PAGE_PAIRS
 from madkv.ranges import Ownership
 from madkv.replica.group_level import GroupLevel
+from madkv.replica.interfaces import TICK_SECONDS
 from madkv.replica.replica import Replica
 from madkv.rights import Table
-from madkv.rpc.server import RPCServerFactory
+from madkv.rpc.client_port import ClientPort
+from madkv.rpc.server import GroupAdmin, RPCServerFactory
 from madkv.server.backups import Backups
 from madkv.server.cursors import Cursors
 from madkv.server.expirer import Expirer
 from madkv.server.leader_news import LeaderNews
+from madkv.server.registration import AGAIN_SECONDS
 from madkv.server.rights_barrier import RightsBarrier
 from madkv.server.txn.lock_waits import LockWaits
 from madkv.server.txn.turns import TurnQueue
@@ -39,69 +39,15 @@ excludes the wait for a change.
 """
 
 
-class ServerContext(RPCServerFactory):
-    """The state that all of a server's connections share: its replica, cursors, watches, turns and lock waits."""
+class ServerService(RPCServerFactory):
+    """What a server tells its clients whether or not it has a store: who it is, and where the managers are."""
 
     kind = "server"
+    role = b"server"
     takes_writes = True
-
-    def __init__(
-        self,
-        clock: IReactorTime,
-        replica: Any,
-        node: bytes,
-        boot: bytes,
-        status: Callable[[], dict[str, Any]] = dict,
-        ownership: Callable[[], Ownership] | None = None,
-    ) -> None:
-        """`ownership` returns the ranges of the server's group; it is None for a server without managers.
-
-        `replica` is the Replica, or a placeholder until it has started.
-        """
-        super().__init__(clock, node, boot, status)
-        self.times = {name: Histogram() for name in CALLS}
-        self.replica: Replica = replica
-        self.role = b"solo" if ownership is None else b"server"
-        self.ownership = ownership
-        self.since_leader_contact: Callable[[], float] = lambda: 0.0
-        """A function that returns the seconds since this server last heard from its group's leader."""
-        self.level: GroupLevel | None = None
-        """The group's format level. It is None until the replica starts, and stays None on an in-memory server, which
-        always has the latest level.
-        """
-        self.table = self._applied_table
-        self.barrier = RightsBarrier(clock, lambda: self.replica)
-        self.cursors = Cursors(clock)
-        self.watches = Watches(clock)
-        self.leader_news = LeaderNews(self.hello_fields)
-        self.lock_waits = LockWaits(clock)
-        self.turn_queue = TurnQueue(clock, self.lock_waits)
-        self.expirer = Expirer(clock, self.turn_queue, self.watches.is_in_use)
-        self.partition = 0
-        """The partition that this server replicates."""
-        self.backups: Backups | None = None
-        """The backups in progress. This is None until the replica starts, and stays None on an in-memory server."""
-        self.scan_page_pairs = SCAN_PAGE_PAIRS
-        self.epoch = 0
-        """The epoch of the partition map; 0 until it is known, and always on a server without managers."""
-        self.may_announce_map: Callable[[], bool] = lambda: False
-        """A function that returns whether a new map may be announced, which requires that this server is the leader and
-        that the managers are available.
-        """
-        self.managers: tuple[str, ...] = ()
-        """The managers' addresses; empty on a server without managers."""
-
-    @property
-    def machine(self) -> StateMachine:
-        """The state machine of the replica, which must have started."""
-        machine = self.replica.state_machine
-        assert isinstance(machine, StateMachine)
-        return machine
-
-    def _applied_table(self) -> Table:
-        machine: Any = self.replica.state_machine  # not `machine`, which the placeholder lacks
-        table: Table = machine.rights
-        return table
+    calls = CALLS
+    managers: tuple[str, ...]
+    """The managers' addresses; empty on a server without managers."""
 
     def set_managers(self, managers: tuple[str, ...]) -> None:
         """Record the managers' addresses, and push them to clients if any is new.
@@ -118,3 +64,72 @@ class ServerContext(RPCServerFactory):
     def hello_fields(self) -> bytes:
         """Encode the managers' addresses, for clients that know only this server."""
         return field(b"managers", ",".join(self.managers).encode()) if self.managers else b""
+
+
+class ServerContext(ServerService):
+    """The state that all of a server's connections share: its replica, cursors, watches, turns and lock waits."""
+
+    def __init__(
+        self,
+        port: ClientPort,
+        node: bytes,
+        admin: GroupAdmin,
+        *,
+        cluster: bytes,
+        boot: bytes,
+        partition: int,
+        managers: tuple[str, ...],
+        replica: Replica,
+        watches: Watches,
+        lock_waits: LockWaits,
+        ownership: Callable[[], Ownership] | None,
+        level: GroupLevel | None,
+        backups: Backups | None,
+    ) -> None:
+        """The last three arguments are None on an in-memory server.
+
+        Such a server owns all keys, always has the latest format level, and cannot be backed up.
+        """
+        super().__init__(port, node, admin, cluster=cluster, boot=boot)
+        assert isinstance(replica.state_machine, StateMachine)
+        clock = port.clock
+        self.role = b"solo" if ownership is None else b"server"
+        self.partition = partition
+        self.managers = managers
+        self.replica = replica
+        self.machine = replica.state_machine
+        self.watches = watches
+        self.lock_waits = lock_waits
+        self.ownership = ownership
+        """A function that returns the ranges of the server's group."""
+        self.level = level
+        self.backups = backups
+        self.barrier = RightsBarrier(clock, replica)
+        self.cursors = Cursors(clock)
+        self.leader_news = LeaderNews(self.hello_fields)
+        self.turn_queue = TurnQueue(clock, lock_waits)
+        self.expirer = Expirer(clock, replica, self.turn_queue, is_watched=watches.is_in_use)
+        self.scan_page_pairs = SCAN_PAGE_PAIRS
+        self.epoch = 0
+        """The epoch of the partition map; 0 until it is known, and always on a server without managers."""
+        self._epoch_confirmed_at = -inf
+
+    def table(self) -> Table:
+        """Return the rights table that the replica has applied."""
+        return self.machine.rights
+
+    def since_leader_contact(self) -> float:
+        """Return the seconds since this server last heard from its group's leader."""
+        return self.replica.core.elapsed * TICK_SECONDS
+
+    def confirm_epoch(self, epoch: int) -> None:
+        """Record the epoch of the partition map, which a manager has just reported."""
+        self.epoch, self._epoch_confirmed_at = epoch, self._clock.seconds()
+
+    def may_announce_map(self) -> bool:
+        """Return whether clients may be told to fetch a new map.
+
+        Only the leader tells them, and only if a manager has responded recently. Otherwise they might wait for a map
+        that they cannot get.
+        """
+        return self._clock.seconds() - self._epoch_confirmed_at < 2 * AGAIN_SECONDS and self.replica.leads

@@ -49,11 +49,13 @@ EXAMINED_MAX = 1000
 class Expirer:
     """Proposes expiry entries, one round at a time, while its replica is the leader."""
 
-    _replica: Replica
-    _machine: StateMachine
-
-    def __init__(self, clock: IReactorTime, turns: TurnQueue, is_watched: Callable[[], bool] = lambda: True) -> None:
+    def __init__(
+        self, clock: IReactorTime, replica: Replica, turns: TurnQueue, *, is_watched: Callable[[], bool]
+    ) -> None:
+        """`is_watched` returns whether anybody is likely to ask the watch history for the keys that expire."""
+        assert isinstance(replica.state_machine, StateMachine)
         self._clock = clock
+        self._replica, self._machine = replica, replica.state_machine
         self._turns = turns
         self._is_watched = is_watched
         self.reads = 0
@@ -64,13 +66,12 @@ class Expirer:
         self._proposed_at = self._active_at = self._hurries_until = -inf
         self._if_idle = 0, 0  # the applied index and `reads` at the next round, unless clients are active
         self._keys_target: int | None = None  # the key count that the last round aimed at; None without a backlog
+        self._machine.expiry.on_earlier.append(self.wake)
+        self._machine.expiry.on_obstructed.append(self.hurry)
 
-    def attach(self, replica: Replica) -> None:
-        """Expire the keys of this replica."""
-        assert isinstance(replica.state_machine, StateMachine)
-        self._replica, self._machine, self._is_running = replica, replica.state_machine, True
-        self._machine.expiry.on_earlier = self.wake
-        self._machine.expiry.on_obstructed = self.hurry
+    def start(self) -> None:
+        """Propose entries from now on, whenever the replica is the leader."""
+        self._is_running = True
         self.wake()
 
     def stop(self) -> None:

@@ -5,21 +5,28 @@ import random
 import time
 from typing import Any
 
-from madkv.addresses import Address, show_address
+from madkv.addresses import show_address
 from madkv.limits import KIB
 from madkv.monitor.daemon import NodeInternals
 from madkv.node.node import Node
 from madkv.node.options import Setup
-from madkv.node.replica_host import Dependencies, ReplicaHost
+from madkv.node.process import Process
+from madkv.node.replica_host import Dependencies
+from madkv.node.serving import Serving
 from madkv.raft.bounds import Bounds
 from madkv.raft.configuration import DISK_ID_BYTES, Configuration, Member
 from madkv.replica.disk import InlineDisk
 from madkv.replica.interfaces import FSM, Tuning
+from madkv.rpc.starting import NoGroup
 from madkv.server.service import ServerFactory
+from madkv.server.starting import StartingServer
+from madkv.server.txn.lock_waits import LockWaits
+from madkv.server.watches import Watches
 from madkv.state.state_machine import StateMachine
 from madkv.storage.directory import Identity
 from madkv.storage.memory import MemoryStore
 from madkv.storage.volatile import VolatileStorage
+from madkv.wire.boxes import Box
 from madkv.wire.transactions import encode_number, token_at
 from madkv.wire.writes import RAISE_TOKEN, single
 
@@ -48,67 +55,64 @@ class _NoDirectory:
         """Do nothing: there is no lock to release."""
 
 
-class ServerInMemory(Node):
-    """The standalone server."""
+class ServingInMemory(Serving):
+    """The standalone server's replica and service. It has no peers, and always has the latest format level."""
 
-    _service: ServerFactory
+    service: ServerFactory
 
-    def __init__(self, listen: Address, reactor: Any) -> None:
-        setup = Setup(0, None, listen[1], bind=listen[0])
-        replica: Any = None  # `attach` sets it before the first connection
-        super().__init__(setup, ServerFactory(reactor, replica, setup.node.encode(), b"", self._status), reactor)
-        self.display_name = "this server"
+    def __init__(self, node: "ServerInMemory", dependencies: Dependencies) -> None:
+        super().__init__(node, dependencies)
+        replica, boot = self.host.replica, self.host.member.disk
+        assert isinstance(replica.state_machine, StateMachine)
+        self.service = ServerFactory(
+            node.client_port,
+            node.setup.node.encode(),
+            NoGroup("server", self._status),
+            cluster=b"",
+            boot=boot.hex().encode(),
+            partition=0,
+            managers=(),
+            replica=replica,
+            watches=Watches(node.reactor, replica, [boot]),
+            lock_waits=LockWaits(node.reactor, replica.state_machine),
+            ownership=None,
+            level=None,
+            backups=None,
+        )
+        self.service.expirer.start()
 
-    def open_directory(self) -> _NoDirectory:
-        """Return a stand-in for the data directory."""
-        return _NoDirectory(self.setup.node)
+    def leadership_changed(self) -> None:
+        """Do nothing: this replica becomes the leader before it has any key, and stays the leader."""
 
-    def open_ports(self) -> None:
-        """Listen for clients."""
-        self._listen_on(self.setup.port, self._service)
-        where: Any = self._ports[0].getHost()
-        self.log.info("serving clients on {address}", address=show_address((where.host, where.port)))
+    def peer_hello_fields(self) -> bytes:
+        """Return no fields."""
+        return b""
 
-    def open_dependencies(self, first: Configuration) -> Dependencies:
-        """Return in-memory dependencies for the replica."""
-        return parts_in_memory(Member(0, self._directory.identity.disk), MemoryStore())
+    def peer_greeted(self, response: Box) -> None:
+        """Do nothing: there are no peers."""
 
-    def create_fsm(self, pairs: MemoryStore) -> FSM:
-        """Return a state machine that owns all keys."""
-        return StateMachine(pairs)
+    def is_new(self) -> bool:
+        """Return False: the level is decided from the start."""
+        return False
 
-    def attach(self, host: ReplicaHost) -> None:
-        """Serve clients from this replica."""
-        boot = host.member.disk
-        self._service.replica, self._service.boot = host.replica, boot.hex().encode()
-        self._service.lock_waits.attach(host.fsm)
-        self._service.watches.attach(host.replica, boot)
-        self._service.expirer.attach(host.replica)
+    def must_be_latest(self) -> bool:
+        """Return True."""
+        return True
 
-    async def close(self) -> None:
-        """Stop expiring keys, then close the node."""
-        self._service.expirer.stop()
-        await super().close()
+    def following(self, level: int) -> None:
+        """Return no writes."""
 
-    def startService(self) -> None:
-        """Start the node. Its replica becomes the leader before the reactor accepts the first connection."""
-        super().startService()
-        assert self._host is not None
-        token = encode_number(token_at(time.time()))
-        # Clients and resources may still hold fencing tokens and leases from the previous run.
-        self._host.replica.propose(single(RAISE_TOKEN, b"\0", token), lambda result: None)
-
-    def internals(self) -> NodeInternals:
-        """Return the internals of this node, which has no disk and no peers."""
-        return NodeInternals(self._service, None if self._host is None else self._host.replica)
+    async def stop(self) -> None:
+        """Stop expiring keys, and stop the replica."""
+        self.service.expirer.stop()
+        await self.host.stop()
 
     def _status(self) -> dict[str, Any]:
         """Return the replica's state for Status, with the same field names as in a cluster."""
-        assert self._host is not None
-        replica = self._host.replica
-        core, machine = replica.core, self._service.machine
+        replica = self.host.replica
+        core, machine = replica.core, self.service.machine
         return {
-            "group": self.setup.group,
+            "group": self.host.group,
             "role": core.role.value,
             "term": core.term,
             "leader": None if core.leader is None else core.leader.replica,
@@ -118,5 +122,52 @@ class ServerInMemory(Node):
             "events": replica.events.recent(),
             "expiring_keys": machine.expiring_keys,
             "expiring_keys_max": machine.expiring_keys_max,
-            **self._service.watches.counted,
+            **self.service.watches.counted,
         }
+
+
+class ServerInMemory(Node[ServingInMemory]):
+    """The standalone server."""
+
+    def __init__(self, setup: Setup, process: Process) -> None:
+        super().__init__(setup, process, managers=(), introduce=None)
+        self.display_name = "this server"
+        self._starting = StartingServer(self.client_port, setup.node.encode(), dict, managers=())
+
+    def starting_service(self) -> StartingServer:
+        """Return a service that no client ever meets, because the replica starts together with the port."""
+        return self._starting
+
+    def open_directory(self) -> _NoDirectory:
+        """Return a stand-in for the data directory."""
+        return _NoDirectory(self.setup.node)
+
+    def open_ports(self) -> None:
+        """Listen for clients."""
+        self._listen_on(self.setup.port, self.client_port)
+        where: Any = self._ports[0].getHost()
+        self.log.info("serving clients on {address}", address=show_address((where.host, where.port)))
+
+    def open_dependencies(self, first: Configuration) -> Dependencies:
+        """Return in-memory dependencies for the replica."""
+        return parts_in_memory(Member(0, self.directory.identity.disk), MemoryStore())
+
+    def create_fsm(self, pairs: MemoryStore) -> FSM:
+        """Return a state machine that owns all keys."""
+        return StateMachine(pairs)
+
+    def create_serving(self, dependencies: Dependencies) -> ServingInMemory:
+        """Build the replica and its service."""
+        return ServingInMemory(self, dependencies)
+
+    def startService(self) -> None:
+        """Start the node. Its replica becomes the leader before the reactor accepts the first connection."""
+        super().startService()
+        assert self.serving is not None
+        token = encode_number(token_at(time.time()))
+        # Clients and resources may still hold fencing tokens and leases from the previous run.
+        self.serving.host.replica.propose(single(RAISE_TOKEN, b"\0", token), lambda result: None)
+
+    def internals(self) -> NodeInternals:
+        """Return the internals of this node, which has no disk and no peers."""
+        return NodeInternals(self.service, super().internals().replica)

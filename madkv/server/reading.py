@@ -436,9 +436,7 @@ class ReadHandlers:
     async def _backup(self, box: Box) -> bytes:
         backups = self._service.backups
         if backups is None:
-            if self._service.ownership is None:
-                raise InvalidArgument("this server keeps its pairs in memory; only a cluster can be backed up")
-            raise NotLeader("this server is starting")
+            raise InvalidArgument("this server keeps its pairs in memory; only a cluster can be backed up")
         waits = box.get(b"waits") == b"True"
         if b"cursor" in box:
             return await backups.resume(take_integer(box, b"cursor"), self._connection, waits=waits)

@@ -133,15 +133,17 @@ class Registration:
         cluster: str,
         has_vote: Callable[[], bool],
         leads: Callable[[], bool],
-        accepted: Callable[[Assignment], None],
+        accepted: Callable[[Assignment], bool],
         rejected: Callable[[Exception, bool], None],
         tls: "Credentials | None" = None,
         members: Callable[[], Mapping[str, Configuration | int]] = dict,
     ) -> None:
         """Set up the registration of `claim`. Each attempt calls `has_vote`, `leads` and `members` for `Claim.fields`.
 
-        `accepted` receives each assignment. If this server is rejected, `rejected` receives the error and a flag. The
-        flag is true if no manager of this cluster has refused the server, because none of the addresses leads to one.
+        `accepted` receives each assignment, and returns whether to register again soon, as during a membership change.
+
+        If this server is rejected, `rejected` receives the error and a flag. The flag is true if no manager of this
+        cluster has refused the server, because none of the addresses leads to one.
         """
         self._reactor = reactor
         self._router = Router(None, managers)
@@ -161,8 +163,7 @@ class Registration:
         """The failure log, keyed by each manager's position in the list."""
         self._is_registered = False
         self._running: Deferred[None] | None = None
-        self.hurry = False
-        """Whether to re-register soon, because a membership change is in progress."""
+        self._hurries = False
         self.heard_of: dict[Address, None] = {}
         """Manager addresses learnt from peers. They are tried if no known manager responds, since all the known ones
         may have been removed.
@@ -190,7 +191,7 @@ class Registration:
             except Exception:  # a bug; continue, or this server would never register again
                 self.log.failure("the registration failed unexpectedly")
                 pause = AGAIN_SECONDS
-            await self._sleep(RETRY_SECONDS if pause and self.hurry else pause)
+            await self._sleep(RETRY_SECONDS if pause and self._hurries else pause)
 
     async def _sleep(self, seconds: float) -> None:
         over: Deferred[None] = Deferred(lambda _: call.cancel())
@@ -228,7 +229,7 @@ class Registration:
         elif self._failures.recovered() or not self._is_registered:
             self._is_registered = True
             self.log.info("registered at the manager at {address}", address=show_address(self._address))
-        self._accepted(assignment)
+        self._hurries = self._accepted(assignment)
         return AGAIN_SECONDS if assignment.first is not None else RETRY_SECONDS
 
     def _add_managers(self, managers: Iterable[Address]) -> None:

@@ -20,8 +20,7 @@ from madkv.state.operations import SetRights
 class RightsBarrier:
     """The connections of one server that wait for the latest table."""
 
-    def __init__(self, clock: IReactorTime, replica: Callable[[], Replica]) -> None:
-        """`replica` returns the server's replica, or its placeholder."""
+    def __init__(self, clock: IReactorTime, replica: Replica) -> None:
         self._clock = clock
         self._replica = replica
         self._open_in = -1  # the term in which `is_open` was last true
@@ -30,7 +29,7 @@ class RightsBarrier:
 
     def is_open(self) -> bool:
         """Return whether this replica is the leader, and has applied every table that its log contains."""
-        replica = self._replica()
+        replica = self._replica
         term = replica.core.led_term if replica.leads else None
         if term == self._open_in:
             return True
@@ -44,19 +43,19 @@ class RightsBarrier:
         is_first = not self._held
         self._held[connection] = None
         if is_first and not self._proposed:
-            self._replica().read(b"", self._wake)  # a read waits for an entry of this term
+            self._replica.read(b"", self._wake)  # a read waits for an entry of this term
         return Throttled()
 
-    def propose(self, table: Table, applied: Callable[[], None] = lambda: None) -> None:
+    def propose(self, table: Table, applied: Callable[[], None] | None = None) -> None:
         """As the leader, propose a table, unless an earlier one is not applied yet. Call `applied` once it is."""
         if not self._proposed:
             self._open_in, self._proposed = -1, table.version
-            self._replica().propose(SetRights(table), partial(self._settled, applied))
+            self._replica.propose(SetRights(table), partial(self._settled, applied))
 
-    def _settled(self, applied: Callable[[], None], result: object) -> None:
+    def _settled(self, applied: Callable[[], None] | None, result: object) -> None:
         self._proposed = 0
         self._wake(result)
-        if not isinstance(result, MadKVError):
+        if applied is not None and not isinstance(result, MadKVError):
             self._clock.callLater(0, applied)
 
     def _wake(self, result: object) -> None:

@@ -1,5 +1,7 @@
 """The options and entry point of `twistd madkv-server`."""
 
+from functools import partial
+
 from twisted.application.service import IService
 from twisted.logger import Logger
 from twisted.python import usage
@@ -7,9 +9,7 @@ from twisted.python import usage
 from madkv.addresses import parse_address, parse_addresses
 from madkv.limits import PARTITIONS_MAX
 from madkv.node.daemon import daemon
-from madkv.node.node import Node
-from madkv.node.options import COMMON_OPTIONS, NodeOptions, usage_errors
-from madkv.node.reactor import installed_reactor
+from madkv.node.options import COMMON_OPTIONS, NodeOptions, Setup, usage_errors
 from madkv.server.clustered import ClusteredServer
 from madkv.server.in_memory import ServerInMemory
 
@@ -73,12 +73,11 @@ class Options(NodeOptions):
 
 def makeService(options: Options) -> IService:
     """Return the service for the server that the options describe. No file or port is opened yet."""
-    reactor = installed_reactor()
     if options["ignored"]:
         Logger().warn("{line}", line=options["ignored"])
-    node: Node
     if options["managers"] is None:
-        node = ServerInMemory(options["listen"], reactor)
-    else:
-        node = ClusteredServer(options["setup"], options["managers"], reactor)
-    return daemon(node, options)
+        host, port = options["listen"]
+        setup = Setup(0, None, port, bind=host)
+        return daemon(options, setup, partial(ServerInMemory, setup))
+    setup = options["setup"]
+    return daemon(options, setup, partial(ClusteredServer, setup, managers=options["managers"], may_begin_serving=None))

@@ -11,7 +11,7 @@ wakes all watches.
 
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from hashlib import blake2b
 from math import inf
 from typing import Protocol, TypeVar
@@ -150,11 +150,12 @@ def _discard(index: dict[Name, dict[Waiting, None]], name: Name, waiting: Waitin
 class Watches:
     """All watches of one server."""
 
-    def __init__(self, clock: IReactorTime) -> None:
+    def __init__(self, clock: IReactorTime, replica: Replica, names: Sequence[bytes]) -> None:
+        """Watch the pairs of `replica`. `names` identify its group's log, so that a position in another is rejected."""
+        assert isinstance(replica.state_machine, StateMachine)
         self._clock = clock
-        self._replica: Replica | None = None
-        self._machine: StateMachine | None = None
-        self._names = b""
+        self._replica, self._machine = replica, replica.state_machine
+        self._names = b"\0".join(names)
         self._marked: Ownership | None = None  # the ownership from which `_mark` was computed
         self._mark = b""
         self._used_at = -inf
@@ -162,14 +163,7 @@ class Watches:
         self._started = 0
         self._ready: deque[Waiting] = deque()  # to be answered in upcoming reactor iterations
         self._is_due = False  # whether `_answer_ready` is scheduled
-
-    def attach(self, replica: Replica, *names: bytes) -> None:
-        """Watch the pairs of this replica. `names` identify its group's log."""
-        machine = replica.state_machine
-        assert isinstance(machine, StateMachine)
-        self._replica, self._machine = replica, machine
-        self._names = b"\0".join(names)
-        machine.history.added = self._on_change
+        self._machine.history.added.append(self._on_change)
 
     @property
     def waiting(self) -> int:
@@ -179,7 +173,7 @@ class Watches:
     @property
     def counted(self) -> dict[str, int]:
         """Return the counters for Status."""
-        return {"watches": self.waiting, "changes": 0 if self._machine is None else self._machine.history.count}
+        return {"watches": self.waiting, "changes": self._machine.history.count}
 
     def is_in_use(self) -> bool:
         """Return whether a watcher, scan or backup is likely to ask for changes."""
@@ -217,7 +211,7 @@ class Watches:
         the position.
         """
         replica, machine = self._replica, self._machine
-        if replica is None or machine is None or not replica.leads:
+        if not replica.leads:
             return False
         index = self._index_of(request.after)
         if index is None or not machine.history.horizon <= index <= machine.last_applied:
@@ -233,7 +227,6 @@ class Watches:
         waits = self._waits
         if not waits.count:
             return
-        assert self._machine is not None
         if changed is None:
             self.wake_all()
             return
@@ -243,7 +236,6 @@ class Watches:
                 self._wake(waiting)
 
     def _timed_out(self, waiting: Waiting) -> None:
-        assert self._machine is not None
         waiting.request.after = self._position(self._machine.last_applied)
         self._waits.remove(waiting)
         waiting.ready(True)
@@ -283,7 +275,7 @@ class Watches:
     def first_key(self, request: WatchRange) -> bytes:
         """Return the first key in the range that this group owns, or the start of the range if it owns none."""
         start, before = request.start, request.before
-        for owned in () if self._machine is None else self._machine.ownership.ranges:
+        for owned in self._machine.ownership.ranges:
             if (owned.end is None or start < owned.end) and (before is None or owned.start < before):
                 return max(start, owned.start)
         return start
@@ -299,7 +291,6 @@ class Watches:
         It ignores the changes and locks of keys that the client may not read.
         """
         replica, machine = self._replica, self._machine
-        assert replica is not None and machine is not None
         index, changes = self._index_of(request.after), machine.history
         if index is None or not changes.horizon <= index <= machine.last_applied:
             return self._answer_fresh(tag)
@@ -326,7 +317,6 @@ class Watches:
     @property
     def position(self) -> bytes:
         """Return the position after the last applied entry."""
-        assert self._machine is not None
         return self._position(self._machine.last_applied)
 
     def _position(self, index: int) -> bytes:
@@ -334,7 +324,6 @@ class Watches:
 
         Its mark identifies the log and the group's ranges. If either changes, clients start over.
         """
-        assert self._machine is not None
         self._used_at = self._clock.seconds()
         owned = self._machine.ownership
         if owned is not self._marked:

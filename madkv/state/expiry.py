@@ -25,6 +25,7 @@ from contextlib import closing
 from hashlib import blake2b
 from itertools import islice
 
+from madkv.state.listeners import Listeners
 from madkv.state.pairs import Pairs
 from madkv.state.prepared import PreparedTransactions
 from madkv.storage.records import EXPIRY_KEY, INDEX_START
@@ -58,9 +59,9 @@ class Expiry:
         """A lower bound on the deadlines of all keys that are not overdue; None if there are no such keys."""
         self.has_hidden = False
         """Whether any key may be hidden. While this is false, readers can skip this class."""
-        self.on_earlier: Callable[[], None] = _nothing
+        self.on_earlier: Listeners[[]] = Listeners()
         """Called in the middle of an entry when `next_deadline_ms` decreases, and after a snapshot."""
-        self.on_obstructed: Callable[[], None] = _nothing
+        self.on_obstructed: Listeners[[]] = Listeners()
         """Called in the middle of an entry when a write must be retried because hidden keys await deletion."""
         self._stored = INITIAL
         self._misses: set[bytes] = set()  # a negative cache: names that are not in the index
@@ -243,7 +244,3 @@ def _after(deadline: int) -> bytes:
 
 def _deadline_of(row_key: bytes) -> int:
     return int.from_bytes(row_key[len(_BY_DEADLINE) : _NAME_AT])
-
-
-def _nothing() -> None:
-    """Do nothing: no server is attached to advance the watermark."""

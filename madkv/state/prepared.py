@@ -11,12 +11,13 @@ A participant can attach keys to a lease of its own group. If the lease expires 
 """
 
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from sortedcontainers import SortedDict
 
 from madkv.levels import PrepareLimits
 from madkv.limits import ENTRY_BYTES_MAX, SMALL_ENTRY_BYTES
+from madkv.state.listeners import Listeners
 from madkv.state.owners import checked_owner
 from madkv.wire.transactions import Change, Checks, decode_number, encode_number
 from madkv.wire.two_phase import (
@@ -58,11 +59,11 @@ class PreparedTransactions:
         self.changed_rows: dict[bytes, bytes | None] = {}
         """The rows that `take_changes` returns."""
         self.changed_bytes = 0
-        self.added: Callable[[], None] = _nothing
+        self.added: Listeners[[]] = Listeners()
         """Called when a prepared transaction or commit record is added. The server must ensure that it is resolved."""
         self.resolved: list[TransactionId] = []
         """The transactions resolved by the current entry."""
-        self.on_resolved: Callable[[list[TransactionId]], None] = _ignore
+        self.on_resolved: Listeners[[list[TransactionId]]] = Listeners()
         """Called with the transactions that an entry has resolved. Reads that were waiting for them can be served at
         that point, before the next entry locks their keys again.
         """
@@ -304,14 +305,6 @@ class PreparedTransactions:
         if not prepared.owners.keys() <= prepared.transactions.keys() or b"" in prepared.owners.values():
             raise ValueError("the row of a transaction's owner is empty, or belongs to no prepared transaction")
         return prepared
-
-
-def _nothing() -> None:
-    """Do nothing: no server is attached to run recovery."""
-
-
-def _ignore(transactions: list[TransactionId]) -> None:
-    """Do nothing: no requests are waiting for locks."""
 
 
 def _commit_key(commit_id: CommitId) -> bytes:

@@ -1,9 +1,9 @@
 """The in-memory history of a group's recent changes, in log order, which each replica keeps for watchers. No I/O."""
 
 from bisect import bisect_right
-from collections.abc import Callable
 
 from madkv.limits import CHANGE_OVERHEAD_BYTES, CHANGES_BYTES_MAX, CHANGES_RESPONSE_BYTES_MAX, CHANGES_SCANNED_MAX
+from madkv.state.listeners import Listeners
 from madkv.wire.changes import OVERHEAD_BYTES, Change, Entry
 
 
@@ -13,7 +13,7 @@ class WatchHistory:
     def __init__(self, horizon: int = 0) -> None:
         self.horizon = horizon
         """The log index after which the history is complete."""
-        self.added: Callable[[list[Change] | None], None] = _ignore
+        self.added: Listeners[[list[Change] | None]] = Listeners()
         """Called with each entry's changes, or with None after `clear` or a change of ownership."""
         # Parallel lists, oldest first. Items before `_first` are already evicted, and are deleted in bulk.
         self._indexes: list[int] = []
@@ -90,7 +90,3 @@ class WatchHistory:
             for each in (self._indexes, self._changed, self._sizes):
                 del each[: self._first]
             self._first = 0
-
-
-def _ignore(changed: list[Change] | None) -> None:
-    """Do nothing: there are no watches."""

@@ -10,6 +10,7 @@ import os
 import socket
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Hashable
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -24,20 +25,19 @@ from madkv.client.api import TwistedClient
 from madkv.client.blocking import BlockingClient
 from madkv.errors import Busy, Interrupted, MadKVError, NotLeader
 from madkv.levels import LATEST
-from madkv.manager.service import ManagerFactory
+from madkv.manager.placement import ClusterFSM
 from madkv.partitions import PartitionMap
 from madkv.raft.configuration import Member
 from madkv.ranges import KeyRange, Ownership
 from madkv.replica.proposals import Callback
 from madkv.server.expirer import Expirer
-from madkv.server.service import ServerFactory
 from madkv.server.txn.lock_waits import LockWaits
-from madkv.server.txn.turns import TurnQueue
 from madkv.server.watches import Watches
 from madkv.state.operations import CloseSession, OpenSession, Operation, Own, RaiseLevel
 from tests.client.coroutines import finished
 from tests.client.proxy import Proxy, always_pass
 from tools.fixtures.replicas import Alone
+from tools.fixtures.servers import manager_factory, server_factory
 
 CLUSTER = "c0ffee0123456789"
 ME = Member(0, bytes(16))
@@ -104,6 +104,7 @@ class Seat:
         self._group = group
         self._number = number
         self.state_machine, self.now_ms = group.machine, group.replica.now_ms
+        self.core = group.replica.core
 
     def propose(self, operation: Operation, answered: Callback) -> None:
         if refusal := self._group.refusal_of(self._number):
@@ -152,20 +153,19 @@ class Group:
         alone = Alone(network)
         self.machine, self.replica, self.pairs = alone.machine, alone.replica, alone.pairs
         self.replica.propose(RaiseLevel(LATEST), lambda outcome: None)
-        self.watches = Watches(network)
-        self.watches.attach(self.replica, CLUSTER.encode(), b"s%d" % partition)
-        locked = LockWaits(network)
-        locked.attach(self.machine)
+        self.watches = Watches(network, self.replica, [CLUSTER.encode(), b"s%d" % partition])
+        shared = {"watches": self.watches, "lock_waits": LockWaits(network, self.machine)}
         self.servers: list[Listening] = []
         for number in range(replicas):
             node = f"s{partition}.{number}".encode()
-            factory = ServerFactory(network, Seat(self, number), node, b"", ownership=lambda: self.machine.ownership)
+            factory = server_factory(
+                network, Seat(self, number), node, b"", ownership=lambda: self.machine.ownership, **shared
+            )
             factory.cluster = CLUSTER.encode()
-            factory.watches, factory.lock_waits, factory.partition = self.watches, locked, partition
-            factory.turn_queue = TurnQueue(network, locked)
+            factory.partition = partition
             self.servers.append(Listening(factory))
-        self.expirer = Expirer(network, self.servers[0].factory.turn_queue)
-        self.expirer.attach(self.replica)
+        self.expirer = Expirer(network, self.replica, self.servers[0].factory.turn_queue, is_watched=lambda: True)
+        self.expirer.start()
 
     def refusal_of(self, number: int) -> MadKVError | None:
         """Return the error that this seat responds with instead of forwarding the request."""
@@ -191,10 +191,8 @@ class Manager(Listening):
     """A real manager service that serves a map set by the test."""
 
     def __init__(self) -> None:
-        factory = ManagerFactory(network, b"m", dict)
+        factory = manager_factory(network, b"m", dict, self, SimpleNamespace(state=ClusterFSM()))
         factory.cluster = CLUSTER.encode()
-        registrar: Any = self
-        factory.registrar = registrar
         self.map: PartitionMap | None = None
         self.asked = 0
         self.moved: list[Address] = []

@@ -195,7 +195,7 @@ SERVER_WHOSE_TIME_IS_OURS = """
 import signal, time
 from twisted.internet import reactor
 from madkv.raft.configuration import Member
-from madkv.server.service import ServerFactory
+from tools.fixtures.servers import server_factory
 from tools.fixtures.replicas import replica_in_memory
 from madkv.storage.memory import MemoryStore
 
@@ -210,7 +210,7 @@ def monotonic():
 reactor.seconds = monotonic
 replica = replica_in_memory(MemoryStore(), reactor, print)
 replica.start()
-port = reactor.listenTCP(0, ServerFactory(reactor, replica, b"s0", b"boot"), interface="127.0.0.1")
+port = reactor.listenTCP(0, server_factory(reactor, replica, b"s0", b"boot"), interface="127.0.0.1")
 print("serving on", port.getHost().port, flush=True)
 reactor.run()
 """

@@ -356,7 +356,7 @@ async def test_the_commands_of_operators_also_continue_with_the_others() -> None
         cluster.groups[0].leader = 1
         with stranger(fields) as cluster.addresses[0][0]:
             cluster.cut([b""], [0])
-            cluster.groups[0].servers[1].factory.transfer_leader = transfer
+            cluster.groups[0].servers[1].factory.admin = SimpleNamespace(transfer_leader=transfer, status=dict)
             groups = await deferToThread(Groups, cluster.managers_text)
             assert await deferToThread(transfer_to, parse_node("s0.1"), groups) == 7
 
@@ -375,7 +375,7 @@ async def test_leadership_is_not_transferred_in_another_cluster() -> None:
             return transfer
 
         for place, server in enumerate(cluster.groups[0].servers):
-            server.factory.transfer_leader = transfer_at(place)
+            server.factory.admin = SimpleNamespace(transfer_leader=transfer_at(place), status=dict)
         cluster.groups[0].servers[0].factory.cluster = b"another"
         cluster.groups[0].servers[1].factory.node = b"s1.1"
         groups = await deferToThread(Groups, cluster.managers_text)

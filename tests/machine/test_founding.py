@@ -39,6 +39,7 @@ def test_a_new_store_owns_no_keys_until_its_peers_have_joined(tmp_path: Path, co
     request = Request(founder.address, founder.address, founder.ip, peers=peers)
     file = RecordFile(None, MachineRecord(founder.address, TLSMode.OFF))
     nodes = machine.Machine(founder, DataDirectory(founder.root), file, request, Action.BOOTSTRAP, None, None).nodes
+    assert nodes[0].client_port.admission is nodes[1].client_port.admission, "they share the process's descriptors"
     founder.host(nodes)
     for number in range(1, count):
         store.run(5)
@@ -77,7 +78,7 @@ def test_a_manager_asks_for_a_retry_until_it_has_chosen_its_format_level(
     founder.start()
     store.until(lambda: any(host.replica.leads for host in founder.hosts))
     errors: list[Failure] = []
-    joining = founder.nodes[1]._service.registrar.join(Join(b"d" * 16, ("10.0.0.2", PORT)), lambda name: None)
+    joining = founder.nodes[1].service.registrar.join(Join(b"d" * 16, ("10.0.0.2", PORT)), lambda name: None)
     Deferred.fromCoroutine(joining).addErrback(errors.append)
     store.until(lambda: bool(errors))
     assert errors[0].check(Busy), errors

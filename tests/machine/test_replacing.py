@@ -36,7 +36,7 @@ def is_admitted(store: Store) -> bool:
     for machine in store.machines:
         if machine.hosts[1:] and machine.hosts[1].leads:
             join = Join(EMPTY_DISK, store.machines[-1].address)
-            request = machine.nodes[1]._service.registrar.join(join, lambda name: None, replaces=True)
+            request = machine.nodes[1].service.registrar.join(join, lambda name: None, replaces=True)
             Deferred.fromCoroutine(request).addBoth(responses.append)
             store.until(lambda: bool(responses))
             return not (isinstance(responses[0], Failure) and responses[0].trap(MadKVError))
@@ -77,7 +77,7 @@ def test_a_disk_is_kept_until_its_move_is_published(
 def test_two_machines_whose_joins_were_interrupted_may_swap_addresses(tmp_path: Path) -> None:
     store = Store(tmp_path, 1)
     registrar, disks, ips = (
-        store.machines[0].nodes[1]._service.registrar,
+        store.machines[0].nodes[1].service.registrar,
         [b"a" * 16, b"b" * 16],
         ["10.9.0.1", "10.9.0.2"],
     )

@@ -4,11 +4,13 @@ import json
 import os
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import attrs
 from twisted.internet.defer import Deferred
 from twisted.internet.error import ConnectionDone, ConnectionRefusedError, TimeoutError
+from twisted.internet.task import Clock
 from twisted.internet.testing import MemoryReactorClock, StringTransport
 from twisted.python.failure import Failure
 from twisted.test.iosim import ConnectionCompleter
@@ -19,10 +21,9 @@ from madkv.limits import CALLS_PER_CONNECTION_MAX
 from madkv.manager.address_order import SLOW
 from madkv.manager.bootstrap import IntroduceRequest, IntroduceResponse
 from madkv.manager.cluster_state import cluster_id
+from madkv.manager.manager import PROBE_SECONDS_MAX
+from madkv.manager.manager import Manager as ManagerNode
 from madkv.manager.registrar import new_cluster_advice
-from madkv.manager.service import ManagerFactory
-from madkv.manager.tap import PROBE_SECONDS_MAX
-from madkv.manager.tap import Manager as ManagerNode
 from madkv.node.options import Setup
 from madkv.partitions import MANAGERS, PartitionMap
 from madkv.raft.configuration import Configuration, Member
@@ -34,6 +35,7 @@ from madkv.wire import codec, commands
 from madkv.wire.boxes import Box, field, join_blob
 from tools.fixtures.connections import Client
 from tools.fixtures.managers import MANAGERS_OF_THREE, ME, PORTS, SETTINGS, Manager, register_fields
+from tools.fixtures.servers import FakeProcess, starting_manager
 
 NEW_CLUSTER_ADVICE = (
     "For a new, empty cluster, stop all nodes and move their directories away; this manager has /data/m"
@@ -325,13 +327,13 @@ class AddressesTest(SynchronousTestCase):
 class ProbeTest(SynchronousTestCase):
     def test_a_slow_node_is_not_mistaken_for_a_dead_one(self) -> None:
         reactor = MemoryReactorClock()
-        manager = ManagerNode(Setup(MANAGERS, None, 3666), SETTINGS, reactor)
+        manager = ManagerNode(Setup(MANAGERS, None, 3666), FakeProcess(reactor), SETTINGS, joins=None, observer=None)
         for error in (TimeoutError(), ConnectionRefusedError()):
-            answer = manager._probe(SETTINGS.servers[0])
+            answer = manager.probe(SETTINGS.servers[0])
             reactor.tcpClients[-1][2].clientConnectionFailed(None, Failure(error))
             reactor.advance(0)
             self.assertNotEqual(self.successResultOf(answer), SLOW)
-        answer = manager._probe(SETTINGS.servers[0])
+        answer = manager.probe(SETTINGS.servers[0])
         protocol: Any = reactor.tcpClients[-1][2].buildProtocol(None)
         protocol.makeConnection(StringTransport())
         reactor.advance(0)
@@ -346,8 +348,10 @@ class SendIntroduceTest(SynchronousTestCase):
     def test_a_client_port_in_peers_is_diagnosed(self) -> None:
         reactor = MemoryReactorClock()
         peers = {1: ("127.0.0.1", 3667), 2: ("127.0.0.1", 3668)}
-        manager = ManagerNode(Setup(MANAGERS, 0, 3666, 3606, peers), SETTINGS, reactor)
-        reactor.listenTCP(3667, ManagerFactory(reactor, b"m.1", dict))
+        manager = ManagerNode(
+            Setup(MANAGERS, 0, 3666, 3606, peers), FakeProcess(reactor), SETTINGS, joins=None, observer=None
+        )
+        reactor.listenTCP(3667, starting_manager(reactor, b"m.1"))
         asked = manager._send_introduce(1, IntroduceRequest(ME, PORTS, 0, SETTINGS))
         pump = ConnectionCompleter(reactor).succeedOnce(greet=False)
         assert pump is not None
@@ -392,7 +396,7 @@ class OtherRequestsTest(SynchronousTestCase):
 
     def test_requests_are_busy_during_bootstrap(self) -> None:
         manager = Manager()
-        manager.factory.registrar = None
+        manager.client = Client(starting_manager(Clock()))
         for command, fields in (
             (codec.GET_MAP, b""),
             (codec.REGISTER, register_fields(SETTINGS, 0, 0)),
@@ -423,7 +427,7 @@ class OtherRequestsTest(SynchronousTestCase):
         async def transfer(replica: int) -> int:
             return 7
 
-        manager.factory.transfer_leader = manager.factory.raise_level = transfer
+        manager.factory.admin = SimpleNamespace(transfer_leader=transfer, raise_level=transfer, status=dict)
         is_vacant = dict.fromkeys(manager.machine.slots, False)
         for names, shown in (
             (["madkv://client/alice"], "client alice"),

@@ -6,7 +6,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from madkv.limits import HTTP_CONNECTIONS_MAX, METRICS_SECONDS
 from madkv.monitor.daemon import NodeInternals
 from madkv.monitor.metrics import Metrics
-from madkv.server.service import ServerFactory
+from tools.fixtures.servers import server_factory
 
 
 class MetricsTest(SynchronousTestCase):
@@ -14,7 +14,7 @@ class MetricsTest(SynchronousTestCase):
         clock = Clock()
         made: list[float] = []
 
-        service = ServerFactory(clock, None, b"s0", b"")  # type: ignore[arg-type]
+        service = server_factory(clock, None, b"s0", b"")
 
         def internals() -> list[NodeInternals]:
             made.append(clock.seconds())

@@ -9,8 +9,8 @@ from madkv.monitor.daemon import NodeInternals
 from madkv.monitor.probes import not_ready, probe_body, process_not_ready, unhealthy
 from madkv.raft.bounds import ELECTION_TICKS, SLOW_TICKS_MAX
 from madkv.raft.configuration import Configuration
-from madkv.server.service import ServerFactory
 from tests.replica.stepped import ELECTION_TICKS_MAX, Machine, ReplicaTestCase, put
+from tools.fixtures.servers import server_factory
 
 
 class ProbesTest(ReplicaTestCase):
@@ -24,11 +24,11 @@ class ProbesTest(ReplicaTestCase):
         def status() -> dict[str, Any]:
             return {"role": machine.replica.core.role.value, "ranges": self.ranges, "waiting": self.waiting}
 
-        service = ServerFactory(Clock(), machine.replica, b"s0.0", b"", status)
+        service = server_factory(Clock(), machine.replica, b"s0.0", b"", status)
         return NodeInternals(service, machine.replica)
 
     def test_not_ready_before_start(self) -> None:
-        internals = NodeInternals(ServerFactory(Clock(), None, b"s0", b""))  # type: ignore[arg-type]
+        internals = NodeInternals(server_factory(Clock(), None, b"s0", b""))
         self.assertEqual(unhealthy(internals), [])
         (reason,) = not_ready(internals)
         self.assertIn("it is starting", reason)
@@ -103,7 +103,7 @@ class ProbesTest(ReplicaTestCase):
         slots: dict[str, Any] = dict.fromkeys(("m.0", "m.1", "s0.0", "s0.1", "s1.0", "s1.1"))
 
         def node(name: bytes, replica: Any, **status: Any) -> NodeInternals:
-            return NodeInternals(ServerFactory(Clock(), replica, name, b"", lambda: status), replica)
+            return NodeInternals(server_factory(Clock(), replica, name, b"", lambda: status), replica)
 
         replica = group.machines[0].replica
         first, manager = node(b"s0.1", replica), node(b"m.1", replica, nodes=slots)
@@ -121,7 +121,7 @@ class ProbesTest(ReplicaTestCase):
         group.tick(2)
         server, replica = self.internals(group.machines[0]), group.machines[1].replica
         status: dict[str, Any] = {}
-        manager = NodeInternals(ServerFactory(Clock(), replica, b"m.0", b"", lambda: status), replica)
+        manager = NodeInternals(server_factory(Clock(), replica, b"m.0", b"", lambda: status), replica)
         self.assertEqual(process_not_ready([server, manager]), [])
         own, voters = frozenset([replica.core.member]), replica.core.configuration.voters
         learning = Configuration(voters - own, own)

@@ -13,7 +13,7 @@ from twisted.internet.protocol import Factory, Protocol
 from madkv.addresses import Address, show_address
 from madkv.errors import Rejected
 from madkv.limits import CONNECTIONS_MAX
-from madkv.manager.tap import Manager
+from madkv.manager.manager import Manager
 from madkv.node.node import Node
 from madkv.node.options import Setup
 from madkv.node.replica_host import Dependencies
@@ -21,7 +21,7 @@ from madkv.partitions import MANAGERS, group_name
 from madkv.raft.configuration import Configuration
 from madkv.replica.disk import InlineDisk
 from madkv.replica.interfaces import Tuning
-from madkv.rpc.mux import Mux
+from madkv.rpc.admission import Admission
 from madkv.server.clustered import ClusteredServer
 from madkv.settings import Settings
 from madkv.state.operations import Join
@@ -54,7 +54,6 @@ class Machine:
     """A simulated host with a data directory. It also acts as the `Process` that hosts its nodes."""
 
     tls = tls_files = None
-    connections_max = CONNECTIONS_MAX
 
     def __init__(self, store: "Store", number: int, ip: str, name: str = "") -> None:
         self.store, self.number, self.ip, self.name = store, number, ip, name
@@ -68,7 +67,13 @@ class Machine:
         self.previous: Address | None = None
         self.reactor: Reactor | None = None
         self.nodes: list[Any] = []
+        self._admissions: dict[Reactor | None, Admission] = {}
         self.exit_message = ""
+
+    @property
+    def admission(self) -> Admission:
+        """The limits of the current process."""
+        return self._admissions.setdefault(self.reactor, Admission(self.reactor, CONNECTIONS_MAX))
 
     @property
     def address(self) -> Address:
@@ -78,7 +83,7 @@ class Machine:
         internet = self.store.internet
         internet.names[self.name] = self.ip
         internet.dark.discard(self.ip)
-        reactor = self.reactor = Reactor(internet, self.ip, LocalClock(self.store.world, lambda: None), lambda: None)
+        self.reactor = Reactor(internet, self.ip, LocalClock(self.store.world, lambda: None), lambda: None)
         moved_from = None if self.previous == self.address else self.previous
         self.previous, self.exit_message = self.address, ""
         setup = Setup(
@@ -86,13 +91,9 @@ class Machine:
         )
         settings = None if self.number else Settings(1, (self.address,))
         nodes = [
-            ClusteredServer(setup, [self.address, *seeds], reactor),
-            Manager(attrs.evolve(setup, partition=MANAGERS), settings, reactor, self.first),
+            ClusteredServer(setup, self, [self.address, *seeds], may_begin_serving=None),
+            Manager(attrs.evolve(setup, partition=MANAGERS), self, settings, joins=self.first, observer=None),
         ]
-        groups = {node.setup.group.encode(): node for node in nodes}
-        services = {group: node.client_factory for group, node in groups.items()}
-        mux = Mux(reactor, services, {group: node.peer_service for group, node in groups.items()})
-        nodes[0].client_factory, nodes[1].client_factory = mux, None
         self.host(nodes)
 
     def host(self, nodes: list[Any]) -> None:
@@ -112,7 +113,6 @@ class Machine:
             storage = FakeStorage(directory.disk, first)
             return Dependencies(storage, OverlaidPairs(storage), InlineDisk(), self.store.world.rng.randrange, Tuning())
 
-        node.process = self
         node.open_directory, node.open_dependencies = lambda: directory, open_dependencies
 
     def kill(self) -> None:
@@ -151,7 +151,7 @@ class Machine:
     @property
     def hosts(self) -> list[Any]:
         """The replicas that have started."""
-        return [node._host for node in self.nodes if self.reactor is not None and node._host is not None]
+        return [node.serving.host for node in self.nodes if self.reactor is not None and node.has_store]
 
 
 class Store:
@@ -178,7 +178,7 @@ class Store:
         silent = Reactor(self.internet, machine.ip, LocalClock(self.world, lambda: None), lambda: None)
         silent.listenTCP(PORT, Factory.forProtocol(Protocol))
         join, responses = Join(machine.directories[0].identity.disk, machine.address), []
-        Deferred.fromCoroutine(founder.nodes[1]._service.registrar.join(join, lambda name: None)).addBoth(
+        Deferred.fromCoroutine(founder.nodes[1].service.registrar.join(join, lambda name: None)).addBoth(
             responses.append
         )
         self.until(lambda: bool(responses))

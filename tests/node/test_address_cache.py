@@ -33,7 +33,7 @@ def test_a_host_name_is_erased_only_by_another_name(tmp_path: Path) -> None:
 def test_recording_does_not_wait_for_the_disk(tmp_path: Path) -> None:
     """Threads write the file, and may run in any order."""
     cache, threads = AddressCache(tmp_path), []
-    cache.run = threads.append
+    cache.write_in_background(threads.append)
     cache.record(FOUND)
     cache.record({"s0.1": ("192.0.2.8", 3707)})
     assert list(tmp_path.iterdir()) == []

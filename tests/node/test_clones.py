@@ -17,7 +17,7 @@ def store(tmp_path: Path) -> Store:
 
 
 def is_accepted(machine: Machine) -> bool:
-    return any(node._host.links.was_accepted for node in machine.nodes if node._host is not None)
+    return any(node.serving.host.links.was_accepted for node in machine.nodes if node.has_store)
 
 
 @pytest.mark.parametrize("witness", ["the original", "its peers"])

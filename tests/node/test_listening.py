@@ -16,7 +16,7 @@ from twisted.logger import formatEvent, globalLogPublisher
 from twisted.python import usage
 
 from madkv.addresses import show_address
-from madkv.manager.tap import Manager
+from madkv.manager.manager import Manager
 from madkv.manager.tap import Options as ManagerOptions
 from madkv.node import node
 from madkv.node.options import Setup
@@ -26,6 +26,7 @@ from madkv.server.tap import Options
 from madkv.settings import Settings
 from madkv.status.query import ask_status
 from tests.processes import TWISTD, Process
+from tools.fixtures.servers import FakeProcess
 
 reactor: Any = installed
 CLUSTER = ["--managers", "h:1", "--backer", "d"]
@@ -68,7 +69,13 @@ class Listening:
     def __init__(self, directory: Path) -> None:
         (self.port,) = free_ports(1)
         settings = Settings(1, (("h", 1),))
-        self._manager: Any = Manager(Setup(MANAGERS, None, self.port, backer=directory), settings, reactor)
+        self._manager: Any = Manager(
+            Setup(MANAGERS, None, self.port, backer=directory),
+            FakeProcess(reactor),
+            settings,
+            joins=None,
+            observer=None,
+        )
 
     def listen(self) -> list[Any]:
         self._manager._listen_on(self.port, Factory.forProtocol(Protocol))

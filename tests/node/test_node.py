@@ -8,19 +8,25 @@ from typing import Any
 from twisted.internet.task import Clock
 
 from madkv.errors import NotLeader
-from madkv.manager.tap import Manager
+from madkv.manager.serving import ServingManager
 from madkv.node.address_cache import AddressCache
-from madkv.node.node import NO_MEMBERS, SILENT_TICKS
+from madkv.node.membership import NO_MEMBERS, SILENT_TICKS, Membership
 from madkv.node.options import Setup
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.progress import Progress
 from madkv.ranges import NOTHING
 from madkv.server.clustered import ClusteredServer
 from madkv.server.registration import Assignment
+from madkv.server.serving import ServingServer
 from madkv.state.state_machine import StateMachine
 from madkv.storage.memory import MemoryStore
+from tools.fixtures.servers import FakeProcess
 
 A, B, NEW = (Member(number, bytes([number]) * 16) for number in range(3))
+
+
+def unstarted_server() -> Any:
+    return ClusteredServer(Setup(0, 0, 3777, 3777), FakeProcess(Clock()), [("a", 3666)], may_begin_serving=None)
 
 
 class Leading:
@@ -40,27 +46,27 @@ class Leading:
         self.steps: list[Configuration] = []
         machine = StateMachine(MemoryStore(), first_ownership=NOTHING)
         replica = SimpleNamespace(core=self.core, request_members=self.steps.append)
-        self.server: Any = ClusteredServer.__new__(ClusteredServer)
-        self.server._targets, self.server._reported = {}, NO_MEMBERS
-        self.server._host = SimpleNamespace(leads=True, fsm=machine, replica=replica)
-        wanted = Configuration(frozenset((A, B, NEW)))
-        self.server._assignment = Assignment("cluster", NOTHING, None, wanted)
-        self.server._balancer = SimpleNamespace(answered=lambda preferred: None)
-        self.server._reachability = SimpleNamespace(answered=lambda missed, found: None)
-        self.server._registration = SimpleNamespace(hurry=False)
-        self.server.may_begin_serving = lambda ready: True
+        server: Any = ServingServer.__new__(ServingServer)
+        self.server = server
+        server.host = SimpleNamespace(leads=True, fsm=machine, replica=replica)
+        server.membership, server._machine, server._reported = Membership(server.host), machine, NO_MEMBERS
+        server.service = SimpleNamespace(confirm_epoch=lambda epoch: None)
+        server._balancer = SimpleNamespace(answered=lambda preferred: None)
+        server._reachability = SimpleNamespace(answered=lambda missed, found: None)
+        server._node = SimpleNamespace(may_begin_serving=lambda ready: True)
+        self.hurries = False
 
     def check(self, committed: int, matched: int) -> bool:
         """Run the check that follows each registration, and return whether the learner was promoted."""
         self.core.commit_index, self.progress.match_index = committed, matched
-        self.server._update_group()
+        self.hurries = self.server.follow(Assignment("cluster", NOTHING, None, Configuration(frozenset((A, B, NEW)))))
         return bool(self.steps)
 
 
 def test_a_learner_that_keeps_up_is_promoted_under_load() -> None:
     leading = Leading()
     assert not leading.check(2000, 1998)
-    assert leading.server._registration.hurry, "the next check should follow soon"
+    assert leading.hurries, "the next check should follow soon"
     assert leading.check(2300, 2298)
     assert leading.steps == [Configuration(frozenset((A, B, NEW)))]
 
@@ -96,25 +102,24 @@ def test_a_leader_with_a_retired_disk_transfers_leadership() -> None:
     """The leader may have been unreachable when the operator retired its disk. The managers do not name its
     replacement.
     """
-    server, gave_way = Leading().server, []
-    server._is_known = True
-    server._host.links = SimpleNamespace(replicas={2, 0})
-    server._reachability = SimpleNamespace(step_down=gave_way.append)
+    server, serving, gave_way = unstarted_server(), Leading().server, []
+    server.serving, server._is_known = serving, True
+    serving.host.links = SimpleNamespace(replicas={2, 0})
+    serving._reachability = SimpleNamespace(step_down=gave_way.append)
     server._rejected("these managers belong to another cluster", True)
     assert gave_way == []
     server._rejected("this disk of s0.1 has been replaced", False)
     assert gave_way == [(0, 2)]
-    server._host.leads = False
+    serving.host.leads = False
     server._rejected("this disk of s0.1 has been replaced", False)
     assert gave_way == [(0, 2)]
 
 
 def test_a_server_persists_peer_addresses_before_it_can_vote(tmp_path: Path) -> None:
     """Otherwise, after a crash with no manager available, the server could be a voter that cannot find its peers."""
-    server: Any = ClusteredServer(Setup(0, 0, 3777, 3777), [("a", 3666)], Clock())
+    server = unstarted_server()
     server.address_cache = AddressCache(tmp_path)
-    server._directory = SimpleNamespace(is_new=True, identity=SimpleNamespace(disk=A.disk))
-    server._update_group = lambda: None
+    server.directory = SimpleNamespace(is_new=True, identity=SimpleNamespace(disk=A.disk))
     stored: list[AddressCache] = []
     server._join = lambda cluster, first: stored.append(AddressCache(tmp_path))
     peers = {"s0.1": ("b", 3777), "s0.2": ("c", 3777)}
@@ -134,17 +139,20 @@ def test_a_manager_does_not_reconfigure_from_stale_state() -> None:
         configuration=Configuration(frozenset((A, B))), progress={}, term=1, commit_index=0, leading=None, member=A
     )
     replica = SimpleNamespace(core=core, request_members=steps.append, read=lambda key, released: read.append(released))
-    manager: Any = Manager.__new__(Manager)
-    manager.reactor, manager._fsm = Clock(), machine
-    manager._host = SimpleNamespace(leads=True, replica=replica, member=A, fsm=machine)
-    manager._former = SimpleNamespace(start_polling=lambda: None)
+    manager: Any = ServingManager.__new__(ServingManager)
+    manager._clock, manager._fsm = Clock(), machine
+    manager.host = SimpleNamespace(leads=True, replica=replica, member=A, fsm=machine)
+    manager.membership = Membership(manager.host)
+    manager._node = SimpleNamespace(
+        former=SimpleNamespace(start_polling=lambda: None),
+        setup=SimpleNamespace(ports=(1, 2)),
+        observe_state=lambda state: None,
+        learn=lambda addresses, left: None,
+    )
     manager._first = lambda: Configuration(frozenset((A, B)))
-    manager.setup = SimpleNamespace(ports=(1, 2))
     manager._settings = SimpleNamespace(difference=lambda other, **_: None)
     manager._has_warned = True
-    manager.observe_state = lambda state: None
     machine.settings, machine.addresses, machine.level = None, {}, 1
-    manager.learn = lambda addresses, left: None
     manager._reconcile()
     assert (len(read), steps) == (1, [])
     read[0](NotLeader("another one leads by now"))

@@ -18,12 +18,11 @@ from madkv.node.address_cache import AddressCache
 from madkv.node.peer_link import HINTS_MAX
 from madkv.node.peer_port import PeerFactory, PeerProtocol
 from madkv.raft.messages import Message
-from madkv.server.clustered import _Starting
-from madkv.server.service import ServerFactory
 from madkv.wire import codec
 from madkv.wire.boxes import COMMAND, Box, field
 from tools.fixtures.links import RecordedEvents, peer_links
 from tools.fixtures.peers import CLUSTER, LogCase, heartbeat, hello_fields, member
+from tools.fixtures.servers import starting_server
 
 
 def cached(addresses: dict[str, Address]) -> AddressCache:
@@ -457,7 +456,7 @@ class LinksTest(LogCase):
         self.connect()
 
     def test_a_client_port_in_peers_is_diagnosed(self) -> None:
-        port_for_clients: Any = ServerFactory(self.clock, _Starting(), b"s0.1", b"")
+        port_for_clients: Any = starting_server(self.clock, b"s0.1")
         self.clock.tcpServers[0] = (1001, port_for_clients, *self.clock.tcpServers[0][2:])
         self.connect()
         self.assertEqual(self.lines[-1], "no connection to s0.1 (127.0.0.1:1001): it is not a p2p port; see --peers")

@@ -22,7 +22,6 @@ from madkv.replica.space import (
     REFUSING_SECONDS,
     growth_of,
 )
-from madkv.server.service import ServerFactory
 from madkv.state.operations import OpenSession, RaiseLevel
 from madkv.state.state_machine import StateMachine
 from madkv.storage.compaction import disk_bytes
@@ -35,6 +34,7 @@ from madkv.wire.transactions import Change, Checks, encode_number, encode_transa
 from madkv.wire.two_phase import PreparedTransaction, TransactionId, encode_prepare
 from madkv.wire.writes import DELETE, EXPIRE, PREPARE, PUT, REFUSE, RENEW, Writes, single, take_writes
 from tools.fixtures.replicas import ME, Alone
+from tools.fixtures.servers import server_factory
 from tools.sim.disk_space import AMPLE, EXHAUSTED, FULL, LOW
 from tools.sim.fake_storage import FakeDisk, FakeStorage
 
@@ -398,7 +398,7 @@ def test_a_real_store_preallocates_its_reserve(tmp_path: Path) -> None:
 
 
 def readiness(machine: Any) -> list[str]:
-    return not_ready(NodeInternals(ServerFactory(Clock(), machine.replica, b"s0.0", b""), machine.replica))
+    return not_ready(NodeInternals(server_factory(Clock(), machine.replica, b"s0.0", b""), machine.replica))
 
 
 def test_a_replica_that_has_used_up_its_reserve_is_not_ready() -> None:
@@ -406,7 +406,7 @@ def test_a_replica_that_has_used_up_its_reserve_is_not_ready() -> None:
     group.disk.free_bytes = EXHAUSTED
     group.call(single(PUT, b"k", b"v"))
     assert readiness(group) == ["it waits for disk space"]
-    service = ServerFactory(Clock(), None, b"s0", b"", lambda: group.replica.space.facts)  # type: ignore[arg-type]
+    service = server_factory(Clock(), None, b"s0", b"", lambda: group.replica.space.facts)
     assert b"\nmadkv_waits_for_space 1.0" in Metrics("s0", lambda: [NodeInternals(service)], lambda: 0).text()
     group.leave(AMPLE)
     assert not readiness(group)

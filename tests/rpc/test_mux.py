@@ -25,8 +25,8 @@ CONNECTIONS = 3
 class Node(Factory):
     """A fake node that records its input, or refuses every connection."""
 
-    def __init__(self, clock: Clock) -> None:
-        self.admission = Admission(clock, CONNECTIONS)
+    def __init__(self, admission: Admission) -> None:
+        self.admission = admission
         self.received: list[bytes] = []
         self.refuses = False
 
@@ -41,8 +41,9 @@ class Node(Factory):
 class MuxTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.clock = Clock()
-        self.nodes = {group: Node(self.clock) for group in (b"s0", b"s1", b"m")}
-        self.peers = {group: Node(self.clock) for group in self.nodes}
+        shared = Admission(self.clock, CONNECTIONS)
+        self.nodes = {group: Node(shared) for group in (b"s0", b"s1", b"m")}
+        self.peers = {group: Node(Admission(self.clock, CONNECTIONS)) for group in self.nodes}
         self.mux = Mux(self.clock, self.nodes, self.peers)
 
     def connect(self) -> Any:
@@ -107,8 +108,7 @@ class MuxTests(SynchronousTestCase):
         self.connect().protocol.dataReceived(codec.request(1, codec.HELLO, codec.hello_fields("m")))
         self.assertEqual(list(self.received()), [b"m"])
 
-    def test_all_nodes_share_the_connection_limit(self) -> None:
-        self.assertEqual(len({id(node.admission) for node in self.nodes.values()}), 1)
+    def test_a_connection_is_not_counted_twice_when_it_is_routed(self) -> None:
         last = [self.connect() for _ in range(CONNECTIONS)][-1]
         last.protocol.dataReceived(HELLO)
         self.assertEqual(self.received(), {b"s0": HELLO})

@@ -11,22 +11,17 @@ from twisted.internet.testing import StringTransport
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
-from madkv.limits import (
-    BOX_BYTES_MAX,
-    BOX_FIELDS_MAX,
-    BOX_SECONDS_MAX,
-    MIB,
-)
+from madkv.limits import BOX_BYTES_MAX, BOX_FIELDS_MAX, BOX_SECONDS_MAX, MIB
 from madkv.rpc import protocol
 from madkv.rpc.admission import Admission
 from madkv.rpc.client import RPCClientProtocol
 from madkv.rpc.protocol import BATCH_RESPONSES, FLUSH_BYTES, SLICE_SECONDS, BoxProtocol
-from madkv.server.service import ServerFactory
 from madkv.storage.memory import MemoryStore
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field, join_blob, parse_boxes
 from tests.rpc.sockets import SocketCase
 from tools.fixtures.replicas import replica_in_memory
+from tools.fixtures.servers import server_factory
 
 READ_BYTES = 64 * 1024
 
@@ -413,7 +408,7 @@ class SocketTest(SocketCase):
         replica = replica_in_memory(store, self.clock, self.fail)
         replica.start()
         self.addCleanup(replica.stop)
-        factory = ServerFactory(self.clock, replica, b"s0", b"boot")
+        factory = server_factory(self.clock, replica, b"s0", b"boot")
         protocol = factory.buildProtocol(None)
         transport = self.connect(protocol)
         count = 40

@@ -18,6 +18,7 @@ from madkv.wire.transactions import Change, Checks, decode_number, encode_number
 from madkv.wire.two_phase import PreparedTransaction, TransactionId, encode_prepare, encode_steps
 from madkv.wire.writes import GRANT, PREPARE, encode_writes
 from tools.fixtures.connections import Client
+from tools.fixtures.servers import server_factory
 
 WEB = Row(read=(b"config/",), write=(b"web/",))
 REVOKED = Row(revocations=1)
@@ -31,10 +32,7 @@ def table(version: int, *, is_closed: bool = True, **programs: Row) -> Table:
 def serve(clock: Clock, replica: Replica) -> ServerFactory:
     """Return the service of a clustered server on this replica."""
     machine: Any = replica.state_machine
-    factory = ServerFactory(clock, replica, b"s0", b"", ownership=lambda: machine.ownership)  # type: ignore[arg-type]
-    factory.watches.attach(replica, b"s0")
-    factory.lock_waits.attach(machine)
-    return factory
+    return server_factory(clock, replica, b"s0", b"", ownership=lambda: machine.ownership)
 
 
 def raise_level(replica: Replica) -> None:

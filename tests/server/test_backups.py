@@ -16,7 +16,6 @@ from madkv.raft.configuration import Configuration, Member
 from madkv.ranges import KeyRange, Ownership
 from madkv.server import backups
 from madkv.server.backups import Backups
-from madkv.server.service import ServerFactory
 from madkv.server.txn.lock_waits import POLL_SECONDS
 from madkv.state.operations import Own, RaiseLevel, Settle
 from madkv.storage.memory import next_page
@@ -30,6 +29,7 @@ from madkv.wire.two_phase import RESOLVE_COMMIT, PreparedTransaction, Transactio
 from madkv.wire.writes import GRANT, PREPARE, TRANSACT, single
 from tools.fixtures.connections import Client
 from tools.fixtures.replicas import Alone
+from tools.fixtures.servers import server_factory
 from tools.sim.disk_space import AMPLE, FULL
 from tools.sim.fake_storage import FakeDisk, FakeStorage
 
@@ -74,7 +74,7 @@ class BackupsTest(SynchronousTestCase):
         alone = Alone(self.clock, storage=self.storage, failed=self.failures.append, flush_writes=50)
         self.machine, self.replica, pairs = alone.machine, alone.replica, alone.pairs
         self.replica.propose(Own(OWNED), lambda outcome: None)
-        self.factory = ServerFactory(self.clock, self.replica, b"s0", b"", ownership=lambda: self.machine.ownership)
+        self.factory = server_factory(self.clock, self.replica, b"s0", b"", ownership=lambda: self.machine.ownership)
         self.file = SimpleNamespace(used_bytes=3 << 30)
         host: Any = SimpleNamespace(
             group="s0", replica=self.replica, fsm=self.machine, pairs=pairs, storage=SimpleNamespace(file=self.file)
@@ -85,7 +85,6 @@ class BackupsTest(SynchronousTestCase):
         )
         self.holds_reads = False
         self.factory.backups = self.backups
-        self.factory.watches.attach(self.replica, b"s0")
         self.client = Client(self.factory)
 
     def tearDown(self) -> None:
@@ -172,7 +171,7 @@ class BackupsTest(SynchronousTestCase):
         permanent = self.fill()
         for key, seconds in ((b"m1", 1), (b"m2", 9)):
             self.client.call(codec.PUT_FOR, codec.fields(key=key, value=b"v", seconds=seconds))
-        self.factory.expirer.attach(self.replica)
+        self.factory.expirer.start()
         self.assertEqual(self.rest(self.ask()), permanent)
         self.clock.pump([0.25] * 6)
         first = self.client.call(codec.BACKUP, WITH_TTLS)
@@ -209,7 +208,6 @@ class BackupsTest(SynchronousTestCase):
     def test_a_backup_includes_a_transaction_committed_by_its_coordinator(self) -> None:
         """The transaction has been acknowledged, although this participant does not know that yet."""
         self.put(b"c1", b"old")
-        self.factory.lock_waits.attach(self.machine)
         answers: list[Any] = []
         txn = PreparedTransaction(TransactionId(7, 1, 1), 1, Checks(), [Change(b"c1", b"new")])
         for operation in (RaiseLevel(LATEST), single(PREPARE, b"c1", encode_prepare(txn))):
@@ -383,8 +381,6 @@ class BackupsTest(SynchronousTestCase):
         self.assertEqual(self.storage.open_now, [])
         self.assertEqual(self.failures.pop(), damaged, "another replica should take over")
 
-    def test_starting_and_in_memory_servers_reject_backups(self) -> None:
-        self.factory.backups = None
-        self.assert_error(self.ask(), b"NOT_LEADER")
-        self.factory.ownership = None
+    def test_an_in_memory_server_rejects_backups(self) -> None:
+        self.factory.backups = self.factory.ownership = None
         self.assert_error(self.ask(), b"INVALID_ARGUMENT")

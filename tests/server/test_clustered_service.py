@@ -11,10 +11,8 @@ from madkv.errors import MadKVError, Rejected, WrongPartition
 from madkv.levels import LATEST
 from madkv.limits import SCAN_PAGE_PAIRS
 from madkv.raft.configuration import Configuration, Member
-from madkv.ranges import NOTHING, KeyRange, Ownership
+from madkv.ranges import KeyRange, Ownership
 from madkv.replica.group_level import ANSWER_SECONDS
-from madkv.server.clustered import _Starting
-from madkv.server.service import ServerFactory
 from madkv.state.operations import Own, RaiseLevel
 from madkv.storage import memory
 from madkv.wire import codec
@@ -27,6 +25,7 @@ from madkv.wire.writes import ADD, GRANT, PUT, SWAP, Write, encode_writes
 from tools.fixtures.connections import Client
 from tools.fixtures.links import level_of_group
 from tools.fixtures.replicas import Alone
+from tools.fixtures.servers import server_factory, starting_server
 
 ME = Member(0, bytes(16))
 OWNED = Ownership(3, (KeyRange(b"b", b"d"), KeyRange(b"d", b"f"), KeyRange(b"m", None)))
@@ -39,10 +38,9 @@ class ClusteredServiceTest(SynchronousTestCase):
         clock: Any = self.clock
         alone = Alone(clock)
         self.machine, self.replica, self.pairs = alone.machine, alone.replica, alone.pairs
-        self.factory = ServerFactory(
+        self.factory = server_factory(
             clock, self.replica, b"s0", b"", status=lambda: {"term": 1}, ownership=lambda: self.machine.ownership
         )
-        self.factory.watches.attach(self.replica, b"s0")
         self.client = Client(self.factory)
 
     def own(self, ownership: Ownership = OWNED) -> None:
@@ -149,7 +147,7 @@ class ClusteredServiceTest(SynchronousTestCase):
 
     def test_a_starting_server_redirects_clients(self) -> None:
         """Otherwise clients would wait on a busy server even though another replica is the leader."""
-        client = Client(ServerFactory(self.clock, _Starting(), b"s0", b"", ownership=lambda: NOTHING))
+        client = Client(starting_server(self.clock))
         for answer in (
             client.call(codec.PUT, field(b"key", b"c") + blob(b"value", b"")),
             client.call(codec.GET, field(b"key", b"c")),

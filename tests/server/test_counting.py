@@ -15,7 +15,6 @@ from madkv.raft.core import Role
 from madkv.raft.messages import Entry, EntryKind
 from madkv.replica.events import EVENTS_KEPT, Events
 from madkv.server.context import CALLS
-from madkv.server.service import ServerFactory
 from madkv.storage.batch import Batch
 from madkv.storage.directory import Directory
 from madkv.storage.durable import DurableStorage
@@ -24,6 +23,7 @@ from madkv.wire.boxes import field
 from tests.replica.stepped import ELECTION_TICKS_MAX, Group, ReplicaTestCase, put
 from tests.server.test_service import KEY, VALUE, LaterReplica, RefusingReplica
 from tools.fixtures.connections import Client
+from tools.fixtures.servers import server_factory
 
 
 @given(st.lists(st.floats(0, 10)))
@@ -49,7 +49,7 @@ def test_quantiles_lie_between_the_bounds() -> None:
 
 def test_requests_are_counted_by_kind_and_latency() -> None:
     clock, replica = Clock(), LaterReplica()
-    factory = ServerFactory(clock, replica, b"s0", b"boot")
+    factory = server_factory(clock, replica, b"s0", b"boot")
     factory.startFactory()
     client = Client(factory)
     for command, fields, seconds in (
@@ -80,7 +80,7 @@ def test_requests_are_counted_by_kind_and_latency() -> None:
 
 
 def test_rejected_requests_are_counted_only_as_errors() -> None:
-    factory = ServerFactory(Clock(), RefusingReplica(), b"s0", b"boot")
+    factory = server_factory(Clock(), RefusingReplica(), b"s0", b"boot")
     client = Client(factory)
     for command, fields in ((codec.PUT, KEY + VALUE), (codec.GET, KEY), (codec.PUT, KEY)):
         assert b"_error" in client.call(command, fields)
@@ -90,7 +90,7 @@ def test_rejected_requests_are_counted_only_as_errors() -> None:
 
 def test_a_parked_read_is_counted_when_it_is_answered() -> None:
     clock, replica = Clock(), LaterReplica()
-    factory = ServerFactory(clock, replica, b"s0", b"boot")
+    factory = server_factory(clock, replica, b"s0", b"boot")
     client = Client(factory)
     client.send(codec.GET, KEY)
     client.protocol.pauseProducing()

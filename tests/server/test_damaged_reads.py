@@ -5,7 +5,6 @@ from typing import Any
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
-from madkv.server.service import ServerFactory
 from madkv.state.operations import CloseSession
 from madkv.storage.memory import MemoryStore
 from madkv.storage.records import Damaged
@@ -14,6 +13,7 @@ from madkv.wire.boxes import field
 from tests.server.test_service import KEY, VALUE
 from tools.fixtures.connections import Client
 from tools.fixtures.replicas import replica_in_memory
+from tools.fixtures.servers import server_factory
 
 
 class DamagedStore(MemoryStore):
@@ -34,7 +34,7 @@ class DamagedReadsTest(SynchronousTestCase):
         clock: Any = Clock()
         self.replica = replica_in_memory(DamagedStore(), clock, self.failures.append)
         self.replica.start()
-        self.client = Client(ServerFactory(clock, self.replica, b"s0", b"boot"))
+        self.client = Client(server_factory(clock, self.replica, b"s0", b"boot"))
 
     def assert_stopped(self) -> None:
         (failure,) = self.failures

@@ -8,7 +8,6 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.errors import Busy, NotLeader, Rejected
 from madkv.limits import VALUE_BYTES_MAX
-from madkv.server.service import ServerFactory
 from madkv.server.txn.lock_waits import POLL_SECONDS, STARVATION_WAITS, WAIT_SECONDS
 from madkv.server.txn.resolve import PIGGYBACK_SECONDS
 from madkv.storage.memory import MemoryStore
@@ -31,6 +30,7 @@ from madkv.wire.two_phase import (
 from madkv.wire.writes import COMMIT, DELETE_RANGE, PREPARE, PUT, SWAP, TRANSACT, encode_writes
 from tools.fixtures.connections import Client
 from tools.fixtures.replicas import started_replica
+from tools.fixtures.servers import server_factory
 
 PREPARED = TransactionId(7, 1, 1)
 
@@ -42,9 +42,7 @@ class LockWaitsTest(SynchronousTestCase):
         self.clock = Clock()
         store = MemoryStore()
         replica = started_replica(store, self.clock)
-        self.factory = ServerFactory(self.clock, replica, b"s0", b"boot")
-        self.factory.lock_waits.attach(replica.state_machine)
-        self.factory.watches.attach(replica, b"log")
+        self.factory = server_factory(self.clock, replica, b"s0", b"boot")
         self.client, self.other = Client(self.factory), Client(self.factory)
         self.session = int(self.client.call(codec.OPEN_SESSION, field(b"client_id", b"c" * 16))[b"session"])
         self.number = 0

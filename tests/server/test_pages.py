@@ -11,7 +11,6 @@ from madkv.limits import KEY_BYTES_MAX, SCAN_PAGE_BYTES, SCAN_PAGE_KEYS_WALKED, 
 from madkv.raft.configuration import Member
 from madkv.ranges import EVERYTHING, KeyRange, Ownership
 from madkv.server.pages import read_page
-from madkv.server.service import ServerFactory
 from madkv.state.operations import Own
 from madkv.storage import memory
 from madkv.storage.memory import MemoryStore
@@ -21,6 +20,7 @@ from madkv.wire.boxes import Box, field
 from madkv.wire.pages import PageRange
 from tools.fixtures.connections import Client
 from tools.fixtures.replicas import Alone, started_replica
+from tools.fixtures.servers import server_factory
 
 ME = Member(0, bytes(16))
 OWNED = Ownership(3, (KeyRange(b"\x01", b"\x02\x02"), KeyRange(b"\x02\x02", b"\x03"), KeyRange(b"\x04", None)))
@@ -36,12 +36,12 @@ class Server:
         if owned is None:
             self.pairs = MemoryStore()
             self.replica = started_replica(self.pairs, clock)
-            self.factory = ServerFactory(clock, self.replica, b"s0", b"boot")
+            self.factory = server_factory(clock, self.replica, b"s0", b"boot")
         else:
             alone = Alone(clock)
             self.replica, self.pairs, machine = alone.replica, alone.pairs, alone.machine
             self.replica.propose(Own(owned), lambda outcome: None)
-            self.factory = ServerFactory(clock, self.replica, b"s0", b"", ownership=lambda: machine.ownership)
+            self.factory = server_factory(clock, self.replica, b"s0", b"", ownership=lambda: machine.ownership)
         self.client = Client(self.factory)
 
     def page(self, query: PageRange) -> tuple[list[codec.Pair], Box]:

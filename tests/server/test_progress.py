@@ -31,6 +31,7 @@ from madkv.wire.writes import COMMIT, GRANT, PREPARE, PUT, REVOKE, TRANSACT, enc
 from tests.server.test_recovery import Others
 from tools.fixtures.connections import Client
 from tools.fixtures.replicas import started_replica
+from tools.fixtures.servers import server_factory
 
 
 def absent(*keys: bytes) -> Checks:
@@ -72,9 +73,7 @@ class ProgressTest(SynchronousTestCase):
         self.clock = Clock()
         self.store = MemoryStore()
         self.replica = started_replica(self.store, self.clock)
-        self.factory = ServerFactory(self.clock, self.replica, b"s0", b"boot")
-        self.factory.lock_waits.attach(self.replica.state_machine)
-        self.factory.watches.attach(self.replica, b"log")
+        self.factory = server_factory(self.clock, self.replica, b"s0", b"boot")
         self.one, self.two, self.others = [Caller(self.factory, number) for number in range(3)]
 
     def tearDown(self) -> None:

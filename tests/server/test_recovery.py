@@ -50,8 +50,7 @@ class Group:
         self.replica: Any = started_replica(self.store, self.clock)
         self.prepared = self.replica.state_machine.prepared
         self.others = Others()
-        locks = LockWaits(self.clock)
-        locks.attach(self.replica.state_machine)
+        locks = LockWaits(self.clock, self.replica.state_machine)
         self.recovery = Recovery(self.clock, self.replica, locks, 3, self.others)  # type: ignore[arg-type]
         self.session = self.done(OpenSession(b"c" * 16))
         self.number = 0

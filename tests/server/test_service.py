@@ -25,24 +25,17 @@ from madkv.replica.interfaces import READS_SLICE_SECONDS
 from madkv.replica.proposals import Callback
 from madkv.rpc import backpressure
 from madkv.rpc.protocol import BATCH_RESPONSES
-from madkv.server.service import ServerFactory
 from madkv.state.operations import Operation
 from madkv.storage.memory import MemoryStore
 from madkv.wire import codec
 from madkv.wire.boxes import blob, field, join_blob
 from madkv.wire.keys import encode_keys
 from madkv.wire.outcomes import ASK_AGAIN, decode_outcomes
-from madkv.wire.transactions import (
-    Change,
-    Checks,
-    decode_number,
-    decode_verdict,
-    encode_number,
-    encode_transaction,
-)
+from madkv.wire.transactions import Change, Checks, decode_number, decode_verdict, encode_number, encode_transaction
 from madkv.wire.writes import DELETE, GRANT, PUT, SWAP, TRANSACT, encode_writes
 from tools.fixtures.connections import Client
 from tools.fixtures.replicas import started_replica
+from tools.fixtures.servers import server_factory
 
 
 class LaterReplica:
@@ -96,7 +89,7 @@ class ServerProtocolTest(SynchronousTestCase):
         self.clock = Clock()
         self.store = MemoryStore()
         self.replica = started_replica(self.store, self.clock)
-        self.factory = ServerFactory(self.clock, self.replica, b"s0", b"boot")
+        self.factory = server_factory(self.clock, self.replica, b"s0", b"boot")
         self.client = Client(self.factory)
 
     def tearDown(self) -> None:
@@ -344,7 +337,7 @@ class ServerProtocolTest(SynchronousTestCase):
         self.assertEqual(len(self.store._views), 0)
 
     def test_replica_errors_reach_the_client(self) -> None:
-        client = Client(ServerFactory(self.clock, RefusingReplica(), b"s0", b""))
+        client = Client(server_factory(self.clock, RefusingReplica(), b"s0", b""))
         bounds = field(b"start", b"") + field(b"end", b"z")
         for command, fields in ((codec.PUT, KEY + VALUE), (codec.GET, KEY), (codec.SCAN, bounds)):
             answer = client.call(command, fields)
@@ -418,7 +411,7 @@ class InFlightTest(SynchronousTestCase):
     def setUp(self) -> None:
         self.clock = Clock()
         self.replica = LaterReplica()
-        self.factory = ServerFactory(self.clock, self.replica, b"s0", b"boot")
+        self.factory = server_factory(self.clock, self.replica, b"s0", b"boot")
         self.client = Client(self.factory)
 
     def finish(self) -> None:

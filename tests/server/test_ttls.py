@@ -13,7 +13,6 @@ from madkv.replica.interfaces import Tuning
 from madkv.replica.space import PINNED_BATCH_SECONDS
 from madkv.server import expirer, watches
 from madkv.server.expirer import DELETES_MAX, DELETES_MIN, HURRY_SECONDS, INTERVAL_SECONDS, QUIET_SECONDS
-from madkv.server.service import ServerFactory
 from madkv.state.operations import Own, RaiseLevel
 from madkv.state.state_machine import StateMachine
 from madkv.storage.memory import MemoryStore
@@ -37,6 +36,7 @@ from madkv.wire.writes import GRANT, PREPARE, PUT, PUT_FOR, TRANSACT
 from tests.server.test_progress import Caller
 from tools.fixtures.links import level_of_group
 from tools.fixtures.replicas import Alone, started_replica
+from tools.fixtures.servers import server_factory
 
 STEP_SECONDS = 1 / 256
 """A power of two, so that the clock has no rounding errors."""
@@ -52,11 +52,9 @@ class OnServer(SynchronousTestCase):
         self.machine, self.replica = alone.machine, alone.replica
         for operation in (RaiseLevel(self.level), Own(Ownership(1, (KeyRange(b"", None),)))):
             self.replica.propose(operation, lambda outcome: None)
-        self.factory = ServerFactory(self.clock, self.replica, b"s0", b"", ownership=lambda: self.machine.ownership)
+        self.factory = server_factory(self.clock, self.replica, b"s0", b"", ownership=lambda: self.machine.ownership)
         self.factory.level = level_of_group(self.replica, self.fail, self.clock)
-        self.factory.lock_waits.attach(self.machine)
-        self.factory.watches.attach(self.replica, b"s0")
-        self.factory.expirer.attach(self.replica)
+        self.factory.expirer.start()
         self.one, self.two = [Caller(self.factory, number) for number in range(2)]
 
     def tearDown(self) -> None:
@@ -423,7 +421,7 @@ class ExpiryTest(WithExpiringKeys):
 def test_an_in_memory_scan_has_the_ttls_of_its_view() -> None:
     clock: Any = Clock()
     replica = started_replica(MemoryStore(), clock)
-    factory = ServerFactory(clock, replica, b"s0", b"boot")
+    factory = server_factory(clock, replica, b"s0", b"boot")
     client = Caller(factory, 1)
     for key in (b"a", b"b"):
         client.write((PUT_FOR, key, encode_expiring(bytes(SCAN_PAGE_BYTES), 5000)))

@@ -11,6 +11,9 @@ from madkv.errors import NotLeader
 from madkv.limits import TURN_RANGES_MAX, TURN_SECONDS_MAX, TURN_STREAK_SECONDS, TURN_WAIT_SECONDS, TURNS_MAX
 from madkv.server.service import ServerFactory
 from madkv.server.txn import turns
+from madkv.server.txn.lock_waits import LockWaits
+from madkv.state.state_machine import StateMachine
+from madkv.storage.memory import MemoryStore
 from madkv.wire import codec
 from madkv.wire.boxes import blob, field
 from madkv.wire.features import TRANSACTION_LEVEL
@@ -21,6 +24,7 @@ from madkv.wire.two_phase import PreparedTransaction, TransactionId, encode_prep
 from madkv.wire.writes import ADD, DELETE_RANGE, PREPARE, PUT, TRANSACT, Write, encode_writes, turns_field
 from tests.server.test_service import LaterReplica
 from tools.fixtures.connections import Client
+from tools.fixtures.servers import server_factory
 
 N = [key_range(b"n")]
 
@@ -75,7 +79,8 @@ class TurnQueueTest(SynchronousTestCase):
     def setUp(self) -> None:
         self.clock = Clock()
         self.replica = LaterReplica()
-        self.factory = ServerFactory(self.clock, self.replica, b"s0", b"boot")
+        no_locks = LockWaits(self.clock, StateMachine(MemoryStore()))  # test_lock_waits.py covers turns with locks
+        self.factory = server_factory(self.clock, self.replica, b"s0", b"boot", lock_waits=no_locks)
         self.turn_queue = self.factory.turn_queue
         self.one, self.two, self.three = [Competitor(self.factory, number) for number in range(3)]
 

@@ -11,8 +11,6 @@ from twisted.trial.unittest import SynchronousTestCase
 from madkv.limits import CALLS_PER_CONNECTION_MAX, CHANGES_BYTES_MAX, CHANGES_SCANNED_MAX, VALUE_BYTES_MAX
 from madkv.ranges import KeyRange, Ownership
 from madkv.server import watches
-from madkv.server.clustered import _Starting
-from madkv.server.service import ServerFactory
 from madkv.server.watches import Waiting, Waits
 from madkv.state.operations import Own
 from madkv.storage.memory import MemoryStore
@@ -23,6 +21,7 @@ from madkv.wire.keys import encode_keys
 from madkv.wire.outcomes import decode_outcomes
 from tools.fixtures.connections import Client
 from tools.fixtures.replicas import started_replica
+from tools.fixtures.servers import DeposedReplica, server_factory
 
 
 class WatchTest(SynchronousTestCase):
@@ -35,8 +34,7 @@ class WatchTest(SynchronousTestCase):
 
     def start(self, boot: bytes = b"one") -> None:
         self.replica = started_replica(MemoryStore(), self.clock)
-        self.factory = ServerFactory(self.clock, self.replica, b"s0", boot)
-        self.factory.watches.attach(self.replica, boot)
+        self.factory = server_factory(self.clock, self.replica, b"s0", boot)
         self.writer, self.client = Client(self.factory), Client(self.factory)
 
     def end(self) -> None:
@@ -189,7 +187,7 @@ class WatchTest(SynchronousTestCase):
         position = self.begin()
         self.send(position)
         self.assertEqual((self.client.answers(), self.factory.watches.waiting), ([], 1))
-        self.factory.replica = _Starting()
+        self.factory.replica = DeposedReplica()
         self.factory.watches.wake_all()
         self.clock.advance(0)
         (refusal,) = self.client.answers()

@@ -37,7 +37,7 @@ class InitialLevelTest(SynchronousTestCase):
             node.known_level = LATEST
         for node in group.nodes:
             node.start()
-        run_until(lambda: group.leader is not None and group.leader.process._assignment is not None)
+        run_until(lambda: group.leader is not None and group.leader.process.serving._assignment is not None)
         self.assertEqual(group.leader.process._owned().epoch, 0, "the leader has not applied its log yet")
         run_for(5)
         self.assertEqual(group.leader.process._owned().epoch, max(group.owned))

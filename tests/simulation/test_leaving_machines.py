@@ -84,7 +84,7 @@ class LeavingMachinesTest(MachinesTestCase):
         self.begin(0)
         self.grow(5)
         for group in self.simulation.groups:
-            asked = Deferred.fromCoroutine(group.leader.process._host.transfer_leader(4))
+            asked = Deferred.fromCoroutine(group.leader.process.serving.host.transfer_leader(4))
             self.wait(lambda asked=asked: asked.called)
             self.successResultOf(asked)
             self.assertEqual(group.leader.number, 4)

@@ -60,7 +60,7 @@ class MovedMachinesTest(SynchronousTestCase):
         assert isinstance(leader, Node)
         asked: list[Deferred[int]] = []
         leader.reactor.run(  # type: ignore[union-attr]
-            lambda: asked.append(Deferred.fromCoroutine(leader.process._host.transfer_leader(node.number)))
+            lambda: asked.append(Deferred.fromCoroutine(leader.process.serving.host.transfer_leader(node.number)))
         )
         self.wait(lambda: self.group.leader is node)
         self.assertLess(self.seconds_led(node, 20), 2)

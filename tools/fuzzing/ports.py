@@ -32,6 +32,7 @@ from tools.fixtures.links import RecordedEvents, peer_links
 from tools.fixtures.managers import SETTINGS, Manager, register_fields
 from tools.fixtures.peers import CLUSTER, hello_fields, member, raft_box, snapshot_piece
 from tools.fixtures.replicas import Alone, started_replica
+from tools.fixtures.servers import server_factory
 from tools.fuzzing.draw import Draw
 from tools.fuzzing.wire import drawn_box
 
@@ -156,7 +157,7 @@ def solo_server(data: bytes) -> None:
     """The client port of a server without a manager."""
     clock: Any = Clock()
     replica = started_replica(MemoryStore(), clock)
-    _server(data, clock, replica, ServerFactory(clock, replica, b"s0", b"boot"))
+    _server(data, clock, replica, server_factory(clock, replica, b"s0", b"boot"))
 
 
 def clustered_server(data: bytes) -> None:
@@ -165,7 +166,7 @@ def clustered_server(data: bytes) -> None:
     alone = Alone(clock)
     machine, replica = alone.machine, alone.replica
     replica.propose(Own(OWNED), lambda outcome: None)
-    _server(data, clock, replica, ServerFactory(clock, replica, b"s0", b"", dict, lambda: machine.ownership))
+    _server(data, clock, replica, server_factory(clock, replica, b"s0", b"", dict, lambda: machine.ownership))
 
 
 def _server(data: bytes, clock: Clock, replica: Replica, factory: ServerFactory) -> None:
@@ -174,8 +175,6 @@ def _server(data: bytes, clock: Clock, replica: Replica, factory: ServerFactory)
     factory.scan_page_pairs = 2
     draw = Draw(data)
     pairs: dict[bytes, bytes] = {}
-    factory.watches.attach(replica, b"")
-    factory.lock_waits.attach(replica.state_machine)
     with no_logged_failures():
         fuzzed, honest = FuzzedConnection(factory), Connection(factory)
         session = codec.take_answer_integer(honest.call(codec.OPEN_SESSION, field(b"client_id", b"h" * 16)), b"session")

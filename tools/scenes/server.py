@@ -12,8 +12,6 @@ from madkv.levels import LATEST
 from madkv.limits import CHANGE_OVERHEAD_BYTES
 from madkv.raft.configuration import Member
 from madkv.server.backups import Backups
-from madkv.server.clustered import _Starting
-from madkv.server.service import ServerFactory
 from madkv.state.operations import RaiseLevel
 from madkv.state.state_machine import StateMachine
 from madkv.wire import codec
@@ -23,6 +21,7 @@ from madkv.wire.transactions import Change, Checks, encode_number, encode_transa
 from madkv.wire.writes import GRANT, TRANSACT, single
 from tools.fixtures.connections import Client
 from tools.fixtures.replicas import Alone
+from tools.fixtures.servers import DeposedReplica, server_factory
 from tools.scenes.sandbox import GuaranteeViolated, Sandbox
 from tools.sim.trace.events import Kind
 
@@ -39,8 +38,7 @@ class Server:
         clock: Any = Clock()
         alone = Alone(clock, StateMachine)
         self.machine, self.replica, pairs = alone.machine, alone.replica, alone.pairs
-        self.factory = ServerFactory(clock, self.replica, b"s0", b"")
-        self.factory.watches.attach(self.replica, b"")
+        self.factory = server_factory(clock, self.replica, b"s0", b"")
         store = SimpleNamespace(file=SimpleNamespace(used_bytes=0))
         host: Any = SimpleNamespace(group="s0", replica=self.replica, fsm=self.machine, pairs=pairs, storage=store)
         self.factory.backups = Backups(
@@ -133,7 +131,7 @@ def server_leads_no_more(sandbox: Sandbox) -> None:
     """A client watches at a server that has lost its leadership."""
     server = Server(sandbox)
     server.put(0)
-    server.factory.replica = _Starting()  # type: ignore[assignment]
+    server.factory.replica = DeposedReplica()  # type: ignore[assignment]
     server.tell("steps down")
     box: Box = server.client.call(codec.WATCH, WatchRange(b"", None).request())
     if b"_error_code" not in box:

@@ -81,14 +81,16 @@ class Machine:
         storage = FakeStorage(self.disk_image, group.first_configuration)
         self.pairs = OverlaidPairs(storage)
         clock: Any = self.clock  # implements the subset of IReactorTime that a replica uses
-        expirer = self._expirer = Expirer(clock, TurnQueue(clock, LockWaits(clock)))
+        machine = group.state_machine(self.pairs, self.known_level)
         replica = Replica(
             self.member, storage, self.pairs, disk=self.disk, clock=clock, send=self._send, draw=world.rng.randrange,
-            failed=self._failed, tuning=group.tuning, machine=group.state_machine(self.pairs, self.known_level),
-            leadership_changed=expirer.wake, members_changed=lambda: None,
+            failed=self._failed, tuning=group.tuning, machine=machine,
+            leadership_changed=lambda: expirer.wake(), members_changed=lambda: None,
         )  # fmt: skip
+        turns = TurnQueue(clock, LockWaits(clock, machine))
+        expirer = self._expirer = Expirer(clock, replica, turns, is_watched=lambda: True)
         self._begin(replica, storage)
-        expirer.attach(replica)
+        expirer.start()
         replica.start()
 
     def check_version(self) -> None:

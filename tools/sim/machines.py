@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, NoReturn
+from typing import Any, NoReturn, cast
 from unittest.mock import patch
 
 import attrs
@@ -33,6 +33,7 @@ from madkv.node.replica_host import Dependencies, ReplicaHost
 from madkv.raft.configuration import Configuration
 from madkv.replica.disk import Done, Work
 from madkv.replica.interfaces import Tuning
+from madkv.rpc.admission import Admission
 from madkv.storage.directory import IDENTITY_FILE, Directory, Identity, read_identity, write_durably
 from madkv.storage.overlay import OverlaidPairs
 from tools.sim.fake_storage import FakeDisk, FakeStorage
@@ -161,7 +162,6 @@ class Process:
     """A fake of `madkv.node.process.Process`, and of the `madkv start` command around it."""
 
     tls = tls_files = None
-    connections_max = CONNECTIONS_MAX
     is_stopping = False
     status = 0
 
@@ -170,7 +170,8 @@ class Process:
         site = self._site = place.site
         site.retired.append(self)
         self.reactor = _Reactor(site.internet, place.ip, LocalClock(site.world, lambda: None), self._enter)
-        self.nodes: Sequence[Node] = ()
+        self.admission = Admission(cast(Any, self.reactor), CONNECTIONS_MAX)
+        self.nodes: Sequence[Node[Any]] = ()
         self.is_serving = False
         self._directory = DataDirectory(place.root)
         self._disks: list[_Disk] = []
@@ -184,7 +185,7 @@ class Process:
     @property
     def replicas(self) -> list[ReplicaHost]:
         """The replicas that have started."""
-        return [node._host for node in self.nodes if node._host is not None]
+        return [node.serving.host for node in self.nodes if node.serving is not None]
 
     def addService(self, service: Any) -> None:
         """Start a service."""
@@ -216,13 +217,13 @@ class Process:
         """Start these nodes on fake stores."""
         self.nodes = nodes
         for node in nodes:
-            node.process, node.open_dependencies = self, lambda first, node=node: self._dependencies(node, first)
+            node.open_dependencies = lambda first, node=node: self._dependencies(node, first)
         for node in nodes:
             if self.running:
                 node.startService()
 
-    def _dependencies(self, node: Node, first: Configuration) -> Dependencies:
-        site, store = self._site, _Store(self.place, node._directory, first)
+    def _dependencies(self, node: Node[Any], first: Configuration) -> Dependencies:
+        site, store = self._site, _Store(self.place, node.directory, first)
         self._disks.append(_Disk(site.world, self.reactor))
         return Dependencies(store, OverlaidPairs(store), self._disks[-1], site.world.rng.randrange, site.tuning)
 
@@ -243,8 +244,8 @@ class Process:
                 disk.crash()
             self.reactor.kill()
             for node in self.nodes:
-                if node._directory is not None:
-                    node._directory.close()
+                if node._is_open:
+                    node.directory.close()
             for end in self.pipe_ends:
                 end.close()
             self._died()

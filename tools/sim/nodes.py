@@ -15,7 +15,7 @@ from madkv.client.api import ReactorDriver
 from madkv.errors import MadKVError, Rejected, WrongPartition
 from madkv.levels import LATEST
 from madkv.limits import CONNECTIONS_MAX
-from madkv.manager import tap as manager
+from madkv.manager import manager
 from madkv.manager.placement import ClusterFSM
 from madkv.node import node
 from madkv.node.options import Setup
@@ -27,6 +27,7 @@ from madkv.raft.messages import Message
 from madkv.ranges import KeyRange
 from madkv.replica.disk import Done, Work
 from madkv.replica.interfaces import Tuning
+from madkv.rpc.admission import Admission
 from madkv.server import clustered as server
 from madkv.settings import Settings
 from madkv.state.operations import Operation, Own, Result, WriteBatch
@@ -260,9 +261,10 @@ class _Process:
     """A fake of the node's process, which stops the simulated node instead of exiting."""
 
     tls = tls_files = None
-    connections_max = CONNECTIONS_MAX
 
-    def __init__(self, place: Node) -> None:
+    def __init__(self, place: Node, reactor: Any) -> None:
+        self.reactor = reactor
+        self.admission = Admission(reactor, CONNECTIONS_MAX)
         self._place = place
 
     @property
@@ -283,7 +285,7 @@ class _Process:
         self._place.group.world.later(0.0, self._place.leaves, self._place)
 
 
-class _Simulated(node.Node):
+class _Simulated(node.Node[Any]):
     """Wires a production node to its simulated machine."""
 
     place: Node
@@ -295,21 +297,20 @@ class _Simulated(node.Node):
     def open_dependencies(self, first: Configuration) -> Dependencies:
         """Return simulated dependencies."""
         place, group = self.place, self.place.group
-        if self._directory.is_new:
+        if self.directory.is_new:
             group.begins(place, first)
         storage = FakeStorage(place.disk_image, first)
-        self._directory.made()
+        self.directory.made()
         disk = _Disk(place, self.reactor)
         return Dependencies(
             storage, OverlaidPairs(storage), disk, group.world.rng.randrange, group.tuning, lambda **_: _Links(place)
         )
 
-    def attach(self, host: ReplicaHost) -> None:
-        """Instrument the replica."""
+    def instrument(self, host: ReplicaHost) -> None:
+        """Instrument a replica that is about to start."""
         if self.place.known_level < LATEST or self.place.group.starts_old:
             host.level.is_initialised = lambda then: True  # type: ignore[method-assign]
         self.place.begun(host)
-        super().attach(host)
 
 
 class SimulatedServer(_Simulated, server.ClusteredServer):
@@ -319,9 +320,16 @@ class SimulatedServer(_Simulated, server.ClusteredServer):
         self, place: Node, setup: Setup, managers: list[Address], reactor: Reactor, scan_page_pairs: int
     ) -> None:
         self.place = place
-        self.process: Any = _Process(place)
-        super().__init__(setup, managers, reactor)
-        self._service.scan_page_pairs = scan_page_pairs
+        process: Any = _Process(place, reactor)
+        super().__init__(setup, process, managers, may_begin_serving=None)
+        self._scan_page_pairs = scan_page_pairs
+
+    def create_serving(self, dependencies: Dependencies) -> Any:
+        """Instrument the replica, and shorten the pages of scans."""
+        serving = super().create_serving(dependencies)
+        self.instrument(serving.host)
+        serving.service.scan_page_pairs = self._scan_page_pairs
+        return serving
 
     def create_fsm(self, pairs: Any) -> Any:
         """Create a state machine that records its changes. Its watch history is short, so watchers often fall
@@ -338,7 +346,7 @@ class SimulatedServer(_Simulated, server.ClusteredServer):
         noted: Any = RecordingPairs(pairs, group.key_history, moment)
         machine: Any = super().create_fsm(noted)
         noted.record_hidden_keys(machine)
-        machine.history.scanned_max = self._service.scan_page_pairs
+        machine.history.scanned_max = self._scan_page_pairs
         machine.history.bytes_max = CHANGES_BYTES * machine.history.scanned_max
         return machine
 
@@ -356,14 +364,15 @@ class SimulatedManager(_Simulated, manager.Manager):
 
     def __init__(self, place: Node, setup: Setup, settings: Settings | None, reactor: Reactor) -> None:
         self.place = place
-        self.process: Any = _Process(place)
-        super().__init__(setup, settings, reactor, place.joins)
+        process: Any = _Process(place, reactor)
+        super().__init__(setup, process, settings, joins=place.joins, observer=None)
 
-    def attach(self, host: ReplicaHost) -> None:
-        """Accept a rights table: a simulation can give connections identities without TLS."""
-        super().attach(host)
-        assert self._service.keeper is not None
-        self._service.keeper = attrs.evolve(self._service.keeper, has_tls=True)
+    def create_serving(self, dependencies: Dependencies) -> Any:
+        """Instrument the replica, and accept a rights table: a simulation gives connections identities without TLS."""
+        serving = super().create_serving(dependencies)
+        self.instrument(serving.host)
+        serving.service.keeper = attrs.evolve(serving.service.keeper, has_tls=True)
+        return serving
 
 
 class NodeGroup(Group):

@@ -23,12 +23,9 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 from madkv.errors import Locked
-from madkv.levels import PREPARE_LIMITS
-from madkv.replica.interfaces import FSM
 from madkv.server.txn.footprints import NO_END, conflicts, footprint_of, is_key
 from madkv.server.txn.resolve import Resolver
 from madkv.state.executor import LOCKED
-from madkv.state.leases import Leases
 from madkv.state.prepared import PreparedTransactions
 from madkv.state.state_machine import StateMachine
 from madkv.wire.turns import Footprint, condensed
@@ -89,21 +86,15 @@ class _Waiters:
 class LockWaits:
     """The requests that are waiting for locks on one server."""
 
-    def __init__(self, clock: IReactorTime) -> None:
+    def __init__(self, clock: IReactorTime, machine: StateMachine) -> None:
         self._clock = clock
-        self.prepared = PreparedTransactions(PREPARE_LIMITS)
+        self._machine = machine
+        self.prepared = machine.prepared
         """The group's prepared transactions. While there are none, callers can skip this class."""
-        self.resolver = Resolver(clock)
-        self._machine: StateMachine | None = None
+        self.resolver = Resolver(clock, self.prepared)
         self._waiters: dict[TransactionId, _Waiters] = {}
         self._first_seen: dict[TransactionId, float] = {}
-
-    def attach(self, machine: FSM) -> None:
-        """Track the prepared transactions of this state machine."""
-        assert isinstance(machine, StateMachine)
-        self._machine = machine
-        self.prepared = self.resolver.prepared = machine.prepared
-        self.prepared.on_resolved = self._resolved
+        self.prepared.on_resolved.append(self._resolved)
 
     def __len__(self) -> int:
         """Return the number of waiting requests."""
@@ -197,8 +188,7 @@ class LockWaits:
 
     def footprint(self, write: Write) -> Footprint:
         """Return the keys and ranges that a write accesses."""
-        machine = self._machine
-        return footprint_of(write, *((Leases(), 0) if machine is None else (machine.leases, machine.time_ms)))
+        return footprint_of(write, self._machine.leases, self._machine.time_ms)
 
     def holder_for(self, write: Write) -> TransactionId | None:
         """Return a transaction that this write must wait for."""
@@ -231,11 +221,10 @@ class LockWaits:
 
     def overdue(self, footprint: Footprint) -> bytes | None:
         """Return a key of a PREPARE's footprint that has expired and will be deleted as soon as it is unlocked."""
-        if self._machine is not None:
-            for start, before in footprint:
-                for key in self._machine.leases.overdue_keys(start, before):
-                    if (holder := self.prepared.holder_of(key)) is not None and not self._is_stalled(holder):
-                        return start
+        for start, before in footprint:
+            for key in self._machine.leases.overdue_keys(start, before):
+                if (holder := self.prepared.holder_of(key)) is not None and not self._is_stalled(holder):
+                    return start
         return None
 
     def _holders(self, footprint: Footprint) -> Iterator[TransactionId]:

@@ -90,7 +90,7 @@ class Recovery:
         self._seen: dict[TransactionId | CommitId, float] = {}  # when this leader first saw each one
         self._tasks: dict[tuple[str, int], Deferred[None]] = {}  # by kind and partition
         self._resolved: defaultdict[CommitId, set[int]] = defaultdict(set)  # participants that have committed
-        self._prepared.added = self.wake
+        self._prepared.added.append(self.wake)
 
     def wake(self) -> None:
         """Schedule a poll, after a new prepared transaction or commit record, or a change of leader."""
@@ -99,7 +99,8 @@ class Recovery:
 
     async def stop(self) -> None:
         """Cancel all recovery tasks. The next leader takes over."""
-        self._prepared.added = _ignore
+        if self.wake in self._prepared.added:
+            self._prepared.added.remove(self.wake)
         if self._next is not None:
             self._next.cancel()
             self._next = None
@@ -204,7 +205,3 @@ class Recovery:
                 forgotten.append((FORGET, TransactionId(self._partition, *commit_id)))
         if forgotten:
             await result_of(self._replica.propose, Settle(tuple(forgotten)))
-
-
-def _ignore() -> None:
-    """Do nothing: the server is shutting down."""

@@ -10,7 +10,6 @@ from typing import Any
 
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
-from madkv.levels import PREPARE_LIMITS
 from madkv.state.operations import Settle
 from madkv.state.prepared import PreparedTransactions
 from madkv.wire.two_phase import RESOLVE_COMMIT, Step, TransactionId
@@ -24,9 +23,9 @@ Propose = Callable[[Settle, Callable[[Any], None]], None]
 class Resolver:
     """Committed transactions that await resolution on this participant."""
 
-    def __init__(self, clock: IReactorTime) -> None:
+    def __init__(self, clock: IReactorTime, prepared: PreparedTransactions) -> None:
         self._clock = clock
-        self.prepared = PreparedTransactions(PREPARE_LIMITS)
+        self.prepared = prepared
         """All of the group's prepared transactions."""
         self.waiting: dict[TransactionId, bytes] = {}
         """The transactions whose resolution waits for the next write, each with its `Settle.owner`. While there are

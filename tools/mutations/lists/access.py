@@ -129,11 +129,11 @@ REVOCATION: list[Mutation] = [
     ),
     (
         "a new partition serves before it has the table",
-        "server/clustered.py",
+        "server/serving.py",
         [
             (
                 "        self._update_rights(assignment)\n",
-                "        self._owned().epoch and self._update_rights(assignment)\n",
+                "        self._machine.ownership.epoch and self._update_rights(assignment)\n",
             ),
             ("and self._update_rights(assignment)  #", "and True  #"),
         ],

@@ -61,7 +61,7 @@ MUTATIONS: list[Mutation] = [
     ),
     (
         "a joint configuration below format level 5",
-        "node/node.py",
+        "node/membership.py",
         [("replica.core, self._host.fsm.level >= JOINT_CONSENSUS_LEVEL", "replica.core, True")],
     ),
     (
@@ -76,8 +76,8 @@ MUTATIONS: list[Mutation] = [
     ),
     (
         "the former addresses are not polled",
-        "manager/tap.py",
-        [("        self._former.start_polling()\n", "")],
+        "manager/serving.py",
+        [("        self._node.former.start_polling()\n", "")],
     ),
     (
         "part of a transaction is served without consent",

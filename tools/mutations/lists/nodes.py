@@ -3,10 +3,10 @@
 from tools.mutations.mutation import Mutation
 
 JOINED = """        self.learn(assignment.addresses, assignment.left)
-        self._service.set_managers(self.known_addresses()[0])
-        if self._directory.is_new and assignment.first is not None:
+        (self._starting if self.serving is None else self.serving.service).set_managers(self.known_addresses()[0])
+        if self.directory.is_new and assignment.first is not None:
             self._join(assignment.cluster, assignment.first)
-            self._lacks_vote = Member(self.setup.number, self._directory.identity.disk) not in assignment.first.voters
+            self._lacks_vote = Member(self.setup.number, self.directory.identity.disk) not in assignment.first.voters
 """
 
 MUTATIONS: list[Mutation] = [
@@ -16,7 +16,7 @@ MUTATIONS: list[Mutation] = [
         [
             (
                 "failed = node.setup, node.process.fail",
-                "failed = node.setup, lambda why: node.client_factory.stopFactory()",
+                "failed = node.setup, lambda why: node.client_port.stopFactory()",
             )
         ],
     ),

@@ -57,8 +57,8 @@ MUTATIONS: list[Mutation] = [
     ),
     (
         "a command returns before the groups have the table",
-        "server/clustered.py",
-        [("if (applied := self._service.table().version) < version:", "if (applied := version) < version:")],
+        "server/serving.py",
+        [("if (applied := self.service.table().version) < version:", "if (applied := version) < version:")],
     ),
     (
         "a new store begins open",

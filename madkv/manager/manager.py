@@ -1,0 +1,201 @@
+"""A manager: its lifecycle, its bootstrap, and its probes of other nodes.
+
+With an empty directory, a manager first discovers its peers (`bootstrap`), and creates its store with the configuration
+that they agree on. Otherwise it rejoins its group immediately. `serving` has everything that needs the store.
+"""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from twisted.internet.defer import Deferred
+from twisted.internet.error import ConnectionClosed
+
+from madkv.addresses import Address, show_address
+from madkv.errors import MadKVError, Rejected, UnknownCommand, shown
+from madkv.manager.address_order import SLOW, Place
+from madkv.manager.bootstrap import Bootstrap, IntroduceRequest, IntroduceResponse
+from madkv.manager.cluster_state import ClusterState, cluster_id
+from madkv.manager.former_clusters import FormerClusters
+from madkv.manager.placement import ClusterFSM
+from madkv.manager.service import LocalCA
+from madkv.manager.serving import ServingManager
+from madkv.manager.starting import StartingManager
+from madkv.node.node import Node
+from madkv.node.options import Setup
+from madkv.node.process import Process
+from madkv.node.replica_host import Dependencies
+from madkv.node_id import parse_node
+from madkv.partitions import MANAGERS
+from madkv.raft.configuration import Configuration, Member
+from madkv.replica.interfaces import FSM
+from madkv.rpc.client import CONNECTION_ERRORS, RPCClientProtocol, dial
+from madkv.settings import Settings
+from madkv.storage.overlay import OverlaidPairs
+from madkv.wire import codec
+from madkv.wire.boxes import Box
+
+PROBE_SECONDS_MAX = 0.5
+"""How long a probed server may take to accept a connection, and again to identify itself. Another server's registration
+waits for the probe.
+"""
+
+
+class Manager(Node[ServingManager]):
+    """One manager."""
+
+    def __init__(
+        self,
+        setup: Setup,
+        process: Process,
+        settings: Settings | None,
+        *,
+        joins: bytes | None,
+        observer: Callable[[ClusterState], None] | None,
+    ) -> None:
+        """Prepare the manager.
+
+        On a machine that joined an existing cluster, `settings` is None. If its directory is still empty, `joins` is
+        the encoded first configuration of the managers' group. `observer` receives the cluster state at each
+        reconciliation, and is None for a separate daemon.
+        """
+        super().__init__(setup, process, managers=(), introduce=self._introduce)
+        self.settings = settings
+        self._joins = joins
+        self._observer = observer
+        self._ca: LocalCA | None = None
+        self._fsm = ClusterFSM()
+        self.former = FormerClusters(self.reactor, self._fsm, self.probe)
+        self._starting = StartingManager(self.client_port, setup.node.encode(), self._status)
+        self._bootstrap: Bootstrap | None = None  # only while the managers of a new cluster discover each other
+
+    def serve_ca(self, ca: LocalCA) -> None:
+        """Serve the requests for this machine's CA, and tell it of each rights table."""
+        self._ca = ca
+        self._fsm.rights_changed.append(ca.table_changed)
+
+    # --- Lifecycle ----------------------------------------------------------------------------------------------------
+
+    def startService(self) -> None:
+        """Start the node. With an empty directory, start bootstrapping."""
+        super().startService()
+        if self.directory.is_new and self._joins is not None:
+            self._decided(Configuration.decode(self._joins))
+        elif self.directory.is_new:
+            assert self.settings is not None
+            member = Member(self.setup.number, self.directory.identity.disk)
+            bootstrap = self._bootstrap = Bootstrap(
+                self.reactor,
+                member,
+                self.settings,
+                self.setup.ports,
+                self._send_introduce,
+                self._decided,
+                self.refuse,
+            )
+            bootstrap.start()
+
+    async def close(self) -> None:
+        """Stop this manager's background tasks, then close the node."""
+        if self._bootstrap is not None:
+            self._bootstrap.stop()
+        self.former.stop()
+        await super().close()
+
+    def recognise_former(self, cluster: str, where: str) -> bool:
+        """Return whether this is the id of a former cluster. Unlike other nodes, a manager keeps track of them."""
+        return self.former.recognise(cluster, where)
+
+    @property
+    def former_clusters(self) -> frozenset[str]:
+        """See `ClusterState.former`."""
+        return frozenset(self._fsm.former)
+
+    def known_addresses(self) -> tuple[tuple[str, ...], tuple[str, ...]]:
+        """Return the servers' addresses. Servers know the managers' client addresses, but a manager does so only on a
+        machine.
+        """
+        if self.setup.address is not None:
+            return (self.setup.address, *map(show_address, self.address_cache.of("m"))), ()
+        return (), () if self.settings is None else tuple(map(show_address, self.settings.servers))
+
+    def create_fsm(self, pairs: OverlaidPairs) -> FSM:
+        """Return the cluster state machine, which stores no key-value pairs."""
+        return self._fsm
+
+    def starting_service(self) -> StartingManager:
+        """Return the service that asks callers to wait."""
+        return self._starting
+
+    def create_serving(self, dependencies: Dependencies) -> ServingManager:
+        """Build the replica and its service."""
+        return ServingManager(self, dependencies, self._ca)
+
+    def observe_state(self, state: ClusterState) -> None:
+        """Show the cluster state to this manager's machine, if it has one."""
+        if self._observer is not None:
+            self._observer(state)
+
+    def _status(self) -> dict[str, Any]:
+        on_machine = {} if self.setup.address is None else {"machine": True}
+        return {"role": "starting", "cluster": "", **on_machine, "waiting": "for the other managers"}
+
+    def _decided(self, first: Configuration) -> None:
+        self._bootstrap = None
+        self._join(cluster_id(first), first)
+
+    def refuse(self, why: str) -> None:
+        """Exit, because this manager's options contradict the cluster's."""
+        self.process.fail(Rejected(why))
+
+    def probe(self, address: Address) -> Deferred[Place | str]:
+        """Identify the node at an address; see `address_order.Probe`."""
+        accepted: list[Address] = []
+        probe = Deferred.fromCoroutine(self._node_at(address, accepted))
+        return probe.addTimeout(
+            2 * PROBE_SECONDS_MAX, self.reactor, lambda result, seconds: SLOW if accepted else "no answer in time"
+        )
+
+    async def _node_at(self, address: Address, accepted: list[Address]) -> Place | str:
+        """Probe an address, without a timeout on the TLS handshake. Append the address to `accepted` once connected."""
+
+        def build() -> RPCClientProtocol:
+            accepted.append(address)
+            return RPCClientProtocol(self.reactor, PROBE_SECONDS_MAX)
+
+        try:
+            with await dial(self.reactor, address, build, tls=self.tls, seconds=PROBE_SECONDS_MAX) as connection:
+                try:
+                    hello = await connection.call(codec.HELLO, codec.integer(b"version", codec.PROTOCOL_VERSION))
+                except ConnectionClosed:
+                    if connection.is_overdue:
+                        return SLOW
+                    raise
+            node = parse_node(hello.get(b"node", b"").decode("ascii", "replace"))
+        except (*CONNECTION_ERRORS, MadKVError) as error:
+            return str(error).rstrip(".")
+        cluster = hello.get(b"cluster", b"")
+        self.former.recognise(shown(cluster), show_address(address))
+        if hello.get(b"role") == b"solo" or cluster not in (b"", self.service.cluster):
+            return f"{shown(hello[b'node'])} of another cluster answers there"
+        return MANAGERS if node.partition is None else node.partition, node.replica or 0
+
+    # --- Bootstrap ----------------------------------------------------------------------------------------------------
+
+    def _send_introduce(self, peer: int, request: IntroduceRequest) -> Deferred[IntroduceResponse]:
+        return Deferred.fromCoroutine(self._send_introduce_to(peer, self.setup.peers[peer], request))
+
+    async def _send_introduce_to(self, peer: int, address: Address, request: IntroduceRequest) -> IntroduceResponse:
+        build, node = partial(RPCClientProtocol, self.reactor), f"{self.setup.group}.{peer}"
+        try:
+            with await dial(self.reactor, address, build, tls=self.tls, node=node) as connection:
+                return IntroduceResponse.read(await connection.call(codec.INTRODUCE, request.fields()))
+        except UnknownCommand:
+            raise MadKVError(f"{show_address(address)} is not the p2p port of a manager; see --peers") from None
+
+    async def _introduce(self, box: Box) -> bytes:
+        request = IntroduceRequest.read(box)
+        if self._bootstrap is not None:
+            return self._bootstrap.respond(request).fields()
+        assert self.serving is not None
+        return (await self.serving.service.registrar.introduce(request)).fields()

@@ -1,0 +1,37 @@
+"""The service of a manager that is still bootstrapping. `madkv.rpc.starting` explains the switch to the real one."""
+
+from collections.abc import Callable
+from typing import Any
+
+from madkv.errors import Busy
+from madkv.manager.service import ManagerService
+from madkv.rights import OPEN, Table
+from madkv.rpc.client_port import ClientPort
+from madkv.rpc.starting import NoGroup, StartingProtocol
+from madkv.wire import codec
+
+
+class StartingManagerProtocol(StartingProtocol):
+    """One connection."""
+
+    refused = (
+        *(codec.GET_MAP, codec.REGISTER, codec.REPLACE_DISK, codec.MOVE, codec.JOIN, codec.REMOVE),
+        *(codec.GET_RIGHTS, codec.SET_RIGHTS, codec.MAKE_CA, codec.GET_CA_KEY, codec.GET_CA, codec.VOID_INVITATIONS),
+    )
+
+    def refusal(self) -> Busy:
+        """Return the error, which callers retry."""
+        return Busy("this manager is waiting for the others")
+
+
+class StartingManager(ManagerService):
+    """The protocol factory for the clients of a manager without a store."""
+
+    connection = StartingManagerProtocol
+
+    def __init__(self, port: ClientPort, node: bytes, status: Callable[[], dict[str, Any]]) -> None:
+        super().__init__(port, node, NoGroup(self.kind, status), cluster=b"", boot=b"")
+
+    def table(self) -> Table:
+        """Admit every certificate of the store's CA. This manager has no rights table yet, and no state to protect."""
+        return OPEN

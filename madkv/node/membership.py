@@ -1,0 +1,101 @@
+"""Membership changes: how a leader moves its group, step by step, to the configuration that the managers want."""
+
+from collections.abc import Collection
+from functools import partial
+
+from madkv.limits import TRANSFER_LAG_ENTRIES_MAX
+from madkv.node.replica_host import ReplicaHost
+from madkv.raft.bounds import IDLE_HEARTBEAT_TICKS
+from madkv.raft.configuration import Configuration, Member
+from madkv.raft.core import RaftCore
+from madkv.raft.replacement import next_step
+from madkv.wire.features import JOINT_CONSENSUS_LEVEL
+
+NO_MEMBERS = Configuration(frozenset())
+SILENT_TICKS = 2 * IDLE_HEARTBEAT_TICKS
+"""A learner that has been unresponsive for this long is not promoted, because every later write would then depend on a
+second voter.
+"""
+
+
+class Membership:
+    """The membership changes that one replica proposes while it is the leader."""
+
+    def __init__(self, host: ReplicaHost) -> None:
+        self._host = host
+        self._targets: dict[Member, tuple[int, int]] = {}  # (term, index) per learner; see `_has_caught_up`
+        self._wanted = NO_MEMBERS  # the latest target configuration
+        self._left: Collection[int] = ()
+        self._wanted_term = 0  # the term in which `_wanted` and `_left` were received
+
+    def step_towards(self, wanted: Configuration, left: Collection[int]) -> bool:
+        """As the leader, propose the next membership change towards `wanted`. Return whether there was one.
+
+        `left` lists the numbers of removed machines.
+        """
+        self._wanted, self._left = wanted, left
+        replica = self._host.replica
+        core, joint = replica.core, self._host.fsm.level >= JOINT_CONSENSUS_LEVEL
+        self._wanted_term = core.term
+        is_outgoing = core.member in wanted.learners or (joint and core.member.replica in left)
+        if core.leading is not None and core.is_voter and is_outgoing:
+            # This replica is losing its vote. Transfer leadership first, so that no request waits for an election.
+            candidates = sorted(core.configuration.voters & wanted.voters)  # Some may be down.
+            successor = next((voter for voter in candidates if self._has_caught_up(core, voter)), None)
+            if successor is None or core.leading.successor is not None:
+                return False
+            return replica.transfer_leadership(successor)
+        step = next_step(core.configuration, wanted, partial(self._has_caught_up, core), left, joint=joint)
+        if step is not None:
+            replica.request_members(step)
+        return step is not None
+
+    def members_changed(self) -> None:
+        """Propose the next membership change immediately, since the group may now have an even number of voters."""
+        # A new leader that completes its predecessor's joint configuration may only know an outdated target.
+        if self._wanted_term == self._host.replica.core.term:
+            self.step_towards(self._wanted, self._left)
+
+    @property
+    def is_outgoing_voter(self) -> bool:
+        """Whether this replica is still a voter that a joint transition must remove. Only meaningful once its machine
+        has been removed.
+        """
+        return self._host.fsm.level >= JOINT_CONSENSUS_LEVEL and self._host.replica.core.is_voter
+
+    def readiness(self) -> dict[str, Configuration]:
+        """Return the leader's membership report for the managers. A follower returns nothing.
+
+        `ready` lists the voters and, as learners, the standbys that have caught up. It lists no voters during a
+        membership change. `silent` lists the unresponsive standbys.
+        """
+        if not self._host.leads:
+            return {}
+        core = self._host.replica.core
+        standbys = sorted(self._wanted.learners & core.configuration.learners)
+        voters = core.configuration.voters if core.has_stable_configuration else frozenset()
+        caught_up = frozenset(each for each in standbys if self._has_caught_up(core, each))
+        silent = frozenset(each for each in standbys if _is_silent(core, each))
+        return {"ready": Configuration(voters, caught_up), "silent": Configuration(frozenset(), silent)}
+
+    def _has_caught_up(self, core: RaftCore, learner: Member) -> bool:
+        """Return whether a learner is responsive and has every entry that was committed at the previous check.
+
+        This follows the rounds in section 4.2.1 of the Raft dissertation. Requiring the current commit index would be
+        too strict: under sustained writes a learner always lags slightly.
+        """
+        progress = core.progress.get(learner)
+        if progress is None or _is_silent(core, learner):
+            return False
+        term, target = self._targets.get(learner, (0, 0))
+        if term == core.term and progress.match_index >= target:
+            # The learner may have been down since that check.
+            return core.commit_index - progress.match_index <= TRANSFER_LAG_ENTRIES_MAX
+        self._targets[learner] = core.term, core.commit_index
+        return progress.match_index >= core.commit_index
+
+
+def _is_silent(core: RaftCore, member: Member) -> bool:
+    """Return whether the leader has not heard from a member recently."""
+    progress = core.progress.get(member)
+    return progress is not None and core.ticks - progress.heard_tick > SILENT_TICKS

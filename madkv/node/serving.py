@@ -1,0 +1,58 @@
+"""A node that has a store: its replica, and everything that needs the replica.
+
+A node builds this object once, when it opens or creates its store, and every part exists from then on.
+"""
+
+from abc import ABC, abstractmethod
+
+from madkv.node.membership import Membership
+from madkv.node.replica_host import Dependencies, Owner, ReplicaHost
+from madkv.rpc.server import RPCServerFactory
+from madkv.wire.boxes import Box
+from madkv.wire.writes import Writes
+
+
+class Serving(ABC):
+    """The base class of a server's and a manager's side of a replica. It is the replica's `Role`.
+
+    The replica starts only after the constructor has returned, so it never calls into an incomplete object.
+    """
+
+    service: RPCServerFactory
+    """The service of the client port."""
+
+    def __init__(self, node: Owner, dependencies: Dependencies) -> None:
+        self.host = ReplicaHost(node, self, dependencies)
+        self.membership = Membership(self.host)
+
+    def members_changed(self) -> None:
+        """Continue a membership change whose previous step has been committed."""
+        self.membership.members_changed()
+
+    @abstractmethod
+    def leadership_changed(self) -> None:
+        """Handle a change or loss of the group's leader. This runs inside the replica's step."""
+
+    @abstractmethod
+    def peer_hello_fields(self) -> bytes:
+        """Return additional fields for the PeerHello response."""
+
+    @abstractmethod
+    def peer_greeted(self, response: Box) -> None:
+        """Handle a peer's PeerHello response."""
+
+    @abstractmethod
+    def is_new(self) -> bool:
+        """See `LevelPolicy`."""
+
+    @abstractmethod
+    def must_be_latest(self) -> bool:
+        """See `LevelPolicy`."""
+
+    @abstractmethod
+    def following(self, level: int) -> Writes | None:
+        """See `LevelPolicy`."""
+
+    @abstractmethod
+    async def stop(self) -> None:
+        """Stop the background tasks, transfer leadership if possible, and close the store."""

@@ -1,0 +1,74 @@
+"""A node's client port, which outlives the service behind it.
+
+A node without a store answers with a small service (`starting`). Once it has a store, it builds the real one.
+"""
+
+from collections import Counter
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Protocol
+
+from twisted.internet.interfaces import IAddress, IReactorTime
+from twisted.internet.protocol import Factory
+
+from madkv.levels import LATEST
+from madkv.rpc.admission import Admission
+
+if TYPE_CHECKING:  # at run time, OpenSSL is imported only with TLS
+    from madkv.rpc.tls import Credentials
+
+
+class PortOwner(Protocol):
+    """The part of a node's process that its port uses."""
+
+    admission: Admission
+    tls: "Credentials | None"
+
+
+class ClientPort(Factory):
+    """Passes each connection to the node's current service, and keeps the state that belongs to no one service."""
+
+    noisy = False
+
+    def __init__(self, clock: IReactorTime, process: PortOwner, service: Callable[[], Factory]) -> None:
+        self.clock = clock
+        self._process = process
+        self._service = service
+        self.admission = process.admission
+        """The limits on connections. All nodes of a process share them, as they share its memory and descriptors."""
+        self.errors: Counter[str] = Counter()
+        """Counts of error responses, by error name."""
+        self.http = ""
+        """The address of the node's status page, or empty."""
+        self._is_exposed = False
+        self._started_at = 0.0
+
+    @property
+    def credentials(self) -> "Credentials | None":
+        """The node's certificate and key; None without TLS."""
+        return self._process.tls
+
+    def buildProtocol(self, addr: IAddress | None) -> Any:
+        """Return a protocol of the current service, or None to refuse the connection."""
+        return self._service().buildProtocol(addr)
+
+    def startFactory(self) -> None:
+        """Start the uptime clock when the port opens. Until then the process may still replace the reactor's clock."""
+        self._started_at = self.clock.seconds()
+
+    def note_status_page(self, address: str) -> None:
+        """Record the address of the node's status page."""
+        self.http = address
+
+    def note_exposed(self) -> None:
+        """Record that the node accepts remote connections without TLS."""
+        self._is_exposed = True
+
+    def facts(self) -> dict[str, Any]:
+        """Return the port's fields for the Status response."""
+        return {
+            **({} if self.credentials is None else self.credentials.facts()),
+            **({"exposed": True} if self._is_exposed else {}),
+            **({"http": self.http} if self.http else {}),
+            "known_level": LATEST,
+            "uptime": round(self.clock.seconds() - self._started_at, 3),
+        }

@@ -1,0 +1,266 @@
+"""A cluster server that has a store: its replica, its client service, and the work of the partition's leader.
+
+Each response to the server's registration is an *assignment*. It names the ranges that the group should own, the disks
+that should be its members, and the rights table. The group's leader reconciles all three.
+"""
+
+import time
+from contextlib import suppress
+from typing import Any, Protocol
+
+from twisted.internet.threads import deferToThread
+
+from madkv.addresses import Address, show_address
+from madkv.client.api import ReactorDriver
+from madkv.errors import Busy, Interrupted, NotLeader, ProtocolError
+from madkv.node.membership import NO_MEMBERS
+from madkv.node.replica_host import Dependencies, Owner
+from madkv.node.serving import Serving
+from madkv.partitions import group_name
+from madkv.raft.configuration import Configuration
+from madkv.ranges import Ownership
+from madkv.rpc.client_port import ClientPort
+from madkv.server.backups import Backups
+from madkv.server.balancer import LeaderBalancer
+from madkv.server.reachability import ReachabilityCheck
+from madkv.server.registration import Assignment, Registration
+from madkv.server.service import ServerFactory
+from madkv.server.txn.lock_waits import LockWaits
+from madkv.server.txn.recovery import OtherPartitions, Recovery
+from madkv.server.watches import Watches
+from madkv.state.operations import Own
+from madkv.state.state_machine import StateMachine
+from madkv.wire import codec
+from madkv.wire.boxes import Box
+from madkv.wire.features import LEASE_LEVEL, RIGHTS_LEVEL
+from madkv.wire.transactions import encode_number, token_at
+from madkv.wire.writes import RAISE_TOKEN, Writes, single
+
+
+class ServerNode(Owner, Protocol):
+    """The part of `madkv.server.clustered.ClusteredServer` that its serving state uses."""
+
+    client_port: ClientPort
+    registration: Registration
+
+    def driver(self) -> ReactorDriver: ...
+    def known_managers(self) -> list[Address]: ...
+    def may_begin_serving(self, ready: Configuration) -> bool: ...
+
+
+class ServingServer(Serving):
+    """One replica of a partition. It is the `GroupAdmin` of its service."""
+
+    service: ServerFactory
+
+    def __init__(self, node: ServerNode, dependencies: Dependencies, managers: tuple[str, ...]) -> None:
+        """`managers` are the addresses that the server has given its clients so far."""
+        super().__init__(node, dependencies)
+        host, setup, clock = self.host, node.setup, node.reactor
+        assert isinstance(host.fsm, StateMachine)
+        self._node, self._clock, self._machine = node, clock, host.fsm
+        cluster = node.directory.identity.cluster.encode()
+        lock_waits = LockWaits(clock, self._machine)
+        self._backups = Backups(clock, host, self._owned, lock_waits, deferToThread)
+        self.service = ServerFactory(
+            node.client_port,
+            setup.node.encode(),
+            self,
+            cluster=cluster,
+            boot=b"",
+            partition=setup.partition,
+            managers=managers,
+            replica=host.replica,
+            watches=Watches(clock, host.replica, [cluster, setup.group.encode()]),
+            lock_waits=lock_waits,
+            ownership=self._owned,
+            level=host.level,
+            backups=self._backups,
+        )
+        others = OtherPartitions(node.driver(), node.known_managers)
+        self._recovery = Recovery(clock, host.replica, lock_waits, setup.partition, others)
+        self._balancer = LeaderBalancer(clock, host, self._backups)
+        self._reachability = ReachabilityCheck(
+            clock, setup.node, host.transfer_leader, lambda: len(self.service.connections)
+        )
+        self._assignment: Assignment | None = None  # A restarted server serves even if no manager responds.
+        self._reported = NO_MEMBERS  # the ready members in the last registration
+        self.service.expirer.start()
+
+    async def stop(self) -> None:
+        """Stop the background tasks and all backups, and then the replica."""
+        self._reachability.stop()
+        self._balancer.stop()
+        self.service.expirer.stop()
+        await self._recovery.stop()
+        await self._backups.close()
+        self.service.lock_waits.resolver.propose()
+        await self.host.stop()
+
+    def _owned(self) -> Ownership:
+        return self._machine.ownership
+
+    # --- For the replica ----------------------------------------------------------------------------------------------
+
+    def leadership_changed(self) -> None:
+        """Wake waiting watches. Schedule an ownership update, which must not run within the replica's current step."""
+        self.service.watches.wake_all()
+        self.service.expirer.wake()
+        self._clock.callLater(0, self._update_ownership)
+        self._clock.callLater(0, self._publish_leader)  # after the replica's own messages: there may be many clients
+        self._reachability.reset()
+        self._recovery.wake()
+        if self.host.leads:
+            self._node.registration.wake()
+
+    def _publish_leader(self) -> None:
+        if (leader := self.host.replica.core.leader) is not None:
+            self.service.leader_news.publish(self.host.replica.core.term, leader.replica)
+
+    def peer_hello_fields(self) -> bytes:
+        """Tell peers the managers' addresses."""
+        return self.service.hello_fields()
+
+    def peer_greeted(self, response: Box) -> None:
+        """Note the managers that a peer knows."""
+        with suppress(ProtocolError):  # a malformed hint is no reason to drop the connection
+            self._node.registration.heard_of.update(dict.fromkeys(codec.take_managers(response)))
+
+    def is_new(self) -> bool:
+        """Return whether the group has never owned a range."""
+        return not self._machine.ownership.epoch
+
+    def must_be_latest(self) -> bool:
+        """Return whether the store has a rights table. Below RIGHTS_LEVEL, the group would be open to every program."""
+        return self._assignment is not None and self._assignment.rights is not None
+
+    def following(self, level: int) -> Writes | None:
+        """Return a write that raises the fencing token counter to the current Unix time, if `level` has leases.
+
+        This store may have been restored from a backup, and its tokens must exceed all those of the original. The
+        restore cannot raise the counter while the group is below LEASE_LEVEL. The entry that raises the level cannot do
+        it either, because it carries the group time, which starts at zero when the group is created.
+        """
+        owned = self._machine.ownership.ranges
+        if level < LEASE_LEVEL or not owned:  # The managers may not have assigned ranges to a new group yet.
+            return None
+        return single(RAISE_TOKEN, owned[0].start or b"\0", encode_number(token_at(time.time())))
+
+    # --- For the registration -----------------------------------------------------------------------------------------
+
+    def report(self) -> dict[str, Configuration | int]:
+        """Return the fields for Register: the members' readiness, the balancer's report and the table's version."""
+        members = self.membership.readiness()
+        self._reported = members.get("ready", NO_MEMBERS)
+        balancing = self._balancer.report() if members else {}
+        return {**members, **balancing, "rights": self.service.table().version}
+
+    def wants_probe(self) -> bool:
+        """Return whether this replica is the leader, and the managers should check that clients can reach it."""
+        return self.host.leads and self._reachability.wants_probe()
+
+    def step_down(self) -> None:
+        """As the leader, transfer leadership to any other replica."""
+        if self.host.leads:
+            self._reachability.step_down(tuple(sorted(self.host.links.replicas)))
+
+    def follow(self, assignment: Assignment) -> bool:
+        """As the leader, take one step towards an assignment. Return whether to register again soon.
+
+        Membership changes only start here, with an assignment that has just arrived. An older one, such as the last
+        that this server received as a follower, may name a disk that has since been declared lost.
+        """
+        self._assignment = assignment
+        self.service.confirm_epoch(assignment.ownership.epoch)
+        self._update_ownership()
+        host = self.host
+        if not host.leads:
+            return False
+        self._reachability.answered(assignment.missed, assignment.found)
+        stepped = self.membership.step_towards(assignment.wanted, assignment.left)
+        self._balancer.answered(() if stepped else assignment.preferred)
+        # Poll frequently while a learner awaits promotion, or while the managers do not yet know that it has caught up
+        # or been promoted. The learner then falls only slightly behind between polls.
+        is_known = host.replica.core.configuration == self._reported
+        is_held = not self._machine.ownership.epoch and not self._node.may_begin_serving(self._reported)
+        return bool(stepped or assignment.missed) or not is_known or is_held
+
+    def _update_ownership(self, is_current: bool = False) -> None:
+        """As the leader, propose the group's rights table and ranges. A stale assignment is harmless: versions and
+        epochs only increase.
+        """
+        host, assignment = self.host, self._assignment
+        if assignment is None or not host.leads:
+            return
+        self._update_rights(assignment)
+        if assignment.ownership.epoch <= self._machine.ownership.epoch:
+            return
+        if not self._machine.ownership.epoch and not is_current:
+            # A leader that has just restarted owns nothing until it has applied its log. If it mistook its group for a
+            # new one, it would raise the format level without `finish-upgrade`, and without raising the fencing token
+            # counter.
+            def on_read(result: object) -> None:
+                if not isinstance(result, (NotLeader, Interrupted)):
+                    self._update_ownership(is_current=True)
+
+            host.replica.read(b"", on_read)
+        elif self._machine.ownership.epoch or (
+            host.level.is_initialised(self._update_ownership)
+            and self._update_rights(assignment)  # without its table, a new group would be open to every program
+            and self._node.may_begin_serving(self._reported)
+        ):
+            host.replica.propose(Own(assignment.ownership), lambda outcome: None)
+
+    def _update_rights(self, assignment: Assignment) -> bool:
+        """As the leader, propose a newer rights table. Return whether the group has it, or is too old for one."""
+        table, machine = assignment.rights, self._machine
+        if table is None or table.version <= machine.rights.version or machine.level < RIGHTS_LEVEL:
+            return True
+        self.service.barrier.propose(table, self._update_ownership)
+        return False
+
+    # --- GroupAdmin ---------------------------------------------------------------------------------------------------
+
+    async def transfer_leader(self, replica: int) -> int:
+        """Execute an operator's TransferLeader."""
+        return await self._balancer.transfer_and_pin(replica)
+
+    async def raise_level(self, level: int) -> int:
+        """Raise the group's format level."""
+        return await self.host.level.raise_to(level)
+
+    async def sync_rights(self, version: int) -> int:
+        """As the leader, return the version of the group's rights table.
+
+        If the group has not applied `version` yet, ask the managers for the table, and raise Busy.
+        """
+        if not self.host.leads:
+            raise self.host.replica.not_leader()
+        await self.host.level.require(RIGHTS_LEVEL, "access control")
+        if (applied := self.service.table().version) < version:
+            self._node.registration.wake()
+            raise Busy(f"its rights table has version {applied}, not {version}")
+        return applied
+
+    def status(self) -> dict[str, Any]:
+        """Return the server's state for the Status response."""
+        host, machine, service = self.host, self._machine, self.service
+        managers = tuple(map(show_address, self._node.known_managers()))
+        facts = {"cluster": service.cluster.decode(), "managers": managers, **host.status()}
+        if self._assignment is not None and host.member in self._assignment.wanted.learners:
+            facts["standby"] = True
+        return facts | {
+            "leases": len(machine.leases),
+            "expiring_keys": machine.expiring_keys,
+            "expiring_keys_max": machine.expiring_keys_max,
+            **service.watches.counted,
+            "transactions": len(machine.prepared.transactions) + len(machine.prepared.commit_records),
+            "transaction_seconds": int(self._recovery.oldest_seconds),
+            "transaction_groups": ", ".join(map(group_name, self._recovery.awaited)),
+            "transaction_waits": len(service.lock_waits),
+            "epoch": machine.ownership.epoch,
+            "ranges": [
+                [each.start.decode("latin-1"), None if each.end is None else each.end.decode("latin-1")]
+                for each in machine.ownership.ranges
+            ],
+        }
