@@ -76,6 +76,11 @@ class Child(Pipe):
         self._next_poll: IDelayedCall | None = None
         self._scrapes: list[Deferred[list[Any]]] = []
 
+    def spawn(self, log_options: Sequence[str]) -> subprocess.Popen[bytes]:
+        """Start the child's process, and return it. Raises OSError."""
+        self.handle = spawn(self._process, self, self.setup.node, log_options)
+        return self.handle
+
     def connectionMade(self) -> None:
         """Start the server."""
         self.send(self._start)
@@ -138,31 +143,31 @@ class Child(Pipe):
 class Children(Service):
     """All children of a machine. They run while this service does."""
 
-    def __init__(self, process: Process, children: Sequence[Child], log_options: Sequence[str]) -> None:
+    def __init__(self, children: Sequence[Child], log_options: Sequence[str]) -> None:
         """`log_options` are the last arguments of `madkv.machine.child`."""
         self.all = children
         self.names = [child.setup.node for child in children]
-        self._process = process
         self._log_options = log_options
         self._handles: list[subprocess.Popen[bytes]] = []
 
     def startService(self) -> None:
         """Start the children. Raises OSError."""
         super().startService()
-        process = self._process
-        process.certificates_reloaded = self._reload
-        process.before_exit = lambda: stop_processes(self._handles, signal.SIGKILL, STOP_SECONDS_MAX)
         for child in self.all:
-            child.handle = spawn(process, child, child.setup.node, self._log_options)
-            self._handles.append(child.handle)
+            self._handles.append(child.spawn(self._log_options))
 
     def stopService(self) -> Deferred[bool]:
         """Let the children transfer leadership and exit. Kill those that take too long."""
         super().stopService()
         return deferToThread(stop_processes, self._handles, signal.SIGTERM, STOP_SECONDS_MAX)
 
-    def _reload(self) -> None:
-        for child in self.all:
+    def kill(self) -> None:
+        """Kill the children, and wait until they have exited."""
+        stop_processes(self._handles, signal.SIGKILL, STOP_SECONDS_MAX)
+
+    def reload_certificates(self) -> None:
+        """Tell the children to read the certificates again."""
+        for child in self.all if self._handles else ():
             child.send(Reload())
 
     def not_ready(self) -> list[str]:

@@ -4,7 +4,6 @@ Its clients present self-signed certificates, and are only allowed to redeem or 
 machine also ends up here, and only learns that it was removed.
 """
 
-from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -17,8 +16,6 @@ from twisted.internet.protocol import Factory
 from twisted.internet.threads import deferToThreadPool
 
 from madkv.errors import MadKVError, Rejected, Removed
-from madkv.machine.certificate_renewal import Renewal
-from madkv.node.process import Process
 from madkv.operate.rights import admit
 from madkv.pki.authority import CA, EPOCH, Authority
 from madkv.pki.invitations import Invitation, has_pending_row, restore, use
@@ -106,12 +103,6 @@ class _EnrolmentProtocol(BoxProtocol):
         finally:
             self._is_admitting = False
             self._admissions.release()
-
-
-def serve_enrolment(process: Process, certificates: Path, sign: Callable[[], None]) -> None:
-    """Enable enrolment in a process, and renew the process's certificate daily by calling `sign`."""
-    process.enrol_factory, process.sign = EnrolmentFactory(process.reactor, certificates), sign
-    Renewal(process).setServiceParent(process)
 
 
 class EnrolmentFactory(Factory):

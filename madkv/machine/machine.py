@@ -4,12 +4,12 @@ All nodes share one process and one port, unless the store has a port per partit
 process, and only the manager runs here.
 """
 
-from typing import Any
+from typing import Any, NamedTuple
 
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
-from madkv.addresses import WILDCARDS, Address, show_address
+from madkv.addresses import WILDCARDS, show_address
 from madkv.errors import Rejected
 from madkv.local_addresses import LOOPBACK
 from madkv.machine.children import Child, Children
@@ -19,11 +19,12 @@ from madkv.machine.join import Joined
 from madkv.machine.pipe import Poll, Start
 from madkv.manager.cluster_state import ClusterState
 from madkv.manager.manager import Manager
+from madkv.manager.service import LocalCA
 from madkv.monitor.option import http_port
 from madkv.monitor.probes import process_not_ready
 from madkv.node.node import Node
 from madkv.node.options import Setup
-from madkv.node.process import Process
+from madkv.node.process import Issuer, Process
 from madkv.os_errors import explain, explain_write
 from madkv.partitions import MANAGERS, group_name
 from madkv.raft.configuration import Configuration
@@ -39,6 +40,13 @@ QUIET_SECONDS = 10.0
 """How long a new store waits for its --peers before it logs that."""
 
 
+class OwnCA(NamedTuple):
+    """The two sides of a machine's own CA: that of its process, and that of its manager."""
+
+    issuer: Issuer
+    keeper: LocalCA
+
+
 class Machine:
     """The nodes of one machine."""
 
@@ -49,12 +57,18 @@ class Machine:
         process: Process,
         directory: DataDirectory,
         file: RecordFile,
+        *,
         request: Request,
         action: Action,
         files: TLSFiles | None,
         joined: Joined | None,
+        ca: OwnCA | None,
     ) -> None:
-        """Create the nodes, without opening any file or port. `action` is the outcome of the start-up decision."""
+        """Create the nodes, without opening any file or port.
+
+        `action` is the outcome of the start-up decision. `ca` is None unless the machine issues its own certificates.
+        """
+        self._issuer = None if ca is None else ca.issuer
         self.file, self.request, self.action, self.files = file, request, action, files
         self._process = process
         self._directory = directory
@@ -67,27 +81,29 @@ class Machine:
         managers = list(dict.fromkeys((request.advertised, *request.join, *joined_through)))
         self._seeds = tuple(dict.fromkeys((*managers[1:], *request.peers, *record.peers.values())))
         setups = [self._setup(each) for each in range(record.partitions)]
-        self.servers = [] if record.port_per_partition else [self.create_server(each, managers) for each in setups]
+        self.servers = [
+            ClusteredServer(each, process, managers, may_begin_serving=self._may_begin_serving)
+            for each in ([] if record.port_per_partition else setups)
+        ]
         """The servers in this process."""
         settings = None
         if record.is_founder:
             settings = Settings.of_machine(request.advertised, record.partition_ports or 1, record.splits)
-        self.manager = self.create_manager(self._setup(MANAGERS), settings, None if joined is None else joined.first)
+        self.manager = Manager(
+            self._setup(MANAGERS),
+            process,
+            settings,
+            joins=None if joined is None else joined.first,
+            observer=self._state_observed,
+            ca=None if ca is None else ca.keeper,
+        )
         self.children: Children | None = None
         if record.port_per_partition:
             starts = [Start(each, managers, files, len(request.peers)) for each in setups]
             children = [Child(process, each, self._poll, self.manager.recognise_former) for each in starts]
-            self.children = Children(process, children, [request.log_format, *filter(None, [request.log_level])])
+            self.children = Children(children, [request.log_format, *filter(None, [request.log_level])])
         self.nodes: list[Node[Any]] = [*self.servers, self.manager]
         """The nodes in start order. A server is first, as the port must be open before the manager bootstraps."""
-
-    def create_server(self, setup: Setup, managers: list[Address]) -> ClusteredServer:
-        """Return a server. Simulations override this."""
-        return ClusteredServer(setup, self._process, managers, may_begin_serving=self._may_begin_serving)
-
-    def create_manager(self, setup: Setup, settings: Settings | None, first: bytes | None) -> Manager:
-        """Return the manager. Simulations override this."""
-        return Manager(setup, self._process, settings, joins=first, observer=self._state_observed)
 
     def _setup(self, partition: int) -> Setup:
         request, number, before = self.request, self.file.record.number, self.file.record.address
@@ -116,7 +132,7 @@ class Machine:
         # The manager of a known clone must not run until a child has found the reason to exit.
         if self.children is not None and (why := self._directory.why_a_copy()):
             raise Rejected(why)
-        self._process.host(self.nodes, self.files)
+        self._process.host(self.nodes, self.files, issuer=self._issuer, children=self.children)
         if self.request.http is not None:
             http_port(self.nodes[0], self.request.http, self.children).setServiceParent(self._process)
         if self.children is not None and not self._process.is_stopping:

@@ -139,6 +139,14 @@ class StartupPort(Factory):
         self.connections: dict[BoxProtocol, None] = {}
         self._ports: dict[int, Any] = {}
 
+    def announce_empty(self, peers: Sequence[Address]) -> None:
+        """Set the --peers list that this port reports. Pass none once the machine has a store, or is joining one."""
+        self.empty_among = peers
+
+    def note_expected_by(self, cluster: str) -> None:
+        """Record that a replica of this cluster has connected, expecting to find a peer here."""
+        self.expected_by = cluster
+
     def listen(self, bind: str, port: int, tls: "Credentials | None") -> None:
         """Listen on an IP address, or on all interfaces if `bind` is empty. Idempotent. Raises Rejected."""
         if port in self._ports:
@@ -191,7 +199,7 @@ class _StartupProtocol(BoxProtocol):
     def box_received(self, box: Box) -> None:
         port = self._startup_port
         if box.get(COMMAND) == codec.PEER_HELLO and box.get(b"cluster", b"").isalnum():
-            port.expected_by = box[b"cluster"].decode()
+            port.note_expected_by(box[b"cluster"].decode())
         elif box.get(COMMAND) == codec.STATUS and b"starting" in box:
             status = {"token": port.token, "empty_among": ",".join(map(show_address, port.empty_among))}
             self.send(codec.answer(box.get(ASK, b""), blob(b"status", json.dumps(status).encode())))

@@ -7,16 +7,19 @@ from pathlib import Path
 from shutil import rmtree
 from typing import Any, TypeVar
 
+import attrs
 from twisted.internet.defer import Deferred
+from twisted.internet.protocol import Factory
 from twisted.internet.threads import deferToThreadPool
 
 from madkv.errors import MadKVError
 from madkv.limits import REPLICAS_MAX
 from madkv.machine.ca_keeper import CAKeeper
+from madkv.machine.certificate_renewal import Renewal
 from madkv.machine.decision import Request, Source
 from madkv.machine.enrol import redeem, release
-from madkv.machine.enrol_service import serve_enrolment
-from madkv.machine.machine import Machine
+from madkv.machine.enrol_service import EnrolmentFactory
+from madkv.machine.machine import OwnCA
 from madkv.node.process import Process
 from madkv.pki.authority import DIRECTORY
 from madkv.pki.machine_certificates import (
@@ -29,10 +32,26 @@ from madkv.pki.machine_certificates import (
 )
 from madkv.pki.rotation import forget_store
 from madkv.storage.files import is_disk_full
+from madkv.storage.machine_record import RecordFile
 from madkv.storage.spare import create_spare
 from madkv.tls import TLSFiles
 
 T = TypeVar("T")
+
+
+@attrs.define
+class _Issuer:
+    """Issues the certificate of a machine's nodes, and enrols other machines and programs."""
+
+    _certificates: MachineCertificates
+    _directory: Path
+    _nodes: list[str]
+    enrol_factory: Factory = attrs.field(kw_only=True)
+
+    def sign(self) -> None:
+        """Write a new certificate, and reserve disk space for the next one."""
+        self._certificates.certify(self._nodes)
+        create_spare(self._directory)
 
 
 class StagedCertificates:
@@ -86,8 +105,8 @@ class StagedCertificates:
                 await self._in_thread(partial(release, self._staging, request.join[0], request.invitation.text))
         rmtree(self._staging)
 
-    def install(self, process: Process, nodes: list[str], *, is_new: bool) -> TLSFiles:
-        """Install the CA, and have the process issue and renew a certificate for these nodes. Return the TLS files.
+    def install(self, *, is_new: bool) -> TLSFiles:
+        """Move the CA into place, and return the machine's TLS files.
 
         `is_new` says that the machine has no store yet.
         """
@@ -97,17 +116,13 @@ class StagedCertificates:
             self._staging.rename(self._directory)
         if is_new:
             forget_store(self._directory)
+        return MachineCertificates(self._directory, self._hosts).files
+
+    def serve(self, process: Process, nodes: list[str], file: RecordFile) -> OwnCA:
+        """Add the services that renew the certificate of these nodes and that follow changes of the store's CA."""
         own = MachineCertificates(self._directory, self._hosts)
-
-        def renew() -> None:
-            own.certify(nodes)
-            create_spare(self._directory)
-
-        serve_enrolment(process, self._directory, renew)
-        return own.files
-
-    def follow(self, process: Process, machine: Machine) -> None:
-        """Have a machine that is about to start follow the changes of its store's CA."""
-        keeper = CAKeeper(process, self._directory, lambda: machine.file.record.peers.values())
-        machine.manager.serve_ca(keeper)
+        issuer = _Issuer(own, self._directory, nodes, enrol_factory=EnrolmentFactory(process.reactor, self._directory))
+        Renewal(process).setServiceParent(process)
+        keeper = CAKeeper(process, self._directory, lambda: file.record.peers.values())
         keeper.setServiceParent(process)
+        return OwnCA(issuer, keeper)

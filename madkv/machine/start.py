@@ -59,8 +59,7 @@ def run(options: argparse.Namespace) -> int:
             tell(last_line(PROGRAM, explain_write(error, options.dir) if isinstance(error, OSError) else str(error)))
         elif not isinstance(error, SystemExit):  # `Process.refuse` has printed the reason
             process.log.failure("the start failed unexpectedly", failure)
-        process.status = EXIT_REMOVED if isinstance(error, Removed) else EXIT_FAILED
-        process.shut_down()
+        process.shut_down(EXIT_REMOVED if isinstance(error, Removed) else EXIT_FAILED)
 
     log_to_stderr(options.log_level, options.log_format, "machine", logs_elections)
     process.startService()

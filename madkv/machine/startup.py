@@ -60,7 +60,6 @@ class Startup:
     """One attempt to start a machine."""
 
     log = Logger()
-    machine_type = Machine
     _request: Request
     _local: Local
     _source: Source
@@ -126,7 +125,7 @@ class Startup:
             await deferLater(reactor, GRACE_SECONDS)
         began, logged = reactor.seconds(), dict[str, float]()
         while True:
-            port.empty_among = request.peers if local.phase is Phase.EMPTY else ()
+            port.announce_empty(request.peers if local.phase is Phase.EMPTY else ())
             answers = await peers.query(planned.queried)
             decision = decide(request, local, answers, port.expected_by)
             if decision.action is Action.JOIN:
@@ -139,7 +138,7 @@ class Startup:
             if request.peers and now >= logged.get(decision.why, began + GRACE_SECONDS):
                 logged[decision.why] = now + REPEAT_SECONDS
                 self.log.warn("waiting: {why}", why=decision.why)
-            port.empty_among = request.peers if local.phase is Phase.EMPTY else ()
+            port.announce_empty(request.peers if local.phase is Phase.EMPTY else ())
             await deferLater(reactor, POLL_SECONDS)
 
     async def _credentials(self) -> "Credentials | None":
@@ -159,7 +158,7 @@ class Startup:
         """Ask the cluster to admit this machine. Return a WAIT decision if the request should be retried."""
         request, directory, leader = self._request, self._directory, decision.leader
         assert leader is not None
-        self._port.empty_among = ()
+        self._port.announce_empty(())
         # Nothing is committed unless all ports are free here, and the managers' leader can reach them.
         for number in _partition_ports(request, max(answer.partition_ports for answer in answers.values())):
             self._port.listen(request.bind, number, peers.tls)
@@ -215,15 +214,22 @@ class Startup:
         if decision.action is Action.BOOTSTRAP:
             directory.end_join()
         if self._staged is not None:
-            files = self._staged.install(self._process, node_names(record), is_new=local.phase is Phase.EMPTY)
+            files = self._staged.install(is_new=local.phase is Phase.EMPTY)
         if decision.why:
             self.log.warn("{why}", why=decision.why)
             request = attrs.evolve(request, join=())
         file = directory.save(record)
-        machine = self.machine_type(self._process, directory, file, request, decision.action, files, self._joined)
-        if self._staged is not None:
-            self._staged.follow(self._process, machine)
-        return machine
+        ca = None if self._staged is None else self._staged.serve(self._process, node_names(record), file)
+        return Machine(
+            self._process,
+            directory,
+            file,
+            request=request,
+            action=decision.action,
+            files=files,
+            joined=self._joined,
+            ca=ca,
+        )
 
     def _record_after(self, decision: Decision) -> MachineRecord:
         """Return the record to write before the nodes start.

@@ -52,27 +52,25 @@ class Manager(Node[ServingManager]):
         *,
         joins: bytes | None,
         observer: Callable[[ClusterState], None] | None,
+        ca: LocalCA | None,
     ) -> None:
         """Prepare the manager.
 
         On a machine that joined an existing cluster, `settings` is None. If its directory is still empty, `joins` is
         the encoded first configuration of the managers' group. `observer` receives the cluster state at each
-        reconciliation, and is None for a separate daemon.
+        reconciliation, and is None for a separate daemon. `ca` is None unless the machine issues its own certificates.
         """
         super().__init__(setup, process, managers=(), introduce=self._introduce)
         self.settings = settings
         self._joins = joins
         self._observer = observer
-        self._ca: LocalCA | None = None
+        self._ca = ca
         self._fsm = ClusterFSM()
+        if ca is not None:
+            self._fsm.rights_changed.append(ca.table_changed)
         self.former = FormerClusters(self.reactor, self._fsm, self.probe)
         self._starting = StartingManager(self.client_port, setup.node.encode(), self._status)
         self._bootstrap: Bootstrap | None = None  # only while the managers of a new cluster discover each other
-
-    def serve_ca(self, ca: LocalCA) -> None:
-        """Serve the requests for this machine's CA, and tell it of each rights table."""
-        self._ca = ca
-        self._fsm.rights_changed.append(ca.table_changed)
 
     # --- Lifecycle ----------------------------------------------------------------------------------------------------
 

@@ -17,7 +17,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 from twisted.application.service import MultiService
@@ -76,6 +76,26 @@ class HostedNode(Protocol):
     def setServiceParent(self, parent: Any) -> None: ...
 
 
+class Issuer(Protocol):
+    """The CA of a machine that issues its own certificates."""
+
+    enrol_factory: Factory
+    """The enrolment service: see `Credentials.enrol_factory`."""
+
+    def sign(self) -> None:
+        """Write a new certificate for this process. Raises MadKVError and OSError."""
+
+
+class ChildProcesses(Protocol):
+    """The processes in which a machine runs the servers of several partitions."""
+
+    def reload_certificates(self) -> None:
+        """Tell them to read the certificates again."""
+
+    def kill(self) -> None:
+        """Kill them, and wait until they have exited."""
+
+
 class Process(MultiService):
     """The state that a process's nodes share. It starts them in order, and they shut down together."""
 
@@ -92,14 +112,8 @@ class Process(MultiService):
         self.tls_files: TLSFiles | None = None
         self.tls: Credentials | None = None
         """The credentials for all connections, set before the nodes start; None without TLS."""
-        self.enrol_factory: Factory | None = None
-        """The enrolment service: see `Credentials.enrol_factory`."""
-        self.sign: Callable[[], object] = lambda: None
-        """A hook that issues the certificate for `reload_certificates` to read, if this process signs its own."""
-        self.certificates_reloaded: Callable[[], object] = lambda: None
-        """Called after `reload_certificates` has read the files."""
-        self.before_exit: Callable[[], object] = lambda: None
-        """Called by `exit_now`, to end the child processes."""
+        self._issuer: Issuer | None = None
+        self._children: ChildProcesses | None = None
         self.admission = Admission(reactor, CONNECTIONS_MAX)
         """The limits on the client connections of all nodes."""
         self.nodes: Sequence[HostedNode] = ()
@@ -108,11 +122,22 @@ class Process(MultiService):
         self.status = 0
         """The exit status after a graceful shutdown."""
 
-    def host(self, nodes: Sequence[HostedNode], tls_files: TLSFiles | None) -> None:
-        """Adopt the nodes of this process, unless it is shutting down. If it is already running, they start now."""
+    def host(
+        self,
+        nodes: Sequence[HostedNode],
+        tls_files: TLSFiles | None,
+        *,
+        issuer: Issuer | None = None,
+        children: ChildProcesses | None = None,
+    ) -> None:
+        """Adopt the nodes of this process, unless it is shutting down. If it is already running, they start now.
+
+        Only the main process of a machine can have an `issuer` or `children`.
+        """
         if self.is_stopping:
             return
         self.nodes, self.tls_files = nodes, tls_files
+        self._issuer, self._children = issuer, children
         if self.running:
             self._prepare_for_nodes()
         for node in nodes:
@@ -140,7 +165,8 @@ class Process(MultiService):
 
     def exit_now(self, status: int) -> None:
         """Exit without stopping the reactor, which would first flush connections and run calls that are due."""
-        self.before_exit()
+        if self._children is not None:
+            self._children.kill()
         for stream in (sys.__stdout__, sys.__stderr__):
             if stream is not None:
                 try:
@@ -207,15 +233,20 @@ class Process(MultiService):
 
             try:
                 self._sign_unless_disk_is_full()
-                self.tls = Credentials(self.tls_files, *(node.setup.node for node in self.nodes))
-                self.tls.enrol_factory = self.enrol_factory
+                names = [node.setup.node for node in self.nodes]
+                enrol_factory = None if self._issuer is None else self._issuer.enrol_factory
+                self.tls = Credentials(self.tls_files, *names, enrol_factory=enrol_factory)
             except (MadKVError, OSError) as error:
                 self.refuse(str(error))
             self._warn_of_expiry()
 
+    def _sign(self) -> None:
+        if self._issuer is not None:
+            self._issuer.sign()
+
     def _sign_unless_disk_is_full(self) -> None:
         try:
-            self.sign()
+            self._sign()
         except OSError as error:
             if not is_disk_full(error):
                 raise
@@ -226,10 +257,11 @@ class Process(MultiService):
         assert self.tls is not None
         try:
             try:
-                self.sign()
+                self._sign()
             finally:  # It may have switched to a new CA before it failed, and a removed machine must not reach that.
                 self.tls.reload()
-                self.certificates_reloaded()
+                if self._children is not None:
+                    self._children.reload_certificates()
         except (MadKVError, OSError) as error:
             self.log.error("cannot reload the certificates, keeping the old ones: {why}", why=str(error))
             return False
@@ -304,8 +336,10 @@ class Process(MultiService):
             self.log.info("shutting down after a signal")
             self.shut_down()
 
-    def shut_down(self) -> None:
-        """Start a graceful shutdown, unless one is in progress."""
+    def shut_down(self, status: int | None = None) -> None:
+        """Start a graceful shutdown, unless one is in progress. `status` replaces the exit status."""
+        if status is not None:
+            self.status = status
         if not self.is_stopping:
             self.is_stopping = True
             self.reactor.stop()

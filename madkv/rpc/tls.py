@@ -11,12 +11,7 @@ from typing import Any
 import attrs
 from OpenSSL import SSL, crypto
 from twisted.internet.defer import Deferred
-from twisted.internet.interfaces import (
-    IAddress,
-    IDelayedCall,
-    IStreamClientEndpoint,
-    ITCPTransport,
-)
+from twisted.internet.interfaces import IAddress, IDelayedCall, IStreamClientEndpoint, ITCPTransport
 from twisted.internet.protocol import Factory, Protocol, connectionDone
 from twisted.logger import Logger
 from twisted.protocols.policies import WrappingFactory
@@ -45,7 +40,7 @@ _TLS_REQUIRED_ALERT = b"\x15\x03\x03\x00\x02\x02\x46"
 class Credentials:
     """This process's certificate and key, and the CAs that it trusts."""
 
-    def __init__(self, files: TLSFiles, *nodes: str) -> None:
+    def __init__(self, files: TLSFiles, *nodes: str, enrol_factory: Factory | None = None) -> None:
         """Read the files. Raises InvalidArgument if they are unusable.
 
         The certificate must name all of `nodes`. If none are given, any name is accepted, and only the remote side
@@ -53,7 +48,7 @@ class Credentials:
         """
         self._files = files
         self._nodes = nodes
-        self.enrol_factory: Factory | None = None
+        self.enrol_factory = enrol_factory
         """The enrolment service: the only thing that a client with a self-signed certificate can reach, and only for
         TLS_HANDSHAKE_SECONDS_MAX. If None, such clients are refused.
         """

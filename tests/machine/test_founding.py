@@ -38,7 +38,16 @@ def test_a_new_store_owns_no_keys_until_its_peers_have_joined(tmp_path: Path, co
     peers = tuple((f"10.0.0.{number + 1}", PORT) for number in range(count))
     request = Request(founder.address, founder.address, founder.ip, peers=peers)
     file = RecordFile(None, MachineRecord(founder.address, TLSMode.OFF))
-    nodes = machine.Machine(founder, DataDirectory(founder.root), file, request, Action.BOOTSTRAP, None, None).nodes
+    nodes = machine.Machine(
+        founder,
+        DataDirectory(founder.root),
+        file,
+        request=request,
+        action=Action.BOOTSTRAP,
+        files=None,
+        joined=None,
+        ca=None,
+    ).nodes
     assert nodes[0].client_port.admission is nodes[1].client_port.admission, "they share the process's descriptors"
     founder.host(nodes)
     for number in range(1, count):

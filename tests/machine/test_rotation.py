@@ -252,7 +252,8 @@ def test_a_machine_with_a_full_disk_keeps_running_and_switches_once_it_has_room(
 ) -> None:
     clock, failures, tls = Clock(), list[Exception](), store.tls[0]
     process = Process("test", clock)
-    process.tls, process.sign = store.node(0), partial(MachineCertificates(tls).certify, ["m.0"])
+    process.tls = store.node(0)
+    process.host([], None, issuer=SimpleNamespace(sign=partial(MachineCertificates(tls).certify, ["m.0"])))
     monkeypatch.setattr(process, "fail", failures.append)
     (keeper := CAKeeper(process, tls, list)).startService()
     monkeypatch.setattr(store, "catch_up", lambda number: None)

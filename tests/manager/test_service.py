@@ -327,7 +327,9 @@ class AddressesTest(SynchronousTestCase):
 class ProbeTest(SynchronousTestCase):
     def test_a_slow_node_is_not_mistaken_for_a_dead_one(self) -> None:
         reactor = MemoryReactorClock()
-        manager = ManagerNode(Setup(MANAGERS, None, 3666), FakeProcess(reactor), SETTINGS, joins=None, observer=None)
+        manager = ManagerNode(
+            Setup(MANAGERS, None, 3666), FakeProcess(reactor), SETTINGS, joins=None, observer=None, ca=None
+        )
         for error in (TimeoutError(), ConnectionRefusedError()):
             answer = manager.probe(SETTINGS.servers[0])
             reactor.tcpClients[-1][2].clientConnectionFailed(None, Failure(error))
@@ -349,7 +351,7 @@ class SendIntroduceTest(SynchronousTestCase):
         reactor = MemoryReactorClock()
         peers = {1: ("127.0.0.1", 3667), 2: ("127.0.0.1", 3668)}
         manager = ManagerNode(
-            Setup(MANAGERS, 0, 3666, 3606, peers), FakeProcess(reactor), SETTINGS, joins=None, observer=None
+            Setup(MANAGERS, 0, 3666, 3606, peers), FakeProcess(reactor), SETTINGS, joins=None, observer=None, ca=None
         )
         reactor.listenTCP(3667, starting_manager(reactor, b"m.1"))
         asked = manager._send_introduce(1, IntroduceRequest(ME, PORTS, 0, SETTINGS))

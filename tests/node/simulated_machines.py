@@ -92,7 +92,7 @@ class Machine:
         settings = None if self.number else Settings(1, (self.address,))
         nodes = [
             ClusteredServer(setup, self, [self.address, *seeds], may_begin_serving=None),
-            Manager(attrs.evolve(setup, partition=MANAGERS), self, settings, joins=self.first, observer=None),
+            Manager(attrs.evolve(setup, partition=MANAGERS), self, settings, joins=self.first, observer=None, ca=None),
         ]
         self.host(nodes)
 

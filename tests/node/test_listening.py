@@ -75,6 +75,7 @@ class Listening:
             settings,
             joins=None,
             observer=None,
+            ca=None,
         )
 
     def listen(self) -> list[Any]:

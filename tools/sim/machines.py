@@ -213,7 +213,7 @@ class Process:
         self._serving = Deferred[None]().addCallback(lambda _: Deferred.fromCoroutine(serve())).addErrback(refused)
         self.reactor.callLater(0, self._serving.callback, None)
 
-    def host(self, nodes: Sequence[Any], tls_files: None) -> None:
+    def host(self, nodes: Sequence[Any], tls_files: None, **_: object) -> None:
         """Start these nodes on fake stores."""
         self.nodes = nodes
         for node in nodes:

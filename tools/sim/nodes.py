@@ -365,7 +365,7 @@ class SimulatedManager(_Simulated, manager.Manager):
     def __init__(self, place: Node, setup: Setup, settings: Settings | None, reactor: Reactor) -> None:
         self.place = place
         process: Any = _Process(place, reactor)
-        super().__init__(setup, process, settings, joins=place.joins, observer=None)
+        super().__init__(setup, process, settings, joins=place.joins, observer=None, ca=None)
 
     def create_serving(self, dependencies: Dependencies) -> Any:
         """Instrument the replica, and accept a rights table: a simulation gives connections identities without TLS."""
