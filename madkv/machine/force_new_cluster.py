@@ -104,11 +104,11 @@ def _opened(place: Path, me: Member, shares: int) -> DurableStorage:
     if directory.is_new:
         directory.close()
         raise Rejected(f"{place} has no data: this machine was still joining")
-    directory.identity = _identity_of(me, before)
+    directory.assume(_identity_of(me, before))
     try:
         return DurableStorage(directory, empty, shares=shares)
     except Damaged:
-        directory.identity = before
+        directory.assume(before)
         return DurableStorage(directory, empty, shares=shares)
 
 

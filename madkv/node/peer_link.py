@@ -73,6 +73,11 @@ class OutgoingProtocol(RPCClientProtocol):
         """Fires with the reason when the connection closes."""
         self.detector: DeadPeerDetector | None = None
 
+    def identify(self, response: Box, now: float) -> None:
+        """Record who the peer is, from its PeerHello response. Raises ProtocolError."""
+        self.incarnation = Incarnation.read(response, now)
+        self.disk = take_answer_field(response, b"disk")
+
     def connectionMade(self) -> None:
         """Start dead-peer detection."""
         super().connectionMade()
@@ -363,8 +368,8 @@ class Link:
             links.events.rival_found(where, response.get(b"is_older") == b"True")
             self._delay = RETRY_SECONDS_MAX
             return f"it is connected to a copy of this replica at {where}; stop that one"
-        protocol.incarnation = Incarnation.read(response, self._reactor.seconds())
-        self.disk = protocol.disk = take_answer_field(response, b"disk")
+        protocol.identify(response, self._reactor.seconds())
+        self.disk = protocol.disk
         if self._guest_disk not in (None, self.disk):
             self.is_stopped = True
             return "a different disk responded"

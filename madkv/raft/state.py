@@ -57,6 +57,10 @@ class ReplicaState:
         self.held: list[Message] = []
         """Messages that are held until the next persist has been taken and has completed."""
 
+    def excuse_stall(self) -> None:
+        """Do not count the wait for the disk so far as a stall, because the current write is expected to be slow."""
+        self.stalled_ticks = 0
+
     # --- The disk -----------------------------------------------------------------------------------------------------
 
     def note_disk_progress(self) -> None:

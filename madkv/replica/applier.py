@@ -39,6 +39,10 @@ class Applier:
     is_stopped: bool = attrs.field(default=False, init=False)
     """Set when the replica stops, which a proposal's callback can cause in the middle of a slice."""
 
+    def stop(self) -> None:
+        """Apply no further entry, not even in the current slice."""
+        self.is_stopped = True
+
     def apply_slice(self) -> None:
         """Apply entries until the slice's write or time budget is spent. Schedule another cycle if any remain."""
         if self._disk_work.holds_applies:

@@ -83,6 +83,18 @@ class DiskWork:
         self.snapshots_installed = 0
         self._blocked: tuple[Callable[[], Any], Callable[[Any], None]] | None = None  # the job that waits for space
 
+    def stop(self) -> None:
+        """Ignore the results of outstanding jobs."""
+        self.is_stopped = True
+
+    def term_started(self) -> None:
+        """Forget the unwritten proposals of an earlier term."""
+        self.unwritten_bytes = 0
+
+    def proposed(self, size_bytes: int) -> None:
+        """Count a proposal that is not on the local disk yet."""
+        self.unwritten_bytes += size_bytes
+
     def applied(self, size_bytes: int = 0, writes: int = 0) -> None:
         """Account for newly applied bytes and writes, and update `is_flush_due`."""
         self._applied_bytes += size_bytes
@@ -110,7 +122,7 @@ class DiskWork:
         """Hide a flush's extra latency from the core's stall detection, and log a hung disk."""
         if self._flush_ticks_left:
             self._flush_ticks_left -= 1
-            self._core.stalled_ticks = 0
+            self._core.excuse_stall()
         if self._core.stalled_ticks > SLOW_TICKS_MAX and not self._space.is_blocked:
             now = self._clock.seconds()
             if now - self._logged_hanging >= LOG_EVERY_SECONDS:
@@ -179,7 +191,7 @@ class DiskWork:
             self._space.block(result)
             return
         if is_progress:
-            self._space.is_blocked = False
+            self._space.unblock()
         error = result if isinstance(result, Exception) else None
         if error is None:
             try:
@@ -194,7 +206,7 @@ class DiskWork:
 
     def _flush(self, persist: Persist | None) -> Batch:
         """Build a commit that also flushes the tables."""
-        self._space.wants_flush = False
+        self._space.flush_started()
         self._applied_bytes = self._applied_writes = 0
         # Compact only up to the applied index that is already durable, since this commit may fail.
         return Batch(

@@ -56,7 +56,7 @@ class Proposer:
         if self.term is not None:
             self.interrupt_callers()
         self.term = term
-        self._disk_work.unwritten_bytes = 0
+        self._disk_work.term_started()
         self.time.count_from_applied()
 
     def propose_next_batch(self) -> None:
@@ -107,7 +107,7 @@ class Proposer:
         proposals = self.proposals
         proposals.entries.append(Proposal(index, len(payload), time_ms, operation, callers))
         proposals.waiting_bytes += len(payload)
-        self._disk_work.unwritten_bytes += len(payload)
+        self._disk_work.proposed(len(payload))
 
     def tick(self) -> None:
         """Append a Tick if leases or TTLs need the group time to advance and no pending entry will advance it."""

@@ -167,7 +167,8 @@ class Replica:
     def halt(self) -> None:
         """Stop immediately without notifying any caller, as a power loss would."""
         self._is_running = False
-        self._disk_work.is_stopped = self._applier.is_stopped = True
+        self._disk_work.stop()
+        self._applier.stop()
         self._ticks.stop()
         self._broadcast_timer.stop()
         self._streams.close()

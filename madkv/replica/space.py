@@ -218,6 +218,14 @@ class Space:
             self._pairs.waiting_pairs >= TIGHT_FLUSH_ROWS or self._fsm.has_changed(TIGHT_FLUSH_ROWS, AMPLE_BYTES)
         )
 
+    def flush_started(self) -> None:
+        """Note that the tables are being flushed, so no further flush is wanted for now."""
+        self.wants_flush = False
+
+    def unblock(self) -> None:
+        """Note that a commit has fitted."""
+        self.is_blocked = False
+
     def block(self, why: MadKVError) -> None:
         """Note that a commit did not fit."""
         if not self.is_blocked:  # A later reader is not the cause, and must be able to back up the store.

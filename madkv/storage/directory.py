@@ -136,6 +136,10 @@ class Directory:
             with suppress(PermissionError, FileNotFoundError):
                 path.chmod(path.stat().st_mode & 0o700)
 
+    def assume(self, identity: Identity) -> None:
+        """Expect the store to have this identity, whatever the identity file says. No file is modified."""
+        self.identity = identity
+
     def join(self, cluster: str) -> None:
         """Assign a new directory to a cluster. Raises WrongDirectory if it belongs to a different one."""
         if self.is_new and not self.identity.cluster:
