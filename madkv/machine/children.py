@@ -62,7 +62,7 @@ class Child(Pipe):
     handle: subprocess.Popen[bytes]
 
     def __init__(
-        self, process: Process, start: Start, poll: Callable[[], Poll], former_seen: Callable[[str, str], object]
+        self, process: Process, start: Start, poll: Callable[[], Poll], *, former_seen: Callable[[str, str], object]
     ) -> None:
         """`poll` returns the next poll, and `former_seen` receives each item of `Report.former_seen`."""
         self.setup = start.setup

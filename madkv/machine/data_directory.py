@@ -167,7 +167,10 @@ class DataDirectory:
     def why_a_copy(self) -> str:
         """Return why any node has found this directory to be a copy, or an empty string."""
         paths = [self.root / node for node in self._nodes() if self._has_store(node)]
-        guards = [CloneGuard(path, read_identity(path), lambda error: None, is_suspect=False) for path in paths]
+        guards = [
+            CloneGuard(directory=path, identity=read_identity(path), fail=lambda error: None, is_suspect=False)
+            for path in paths
+        ]
         return max((guard.refusal() for guard in guards), default="")
 
     def cluster_of(self, node: str) -> str:

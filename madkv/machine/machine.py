@@ -100,7 +100,7 @@ class Machine:
         self.children: Children | None = None
         if record.port_per_partition:
             starts = [Start(each, managers, files, len(request.peers)) for each in setups]
-            children = [Child(process, each, self._poll, self.manager.recognise_former) for each in starts]
+            children = [Child(process, each, self._poll, former_seen=self.manager.recognise_former) for each in starts]
             self.children = Children(children, [request.log_format, *filter(None, [request.log_level])])
         self.nodes: list[Node[Any]] = [*self.servers, self.manager]
         """The nodes in start order. A server is first, as the port must be open before the manager bootstraps."""

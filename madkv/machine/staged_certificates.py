@@ -57,7 +57,7 @@ class _Issuer:
 class StagedCertificates:
     """A CA, and a temporary certificate with which the machine queries its peers."""
 
-    def __init__(self, reactor: Any, root: Path, request: Request, source: Source) -> None:
+    def __init__(self, reactor: Any, root: Path, request: Request, *, source: Source) -> None:
         self._reactor = reactor
         self._directory = root / DIRECTORY
         self._staging = staging_of(self._directory)

@@ -36,7 +36,7 @@ def run(options: argparse.Namespace) -> int:
 
     async def serve() -> None:
         nonlocal machine
-        startup = Startup(reactor, DataDirectory(options.dir), process, secrets.token_hex(16))
+        startup = Startup(reactor, DataDirectory(options.dir), process, token=secrets.token_hex(16))
         machine = await startup.run(partial(request_of, options))
         if await machine.until_serving():
             if machine.file.record.tls is TLSMode.MANAGED:

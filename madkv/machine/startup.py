@@ -64,7 +64,7 @@ class Startup:
     _local: Local
     _source: Source
 
-    def __init__(self, reactor: Any, directory: DataDirectory, process: Process, token: str) -> None:
+    def __init__(self, reactor: Any, directory: DataDirectory, process: Process, *, token: str) -> None:
         """Prepare to start the nodes in `process`. `token` is a random id for this attempt."""
         self._reactor = reactor
         self._directory = directory
@@ -151,7 +151,7 @@ class Startup:
             return Credentials(self._request.files)
         from madkv.machine.staged_certificates import StagedCertificates
 
-        self._staged = StagedCertificates(self._reactor, self._directory.root, self._request, self._source)
+        self._staged = StagedCertificates(self._reactor, self._directory.root, self._request, source=self._source)
         return Credentials(await self._staged.stage())
 
     async def _join(self, peers: Peers, decision: Decision, answers: Answers) -> Decision:

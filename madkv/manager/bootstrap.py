@@ -118,7 +118,7 @@ class IntroduceResponse:
             raise ProtocolError(f"a manager's response is malformed: {error}") from None
 
 
-@attrs.define(eq=False, slots=False)
+@attrs.define(eq=False, slots=False, kw_only=True)
 class Bootstrap:
     """The bootstrap protocol, which polls the peers until agreement or `stop`. A sole manager decides immediately."""
 

@@ -83,13 +83,13 @@ class Manager(Node[ServingManager]):
             assert self.settings is not None
             member = Member(self.setup.number, self.directory.identity.disk)
             bootstrap = self._bootstrap = Bootstrap(
-                self.reactor,
-                member,
-                self.settings,
-                self.setup.ports,
-                self._send_introduce,
-                self._decided,
-                self.refuse,
+                clock=self.reactor,
+                me=member,
+                settings=self.settings,
+                ports=self.setup.ports,
+                send=self._send_introduce,
+                decided=self._decided,
+                failed=self.refuse,
             )
             bootstrap.start()
 

@@ -49,7 +49,7 @@ class Incarnation:
         return cls(box.get(b"incarnation", b""), now - age_ms / 1000)
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, kw_only=True)
 class CloneGuard:
     """Terminates a node that has turned out to be a clone, and remembers that in its directory."""
 

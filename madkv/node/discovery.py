@@ -34,7 +34,7 @@ ROUND_SECONDS_MIN = 2.0
 """The minimum interval between two rounds of probes."""
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, kw_only=True)
 class Discovery:
     """Probes addresses on behalf of one replica's links, until `stop`."""
 

@@ -194,7 +194,9 @@ class Node(Service, ABC, Generic[S]):
             self.process.refuse(str(error))
         self._is_open = True
         path, has_moved = self.directory.path, self.setup.moved_from is not None
-        self.clone_guard = CloneGuard(path, self.directory.identity, self.process.fail, is_suspect=has_moved)
+        self.clone_guard = CloneGuard(
+            directory=path, identity=self.directory.identity, fail=self.process.fail, is_suspect=has_moved
+        )
         if why := self.clone_guard.refusal():
             self.process.refuse(why)
         self.address_cache = AddressCache(path, self._arguments)

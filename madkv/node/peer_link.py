@@ -163,7 +163,7 @@ class LinkOwner(Protocol):
     def peer_rejected(self, replica: int, why: str) -> None: ...
 
 
-@attrs.define(eq=False, slots=False)
+@attrs.define(eq=False, slots=False, kw_only=True)
 class Link:
     """A connection to one peer that is re-established whenever it is lost, until `stop`."""
 

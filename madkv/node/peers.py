@@ -127,7 +127,9 @@ class PeerLinks:
         link = self._links.get(replica)
         if link is None and replica != self.member.replica:
             given, found = self._addresses.get(replica), self.address_cache.get(self.name_of(replica))
-            link = self._links[replica] = Link(self, self._reactor, replica, given, found, self._tls)
+            link = self._links[replica] = Link(
+                links=self, reactor=self._reactor, replica=replica, address=given, found=found, tls=self._tls
+            )
             if self._is_started and not self.is_stopped:
                 link.start()
         if link is not None and address is not None:
@@ -243,7 +245,15 @@ class PeerLinks:
         link = self._guests.get(member)
         is_guest = regular is None or regular.disk not in (None, member.disk)
         if link is None and is_guest and member in self._seen_at and not self.is_stopped:
-            link = Link(self, self._reactor, member.replica, None, self._seen_at[member][-1], self._tls, member.disk)
+            link = Link(
+                links=self,
+                reactor=self._reactor,
+                replica=member.replica,
+                address=None,
+                found=self._seen_at[member][-1],
+                tls=self._tls,
+                guest_disk=member.disk,
+            )
             self._guests[member] = link
             link.reconnect_now(self._seen_at[member])
             link.start()

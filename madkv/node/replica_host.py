@@ -136,7 +136,11 @@ class ReplicaHost:
         self.level = GroupLevel(
             replica=self.replica, group=group, known=self.links.known_level, clock=reactor, policy=role
         )
-        self._discovery = None if setup.address is None else Discovery(reactor, setup, self.links, node.process.tls)
+        self._discovery = (
+            None
+            if setup.address is None
+            else Discovery(reactor=reactor, setup=setup, links=self.links, tls=node.process.tls)
+        )
         """None for a separate daemon, which finds its peers only through its options and the managers."""
 
     def _send(self, messages: Sequence[Message]) -> None:

@@ -22,7 +22,7 @@ SLICES_WHEN_BEHIND = 8
 """Maximum number of slices that one cycle applies."""
 
 
-@attrs.define(eq=False, slots=False)
+@attrs.define(eq=False, slots=False, kw_only=True)
 class Applier:
     """Applies committed entries in bounded slices, so that the reactor stays responsive."""
 

@@ -41,7 +41,7 @@ def _record_bytes(writes: Iterable[Write]) -> int:
     return sum([RECORD_OVERHEAD_BYTES + len(write[2]) for write in writes])
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, kw_only=True)
 class Backpressure:
     """A leader's admission control for bookkeeping. Use it only while `Space.is_limited`."""
 

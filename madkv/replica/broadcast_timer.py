@@ -9,7 +9,7 @@ from madkv.raft.core import RaftCore
 from madkv.raft.leadership import Leadership
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, kw_only=True)
 class BroadcastTimer:
     """Broadcasts a batch that is still in flight after `seconds`. One timer serves all batches, to save timer calls."""
 

@@ -41,7 +41,7 @@ READS_PER_WRITE_MAX, READS_BURST = 2, 16
 """The load is mostly reads once these exceed this ratio by this many."""
 
 
-@attrs.define(eq=False, slots=False)
+@attrs.define(eq=False, slots=False, kw_only=True)
 class DiskWork:
     """One replica's disk scheduler. Call `begin` in every cycle that has disk work."""
 

@@ -29,7 +29,7 @@ def not_leader(core: RaftCore) -> NotLeader:
     return NotLeader(f"this replica does not lead its group; leader: {leader.replica}", leader.replica)
 
 
-@attrs.define(eq=False, slots=False)
+@attrs.define(eq=False, slots=False, kw_only=True)
 class Proposer:
     """Appends operations to the log while this replica is the leader."""
 
@@ -46,7 +46,7 @@ class Proposer:
         self.term: int | None = None
         """The term in which this replica is the leader, or None. Trails `RaftCore.led_term` until `change_term`."""
         self._was_slow = False  # whether the last batch took long enough for clients to have retried its writes
-        self._backpressure = Backpressure(self._space, self._fsm, self.proposals)
+        self._backpressure = Backpressure(space=self._space, fsm=self._fsm, proposals=self.proposals)
 
     def change_term(self) -> None:
         """Adopt the core's leadership state, and fail any proposals left over from this replica's previous term as the

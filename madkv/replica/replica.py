@@ -90,13 +90,34 @@ class Replica:
         """Number of leader changes, including those to and from having no leader."""
         self.events = Events(clock)
         self.space: Space = Space(
-            self.core, storage, pairs, self.state_machine, clock, send, lambda: self._disk_work.check_space()
+            core=self.core,
+            storage=storage,
+            pairs=pairs,
+            fsm=self.state_machine,
+            clock=clock,
+            send=send,
+            on_check=lambda: self._disk_work.check_space(),
         )
-        self._streams = SnapshotStreams(self.core, storage, self.space, self._tuning.chunk_bytes, send, self.events)
+        self._streams = SnapshotStreams(
+            core=self.core,
+            storage=storage,
+            space=self.space,
+            chunk_bytes=self._tuning.chunk_bytes,
+            send=send,
+            events=self.events,
+        )
         self._is_running = False
         self._has_failed = False
-        self._ticks = Ticks(clock, self._tuning.tick_seconds, self._ticks_to_next, self._advance, self._tick)
-        self._broadcast_timer = BroadcastTimer(self.core, clock, self._tuning.broadcast_after_seconds, self._wake)
+        self._ticks = Ticks(
+            clock=clock,
+            seconds=self._tuning.tick_seconds,
+            to_next=self._ticks_to_next,
+            passed=self._advance,
+            due=self._tick,
+        )
+        self._broadcast_timer = BroadcastTimer(
+            core=self.core, clock=clock, seconds=self._tuning.broadcast_after_seconds, wake=self._wake
+        )
         # Cycles.
         self._is_cycle_scheduled = False
         self._is_in_cycle = False
@@ -106,41 +127,41 @@ class Replica:
         self._reads = Reads(self.state_machine, clock, self._tuning.reads_slice_seconds)
         self._to_apply: deque[Entry] = deque()
         self._disk_work: DiskWork = DiskWork(
-            self.core,
-            storage,
-            disk,
-            self.state_machine,
-            pairs,
-            self._streams,
-            self.space,
-            self._to_apply,
-            clock,
-            self.events,
-            self._tuning,
-            self._on_disk_done,
+            core=self.core,
+            storage=storage,
+            disk=disk,
+            fsm=self.state_machine,
+            pairs=pairs,
+            streams=self._streams,
+            space=self.space,
+            to_apply=self._to_apply,
+            clock=clock,
+            events=self.events,
+            tuning=self._tuning,
+            on_done=self._on_disk_done,
         )
         self._proposals = Proposals()
         self._proposer = Proposer(
-            self.core,
-            self.state_machine,
-            storage,
-            self._disk_work,
-            self.space,
-            self._proposals,
-            GroupTime(clock, self.state_machine),
-            self._schedule_cycle,
+            core=self.core,
+            fsm=self.state_machine,
+            storage=storage,
+            disk_work=self._disk_work,
+            space=self.space,
+            proposals=self._proposals,
+            time=GroupTime(clock, self.state_machine),
+            schedule_cycle=self._schedule_cycle,
         )
         self._applier = Applier(
-            self.core,
-            self.state_machine,
-            self._to_apply,
-            self._proposer,
-            self._disk_work,
-            self.space,
-            clock,
-            self._tuning,
-            self._schedule_cycle,
-            lambda: self._proposals.notify(lambda _: members_changed(), None),
+            core=self.core,
+            fsm=self.state_machine,
+            to_apply=self._to_apply,
+            proposer=self._proposer,
+            disk_work=self._disk_work,
+            space=self.space,
+            clock=clock,
+            tuning=self._tuning,
+            schedule_cycle=self._schedule_cycle,
+            members_changed=lambda: self._proposals.notify(lambda _: members_changed(), None),
         )
 
     # --- Start and stop -----------------------------------------------------------------------------------------------

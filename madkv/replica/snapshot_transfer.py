@@ -53,7 +53,7 @@ class _Stream:
     resend_at: int = RESEND_TICKS
 
 
-@attrs.define(eq=False, slots=False)
+@attrs.define(eq=False, slots=False, kw_only=True)
 class SnapshotStreams:
     """A leader's outgoing streams. Each holds a read transaction open, so none may last forever."""
 

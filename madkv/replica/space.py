@@ -108,7 +108,7 @@ def growth_of(write: Write) -> int:
     return 0 if is_free else WRITE_FACTOR * len(value)
 
 
-@attrs.define(eq=False, slots=False)
+@attrs.define(eq=False, slots=False, kw_only=True)
 class Space:
     """One replica's view of its own and its followers' disk space. It does nothing for a store without a disk."""
 

@@ -13,7 +13,7 @@ import attrs
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 
-@attrs.define(eq=False, slots=False)
+@attrs.define(eq=False, slots=False, kw_only=True)
 class Ticks:
     """A replica's only periodic timer."""
 

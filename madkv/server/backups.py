@@ -81,7 +81,7 @@ class _Backup:
         return blob(b"pairs", codec.encode_pairs(page)) + ttls, last is None
 
 
-@attrs.define(eq=False, slots=False)
+@attrs.define(eq=False, slots=False, kw_only=True)
 class Backups:
     """The backups in progress on one replica. Between pages, each is kept in `Cursors`."""
 

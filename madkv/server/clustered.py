@@ -67,13 +67,13 @@ class ClusteredServer(Node[ServingServer]):
             Claim(
                 setup.partition, setup.number, identity.disk, setup.port, setup.p2p_port or 0, peers, rf, setup.address
             ),
-            identity.cluster or setup.cluster,
-            self._has_vote,
-            lambda: self.serving is not None and self.serving.wants_probe(),
-            self._accepted,
-            self._rejected,
-            self.tls,
-            lambda: {"rights": OPEN.version} if self.serving is None else self.serving.report(),
+            cluster=identity.cluster or setup.cluster,
+            has_vote=self._has_vote,
+            leads=lambda: self.serving is not None and self.serving.wants_probe(),
+            accepted=self._accepted,
+            rejected=self._rejected,
+            tls=self.tls,
+            members=lambda: {"rights": OPEN.version} if self.serving is None else self.serving.report(),
         )
 
     def startService(self) -> None:

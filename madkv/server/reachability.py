@@ -23,7 +23,7 @@ connections are in use, the managers' probe may fail to connect, and the next le
 """
 
 
-@attrs.define(eq=False, slots=False)
+@attrs.define(eq=False, slots=False, kw_only=True)
 class ReachabilityCheck:
     """Tracks whether clients can reach this server while it is the leader, and steps down if they cannot."""
 

@@ -130,6 +130,7 @@ class Registration:
         reactor: Any,
         managers: list[Address],
         claim: Claim,
+        *,
         cluster: str,
         has_vote: Callable[[], bool],
         leads: Callable[[], bool],

@@ -61,7 +61,9 @@ class ServingServer(Serving):
         self._node, self._clock, self._machine = node, clock, host.fsm
         cluster = node.directory.identity.cluster.encode()
         lock_waits = LockWaits(clock, self._machine)
-        self._backups = Backups(clock, host, self._owned, lock_waits, deferToThread)
+        self._backups = Backups(
+            clock=clock, host=host, ownership=self._owned, lock_waits=lock_waits, in_thread=deferToThread
+        )
         self.service = ServerFactory(
             node.client_port,
             setup.node.encode(),
@@ -78,10 +80,15 @@ class ServingServer(Serving):
             backups=self._backups,
         )
         others = OtherPartitions(node.driver(), node.known_managers)
-        self._recovery = Recovery(clock, host.replica, lock_waits, setup.partition, others)
+        self._recovery = Recovery(
+            clock=clock, replica=host.replica, locks=lock_waits, partition=setup.partition, others=others
+        )
         self._balancer = LeaderBalancer(clock, host, self._backups)
         self._reachability = ReachabilityCheck(
-            clock, setup.node, host.transfer_leader, lambda: len(self.service.connections)
+            clock=clock,
+            node=setup.node,
+            transfer=host.transfer_leader,
+            connections=lambda: len(self.service.connections),
         )
         self._assignment: Assignment | None = None  # A restarted server serves even if no manager responds.
         self._reported = NO_MEMBERS  # the ready members in the last registration

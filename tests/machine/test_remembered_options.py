@@ -21,7 +21,7 @@ def start(record: MachineRecord, request: Request, cluster: str = "ours", ca: by
     """Return a member's record after a start at which `cluster` responds at every address. Raises Rejected."""
     local = Local("data", Phase.MEMBER, record, authority=ca)
     planned = plan(request, local)
-    startup = Startup(None, DataDirectory(Path("data")), None, "")  # type: ignore[arg-type]
+    startup = Startup(None, DataDirectory(Path("data")), None, token="")  # type: ignore[arg-type]
     startup._request, startup._local, startup._source = request, local, planned.source
     decision = decide(request, local, dict.fromkeys(planned.queried, Answer(Peer.NODE, cluster=cluster)))
     after = attrs.evolve(startup._record_after(decision), address=request.address)

@@ -54,7 +54,13 @@ class Manager:
         self.is_up = True
         if self.first is None:
             self.bootstrap = Bootstrap(
-                self.world.clock, self.member, self.settings, self.ports, self.ask, self.decided, self.fail
+                clock=self.world.clock,
+                me=self.member,
+                settings=self.settings,
+                ports=self.ports,
+                send=self.ask,
+                decided=self.decided,
+                failed=self.fail,
             )
             self.bootstrap.start()
 
@@ -241,7 +247,15 @@ class BootstrapTest(SynchronousTestCase):
     def bootstrap(
         self, clock: Clock, replica: int, ask: Any, decided: Callable[[Configuration], object], ports: Any = (1, 2)
     ) -> Bootstrap:
-        return Bootstrap(clock, Member(replica, disk(replica)), SETTINGS, ports, ask, decided, self.fail)
+        return Bootstrap(
+            clock=clock,
+            me=Member(replica, disk(replica)),
+            settings=SETTINGS,
+            ports=ports,
+            send=ask,
+            decided=decided,
+            failed=self.fail,
+        )
 
     def test_transient_errors_are_retried(self) -> None:
         for error in (NotLeader("no leader is known"), Busy("about to bootstrap the cluster"), ProtocolError("what?")):
@@ -309,7 +323,13 @@ class SettingsTest(SynchronousTestCase):
         world.run()
         new.is_up = True
         new.bootstrap = Bootstrap(
-            world.clock, new.member, OTHER, (1, 2), lambda peer, request: Deferred(), new.decided, new.fail
+            clock=world.clock,
+            me=new.member,
+            settings=OTHER,
+            ports=(1, 2),
+            send=lambda peer, request: Deferred(),
+            decided=new.decided,
+            failed=new.fail,
         )
         new.bootstrap.start()
         world.run()
@@ -376,13 +396,13 @@ class SettingsTest(SynchronousTestCase):
         failed: list[str] = []
         answer = IntroduceResponse(Member(2, disk(2)), group())
         me = Bootstrap(
-            Clock(),
-            Member(0, disk(0)),
-            SETTINGS,
-            (1, 2, 3),
-            lambda peer, request: succeed(answer),
-            self.fail,
-            failed.append,
+            clock=Clock(),
+            me=Member(0, disk(0)),
+            settings=SETTINGS,
+            ports=(1, 2, 3),
+            send=lambda peer, request: succeed(answer),
+            decided=self.fail,
+            failed=failed.append,
         )
         me.start()
         self.assertEqual(failed, ["m.2 answers at the address of m.1: see the order of --peers"])

@@ -91,6 +91,9 @@ def test_a_restart_after_a_power_loss_is_not_a_clone(store: Store, name: str) ->
 def test_a_copy_can_force_a_new_cluster(tmp_path: Path) -> None:
     """Forcing a new cluster assigns a new disk id, to which the recorded refusal does not apply."""
     errors: list[Exception] = []
-    old, new = (CloneGuard(tmp_path, Identity("c", "m.1", disk * 16), errors.append, False) for disk in (b"o", b"n"))
+    old, new = (
+        CloneGuard(directory=tmp_path, identity=Identity("c", "m.1", disk * 16), fail=errors.append, is_suspect=False)
+        for disk in (b"o", b"n")
+    )
     old.exit("why")
     assert (old.refusal(), new.refusal()) == (str(errors[0]), "")

@@ -38,7 +38,13 @@ class Bank(Cluster):
                 pairs=group.pairs,
                 storage=SimpleNamespace(file=SimpleNamespace(used_bytes=0)),
             )
-            backups = Backups(network, host, service.ownership, service.lock_waits, deferToThread)
+            backups = Backups(
+                clock=network,
+                host=host,
+                ownership=service.ownership,
+                lock_waits=service.lock_waits,
+                in_thread=deferToThread,
+            )
             for server in group.servers:
                 server.factory.backups = backups
 

@@ -18,7 +18,9 @@ class TicksTest(SynchronousTestCase):
         self.passed: list[int] = []
         self.due: list[int] = []
         clock: Any = self.clock
-        self.ticks = Ticks(clock, 1.0, lambda: self.to_next, self.passed.append, self.due.append)
+        self.ticks = Ticks(
+            clock=clock, seconds=1.0, to_next=lambda: self.to_next, passed=self.passed.append, due=self.due.append
+        )
         self.ticks.plan()
 
     def test_ticks_are_coalesced(self) -> None:

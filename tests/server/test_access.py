@@ -157,7 +157,13 @@ class OneReplicaTest(SynchronousTestCase):
         storage = SimpleNamespace(file=SimpleNamespace(used_bytes=0))
         host: Any = SimpleNamespace(group="s0", replica=self.replica, fsm=self.machine, storage=storage)
         locks = self.factory.lock_waits
-        self.factory.backups = backups = Backups(self.clock, host, lambda: EVERYTHING, locks, lambda do: succeed(do()))
+        self.factory.backups = backups = Backups(
+            clock=self.clock,
+            host=host,
+            ownership=lambda: EVERYTHING,
+            lock_waits=locks,
+            in_thread=lambda do: succeed(do()),
+        )
         self.change(Row(read=(b"",)))
         cursor = self.web.call(codec.BACKUP, codec.fields(waits=True))[b"cursor"]
         self.change(REVOKED)
@@ -263,7 +269,7 @@ class OneReplicaTest(SynchronousTestCase):
             return self.operator.call(codec.SETTLE, fields)[b"answers"]
 
         others: Any = SimpleNamespace(settle=settle)
-        Recovery(self.clock, self.replica, self.factory.lock_waits, 0, others)
+        Recovery(clock=self.clock, replica=self.replica, locks=self.factory.lock_waits, partition=0, others=others)
         self.web.prepare(b"web/a", TransactionId(0, self.other.session, 1))
         self.web.prepare(b"web/b", TransactionId(0, self.web.session, 3))
         self.clock.pump([1, 1, 1])

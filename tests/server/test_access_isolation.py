@@ -60,7 +60,7 @@ class IsolationTest(SynchronousTestCase):
     def test_recovery_does_not_abort_a_later_transaction_with_the_same_id(self) -> None:
         answer: Deferred[bytes] = Deferred()
         others: Any = SimpleNamespace(settle=lambda *_: answer)
-        Recovery(self.clock, self.replica, self.factory.lock_waits, 0, others)
+        Recovery(clock=self.clock, replica=self.replica, locks=self.factory.lock_waits, partition=0, others=others)
         self.web.prepare(b"web/a", TRANSACTION)
         self.clock.pump([1, 1])
         self.web.call(codec.SETTLE, steps(RESOLVE_ABORT, TRANSACTION))

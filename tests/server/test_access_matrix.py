@@ -109,7 +109,13 @@ class Store:
         self.factory = factory = serve(self.clock, self.replica)
         storage = SimpleNamespace(file=SimpleNamespace(used_bytes=0))
         host: Any = SimpleNamespace(group="s0", replica=self.replica, fsm=self.machine, storage=storage)
-        factory.backups = Backups(self.clock, host, lambda: EVERYTHING, factory.lock_waits, lambda do: succeed(do()))
+        factory.backups = Backups(
+            clock=self.clock,
+            host=host,
+            ownership=lambda: EVERYTHING,
+            lock_waits=factory.lock_waits,
+            in_thread=lambda do: succeed(do()),
+        )
         factory.barrier.propose(table(1, is_closed=holder.is_closed, **TABLE.programs))
         self.other = Program(factory, "other").open(b"o" * 16)
         self.client = Program(factory, holder.name).open()

@@ -81,7 +81,11 @@ class BackupsTest(SynchronousTestCase):
         )
         self.reads: list[Callable[[], None]] = []
         self.backups = Backups(
-            self.clock, host, lambda: self.machine.ownership, self.factory.lock_waits, self.in_thread
+            clock=self.clock,
+            host=host,
+            ownership=lambda: self.machine.ownership,
+            lock_waits=self.factory.lock_waits,
+            in_thread=self.in_thread,
         )
         self.holds_reads = False
         self.factory.backups = self.backups

@@ -239,7 +239,9 @@ class ProgressTest(SynchronousTestCase):
 
     def test_a_turn_does_not_wait_for_transactions_that_stalled_before_it(self) -> None:
         unreachable: Any = Others()
-        recovery = Recovery(self.clock, self.replica, self.factory.lock_waits, 0, unreachable)
+        recovery = Recovery(
+            clock=self.clock, replica=self.replica, locks=self.factory.lock_waits, partition=0, others=unreachable
+        )
         self.addCleanup(lambda: self.successResultOf(recovery.stop()))
         self.prepare_many()
         self.wait(RECOVERY_POLL_SECONDS + STALLED_SECONDS)

@@ -13,7 +13,9 @@ class ReachabilityCheckTest(SynchronousTestCase):
         self.connections = 0
         self.targets: list[int] = []
         self.refusals: dict[int, Exception] = {}
-        self.check = ReachabilityCheck(self.clock, "s0.1", self.transfer, lambda: self.connections)
+        self.check = ReachabilityCheck(
+            clock=self.clock, node="s0.1", transfer=self.transfer, connections=lambda: self.connections
+        )
 
     async def transfer(self, replica: int) -> int:
         self.targets.append(replica)

@@ -51,7 +51,7 @@ class Group:
         self.prepared = self.replica.state_machine.prepared
         self.others = Others()
         locks = LockWaits(self.clock, self.replica.state_machine)
-        self.recovery = Recovery(self.clock, self.replica, locks, 3, self.others)  # type: ignore[arg-type]
+        self.recovery = Recovery(clock=self.clock, replica=self.replica, locks=locks, partition=3, others=self.others)  # type: ignore[arg-type]
         self.session = self.done(OpenSession(b"c" * 16))
         self.number = 0
 

@@ -79,7 +79,16 @@ async def registering(
     addresses: list[Address], accept: Callable[[Assignment], object], reject: Any = print, cluster: str = ""
 ) -> AsyncIterator[Registration]:
     """Run a registration against these managers."""
-    registration = Registration(network, addresses, CLAIM, cluster, lambda: False, lambda: False, accept, reject)
+    registration = Registration(
+        network,
+        addresses,
+        CLAIM,
+        cluster=cluster,
+        has_vote=lambda: False,
+        leads=lambda: False,
+        accepted=accept,
+        rejected=reject,
+    )
     try:
         registration.start()
         yield registration

@@ -356,7 +356,13 @@ def peers(data: bytes) -> None:
     received: list[Message] = []
     with no_logged_failures():
         bootstrap = Bootstrap(
-            clock, member(0), SETTINGS, _MANAGERS, lambda peer, claim: Deferred(), lambda first: None, lambda why: None
+            clock=clock,
+            me=member(0),
+            settings=SETTINGS,
+            ports=_MANAGERS,
+            send=lambda peer, claim: Deferred(),
+            decided=lambda first: None,
+            failed=lambda why: None,
         )
 
         async def introduce(box: Box) -> bytes:

@@ -42,7 +42,11 @@ class Server:
         store = SimpleNamespace(file=SimpleNamespace(used_bytes=0))
         host: Any = SimpleNamespace(group="s0", replica=self.replica, fsm=self.machine, pairs=pairs, storage=store)
         self.factory.backups = Backups(
-            clock, host, lambda: self.machine.ownership, self.factory.lock_waits, _run_inline
+            clock=clock,
+            host=host,
+            ownership=lambda: self.machine.ownership,
+            lock_waits=self.factory.lock_waits,
+            in_thread=_run_inline,
         )
         self.client = Client(self.factory)
 

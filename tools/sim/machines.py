@@ -200,7 +200,7 @@ class Process:
 
         async def serve() -> None:
             process: Any = self
-            startup = Startup(self.reactor, self._directory, process, self._site.world.rng.randbytes(16).hex())
+            startup = Startup(self.reactor, self._directory, process, token=self._site.world.rng.randbytes(16).hex())
             machine = await startup.run(lambda record: request)
             if await machine.until_serving():
                 self.is_serving = self.place.has_served = True

@@ -72,7 +72,7 @@ class OtherPartitions:
             await self._calls.drop()
 
 
-@attrs.define(eq=False, slots=False)
+@attrs.define(eq=False, slots=False, kw_only=True)
 class Recovery:
     """Transaction recovery on one server. Active only on a leader that has prepared transactions or commit records."""
 
