@@ -120,7 +120,7 @@ def test_a_server_allows_16_384_pending_watches():
     position = watches._position(replica.state_machine.last_applied)
 
     def wait(owner):
-        watches.wait(WatchRange(b"", None, position, 10), owner, answered.append)
+        watches.wait(WatchRange(b"", None, position, 10), owner, b"1", answered.append)
 
     answered = []
     for number in range(16_384):
