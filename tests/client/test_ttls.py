@@ -281,7 +281,7 @@ async def test_a_read_that_the_leader_refuses_is_not_retried() -> None:
     class Level4:
         level = 4
 
-        async def require(self, level: int, what: str) -> None:
+        async def refuse(self, level: int, what: str) -> None:
             raise errors.pop(0)
 
     async with Cluster(*THREE, replicas=3) as cluster, ClientOf("deferred", managers=cluster.managers_text) as store:
