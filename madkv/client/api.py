@@ -284,6 +284,7 @@ class ReactorDriver(Driver):
 
     unreachable: tuple[type[Exception], ...] = CONNECTION_ERRORS
     cancelled: type[BaseException] = CancelledError
+    protocol = RPCClientProtocol
     process_mark = staticmethod(process_mark)
     new_client_id = staticmethod(new_client_id)
     now = staticmethod(monotonic_seconds)
@@ -360,9 +361,7 @@ class ReactorDriver(Driver):
                 credentials = Credentials(self._tls)
             except InvalidArgument as error:
                 raise TLSError(str(error)) from None
-        return await dial(
-            self._reactor, address, partial(RPCClientProtocol, self._reactor, try_seconds), tls=credentials
-        )
+        return await dial(self._reactor, address, partial(self.protocol, self._reactor, try_seconds), tls=credentials)
 
 
 def _driver_of_this_process(tls: TLSFiles | None) -> ReactorDriver:

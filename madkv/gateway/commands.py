@@ -16,16 +16,21 @@ WRONG_ARITY = "ERR wrong number of arguments"
 QUOTED_BYTES_MAX = 128
 
 
-class Kind(enum.Enum):
+class Kind(enum.IntEnum):
     """What a command uses, which decides where and how it can run."""
 
-    READ = "reads nothing but the values of the keys that it names, so it needs no transaction"
-    INSPECT = "reads TTLs or ranges"
-    WRITE = "may write"
-    SCRIPT = "runs a script"
-    SESSION = "uses the connection's state or the script cache; it ends a batch, and scripts cannot call it"
-    KEYSPACE = "is a coroutine that pages through a database; neither MULTI nor scripts can contain it"
-    CONTROL = "is implemented by the connection"
+    READ = enum.auto()
+    """Reads nothing but the values of the keys that it names, so it needs no transaction."""
+    INSPECT = enum.auto()
+    """Reads TTLs or ranges."""
+    WRITE = enum.auto()
+    SCRIPT = enum.auto()
+    SESSION = enum.auto()
+    """Uses the connection's state or the script cache. It ends a batch, and scripts cannot call it."""
+    KEYSPACE = enum.auto()
+    """A coroutine that pages through a database. Neither MULTI nor scripts can contain it."""
+    CONTROL = enum.auto()
+    """A method of the connection."""
 
 
 @attrs.frozen

@@ -6,6 +6,7 @@ from functools import partial
 from itertools import count
 from typing import Any
 
+from twisted.internet.abstract import FileDescriptor
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IPushProducer
 from twisted.internet.protocol import Factory, Protocol, connectionDone
@@ -14,16 +15,17 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from madkv.errors import Denied, InvalidArgument, MadKVError, OutOfSpace, Rejected
+from madkv.errors import Denied, MadKVError, OutOfSpace
 from madkv.gateway import containers, keyspace, sorted_sets  # noqa: F401  (importing them registers their commands)
 from madkv.gateway.commands import Call, Command, Kind, command, look_up
-from madkv.gateway.execute import Executor, Job, Watch
+from madkv.gateway.execute import NOT_EXECUTED, Executor, Job, Watch
 from madkv.gateway.limits import BATCH_COMMANDS_MAX, BUFFER_BYTES_MAX, CONNECTIONS_MAX, TIMEOUT_SECONDS
 from madkv.gateway.resp import NULL_ARRAY, Error, MalformedRequest, Parser, Refusal, Words, encode, size_of
 from madkv.gateway.view import Session, full_key
 from madkv.histogram import Histogram
 from madkv.limits import TRANSACTION_BYTES_MAX
 from madkv.rpc.log_throttle import ThrottledLog
+from madkv.rpc.protocol import send_now
 
 Step = Callable[[], Coroutine[Any, Any, None]]
 """A command that cannot share a batch, because it changes how later commands run."""
@@ -35,7 +37,6 @@ BATCH_BYTES = TRANSACTION_BYTES_MAX // 4
 SLICE_SECONDS = 0.01
 """How long a connection may work through its input before the others get their turn."""
 FAILURES = "timeout", "denied", "out_of_space", "refused", "other"
-_NOT_EXECUTED = Refusal, InvalidArgument, Rejected
 _ERRORS = Error, Refusal, MadKVError, CancelledError
 
 
@@ -114,9 +115,12 @@ class Connection(Protocol):
             self._close()
 
     def _write(self, data: bytes) -> None:
-        self.transport.write(data)
-        if self._unread_bytes is not None:
-            self._unread_bytes += len(data)
+        if isinstance(self.transport, FileDescriptor):  # otherwise it is TLS, which must not be bypassed
+            data = send_now(self.transport, data)
+        if data:
+            self.transport.write(data)
+            if self._unread_bytes is not None:
+                self._unread_bytes += len(data)
 
     def _close(self) -> None:
         self._is_open = False
@@ -224,7 +228,7 @@ class Connection(Protocol):
                 return await self._page_through(keyspace.keys, job[1])
             self._session, replies = await self._executor.run(self._session, jobs, self._watch)
         except _ERRORS as error:
-            if len(jobs) == 1 or not isinstance(error, _NOT_EXECUTED):
+            if len(jobs) == 1 or not isinstance(error, NOT_EXECUTED):
                 failed = gateway.reply_for(error)
                 return self._write(b"".join([each if isinstance(each, bytes) else failed for each in jobs]))
         else:
@@ -371,7 +375,7 @@ class Gateway(Factory):
         elif isinstance(error, OutOfSpace):
             reason, text = "out_of_space", f"OOM {error}"
         else:
-            reason, text = "refused" if isinstance(error, _NOT_EXECUTED) else "other", f"ERR {error}"
+            reason, text = "refused" if isinstance(error, NOT_EXECUTED) else "other", f"ERR {error}"
         self.failures[reason] += 1
         return encode(Error(text), 2)
 

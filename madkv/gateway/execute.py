@@ -1,19 +1,21 @@
 """Runs a batch of a connection's commands against the store, atomically and with a timeout."""
 
 import time
-from collections.abc import Callable, Iterable, Sequence
-from functools import partial
+from collections import deque
+from collections.abc import Hashable, Iterable, Sequence
 from hashlib import sha256
 from typing import Any, TypeVar
 
 import attrs
 from twisted.internet.defer import Deferred, DeferredList
 from twisted.logger import Logger, LogLevel
+from twisted.python.failure import Failure
 
 from madkv.client.api import DeferredTransaction, TwistedClient
+from madkv.errors import InvalidArgument, Rejected
 from madkv.gateway.commands import Call, Kind, run_call
 from madkv.gateway.direct import direct_call, ttl_ms_of
-from madkv.gateway.limits import ROUNDS_MAX, TIMEOUT_SECONDS
+from madkv.gateway.limits import BATCH_COMMANDS_MAX, ROUNDS_MAX, TIMEOUT_SECONDS
 from madkv.gateway.resp import Refusal, check_reply_size, encode
 from madkv.gateway.scripts import ScriptCache
 from madkv.gateway.values import encode_value
@@ -24,11 +26,14 @@ T = TypeVar("T")
 
 Job = bytes | Call | list[Call]
 """A reply that is already known and encoded, a command, or the commands of an EXEC."""
-Run = tuple[View, bytes]
-"""A view after its commands have run, and their encoded replies."""
+Batch = tuple[Session, Sequence[Job]]
+"""The jobs of one connection."""
+Run = tuple[View, list[bytes]]
+"""A view after some batches have run on it, and the encoded replies of each."""
 KeyState = tuple[bytes | None, int | None, bool]
 """What WATCH compares: the digest of a key's value, its deadline, and whether it is leased."""
 
+NOT_EXECUTED = Refusal, InvalidArgument, Rejected
 READS_IN_FLIGHT_MAX = 256
 READ_OVERHEAD_BYTES = 29
 """What a read adds to the size of a transaction, apart from its key."""
@@ -86,6 +91,7 @@ class Executor:
         self.store = store
         self.limit = Timeouts(reactor).limit
         self._scripts = ScriptCache()
+        self._waiting: dict[Hashable, deque[tuple[Batch, Deferred[bytes | None]]]] = {}  # see `_transact_in_turn`
 
     async def run(self, session: Session, jobs: Sequence[Job], watch: Watch) -> tuple[Session, bytes]:
         """Execute jobs as one atomic step, and return the new session and the encoded replies."""
@@ -94,33 +100,35 @@ class Executor:
             call = direct_call(self.store, session.prefix, jobs[0])
             if call is not None and (reply := await self.limit(call)) is not NotImplemented:
                 return session, encode(reply, session.protocol)
-        run = partial(self._run_once, session, jobs)
-        view, replies = first = run({}, time.time_ns() // 1000)
+        batches = [(session, jobs)]
+        view, replies = first = self._run_once(batches, {}, _now_us())
         if not view.missing and not view.written:
             pass
         elif is_watching:
-            view, replies, is_changed = await self._transact(run, first, watch.states, is_conditional=False)
+            view, replies, is_changed = await self._transact(batches, first, watch.states)
             watch.is_dirty = is_changed or not view.written.keys().isdisjoint(watch.states)
         elif not view.missing and len(view.written) == 1:
             [(key, value, ttl_ms)] = _writes(view)
             await self.limit(self.store.delete(key) if value is None else self.store.put(key, value, _seconds(ttl_ms)))
-        elif all(call[0].kind is Kind.READ for call in _calls_in(jobs)):
-            view, replies = run(await self._read([key for _, key in view.missing]), view.now_us)
+        elif (kinds := _kinds_in(jobs)) == {Kind.READ}:
+            view, replies = self._run_once(batches, await self._get([key for _, key in view.missing]), view.now_us)
             assert not view.missing
+        elif view.missing and Kind.SESSION not in kinds:
+            return session, await self._transact_in_turn((session, jobs), first)
         else:
-            view, replies, _ = await self._transact(run, first, {}, is_conditional=False)
-        return self._finish(view), replies
+            view, replies, _ = await self._transact(batches, first, {})
+        return self._finish(view), replies[0]
 
     async def run_unless_changed(
         self, session: Session, calls: list[Call], watch: Watch
     ) -> tuple[Session, bytes | None]:
         """Execute the commands of an EXEC. There is no reply, and no effect, if a watched key has changed."""
         if not watch.is_dirty:
-            run = partial(self._run_once, session, [calls])
-            first = run({}, time.time_ns() // 1000)
-            view, replies, is_changed = await self._transact(run, first, watch.states, is_conditional=True)
+            batches: list[Batch] = [(session, [calls])]
+            first = self._run_once(batches, {}, _now_us())
+            view, replies, is_changed = await self._transact(batches, first, watch.states, is_conditional=True)
             if not is_changed:
-                return self._finish(view), replies
+                return self._finish(view), replies[0]
         return session, None
 
     async def watch(self, watch: Watch, keys: Iterable[bytes] = ()) -> None:
@@ -130,58 +138,92 @@ class Executor:
             watch.is_dirty = not watch.states.items() <= states.items()
             watch.states = states
 
-    def _run_once(self, session: Session, jobs: Sequence[Job], fetched: dict[Need, Any], now_us: int) -> Run:
-        """Run the jobs on a new view. The replies count only if nothing is missing from it."""
-        view, replies = View(session, self._scripts, fetched, now_us), bytearray()
+    def _run_once(self, batches: list[Batch], fetched: dict[Need, Any], now_us: int) -> Run:
+        """Run batches on a new view. The replies count only if nothing is missing from it."""
+        view = View(batches[0][0], self._scripts, fetched, now_us)
         try:
-            for job in jobs:
-                if isinstance(job, bytes):
-                    replies += job
-                    continue
-                if isinstance(job, list):
-                    replies += b"*%d\r\n" % len(job)
-                for call in job if isinstance(job, list) else [job]:
-                    reply = run_call(view, call)
-                    if not view.missing:
-                        replies += encode(reply, view.session.protocol)
-                        check_reply_size(len(replies))
+            return view, [_run_batch(view, *batch) for batch in batches]
         except Refusal:
-            if not view.missing:  # otherwise a key that seemed absent may be the cause
-                raise
-        return view, bytes(replies)
+            if view.missing:  # a key that seemed absent may be the cause
+                return view, []
+            raise
 
-    async def _read(self, keys: list[bytes]) -> dict[Need, Any]:
+    async def _get(self, keys: list[bytes]) -> dict[Need, Any]:
         if len(keys) == 1:
             return {(Item.VALUE, keys[0]): await self.limit(self.store.get(keys[0]))}
         values = await self.limit(self.store.get_many(keys))
         return {(Item.VALUE, key): value for key, value in values.items()}
 
+    async def _transact_in_turn(self, batch: Batch, first: Run) -> bytes:
+        """Run a batch, after any running transaction that began with the same keys.
+
+        Concurrent transactions on a busy key, such as a shared rate limit, would conflict and commit one by one. Here
+        they wait instead, and then all commit as one.
+        """
+        footprint = (*first[0].missing, *first[0].written)
+        if footprint not in self._waiting:
+            self._waiting[footprint] = deque()
+            try:
+                return await self._transact_alone(batch, first)
+            finally:
+                self._start_waiting(footprint, first)
+        waiter: Deferred[bytes | None] = Deferred()
+        self._waiting[footprint].append((batch, waiter))
+        return await self.limit(waiter) or await self._transact_alone(batch, first)
+
+    async def _transact_alone(self, batch: Batch, first: Run) -> bytes:
+        view, [replies], _ = await self._transact([batch], first, {})
+        self._finish(view)
+        return replies
+
+    def _start_waiting(self, footprint: Hashable, first: Run) -> None:
+        """Start one transaction for the next waiting batches. If it is refused, each gets None, and runs alone."""
+        waiting, batches, waiters, jobs = self._waiting[footprint], [], [], 0
+        while waiting and jobs < BATCH_COMMANDS_MAX:
+            batch, waiter = waiting.popleft()
+            if not waiter.called:  # otherwise it has timed out
+                batches.append(batch)
+                waiters.append(waiter)
+                jobs += len(batch[1])
+
+        def finished(outcome: tuple[View, list[bytes], bool] | Failure) -> None:
+            if isinstance(outcome, Failure):
+                results: Sequence[Any] = [None if outcome.check(*NOT_EXECUTED) else outcome] * len(waiters)
+            else:
+                self._finish(outcome[0])
+                results = outcome[1]
+            for waiter, result in zip(waiters, results, strict=True):
+                if not waiter.called:
+                    (waiter.errback if isinstance(result, Failure) else waiter.callback)(result)
+            self._start_waiting(footprint, first)
+
+        if batches:
+            self._transact(batches, first, {}).addBoth(finished)
+        else:
+            del self._waiting[footprint]
+
     def _transact(
-        self,
-        run: Callable[[dict[Need, Any], int], Run],
-        first: Run,
-        watched: dict[bytes, KeyState],
-        is_conditional: bool,
-    ) -> Deferred[tuple[View, bytes, bool]]:
+        self, batches: list[Batch], first: Run, watched: dict[bytes, KeyState], is_conditional: bool = False
+    ) -> Deferred[tuple[View, list[bytes], bool]]:
         """Continue the `first` run in a transaction. Return the last run, and whether a watched key has changed.
 
         Every command after a WATCH compares the keys, not just the EXEC. Otherwise a client could read B between two
         states A, and commit a result that is based on B.
         """
-        unused = [first]
 
-        async def attempt(txn: DeferredTransaction) -> tuple[View, bytes, bool]:
+        async def attempt(txn: DeferredTransaction) -> tuple[View, list[bytes], bool]:
             fetched: dict[Need, Any] = {}
-            view, replies = unused.pop() if unused else run(fetched, time.time_ns() // 1000)
+            (view, replies), now_us = first, _now_us()
             is_changed = bool(watched) and await _states(txn, list(watched)) != watched
             if is_changed and is_conditional:
-                return view, b"", True
+                return view, [], True
             rounds = 0
             while view.missing:
                 if (rounds := rounds + 1) > ROUNDS_MAX:
                     raise Refusal(f"the script needs more than {ROUNDS_MAX} rounds to find its keys")
-                fetched |= await _fetch(txn, list(view.missing))
-                view, replies = run(fetched, view.now_us)
+                needs = list(view.missing)
+                fetched.update(zip(needs, await _read_all(txn, needs), strict=True))
+                view, replies = self._run_once(batches, fetched, now_us)
             for key, value, ttl_ms in _writes(view):
                 if value is None:
                     txn.delete(key)
@@ -199,9 +241,29 @@ class Executor:
         return view.session
 
 
-def _calls_in(jobs: Iterable[Job]) -> list[Call]:
-    """Return the commands that jobs contain."""
-    return [call for job in jobs if not isinstance(job, bytes) for call in (job if isinstance(job, list) else [job])]
+def _run_batch(view: View, session: Session, jobs: Sequence[Job]) -> bytes:
+    view.session, replies = session, bytearray()
+    for job in jobs:
+        if isinstance(job, bytes):
+            replies += job
+            continue
+        if isinstance(job, list):
+            replies += b"*%d\r\n" % len(job)
+        for call in job if isinstance(job, list) else [job]:
+            reply = run_call(view, call)
+            if not view.missing:
+                replies += encode(reply, view.session.protocol)
+                check_reply_size(len(replies))
+    return bytes(replies)
+
+
+def _kinds_in(jobs: Sequence[Job]) -> set[Kind]:
+    calls = [call for job in jobs if not isinstance(job, bytes) for call in (job if isinstance(job, list) else [job])]
+    return {command.kind for command, _ in calls}
+
+
+def _now_us() -> int:
+    return time.time_ns() // 1000
 
 
 def _seconds(ttl_ms: int) -> float | None:
@@ -215,43 +277,35 @@ def _writes(view: View) -> Iterable[tuple[bytes, bytes | None, int]]:
         yield key, stored, ttl_ms
 
 
-async def _fetch(txn: DeferredTransaction, needs: list[Need]) -> dict[Need, Any]:
-    def read(need: Need) -> Deferred[Any]:
-        item, key = need
-        if item is Item.VALUE:
-            return txn.get(key)
-        if item is Item.TTL:
-            return txn.key_info(key).addCallback(ttl_ms_of)
-        return txn.scan(prefix=key).addCallback(lambda pairs: [key for key, _ in pairs])
-
-    _check_reads([key for _, key in needs])
-    return dict(zip(needs, await _read_all(read, needs), strict=True))
+def _read(txn: DeferredTransaction, item: Item, key: bytes) -> Deferred[Any]:
+    if item is Item.VALUE:
+        return txn.get(key)
+    if item is Item.TTL:
+        return txn.key_info(key).addCallback(ttl_ms_of)
+    return txn.scan(prefix=key).addCallback(lambda pairs: [key for key, _ in pairs])
 
 
-async def _states(txn: DeferredTransaction, keys: list[bytes]) -> dict[bytes, KeyState]:
-    _check_reads(keys)
-    values, infos = await _read_all(txn.get, keys), await _read_all(txn.key_info, keys)
-    return {
-        key: (None if value is None else sha256(value).digest(), info.deadline, info.is_leased)
-        for key, value, info in zip(keys, values, infos, strict=True)
-    }
-
-
-def _check_reads(keys: list[bytes]) -> None:
-    """Refuse too many reads at once. The commit would refuse them too, but only after all of them."""
-    if sum(map(len, keys)) + READ_OVERHEAD_BYTES * len(keys) > TRANSACTION_BYTES_MAX:
-        raise Refusal(f"{len(keys):,} keys are too many for one command, MULTI or script")
-
-
-async def _read_all(read: Callable[[T], Deferred[Any]], arguments: list[T]) -> list[Any]:
+async def _read_all(txn: DeferredTransaction, needs: list[Need]) -> list[Any]:
     """Return the results of concurrent reads, or raise the first error when none of them is outstanding."""
-    if len(arguments) == 1:
-        return [await read(arguments[0])]
+    if len(needs) == 1:
+        return [await _read(txn, *needs[0])]
+    # The commit would refuse too many reads as well, but only after all of them.
+    if sum([len(key) + READ_OVERHEAD_BYTES for _, key in needs]) > TRANSACTION_BYTES_MAX:
+        raise Refusal(f"{len(needs):,} reads are too many for one command, MULTI or script")
     results = []
-    for at in range(0, len(arguments), READS_IN_FLIGHT_MAX):
-        reads = list(map(read, arguments[at : at + READS_IN_FLIGHT_MAX]))
+    for at in range(0, len(needs), READS_IN_FLIGHT_MAX):
+        reads = [_read(txn, *need) for need in needs[at : at + READS_IN_FLIGHT_MAX]]
         for has_succeeded, result in await DeferredList(reads, consumeErrors=True):
             if not has_succeeded:
                 result.raiseException()
             results.append(result)
     return results
+
+
+async def _states(txn: DeferredTransaction, keys: list[bytes]) -> dict[bytes, KeyState]:
+    await _read_all(txn, [(item, key) for key in keys for item in (Item.VALUE, Item.TTL)])
+    states = {}
+    for key in keys:  # the transaction now answers these itself
+        value, info = await txn.get(key), await txn.key_info(key)
+        states[key] = None if value is None else sha256(value).digest(), info.deadline, info.is_leased
+    return states

@@ -24,9 +24,22 @@ from madkv.node.logs import last_line, log_to_stderr
 from madkv.node.process import EXIT_FAILED, Process, raise_file_limit
 from madkv.node.reactor import installed_reactor
 from madkv.os_errors import explain
+from madkv.rpc.client import RPCClientProtocol
 from madkv.wire.features import EXPIRY_LEVEL
 
 PROGRAM = "madkv gateway"
+
+
+class _CoalescingProtocol(RPCClientProtocol):
+    def send(self, data: bytes) -> None:
+        """Send the requests of one reactor iteration together, although different Redis clients caused them."""
+        (super().send if self._handling else self.send_batched)(data)
+
+
+class _Store(TwistedClient):
+    def _begin(self) -> None:
+        self._driver.protocol = _CoalescingProtocol
+        super()._begin()
 
 
 class GatewayService(Service):
@@ -105,7 +118,7 @@ def run(given: argparse.Namespace) -> int:
 
     async def serve() -> None:
         options = options_of(given)
-        service = GatewayService(reactor, TwistedClient(reactor, given.server, managers=given.managers), options)
+        service = GatewayService(reactor, _Store(reactor, given.server, managers=given.managers), options)
         service.setServiceParent(process)
         await service.announce()
 

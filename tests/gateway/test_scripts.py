@@ -1,10 +1,12 @@
 """The sandbox and the limits of Lua scripts, and that they run as if only once."""
 
+from contextlib import ExitStack
 from hashlib import sha1
 
 import pytest
 
 from madkv.gateway.limits import ROUNDS_MAX, SCRIPTS_MAX
+from tools.harness.gateway import RespClient, request
 
 FOLLOW = """local key, steps = 'link0', 0
 while key do redis.call('incr', 'steps') key = redis.call('get', key) end
@@ -100,3 +102,18 @@ def test_the_least_recently_used_script_is_forgotten(call):
     assert call("evalsha", first, 0) == 0
     call("script", "load", "return 'one more'")
     assert call("script", "exists", first, second) == [1, 0]
+
+
+def test_scripts_of_many_connections_on_one_key_each_get_their_own_result(gateway, call):
+    """They share transactions, in which one that is refused must not fail the others."""
+    script = "local n = redis.call('incr', KEYS[1]) redis.call('exists', ARGV[1]) return {n, ARGV[1], false}"
+    with ExitStack() as stack:
+        clients = [stack.enter_context(RespClient(gateway.port)) for _ in range(150)]
+        clients[-1]("hello", 3)
+        for number, client in enumerate(clients):
+            client.socket.sendall(request("eval", script, 1, "n", "too long" * 100 if number == 20 else number))
+        replies = [client.read() for client in clients]
+    assert "a key has at most" in replies.pop(20).text
+    assert sorted(count for count, _, _ in replies) == list(range(1, 150)) and call("get", "n") == b"149"
+    assert [int(number) for _, number, _ in replies] == [*range(20), *range(21, 150)]
+    assert [null for _, _, null in replies] == [None] * 148 + [("_", "")]

@@ -6,6 +6,7 @@ import re
 import signal
 import socket
 import ssl
+import time
 import urllib.error
 import urllib.request
 from contextlib import ExitStack, contextmanager
@@ -135,10 +136,17 @@ def test_probes_metrics_the_connection_limit_and_a_clean_stop(backend, store):
         assert {line.split()[2] for line in metrics if line.startswith("# TYPE madkv_")} == set(documented)
 
         process.signal(signal.SIGHUP)
-        clients[0].socket.sendall(request("select", 0) + request("incr", "n") + request("select", 0) * 100)
-        assert clients[0].read() == "OK"
-        process.signal(signal.SIGTERM)
-        assert clients[0].read() == CONNECTIONS_MIN + 1
+        backend.signal(signal.SIGSTOP)
+        try:
+            clients[0].socket.sendall(request("decr", "n"))
+            while 'command="decr"' not in fetch(http, "/metrics")[1]:
+                time.sleep(0.01)
+            process.signal(signal.SIGTERM)
+            with pytest.raises(ConnectionError):  # an idle connection is closed at once
+                clients[1].read()
+        finally:
+            backend.signal(signal.SIGCONT)
+        assert clients[0].read() == CONNECTIONS_MIN - 1
         assert process.wait() == 0 and "Traceback" not in process.output
 
 
