@@ -301,7 +301,7 @@ class Connection(Protocol):
         if self._is_multi_refused:
             return self._discard_with(Error("EXECABORT Transaction discarded because of previous errors."))
         self._queued, self._queued_bytes = None, 0
-        if self._watch.states:
+        if self._watch.states or self._watch.is_dirty:
             return partial(self._exec_watched, calls)
         return partial(self._execute, [calls]) if any(each.kind is Kind.SESSION for each, _ in calls) else calls
 
@@ -316,7 +316,11 @@ class Connection(Protocol):
             return encode(Error("ERR WATCH inside MULTI is not allowed"), 2)
 
         async def watch() -> None:
-            await self._executor.watch(self._watch, [full_key(self._session.prefix, key) for key in keys])
+            try:
+                await self._executor.watch(self._watch, [full_key(self._session.prefix, key) for key in keys])
+            except _ERRORS:
+                self._watch.is_dirty = True  # the EXEC may already be on its way, and must not commit unguarded
+                raise
             self._write(OK)
 
         return watch

@@ -124,17 +124,25 @@ local function after_pcall(has_succeeded, ...)
     return false, type(why) == "table" and type(rawget(why, "err")) == "string" and why.err or why
 end
 
+-- Lua 5.1 computes the number of results in an integer that can overflow, and may then crash.
+local function checked_unpack(list, first, last)
+    if (tonumber(last) or 0) - (tonumber(first) or 1) > 2 ^ 30 then error("too many results to unpack", 2) end
+    return unpack(list, first, last)
+end
+
 local globals = {
     _VERSION = _VERSION, assert = assert, error = error, getmetatable = getmetatable, ipairs = ipairs, next = next,
     pairs = pairs, rawequal = rawequal, rawget = rawget, select = select, tonumber = tonumber, tostring = tostring,
-    type = type, unpack = unpack, rawset = unless_sealed(rawset), setmetatable = unless_sealed(setmetatable),
+    type = type, unpack = checked_unpack, rawset = unless_sealed(rawset), setmetatable = unless_sealed(setmetatable),
     pcall = function(...) return after_pcall(pcall(...)) end,
 }
 setmetatable(globals, {__index = function(_, name)
     error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2)
 end})
 local GLOBALS = read_only(globals)
-local LIBRARIES = {redis = read_only(redis), math = read_only(math), string = read_only(string), table = read_only(table)}
+local LIBRARIES = {
+    redis = read_only(redis), math = read_only(math), string = read_only(string), table = read_only(table),
+}
 
 -- Compiling and running
 
@@ -166,7 +174,7 @@ local function run(script, keys, arguments)
     if has_succeeded or stop_reason then return stop_reason, nil, result end
     if result == OUT_OF_MEMORY then return "memory", nil, nil end
     local why = type(result) == "table" and rawget(result, "err") or nil
-    if type(why) ~= "string" then why = type(result) == "table" and "ERR unknown error" or "ERR " .. tostring(result) end
+    if type(why) ~= "string" then why = "ERR " .. (type(result) == "table" and "unknown error" or tostring(result)) end
     return nil, failed_line(thread), why
 end
 

@@ -1,5 +1,6 @@
 """What a comparison with Redis cannot show: the stored data, other clients, limits, and the documented deviations."""
 
+import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -7,6 +8,8 @@ from contextlib import suppress
 import psutil
 import pytest
 
+from madkv.errors import OutOfSpace
+from madkv.gateway.connection import Gateway
 from madkv.gateway.keys import Glob
 from madkv.gateway.limits import BUFFER_BYTES_MAX, CURSORS_MAX
 from madkv.limits import EXPIRY_SECONDS_MAX, MIB, VALUE_BYTES_MAX
@@ -148,6 +151,11 @@ def test_exec_fails_if_a_command_ran_while_a_watched_key_briefly_differed(call, 
     assert call.pipeline([["multi"], ["exec"]]) == ["OK", ABORTED]
 
 
+def test_exec_fails_if_its_watch_failed(call):
+    refusal, *replies = call.pipeline([["watch", "k", "long" * 200], ["multi"], ["incr", "k"], ["exec"], ["get", "k"]])
+    assert "a key has at most" in refusal.text and replies[2:] == [ABORTED, None]
+
+
 def test_concurrent_pipelines_lose_no_update(gateway, call):
     def work(_):
         with RespClient(gateway.port) as client:
@@ -240,6 +248,24 @@ def test_nothing_runs_after_quit(call, other):
     with pytest.raises(ConnectionError):
         call.read()
     assert other("get", "n") == b"1"
+
+
+def test_the_waiting_commands_of_a_client_that_disconnects_are_dropped(backend, call, other):
+    assert (call("get", "started"), other("ping")) == (None, "PONG")
+    backend.signal(signal.SIGSTOP)
+    try:
+        call.socket.sendall(request("incr", "started") + request("select", 0) + request("incr", "waiting"))
+        call.close()
+        for _ in range(3):  # each takes an iteration of the gateway's reactor, which also reads the other connection
+            other("ping")
+    finally:
+        backend.signal(signal.SIGCONT)
+    wait_until(lambda: other("get", "started") == b"1")
+    assert other("incr", "waiting") == 1
+
+
+def test_a_store_that_is_out_of_disk_is_reported_as_oom():
+    assert Gateway(None, None, (b"web/",), None).reply_for(OutOfSpace("no room")) == b"-OOM no room\r\n"
 
 
 def test_info_has_the_fields_that_clients_check(call):

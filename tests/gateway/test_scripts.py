@@ -71,6 +71,23 @@ def test_a_script_beyond_a_limit_writes_nothing_and_spares_its_neighbours(call, 
     assert dict(store.scan()) == {b"web/n": b"2"}
 
 
+@pytest.mark.parametrize(
+    ("script", "why"),
+    [
+        ("return {unpack({1}, 0, 2^31 - 1)}", "too many results to unpack"),
+        ("return {unpack({1}, -2^31, 2^31 - 1)}", "too many results to unpack"),
+        ("local function f() return 1 + f() end return f()", "stack overflow"),
+        ("error({})", "ERR unknown error"),
+    ],
+)
+def test_a_script_that_strains_the_interpreter_only_gets_an_error(call, script, why):
+    assert why in call("eval", script, 0).text
+
+
+def test_a_script_can_pass_thousands_of_arguments(call):
+    assert call("eval", "return redis.call('rpush', 'l', unpack(ARGV))", 0, *range(7990)) == 7990
+
+
 def test_a_table_that_contains_itself_is_cut_off(call):
     reply = call("eval", "local t = {} t[1] = t return t", 0)
     while isinstance(reply, list):
