@@ -129,8 +129,7 @@ def run(given: argparse.Namespace) -> int:
             tell(last_line(PROGRAM, explain(error) if isinstance(error, OSError) else str(error)))
         else:
             process.log.failure("the start failed unexpectedly", failure)
-        process.status = EXIT_FAILED
-        process.shut_down()
+        process.shut_down(EXIT_FAILED)
 
     log_to_stderr(given.log_level, given.log_format, "gateway", lambda: False)
     # Scripts that renew certificates send SIGHUP. Here there is nothing to reload: new connections read new files.

@@ -42,7 +42,7 @@ def go_alone(machine: Machine, me: Member = ME) -> None:
 
 
 def problems(machine: Machine) -> str:
-    return "\n".join(ailments({NodeId(None, 0): machine.nodes[1]._status()}, None))
+    return "\n".join(ailments({NodeId(None, 0): machine.nodes[1].service.status()}, None))
 
 
 def test_a_former_majority_exits_when_it_reaches_the_new_store(tmp_path: Path) -> None:

@@ -38,9 +38,11 @@ class InitialLevelTest(SynchronousTestCase):
         for node in group.nodes:
             node.start()
         run_until(lambda: group.leader is not None and group.leader.process.serving._assignment is not None)
-        self.assertEqual(group.leader.process._owned().epoch, 0, "the leader has not applied its log yet")
+        self.assertEqual(
+            group.leader.process.serving.host.fsm.ownership.epoch, 0, "the leader has not applied its log yet"
+        )
         run_for(5)
-        self.assertEqual(group.leader.process._owned().epoch, max(group.owned))
+        self.assertEqual(group.leader.process.serving.host.fsm.ownership.epoch, max(group.owned))
         self.assertEqual([node.replica.state_machine.level for node in group.nodes], [level] * 3)
 
     def test_a_new_group_of_a_closed_store_serves_nothing_below_the_level_of_rights(self) -> None:
