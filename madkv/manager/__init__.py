@@ -1,5 +1,5 @@
 """The managers: a Raft group that owns the partition map and the cluster's membership.
 
-Start with `cluster_state` and `placement` for the replicated state, `registrar`, its base classes and `rights_keeper`
-for request handling, and `bootstrap` for the first start.
+Start with `cluster_state` and `placement` for the replicated state, `service`, `handlers` and `rights_keeper` for
+request handling, and `bootstrap` for the first start.
 """

@@ -11,6 +11,7 @@ from madkv.errors import Busy, Rejected
 from madkv.levels import LATEST
 from madkv.manager.address_handlers import AddressHandlers
 from madkv.manager.address_order import SLOW
+from madkv.manager.context import ManagerContext
 from madkv.node_id import parse_node
 from madkv.partitions import MANAGERS
 from madkv.raft.configuration import Member
@@ -23,8 +24,12 @@ LOST_SECONDS = 5.0
 """How long a disk must be silent before an empty one replaces it. Peer discovery finds a moved machine sooner."""
 
 
-class MachineHandlers(AddressHandlers):
+class MachineHandlers:
     """The handlers that change which disks the cluster has."""
+
+    def __init__(self, context: ManagerContext, addresses: AddressHandlers) -> None:
+        self._context = context
+        self._addresses = addresses
 
     async def join(
         self, join: Join, check: Callable[[str], None], *, replaces: bool = False, known_level: int = LATEST
@@ -38,9 +43,9 @@ class MachineHandlers(AddressHandlers):
 
         Raises Rejected, NotLeader, Busy, Interrupted.
         """
-        await self._require_level(MACHINES_LEVEL, "adding a machine")
-        await self._read_barrier()
-        state = self._founded()
+        await self._context.require_level(MACHINES_LEVEL, "adding a machine")
+        await self._context.read_barrier()
+        state = self._context.founded()
         if waiting := state.waiting_message():  # The bootstrap is still in progress.
             raise Busy(waiting)
         if known_level < state.level:
@@ -61,17 +66,19 @@ class MachineHandlers(AddressHandlers):
         number = state.number_for(join)
         check(f"m.{number}")
         if state.number_of(join.disk) is None or state.addresses[MANAGERS, number] != join.address:
-            for address, answer in [(at, self._probe(at)) for at in state.settings.addresses_on(join.address)]:
+            for address, answer in [(at, self._context.probe(at)) for at in state.settings.addresses_on(join.address)]:
                 if (found := await answer) != SLOW:
                     there = found if isinstance(found, str) else f"{state.name_of(*found)} answers there"
-                    raise Rejected(f"m.{self._member.replica} cannot reach it at {show_address(address)}: {there}")
-            here, own = (MANAGERS, self._member.replica), self._own_address
+                    raise Rejected(
+                        f"m.{self._context.member.replica} cannot reach it at {show_address(address)}: {there}"
+                    )
+            here, own = (MANAGERS, self._context.member.replica), self._context.own_address
             if state.settings.port_per_partition:  # If this machine has just moved, all its nodes follow together.
                 own = state.machine_addresses().get((0, here[1]))
             if own is not None and here not in state.addresses:
-                await self._propose(Move(((*here, own),)))
-            await self._propose(join)
-        self.changed()
+                await self._context.propose(Move(((*here, own),)))
+            await self._context.propose(join)
+        self._context.machines_changed()
         return codec.fields(
             cluster=state.cluster,
             replica=state.number_of(join.disk),
@@ -81,19 +88,20 @@ class MachineHandlers(AddressHandlers):
         )
 
     async def _resume_join_at(self, known: int, address: Address, check: Callable[[str], None]) -> None:
-        """Let a machine whose join was interrupted take an address at which another machine is still published.
+        """Handle a machine that resumes an interrupted join at an address where another machine is still published.
 
-        Otherwise two such machines that have swapped addresses would wait for each other.
+        If the machine has really moved there, the two swap their published addresses. Otherwise two joining machines
+        that have exchanged addresses would each wait for the other to leave.
         """
-        state, place = self._fsm, (MANAGERS, known)
+        state, place = self._context.fsm, (MANAGERS, known)
         before = state.addresses.get(place)
         is_taken = address != before and address in state.addresses.values()
         if before is None or not is_taken or state.slots[place].is_vacant:
             return
         check(f"m.{known}")
-        has_moved = await self._probe(address) == SLOW and await self._probe(before) != place
+        has_moved = await self._context.probe(address) == SLOW and await self._context.probe(before) != place
         if has_moved and state.addresses.get(place) == before:
-            await self._swap_addresses(before, address)
+            await self._addresses.swap_addresses(before, address)
 
     async def _retire_disks_at(self, join: Join, check: Callable[[str], None]) -> None:
         """Retire the disks that are registered at a joining machine's address, if they are lost. Raises Busy.
@@ -101,35 +109,37 @@ class MachineHandlers(AddressHandlers):
         The joining machine then takes over the old machine's number and vote, so the groups never shrink to a single
         copy.
         """
-        state = self._fsm
+        state = self._context.fsm
         state.check_disk(join.disk)
         machines = state.machine_addresses()
         disks = {place: slot.disk for place, slot in state.slots.items() if machines.get(place) == join.address}
         managers = [place for place in disks if place[0] == MANAGERS]
-        if managers and await self._probe(join.address) == SLOW:
+        if managers and await self._context.probe(join.address) == SLOW:
             check(f"m.{managers[0][1]}")
             # The disk may be running at an address that is not published yet. If it has been silent since before the
             # read barrier, the other voters have also proved to be a quorum without it.
-            core, old = self._replica.core, Member(managers[0][1], disks[managers[0]])
+            core, old = self._context.replica.core, Member(managers[0][1], disks[managers[0]])
             progress = core.progress.get(old)
-            if old == self._member or (progress and (core.ticks - progress.heard_tick) * TICK_SECONDS < LOST_SECONDS):
+            if old == self._context.member or (
+                progress and (core.ticks - progress.heard_tick) * TICK_SECONDS < LOST_SECONDS
+            ):
                 raise Busy(f"m.{old.replica}, which was at this address, may still be running elsewhere")
             for place in (*managers, *sorted(disks.keys() - managers)):
                 slot = state.slots.get(place)  # A concurrent retry of this request may have replaced it already.
                 if slot is not None and slot.disk == disks[place] and not slot.is_vacant:
-                    await self._propose(Vacate(*place))
+                    await self._context.propose(Vacate(*place))
 
     async def remove(self, remove: Remove) -> None:
         """Remove a machine. Raises Rejected, NotLeader, Busy, Interrupted."""
-        await self._require_level(MACHINES_LEVEL, "removing a machine")
-        await self._read_barrier()
-        self._founded()
-        await self._propose(remove)
-        self.changed()
+        await self._context.require_level(MACHINES_LEVEL, "removing a machine")
+        await self._context.read_barrier()
+        self._context.founded()
+        await self._context.propose(remove)
+        self._context.machines_changed()
 
     async def replace_disk(self, name: str) -> None:
         """Retire a node's disk. Raises InvalidArgument, Rejected, NotLeader, Busy, Interrupted."""
         parse_node(name)
-        await self._read_barrier()
-        self._founded()
-        await self._propose(Vacate(*self._place_of(name)))
+        await self._context.read_barrier()
+        self._context.founded()
+        await self._context.propose(Vacate(*self._context.place_of(name)))

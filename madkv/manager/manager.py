@@ -196,4 +196,4 @@ class Manager(Node[ServingManager]):
         if self._bootstrap is not None:
             return self._bootstrap.respond(request).fields()
         assert self.serving is not None
-        return (await self.serving.service.registrar.introduce(request)).fields()
+        return (await self.serving.service.handlers.registrar.introduce(request)).fields()

@@ -1,9 +1,4 @@
-"""A manager's handlers for servers that register, and for managers with an empty directory.
-
-Only the leader serves servers and operators, and only after a linearizable read. So a lagging manager cannot reject a
-server or advise an operator to replace a disk. Any manager serves the partition map from its local state. A stale map
-is harmless, since servers check ownership on every request.
-"""
+"""A manager's handlers for servers that register, and for managers with an empty directory."""
 
 import os
 from collections.abc import Collection
@@ -13,9 +8,10 @@ import attrs
 
 from madkv.addresses import Address, show_address, show_nodes
 from madkv.errors import Busy, NotLeader, Rejected, shown
+from madkv.manager.address_handlers import AddressHandlers
 from madkv.manager.address_order import Place, check_order
 from madkv.manager.bootstrap import IntroduceRequest, IntroduceResponse
-from madkv.manager.machine_handlers import MachineHandlers
+from madkv.manager.context import ManagerContext
 from madkv.manager.preferred_leaders import preferred_leaders
 from madkv.manager.register_request import RegisterRequest
 from madkv.manager.slot import Slot
@@ -33,20 +29,22 @@ def new_cluster_advice(directory: Path) -> str:
     return f"For a new, empty cluster, stop all nodes and move their directories away; this manager has {this}"
 
 
-@attrs.define(eq=False)
-class Registrar(MachineHandlers):
-    """One manager's request handlers."""
+class Registrar:
+    """The handlers through which a node introduces itself and gets its place in the cluster."""
 
-    _p2p_ports: dict[Place, int] = attrs.field(init=False, factory=dict)
-    """The p2p ports of the servers that have registered with this manager."""
+    def __init__(self, context: ManagerContext, addresses: AddressHandlers) -> None:
+        self._context = context
+        self._addresses = addresses
+        self._p2p_ports: dict[Place, int] = {}
+        """The p2p ports of the servers that have registered with this manager."""
 
     async def register(self, request: RegisterRequest) -> bytes:
         """Register a server idempotently, and return the response fields.
 
         Raises Rejected, NotLeader, Busy, Interrupted.
         """
-        await self._read_barrier()
-        state, register = self._founded(), request.register
+        await self._context.read_barrier()
+        state, register = self._context.founded(), request.register
         if request.cluster and request.cluster != state.cluster:
             raise Rejected(
                 f"this server's directory belongs to cluster {shown(request.cluster.encode())}; these managers "
@@ -59,8 +57,8 @@ class Registrar(MachineHandlers):
             # The server must try the other managers, rather than take a refusal as final.
             why = f"it was made before the machine at {show_address(request.address)} joined"
             if state.votes(MANAGERS) == 1:
-                self._outdated(why)
-            raise NotLeader(f"the directory of m.{self._member.replica} is an outdated copy: {why}")
+                self._context.outdated(why)
+            raise NotLeader(f"the directory of m.{self._context.member.replica} is an outdated copy: {why}")
         learns_peers = not register.ports and bool(request.p2p_port)  # it learns its peers' addresses from the managers
         if partition in state.first_configurations:  # once the group has started, its ports may change
             known = state.slots.get(place)
@@ -80,7 +78,7 @@ class Registrar(MachineHandlers):
             if request.register.ports and state.group_size(partition) == state.settings.rf:
                 # If --peers is wrong, report that instead of advising the operator to replace a disk.
                 state.check_peers(request.register, state.settings.rf)
-            raise Rejected(f"{refusal}. {new_cluster_advice(self._directory)}") from None
+            raise Rejected(f"{refusal}. {new_cluster_advice(self._context.directory)}") from None
         await self._propose_if_changed(slot, register)
         self._p2p_ports[place] = request.p2p_port
         if request.ready is not None:
@@ -99,40 +97,45 @@ class Registrar(MachineHandlers):
         if first is None:
             return fields
         published = state.addresses[place]
-        given = published if self._settings is None else self._settings.addresses.get(place, published)
+        given = published if self._context.settings is None else self._context.settings.addresses.get(place, published)
         if request.address is not None and state.level >= MACHINES_LEVEL:
             if partition == 0 and request.address != published:
-                await self._follow_machine(place, request.address)
+                await self._addresses.follow_machine(place, request.address)
         elif given != published:
-            await self._follow_options(place, given)
+            await self._addresses.follow_options(place, given)
         if request.ready is not None:
             fields += codec.fields(preferred=await self._preferred(partition, request.successor) or None)
-        return fields + await self._reachability_fields(place) if request.leads else fields
+        return fields + await self._addresses.reachability_fields(place) if request.leads else fields
 
     async def _preferred(self, partition: int, successor: int | None) -> tuple[int, ...]:
-        """Return a partition's preferred leaders, without the `successor` if clients cannot reach it."""
-        address = None if successor is None else self._fsm.addresses.get((partition, successor))
-        is_missed = address is not None and await self._probe(address) != (partition, successor)
-        return tuple(each for each in preferred_leaders(self._fsm, partition) if not (is_missed and each == successor))
+        """Return a partition's preferred leaders.
+
+        `successor` is the replica to which the leader intends to hand over. It is left out if clients cannot reach it.
+        """
+        address = None if successor is None else self._context.fsm.addresses.get((partition, successor))
+        is_missed = address is not None and await self._context.probe(address) != (partition, successor)
+        return tuple(
+            each for each in preferred_leaders(self._context.fsm, partition) if not (is_missed and each == successor)
+        )
 
     async def _adjust_voters(self, partition: int, ready: Configuration, silent: Collection[Member]) -> None:
         """Promote or demote a group's replicas as needed, based on its leader's report."""
-        state = self._fsm
+        state = self._context.fsm
         try:
             for voter in sorted(ready.voters):  # a new voter may have died before reporting its own promotion
                 other = state.slots.get((partition, voter.replica))
                 if other is not None and other.is_catching_up and other.disk == voter.disk:
-                    await self._propose(Register(partition, *voter, other.ports, has_vote=True))
+                    await self._context.propose(Register(partition, *voter, other.ports, has_vote=True))
             change = state.to_change(partition, ready.learners, silent)
             if change is not None:
-                await self._propose(change)
+                await self._context.propose(change)
         except Rejected:
             pass  # The slots changed concurrently. The leader is not at fault, and will register again.
 
     def _addresses_for(self, place: Place) -> dict[str, Address]:
         """Return the addresses of a server's peers, and of the managers that have moved."""
-        state, found = self._fsm, {}
-        for other, (host, port) in self.addresses().items():
+        state, found = self._context.fsm, {}
+        for other, (host, port) in self._addresses.client_addresses().items():
             if other[0] == place[0] and other != place and other in state.slots:
                 ports = state.slots[other].ports  # empty if it serves everything on one port
                 port = self._p2p_ports.get(other) or (ports[other[1]] if ports else port)
@@ -146,39 +149,40 @@ class Registrar(MachineHandlers):
 
         Raises Rejected, NotLeader, Busy, Interrupted.
         """
-        state, member, here = self._fsm, request.member, self._member.replica
-        first = self._first()
+        state, member, here = self._context.fsm, request.member, self._context.member.replica
+        first = self._context.first()
         founded = state.founded
-        settings = self._settings if founded is None else founded.settings
+        settings = self._context.settings if founded is None else founded.settings
         if settings is None:
             raise Busy(f"m.{here} is catching up")
-        request.check(here, self._ports, settings, may_have_moved=founded is not None)
-        answer = IntroduceResponse(self._member, Configuration(frozenset()), first)
+        request.check(here, self._context.ports, settings, may_have_moved=founded is not None)
+        answer = IntroduceResponse(self._context.member, Configuration(frozenset()), first)
         if founded is None:
             if member in first.voters:
                 return answer  # the others decided while it was down
             raise Busy(f"m.{here} is about to bootstrap the cluster")
         if state.slots[MANAGERS, member.replica] in (Slot(member.disk), Slot(member.disk, is_catching_up=True)):
             return answer
-        await self._read_barrier()
+        await self._context.read_barrier()
         fill = FillManager(*member)
         await self._propose_if_changed(state.slot_after(fill), fill)
         return answer
 
     async def _check_address(self, place: Place, port: int) -> None:
-        """Raise Rejected if --servers lists a different port for this server. On its first registration, also check the
-        order of --servers.
+        """Raise Rejected if --servers lists a different port for this server.
+
+        On the server's first registration, also check the order of --servers.
         """
-        state = self._fsm
-        addresses = (self._settings or state.settings).addresses  # they may have changed since bootstrap
+        state = self._context.fsm
+        addresses = (self._context.settings or state.settings).addresses  # they may have changed since bootstrap
         address = addresses[place]
         if address[1] != port:
             name = state.name_of(*place)
             raise Rejected(f"{name} has --api-port {port}; the managers' --servers says {show_address(address)}")
         if place not in state.slots:
-            await check_order(state, addresses, place, self._probe)
+            await check_order(state, addresses, place, self._context.probe)
 
     async def _propose_if_changed(self, slot: Slot, operation: Register | FillManager) -> None:
         """Propose an operation if it would change the slot."""
-        if self._fsm.slots.get((operation.partition, operation.replica)) != slot:
-            await self._propose(operation)
+        if self._context.fsm.slots.get((operation.partition, operation.replica)) != slot:
+            await self._context.propose(operation)

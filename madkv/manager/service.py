@@ -1,4 +1,4 @@
-"""The AMP service on a manager's port, for clients, servers and operators. It delegates requests to `registrar`."""
+"""The AMP service on a manager's port, for clients, servers and operators. It delegates requests to `handlers`."""
 
 from collections.abc import Callable
 from functools import partial
@@ -9,8 +9,8 @@ from twisted.internet.interfaces import IReactorTime
 from madkv.addresses import parse_address, show_address
 from madkv.errors import Busy, InvalidArgument, Rejected
 from madkv.manager.authoriser import ManagerAuthoriser
+from madkv.manager.handlers import Handlers
 from madkv.manager.register_request import RegisterRequest
-from madkv.manager.registrar import Registrar
 from madkv.manager.rights_keeper import RightsKeeper
 from madkv.partitions import MANAGERS
 from madkv.raft.configuration import DISK_ID_BYTES
@@ -63,13 +63,13 @@ class ManagerProtocol(RPCServerProtocol):
     async def _get_map(self, box: Box) -> bytes:
         if why := self._service.why_unavailable():
             raise Busy(why)
-        return blob(b"map", self._service.registrar.partition_map().encode())
+        return blob(b"map", self._service.handlers.addresses.partition_map().encode())
 
     async def _register(self, box: Box) -> bytes:
         request = RegisterRequest.read(box)
         partition, replica = request.register.partition, request.register.replica
         self.authoriser.check_registration(partition, replica)
-        response = await self._service.registrar.register(request)
+        response = await self._service.handlers.registrar.register(request)
         if request.address is not None and self.identity is not None:
             await self._service.keeper.list_machine((partition, replica), request.register.disk, self.identity.key)
         return response + self._newer_rights(box)
@@ -81,18 +81,18 @@ class ManagerProtocol(RPCServerProtocol):
         return codec.fields(rights=table) if is_behind else b""
 
     async def _replace_disk(self, box: Box) -> bytes:
-        await self._service.registrar.replace_disk(take_text(box, b"node"))
+        await self._service.handlers.machines.replace_disk(take_text(box, b"node"))
         return b""
 
     async def _move(self, box: Box) -> bytes:
-        await self._service.registrar.move(take_text(box, b"nodes"))
+        await self._service.handlers.addresses.move(take_text(box, b"nodes"))
         return b""
 
     async def _join(self, box: Box) -> bytes:
         join = Join(_disk_in(box), parse_address(take_text(box, b"address")))
         # Release 846bc90, which introduced Join, does not send its level.
         known_level = codec.take_integer(box, b"known_level") if b"known_level" in box else MACHINES_LEVEL
-        response = await self._service.registrar.join(
+        response = await self._service.handlers.machines.join(
             join, self.authoriser.check_join, replaces=box.get(b"replaces") == b"True", known_level=known_level
         )
         # Until its key is listed, a new CA would shut the machine out.
@@ -104,9 +104,9 @@ class ManagerProtocol(RPCServerProtocol):
         disk = _disk_in(box)
         if b"rights" in box:
             response = await self._service.keeper.set(box, evicted=disk)
-            self._service.registrar.changed()
+            self._service.handlers.context.machines_changed()
             return response
-        await self._service.registrar.remove(Remove(disk))
+        await self._service.handlers.machines.remove(Remove(disk))
         return b""
 
     async def _make_ca(self, box: Box) -> bytes:
@@ -155,13 +155,13 @@ class ManagerFactory(ManagerService):
         admin: GroupAdmin,
         *,
         cluster: bytes,
-        registrar: Registrar,
+        handlers: Handlers,
         keeper: RightsKeeper,
         ca: LocalCA | None,
         why_unavailable: Callable[[], str | None],
     ) -> None:
         super().__init__(port, node, admin, cluster=cluster, boot=b"")
-        self.registrar = registrar
+        self.handlers = handlers
         self.keeper = keeper
         self.ca = ca
         """The CA of this manager's machine; None unless the machine issues its own certificates."""
@@ -174,5 +174,5 @@ class ManagerFactory(ManagerService):
 
     def hello_fields(self) -> bytes:
         """Return the new addresses of moved managers, since servers and clients were configured with the old ones."""
-        moved = self.registrar.moved_managers()
+        moved = self.handlers.addresses.moved_managers()
         return field(b"managers", ",".join(map(show_address, moved)).encode()) if moved else b""

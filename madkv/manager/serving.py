@@ -15,11 +15,13 @@ from madkv.addresses import Address, show_address
 from madkv.errors import Busy, MadKVError
 from madkv.manager.address_order import Place
 from madkv.manager.cluster_state import VOTERS_MAX, ClusterState
+from madkv.manager.context import ManagerContext
 from madkv.manager.former_clusters import FormerClusters
+from madkv.manager.handlers import Handlers
 from madkv.manager.initial_ranges import initial_ranges
 from madkv.manager.logged_state import LoggedState
 from madkv.manager.placement import ClusterFSM
-from madkv.manager.registrar import Registrar, new_cluster_advice
+from madkv.manager.registrar import new_cluster_advice
 from madkv.manager.rights_keeper import RightsKeeper
 from madkv.manager.service import LocalCA, ManagerFactory
 from madkv.node.replica_host import Dependencies, Owner
@@ -68,25 +70,26 @@ class ServingManager(Serving):
         self._has_warned = False  # about addresses in --servers that differ from the cluster's
         has_tls, has_own_ca = tls is not None, tls is not None and tls.enrol_factory is not None
         inherited = OPEN if tls is None else tls.trust.table
+        context = ManagerContext(
+            replica=host.replica,
+            fsm=self._fsm,
+            member=host.member,
+            settings=settings,
+            ports=setup.ports,
+            first=self._first,
+            probe=node.probe,
+            require_level=host.level.require,
+            directory=setup.backer,
+            machines_changed=self._reconcile_soon,
+            own_address=settings.servers[0] if settings and node.is_behind_another else None,
+            outdated=node.clone_guard.exit,
+        )
         self.service = ManagerFactory(
             node.client_port,
             setup.node.encode(),
             self,
             cluster=node.directory.identity.cluster.encode(),
-            registrar=Registrar(
-                host.replica,
-                self._fsm,
-                host.member,
-                settings,
-                setup.ports,
-                self._first,
-                node.probe,
-                host.level.require,
-                setup.backer,
-                self._reconcile_soon,
-                settings.servers[0] if settings and node.is_behind_another else None,
-                node.clone_guard.exit,
-            ),
+            handlers=Handlers(context),
             keeper=RightsKeeper(host.replica, self._fsm, host.level.require, has_tls, has_own_ca, inherited),
             ca=ca,
             why_unavailable=self._logged.why_unavailable,
@@ -247,7 +250,7 @@ class ServingManager(Serving):
             facts["machine"] = True
         if state.founded is None:
             return facts | {"waiting": "for the cluster to be founded"}
-        addresses = self.service.registrar.addresses() if state is self._fsm else state.addresses
+        addresses = self.service.handlers.addresses.client_addresses() if state is self._fsm else state.addresses
         waiting = "for its log to be committed" if self._fsm.founded is None else state.waiting_message() or ""
         facts |= {"epoch": self._fsm.epoch, "server_rf": state.settings.rf, "waiting": waiting}
         if state.settings.port_per_partition:

@@ -191,7 +191,9 @@ class Manager(Listening):
     """A real manager service that serves a map set by the test."""
 
     def __init__(self) -> None:
-        factory = manager_factory(network, b"m", dict, self, SimpleNamespace(state=ClusterFSM()))
+        factory = manager_factory(
+            network, b"m", dict, SimpleNamespace(addresses=self), SimpleNamespace(state=ClusterFSM())
+        )
         factory.cluster = CLUSTER.encode()
         self.map: PartitionMap | None = None
         self.asked = 0
@@ -199,11 +201,11 @@ class Manager(Listening):
         super().__init__(factory)
 
     def moved_managers(self) -> list[Address]:
-        """Stands in for the registrar's method."""
+        """Stands in for the method of `AddressHandlers`."""
         return self.moved
 
     def partition_map(self) -> PartitionMap:
-        """Stands in for the registrar's method."""
+        """Stands in for the method of `AddressHandlers`."""
         self.asked += 1
         if self.map is None:
             raise Busy("waiting for s0.1 (3 of 4 registered)")

@@ -87,7 +87,7 @@ def test_a_manager_asks_for_a_retry_until_it_has_chosen_its_format_level(
     founder.start()
     store.until(lambda: any(host.replica.leads for host in founder.hosts))
     errors: list[Failure] = []
-    joining = founder.nodes[1].service.registrar.join(Join(b"d" * 16, ("10.0.0.2", PORT)), lambda name: None)
+    joining = founder.nodes[1].service.handlers.machines.join(Join(b"d" * 16, ("10.0.0.2", PORT)), lambda name: None)
     Deferred.fromCoroutine(joining).addErrback(errors.append)
     store.until(lambda: bool(errors))
     assert errors[0].check(Busy), errors

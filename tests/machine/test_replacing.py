@@ -36,7 +36,7 @@ def is_admitted(store: Store) -> bool:
     for machine in store.machines:
         if machine.hosts[1:] and machine.hosts[1].leads:
             join = Join(EMPTY_DISK, store.machines[-1].address)
-            request = machine.nodes[1].service.registrar.join(join, lambda name: None, replaces=True)
+            request = machine.nodes[1].service.handlers.machines.join(join, lambda name: None, replaces=True)
             Deferred.fromCoroutine(request).addBoth(responses.append)
             store.until(lambda: bool(responses))
             return not (isinstance(responses[0], Failure) and responses[0].trap(MadKVError))
@@ -59,7 +59,7 @@ def test_a_disk_is_kept_until_its_move_is_published(
     """If the moved machine crashes during the request, the remaining voter is no quorum."""
     store = Store(tmp_path, count)
     first, *others, _ = store.machines
-    monkeypatch.setattr("madkv.manager.registrar.Registrar._follow_machine", lambda *_: succeed(None))
+    monkeypatch.setattr("madkv.manager.address_handlers.AddressHandlers.follow_machine", lambda *_: succeed(None))
     rotate(store)
     store.run(LOST_SECONDS + 2)
     if first.hosts[1].leads:
@@ -76,8 +76,8 @@ def test_a_disk_is_kept_until_its_move_is_published(
 
 def test_two_machines_whose_joins_were_interrupted_may_swap_addresses(tmp_path: Path) -> None:
     store = Store(tmp_path, 1)
-    registrar, disks, ips = (
-        store.machines[0].nodes[1].service.registrar,
+    handlers, disks, ips = (
+        store.machines[0].nodes[1].service.handlers,
         [b"a" * 16, b"b" * 16],
         ["10.9.0.1", "10.9.0.2"],
     )
@@ -87,7 +87,9 @@ def test_two_machines_whose_joins_were_interrupted_may_swap_addresses(tmp_path: 
     responses: list[Any] = []
     for disk, ip in (*zip(disks, ips, strict=True), *zip(disks, reversed(ips), strict=True)):
         responses.clear()
-        Deferred.fromCoroutine(registrar.join(Join(disk, (ip, PORT)), lambda name: None)).addBoth(responses.append)
+        Deferred.fromCoroutine(handlers.machines.join(Join(disk, (ip, PORT)), lambda name: None)).addBoth(
+            responses.append
+        )
         store.until(lambda: bool(responses))
         assert isinstance(responses[0], bytes), responses
-    assert [registrar.addresses()[0, number][0] for number in (1, 2)] == ips[::-1]
+    assert [handlers.addresses.client_addresses()[0, number][0] for number in (1, 2)] == ips[::-1]

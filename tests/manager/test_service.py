@@ -21,6 +21,7 @@ from madkv.limits import CALLS_PER_CONNECTION_MAX
 from madkv.manager.address_order import SLOW
 from madkv.manager.bootstrap import IntroduceRequest, IntroduceResponse
 from madkv.manager.cluster_state import cluster_id
+from madkv.manager.handlers import Handlers
 from madkv.manager.manager import PROBE_SECONDS_MAX
 from madkv.manager.manager import Manager as ManagerNode
 from madkv.manager.registrar import new_cluster_advice
@@ -111,7 +112,7 @@ class RegisterTest(SynchronousTestCase):
         manager.found()
         manager.answering = {("127.0.0.1", 4000): (0, 0)}
         self.assertIn(b"first", manager.register(0, 0, api_port=4000, peers=""))
-        self.assertEqual(manager.registrar.addresses(), {(0, 0): ("127.0.0.1", 4000)})
+        self.assertEqual(manager.handlers.addresses.client_addresses(), {(0, 0): ("127.0.0.1", 4000)})
 
     def mixed_up(self, *order: int) -> Manager:
         """Return a cluster whose partition 0 responds in a different order than --servers lists."""
@@ -279,7 +280,8 @@ class AddressesTest(SynchronousTestCase):
         """Return a cluster restarted with new addresses for all machines, which the managers have in --servers."""
         manager = self.manager(level)
         elsewhere = tuple(("10.0.0.5", port) for _, port in SETTINGS.servers)
-        manager.registrar._settings = attrs.evolve(SETTINGS, servers=elsewhere)
+        context = attrs.evolve(manager.handlers.context, settings=attrs.evolve(SETTINGS, servers=elsewhere))
+        manager.handlers = manager.factory.handlers = Handlers(context)
         manager.answering = {address: (at // 3, at % 3) for at, address in enumerate(elsewhere)}
         return manager
 
@@ -516,7 +518,7 @@ class OtherReplicasTest(SynchronousTestCase):
     def manager(self, replica: Any) -> Manager:
         manager = Manager().found()
         manager.register_all(0, 1)
-        manager.factory.registrar = manager.registrar_of(replica)
+        manager.factory.handlers = manager.handlers_on(replica)
         return manager
 
     def test_a_follower_redirects_to_the_leader(self) -> None:
@@ -562,7 +564,7 @@ class IntroduceTest(SynchronousTestCase):
     """A running manager's responses to a manager with an empty directory."""
 
     def introduce(self, manager: Manager, member: Member, **other: Any) -> IntroduceResponse | MadKVError:
-        registrar, settings = other.get("registrar", manager.registrar), other.get("settings", SETTINGS)
+        registrar, settings = other.get("registrar", manager.handlers.registrar), other.get("settings", SETTINGS)
         claim = IntroduceRequest(member, other.get("ports", PORTS), 0, settings)
         done: Deferred[IntroduceResponse] = Deferred.fromCoroutine(registrar.introduce(claim))
         results: list[Any] = []
@@ -601,7 +603,7 @@ class IntroduceTest(SynchronousTestCase):
     def test_another_disk_fills_a_vacancy(self) -> None:
         manager = Manager().found()
         manager.client.call(codec.REPLACE_DISK, field(b"node", b"m.2"))
-        follower = manager.registrar_of(FollowerReplica())
+        follower = manager.handlers_on(FollowerReplica()).registrar
         empty = Member(2, b"x" * 16)
         self.assertIsInstance(self.introduce(manager, empty, registrar=follower), NotLeader)
         self.assertIn("retired", str(self.introduce(manager, Member(2, b"o" * 16))))

@@ -178,7 +178,7 @@ class Store:
         silent = Reactor(self.internet, machine.ip, LocalClock(self.world, lambda: None), lambda: None)
         silent.listenTCP(PORT, Factory.forProtocol(Protocol))
         join, responses = Join(machine.directories[0].identity.disk, machine.address), []
-        Deferred.fromCoroutine(founder.nodes[1].service.registrar.join(join, lambda name: None)).addBoth(
+        Deferred.fromCoroutine(founder.nodes[1].service.handlers.machines.join(join, lambda name: None)).addBoth(
             responses.append
         )
         self.until(lambda: bool(responses))

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from madkv.addresses import Address
-from madkv.manager.registrar import Registrar
+from madkv.manager.address_handlers import AddressHandlers
 from madkv.node.address_cache import AddressCache
 from madkv.node.peers import PeerLinks
 from madkv.state.operations import Move
@@ -54,16 +54,16 @@ def test_swapped_machines_outlast_a_leader_of_846bc90(tmp_path: Path, monkeypatc
     """That release moves one machine at a time, so it sees an address conflict and rejects the registration."""
     refused = []
 
-    async def follow_machine(registrar: Registrar, place: tuple[int, int], address: Address) -> None:
+    async def follow_machine(handlers: AddressHandlers, place: tuple[int, int], address: Address) -> None:
         refused.append(place)
-        registrar._fsm.check_move(Move(((*place, address),)))
+        handlers._context.fsm.check_move(Move(((*place, address),)))
 
     store = Store(tmp_path, 3)
     _, one, other = store.machines
     stop_all(store)
     one.ip, other.ip = other.ip, one.ip
     with monkeypatch.context() as patch:
-        patch.setattr(Registrar, "_follow_machine", follow_machine)
+        patch.setattr(AddressHandlers, "follow_machine", follow_machine)
         for machine in store.machines:
             machine.start()
         store.until(lambda: refused.count((0, 1)) > 1)

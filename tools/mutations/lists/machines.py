@@ -39,7 +39,7 @@ MUTATIONS: list[Mutation] = [
         [
             (
                 "for node, at in nodes if at in swap)",
-                "for node, at in nodes if at in swap and self._fsm.addresses[node] == at)",
+                "for node, at in nodes if at in swap and self._context.fsm.addresses[node] == at)",
             )
         ],
     ),
