@@ -7,7 +7,7 @@ import os
 import statistics
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from itertools import count
@@ -70,12 +70,12 @@ class Site:
 
 
 @contextmanager
-def loaded_sites(store: Machines, home: Path, rate: int, timeout: float) -> Iterator[list[Site]]:
+def loaded_sites(store: Machines, home: Path, names: Iterable[str], rate: int, timeout: float) -> Iterator[list[Site]]:
     need("gevent")
     options = "--workers", str(WORKERS), "--threads", str(THREADS)
     variables = {"STORE": store.address, "TIMEOUT": str(timeout)}
     with ExitStack() as stack:
-        sites = [Site(name, stack.enter_context(Gunicorn(name, home, *options, **variables))) for name in APPLICATIONS]
+        sites = [Site(name, stack.enter_context(Gunicorn(name, home, *options, **variables))) for name in names]
         for site in sites:  # start the workers, and fill the cache
             store.wait_until(lambda site=site: site.request(0) or site.has_used_store(-1), "the application")
             site.requests.clear()
@@ -97,11 +97,11 @@ def wait_for_use(store: Machines, sites: list[Site]) -> None:
     store.wait_until(lambda: all(site.has_used_store(since) for site in sites), "requests to use the store")
 
 
-def outage(root: Path, how: str, seconds: float, rate: int, timeout: float) -> list[list[float]]:
+def outage(root: Path, names: Iterable[str], how: str, seconds: float, rate: int, timeout: float) -> list[list[float]]:
     """Stop the whole store. Return each site's latencies from its first timeout until the store is started again."""
     with Machines(root, 3) as store:
         store.grow(3)
-        with loaded_sites(store, root, rate, timeout) as sites:
+        with loaded_sites(store, root, names, rate, timeout) as sites:
             if how == "killed":
                 store.kill(*store.machines)
             else:
@@ -127,6 +127,9 @@ def outage(root: Path, how: str, seconds: float, rate: int, timeout: float) -> l
             f"requests, {fast:.2%} under {FAST_SECONDS} s, median {statistics.median(latencies):.3f} s, "
             f"longest {latencies[-1]:.2f} s; last miss {misses[-1].due - restarted:.1f} s after the restart began"
         )
+        drained = max(each.done for each in site.requests if each.due <= misses[0].done)
+        later = [each.done - each.due < FAST_SECONDS for each in site.requests if drained < each.due < restarted]
+        print(f"the backlog took {drained - misses[0].done:.1f} s; then {sum(later)} of {len(later)} were fast")
         found.append(latencies)
     return found
 
@@ -134,7 +137,7 @@ def outage(root: Path, how: str, seconds: float, rate: int, timeout: float) -> l
 def kill_leaders(root: Path, kills: int, rate: int, timeout: float) -> None:
     with Machines(root, 3) as store:
         store.grow(3)
-        with loaded_sites(store, root, rate, timeout) as sites:
+        with loaded_sites(store, root, APPLICATIONS, rate, timeout) as sites:
             for _ in range(kills):
                 while (leader := store.leader_machine()) is None:  # a busy host can cause an election
                     wait_for_use(store, sites)
@@ -150,7 +153,7 @@ def kill_leaders(root: Path, kills: int, rate: int, timeout: float) -> None:
 
 @pytest.mark.ci
 def test_requests_stop_waiting_for_a_store_that_is_down(tmp_path: Path) -> None:
-    for latencies in outage(tmp_path, "killed", seconds=10, rate=SHORT_RATE, timeout=2):
+    for latencies in outage(tmp_path, APPLICATIONS, "killed", seconds=10, rate=SHORT_RATE, timeout=2):
         assert statistics.median(latencies) < 2
 
 
@@ -160,9 +163,10 @@ def test_no_request_misses_when_the_leader_is_killed(tmp_path: Path) -> None:
 
 
 @pytest.mark.alone
+@pytest.mark.parametrize("name", APPLICATIONS)
 @pytest.mark.parametrize("how", ["killed", "frozen"])
-def test_full_size_requests_are_fast_during_an_outage_of_a_minute(tmp_path: Path, how: str) -> None:
-    for latencies in outage(tmp_path, how, seconds=60, rate=FULL_RATE, timeout=TIMEOUT_SECONDS):
+def test_full_size_requests_are_fast_during_an_outage_of_a_minute(tmp_path: Path, name: str, how: str) -> None:
+    for latencies in outage(tmp_path, [name], how, seconds=60, rate=FULL_RATE, timeout=TIMEOUT_SECONDS):
         assert sum(each < FAST_SECONDS for each in latencies) >= 0.99 * len(latencies)
 
 
