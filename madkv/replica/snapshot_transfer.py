@@ -180,7 +180,8 @@ class SnapshotStreams:
     def _is_costly_to_wait(self, stream: _Stream) -> bool:
         """Return whether to give up on a responsive peer that does not reply to a chunk.
 
-        Below format level 5, that is how it declines one for lack of room. Every commit meanwhile grows the file.
+        Below format level 5, a peer that has no room for a chunk ignores it. Waiting for such a peer is costly: the
+        stream's read transaction pins pages, so every commit grows the file.
         """
         reader, entries = stream.reader, self._core.log.last_index - stream.answered_index
         may_have_declined = reader.head.level < DISK_SPACE_LEVEL and entries >= UNANSWERED_ENTRIES_MAX

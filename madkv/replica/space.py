@@ -53,13 +53,19 @@ AMPLE_BYTES = 1024 * MIB
 WARNING_BYTES_MIN, WARNING_SHARE = 128 * MIB, 4
 """Space counts as low once less than this is spare, or less than a quarter of the data's size."""
 STALE_SECONDS = 0.75
-"""The age at which `refresh` replaces a measurement. An idle follower's next heartbeat arrives within the second."""
+"""The age at which `refresh` replaces a measurement. An idle follower has no timer, but refreshes when a heartbeat
+arrives, so it measures again within about a second.
+"""
 CHECK_SECONDS, TIGHT_CHECK_SECONDS = 1.0, 0.25
 """The delay of a check that has disk work to start, and the poll interval while space is tight."""
 CHECK_BYTES, WRITE_CHECK_BYTES = 1 * MIB, 4 * KIB
-"""Space is also measured whenever CHECK_BYTES were applied. Each write and each changed pair adds a page."""
+"""Space is also measured whenever CHECK_BYTES were applied. Besides its data, each write and each changed pair counts
+as WRITE_CHECK_BYTES, the size of a page.
+"""
 REPORT_SECONDS_MAX = 3.0
-"""How long a report is valid. The one that announces ample space is sent only once, and may be lost."""
+"""How long a follower's report is valid. A follower whose space is ample again says so only once, and that message may
+be lost, so its earlier report must expire.
+"""
 PINNED_BATCH_SECONDS = 0.25
 """The interval between batches while space is tight and pages are pinned. A batch and its flush take about 20 pages."""
 WRITE_FACTOR = 3
@@ -67,9 +73,11 @@ WRITE_FACTOR = 3
 BATCH_SHARE = 4
 """A batch is complete once it uses a quarter of the spare space, since measurements trail by a batch or two."""
 FRAGMENTED_BYTES = 3 * MIB
-"""How much of the free pages counts as spare at a time. They may not be adjacent, so long writes cannot use this."""
+"""The free pages inside the file may be scattered, so only this much of them counts as spare at a time. A long write
+needs adjacent pages, and is admitted only if there is room beyond this amount.
+"""
 PAGE_ENTRY_BYTES = 4000
-"""The size of an entry when no more than that is spare. It fits into any free page."""
+"""The maximum size of an entry while at most FRAGMENTED_BYTES are spare. Such an entry fits into any free page."""
 LONG_COST = WRITE_FACTOR * PAGE_ENTRY_BYTES
 """A write that costs more needs adjacent pages."""
 KEY_COPIES, TTL_TABLES = 8, 3
@@ -201,7 +209,9 @@ class Space:
         # Long values and log entries need adjacent pages, which only the end of the file is certain to have.
         adjacent = room.growth - 2 * self._pairs.waiting_bytes - room.reserve_min // 4
         spare = min(self._beyond_reserve, FRAGMENTED_BYTES + max(0, adjacent))
-        resumes_at = 0 if self.spare_bytes else room.reserve_min // 4  # or writes would stop and resume constantly
+        # Once the disk is full, writes resume only when a margin is free again. Otherwise they would stop and resume
+        # constantly.
+        resumes_at = 0 if self.spare_bytes else room.reserve_min // 4
         self.spare_bytes = spare if self._beyond_reserve > resumes_at and not self.is_blocked else 0
         self.is_tight = self.spare_bytes < self.reserve_bytes
         self.is_limited = self.spare_bytes < AMPLE_BYTES or bool(self._reports)
@@ -228,10 +238,13 @@ class Space:
 
     def block(self, why: MadKVError) -> None:
         """Note that a commit did not fit."""
-        if not self.is_blocked:  # A later reader is not the cause, and must be able to back up the store.
+        # Open readers pin pages, so abort them when the first commit fails. A reader that starts after that has not
+        # caused the shortage, and may be a backup that the operator needs.
+        if not self.is_blocked:
             self._abort_readers(-1)
         self.is_blocked = True
-        if self._room is not None:  # Otherwise no measurement would ever raise it again.
+        # If the storage cannot measure its room, nothing would ever raise `spare_bytes` again, so leave it as it is.
+        if self._room is not None:
             self.spare_bytes = 0
         self._schedule_check()
         self._warn("waiting for disk space, since even the reserve is used up: {why}", why=why)
@@ -304,7 +317,8 @@ class Space:
     @property
     def _snapshot_lacks_bytes(self) -> int:
         index, lacking = self._declined
-        return lacking if self._core.commit_index < index else 0  # Another leader may still have had the entries.
+        # This replica may have caught up from another leader's log since it declined the snapshot.
+        return lacking if self._core.commit_index < index else 0
 
     @property
     def is_waiting(self) -> bool:
@@ -364,7 +378,8 @@ class Space:
             for peer, each in core.progress.items()
             if core.ticks - each.heard_tick <= ELECTION_TICKS and each.flow is not Flow.SNAPSHOT
         ]
-        if core.configuration.is_quorum([core.member, *active]):  # Otherwise the problem is not the disks.
+        # Without an active quorum no write can commit anyway. Excluding the inactive voters would then blame the disks.
+        if core.configuration.is_quorum([core.member, *active]):
             spare = {member: spare[member] for member in (core.member, *active)}
         return min(quorum_value([spare.get(each, 0) for each in voters]) for voters in core.configuration.voter_sets)
 

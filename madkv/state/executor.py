@@ -59,7 +59,9 @@ LOCKED = "the key is locked by a cross-partition transaction"
 """The error message for a request that conflicts with a lock of a prepared transaction."""
 TOO_MUCH_READ = "other transactions read too much data at the same time"
 HIDDEN_KEY_BYTES = 4096
-"""What skipping a hidden key costs of an entry's budget, in addition to its value. It affects outcomes."""
+"""Skipping a hidden key uses this much of an entry's budget for hidden keys, plus the size of its value. The budget
+decides which transactions get Busy, so all replicas must use the same number.
+"""
 
 
 class _TooManyHidden(Exception):
@@ -192,7 +194,9 @@ class Executor:
         except _TooManyHidden:
             del skipped[self._deletes_left :]
             self._deletes_left -= len(skipped)
-            for key in skipped:  # sweeps go by deadline, and may reach these only after millions of others
+            # The expirer deletes keys in deadline order, and may reach these only after millions of others. Delete
+            # them now, so that a retry of the transaction gets further.
+            for key in skipped:
                 self.expiry.replace(key, NO_TTL)
             self.expiry.on_obstructed()
             return Busy("the transaction has scanned many expired keys, which are still being deleted")

@@ -12,8 +12,9 @@ from madkv.wire.transactions import Pair
 from madkv.wire.ttls import LEASED
 
 HIDDEN_STEPS, EXAMINED_BYTES = 4, 256
-"""A walk yields a hidden key so many times, and once more for each so many bytes of its value. Pages limit the keys
-that they examine, and thereby also the index lookups and the bytes that they read in vain.
+"""A page of a scan examines a limited number of keys, but a hidden key also costs an index lookup and a read of its
+value. So that the limit covers this work, a walk yields a hidden key HIDDEN_STEPS times, and once more for every
+EXAMINED_BYTES of its value.
 """
 Walked = tuple[bytes, bytes | None]
 

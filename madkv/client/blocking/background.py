@@ -384,7 +384,8 @@ def close_all() -> None:
     """
     others = _other_threads()
     for background in list(_running):
-        if background.calls.at_close:  # otherwise there is nothing to release, and no reason to wait for the store
+        # A client without locks or leases has nothing to release, so the exit does not wait for its store.
+        if background.calls.at_close:
             background.close(lambda _, user: user._is_block and user._opener.thread in others)
 
 
@@ -392,7 +393,8 @@ def _other_threads() -> list[threading.Thread]:
     while True:
         listed = threading.enumerate()
         alive = [each for each in listed if each is not threading.current_thread() and _may_be_alive(each)]
-        if set(threading.enumerate()) <= set(listed):  # otherwise a thread may have started a successor and exited
+        # A listed thread may have started another one and then exited. If a new thread has appeared, list them again.
+        if set(threading.enumerate()) <= set(listed):
             return alive
 
 

@@ -148,8 +148,8 @@ def _trim(idle: deque[FastPath], returned: FastPath) -> None:
     """After a burst of concurrent calls, close the surplus FastPaths that have been idle for POOL_IDLE_SECONDS."""
     now = time.monotonic()
     with suppress(IndexError):  # other threads have taken the rest
-        # To save time, a call reads the clock only if there is a surplus. So the first few FastPaths in the queue may
-        # have no time yet either.
+        # To save time, a call sets `idle_since` only while the pool has a surplus. The oldest FastPaths may have been
+        # returned before that, so give them a timestamp too.
         for path in (returned, *(idle[at] for at in range(POOL_IDLE_MIN))):
             path.idle_since = path.idle_since or now
         while len(idle) > POOL_IDLE_MIN and now - (idle[0].idle_since or now) > POOL_IDLE_SECONDS:

@@ -127,7 +127,11 @@ class _Follower(Watch[list[Change]]):
         super().__init__(lambda: calls.for_live_copies, watched)
         self._copy = ref(copy)
         self.awaited: list[LiveCopy] = []
-        """The copy, once for each waiting coroutine. With Twisted, nothing else may keep either of them alive."""
+        """Strong references to the copy, one for each coroutine that waits for it to change.
+
+        With Twisted, a waiting coroutine and its copy may be referenced only by each other, and would otherwise be
+        garbage-collected.
+        """
 
     def _owner(self) -> LiveCopy:
         if (copy := self._copy()) is None:

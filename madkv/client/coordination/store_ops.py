@@ -212,7 +212,10 @@ class StoreOps:
             await running.cancel()
 
     def _is_needed(self, group: int, keys: list[bytes]) -> bool:
-        """Return whether a group owns one of the keys, or is the managers' and the client has no real map yet."""
+        """Return whether an operation on these keys depends on this group.
+
+        It depends on the partitions that own the keys, and on the managers until the client has fetched a map.
+        """
         partitions = self._calls.router.map
         if group == MANAGERS:
             return partitions is None or not partitions.epoch
@@ -295,8 +298,8 @@ class Turn:
         contended = wanted = {conflict: True}
         if len({self._ops.group_of(start) for start, _ in footprint}) > 1:
             wanted = footprint
-            # Remember only written keys. Readers of a key can run in parallel, and would otherwise keep queueing for
-            # it.
+            # Transactions that only read a key can run in parallel. If the key were remembered as contended, they would
+            # keep queueing for turns, so remember only the keys that were written.
             contended = dict.fromkeys(sorted(filter(footprint.get, footprint))[:TURN_RANGES_MAX], True)
         is_moving = False
         # Request the whole footprint now, because each additional turn means another wait in the queue.

@@ -262,7 +262,7 @@ class Watch(Generic[Item]):
         self._current_calls = current_calls
         self._watched = watched
         self._calls: CallsInFlight | None = None
-        # For each request in flight, a function that cancels it. That is None until a Watch has been sent.
+        # For each request in flight, a function that cancels it; None until a Watch command has been sent for it.
         self._in_flight: dict[GroupWatch, Callable[[], None] | None] = {}
         self._responded_at: dict[int, float] = {}  # when each group last responded
         self._error: BaseException | None = None
@@ -339,7 +339,8 @@ class Watch(Generic[Item]):
                 self._cancel_polls()
             raise
         finally:
-            if self._reader is reader:  # otherwise this wait was interrupted, and is unwinding during a later one
+            # An interrupted wait may unwind only after the next one has begun, and must not clear that one's marker.
+            if self._reader is reader:
                 self._reader = None
 
     async def _wait(self, calls: CallsInFlight) -> None:
@@ -350,7 +351,8 @@ class Watch(Generic[Item]):
         await calls.ensure_map()
         self._watched.follow(calls.router)
         waiter = self._waiter = calls.driver.waiter()
-        self._cancel_polls(kept=self._watched.group_watches)  # those from before a restart
+        # If the watch has restarted, the requests of its earlier GroupWatches are no longer needed.
+        self._cancel_polls(kept=self._watched.group_watches)
         for group_watch in self._watched.group_watches:
             if group_watch not in self._in_flight:
                 self._in_flight[group_watch] = None

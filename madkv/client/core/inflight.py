@@ -101,8 +101,9 @@ class GetBatcher:
             else:
                 driver.succeed(get[1], outcome)
         if left:
-            # Resend the remaining gets in batches no larger than the number just answered. Keep them separate from new
-            # gets, because a large value that was always behind new gets in its batch would starve.
+            # The server answered only some of the gets. Resend the others in batches no larger than the number that it
+            # answered. They do not join the queue of new gets: a get of a large value could then end up at the back of
+            # every batch, and never be answered.
             self._send(left, max(1, len(gets) - len(left)))
 
 
@@ -216,7 +217,8 @@ class CallsInFlight(Groups):
         """Retry a get whose first attempt, on `target`, failed with `why`."""
         key = check_key(key)
         group, replica = target
-        is_moved = self.router.group_of(key) != group  # if so, the failure says nothing about the new owner
+        # A newer map may have assigned the key to another group. The failure then says nothing about its replicas.
+        is_moved = self.router.group_of(key) != group
         failed = None if is_moved else (replica, why)
         return await self.read(codec.GET, key, field(b"key", key), codec.take_value, failed)
 
@@ -238,7 +240,9 @@ class CallsInFlight(Groups):
         async def attempt(connection: Caller) -> T | Rejected:
             try:
                 return parse(await connection.call(command, fields))
-            except Rejected as refusal:  # final, unlike one from the handshake, which means the wrong node
+            except Rejected as refusal:
+                # `with_retries` takes Rejected for a handshake with the wrong node. This one is the server's final
+                # answer to the request, so it is returned instead of raised.
                 return refusal
 
         with self.tasks:

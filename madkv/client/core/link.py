@@ -165,7 +165,11 @@ class Link:
         return self._is_attempt_stalled or (self.connection is not None and self.connection.is_stalled)
 
     def abandon(self, why: Exception) -> None:
-        """Fail the calls that wait for a connection with `why`, and those that were sent as if it had broken."""
+        """Fail all calls on this link.
+
+        Calls that are still waiting for a connection get `why`. Calls that were already sent get a connection error,
+        because they may have been executed.
+        """
         self.connecting.release(None, why)
         if self.connection is not None and self.connection.open:
             self.connection.drop(str(why))

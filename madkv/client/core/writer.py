@@ -323,7 +323,8 @@ class Writer(WriteQueue):
         """Send the writes, and return an outcome or an error for each."""
         if caller.takes_writes < codec.WRITES_VERSION:
             return await self._driver.gather([self._request_unbatched(caller, index, floor, write) for write in writes])
-        if caller.takes_writes < codec.TTL_VERSION:  # one unknown write would make it refuse the whole batch
+        if caller.takes_writes < codec.TTL_VERSION:
+            # An older server refuses a whole batch if it does not know one of the writes, so those are not sent.
             refusals = [_refusal(caller.takes_writes, write) for write in writes]
             if any(refusals):
                 known = [write for write, refusal in zip(writes, refusals, strict=True) if refusal is None]
@@ -356,7 +357,8 @@ class Writer(WriteQueue):
     async def _open(self, caller: Caller) -> None:
         session, abandoned = self.session, self._groups.abandoned_sessions or {}
         for index in self._other_abandoned_sessions():
-            if abandoned.get((self._group, index)) == session.boot:  # otherwise a restart has discarded the session
+            # If the server has restarted since the session was abandoned, the session is already gone.
+            if abandoned.get((self._group, index)) == session.boot:
                 await caller.call(codec.CLOSE_SESSION, codec.integer(b"session", index))
             abandoned.pop((self._group, index), None)
         if session.index is not None:
@@ -374,14 +376,16 @@ def _refusal(version: int, write: Write) -> MadKVError | None:
     """Return the error for a write that a server from before TTL_VERSION does not support, or None."""
     if write.kind <= DELETE:
         return None
-    from madkv.wire.validation import level_needed  # too heavy for the line client; the others have loaded it
+    # This import would slow down the start of the line client, which never gets here.
+    from madkv.wire.validation import level_needed
 
     if version < codec.ADD_VERSION and write.kind >= ADD:
         what = "counters and keys with a TTL"
     elif level_needed((write.kind, write.sequence, write.key, write.value)) >= EXPIRY_LEVEL:
         what = "`expire`, TTLs above 31 days, and TTLs in transactions and compare_and_swap"
     elif len(write.value) > VALUE_BYTES_MAX:
-        if write.uncertain:  # unlike the others, this write is valid at level 4 if the leader runs this version
+        # A newer server accepts this write even at format level 4, so an earlier attempt may have been executed.
+        if write.uncertain:
             return OutcomeUnknown("the response was lost, and the server that took over is too old for this write")
         what = f"TTLs on values above {VALUE_BYTES_MAX - 8:,} bytes"
     else:

@@ -172,7 +172,7 @@ class Loop(Driver):
         """Make `wait` raise Abandoned in the thread that runs this loop. Called from another thread."""
         self.is_abandoned = True
         if self._process != self.process_mark():
-            return  # a shutdown would also affect the parent's connections
+            return  # in a forked child, shutting down the inherited sockets would break the parent's connections
         for file in list(self.files.values()):
             try:
                 file.socket.shutdown(socket.SHUT_RDWR)

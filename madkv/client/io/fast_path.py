@@ -122,7 +122,8 @@ class FastPath:
                 return read.pairs
             except calls.retryable as why:  # start over on the slow path, which retries
                 if isinstance(why, WrongPartition) and calls.router.needs_newer_map(why.epoch):
-                    self.run(calls.await_newer_map())  # the server announces a new map only once
+                    # A server announces a newer map only once, so fetch it before starting over.
+                    self.run(calls.await_newer_map())
         return self.run(calls.scan(start, end))
 
     def read_page(self, pages: Pages) -> None:
