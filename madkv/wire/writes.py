@@ -113,6 +113,11 @@ CLIENT_KINDS = {number: kind for number, kind in KINDS.items() if number != REFU
 """The kinds that a client may send."""
 
 
+def level_of(kind: int) -> int:
+    """Return the first format level with this kind of write. Release 846bc90 offered this to AMP scripts."""
+    return KINDS[kind].level
+
+
 def assert_complete(declared: set[int], where: str) -> None:
     """Raise AssertionError unless `declared` has every kind that a client may send.
 
