@@ -40,7 +40,7 @@ def test_removal_does_not_wait_for_a_dead_machine() -> None:
 def pretend(monkeypatch: pytest.MonkeyPatch, statuses: dict[NodeId, Any]) -> list[str]:
     """Let `remove` find these statuses. Return the address lists at which it waits for the reconfiguration."""
     cluster, polled = ClusterStatus(0.0, statuses, None, []), []
-    groups = SimpleNamespace(cluster_status=cluster, call=lambda *request: {})
+    groups = SimpleNamespace(cluster_status=cluster, has_tls=False, call=lambda *request: {})
     monkeypatch.setattr(removing, "Groups", lambda managers: groups)
     monkeypatch.setattr(removing, "_await_reconfiguration", lambda others, disks: polled.append(others))
     return polled
