@@ -138,7 +138,9 @@ def _die_with(parent: int) -> None:
     """Have Linux kill this process when its parent dies. A stopped or stuck process cannot notice the closed pipe."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
-    if os.getppid() != parent:  # It has died already, and its successor may be about to lock the directory.
+    # If the parent died before that call, no signal will come. Exit now, because a restarted parent may be about to
+    # lock the directory.
+    if os.getppid() != parent:
         raise SystemExit
 
 

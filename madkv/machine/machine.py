@@ -129,7 +129,8 @@ class Machine:
 
     def start(self) -> None:
         """Start the nodes and the HTTP port. Raises MadKVError and OSError."""
-        # The manager of a known clone must not run until a child has found the reason to exit.
+        # If an earlier run found this directory to be a clone, a child would see its marker file and exit. But the
+        # manager would run until then, so check for the marker first.
         if self.children is not None and (why := self._directory.why_a_copy()):
             raise Rejected(why)
         self._process.host(self.nodes, self.files, issuer=self._issuer, children=self.children)
@@ -156,7 +157,9 @@ class Machine:
                 try:
                     self._complete_record()
                     return True
-                except OSError as error:  # Catching up may have filled the disk, and the machine's vote may be needed.
+                except OSError as error:
+                    # A joining machine may have filled its disk while it caught up. It keeps running and retries,
+                    # because its groups may already need its vote.
                     if not (self._disk and is_disk_full(error)):
                         raise
                     if not is_full:
@@ -223,7 +226,9 @@ class Machine:
         try:
             self.file.update(peers=peers, partitions=state.settings.partitions)
         except OSError as error:
-            if not is_disk_full(error):  # Otherwise the next call retries. A full store must survive a join.
+            # A full disk is not fatal, or one join could stop every machine of a full store. The next call retries the
+            # write.
+            if not is_disk_full(error):
                 self._process.fail(Rejected(explain(error)))
         if record.partitions < state.settings.partitions:  # Release 846bc90 did not record the partition count.
             self._process.fail(lost_node(self._directory.root, f"s{record.partitions}.{record.number}"))

@@ -138,7 +138,8 @@ class ServingManager(Serving):
 
     def _reconcile_soon(self) -> None:
         """Reconcile soon, even on a sole manager that has stopped reconciling."""
-        self._node.observe_state(self._fsm)  # A new machine is recorded before it learns of its admission.
+        # If a machine has just joined, write its address to this machine's record before the new one gets its response.
+        self._node.observe_state(self._fsm)
         if self._next_reconcile.active():
             self._next_reconcile.cancel()
         self._next_reconcile = self._clock.callLater(0, self._reconcile)

@@ -40,7 +40,8 @@ class Membership:
         is_outgoing = core.member in wanted.learners or (joint and core.member.replica in left)
         if core.leading is not None and core.is_voter and is_outgoing:
             # This replica is losing its vote. Transfer leadership first, so that no request waits for an election.
-            candidates = sorted(core.configuration.voters & wanted.voters)  # Some may be down.
+            # Some voters may be down, so choose the first that has caught up.
+            candidates = sorted(core.configuration.voters & wanted.voters)
             successor = next((voter for voter in candidates if self._has_caught_up(core, voter)), None)
             if successor is None or core.leading.successor is not None:
                 return False
@@ -89,7 +90,8 @@ class Membership:
             return False
         term, target = self._targets.get(learner, (0, 0))
         if term == core.term and progress.match_index >= target:
-            # The learner may have been down since that check.
+            # The learner may have been down since that check, while the group committed much more. So limit its current
+            # lag as well.
             return core.commit_index - progress.match_index <= TRANSFER_LAG_ENTRIES_MAX
         self._targets[learner] = core.term, core.commit_index
         return progress.match_index >= core.commit_index

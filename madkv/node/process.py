@@ -258,7 +258,9 @@ class Process(MultiService):
         try:
             try:
                 self._sign()
-            finally:  # It may have switched to a new CA before it failed, and a removed machine must not reach that.
+            finally:
+                # Signing can fail after the files have switched to a new CA. Reload even then, or this process would go
+                # on trusting a machine that the new CA shuts out.
                 self.tls.reload()
                 if self._children is not None:
                     self._children.reload_certificates()

@@ -111,7 +111,8 @@ class Expirer:
         if seconds > 0:
             self._wait(min(max(seconds, 0.001), POLL_SECONDS))
             return
-        # The index may be on disk. Within a read, the replica releases its LMDB reader afterwards, and handles Damaged.
+        # Planning a round may read the index from disk. Do that inside a read of the replica, which then releases its
+        # LMDB reader afterwards, and stops if the data is damaged.
         self._replica.peek(b"", partial(self._submit, now_ms - 1))
 
     # --- Turns --------------------------------------------------------------------------------------------------------

@@ -43,7 +43,8 @@ class RightsBarrier:
         is_first = not self._held
         self._held[connection] = None
         if is_first and not self._proposed:
-            self._replica.read(b"", self._wake)  # a read waits for an entry of this term
+            # A read is released only once the leader has applied an entry of its own term, which opens the barrier.
+            self._replica.read(b"", self._wake)
         return Throttled()
 
     def propose(self, table: Table, applied: Callable[[], None] | None = None) -> None:

@@ -138,7 +138,10 @@ class ServingServer(Serving):
         return not self._machine.ownership.epoch
 
     def must_be_latest(self) -> bool:
-        """Return whether the store has a rights table. Below RIGHTS_LEVEL, the group would be open to every program."""
+        """Return whether the store has a rights table.
+
+        A group below RIGHTS_LEVEL cannot store that table, so it would be open to every program.
+        """
         return self._assignment is not None and self._assignment.rights is not None
 
     def following(self, level: int) -> Writes | None:
