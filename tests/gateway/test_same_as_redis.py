@@ -25,6 +25,9 @@ FORWARD = b"local reply = redis.%b(unpack(ARGV)) return reply"
 def redis(tmp_path_factory):
     need("redis-server")
     with running_redis(tmp_path_factory.mktemp("redis"), "--databases", "2") as server:
+        with RespClient(server.port) as call:
+            if b"redis_version:7.0." not in call("info", "server"):
+                pytest.skip("this system's Redis is not version 7.0, as Debian 12's is, so it has other replies")
         yield server
 
 
@@ -111,7 +114,7 @@ def test_random_commands_alone_pipelined_in_multi_and_in_scripts(request, redis,
                 for words in block:
                     both.compare(words)
             if draw.random() < 0.03:
-                both.compare(["dbsize"], ["flushdb"])
+                both.compare(["flushdb"])
 
 
 DIGEST = "63143b6f8007b98c53ca2149822777b3566f9241"
@@ -127,7 +130,7 @@ SEQUENCES = f"""
     client; client nonsense; client setname; client getname x; client setname é; client|getname; CLIENT SetName n
     function; function flush; function flush sync; function flush x; function flush sync x; function nonsense
     flushdb x; flushdb async; flushall sync; flushall sync x; dbsize x; scan; scan x; scan 0 count 0; scan 0 count x
-    scan 0 match; scan 0 x y; set a 1; scan 0; scan 0 type hash; scan 0 type STRING match a*; scan 0 match b
+    scan 0 match; scan 0 x y; set a 1; dbsize; scan 0; scan 0 type hash; scan 0 type STRING match a*; scan 0 match b
     script; script x; script exists; script load; script flush x; script flush async; script load return(; evalsha a x
     script load return; script exists {DIGEST} {DIGEST.upper()} a
     eval return x; eval return 1; eval return -1; eval return 0; multi; evalsha {DIGEST} 0
