@@ -9,7 +9,7 @@ wrap the objects of `madkv.client.coordination`. loop.py adapts the event loop o
 gevent (green.py) or that fork (inherited.py). backend_calls.py serves the backends in `madkv.contrib`.
 """
 
-from madkv.client.blocking.client import BlockingClient
-from madkv.client.connector import plain  # pickles of earlier releases refer to it
+from madkv.client.blocking.client import BlockingClient, _log
+from madkv.client.connector import plain
 
-__all__ = ["BlockingClient", "plain"]
+__all__ = ["BlockingClient", "_log", "plain"]  # clients pickled by earlier releases refer to the last two
