@@ -103,7 +103,8 @@ class AsyncClient(InFlightClient):
         self._begin()
 
     def _begin(self) -> None:
-        self._driver = copy(self._driver)  # without the tasks of another client, event loop or process
+        # The driver may have tasks of another client, event loop or process. A copy keeps only its settings.
+        self._driver = copy(self._driver)
         notice = partial(call_back, self._driver, self._notice)
         self._calls = CallsInFlight(self._driver, Topology(self._known_addresses), None, notice)
         self._loop: asyncio.AbstractEventLoop | None = None

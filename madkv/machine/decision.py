@@ -480,7 +480,8 @@ def _why_not_resume(request: Request, local: Local, answers: Answers) -> str:
     others = {address: answers[address] for address in request.peers if address != request.advertised}
     known = local.record.peers.values()
     for address, answer in others.items():
-        # A known peer is no evidence: it may have applied an admission just before the founder crashed recording it.
+        # A peer that counts more machines than the record suggests an outdated directory. But the founder may have
+        # crashed after admitting a machine and before recording it, so a peer that the record lists proves nothing.
         if answer.cluster == local.record.cluster and address not in known and answer.machines > 1 + len(known):
             raise Rejected(
                 f"{local.root} is an outdated copy: {show_address(address)} knows of machines that joined after it was "

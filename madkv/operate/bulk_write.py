@@ -127,7 +127,8 @@ def _status_in(answer: Box) -> Status:
 
 
 def _keys_with_ttl(path: FastPath, keys: list[bytes]) -> list[bytes]:
-    async def has_ttl(key: bytes) -> bool:  # TimeLeft would need level 5, and the limit is lowest below it
+    # The limit on keys with a TTL is lowest below format level 5, where TimeLeft is not available. So read a page.
+    async def has_ttl(key: bytes) -> bool:
         _, ttls, _ = await read_page(path.calls, PageRange(key, key + b"\0", False, 1))
         return ttls is not None and any(ttl_ms not in (NO_TTL, LEASED) for ttl_ms in ttls)
 
@@ -163,7 +164,8 @@ class _BatchWriter:
         self._calls = client._current_calls()
         self._ops = StoreOps(self._calls)
         self._guard = guard
-        # Exponential backoff, in batches, because a failed transaction sends its records in vain.
+        # If a transaction fails, its records have to be sent again as Puts. So after a failure, skip transactions for
+        # a number of batches that grows exponentially.
         self._backoff = self._skipped = 0
 
     async def write(self, batch: list[Record]) -> int:
@@ -194,7 +196,8 @@ class _BatchWriter:
         data = encode_transaction(checks, [(key, value, 0, False, ttl_ms) for key, value, ttl_ms in records])
         try:
             write = self._calls.write(TRANSACT, first, data)
-            write.fails_if_busy = True  # the range may contain a locked key, for which Puts need not wait
+            # The transaction would wait for any locked key in its range. Fall back to Puts, which need only their keys.
+            write.fails_if_busy = True
             return decode_verdict(await write.waiter).is_done
         except asyncio.CancelledError:
             self._calls.give_up(write)
@@ -222,7 +225,8 @@ class _BatchWriter:
             for outcome in outcomes:
                 if isinstance(outcome, BaseException) and not isinstance(outcome, OutcomeUnknown):
                     raise outcome
-            if records := list(compress(records, is_unknown)):  # the session has expired, so a long time has passed
+            # An unknown outcome means that the session has expired. Much time has passed then, so call the guard again.
+            if records := list(compress(records, is_unknown)):
                 await self._guard()
         return found
 

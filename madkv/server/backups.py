@@ -74,7 +74,8 @@ class _Backup:
         """Read the next page. This may block on the disk."""
         page, last = next_page(self.pairs)
         deadlines = [self.view.deadline_of(key) for key, _ in page]
-        if self.time_ms is None:  # a client that cannot restore TTLs would make these keys permanent
+        # If the client has not asked for TTLs, it would restore keys with a TTL as permanent ones, so omit them.
+        if self.time_ms is None:
             page, ttls = [pair for pair, deadline in zip(page, deadlines, strict=True) if deadline == NO_TTL], b""
         else:
             ttls = ttls_field(deadlines, self.time_ms)
@@ -123,7 +124,7 @@ class Backups:
         as a read, and Busy if there are too many backups or no reader slot is free. `check` raises Denied, also before
         each later page.
         """
-        check()  # before it takes one of the few places
+        check()  # A server makes few backups at a time, so a client without the right must not occupy a place.
         if waits:
             self._waiting.close_all_of(owner)
         if self._is_closed or len(self) >= BACKUPS_MAX:
@@ -132,7 +133,9 @@ class Backups:
         try:
             # Wait until this replica has confirmed its leadership and applied all acknowledged writes.
             await self._read()
-            if self._lock_waits.prepared.transactions:  # these may already have been acknowledged
+            # A transaction that is still prepared here may already have been committed by its coordinator, and
+            # acknowledged. The backup must contain its writes, so wait for them.
+            if self._lock_waits.prepared.transactions:
                 await self._lock_waits.wait_for_writers()
                 await self._read()
         finally:

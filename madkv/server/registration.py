@@ -224,7 +224,8 @@ class Registration:
         # A manager on a newly joined machine may be the next leader.
         self._add_managers(address for name, address in assignment.addresses.items() if name.partition(".")[0] == "m")
         if assignment.first is not None:
-            self.cluster = assignment.cluster  # Until then the server may still join another cluster.
+            # The group has formed, which ties this server to the cluster. Before that, it may still join another one.
+            self.cluster = assignment.cluster
         if assignment.first is None:
             self._log_failure("registered; waiting until every replica of the group has registered")
         elif self._failures.recovered() or not self._is_registered:

@@ -210,7 +210,9 @@ class DataFile:
 
     def _fail(self, error: Exception) -> NoReturn:
         """Raise the reason why this commit failed. Unless the disk is full, reject all further ones."""
-        code, free = getattr(error, "code", None), self.free_bytes  # Only LMDB's errors precede the commit point.
+        # DiskFull promises that nothing was committed. That is certain only for LMDB's errors, which have a `code`: an
+        # OSError may come from extending the file after the commit.
+        code, free = getattr(error, "code", None), self.free_bytes
         has_run_out = self._is_denied or (free is not None and free < SHORT_WRITE_BYTES)
         if code in (errno.ENOSPC, errno.EDQUOT) or (code == errno.EIO and has_run_out):
             self.was_full = True

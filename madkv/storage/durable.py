@@ -304,7 +304,8 @@ class DurableStorage(StoredState):
 
     def _open_reader(self) -> Reader:
         """Open a read transaction that outlives the call. Raises Busy."""
-        self._read()  # or the new transaction would take the reserved slot
+        # One reader slot is reserved for the replica's own reader. Open that first, so the new one cannot take it.
+        self._read()
         return Reader(self._env)
 
     @contextmanager

@@ -16,7 +16,7 @@ MUTATIONS: list[Mutation] = [
     (
         "a backup may take the replica's reader slot",
         "storage/durable.py",
-        [("        self._read()  # or the new transaction would take the reserved slot\n", "")],
+        [("cannot take it.\n        self._read()\n", "cannot take it.\n")],
     ),
     (
         "a cancelled watch keeps its place",
