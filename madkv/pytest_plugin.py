@@ -54,7 +54,7 @@ def _as_default(address: str) -> Iterator[None]:
 
     A session fixture can start inside a test's fixture and outlive it, so only the last user restores the environment.
     """
-    from madkv.addresses import ADDRESS_VARIABLE
+    from madkv.model.addresses import ADDRESS_VARIABLE
 
     _patches.enter_context(_without_tls())
     _patches.enter_context(pytest.MonkeyPatch.context()).setenv(ADDRESS_VARIABLE, address)
@@ -70,7 +70,7 @@ def _as_default(address: str) -> Iterator[None]:
 @pytest.fixture(scope="session")
 def _madkv_server() -> Iterator[str]:
     from madkv.client.blocking import BlockingClient
-    from madkv.ports import free_ports
+    from madkv.host.ports import free_ports
 
     address = f"127.0.0.1:{free_ports(1)[0]}"
     python = [sys.executable, "-P"]  # the project's modules must not shadow the standard library's

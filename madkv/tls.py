@@ -1,25 +1,20 @@
-"""TLS options, certificate identities and lifetimes, and the messages for rejected certificates.
+"""TLS options, checks of certificates' names and lifetimes, and the messages for rejected certificates.
 
-A certificate identifies its holder by a URI among its subject alternative names: `madkv://server/s0.1`,
-`madkv://manager/m.0`, `madkv://client/NAME` or `madkv://operator/NAME`. The code calls these URIs the certificate's
-*names*. A node's certificate also lists its IP addresses and DNS names. docs/tls.md describes which side verifies what.
+`madkv.model.roles` explains a certificate's *names*. docs/tls.md describes which side verifies what.
 """
 
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 
-from madkv.advice import REJOIN
 from madkv.errors import InvalidArgument, Rejected, TLSError
+from madkv.host.os_errors import reason
+from madkv.host.small_files import read_bytes
 from madkv.limits import CERTIFICATE_DAYS_MIN, CERTIFICATE_FRACTION_MIN
-from madkv.os_errors import reason
-from madkv.small_files import read_bytes
+from madkv.model.advice import REJOIN
+from madkv.model.roles import MANAGER, OPERATOR, holder, name_of, roles_of
 
 OPTIONS = ("tls-ca", "tls-cert", "tls-key")
 VARIABLES = ("MADKV_TLS_CA", "MADKV_TLS_CERT", "MADKV_TLS_KEY")
-SCHEME = "madkv://"
-CLIENT, OPERATOR, MANAGER, SERVER = "client", "operator", "manager", "server"
-NODES = (MANAGER, SERVER)
-ROLES = (CLIENT, OPERATOR, *NODES)
 DAYS, CA_DAYS = 365, 3650
 """The default validity of the certificates and of the CA that `madkv certificates` issues."""
 DAY_SECONDS = 86_400
@@ -110,36 +105,6 @@ def read_pem(option: str, path: str) -> bytes:
 
 
 # --- Names ------------------------------------------------------------------------------------------------------------
-
-
-def name_of(node: str) -> str:
-    """Return the name in the certificate of a node, such as `m.0` or `s0.1`."""
-    return f"{SCHEME}{MANAGER if node.startswith('m') else SERVER}/{node}"
-
-
-def identities_among(uris: Iterable[str]) -> frozenset[str]:
-    """Return the `madkv://` names among a certificate's URIs."""
-    return frozenset(uri for uri in uris if uri.startswith(SCHEME))
-
-
-def roles_of(names: Iterable[str]) -> frozenset[str]:
-    """Return the roles in these names."""
-    return frozenset(name.removeprefix(SCHEME).partition("/")[0] for name in names)
-
-
-def holder(names: Iterable[str]) -> str:
-    """Format a certificate's names, such as `server s0.1`."""
-    return (
-        " and ".join(sorted(name.removeprefix(SCHEME).replace("/", " ", 1) for name in names))
-        or "a holder without a madkv:// name"
-    )
-
-
-def role_mismatch(names: Iterable[str], roles: Iterable[str]) -> str:
-    """Return an error message if the certificate has none of these roles, and an empty string otherwise."""
-    if not roles_of(names).isdisjoint(roles):
-        return ""
-    return f"its certificate belongs to {holder(names)}, but a {' or '.join(sorted(roles))} certificate is needed"
 
 
 def check_claim(names: frozenset[str] | None, *nodes: str) -> None:

@@ -5,9 +5,10 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
+from madkv.model.roles import name_of
 from madkv.pki import authority
 from madkv.pki.authority import Authority, files
-from madkv.tls import TLSFiles, name_of
+from madkv.tls import TLSFiles
 from tests.processes import Process
 
 LOOPBACK = "127.0.0.1"

@@ -7,7 +7,7 @@ from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
 
-from madkv.addresses import Address
+from madkv.model.addresses import Address
 
 TWO = "two.example:1"
 LACKING = 99

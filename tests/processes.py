@@ -21,7 +21,7 @@ from unittest import mock
 import psutil
 
 from madkv.cli import main
-from madkv.ports import free_ports
+from madkv.host.ports import free_ports
 from madkv.status import query
 
 ROOT = Path(__file__).resolve().parents[1]

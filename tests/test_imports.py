@@ -20,6 +20,10 @@ IMPURE = (
 ).split()
 
 LAYERS = {
+    "madkv.model": "pure attrs",
+    "madkv.host": "",
+    "madkv.tls": "",
+    "madkv.ranges": "",  # only forwards a released import path
     "madkv.raft": "pure attrs",
     "madkv.storage": "attrs lmdb sortedcontainers",
     "madkv.wire": "pure attrs twisted",
@@ -43,8 +47,8 @@ LAYERS = {
     "madkv.server": "attrs twisted zope",
     "madkv.manager": "attrs twisted zope",
     "madkv.operate": "attrs",
-    "madkv.local": "attrs",
     "madkv.machine": "attrs cryptography twisted",
+    "madkv.local": "attrs",
     "madkv.gateway": "attrs lupa OpenSSL prometheus_client twisted zope",
     "madkv.cli": "",
     "madkv.bench": "",
@@ -74,7 +78,7 @@ LAYERS = {
 own.
 """
 BASE = {"madkv": "attrs", "tools": ""}
-"""Top-level modules in `madkv/` form the lowest layer."""
+"""The modules at the top of `madkv/` form the lowest layer, unless they have a row in LAYERS."""
 ROWS = {**BASE, **LAYERS}
 
 HEAVY = ("asyncio", "attr", "attrs", "inspect", "logging", "madkv.tls", "ssl", "twisted", "zope")
@@ -167,6 +171,8 @@ def test_no_package_hides_twisted() -> None:
         ("madkv.server.service", "import lmdb"),
         ("madkv.server.service", "from tools.harness.fleet import Fleet"),
         ("madkv.limits", "from madkv import raft"),
+        ("madkv.model.rights", "from madkv.host.small_files import read_text"),
+        ("madkv.machine.children", "from madkv.local.cluster import Cluster"),
         ("madkv.cli", "import tools"),
         ("tools.mutations.replay", "from tests.processes import ROOT"),
         ("tools.mutations.replay", "import pytest"),

@@ -12,9 +12,10 @@ import sys
 
 import pytest
 
-from madkv import levels, small_files
+from madkv import levels
 from madkv.client.coordination.leases import CLOCK_ERROR
 from madkv.gateway import limits as gateway
+from madkv.host import small_files
 from madkv.limits import *
 from madkv.operate import backup_file, rights_file
 from madkv.pki.machine_certificates import SECRET_CHARACTERS
@@ -28,7 +29,7 @@ from madkv.storage import environment
 from madkv.storage.data_file import FULL_FRACTION
 from madkv.storage.memory import MemoryStore
 from madkv.wire.features import EXPIRY_LEVEL
-from madkv.wire.transactions import Checks, encode_transaction
+from madkv.wire.transactions import ReadSet, encode_transaction
 from tests.processes import ROOT
 
 GIB = 1024 * MIB
@@ -42,9 +43,9 @@ LEASES, PARTS = levels.LEASE_LIMITS, levels.PREPARE_LIMITS
 
 def read_bytes():
     """Return the overhead of one read in a transaction, excluding its key."""
-    checks = Checks()
+    checks = ReadSet()
     checks.value_check(b"key", None)
-    return len(encode_transaction(checks, [])) - len(encode_transaction(Checks(), [])) - len(b"key")
+    return len(encode_transaction(checks, [])) - len(encode_transaction(ReadSet(), [])) - len(b"key")
 
 
 def held(space_gib):

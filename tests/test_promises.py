@@ -28,7 +28,7 @@ from madkv.wire import codec
 from madkv.wire.changes import WatchRange
 from madkv.wire.transactions import (
     Change,
-    Checks,
+    ReadSet,
     decode_deleted,
     encode_number,
     encode_range_delete,
@@ -38,7 +38,7 @@ from madkv.wire.writes import DELETE_RANGE, GRANT, PUT, TRANSACT
 from tests.client.played_group import Group, Played
 from tests.client.test_client_locks import enter
 from tests.rpc.test_admission import HERE, Sink
-from tests.state.machine import Machine
+from tests.state.driven_fsm import DrivenFSM
 from tools.fixtures.replicas import started_replica
 from tools.fixtures.stores import commit, opened
 from tools.fixtures.stores import entry as log_entry
@@ -52,7 +52,7 @@ HOUR_MS = 3_600_000
 
 @pytest.mark.parametrize("level", range(1, LATEST + 1))
 def test_a_session_expires_an_hour_after_its_last_write(level):
-    group = Machine(level)
+    group = DrivenFSM(level)
     session = group.apply(OpenSession(bytes(16)))
     assert group.apply(entry(PUT, b"k", b"", session, 1, 1)) is False
     group.pass_ms(HOUR_MS)
@@ -62,7 +62,7 @@ def test_a_session_expires_an_hour_after_its_last_write(level):
 
 
 def test_a_group_allows_100_000_leases():
-    group = Machine()
+    group = DrivenFSM()
     grant = entry(GRANT, b"k", encode_number(HOUR_MS))
     for _ in range(100_000):
         assert isinstance(group.apply(grant), bytes)
@@ -70,10 +70,10 @@ def test_a_group_allows_100_000_leases():
 
 
 def test_one_entry_deletes_1_000_keys_of_a_range_or_of_leases():
-    group = Machine()
+    group = DrivenFSM()
     lease = int.from_bytes(group.apply(entry(GRANT, b"k", encode_number(1000))))
     bound = [Change(b"b%d" % number, b"", lease) for number in range(1500)]
-    group.apply(entry(TRANSACT, b"k", encode_transaction(Checks(), bound)))
+    group.apply(entry(TRANSACT, b"k", encode_transaction(ReadSet(), bound)))
     for number in range(1500):
         group.store.put(b"a%d" % number, b"")
     deleted, rest = decode_deleted(group.apply(entry(DELETE_RANGE, b"a", encode_range_delete(b"b", 1000))))

@@ -28,22 +28,12 @@ from madkv.client.io import tls as secure
 from madkv.client.io.tls import ssl_context
 from madkv.errors import InvalidArgument, Rejected, TimedOut, TLSError
 from madkv.limits import VALUE_BYTES_MAX
+from madkv.model.roles import holder, identities_among, roles_of
 from madkv.pki import authority as making
 from madkv.pki.authority import CertificatesError
 from madkv.rpc.endpoint import endpoint_to
 from madkv.rpc.tls import Credentials
-from madkv.tls import (
-    VARIABLES,
-    TLSFiles,
-    check_claim,
-    check_hello,
-    check_operator,
-    explain,
-    holder,
-    identities_among,
-    roles_of,
-    tls_files,
-)
+from madkv.tls import VARIABLES, TLSFiles, check_claim, check_hello, check_operator, explain, tls_files
 from tests.certified import Certificates
 from tests.client.cluster_in_process import FACES, ClientOf
 from tests.hosts import port_that

@@ -189,7 +189,7 @@ def _export(commands: Commands) -> argparse.ArgumentParser:
     command = add_command(
         commands,
         "export",
-        "operate.transfer:export_pairs",
+        "operate.export_import:export_pairs",
         "print pairs and their TTLs as JSON Lines, all as of one moment",
         "Keys that are attached to a lease, such as locks, are left out.",
         f"0 exported; {_READ_STATUSES}",
@@ -202,7 +202,7 @@ def _import(commands: Commands) -> argparse.ArgumentParser:
     command = add_command(
         commands,
         "import",
-        "operate.transfer:import_pairs",
+        "operate.export_import:import_pairs",
         "write the pairs of a file, replacing existing values",
         'The file has lines such as {"key": "a", "value": "b", "seconds": 60}, or is one object such as {"a": "b"}. '
         "The whole file is validated first.",

@@ -6,7 +6,11 @@ import socket
 from contextlib import suppress
 from pathlib import Path
 
-from madkv.addresses import (
+from madkv.client.certificates import DIRECTORY, FILES, PLACES, VARIABLES, default_tls_files
+from madkv.errors import MadKVError, Rejected
+from madkv.host.os_errors import explain
+from madkv.host.small_files import read_text
+from madkv.model.addresses import (
     ADDRESS_VARIABLE,
     DEFAULT_ADDRESS,
     WILDCARDS,
@@ -15,11 +19,7 @@ from madkv.addresses import (
     parse_addresses,
     show_address,
 )
-from madkv.client.certificates import DIRECTORY, FILES, PLACES, VARIABLES, default_tls_files
-from madkv.errors import MadKVError, Rejected
-from madkv.os_errors import explain
-from madkv.settings import about
-from madkv.small_files import read_text
+from madkv.model.settings import about
 from madkv.storage.directory import ADDRESSES_FILE, IDENTITY_FILE, read_identity
 from madkv.storage.machine_record import MachineRecord, TLSMode, read_record
 from madkv.tls import TLSFiles

@@ -4,9 +4,9 @@ import argparse
 from pathlib import Path
 from typing import TypeAlias
 
-from madkv.addresses import ADDRESS_VARIABLE, DEFAULT_ADDRESS, parse_addresses, show_address
 from madkv.client.certificates import PLACES
 from madkv.errors import MadKVError
+from madkv.model.addresses import ADDRESS_VARIABLE, DEFAULT_ADDRESS, parse_addresses, show_address
 from madkv.tls import OPTIONS, VARIABLES
 
 _ADDRESS_DEFAULT = f"default: ${ADDRESS_VARIABLE}, else {DEFAULT_ADDRESS} or the store on this machine"

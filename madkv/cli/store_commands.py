@@ -6,12 +6,12 @@ from ipaddress import IPv6Address
 from itertools import takewhile
 from pathlib import Path
 
-from madkv.addresses import DEFAULT_ADDRESS, Address, parse_address
 from madkv.cli.access_commands import add_prefixes
 from madkv.cli.options import Commands, add_command
 from madkv.client.certificates import PLACES
 from madkv.errors import MadKVError
 from madkv.local.options import add_certificates, add_cluster, add_nodes
+from madkv.model.addresses import DEFAULT_ADDRESS, Address, parse_address
 
 STORE_DIRECTORY, CLUSTER_DIRECTORY, CERTIFICATES_DIRECTORY = Path("madkv-data"), Path("madkv-cluster"), Path("tls")
 SECRET_LINES_MAX, SECRET_LINE_CHARACTERS_MAX = 100, 1024

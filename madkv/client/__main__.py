@@ -2,27 +2,30 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 from functools import partial
 
 EXIT_INTERRUPTED = 130
+gc.disable()  # the imports create many objects but no garbage, so collecting would only delay the start
 try:
-    from madkv.addresses import ADDRESS_VARIABLE
-    from madkv.arguments import check_key, check_scan, check_value
     from madkv.client.certificates import default_tls_files
     from madkv.client.connector import connector
     from madkv.client.core.inflight import CallsInFlight
-    from madkv.client.core.topology import KnownAddresses, Topology
+    from madkv.client.core.topology import KnownAddresses, RoutingTable
     from madkv.client.io.connection import Connection
     from madkv.client.io.event_loop import Loop, Unreachable
     from madkv.client.io.fast_path import FastPath
     from madkv.client.io.system import check_files, reports_reader_loss
     from madkv.client.line import EXIT_FAILED, STDIN, LineInterface, StdoutGone
     from madkv.errors import Abandoned, MadKVError, OutOfFiles
+    from madkv.model.addresses import ADDRESS_VARIABLE
+    from madkv.model.arguments import check_key, check_scan, check_value
     from madkv.wire.writes import DELETE, PUT, SWAP
 except KeyboardInterrupt:  # imports account for most of the start-up time
     sys.exit(EXIT_INTERRUPTED)
+gc.enable()
 
 USAGE = (
     "usage: python -m madkv.client --address HOST:PORT | --server HOST:PORT | --managers HOST:PORT,HOST:PORT,... "
@@ -39,8 +42,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import TypeVar
 
-    from madkv.addresses import Address
     from madkv.client.io.event_loop import Connector
+    from madkv.model.addresses import Address
     from madkv.wire.codec import Pair
     from madkv.wire.pending_calls import Caller
 
@@ -54,11 +57,11 @@ class _Client:
     """
 
     def __init__(self, server: str | None, managers: str | None, abandon_fd: int | None = None) -> None:
-        topology = Topology(KnownAddresses(server, managers))
+        routing_table = RoutingTable(KnownAddresses(server, managers))
         connect = connector(default_tls_files(server, managers))
         loop = Loop(partial(_connected, connect), abandon_fd)
         loop.check_files = _check_files
-        self.path = FastPath(loop, CallsInFlight(loop, topology, None, _notice))
+        self.path = FastPath(loop, CallsInFlight(loop, routing_table, None, _notice))
         self._is_interrupted = False
 
     def _call(self, operation: Callable[..., Answer], *arguments: object) -> Answer:

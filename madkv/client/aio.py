@@ -17,8 +17,6 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Literal, Self, TypeVar
 
-from madkv.addresses import Address
-from madkv.arguments import ValuesByKey
 from madkv.client.base import InFlightClient
 from madkv.client.certificates import default_tls_files
 from madkv.client.connector import connector
@@ -39,13 +37,15 @@ from madkv.client.coordination.transactions import AsyncTransaction, transact
 from madkv.client.core.driver import Driver
 from madkv.client.core.groups import call_back, running_callbacks
 from madkv.client.core.inflight import CallsInFlight
-from madkv.client.core.topology import Topology
+from madkv.client.core.topology import RoutingTable
 from madkv.client.io.aio_connection import AsyncConnection, connect, fail, succeed
 from madkv.client.io.event_loop import Loop
 from madkv.client.io.system import check_files, is_quiet, monotonic_seconds, new_client_id, process_mark
 from madkv.client.io.tls import ssl_context
 from madkv.errors import InUse
 from madkv.limits import CLOSE_SECONDS_MAX
+from madkv.model.addresses import Address
+from madkv.model.arguments import ValuesByKey
 from madkv.tls import TLSFiles, tls_files
 from madkv.wire.writes import DELETE, PUT, SWAP
 
@@ -106,7 +106,7 @@ class AsyncClient(InFlightClient):
         # The driver may have tasks of another client, event loop or process. A copy keeps only its settings.
         self._driver = copy(self._driver)
         notice = partial(call_back, self._driver, self._notice)
-        self._calls = CallsInFlight(self._driver, Topology(self._known_addresses), None, notice)
+        self._calls = CallsInFlight(self._driver, RoutingTable(self._known_addresses), None, notice)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._dropping: AsyncGenerator[None] | None = None
         self._suspended = SuspendedLeases(self._calls, self._driver.blocking_loop)

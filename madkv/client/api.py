@@ -17,8 +17,6 @@ from twisted.internet.defer import CancelledError, Deferred, fail
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from madkv.addresses import Address
-from madkv.arguments import ValuesByKey
 from madkv.client.base import InFlightClient
 from madkv.client.certificates import default_tls_files
 from madkv.client.coordination.key_info import KeyInfo
@@ -37,9 +35,11 @@ from madkv.client.coordination.transactions import TransactionAdapter, transact
 from madkv.client.core.driver import Driver
 from madkv.client.core.groups import FORKED, call_back
 from madkv.client.core.inflight import CallsInFlight, ReplicaRef
-from madkv.client.core.topology import Topology
+from madkv.client.core.topology import RoutingTable
 from madkv.client.io.system import check_files, is_quiet, monotonic_seconds, new_client_id, process_mark
 from madkv.errors import Abandoned, InvalidArgument, TLSError
+from madkv.model.addresses import Address
+from madkv.model.arguments import ValuesByKey
 from madkv.rpc.client import CONNECTION_ERRORS, RPCClientProtocol, dial
 from madkv.tls import TLSFiles, tls_files
 from madkv.wire.writes import DELETE, PUT, SWAP
@@ -92,7 +92,7 @@ class TwistedClient(InFlightClient):
 
     def _begin(self) -> None:
         notice = partial(call_back, self._driver, self._notice)
-        self._calls = CallsInFlight(self._driver, Topology(self._known_addresses), None, notice)
+        self._calls = CallsInFlight(self._driver, RoutingTable(self._known_addresses), None, notice)
 
     def _current_calls(self) -> CallsInFlight:
         if self._calls.is_forked() and not self._calls.closed:

@@ -15,7 +15,6 @@ from datetime import timedelta
 from typing import Any, Self
 
 import madkv.wire.validation  # noqa: F401  (likewise; the writer needs it for older servers)
-from madkv.addresses import ADDRESS_VARIABLE, Address, parse_addresses
 from madkv.client.coordination.leases import AsyncLease
 from madkv.client.coordination.live_copy import AsyncLiveCopy
 from madkv.client.coordination.locks import AsyncLock
@@ -26,6 +25,7 @@ from madkv.client.core.inflight import CallsInFlight
 from madkv.client.core.pairs import AsyncPairs, Pages
 from madkv.client.core.topology import KnownAddresses
 from madkv.errors import InvalidArgument
+from madkv.model.addresses import ADDRESS_VARIABLE, Address, parse_addresses
 
 
 def _address_from_environment() -> str:

@@ -26,7 +26,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:  # avoids imports during the line client's start-up
     from collections.abc import Iterable
 
-    from madkv.addresses import Address
+    from madkv.model.addresses import Address
     from madkv.tls import TLSFiles
 
 
@@ -90,7 +90,7 @@ def _addresses_in(data_directory: str) -> set[str]:
 
 
 def _words_in(path: os.PathLike[str]) -> set[str]:
-    from madkv.small_files import read_text
+    from madkv.host.small_files import read_text
 
     try:
         return set(read_text(path, errors="replace").replace(",", " ").split())

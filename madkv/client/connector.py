@@ -12,8 +12,8 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     import socket
 
-    from madkv.addresses import Address
     from madkv.client.io.event_loop import Connector, Loop
+    from madkv.model.addresses import Address
     from madkv.tls import TLSFiles
 
 

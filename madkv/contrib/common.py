@@ -11,8 +11,8 @@ from hashlib import sha256
 from urllib.parse import quote
 
 from madkv import BlockingClient, TLSFiles
-from madkv.advice import missing_package
 from madkv.limits import EXPIRY_SECONDS_MAX, KEY_BYTES_MAX
+from madkv.model.advice import missing_package
 
 TIMEOUT_SECONDS = 10.0
 """The default timeout of a call: much longer than a leader election, and shorter than gunicorn's worker timeout."""

@@ -18,10 +18,10 @@ from operator import methodcaller
 from typing import Any, TypeGuard, TypeVar
 
 from madkv import BlockingClient, BlockingTransaction, Denied, InvalidArgument, MadKVError, Rejected, TimedOut
-from madkv.arguments import check_value
 from madkv.contrib.common import Namespace, needs_extra, ttl_until
 from madkv.contrib.connection import Connection, as_flag, by_partition, log
 from madkv.limits import VALUE_BYTES_MAX
+from madkv.model.arguments import check_value
 
 with needs_extra("django", "Django"):
     from asgiref.sync import sync_to_async

@@ -34,8 +34,8 @@ from madkv.gateway.resp import (
     size_of,
 )
 from madkv.gateway.view import Random, Script, View
+from madkv.host.small_files import read_bytes
 from madkv.limits import KIB, MIB
-from madkv.small_files import read_bytes
 
 DEPTH_MAX = 100
 """How deep the tables of a result may be nested. A table can contain itself."""

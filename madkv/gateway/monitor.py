@@ -17,9 +17,9 @@ from twisted.internet.defer import CancelledError
 from twisted.web import http
 
 from madkv import __version__
-from madkv.addresses import Address, is_loopback
 from madkv.errors import Denied, MadKVError, Unauthorized
 from madkv.gateway.connection import Gateway
+from madkv.model.addresses import Address, is_loopback
 from madkv.monitor.metrics import CONTENT_TYPE
 from madkv.monitor.port import JSON, Response, Site
 

@@ -9,13 +9,13 @@ from pathlib import Path
 
 import attrs
 
-from madkv.addresses import Address, parse_address
 from madkv.errors import InvalidArgument, shown
 from madkv.gateway.resp import UNAUTHENTICATED_WORD_BYTES_MAX
+from madkv.host.local_addresses import resolve
 from madkv.limits import KEY_BYTES_MAX
-from madkv.local_addresses import resolve
+from madkv.model.addresses import Address, parse_address
+from madkv.model.settings import about
 from madkv.monitor.option import LOOPBACK, parse_http
-from madkv.settings import about
 
 
 @attrs.frozen

@@ -13,9 +13,9 @@ from twisted.internet.interfaces import IOpenSSLServerConnectionCreator
 from twisted.logger import Logger
 from zope.interface import implementer
 
-from madkv.addresses import Address, show_address
 from madkv.errors import InvalidArgument, Rejected
-from madkv.os_errors import explain, holder_of_port
+from madkv.host.os_errors import explain, holder_of_port
+from madkv.model.addresses import Address, show_address
 
 BACKLOG = 1024
 SOCKET_MODE = 0o660

@@ -3,13 +3,13 @@
 from hashlib import sha1
 from typing import TYPE_CHECKING
 
-from madkv.advice import missing_package
 from madkv.gateway.commands import Kind, command
 from madkv.gateway.limits import SCRIPT_BYTES_MAX, SCRIPTS_MAX
 from madkv.gateway.numbers import integer
 from madkv.gateway.resp import Error, Reply, as_text
 from madkv.gateway.session import is_flush_mode
 from madkv.gateway.view import Item, Script, View
+from madkv.model.advice import missing_package
 
 if TYPE_CHECKING:
     from madkv.gateway.lua import Sandbox

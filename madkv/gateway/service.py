@@ -10,20 +10,20 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from madkv.addresses import show_address
 from madkv.client.api import TwistedClient
-from madkv.console import say, tell
 from madkv.errors import Denied, MadKVError, Rejected, shown
 from madkv.gateway.connection import Gateway
 from madkv.gateway.execute import Executor
 from madkv.gateway.limits import CONNECTIONS_MAX
 from madkv.gateway.options import Options, options_of
 from madkv.gateway.ports import ListenCertificate, listen
+from madkv.host.console import say, tell
+from madkv.host.os_errors import explain
 from madkv.limits import CONNECTIONS_MIN, FILES_RESERVED
+from madkv.model.addresses import show_address
 from madkv.node.logs import last_line, log_to_stderr
 from madkv.node.process import EXIT_FAILED, Process, raise_file_limit
 from madkv.node.reactor import installed_reactor
-from madkv.os_errors import explain
 from madkv.rpc.client import RPCClientProtocol
 from madkv.wire.features import EXPIRY_LEVEL
 

@@ -17,18 +17,21 @@ from typing import Any, Self
 
 import attrs
 
-from madkv.addresses import parse_address
 from madkv.errors import InvalidArgument, MadKVError
-from madkv.local.processes import AnyProcess, FoundProcess, find_nodes, stop_processes, wait_until_unused
-from madkv.operate.groups import Groups
-from madkv.partitions import MANAGERS
+from madkv.host.ports import free_ports
+from madkv.host.processes import AnyProcess, FoundProcess, find_nodes, stop_processes
+from madkv.host.small_files import read_text
+from madkv.model.addresses import parse_address
+from madkv.model.node_id import NodeId
+from madkv.model.partitions import MANAGERS
+from madkv.model.roles import OPERATOR
+from madkv.model.topology import Topology
+from madkv.operate.admin_client import AdminClient
 from madkv.pki import authority
-from madkv.ports import free_ports
-from madkv.small_files import read_text
 from madkv.status.health import can_vote, leader_of, listed
 from madkv.status.query import Status, ask_map, ask_statuses
-from madkv.tls import OPERATOR, TLSFiles
-from madkv.topology import NodeId, Topology
+from madkv.storage.directory import wait_until_unused
+from madkv.tls import TLSFiles
 from madkv.wire import codec
 from madkv.wire.boxes import field
 
@@ -202,7 +205,7 @@ class Cluster:
         """
         try:
             fields = field(b"node", str(node).encode())
-            Groups(self.address, self.operator).call(MANAGERS, codec.REPLACE_DISK, fields)
+            AdminClient(self.address, self.operator).call(MANAGERS, codec.REPLACE_DISK, fields)
         except MadKVError as error:
             return str(error)
         return None

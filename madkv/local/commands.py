@@ -11,19 +11,19 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
-from madkv.console import fail, say, tell
 from madkv.errors import InvalidArgument, MadKVError
+from madkv.host.console import fail, say, tell
 from madkv.local.cluster import STATE, Cluster, ClusterError, listed
 from madkv.local.interrupts import hold_interrupts, interrupt_on_terminate
 from madkv.local.options import MANAGERS_DEFAULT, PARTITIONS_DEFAULT, REPLICAS_DEFAULT
 from madkv.local.restart import restart_all
+from madkv.model.node_id import NodeId
+from madkv.model.settings import about
 from madkv.monitor.option import parse_http
 from madkv.pki import authority
-from madkv.settings import about
 from madkv.status.health import slot_state, table, why_needed
 from madkv.status.survey import ClusterStatus, Survey
 from madkv.tls import VARIABLES, TLSFiles
-from madkv.topology import NodeId
 
 REPLACED_SECONDS_MAX = 60.0
 INTERRUPTED = 130

@@ -6,9 +6,9 @@ from contextlib import AbstractContextManager, nullcontext
 
 from madkv.errors import MadKVError
 from madkv.local.cluster import Cluster, ClusterError
+from madkv.model.node_id import NodeId
 from madkv.operate.admin import transfer_to
-from madkv.operate.groups import Groups
-from madkv.topology import NodeId
+from madkv.operate.admin_client import AdminClient
 
 Say = Callable[[str], object]
 Restarted = Callable[[NodeId, int, int], None]
@@ -52,7 +52,7 @@ def restart_all(
 
 def _transfer_leader(cluster: Cluster, to: NodeId) -> int:
     try:
-        return transfer_to(to, Groups(cluster.address, cluster.operator))
+        return transfer_to(to, AdminClient(cluster.address, cluster.operator))
     except MadKVError as error:
         raise ClusterError(f"{to} does not take over: {error}") from None
 

@@ -5,7 +5,7 @@ from enum import Enum, auto
 
 import attrs
 
-from madkv.addresses import Address
+from madkv.model.addresses import Address
 
 
 class Peer(Enum):

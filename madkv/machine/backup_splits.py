@@ -6,11 +6,11 @@ The file is read once, and only an evenly spaced sample of its keys is kept. The
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-from madkv.console import clear_progress
 from madkv.errors import Rejected
+from madkv.host.console import clear_progress
+from madkv.operate.admin_client import RESTORING_PREFIX
 from madkv.operate.backup import byte_progress
 from madkv.operate.backup_file import BackupReader
-from madkv.operate.groups import RESTORING_PREFIX
 
 SAMPLE_KEYS_MAX = 1 << 15
 """The sample is halved when it grows beyond this. A split is then off by at most 1/16,384 of all keys per group."""

@@ -11,15 +11,15 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall
 from twisted.logger import Logger
 
-from madkv.addresses import Address
 from madkv.errors import InvalidArgument, MadKVError, Rejected
+from madkv.host.os_errors import explain, explain_write
 from madkv.machine.peer_queries import QUERY_SECONDS_MAX, Peers
+from madkv.model.addresses import Address
+from madkv.model.rights import OPEN, Identity, Table
 from madkv.node.process import Process
-from madkv.os_errors import explain, explain_write
 from madkv.pki import invitations, rotation
 from madkv.pki.authority import Authority, private_pem
 from madkv.pki.machine_certificates import own_key
-from madkv.rights import OPEN, Identity, Table
 from madkv.storage.files import is_disk_full
 from madkv.storage.spare import SPARE_BYTES, fill_spare
 from madkv.wire import codec

@@ -19,7 +19,7 @@ from twisted.internet.protocol import Factory
 from twisted.internet.threads import deferToThread
 
 from madkv.errors import Rejected
-from madkv.local.processes import stop_processes
+from madkv.host.processes import stop_processes
 from madkv.machine.pipe import Exit, Pipe, Poll, Reload, Report, Scrape, Scraped, Start
 from madkv.monitor.probes import STARTING
 from madkv.node.process import EXIT_FAILED, STOP_SECONDS_MAX, Process

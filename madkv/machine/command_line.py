@@ -8,14 +8,14 @@ from pathlib import Path
 
 from twisted.internet.abstract import isIPAddress, isIPv6Address
 
-from madkv.addresses import WILDCARDS, Address, is_loopback, parse_addresses, show_address
 from madkv.errors import InvalidArgument, Rejected
+from madkv.host.local_addresses import advertised, is_local, resolve
 from madkv.limits import PARTITIONS_MAX, REPLICAS_MAX
-from madkv.local_addresses import advertised, is_local, resolve
 from madkv.machine.data_directory import DEFAULT_ADDRESS
 from madkv.machine.decision import Request, Secret
+from madkv.model.addresses import WILDCARDS, Address, is_loopback, parse_addresses, show_address
+from madkv.model.settings import Settings, about
 from madkv.monitor.option import parse_http
-from madkv.settings import Settings, about
 from madkv.storage.machine_record import MachineRecord
 from madkv.tls import tls_files
 

@@ -21,21 +21,20 @@ from shutil import rmtree
 
 import attrs
 
-from madkv.addresses import Address, parse_address, show_address
-from madkv.advice import REJOIN
 from madkv.client.certificates import DIRECTORY as CERTIFICATES
 from madkv.errors import InvalidArgument, MadKVError, Rejected
-from madkv.local.processes import wait_until_unused
-from madkv.local_addresses import LOOPBACK
+from madkv.host.local_addresses import LOOPBACK
+from madkv.host.os_errors import holder_of_lock, reason
+from madkv.host.small_files import read_bytes, read_text
 from madkv.machine.decision import Local, Phase
 from madkv.machine.force_new_cluster import ALONE, force_new_cluster
 from madkv.manager.logged_state import removed_machines, stopped_state
+from madkv.model.addresses import Address, parse_address, show_address
+from madkv.model.advice import REJOIN
+from madkv.model.partitions import MANAGERS
 from madkv.node.address_cache import AddressCache
 from madkv.node.clones import CloneGuard
 from madkv.node.process import STOP_SECONDS_MAX
-from madkv.os_errors import holder_of_lock, reason
-from madkv.partitions import MANAGERS
-from madkv.small_files import read_bytes, read_text
 from madkv.storage.data_file import release_reserve
 from madkv.storage.directory import (
     ADDRESSES_FILE,
@@ -48,6 +47,7 @@ from madkv.storage.directory import (
     new_disk_id,
     parse_disk_id,
     read_identity,
+    wait_until_unused,
     write_durably,
 )
 from madkv.storage.machine_record import RECORD_FILE, MachineRecord, RecordFile, TLSMode, read_record

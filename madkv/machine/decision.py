@@ -9,11 +9,11 @@ from enum import Enum, auto
 
 import attrs
 
-from madkv.addresses import Address, is_loopback, show_address
-from madkv.advice import REJOIN
 from madkv.errors import Rejected, Removed
 from madkv.machine.answers import Answers, Peer
 from madkv.manager.cluster_state import VOTERS_MAX
+from madkv.model.addresses import Address, is_loopback, show_address
+from madkv.model.advice import REJOIN
 from madkv.raft.configuration import Configuration
 from madkv.storage.machine_record import MachineRecord, TLSMode
 from madkv.tls import TLSFiles

@@ -11,18 +11,18 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
-from madkv.addresses import Address, parse_addresses, show_address
 from madkv.client.certificates import DIRECTORY_VARIABLE
-from madkv.console import fail, say, tell
 from madkv.errors import InvalidArgument, MadKVError, Rejected
+from madkv.host.console import fail, say, tell
+from madkv.host.small_files import read_bytes
 from madkv.limits import ATTEMPT_SECONDS_MAX
 from madkv.machine.decision import STARTING_SECONDS_MAX
+from madkv.model.addresses import Address, parse_addresses, show_address
 from madkv.pki.authority import CA, DEFAULT_CLIENT, EPOCH, FOREVER, files, has_signed
 from madkv.pki.invitations import Secret, fingerprint
 from madkv.pki.machine_certificates import begin, own_key
 from madkv.pki.refresh import ask_machine, refresh
 from madkv.rpc.tls_context import fetch_chain
-from madkv.small_files import read_bytes
 from madkv.storage.directory import write_durably
 from madkv.wire import codec
 

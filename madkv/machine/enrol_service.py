@@ -16,13 +16,14 @@ from twisted.internet.protocol import Factory
 from twisted.internet.threads import deferToThreadPool
 
 from madkv.errors import MadKVError, Rejected, Removed
+from madkv.host.small_files import read_bytes
+from madkv.model.rights import key_hash
+from madkv.model.roles import CLIENT, SCHEME
 from madkv.operate.rights import admit
 from madkv.pki.authority import CA, EPOCH, Authority
 from madkv.pki.invitations import Invitation, has_pending_row, restore, use
-from madkv.rights import key_hash
 from madkv.rpc.protocol import BoxProtocol
-from madkv.small_files import read_bytes
-from madkv.tls import CLIENT, SCHEME, SHUT_OUT
+from madkv.tls import SHUT_OUT
 from madkv.wire import codec
 from madkv.wire.boxes import ASK, COMMAND, Box, field
 

@@ -11,17 +11,17 @@ from pathlib import Path
 
 import attrs
 
-from madkv.addresses import Address
 from madkv.errors import Rejected
+from madkv.host.small_files import read_text
 from madkv.levels import LATEST
 from madkv.manager.cluster_state import cluster_id
 from madkv.manager.logged_state import READ_BYTES, state_in
-from madkv.partitions import MANAGERS
+from madkv.model.addresses import Address
+from madkv.model.partitions import MANAGERS
+from madkv.model.rights import OPEN, Table
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.messages import Entry, EntryKind, HardState
-from madkv.rights import OPEN, Table
-from madkv.small_files import read_text
-from madkv.state.operations import GoAlone, Move, Operation, SetRights, WriteBatch, decode, encode
+from madkv.state.operations import ForceNewCluster, Move, Operation, SetRights, WriteBatch, decode, encode
 from madkv.state.session_rows import RIGHTS_KEY
 from madkv.storage.batch import Batch
 from madkv.storage.directory import (
@@ -72,7 +72,7 @@ def force_new_cluster(root: Path, number: int, address: Address, allow_partial: 
             raise Rejected(f"{root} has no complete copy of the data: this machine was still joining")
         if len(servers) != fsm.settings.partitions:
             raise Rejected(f"{root} has {len(servers)} of {fsm.settings.partitions} partitions: put the others back")
-        for_manager: list[Operation] = [GoAlone(*me)]
+        for_manager: list[Operation] = [ForceNewCluster(*me)]
         if (MANAGERS, number) not in fsm.slots:
             if fsm.level < REMOVED_ALONE_LEVEL:
                 raise Rejected(

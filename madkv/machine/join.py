@@ -4,12 +4,12 @@ from collections.abc import Sequence
 
 import attrs
 
-from madkv.addresses import Address, show_address, show_nodes
 from madkv.errors import MadKVError
 from madkv.levels import LATEST
 from madkv.limits import ATTEMPT_SECONDS_MAX
 from madkv.machine.peer_queries import Peers
-from madkv.node_id import parse_node
+from madkv.model.addresses import Address, show_address, show_nodes
+from madkv.model.node_id import parse_node
 from madkv.wire import codec
 
 

@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
-from madkv.addresses import WILDCARDS, show_address
 from madkv.errors import Rejected
-from madkv.local_addresses import LOOPBACK
+from madkv.host.local_addresses import LOOPBACK
+from madkv.host.os_errors import explain, explain_write
 from madkv.machine.children import Child, Children
 from madkv.machine.data_directory import DataDirectory, lost_node
 from madkv.machine.decision import LEADERLESS_SECONDS_MAX, Action, Request, have_peers_joined
@@ -20,16 +20,16 @@ from madkv.machine.pipe import Poll, Start
 from madkv.manager.cluster_state import ClusterState
 from madkv.manager.manager import Manager
 from madkv.manager.service import LocalCA
+from madkv.model.addresses import WILDCARDS, show_address
+from madkv.model.partitions import MANAGERS, group_name
+from madkv.model.settings import Settings, port_offset, shifted
 from madkv.monitor.option import http_port
 from madkv.monitor.probes import process_not_ready
 from madkv.node.node import Node
 from madkv.node.options import Setup
 from madkv.node.process import Issuer, Process
-from madkv.os_errors import explain, explain_write
-from madkv.partitions import MANAGERS, group_name
 from madkv.raft.configuration import Configuration
 from madkv.server.clustered import ClusteredServer
-from madkv.settings import Settings, port_offset, shifted
 from madkv.storage.files import is_disk_full
 from madkv.storage.machine_record import RecordFile
 from madkv.tls import TLSFiles

@@ -12,13 +12,13 @@ from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.internet.interfaces import IAddress
 from twisted.internet.protocol import Factory
 
-from madkv.addresses import Address, parse_address, parse_addresses, show_address
 from madkv.errors import MadKVError, ProtocolError, Rejected, Removed, TLSError
+from madkv.host.os_errors import holder_of_port
 from madkv.limits import UNIDENTIFIED_MAX
 from madkv.machine.answers import Answer, Peer
+from madkv.model.addresses import Address, parse_address, parse_addresses, show_address
+from madkv.model.node_id import parse_node
 from madkv.node.node import ALL_ROLES, ANY_IPV4, ANY_IPV6
-from madkv.node_id import parse_node
-from madkv.os_errors import holder_of_port
 from madkv.rpc.client import CONNECTION_ERRORS, RPCClientProtocol, dial
 from madkv.rpc.protocol import BoxProtocol
 from madkv.status.query import Status, read_status

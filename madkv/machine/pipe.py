@@ -18,8 +18,8 @@ from typing import Any
 import attrs
 from twisted.protocols.basic import Int32StringReceiver
 
-from madkv.addresses import Address
 from madkv.limits import MIB
+from madkv.model.addresses import Address
 from madkv.node.options import Setup
 from madkv.tls import TLSFiles
 

@@ -7,18 +7,18 @@ from functools import partial
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
-from madkv.addresses import show_address
-from madkv.console import say, tell
 from madkv.errors import MadKVError, Removed
+from madkv.host.console import say, tell
+from madkv.host.os_errors import explain_write
 from madkv.machine.command_line import request_of
 from madkv.machine.data_directory import DataDirectory
 from madkv.machine.decision import Action
 from madkv.machine.machine import Machine
 from madkv.machine.startup import Startup
+from madkv.model.addresses import show_address
 from madkv.node.logs import last_line, log_to_stderr
 from madkv.node.process import EXIT_FAILED, EXIT_REMOVED, Process
 from madkv.node.reactor import installed_reactor
-from madkv.os_errors import explain_write
 from madkv.storage.machine_record import TLSMode
 
 PROGRAM = "madkv start"

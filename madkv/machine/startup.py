@@ -15,7 +15,6 @@ import attrs
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
-from madkv.addresses import PORT_MAX
 from madkv.client.certificates import DIRECTORY as CERTIFICATES
 from madkv.errors import Busy, InvalidArgument, MadKVError, Rejected, Removed
 from madkv.limits import RETRY_SECONDS_MAX
@@ -37,6 +36,7 @@ from madkv.machine.decision import (
 from madkv.machine.join import Joined, join, publish_separate_managers
 from madkv.machine.machine import Machine
 from madkv.machine.peer_queries import Peers, StartupPort
+from madkv.model.addresses import PORT_MAX
 from madkv.node.process import Process
 from madkv.storage.machine_record import MachineRecord
 from madkv.tls import TLSFiles

@@ -10,11 +10,11 @@ lists another replica's address in its place.
 
 from contextlib import suppress
 
-from madkv.addresses import WILDCARDS, Address, is_loopback, parse_nodes, show_address
 from madkv.errors import Busy, InvalidArgument, Rejected
 from madkv.manager.address_order import SLOW, Place
 from madkv.manager.context import ManagerContext
-from madkv.partitions import MANAGERS, PartitionMap
+from madkv.model.addresses import WILDCARDS, Address, is_loopback, parse_nodes, show_address
+from madkv.model.partitions import MANAGERS, PartitionMap
 from madkv.state.operations import Move
 from madkv.wire import codec
 from madkv.wire.features import MOVE_LEVEL

@@ -12,9 +12,9 @@ running.
 
 from collections.abc import Awaitable, Callable, Mapping
 
-from madkv.addresses import Address, show_address
 from madkv.errors import Rejected
 from madkv.manager.cluster_state import ClusterState
+from madkv.model.addresses import Address, show_address
 
 Place = tuple[int, int]
 """A node's partition (or MANAGERS) and replica number."""

@@ -28,10 +28,10 @@ from twisted.python.failure import Failure
 
 from madkv.errors import Busy, InvalidArgument, MadKVError, ProtocolError, Rejected
 from madkv.manager.cluster_state import cluster_id
+from madkv.model.settings import Settings, check_ports
 from madkv.raft.configuration import DISK_ID_BYTES, Configuration, Member
 from madkv.rpc.client import CONNECTION_ERRORS
 from madkv.rpc.log_throttle import TransientFailureLog
-from madkv.settings import Settings, check_ports
 from madkv.wire import codec
 from madkv.wire.boxes import Box
 

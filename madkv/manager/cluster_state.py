@@ -12,17 +12,17 @@ from hashlib import sha256
 
 import attrs
 
-from madkv.addresses import PORT_MAX, Address, show_address
-from madkv.advice import REJOIN, after_retirement
 from madkv.errors import Busy, Rejected, Removed
 from madkv.limits import REPLICAS_MAX
 from madkv.manager.slot import Slot
-from madkv.partitions import MANAGERS, PartitionMap, group_name
+from madkv.model.addresses import PORT_MAX, Address, show_address
+from madkv.model.advice import REJOIN, after_retirement
+from madkv.model.partitions import MANAGERS, PartitionMap, group_name
+from madkv.model.ranges import KeyRange, Ownership
+from madkv.model.rights import OPEN
+from madkv.model.settings import Settings, check_ports
 from madkv.raft.configuration import Configuration, Member
-from madkv.ranges import KeyRange, Ownership
-from madkv.rights import OPEN
-from madkv.settings import Settings, check_ports
-from madkv.state.operations import Appoint, Dismiss, FillManager, Found, Join, Move, Register
+from madkv.state.operations import BootstrapCluster, Demote, FillManager, Join, Move, Promote, Register
 from madkv.wire.features import MACHINES_LEVEL
 
 NAMES_SHOWN = 8
@@ -41,7 +41,7 @@ class ClusterState:
     """The settings, slots and addresses of a cluster. Only `ClusterFSM` modifies them."""
 
     def __init__(self) -> None:
-        self.founded: Found | None = None
+        self.founded: BootstrapCluster | None = None
         """The entry that bootstrapped the cluster; None until then."""
         self.slots: dict[tuple[int, int], Slot] = {}
         """Slots by partition (or MANAGERS) and replica. Unused slots are absent."""
@@ -109,7 +109,7 @@ class ClusterState:
 
     def to_change(
         self, partition: int, ready: Collection[Member], silent: Collection[Member] = ()
-    ) -> Appoint | Dismiss | None:
+    ) -> Promote | Demote | None:
         """Return the promotion or demotion that a group needs now, if any.
 
         The group's leader reports which standbys are `ready` (caught up) and which are `silent` (possibly dead, so no
@@ -122,13 +122,13 @@ class ClusterState:
         votes = self.votes(partition)
         if votes % 2 == 0:  # a voting machine has left
             if caught_up:
-                return Appoint(partition, tuple(caught_up[:1]))
+                return Promote(partition, tuple(caught_up[:1]))
             if any(not slots[number].is_vacant and member not in silent for number, member in standbys.items()):
                 return None  # Wait for that standby to catch up.
-            return Dismiss(partition, max(slots.keys() - standbys, key=lambda each: (slots[each].is_catching_up, each)))
+            return Demote(partition, max(slots.keys() - standbys, key=lambda each: (slots[each].is_catching_up, each)))
         if any(slot.is_vacant or slot.is_catching_up for slot in slots.values()):
             return None  # one change at a time
-        return Appoint(partition, tuple(caught_up[:2])) if len(caught_up) > 1 and votes + 2 <= VOTERS_MAX else None
+        return Promote(partition, tuple(caught_up[:2])) if len(caught_up) > 1 and votes + 2 <= VOTERS_MAX else None
 
     def numbers_left(self, partition: int) -> tuple[int, ...]:
         """Return the numbers of removed machines that have not been reused. Their replicas must not be members of the

@@ -5,16 +5,16 @@ from pathlib import Path
 
 import attrs
 
-from madkv.addresses import Address
 from madkv.errors import Busy, InvalidArgument
 from madkv.manager.address_order import Place, Probe
 from madkv.manager.cluster_state import ClusterState
-from madkv.node_id import parse_node
-from madkv.partitions import MANAGERS
+from madkv.model.addresses import Address
+from madkv.model.node_id import parse_node
+from madkv.model.partitions import MANAGERS
+from madkv.model.settings import Settings
 from madkv.raft.configuration import Configuration, Member
 from madkv.replica.proposals import result_of
 from madkv.replica.replica import Replica
-from madkv.settings import Settings
 from madkv.state.operations import Operation
 
 

@@ -17,9 +17,9 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IDelayedCall
 from twisted.logger import Logger
 
-from madkv.addresses import Address
 from madkv.limits import REPLICAS_MAX
 from madkv.manager.cluster_state import ClusterState
+from madkv.model.addresses import Address
 
 POLL_SECONDS = 10.0
 REPORT_SECONDS = 3 * POLL_SECONDS

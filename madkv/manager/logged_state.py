@@ -9,11 +9,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from madkv.addresses import show_address
 from madkv.errors import MadKVError
 from madkv.manager.placement import ClusterFSM
+from madkv.model.addresses import show_address
+from madkv.model.partitions import MANAGERS
 from madkv.node.replica_host import ReplicaHost
-from madkv.partitions import MANAGERS
 from madkv.raft.configuration import Configuration
 from madkv.raft.messages import Entry, EntryKind
 from madkv.state.operations import decode
@@ -89,8 +89,8 @@ class LoggedState:
         return self._replayed
 
     def why_unavailable(self) -> str | None:
-        """If the cluster is bootstrapped but this manager has not applied the `Found` entry yet, return what it is
-        waiting for. Otherwise return None.
+        """If the cluster is bootstrapped but this manager has not applied the `BootstrapCluster` entry yet, return what
+        it is waiting for. Otherwise return None.
         """
         if self._applied.founded is not None or (state := self.latest()).founded is None:
             return None

@@ -6,17 +6,17 @@ Until every replica of a group has registered, its disks hold no data, and sever
 
 from collections.abc import Callable
 
-from madkv.addresses import WILDCARDS, Address, is_loopback, show_address
 from madkv.errors import Busy, Rejected
 from madkv.levels import LATEST
 from madkv.manager.address_handlers import AddressHandlers
 from madkv.manager.address_order import SLOW
 from madkv.manager.context import ManagerContext
-from madkv.node_id import parse_node
-from madkv.partitions import MANAGERS
+from madkv.model.addresses import WILDCARDS, Address, is_loopback, show_address
+from madkv.model.node_id import parse_node
+from madkv.model.partitions import MANAGERS
 from madkv.raft.configuration import Member
 from madkv.replica.interfaces import TICK_SECONDS
-from madkv.state.operations import Join, Move, Remove, Vacate
+from madkv.state.operations import Join, Move, Remove, RetireDisk
 from madkv.wire import codec
 from madkv.wire.features import MACHINES_LEVEL
 
@@ -127,7 +127,7 @@ class MachineHandlers:
             for place in (*managers, *sorted(disks.keys() - managers)):
                 slot = state.slots.get(place)  # A concurrent retry of this request may have replaced it already.
                 if slot is not None and slot.disk == disks[place] and not slot.is_vacant:
-                    await self._context.propose(Vacate(*place))
+                    await self._context.propose(RetireDisk(*place))
 
     async def remove(self, remove: Remove) -> None:
         """Remove a machine. Raises Rejected, NotLeader, Busy, Interrupted."""
@@ -142,4 +142,4 @@ class MachineHandlers:
         parse_node(name)
         await self._context.read_barrier()
         self._context.founded()
-        await self._context.propose(Vacate(*self._context.place_of(name)))
+        await self._context.propose(RetireDisk(*self._context.place_of(name)))

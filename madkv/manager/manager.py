@@ -11,7 +11,6 @@ from typing import Any
 from twisted.internet.defer import Deferred
 from twisted.internet.error import ConnectionClosed
 
-from madkv.addresses import Address, show_address
 from madkv.errors import MadKVError, Rejected, UnknownCommand, shown
 from madkv.manager.address_order import SLOW, Place
 from madkv.manager.bootstrap import Bootstrap, IntroduceRequest, IntroduceResponse
@@ -21,16 +20,17 @@ from madkv.manager.placement import ClusterFSM
 from madkv.manager.service import LocalCA
 from madkv.manager.serving import ServingManager
 from madkv.manager.starting import StartingManager
+from madkv.model.addresses import Address, show_address
+from madkv.model.node_id import parse_node
+from madkv.model.partitions import MANAGERS
+from madkv.model.settings import Settings
 from madkv.node.node import Node
 from madkv.node.options import Setup
 from madkv.node.process import Process
 from madkv.node.replica_host import Dependencies
-from madkv.node_id import parse_node
-from madkv.partitions import MANAGERS
 from madkv.raft.configuration import Configuration, Member
 from madkv.replica.interfaces import FSM
 from madkv.rpc.client import CONNECTION_ERRORS, RPCClientProtocol, dial
-from madkv.settings import Settings
 from madkv.storage.overlay import OverlaidPairs
 from madkv.wire import codec
 from madkv.wire.boxes import Box

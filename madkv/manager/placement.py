@@ -3,7 +3,7 @@
 `ClusterFSM` is to the managers' group what `StateMachine` is to a server group: only log entries change it, identically
 on every manager. A slot (see `cluster_state`) goes through these states:
 
-    unused --Register--> a disk --Vacate--> vacant --Register, FillManager--> another disk, catching up --> a disk
+    unused --Register--> a disk --RetireDisk--> vacant --Register, FillManager--> another disk, catching up --> a disk
 
 Only one disk per group can be replaced at a time. A sole replica's disk cannot be replaced, since no other replica has
 its data.
@@ -13,13 +13,13 @@ that clients refresh their map.
 
 A joining *machine* gets a number, and the slot with that number in every group, all on one disk and at one address, or
 at consecutive ports if the store has a port per partition. It starts as a *standby*: its replicas are learners.
-`Appoint` promotes two of a group's standbys at a time, which keeps the number of voters odd. `Remove` deletes all of a
+`Promote` makes two standbys of a group voters at once, which keeps the number of voters odd. `Remove` deletes all of a
 machine's slots, which frees its number and permanently bans its disks. In each group in which the machine was a voter,
-either a standby is promoted or `Dismiss` demotes another voter.
+either a standby is promoted, or `Demote` makes another voter a standby.
 
 The applied state occupies the table that servers use for sessions. The managers' own group is partition 65,535. Rows:
 
-    f                       the Found entry: settings, the managers' first configuration, initial ranges
+    f                       the BootstrapCluster entry: settings, the managers' first configuration, initial ranges
     s, partition, replica   a slot: disk id, p2p ports, vacant and catching-up flags; one more byte for a standby
     c, partition            a group's first configuration
     a, partition, replica   a moved node's address and the epoch of the move; only the epoch if its machine was removed
@@ -34,38 +34,38 @@ from collections.abc import Iterable
 
 import attrs
 
-from madkv.addresses import Address, parse_address, show_address
 from madkv.errors import Busy, InvalidArgument, Rejected
 from madkv.levels import LEVEL_KEY, decode_level, encode_level
 from madkv.manager.cluster_state import ClusterState
 from madkv.manager.slot import Slot
-from madkv.partitions import MANAGERS
+from madkv.model.addresses import Address, parse_address, show_address
+from madkv.model.partitions import MANAGERS
+from madkv.model.rights import OPEN, Table
 from madkv.raft.configuration import DISK_ID_BYTES, Configuration, Member
-from madkv.rights import OPEN, Table
 from madkv.state.listeners import Listeners
 from madkv.state.operations import (
-    Appoint,
-    Dismiss,
+    BootstrapCluster,
+    Demote,
     Evict,
     FillManager,
-    Found,
-    GoAlone,
+    ForceNewCluster,
     Join,
     Move,
     Operation,
     Outcome,
+    Promote,
     RaiseLevel,
     Register,
     Remove,
+    RetireDisk,
     SetRights,
-    Vacate,
     decode,
     encode,
 )
 from madkv.state.session_rows import TIME_KEY, decode_time, encode_time
 from madkv.wire.features import FORMER_ADDRESSES_LEVEL
 
-_FOUND_KEY, _RIGHTS_KEY = b"f", b"g"
+_BOOTSTRAP_KEY, _RIGHTS_KEY = b"f", b"g"
 _SLOT_KEY = struct.Struct(">cHH")
 _FIRST_KEY = struct.Struct(">cH")
 _EPOCH = struct.Struct(">Q")
@@ -93,7 +93,7 @@ class ClusterFSM(ClusterState):
         """Apply the operation at `index`, which must follow `last_applied`. Return the error if it is refused."""
         self.skip(index)
         self.time_ms = max(self.time_ms, time_ms)
-        if self.founded is None and not isinstance(operation, (RaiseLevel, SetRights, Found)):
+        if self.founded is None and not isinstance(operation, (RaiseLevel, SetRights, BootstrapCluster)):
             return Rejected("the cluster is not bootstrapped yet")
         try:
             match operation:
@@ -102,27 +102,27 @@ class ClusterFSM(ClusterState):
                     self._changed[LEVEL_KEY] = encode_level(self.level)
                 case SetRights():
                     return self._set_rights(operation.table)
-                case Found():
-                    self._found(operation)
+                case BootstrapCluster():
+                    self._bootstrap(operation)
                 case Register() | FillManager():
                     self._register(operation)
                 case Move():
                     self._move(operation)
-                case Vacate():
-                    self._vacate(operation.partition, operation.replica)
+                case RetireDisk():
+                    self._retire_disk(operation.partition, operation.replica)
                 case Join():
                     self._join(operation)
-                case Appoint():
-                    self._appoint(operation)
+                case Promote():
+                    self._promote(operation)
                 case Remove():
                     self._remove(operation.disk)
                 case Evict():
                     if operation.table.version > self.rights.version:
                         self._remove(operation.disk)
                     return self._set_rights(operation.table)
-                case Dismiss():
-                    self._dismiss(operation.partition, operation.replica)
-                case GoAlone():
+                case Demote():
+                    self._demote(operation.partition, operation.replica)
+                case ForceNewCluster():
                     self._force_new_cluster(Member(operation.replica, operation.disk))
         except (Rejected, Busy) as refusal:
             return refusal
@@ -184,9 +184,9 @@ class ClusterFSM(ClusterState):
                 self.level = decode_level(row)
             elif key == _RIGHTS_KEY:
                 self.rights = Table.decode(row)
-            elif key == _FOUND_KEY:
+            elif key == _BOOTSTRAP_KEY:
                 _, founded = decode(row)
-                if not isinstance(founded, Found):
+                if not isinstance(founded, BootstrapCluster):
                     raise ValueError("the Found row contains another operation")
                 self.epoch = max(self.epoch, 1)
                 self._set_founded(founded)
@@ -211,23 +211,23 @@ class ClusterFSM(ClusterState):
                 raise ValueError(f"the key {key[:40]!r} does not belong in a manager's table")
         self.addresses |= moved
         for place in self.left:
-            self.addresses.pop(place, None)  # an original member's address is stored in the Found row
+            self.addresses.pop(place, None)  # an original member's address is stored in the BootstrapCluster row
         self.last_applied = last_applied
         self.rights_changed(self.rights)
 
     # --- Transitions, which raise without changing anything if they are refused ---------------------------------------
 
-    def _found(self, found: Found) -> None:
+    def _bootstrap(self, bootstrap: BootstrapCluster) -> None:
         if self.founded is not None:
-            if difference := self.settings.difference(found.settings):
+            if difference := self.settings.difference(bootstrap.settings):
                 raise Rejected(f"this cluster was bootstrapped with {difference}")
             return
         self.epoch = 1
-        self._set_founded(found)
-        self._changed[_FOUND_KEY] = encode(0, found)
-        for member in found.managers.voters:
+        self._set_founded(bootstrap)
+        self._changed[_BOOTSTRAP_KEY] = encode(0, bootstrap)
+        for member in bootstrap.managers.voters:
             self._set_slot(MANAGERS, member.replica, Slot(member.disk))
-        self._set_first(MANAGERS, found.managers)
+        self._set_first(MANAGERS, bootstrap.managers)
 
     def _set_rights(self, table: Table) -> bool:
         """Return whether this is the table now. An edit of an outdated version is not, but a retry is."""
@@ -236,8 +236,8 @@ class ClusterFSM(ClusterState):
             self.rights_changed(table)
         return table == self.rights
 
-    def _set_founded(self, found: Found) -> None:
-        self.founded, self.addresses = found, found.settings.addresses
+    def _set_founded(self, bootstrap: BootstrapCluster) -> None:
+        self.founded, self.addresses = bootstrap, bootstrap.settings.addresses
 
     def _register(self, claim: Register | FillManager) -> None:
         if isinstance(claim, Register):
@@ -248,7 +248,7 @@ class ClusterFSM(ClusterState):
         if partition not in self.first_configurations and len(wanted.voters) == self.group_size(partition):
             self._set_first(partition, wanted)
 
-    def _vacate(self, partition: int, replica: int) -> None:
+    def _retire_disk(self, partition: int, replica: int) -> None:
         if replica not in self.replicas(partition):
             raise Rejected("this cluster has no such node")
         name = self.name_of(partition, replica)
@@ -290,8 +290,8 @@ class ClusterFSM(ClusterState):
         for partition in (*range(self.settings.partitions), MANAGERS):
             self._set_address(partition, number, self.settings.address_of(partition, join.address))
 
-    def _appoint(self, appoint: Appoint) -> None:
-        partition, replicas = appoint.partition, appoint.replicas
+    def _promote(self, promote: Promote) -> None:
+        partition, replicas = promote.partition, promote.replicas
         slots = {replica: self.slots.get((partition, replica)) for replica in replicas}
         if (self.votes(partition) + len(slots)) % 2 == 0:
             raise Rejected("a group must have an odd number of voters")
@@ -338,7 +338,7 @@ class ClusterFSM(ClusterState):
             _EPOCH.pack(self.epoch) + ",".join(map(show_address, lost)).encode()
         )
         self.founded = attrs.evolve(self.founded, managers=first)
-        self._changed[_FOUND_KEY] = encode(0, self.founded)
+        self._changed[_BOOTSTRAP_KEY] = encode(0, self.founded)
         for place, slot in list(self.slots.items()):
             if place[1] == me.replica:
                 self._ban_disk(slot.disk)
@@ -350,7 +350,7 @@ class ClusterFSM(ClusterState):
             if (partition, me.replica) not in self.slots:  # It was removed. A `Move` follows with its address.
                 self._set_slot(partition, me.replica, Slot(me.disk))
 
-    def _dismiss(self, partition: int, replica: int) -> None:
+    def _demote(self, partition: int, replica: int) -> None:
         slot = self.slots.get((partition, replica))
         if slot is None or slot.is_standby or self.votes(partition) % 2:
             raise Rejected(f"{self.name_of(partition, replica)} remains a voter")

@@ -8,7 +8,7 @@ from collections import Counter
 from functools import lru_cache
 
 from madkv.manager.cluster_state import ClusterState
-from madkv.partitions import MANAGERS
+from madkv.model.partitions import MANAGERS
 
 Machines = tuple[int, ...]
 

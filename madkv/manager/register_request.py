@@ -4,13 +4,13 @@ from collections.abc import Collection
 
 import attrs
 
-from madkv.addresses import (
+from madkv.errors import InvalidArgument
+from madkv.limits import REPLICAS_MAX
+from madkv.model.addresses import (
     Address,
     parse_address,
     parse_addresses,
 )
-from madkv.errors import InvalidArgument
-from madkv.limits import REPLICAS_MAX
 from madkv.raft.configuration import DISK_ID_BYTES, Configuration, Member
 from madkv.state.operations import Register
 from madkv.wire import codec

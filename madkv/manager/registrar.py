@@ -6,7 +6,6 @@ from pathlib import Path
 
 import attrs
 
-from madkv.addresses import Address, show_address, show_nodes
 from madkv.errors import Busy, NotLeader, Rejected, shown
 from madkv.manager.address_handlers import AddressHandlers
 from madkv.manager.address_order import Place, check_order
@@ -15,7 +14,8 @@ from madkv.manager.context import ManagerContext
 from madkv.manager.preferred_leaders import preferred_leaders
 from madkv.manager.register_request import RegisterRequest
 from madkv.manager.slot import Slot
-from madkv.partitions import MANAGERS
+from madkv.model.addresses import Address, show_address, show_nodes
+from madkv.model.partitions import MANAGERS
 from madkv.raft.configuration import Configuration, Member
 from madkv.state.operations import FillManager, Register
 from madkv.wire import codec

@@ -1,4 +1,4 @@
-"""A manager's handlers for the rights table (`madkv.rights`).
+"""A manager's handlers for the rights table (`madkv.model.rights`).
 
 Operators read the table, edit it, and write it back with the next version, which fails if another edit came first. So
 no rule of editing is replicated, and only the finished table is in the log.
@@ -10,10 +10,10 @@ import attrs
 
 from madkv.errors import InvalidArgument, Rejected
 from madkv.manager.cluster_state import ClusterState
-from madkv.partitions import MANAGERS
+from madkv.model.partitions import MANAGERS
+from madkv.model.rights import OPEN, Table
 from madkv.replica.proposals import result_of
 from madkv.replica.replica import Replica
-from madkv.rights import OPEN, Table
 from madkv.state.operations import Evict, SetRights
 from madkv.wire import codec
 from madkv.wire.boxes import Box
@@ -41,7 +41,8 @@ class RightsKeeper:
     def initial(self) -> SetRights | None:
         """Return the entry that closes a new store with its own CA, if it is still needed.
 
-        It precedes `Found`. Otherwise a crash between the two would leave a store that looks upgraded, and is open.
+        It precedes `BootstrapCluster`. Otherwise a crash between the two would leave a store that looks upgraded, and
+        is open.
         """
         if self._has_own_ca and self.state.level >= RIGHTS_LEVEL and not self.state.rights.version:
             return SetRights(attrs.evolve(self._inherited, version=1, is_closed=True, lists_keys=True))

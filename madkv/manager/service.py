@@ -6,15 +6,15 @@ from typing import Protocol
 
 from twisted.internet.interfaces import IReactorTime
 
-from madkv.addresses import parse_address, show_address
 from madkv.errors import Busy, InvalidArgument, Rejected
 from madkv.manager.authoriser import ManagerAuthoriser
 from madkv.manager.handlers import Handlers
 from madkv.manager.register_request import RegisterRequest
 from madkv.manager.rights_keeper import RightsKeeper
-from madkv.partitions import MANAGERS
+from madkv.model.addresses import parse_address, show_address
+from madkv.model.partitions import MANAGERS
+from madkv.model.rights import Identity, Table
 from madkv.raft.configuration import DISK_ID_BYTES
-from madkv.rights import Identity, Table
 from madkv.rpc.client_port import ClientPort
 from madkv.rpc.server import GroupAdmin, RPCServerFactory, RPCServerProtocol
 from madkv.state.operations import Join, Remove

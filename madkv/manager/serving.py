@@ -11,7 +11,6 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall
 from twisted.logger import Logger
 
-from madkv.addresses import Address, show_address
 from madkv.errors import Busy, MadKVError
 from madkv.manager.address_order import Place
 from madkv.manager.cluster_state import VOTERS_MAX, ClusterState
@@ -24,14 +23,15 @@ from madkv.manager.placement import ClusterFSM
 from madkv.manager.registrar import new_cluster_advice
 from madkv.manager.rights_keeper import RightsKeeper
 from madkv.manager.service import LocalCA, ManagerFactory
+from madkv.model.addresses import Address, show_address
+from madkv.model.partitions import MANAGERS
+from madkv.model.rights import OPEN
+from madkv.model.settings import Settings
 from madkv.node.replica_host import Dependencies, Owner
 from madkv.node.serving import Serving
-from madkv.partitions import MANAGERS
 from madkv.raft.configuration import Configuration
-from madkv.rights import OPEN
 from madkv.rpc.client_port import ClientPort
-from madkv.settings import Settings
-from madkv.state.operations import FillManager, Found, Operation
+from madkv.state.operations import BootstrapCluster, FillManager, Operation
 from madkv.wire.boxes import Box
 
 POLL_SECONDS = 0.3
@@ -105,7 +105,8 @@ class ServingManager(Serving):
     def _first(self) -> Configuration:
         """Return the managers' first configuration.
 
-        Until `Found` is applied, this is the configuration at the start of the log, which cannot have changed yet.
+        Until `BootstrapCluster` is applied, this is the configuration at the start of the log, which cannot have
+        changed yet.
         """
         return self._fsm.first_configurations.get(MANAGERS) or self.host.storage.configurations[0][1]
 
@@ -187,7 +188,7 @@ class ServingManager(Serving):
                 return
 
     def _update_cluster(self, released: Any) -> None:
-        """Propose `Found` or, after that, take one step towards the managers' target configuration."""
+        """Propose `BootstrapCluster` or, after that, take one step towards the managers' target configuration."""
         host, settings = self.host, self._settings
         if isinstance(released, MadKVError):
             return
@@ -196,7 +197,9 @@ class ServingManager(Serving):
                 if (closing := self.service.keeper.initial()) is not None:
                     host.replica.propose(closing, self._closed)
                 else:
-                    self._propose(Found(settings, self._first(), initial_ranges(settings.partitions, settings.splits)))
+                    self._propose(
+                        BootstrapCluster(settings, self._first(), initial_ranges(settings.partitions, settings.splits))
+                    )
             return
         self._node.former.start_polling()
         core, wanted = host.replica.core, self._fsm.wanted(MANAGERS)
@@ -219,7 +222,7 @@ class ServingManager(Serving):
                 self._propose(change)
 
     def _closed(self, outcome: object) -> None:
-        """Propose `Found` as soon as the first rights table is applied."""
+        """Propose `BootstrapCluster` as soon as the first rights table is applied."""
         if outcome is True:
             self.leadership_changed()
 

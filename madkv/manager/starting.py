@@ -5,7 +5,7 @@ from typing import Any
 
 from madkv.errors import Busy
 from madkv.manager.service import ManagerService
-from madkv.rights import OPEN, Table
+from madkv.model.rights import OPEN, Table
 from madkv.rpc.client_port import ClientPort
 from madkv.rpc.starting import NoGroup, StartingProtocol
 from madkv.wire import codec

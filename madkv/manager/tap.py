@@ -5,13 +5,13 @@ from functools import partial
 from twisted.application.service import IService
 from twisted.python import usage
 
-from madkv.addresses import parse_addresses
 from madkv.limits import REPLICAS_MAX
 from madkv.manager.manager import Manager
+from madkv.model.addresses import parse_addresses
+from madkv.model.partitions import MANAGERS
+from madkv.model.settings import Settings, check_group_size
 from madkv.node.daemon import daemon
 from madkv.node.options import COMMON_OPTIONS, NodeOptions, usage_errors
-from madkv.partitions import MANAGERS
-from madkv.settings import Settings, check_group_size
 
 
 class Options(NodeOptions):

@@ -5,9 +5,9 @@ from typing import Any
 
 from twisted.application.service import IService
 
-from madkv.addresses import Address, parse_address
-from madkv.advice import missing_package
 from madkv.errors import InvalidArgument
+from madkv.model.addresses import Address, parse_address
+from madkv.model.advice import missing_package
 
 LOOPBACK = "127.0.0.1"
 NEEDED = "prometheus_client"

@@ -22,8 +22,8 @@ from twisted.logger import LimitedHistoryLogObserver, Logger
 from twisted.python.failure import Failure
 from twisted.web import http
 
-from madkv.addresses import show_address
 from madkv.limits import HTTP_CONNECTIONS_MAX, HTTP_HEADERS_MAX, HTTP_REQUEST_SECONDS_MAX
+from madkv.model.addresses import show_address
 from madkv.rpc.log_throttle import ThrottledLog
 
 HEADERS = {

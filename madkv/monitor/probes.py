@@ -4,8 +4,8 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from madkv.limits import READY_LAG_ENTRIES_MAX
+from madkv.model.node_id import NodeId, parse_node
 from madkv.monitor.daemon import ChildNodes, NodeInternals
-from madkv.node_id import NodeId, parse_node
 from madkv.raft.bounds import ELECTION_TICKS, SLOW_TICKS_MAX
 from madkv.replica.interfaces import TICK_SECONDS
 

@@ -15,7 +15,7 @@ from twisted.logger import Logger
 from twisted.web import http
 
 from madkv import __version__
-from madkv.addresses import Address, is_loopback, show_address
+from madkv.model.addresses import Address, is_loopback, show_address
 from madkv.monitor.daemon import ChildNodes, NodeInternals
 from madkv.monitor.metrics import CONTENT_TYPE, Metrics
 from madkv.monitor.port import JSON, Response, Route, Site

@@ -10,7 +10,7 @@ from typing import Any
 
 from madkv import __version__
 from madkv.histogram import SECONDS, quantile
-from madkv.node_id import NodeId, parse_node
+from madkv.model.node_id import NodeId, parse_node
 from madkv.status import health, machines
 from madkv.status.query import Status
 from madkv.status.survey import ClusterStatus

@@ -24,9 +24,9 @@ from threading import Lock
 from twisted.internet.abstract import isIPAddress, isIPv6Address
 from twisted.logger import Logger
 
-from madkv.addresses import Address, parse_address, show_address
 from madkv.errors import InvalidArgument
-from madkv.small_files import read_text
+from madkv.host.small_files import read_text
+from madkv.model.addresses import Address, parse_address, show_address
 from madkv.storage.directory import ADDRESSES_FILE, write_durably
 
 

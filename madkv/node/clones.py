@@ -21,7 +21,7 @@ from pathlib import Path
 import attrs
 
 from madkv.errors import Rejected
-from madkv.small_files import read_text
+from madkv.host.small_files import read_text
 from madkv.storage.directory import COPY_FILE, Identity, write_durably
 from madkv.wire import codec
 from madkv.wire.boxes import Box

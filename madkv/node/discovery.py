@@ -14,15 +14,15 @@ import attrs
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.defer import TimeoutError as DeferredTimeout
 
-from madkv.addresses import PORT_MAX, Address, show_address
 from madkv.errors import MadKVError
 from madkv.limits import PEER_CONNECT_SECONDS_MAX, PEER_HELLO_SECONDS_MAX, RETRY_SECONDS_MIN
+from madkv.model.addresses import PORT_MAX, Address, show_address
+from madkv.model.node_id import parse_node
+from madkv.model.settings import shifted
 from madkv.node.clones import CloneGuard
 from madkv.node.options import Setup
 from madkv.node.peers import PeerLinks
-from madkv.node_id import parse_node
 from madkv.rpc.client import CONNECTION_ERRORS, RPCClientProtocol, dial
-from madkv.settings import shifted
 from madkv.tls import check_hello
 from madkv.wire import codec
 from madkv.wire.boxes import Box

@@ -31,7 +31,7 @@ from twisted.logger import (
 from twisted.python import usage
 from twisted.python.failure import Failure
 
-from madkv.os_errors import reason
+from madkv.host.os_errors import reason
 
 LEVELS = tuple(level.name for level in LogLevel.iterconstants())
 FORMATS = ("text", "json")

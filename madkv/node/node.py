@@ -24,8 +24,11 @@ from twisted.internet.interfaces import IListeningPort, IReactorSocket
 from twisted.internet.threads import deferToThread
 from twisted.logger import Logger
 
-from madkv.addresses import Address, is_loopback, show_address
 from madkv.errors import MadKVError
+from madkv.host.os_errors import holder_of_port
+from madkv.model.addresses import Address, is_loopback, show_address
+from madkv.model.partitions import MANAGERS
+from madkv.model.roles import ROLES, name_of, roles_of
 from madkv.monitor.daemon import NodeInternals
 from madkv.node.address_cache import AddressCache
 from madkv.node.clones import CloneGuard
@@ -36,8 +39,6 @@ from madkv.node.peers import PeerLinks
 from madkv.node.process import STOP_SECONDS_MAX, Process, is_in_background
 from madkv.node.replica_host import Dependencies
 from madkv.node.serving import Serving
-from madkv.os_errors import holder_of_port
-from madkv.partitions import MANAGERS
 from madkv.raft.configuration import Configuration
 from madkv.replica.disk import DiskThread
 from madkv.replica.interfaces import FSM, Tuning
@@ -48,7 +49,7 @@ from madkv.rpc.starting import StartingProtocol
 from madkv.storage.directory import Directory, new_disk_id
 from madkv.storage.durable import DurableStorage
 from madkv.storage.overlay import OverlaidPairs
-from madkv.tls import ROLES, TLSFiles, name_of, roles_of
+from madkv.tls import TLSFiles
 
 if TYPE_CHECKING:  # at run time, OpenSSL is imported only with TLS
     from madkv.rpc.tls import Credentials

@@ -11,13 +11,13 @@ from typing import Any
 import attrs
 from twisted.python import usage
 
-from madkv.addresses import Address, parse_address, parse_addresses, show_address
 from madkv.errors import MadKVError
 from madkv.limits import REPLICAS_MAX
+from madkv.model.addresses import Address, parse_address, parse_addresses, show_address
+from madkv.model.partitions import MANAGERS, group_name
+from madkv.model.settings import shifted
 from madkv.monitor.option import OPTION, parse_http
 from madkv.node.logs import OPTIONS, check_log_options
-from madkv.partitions import MANAGERS, group_name
-from madkv.settings import shifted
 from madkv.tls import OPTIONS as TLS_OPTIONS
 from madkv.tls import TLSFiles, tls_files
 

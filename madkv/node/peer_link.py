@@ -12,7 +12,6 @@ from twisted.internet.protocol import connectionDone
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from madkv.addresses import Address, is_loopback, parse_address, show_address
 from madkv.errors import Busy, InvalidArgument, MadKVError, Rejected, Removed, UnknownCommand, VersionMismatch, shown
 from madkv.limits import (
     CLOSE_SECONDS_MAX,
@@ -22,6 +21,7 @@ from madkv.limits import (
     RETRY_SECONDS_MAX,
     RETRY_SECONDS_MIN,
 )
+from madkv.model.addresses import Address, is_loopback, parse_address, show_address
 from madkv.node.address_cache import AddressCache
 from madkv.node.clones import Incarnation
 from madkv.raft.configuration import Member

@@ -12,8 +12,6 @@ from twisted.internet.protocol import Factory, connectionDone
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from madkv.addresses import show_address
-from madkv.advice import REJOIN
 from madkv.errors import (
     Busy,
     InternalError,
@@ -35,6 +33,8 @@ from madkv.limits import (
     UNIDENTIFIED_MAX,
     UNIDENTIFIED_SECONDS_MAX,
 )
+from madkv.model.addresses import show_address
+from madkv.model.advice import REJOIN
 from madkv.node.peer_link import advertised_in
 from madkv.node.peers import PeerLinks
 from madkv.raft.configuration import DISK_ID_BYTES, Member

@@ -36,7 +36,6 @@ import attrs
 from twisted.internet.defer import Deferred, DeferredList
 from twisted.logger import Logger
 
-from madkv.addresses import Address, is_loopback, parse_address, show_address
 from madkv.errors import Busy, InvalidArgument
 from madkv.limits import (
     BOX_BYTES_MAX,
@@ -47,6 +46,7 @@ from madkv.limits import (
     REPLICAS_MAX,
     VALUE_BYTES_MAX,
 )
+from madkv.model.addresses import Address, is_loopback, parse_address, show_address
 from madkv.node.address_cache import AddressCache
 from madkv.node.clones import Incarnation
 from madkv.node.peer_link import HINTS_MAX, Link, OutgoingProtocol, PeerEvents

@@ -7,10 +7,10 @@ import attrs
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
-from madkv.addresses import WILDCARDS, parse_address
-from madkv.advice import REJOIN
 from madkv.errors import Rejected
 from madkv.limits import TRANSFER_LAG_ENTRIES_MAX
+from madkv.model.addresses import WILDCARDS, parse_address
+from madkv.model.advice import REJOIN
 from madkv.node.address_cache import AddressCache
 from madkv.node.clones import CloneGuard, Incarnation
 from madkv.node.discovery import Discovery
@@ -110,7 +110,7 @@ class ReplicaHost:
             draw=dependencies.draw,
             failed=failed,
             tuning=dependencies.tuning,
-            machine=self.fsm,
+            fsm=self.fsm,
             leadership_changed=self._leadership_changed,
             members_changed=role.members_changed,
         )

@@ -11,16 +11,16 @@ from pathlib import Path
 
 import attrs
 
-from madkv.addresses import show_address
-from madkv.console import run, tell
 from madkv.errors import ClusterUnreachable, InvalidArgument, MadKVError, Rejected, shown
+from madkv.host.console import run, tell
+from madkv.model.addresses import show_address
+from madkv.model.partitions import group_name
+from madkv.model.rights import Row, Table, checked_prefixes
 from madkv.operate import rights, rights_file
-from madkv.operate.groups import Groups
+from madkv.operate.admin_client import AdminClient
 from madkv.operate.new_ca import machines_in
 from madkv.operate.prune import pruned
 from madkv.operate.rights import NAME_CHARACTERS_MAX, Current, check_name
-from madkv.partitions import group_name
-from madkv.rights import Row, Table, checked_prefixes
 from madkv.shell.words import show
 from madkv.status.health import Statuses
 from madkv.status.query import PARALLEL_QUERIES_MAX, ask
@@ -54,11 +54,11 @@ def _warn_if_keyless(table: Table, name: str) -> None:
         tell(f"warning: no key is listed for {name}: use `madkv invite {name}`, or `madkv allow {name} --cert FILE`")
 
 
-def _with_tls(groups: Groups) -> Groups:
+def _with_tls(admin: AdminClient) -> AdminClient:
     """Raise Rejected without TLS. The managers do so too, but never see a command that leaves the table as it is."""
-    if not groups.has_tls:
+    if not admin.has_tls:
         raise Rejected("rights need TLS, because a program is known by its certificate: see docs/tls.md")
-    return groups
+    return admin
 
 
 def allow(options: argparse.Namespace) -> int:
@@ -75,7 +75,7 @@ def allow(options: argparse.Namespace) -> int:
                 raise Rejected(f"{name} has no rights to keep: give --read or --write")
             return rights.allowed(name, given, keys, table)
 
-        table = rights.change(_with_tls(Groups(options.managers)), edit)
+        table = rights.change(_with_tls(AdminClient(options.managers)), edit)
         _warn_if_keyless(table, name)
         return describe(name, table.programs[name])
 
@@ -97,16 +97,16 @@ def revoke(options: argparse.Namespace) -> int:
     def work() -> str:
         name = check_name(options.program)
         keys = {*options.key, *(_key_in(path, name) for path in options.cert)}
-        groups = _with_tls(Groups(options.managers))
+        admin = _with_tls(AdminClient(options.managers))
         if keys:
-            table = rights.change(groups, partial(rights.without_keys, name, keys))
+            table = rights.change(admin, partial(rights.without_keys, name, keys))
             _warn_if_keyless(table, name)
             left = len(table.programs[name].keys)
             return f"{name} keeps {left} of its {left + len(keys)} keys in every partition; its invitations are void"
-        before = rights.read(groups).table
-        if not before.is_closed and name not in before.programs and all(name != each for each, _ in _connected(groups)):
+        before = rights.read(admin).table
+        if not before.is_closed and name not in before.programs and all(name != each for each, _ in _connected(admin)):
             tell(f"warning: no program named {name} has a row or is connected: check the name")
-        rights.change(groups, partial(rights.revoked, name))
+        rights.change(admin, partial(rights.revoked, name))
         return f"{name} is revoked in every partition"
 
     return run("revoke", work)
@@ -120,14 +120,14 @@ def access(options: argparse.Namespace) -> int:
 
     def work() -> str:
         saved, saved_authorities = (None, []) if options.load is None else rights_file.read(options.load)
-        groups = Groups(options.managers)
+        admin = AdminClient(options.managers)
         if saved is not None or options.close or options.prune is not None:
-            _with_tls(groups)
-        current, connected = rights.read(groups), _connected(groups)
+            _with_tls(admin)
+        current, connected = rights.read(admin), _connected(admin)
         table = current.table  # After a move to the operator's CA, it still lists the former CAs.
-        authorities = _authorities(table, groups.cluster_status.statuses) if current.has_own_ca else []
+        authorities = _authorities(table, admin.cluster_status.statuses) if current.has_own_ca else []
         if saved is not None:
-            table = rights.change(groups, partial(rights_file.merged, saved))
+            table = rights.change(admin, partial(rights_file.merged, saved))
             if missing := set(saved_authorities).difference(authorities):
                 tell(
                     f"warning: this store lacks {len(missing)} of the saved store's {len(saved_authorities)} CAs, so "
@@ -135,15 +135,15 @@ def access(options: argparse.Namespace) -> int:
                     "with the saved `tls` files on every machine: see docs/access.md#disaster-recovery"
                 )
         elif options.close:
-            table = rights.change(groups, partial(_closed, current.has_own_ca, connected))
+            table = rights.change(admin, partial(_closed, current.has_own_ca, connected))
             for name in sorted(table.programs):
                 _warn_if_keyless(table, name)
         elif options.prune is not None:
-            table = _prune(groups, current.has_own_ca, [*map(check_name, options.prune)])
+            table = _prune(admin, current.has_own_ca, [*map(check_name, options.prune)])
         if options.json:
-            facts = {"tls": groups.has_tls} | rights_file.to_json(table, authorities)
+            facts = {"tls": admin.has_tls} | rights_file.to_json(table, authorities)
             return json.dumps(facts | {"connected": _connected_json(table, connected)}, indent=1)
-        if not groups.has_tls:
+        if not admin.has_tls:
             kept = "; its rights table applies again with TLS" if table.is_closed or table.programs else ""
             return (
                 f"this store has no TLS, and so no access control: anyone who can connect may do everything{kept}. "
@@ -154,20 +154,20 @@ def access(options: argparse.Namespace) -> int:
     return run("access", work)
 
 
-def _prune(groups: Groups, has_own_ca: bool, names: Sequence[str]) -> Table:
+def _prune(admin: AdminClient, has_own_ca: bool, names: Sequence[str]) -> Table:
     """Delete the rows of these revoked programs, or of all if `names` is empty. Raises MadKVError."""
     deleted: set[str] = set()
 
     def edit(table: Table) -> Table:
         nonlocal deleted
         # Poll after the read: a machine that joins later has no earlier invitations.
-        machines = machines_in(groups.survey().statuses) if has_own_ca else {}
+        machines = machines_in(admin.survey().statuses) if has_own_ca else {}
         if has_own_ca and not machines:
             raise ClusterUnreachable("no manager leads: see `madkv status`")
         deleted = set(names or table.revoked)
         return pruned(table, deleted, machines.values())
 
-    table = rights.change(groups, edit)
+    table = rights.change(admin, edit)
     tell(f"rows deleted: {len(deleted):,}")
     return table
 
@@ -185,7 +185,7 @@ def _authorities(table: Table, statuses: Statuses) -> list[str]:
     return sorted(in_use)
 
 
-def _connected(groups: Groups) -> Connected:
+def _connected(admin: AdminClient) -> Connected:
     """Return the programs that are connected to the servers that respond."""
 
     def at(address: str) -> Connected:
@@ -201,7 +201,7 @@ def _connected(groups: Groups) -> Connected:
             tell(f"warning: the programs that are connected to {address} are unknown: {error}")
             return Counter()
 
-    replicas = enumerate(groups.map.replicas)
+    replicas = enumerate(admin.map.replicas)
     servers = {f"{group_name(number)}@{show_address(each)}" for number, addresses in replicas for each in addresses}
     with ThreadPoolExecutor(PARALLEL_QUERIES_MAX) as pool:
         return sum(pool.map(at, sorted(servers)), Counter())

@@ -5,14 +5,14 @@ Each polls the cluster, and then sends a request to the leader of the managers o
 
 from collections.abc import Sequence
 
-from madkv.addresses import parse_address, show_address
-from madkv.advice import after_retirement
-from madkv.console import run
 from madkv.errors import ClusterUnreachable, InvalidArgument, MadKVError
+from madkv.host.console import run
 from madkv.levels import LATEST
-from madkv.node_id import NodeId, is_node, parse_node
-from madkv.operate.groups import Groups, ResponseLost
-from madkv.partitions import MANAGERS, group_name
+from madkv.model.addresses import parse_address, show_address
+from madkv.model.advice import after_retirement
+from madkv.model.node_id import NodeId, is_node, parse_node
+from madkv.model.partitions import MANAGERS, group_name
+from madkv.operate.admin_client import AdminClient, ResponseLost
 from madkv.status.health import group_of, leading_manager, levels_of, listed, node_at, why_needed
 from madkv.status.machines import addresses_by_node, is_partitioned
 from madkv.status.query import known_level
@@ -28,7 +28,7 @@ def move(moves: Sequence[str], managers: str) -> int:
 
     def work() -> str:
         normalised = list(map(_normalise, moves))
-        Groups(managers, require_majority=True).call(
+        AdminClient(managers, require_majority=True).call(
             MANAGERS, codec.MOVE, field(b"nodes", ",".join(normalised).encode())
         )
         return "\n".join(f"clients find {each.replace('=', ' at ')}" for each in normalised)
@@ -52,7 +52,7 @@ def transfer_leader(name: str, group: str | None, managers: str) -> int:
 
     def work() -> str:
         node = _node(name, group)
-        return f"{node} leads group {node.group} in term {transfer_to(node, Groups(managers))}"
+        return f"{node} leads group {node.group} in term {transfer_to(node, AdminClient(managers))}"
 
     return run("transfer-leader", work)
 
@@ -71,22 +71,22 @@ def _node(name: str, group: str | None) -> NodeId:
     return node
 
 
-def transfer_to(node: NodeId, groups: Groups) -> int:
+def transfer_to(node: NodeId, admin: AdminClient) -> int:
     """Ask the leader of a node's group to transfer leadership to that node. Return the new term.
 
     The request is idempotent. Raises MadKVError if the transfer fails, or if there is no such group.
     """
-    members = group_of(groups.cluster_status.statuses, node.group)
+    members = group_of(admin.cluster_status.statuses, node.group)
     if not members:
         raise MadKVError(f"there is no group {node.group}")
     if node.replica is None and len(members) > 1:
         raise InvalidArgument(f"{node.group} has {len(members)} replicas: name one of them, such as {node.group}.1")
     group = MANAGERS if node.partition is None else node.partition
     fields = codec.integer(b"replica", node.replica or 0)
-    response = groups.call(group, codec.TRANSFER_LEADER, fields)
-    if group != MANAGERS and is_partitioned(groups.cluster_status.statuses):
+    response = admin.call(group, codec.TRANSFER_LEADER, fields)
+    if group != MANAGERS and is_partitioned(admin.cluster_status.statuses):
         # The new leader must get the request too, or it would hand over to the preferred leader after a minute.
-        response = groups.call(group, codec.TRANSFER_LEADER, fields)
+        response = admin.call(group, codec.TRANSFER_LEADER, fields)
     return codec.take_answer_integer(response, b"term")
 
 
@@ -97,13 +97,13 @@ def replace_disk(node: str, managers: str) -> int:
     """Report a node's disk as permanently lost. Return the exit status, which is 2 if the outcome is unknown."""
 
     def work() -> str:
-        groups = Groups(managers, require_majority=True)
-        if is_node(node) and (why := why_not(parse_node(node), groups.cluster_status)):
+        admin = AdminClient(managers, require_majority=True)
+        if is_node(node) and (why := why_not(parse_node(node), admin.cluster_status)):
             raise MadKVError(why)
-        machine = addresses_by_node(groups.cluster_status.statuses).get(node)
+        machine = addresses_by_node(admin.cluster_status.statuses).get(node)
         fields = field(b"node", node.encode(errors="surrogateescape"))
         # Not idempotent: a retry after a lost response might retire the new disk too.
-        groups.call(MANAGERS, codec.REPLACE_DISK, fields, repeats=False)
+        admin.call(MANAGERS, codec.REPLACE_DISK, fields, repeats=False)
         return f"the disk of {node} is retired: {after_retirement(node, machine)}"
 
     return run("replace-disk", work, ResponseLost)
@@ -143,8 +143,8 @@ def finish_upgrade(managers: str) -> int:
     """
 
     def work() -> str:
-        groups = Groups(managers, require_all=True)
-        statuses = groups.cluster_status.statuses
+        admin = AdminClient(managers, require_all=True)
+        statuses = admin.cluster_status.statuses
         done = f"all groups have format level {LATEST}; older versions of MadKV refuse their directories from now on"
         if min(levels_of(statuses).values()) >= LATEST:
             return done
@@ -155,9 +155,9 @@ def finish_upgrade(managers: str) -> int:
         if problems:
             raise MadKVError(f"nothing was changed: {'; '.join(problems)}")
         # Upgrade the managers last, so that all servers can understand their responses.
-        for group in (*range(len(groups.map.replicas)), MANAGERS):
+        for group in (*range(len(admin.map.replicas)), MANAGERS):
             try:
-                groups.call(group, codec.RAISE_LEVEL, codec.integer(b"level", LATEST))
+                admin.call(group, codec.RAISE_LEVEL, codec.integer(b"level", LATEST))
             except MadKVError as error:
                 name = group_name(group)
                 raise MadKVError(f"group {name} keeps its format level: {error}. Run this again") from None

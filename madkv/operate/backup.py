@@ -6,11 +6,11 @@ from pathlib import Path
 from typing import Any
 
 from madkv import __version__
-from madkv.console import fail, run, say, show_progress, tell
 from madkv.errors import MadKVError
+from madkv.host.console import fail, run, say, show_progress, tell
+from madkv.operate.admin_client import AdminClient, now
 from madkv.operate.backup_file import BackupPoint, BackupWriter, NotABackup, Record, Summary, verify
 from madkv.operate.consistent_read import read_all
-from madkv.operate.groups import Groups, now
 from madkv.status.health import size
 from madkv.wire.features import EXPIRY_LEVEL
 
@@ -27,7 +27,7 @@ def backup(path: Path, managers: str, force: bool = False, without_ttl_keys: boo
 
     def work() -> str:
         with BackupWriter(path, force=force) as writer:
-            copy = _Copy(writer, Groups(managers), without_ttl_keys)
+            copy = _Copy(writer, AdminClient(managers), without_ttl_keys)
             return "\n".join([*lines(copy.run()), *copy.notes(), f"{path}: written"])
 
     return run("backup", work)
@@ -36,9 +36,9 @@ def backup(path: Path, managers: str, force: bool = False, without_ttl_keys: boo
 class _Copy:
     """Copies a consistent read of a cluster into a backup file."""
 
-    def __init__(self, writer: BackupWriter, groups: Groups, without_ttl_keys: bool) -> None:
+    def __init__(self, writer: BackupWriter, admin: AdminClient, without_ttl_keys: bool) -> None:
         self._writer = writer
-        self._groups = groups
+        self._admin = admin
         self._without_ttl_keys = without_ttl_keys
         self._began = now()
         self._points: list[BackupPoint] = []
@@ -46,7 +46,7 @@ class _Copy:
 
     def run(self) -> Summary:
         """Complete the file, and return its summary."""
-        read_all(self._groups, self._begin, self._take)
+        read_all(self._admin, self._begin, self._take)
         self._writer.end_group()
         return self._writer.finish()
 
@@ -59,7 +59,7 @@ class _Copy:
 
     def _begin(self) -> None:
         self._points, self._omitted = [], 0
-        self._writer.begin(self._groups.map.cluster, self._groups.map.epoch, self._began, __version__)
+        self._writer.begin(self._admin.map.cluster, self._admin.map.epoch, self._began, __version__)
 
     def _take(self, point: BackupPoint, records: list[Record]) -> None:
         writer = self._writer
@@ -75,7 +75,7 @@ class _Copy:
             records = permanent
         writer.page(records)
         show_progress(
-            f"partition {len(self._points)} of {len(self._groups.map.replicas)}: "
+            f"partition {len(self._points)} of {len(self._admin.map.replicas)}: "
             f"{writer.pairs:,} pairs, {size(writer.data_bytes)}"
         )
 

@@ -36,10 +36,10 @@ from typing import Any, BinaryIO, Self
 
 import attrs
 
-from madkv.arguments import check_key, check_value
 from madkv.errors import MadKVError
 from madkv.limits import EXPIRY_SECONDS_MAX, KEY_BYTES_MAX, PAGE_BYTES_MAX, PARTITIONS_MAX
-from madkv.ranges import KeyRange
+from madkv.model.arguments import check_key, check_value
+from madkv.model.ranges import KeyRange
 from madkv.storage.files import sync
 from madkv.wire.codec import Pair, decode_pairs, encode_pairs
 

@@ -8,7 +8,6 @@ from itertools import compress, islice, pairwise
 
 import attrs
 
-from madkv.arguments import check_key, check_value
 from madkv.client.aio import AsyncClient
 from madkv.client.blocking import BlockingClient
 from madkv.client.coordination.store_ops import StoreOps
@@ -23,15 +22,16 @@ from madkv.limits import (
     SCAN_PAGE_BYTES,
     VALUE_BYTES_MAX,
 )
+from madkv.model.arguments import check_key, check_value
+from madkv.model.partitions import PartitionMap, group_name
 from madkv.operate.backup_file import Record
-from madkv.partitions import PartitionMap, group_name
 from madkv.shell.keys import read_page
 from madkv.status.query import Status, read_status
 from madkv.wire import codec
 from madkv.wire.boxes import Box
 from madkv.wire.features import BASIC_LEVEL, EXPIRY_LEVEL, TTL_LEVEL
 from madkv.wire.pages import PageRange
-from madkv.wire.transactions import Checks, decode_verdict, encode_expiring, encode_transaction
+from madkv.wire.transactions import ReadSet, decode_verdict, encode_expiring, encode_transaction
 from madkv.wire.ttls import LEASED, NO_TTL
 from madkv.wire.writes import PUT, PUT_FOR, TRANSACT
 
@@ -191,7 +191,7 @@ class _BatchWriter:
 
     async def _insert(self, records: list[Record]) -> bool:
         """Write the records if the range of their keys is empty. Return whether they are known to be written."""
-        first, checks = records[0][0], Checks()
+        first, checks = records[0][0], ReadSet()
         checks.range_check(first, records[-1][0] + b"\0", ())
         data = encode_transaction(checks, [(key, value, 0, False, ttl_ms) for key, value, ttl_ms in records])
         try:

@@ -11,9 +11,9 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-from madkv.console import PROGRESS_SECONDS, fail, say, show_progress
 from madkv.errors import MadKVError
-from madkv.node_id import NodeId, is_node, parse_node
+from madkv.host.console import PROGRESS_SECONDS, fail, say, show_progress
+from madkv.model.node_id import NodeId, is_node, parse_node
 from madkv.operate.backup import check_backup
 from madkv.operate.rows import rows_of
 from madkv.storage.check import Report, check_data, identify

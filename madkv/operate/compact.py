@@ -4,10 +4,10 @@ import os
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
-from madkv.console import fail, say, show_progress, tell
 from madkv.errors import MadKVError
+from madkv.host.console import fail, say, show_progress, tell
+from madkv.host.os_errors import reason
 from madkv.operate.check import nodes_in
-from madkv.os_errors import reason
 from madkv.raft.configuration import Configuration
 from madkv.status.health import size
 from madkv.storage import compaction

@@ -19,12 +19,12 @@ from madkv.client.core.retry import RETRYABLE
 from madkv.client.core.router import Router
 from madkv.client.core.scan import GroupRead, read_atomically
 from madkv.client.io.event_loop import Unreachable
-from madkv.console import tell
 from madkv.errors import MadKVError, ProtocolError
+from madkv.host.console import tell
 from madkv.limits import BACKUP_IDLE_SECONDS_MAX, KEY_BYTES_MAX
+from madkv.model.ranges import KeyRange, Ownership
+from madkv.operate.admin_client import RESTORING_PREFIX, AdminClient, at_leader, now
 from madkv.operate.backup_file import BackupPoint, Record, gap_in, records_of
-from madkv.operate.groups import RESTORING_PREFIX, Groups, at_leader, now
-from madkv.ranges import KeyRange, Ownership
 from madkv.wire import codec
 from madkv.wire.boxes import Box, field
 from madkv.wire.pending_calls import Caller
@@ -127,7 +127,7 @@ def _point_of(answer: Box) -> BackupPoint:
     )
 
 
-def read_all(groups: Groups, begin: Callable[[], object], take: Take, keys: KeyRange = _ALL_KEYS) -> None:
+def read_all(admin: AdminClient, begin: Callable[[], object], take: Take, keys: KeyRange = _ALL_KEYS) -> None:
     """Read a range of keys from the groups that own it, except keys attached to leases.
 
     `take` receives each group's point and records, page by page in key order, and at least one page, which may be
@@ -137,7 +137,7 @@ def read_all(groups: Groups, begin: Callable[[], object], take: Take, keys: KeyR
     for attempt in range(1, ATTEMPTS_MAX + 1):
         begin()
         try:
-            groups.run(lambda calls: _read(calls, take, keys))
+            admin.run(lambda calls: _read(calls, take, keys))
             return
         except ReadViewLost as why:
             if attempt == ATTEMPTS_MAX:

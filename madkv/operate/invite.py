@@ -10,19 +10,19 @@ from pathlib import Path
 
 import attrs
 
-from madkv.addresses import parse_address, show_address
 from madkv.client.certificates import DIRECTORY_VARIABLE, PLACES
-from madkv.console import fail, say, tell
 from madkv.errors import InvalidArgument, MadKVError, Rejected
-from madkv.local_addresses import advertised
+from madkv.host.console import fail, say, tell
+from madkv.host.local_addresses import advertised
+from madkv.host.os_errors import explain_write
+from madkv.host.small_files import read_text
+from madkv.model.addresses import parse_address, show_address
+from madkv.model.rights import OPEN, Row, Table
 from madkv.operate import rights
 from madkv.operate.access import describe, rights_given
-from madkv.os_errors import explain_write
 from madkv.pki import authority, invitations, unlisted_keys
 from madkv.pki.authority import DIRECTORY, check_client_name
 from madkv.pki.identity import identity_in
-from madkv.rights import OPEN, Row, Table
-from madkv.small_files import read_text
 from madkv.storage.directory import ADDRESSES_FILE, DATA_FILE, READERS_FILE
 from madkv.storage.files import is_disk_full, is_locked
 
@@ -83,14 +83,14 @@ def _make_row(root: Path, name: str, given: Row | None) -> tuple[Row | None, boo
         return attrs.evolve(rights.allowed(name, given, (), table), lists_keys=True)
 
     if given is not None:
-        table = rights.commit(groups := rights.groups_in(root), edit)
+        table = rights.commit(admin := rights.admin_client_in(root), edit)
         _warn_if_changed(name, before, table)  # also if a partition turns out to be behind
-        rights.await_groups(groups, table.version)
+        rights.await_groups(admin, table.version)
         return table.programs[name], False
     try:
         if _is_running(root):
-            is_supported = rights.read(groups := rights.groups_in(root)).is_supported
-            return rights.commit(groups, edit).programs[name] if is_supported else None, False
+            is_supported = rights.read(admin := rights.admin_client_in(root)).is_supported
+            return rights.commit(admin, edit).programs[name] if is_supported else None, False
     except rights.WasRevoked:
         raise
     except MadKVError as error:
@@ -162,7 +162,7 @@ def _issue_and_list(options: argparse.Namespace, root: Path, files: dict[str, Pa
     If the store does not respond, its machine lists them later. If that cannot be arranged, no certificate remains.
     """
     try:
-        current = rights.read(groups := rights.groups_in(root))
+        current = rights.read(admin := rights.admin_client_in(root))
         table, why = current.table, ""
     except (MadKVError, OSError) as error:
         is_running = _is_running(root)
@@ -184,12 +184,12 @@ def _issue_and_list(options: argparse.Namespace, root: Path, files: dict[str, Pa
             return done
         if not current.is_supported:
             return done
-        table = rights.commit(groups, partial(_with_keys, keys))
+        table = rights.commit(admin, partial(_with_keys, keys))
     except (MadKVError, OSError):
         shutil.rmtree(options.dir)
         raise
     try:
-        rights.await_groups(groups, table.version)
+        rights.await_groups(admin, table.version)
     except MadKVError as error:
         tell(f"warning: {error}")
     tell("\n".join(describe(name, table.programs[name]) for name in keys))

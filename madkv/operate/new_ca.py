@@ -12,14 +12,14 @@ from pathlib import Path
 
 import attrs
 
-from madkv.console import Progress, run, tell
 from madkv.errors import ClusterUnreachable, MadKVError, Rejected, Removed, TLSError
-from madkv.node_id import parse_node
+from madkv.host.console import Progress, run, tell
+from madkv.model.node_id import parse_node
+from madkv.model.partitions import MANAGERS
+from madkv.model.rights import AUTHORITIES_MAX, Table
 from madkv.operate import rights
-from madkv.operate.groups import LEADERLESS_SECONDS_MAX, POLL_SECONDS, Groups
+from madkv.operate.admin_client import LEADERLESS_SECONDS_MAX, POLL_SECONDS, AdminClient
 from madkv.operate.prune import InvitationsKept, pruned
-from madkv.partitions import MANAGERS
-from madkv.rights import AUTHORITIES_MAX, Table
 from madkv.status.health import Statuses, slots_of
 from madkv.status.machines import machines_of
 from madkv.status.query import ask, ask_status
@@ -48,7 +48,7 @@ def new_ca(managers: str, secret_file: Path | None) -> int:
         from madkv.pki.machine_certificates import derive_authority, read_shared_secret
 
         key = None if secret_file is None else private_pem(derive_authority(read_shared_secret(secret_file))[1])
-        table, machines = replace_ca(Groups(managers), key=key)
+        table, machines = replace_ca(AdminClient(managers), key=key)
         await_machines(machines, table)
         if key is not None:
             tell("once every machine has caught up, put the new secret into its --secret-file; none needs a restart")
@@ -71,19 +71,19 @@ def machines_in(statuses: Statuses, without_disk: bytes = b"") -> Machines:
     return {f"m.{number}": addresses.get(number, "") for number in sorted(numbers)}
 
 
-def replace_ca(groups: Groups, *, disk: bytes = b"", key: bytes | None = None) -> tuple[Table, Machines]:
+def replace_ca(admin: AdminClient, *, disk: bytes = b"", key: bytes | None = None) -> tuple[Table, Machines]:
     """Commit a new CA. Return the table, and the machines that it lists. Raises CAKept and other MadKVErrors.
 
     The same entry removes the machine with `disk`, if given. `key` is the CA's key in PEM; by default it is random.
     """
     while True:  # Another change may come first. It may add or remove a machine, even the one that made the key.
-        before, machines = _ready_table(groups, disk)
+        before, machines = _ready_table(admin, disk)
         if (table := _with_new_ca(before, machines, key)) == before:
             return table, machines
         table = _with_room(table, machines)
         fields = codec.fields(disk=disk or None, rights=table)
         try:
-            if groups.call(MANAGERS, codec.REMOVE if disk else codec.SET_RIGHTS, fields).get(b"done") != b"True":
+            if admin.call(MANAGERS, codec.REMOVE if disk else codec.SET_RIGHTS, fields).get(b"done") != b"True":
                 continue
         except MadKVError:
             if not _is_shut_out(machines.values()):  # by this very entry, before the response arrived
@@ -109,23 +109,23 @@ def _report_pruning(before: Table, after: Table) -> None:
         tell(f"the rights table was full, so the rows of revoked programs were deleted ({count:,})")
 
 
-def _ready_table(groups: Groups, without_disk: bytes) -> tuple[Table, Machines]:
+def _ready_table(admin: AdminClient, without_disk: bytes) -> tuple[Table, Machines]:
     """Return the table, and the machines that stay.
 
     Raises CAKept if a new CA is impossible, or would shut out a program or one of these machines.
     """
     deadline = time.monotonic() + LISTING_SECONDS_MAX
     while True:
-        table = _replaceable(rights.read(groups))
+        table = _replaceable(rights.read(admin))
         # Poll after the read: a machine that joins later changes the table's version, which fails the commit.
-        machines = machines_in(groups.survey().statuses, without_disk)
+        machines = machines_in(admin.survey().statuses, without_disk)
         unlisted = ", ".join(sorted(machines.keys() - table.machines.values()))
         if machines and not unlisted:
             return table, machines
         if machines and table.free_bytes < (needed := LISTING_BYTES_MAX * len(machines)):
             # The managers list no key while the table is full.
             edit = partial(_with_room, machines=machines, spare_bytes=needed)
-            _report_pruning(table, rights.commit(groups, edit))
+            _report_pruning(table, rights.commit(admin, edit))
             deadline = time.monotonic() + LISTING_SECONDS_MAX
         if time.monotonic() >= deadline:
             if not machines:

@@ -8,8 +8,8 @@ import json
 from collections.abc import Collection
 
 from madkv.errors import MadKVError, Rejected, UnknownCommand
+from madkv.model.rights import Table
 from madkv.operate.rights import WAIT_SECONDS_MAX
-from madkv.rights import Table
 from madkv.status.query import ask
 from madkv.wire import codec
 

@@ -7,13 +7,13 @@ command only observes those steps, so it is safe to interrupt. `madkv.operate.ne
 import time
 from collections.abc import Mapping
 
-from madkv.addresses import parse_address, parse_addresses, show_address
-from madkv.console import Progress, run, tell
 from madkv.errors import ClusterUnreachable, MadKVError
-from madkv.node_id import NodeId, parse_node
-from madkv.operate.groups import LEADERLESS_SECONDS_MAX, POLL_SECONDS, Groups
+from madkv.host.console import Progress, run, tell
+from madkv.model.addresses import parse_address, parse_addresses, show_address
+from madkv.model.node_id import NodeId, parse_node
+from madkv.model.partitions import MANAGERS
+from madkv.operate.admin_client import LEADERLESS_SECONDS_MAX, POLL_SECONDS, AdminClient
 from madkv.operate.new_ca import CAKept, announcement, await_machines, replace_ca
-from madkv.partitions import MANAGERS
 from madkv.status.health import Statuses, group_of, leader_of, slot_state, slots_of, why_needed
 from madkv.status.machines import is_partitioned, machines_of, spare_machines, with_outages
 from madkv.status.query import ask_status
@@ -27,8 +27,8 @@ def remove(address: str, managers: str) -> int:
 
     def work() -> str:
         gone = show_address(parse_address(address))
-        groups = Groups(managers)
-        statuses = groups.cluster_status.statuses
+        admin = AdminClient(managers)
+        statuses = admin.cluster_status.statuses
         slots = {parse_node(name): slot for name, slot in slots_of(statuses).items()}
         if not slots:
             raise ClusterUnreachable(f"no manager leads: {_way_out(statuses)}")
@@ -51,7 +51,7 @@ def remove(address: str, managers: str) -> int:
                 raise MadKVError(f"group {node.group} has no leader: {_way_out(statuses)}")
             if needed := why_needed(node, group):
                 raise MadKVError(f"group {node.group} needs {node}: {needed}")
-        if not _commit(groups, gone, bytes.fromhex(disks[first])):
+        if not _commit(admin, gone, bytes.fromhex(disks[first])):
             return f"{gone} is removed"
         # A manager that runs as a separate daemon has no registered address.
         remaining = dict.fromkeys((*map(show_address, parse_addresses(managers)), *others))
@@ -61,13 +61,13 @@ def remove(address: str, managers: str) -> int:
     return run("remove", work)
 
 
-def _commit(groups: Groups, gone: str, disk: bytes) -> bool:
+def _commit(admin: AdminClient, gone: str, disk: bytes) -> bool:
     """Remove a machine, and shut it out if possible. Return whether this command's certificate still counts."""
-    statuses, why = groups.cluster_status.statuses, ""
+    statuses, why = admin.cluster_status.statuses, ""
     # The managers refuse to remove the last machine.
-    if groups.has_tls and sum(node.group == "m" for node in statuses) > 1:
+    if admin.has_tls and sum(node.group == "m" for node in statuses) > 1:
         try:
-            table, staying = replace_ca(groups, disk=disk)
+            table, staying = replace_ca(admin, disk=disk)
         except CAKept as error:
             why = str(error)
         else:
@@ -78,7 +78,7 @@ def _commit(groups: Groups, gone: str, disk: bytes) -> bool:
             while not isinstance(ask_status(gone), str) and time.monotonic() < deadline:
                 time.sleep(POLL_SECONDS)  # The command runs on that machine, which exits once it has been replaced.
             return False
-    groups.call(MANAGERS, codec.REMOVE, field(b"disk", disk))
+    admin.call(MANAGERS, codec.REMOVE, field(b"disk", disk))
     if why:
         tell(f"warning: {gone} still has access to all data, because {why}")
     return True

@@ -21,16 +21,16 @@ from typing import TypeVar
 
 import attrs
 
-from madkv.arguments import check_seconds
 from madkv.client.aio import AsyncClient
 from madkv.client.blocking import BlockingClient
 from madkv.client.io.system import monotonic_seconds
-from madkv.console import fail, say, show_progress, tell
 from madkv.errors import Denied, MadKVError, OutcomeUnknown, Rejected
+from madkv.host.console import fail, say, show_progress, tell
+from madkv.model.arguments import check_seconds
+from madkv.operate.admin_client import LEADERLESS_SECONDS_MAX, RESTORING_PREFIX, AdminClient, now
 from madkv.operate.backup import byte_progress
 from madkv.operate.backup_file import BackupReader, Record, Summary, verify
 from madkv.operate.bulk_write import Count, Precheck, write_all
-from madkv.operate.groups import LEADERLESS_SECONDS_MAX, RESTORING_PREFIX, Groups, now
 from madkv.status.health import size
 from madkv.wire.transactions import encode_number, token_at
 from madkv.wire.writes import RAISE_TOKEN
@@ -108,8 +108,8 @@ def restore(path: Path, managers: str, resume: bool = False, age_seconds: float 
         age = None if age_seconds is None else _Age(age_seconds)
         summary = verify(path, byte_progress("verified"))
         age = age or _Age(_age_by_clock(summary) if summary.expiring_keys else 0)
-        groups = Groups(managers)
-        existing = _first_key(groups)  # fails if a group has no leader, whereas a client would wait
+        admin = AdminClient(managers)
+        existing = _first_key(admin)  # fails if a group has no leader, whereas a client would wait
         if summary.expiring_keys:
             _check_ttls(path, managers, age)
     except (MadKVError, OSError) as error:
@@ -120,7 +120,7 @@ def restore(path: Path, managers: str, resume: bool = False, age_seconds: float 
             f"{summary.expiring_keys:,} of them have a TTL, which is reduced by the backup's age: {age.seconds:,.0f} s"
         )
     try:
-        count = asyncio.run(_restore(path, summary, managers, resume, groups, existing, age))
+        count = asyncio.run(_restore(path, summary, managers, resume, admin, existing, age))
     except NotStarted as error:
         return fail("restore", error, NOT_STARTED)
     except _Superseded:
@@ -129,7 +129,7 @@ def restore(path: Path, managers: str, resume: bool = False, age_seconds: float 
         return fail("restore", f"not complete: {error}; `--resume` continues it", FAILED)
     except KeyboardInterrupt:
         return fail("restore", "interrupted before it was complete; `--resume` continues it", 130)
-    say(f"restored {count.pairs:,} pairs, {size(count.data_bytes)}, into cluster {groups.cluster_status.cluster}")
+    say(f"restored {count.pairs:,} pairs, {size(count.data_bytes)}, into cluster {admin.cluster_status.cluster}")
     if count.found and not resume:
         say(f"{count.found:,} of them replaced other values: a client is writing to this cluster")
     if expired := summary.pairs - count.pairs:
@@ -138,11 +138,11 @@ def restore(path: Path, managers: str, resume: bool = False, age_seconds: float 
 
 
 async def _restore(
-    path: Path, summary: Summary, managers: str, resume: bool, groups: Groups, existing: str, age: _Age
+    path: Path, summary: Summary, managers: str, resume: bool, admin: AdminClient, existing: str, age: _Age
 ) -> Count:
     async with AsyncClient(managers=managers, notice=tell) as client:
         try:
-            run = await _begin(client, summary, resume, groups, existing)
+            run = await _begin(client, summary, resume, admin, existing)
         except asyncio.CancelledError:  # Ctrl-C
             raise NotStarted("interrupted") from None
         await _remove(client, run.before)
@@ -209,7 +209,7 @@ async def _remove(client: AsyncClient, markers: Iterable[bytes]) -> None:
         await _until_known(partial(client.delete, marker))
 
 
-async def _begin(client: AsyncClient, summary: Summary, resume: bool, groups: Groups, existing: str) -> _Run:
+async def _begin(client: AsyncClient, summary: Summary, resume: bool, admin: AdminClient, existing: str) -> _Run:
     """Write this run's marker. Raises NotStarted, leaving no marker, if the restore must not start.
 
     Each run has its own marker, and checks for other markers both before and after writing it. If two runs are
@@ -230,8 +230,8 @@ async def _begin(client: AsyncClient, summary: Summary, resume: bool, groups: Gr
         if (await _markers(client)).keys() != {*before, run.marker}:
             raise NotStarted("another restore into this cluster has just begun or ended")
         if not is_resuming:  # clients may have started writing since the first check
-            _check_empty(_first_key(groups))
-        await _skip_tokens(client, summary.token, groups.map.starts)
+            _check_empty(_first_key(admin))
+        await _skip_tokens(client, summary.token, admin.map.starts)
         if not await client.put(run.marker, attrs.evolve(marker, looks=False).encode()):
             raise NotStarted("another restore into this cluster has just taken the place of this one")
     except BaseException as error:
@@ -288,10 +288,10 @@ def _check_empty(existing: str) -> None:
         raise NotStarted(f"the cluster is not empty: {existing}; restore into an empty one")
 
 
-def _first_key(groups: Groups) -> str:
+def _first_key(admin: AdminClient) -> str:
     """Describe the first key found and the group that holds it. Return an empty string if the cluster is empty."""
     # Query every group, to verify that each has a leader.
-    keys = [groups.first_key(group) for group in range(len(groups.map.replicas))]
+    keys = [admin.first_key(group) for group in range(len(admin.map.replicas))]
     return next((f"s{group} holds {key[:40]!r}" for group, key in enumerate(keys) if key is not None), "")
 
 

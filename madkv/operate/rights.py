@@ -9,15 +9,15 @@ from pathlib import Path
 
 import attrs
 
-from madkv.addresses import WILDCARDS, parse_address, show_address
 from madkv.client.certificates import DIRECTORY, FILES
 from madkv.client.core.inflight import CallsInFlight
 from madkv.errors import InvalidArgument, MadKVError, ProtocolError, Rejected, TimedOut, UnknownCommand
-from madkv.local_addresses import LOOPBACK
-from madkv.operate.groups import Groups, at_leader
-from madkv.partitions import MANAGERS, group_name
-from madkv.rights import OPEN, Row, Table
-from madkv.small_files import read_text
+from madkv.host.local_addresses import LOOPBACK
+from madkv.host.small_files import read_text
+from madkv.model.addresses import WILDCARDS, parse_address, show_address
+from madkv.model.partitions import MANAGERS, group_name
+from madkv.model.rights import OPEN, Row, Table
+from madkv.operate.admin_client import AdminClient, at_leader
 from madkv.storage.directory import ADDRESSES_FILE
 from madkv.storage.machine_record import read_record
 from madkv.tls import TLSFiles
@@ -45,8 +45,8 @@ class Current:
     """Whether the store's format level permits a table."""
 
 
-def groups_in(root: Path) -> Groups:
-    """Return the groups of the store that has this data directory, reached with the machine's own certificate."""
+def admin_client_in(root: Path) -> AdminClient:
+    """Return a client of the store that has this data directory. It presents the machine's own certificate."""
     record = read_record(root)  # Release 846bc90 wrote none.
     host, port = (
         parse_address(read_text(root / ADDRESSES_FILE, errors="replace"))
@@ -54,10 +54,10 @@ def groups_in(root: Path) -> Groups:
         else record.listen or record.address
     )
     files = TLSFiles(*(str(root / DIRECTORY / name) for name in FILES))
-    return Groups(show_address((LOOPBACK if host in WILDCARDS else host, port)), files)
+    return AdminClient(show_address((LOOPBACK if host in WILDCARDS else host, port)), files)
 
 
-def _call(groups: Groups, group: int, command: bytes, fields: bytes, seconds_max: float) -> Box | None:
+def _call(admin: AdminClient, group: int, command: bytes, fields: bytes, seconds_max: float) -> Box | None:
     """Send a request to a group's leader. Return None if its version of MadKV lacks the command."""
 
     async def ask(connection: Caller) -> Box | None:
@@ -70,12 +70,12 @@ def _call(groups: Groups, group: int, command: bytes, fields: bytes, seconds_max
         calls.wait_timeout, calls.notice = seconds_max, lambda line: None
         return await at_leader(calls, group, ask)
 
-    return groups.run(work)
+    return admin.run(work)
 
 
-def read(groups: Groups, seconds_max: float = WAIT_SECONDS_MAX) -> Current:
+def read(admin: AdminClient, seconds_max: float = WAIT_SECONDS_MAX) -> Current:
     """Return the latest committed table. Raises MadKVError."""
-    answer = _call(groups, MANAGERS, codec.GET_RIGHTS, b"", seconds_max)
+    answer = _call(admin, MANAGERS, codec.GET_RIGHTS, b"", seconds_max)
     if answer is None:
         return Current(OPEN)
     try:
@@ -89,18 +89,18 @@ def read(groups: Groups, seconds_max: float = WAIT_SECONDS_MAX) -> Current:
     return Current(table, has_own_ca, codec.take_answer_integer(answer, b"level") >= RIGHTS_LEVEL)
 
 
-def commit(groups: Groups, edit: Edit, seconds_max: float = WAIT_SECONDS_MAX) -> Table:
+def commit(admin: AdminClient, edit: Edit, seconds_max: float = WAIT_SECONDS_MAX) -> Table:
     """Replace the managers' table by `edit(table)`, and return the result. Raises MadKVError, also from `edit`.
 
     If another change comes first, `edit` is called again with its result.
     """
     while True:
-        before = read(groups, seconds_max).table
+        before = read(admin, seconds_max).table
         if (after := edit(before)) == before:
             return before
         after = attrs.evolve(after, version=before.version + 1)
         try:
-            answer = _call(groups, MANAGERS, codec.SET_RIGHTS, codec.fields(rights=after), seconds_max)
+            answer = _call(admin, MANAGERS, codec.SET_RIGHTS, codec.fields(rights=after), seconds_max)
         except TimedOut as error:
             raise MadKVError(f"{error}. The change may still take effect: see `madkv access`") from None
         if answer is None:
@@ -109,21 +109,21 @@ def commit(groups: Groups, edit: Edit, seconds_max: float = WAIT_SECONDS_MAX) ->
             return after
 
 
-def change(groups: Groups, edit: Edit, seconds_max: float = WAIT_SECONDS_MAX) -> Table:
+def change(admin: AdminClient, edit: Edit, seconds_max: float = WAIT_SECONDS_MAX) -> Table:
     """Like `commit`, but also wait until every partition has applied the table."""
-    table = commit(groups, edit, seconds_max)
-    await_groups(groups, table.version, seconds_max)
+    table = commit(admin, edit, seconds_max)
+    await_groups(admin, table.version, seconds_max)
     return table
 
 
-def await_groups(groups: Groups, version: int, seconds_max: float = WAIT_SECONDS_MAX) -> None:
+def await_groups(admin: AdminClient, version: int, seconds_max: float = WAIT_SECONDS_MAX) -> None:
     """Wait until every partition has applied this version or a later one. Raises MadKVError, naming the others."""
     deadline, behind, why = time.monotonic() + seconds_max, [], ""
-    for partition in range(len(groups.map.replicas)) if version else ():
+    for partition in range(len(admin.map.replicas)) if version else ():
         try:
             # Each group gets a chance, even if an earlier one has used up the time.
             seconds = max(deadline - time.monotonic(), seconds_max / 10)
-            if _call(groups, partition, codec.SYNC_RIGHTS, codec.fields(version=version), seconds) is None:
+            if _call(admin, partition, codec.SYNC_RIGHTS, codec.fields(version=version), seconds) is None:
                 raise Rejected("its leader runs an older version of MadKV")
         except MadKVError as error:
             behind.append(group_name(partition))
@@ -216,6 +216,6 @@ def admit(root: Path, name: str, revocations: int | None, key: bytes, is_row_pen
     `revocations` is the count in the program's row when it was invited; None if it had no row. Such an invitation
     predates the table, and is void once the store is closed, unless it was made without the managers: `is_row_pending`.
     """
-    groups = groups_in(root)
-    if read(groups, seconds_max).is_supported:  # otherwise the store is open to every certificate
-        change(groups, partial(_redeemed, name, revocations, key, is_row_pending=is_row_pending), seconds_max)
+    admin = admin_client_in(root)
+    if read(admin, seconds_max).is_supported:  # otherwise the store is open to every certificate
+        change(admin, partial(_redeemed, name, revocations, key, is_row_pending=is_row_pending), seconds_max)

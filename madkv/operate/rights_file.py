@@ -10,8 +10,8 @@ import attrs
 
 from madkv.errors import InvalidArgument
 from madkv.limits import MIB
+from madkv.model.rights import HASH_BYTES, Row, Table, checked_prefixes
 from madkv.operate.rights import check_name
-from madkv.rights import HASH_BYTES, Row, Table, checked_prefixes
 
 FILE_BYTES_MAX = 16 * MIB
 """This leaves room for a full table with indentation, and for the list of connections."""

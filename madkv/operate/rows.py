@@ -3,9 +3,9 @@
 from madkv.errors import MadKVError
 from madkv.levels import LEVEL_KEY, PREPARE_LIMITS, decode_level
 from madkv.manager.placement import ClusterFSM
-from madkv.node_id import is_node, parse_node
-from madkv.ranges import Ownership
-from madkv.rights import Table
+from madkv.model.node_id import is_node, parse_node
+from madkv.model.ranges import Ownership
+from madkv.model.rights import Table
 from madkv.state.expiry import IndexChecker
 from madkv.state.leases import Leases, is_row
 from madkv.state.prepared import PreparedTransactions

@@ -3,9 +3,9 @@
 import json
 from typing import Any
 
-from madkv.addresses import show_address
-from madkv.console import fail, say
 from madkv.errors import MadKVError
+from madkv.host.console import fail, say
+from madkv.model.addresses import show_address
 from madkv.status import health, machines, partitions
 from madkv.status.query import known_level
 from madkv.status.survey import ClusterStatus, survey_cluster

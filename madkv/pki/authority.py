@@ -25,12 +25,13 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from madkv.addresses import ascii_host, parse_address
-from madkv.console import fail, say
 from madkv.errors import MadKVError
-from madkv.small_files import read_bytes
-from madkv.tls import CA_DAYS, CLIENT, DAYS, OPERATOR, SCHEME, VARIABLES, TLSFiles, name_of
-from madkv.topology import Topology, addresses
+from madkv.host.console import fail, say
+from madkv.host.small_files import read_bytes
+from madkv.model.addresses import ascii_host, parse_address
+from madkv.model.roles import CLIENT, OPERATOR, SCHEME, name_of
+from madkv.model.topology import Topology, addresses
+from madkv.tls import CA_DAYS, DAYS, VARIABLES, TLSFiles
 
 DIRECTORY = "tls"
 """The default name of a certificate directory, also inside a local cluster's directory."""

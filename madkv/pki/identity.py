@@ -6,8 +6,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from madkv.errors import InvalidArgument
-from madkv.rights import Identity, key_hash
-from madkv.tls import identities_among, read_pem
+from madkv.model.rights import Identity, key_hash
+from madkv.model.roles import identities_among
+from madkv.tls import read_pem
 
 
 def identity_in(path: Path) -> Identity:

@@ -24,9 +24,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 
 from madkv.errors import InvalidArgument, Rejected
+from madkv.host.small_files import read_bytes, read_text
 from madkv.pki import unlisted_keys
 from madkv.pki.authority import CA
-from madkv.small_files import read_bytes, read_text
 from madkv.storage.directory import sync_directory, write_durably
 
 SECONDS_MAX = 3600

@@ -24,10 +24,13 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
-from madkv.addresses import ascii_host
-from madkv.console import tell
 from madkv.errors import InvalidArgument
-from madkv.local_addresses import LOOPBACK, interface_addresses, resolve
+from madkv.host.console import tell
+from madkv.host.local_addresses import LOOPBACK, interface_addresses, resolve
+from madkv.host.small_files import read_bytes
+from madkv.model.addresses import ascii_host
+from madkv.model.rights import MACHINES_FILE
+from madkv.model.roles import OPERATOR, SCHEME, name_of
 from madkv.pki.authority import (
     CA,
     DEFAULT_CLIENT,
@@ -43,10 +46,8 @@ from madkv.pki.authority import (
 )
 from madkv.pki.invitations import fingerprint
 from madkv.pki.rotation import hash_of, links_in, read_table, settle
-from madkv.rights import MACHINES_FILE
-from madkv.small_files import read_bytes
 from madkv.storage.directory import write_durably
-from madkv.tls import OPERATOR, SCHEME, TLSFiles, name_of
+from madkv.tls import TLSFiles
 
 SECRET_CHARACTERS = range(32, 4097)
 """The permitted length of a shared secret.

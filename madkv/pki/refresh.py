@@ -9,13 +9,13 @@ from pathlib import Path
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from madkv import console
-from madkv.addresses import Address, parse_addresses, show_address
 from madkv.client.certificates import DIRECTORY_VARIABLE
 from madkv.client.connector import connector
 from madkv.client.io.event_loop import Loop, Unreachable
 from madkv.errors import InvalidArgument, MadKVError, Rejected, UnknownCommand
+from madkv.host import console
 from madkv.limits import ATTEMPT_SECONDS_MAX
+from madkv.model.addresses import Address, parse_addresses, show_address
 from madkv.pki.authority import CA, DEFAULT_CLIENT, DIRECTORY, files, has_signed
 from madkv.pki.rotation import hash_of
 from madkv.rpc.tls_context import fetch_chain

@@ -20,6 +20,8 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_pem_private_key
 
 from madkv.errors import Rejected
+from madkv.host.small_files import read_bytes, read_text
+from madkv.model.rights import MACHINES_FILE, OPEN, Table, key_hash
 from madkv.pki import invitations, unlisted_keys
 from madkv.pki.authority import (
     CA,
@@ -31,8 +33,6 @@ from madkv.pki.authority import (
     authority_certificate,
     private_pem,
 )
-from madkv.rights import MACHINES_FILE, OPEN, Table, key_hash
-from madkv.small_files import read_bytes, read_text
 from madkv.storage.directory import write_durably
 from madkv.tls import DAY_SECONDS
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import attrs
 
 from madkv.errors import Rejected
-from madkv.small_files import read_text
+from madkv.host.small_files import read_text
 from madkv.storage.directory import write_durably
 
 

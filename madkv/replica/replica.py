@@ -53,7 +53,7 @@ class Replica:
         draw: Callable[[int], int],
         failed: Callable[[Exception], None],
         tuning: Tuning,
-        machine: FSM,
+        fsm: FSM,
         leadership_changed: Callable[[], None],
         members_changed: Callable[[], None],
     ) -> None:
@@ -66,7 +66,7 @@ class Replica:
         committed.
         """
         self._tuning = tuning
-        self.state_machine = machine
+        self.state_machine = fsm
         self.state_machine.restore(self.state_machine.decode_rows(storage.sessions()), storage.applied_index)
         self.core = RaftCore(
             member,

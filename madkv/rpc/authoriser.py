@@ -6,7 +6,7 @@ Each connection has one authoriser. A server's adds the checks on keys, and a ma
 from typing import Protocol
 
 from madkv.errors import Denied, Rejected
-from madkv.rights import Rights, Table
+from madkv.model.rights import Rights, Table
 from madkv.rpc.log_throttle import DeduplicatedLog
 from madkv.rpc.needs import Need, check_need
 from madkv.rpc.protocol import BoxProtocol

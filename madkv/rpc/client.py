@@ -9,8 +9,8 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.internet.protocol import connectionDone
 from twisted.python.failure import Failure
 
-from madkv.addresses import Address
 from madkv.limits import ATTEMPT_SECONDS_MAX, CONNECT_SECONDS_MAX
+from madkv.model.addresses import Address
 from madkv.rpc.endpoint import ATTEMPT_SECONDS, connect, endpoint_to
 from madkv.rpc.protocol import BoxProtocol, why_lost
 from madkv.wire.pending_calls import Caller

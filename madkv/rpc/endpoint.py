@@ -13,7 +13,7 @@ from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from madkv.addresses import Address
+from madkv.model.addresses import Address
 
 P = TypeVar("P", bound=Protocol)
 

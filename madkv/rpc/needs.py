@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from enum import Enum, auto
 
 from madkv.errors import Unauthorized
-from madkv.rights import Identity, Rights
+from madkv.model.rights import Identity, Rights
 from madkv.tls import check_operator
 from madkv.wire import codec
 from madkv.wire.boxes import Box

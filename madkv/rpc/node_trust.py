@@ -10,9 +10,10 @@ from typing import Any
 from twisted.internet.interfaces import IDelayedCall
 
 from madkv.errors import InvalidArgument
-from madkv.rights import MACHINES_FILE, OPEN, Identity, Table
-from madkv.small_files import read_bytes
-from madkv.tls import TLSFiles, holder
+from madkv.host.small_files import read_bytes
+from madkv.model.rights import MACHINES_FILE, OPEN, Identity, Table
+from madkv.model.roles import holder
+from madkv.tls import TLSFiles
 
 GRACE_SECONDS = 15.0
 """How long the open Raft connections of a removed machine survive. It learns of its removal up to 2 s late, and then

@@ -23,7 +23,7 @@ from zope.interface import implementer
 
 from madkv.errors import ProtocolError
 from madkv.limits import BOX_BYTES_MAX, BOX_SECONDS_MAX, LONG_BOX_BYTES, UNSENT_BYTES_MAX
-from madkv.rights import Identity
+from madkv.model.rights import Identity
 from madkv.rpc.admission import Admission
 from madkv.wire.boxes import Box, Rest, parse_boxes
 

@@ -19,7 +19,7 @@ from madkv import __version__
 from madkv.errors import Denied, InternalError, MadKVError, ProtocolError, Unauthorized, VersionMismatch
 from madkv.histogram import Histogram
 from madkv.limits import PEER_REFUSALS_KEPT
-from madkv.rights import Table
+from madkv.model.rights import Table
 from madkv.rpc.authoriser import CommandAuthoriser
 from madkv.rpc.backpressure import InFlightRequests, Quota, Throttled
 from madkv.rpc.client_port import ClientPort

@@ -18,16 +18,17 @@ from twisted.protocols.policies import WrappingFactory
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from madkv.addresses import Address
-from madkv.alternative_names import URI, alternative_names, texts
 from madkv.errors import TLSError
 from madkv.limits import TLS_HANDSHAKE_SECONDS_MAX, TLS_REFUSALS_KEPT, TLS_UNVERIFIED_MAX
-from madkv.rights import Identity, key_hash
+from madkv.model.addresses import Address
+from madkv.model.rights import Identity, key_hash
+from madkv.model.roles import NODES, identities_among
+from madkv.rpc.alternative_names import URI, alternative_names, texts
 from madkv.rpc.log_throttle import DeduplicatedLog
 from madkv.rpc.node_trust import NodeTrust, machines_beside
 from madkv.rpc.tls_context import ExpectedPeer, read_context, reason_of
 from madkv.rpc.tls_stream import TLSStream
-from madkv.tls import DAY_SECONDS, NO_TLS, NODES, TLSFiles, certificate_error, due, explain, identities_among
+from madkv.tls import DAY_SECONDS, NO_TLS, TLSFiles, certificate_error, due, explain
 
 _HANDSHAKE_RECORD = 0x16
 """The first byte of a TLS connection. No box starts with it."""

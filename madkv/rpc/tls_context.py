@@ -23,21 +23,12 @@ from twisted.internet.abstract import isIPAddress, isIPv6Address
 from twisted.internet.ssl import Certificate as TrustedCertificate
 from twisted.internet.ssl import CertificateOptions, TLSVersion, trustRootFromCertificates
 
-from madkv.addresses import Address, ascii_host
-from madkv.alternative_names import DNS, IP, URI, alternative_names, texts
 from madkv.errors import InvalidArgument, TLSError
 from madkv.limits import CONNECT_SECONDS_MAX
-from madkv.tls import (
-    NO_TLS,
-    TLSFiles,
-    certificate_error,
-    explain,
-    holder,
-    identities_among,
-    name_of,
-    read_pem,
-    role_mismatch,
-)
+from madkv.model.addresses import Address, ascii_host
+from madkv.model.roles import holder, identities_among, name_of, role_mismatch
+from madkv.rpc.alternative_names import DNS, IP, URI, alternative_names, texts
+from madkv.tls import NO_TLS, TLSFiles, certificate_error, explain, read_pem
 
 _HANDSHAKE_BYTES_MAX = 1 << 20
 _REFUSALS = (ValueError, TypeError, UnsupportedAlgorithm, SSL.Error, crypto.Error)

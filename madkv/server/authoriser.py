@@ -8,7 +8,7 @@ from hashlib import blake2b
 
 from madkv.errors import Busy, Denied, InvalidArgument, MadKVError, WrongPartition
 from madkv.limits import CLIENT_ID_BYTES
-from madkv.rights import UNLIMITED, Rights
+from madkv.model.rights import UNLIMITED, Rights
 from madkv.rpc.authoriser import CommandAuthoriser
 from madkv.rpc.needs import Need
 from madkv.rpc.protocol import BoxProtocol
@@ -59,7 +59,7 @@ class Authoriser(CommandAuthoriser):
 
     def _records_owners(self) -> bool:
         """Return whether the log records which program owns a session or a transaction."""
-        return self._service.machine.level >= RIGHTS_LEVEL
+        return self._service.fsm.level >= RIGHTS_LEVEL
 
     # --- Reads --------------------------------------------------------------------------------------------------------
 
@@ -162,7 +162,7 @@ class Authoriser(CommandAuthoriser):
         """Return whether the client may close this session."""
         if (rights := self.rights()).is_unlimited:
             return True
-        return not rights.refusal and self._service.machine.owner_of_session(session) == owner_of(rights)
+        return not rights.refusal and self._service.fsm.owner_of_session(session) == owner_of(rights)
 
     def settling_owner(self, steps: list[Step], claimed: bytes) -> bytes:
         """Return `Settle.owner` for a request's steps, or raise Denied. Needs the latest table.
@@ -187,7 +187,7 @@ class Authoriser(CommandAuthoriser):
     def refusals(self, writes: Writes) -> list[Refusal] | None:
         """Return None if all the writes may be proposed, or else a `Refusal` for each. Needs the latest table."""
         rights = self.latest_rights()
-        return None if rights.is_unlimited else permissions.refusals(writes, rights, self._service.machine)
+        return None if rights.is_unlimited else permissions.refusals(writes, rights, self._service.fsm)
 
     def recheck(self, writes: Writes) -> Busy | None:
         """Check writes again after they have waited, and return an error if they may no longer be proposed.

@@ -17,8 +17,8 @@ from twisted.logger import Logger
 
 from madkv.errors import Busy, InternalError, ScanExpired
 from madkv.limits import BACKUP_GROWTH_BYTES, BACKUP_IDLE_SECONDS_MAX, BACKUP_SECONDS_MAX, BACKUPS_MAX
+from madkv.model.ranges import KeyRange, Ownership
 from madkv.node.replica_host import ReplicaHost
-from madkv.ranges import KeyRange, Ownership
 from madkv.replica.proposals import result_of
 from madkv.replica.space import Space
 from madkv.rpc.log_throttle import ThrottledLog
@@ -146,11 +146,11 @@ class Backups:
         index = host.fsm.last_applied
         term = host.replica.core.log.term_of(index)
         assert term is not None, "the term of the last applied entry is known"
-        machine = host.fsm
-        assert isinstance(machine, StateMachine)
+        fsm = host.fsm
+        assert isinstance(fsm, StateMachine)
         # The view omits attached keys: a lease's owner will not renew it in the restored cluster.
-        view, token = machine.read_view(keys.start), machine.leases.token
-        time_ms, level = (host.replica.now_ms(), machine.level) if with_ttls else (None, None)
+        view, token = fsm.read_view(keys.start), fsm.leases.token
+        time_ms, level = (host.replica.now_ms(), fsm.level) if with_ttls else (None, None)
         deadline = self._clock.seconds() + BACKUP_SECONDS_MAX
         used_bytes = host.storage.file.used_bytes
         backup = _Backup(view, _walk(view, keys.end), time_ms, used_bytes, deadline, check, host.replica.space)

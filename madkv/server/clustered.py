@@ -8,17 +8,17 @@ few seconds. `serving` acts on the responses.
 from collections.abc import Callable
 from typing import Any
 
-from madkv.addresses import Address, show_address
 from madkv.client.api import ReactorDriver
 from madkv.errors import Rejected, Removed
+from madkv.model.addresses import Address, show_address
+from madkv.model.ranges import NOTHING
+from madkv.model.rights import OPEN
 from madkv.node.node import Node
 from madkv.node.options import Setup
 from madkv.node.process import Process
 from madkv.node.replica_host import Dependencies
 from madkv.raft.configuration import Configuration, Member
-from madkv.ranges import NOTHING
 from madkv.replica.interfaces import FSM
-from madkv.rights import OPEN
 from madkv.server.registration import Assignment, Claim, Registration
 from madkv.server.serving import ServingServer
 from madkv.server.starting import StartingServer

@@ -4,11 +4,11 @@ from collections.abc import Callable
 from math import inf
 
 from madkv.limits import SCAN_PAGE_PAIRS
-from madkv.ranges import Ownership
+from madkv.model.ranges import Ownership
+from madkv.model.rights import Table
 from madkv.replica.group_level import GroupLevel
 from madkv.replica.interfaces import TICK_SECONDS
 from madkv.replica.replica import Replica
-from madkv.rights import Table
 from madkv.rpc.client_port import ClientPort
 from madkv.rpc.server import GroupAdmin, RPCServerFactory
 from madkv.server.backups import Backups
@@ -97,7 +97,7 @@ class ServerContext(ServerService):
         self.partition = partition
         self.managers = managers
         self.replica = replica
-        self.machine = replica.state_machine
+        self.fsm = replica.state_machine
         self.watches = watches
         self.lock_waits = lock_waits
         self.ownership = ownership
@@ -116,7 +116,7 @@ class ServerContext(ServerService):
 
     def table(self) -> Table:
         """Return the rights table that the replica has applied."""
-        return self.machine.rights
+        return self.fsm.rights
 
     def since_leader_contact(self) -> float:
         """Return the seconds since this server last heard from its group's leader."""

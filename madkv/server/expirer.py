@@ -55,7 +55,7 @@ class Expirer:
         """`is_watched` returns whether anybody is likely to ask the watch history for the keys that expire."""
         assert isinstance(replica.state_machine, StateMachine)
         self._clock = clock
-        self._replica, self._machine = replica, replica.state_machine
+        self._replica, self._fsm = replica, replica.state_machine
         self._turns = turns
         self._is_watched = is_watched
         self.reads = 0
@@ -66,8 +66,8 @@ class Expirer:
         self._proposed_at = self._active_at = self._hurries_until = -inf
         self._if_idle = 0, 0  # the applied index and `reads` at the next round, unless clients are active
         self._keys_target: int | None = None  # the key count that the last round aimed at; None without a backlog
-        self._machine.expiry.on_earlier.append(self.wake)
-        self._machine.expiry.on_obstructed.append(self.hurry)
+        self._fsm.expiry.on_earlier.append(self.wake)
+        self._fsm.expiry.on_obstructed.append(self.hurry)
 
     def start(self) -> None:
         """Propose entries from now on, whenever the replica is the leader."""
@@ -83,7 +83,7 @@ class Expirer:
         """Check the next deadline soon. Call this when it, or the leader, may have changed."""
         if not self._is_running or not self._replica.leads:
             self._keys_target = None
-        elif not self._is_busy and self._machine.expiry.next_deadline_ms is not None:
+        elif not self._is_busy and self._fsm.expiry.next_deadline_ms is not None:
             self._wait(0.0)
 
     def hurry(self) -> None:
@@ -102,7 +102,7 @@ class Expirer:
     def _check(self) -> None:
         """Start a round, or wait until one is due."""
         self._timer = None
-        deadline_ms = self._machine.expiry.next_deadline_ms
+        deadline_ms = self._fsm.expiry.next_deadline_ms
         if deadline_ms is None or not self._replica.leads:
             return
         now, now_ms = self._clock.seconds(), self._replica.now_ms()
@@ -121,7 +121,7 @@ class Expirer:
         """Propose a round, or hand it to the turn that defers it."""
         if isinstance(read, NotLeader):
             return
-        if self._only_hides and self._machine.expiry.upcoming(watermark_ms, 0) == []:
+        if self._only_hides and self._fsm.expiry.upcoming(watermark_ms, 0) == []:
             self._wait(POLL_SECONDS)
             return
         found = self._conflict(watermark_ms, (self, 0))
@@ -143,17 +143,17 @@ class Expirer:
         """Return a turn whose keys this watermark may hide, and a footprint of all that it hides; None without one."""
         if not self._turns.turns:
             return None
-        keys = self._machine.expiry.upcoming(watermark_ms, EXAMINED_MAX)
+        keys = self._fsm.expiry.upcoming(watermark_ms, EXAMINED_MAX)
         footprint = {(b"", NO_END): True} if keys is None else dict.fromkeys(map(key_range, keys), True)
         found = self._turns.blocking(self._due_in_turns(watermark_ms) if keys is None else footprint, ignored)
         return None if found is None else (found[1], footprint)
 
     def _due_in_turns(self, watermark_ms: int) -> Footprint:
         """Return the ranges of active turns in which this watermark hides a key, or that are too large to tell."""
-        expiry, budget = self._machine.expiry, EXAMINED_MAX
+        expiry, budget = self._fsm.expiry, EXAMINED_MAX
         found: Footprint = {}
         for each in self._turns.active_ranges:
-            with closing(self._machine.visible.walk(*each)) as walk:
+            with closing(self._fsm.visible.walk(*each)) as walk:
                 for key, value in walk:
                     budget -= 1 + len(value or b"") // (16 * KIB)
                     if budget < 0 or expiry.watermark_ms < expiry.stored_deadline(key) <= watermark_ms:
@@ -173,11 +173,11 @@ class Expirer:
 
         While there is a backlog, the key count must fall with each round, however many keys clients write.
         """
-        now, keys = self._clock.seconds(), self._machine.expiry.count
+        now, keys = self._clock.seconds(), self._fsm.expiry.count
         if self._only_hides:
             return 0
         self._keys_target = (keys if self._keys_target is None else min(keys, self._keys_target)) - DELETES_MIN
-        if self._if_idle != (self._machine.last_applied, self.reads):
+        if self._if_idle != (self._fsm.last_applied, self.reads):
             self._active_at = now
         least = DELETES_MAX if now >= self._active_at + QUIET_SECONDS or now < self._hurries_until else 0
         return min(max(keys - self._keys_target, least), ROUND_ENTRIES_MAX * DELETES_MAX)
@@ -189,7 +189,7 @@ class Expirer:
         events_max = EXPIRY_EVENTS_MAX if self._is_watched() else UNWATCHED_EVENTS_MAX
         last = Expire(watermark_ms, deletions - full_entries * per_entry, events_max)
         self._proposed_at = self._clock.seconds()
-        self._if_idle = self._machine.last_applied + full_entries + 1, self.reads
+        self._if_idle = self._fsm.last_applied + full_entries + 1, self.reads
         self._turns.pending.add(last, None)
         for _ in range(full_entries):
             self._replica.propose(Expire(watermark_ms, per_entry, events_max), lambda result: None)
@@ -198,7 +198,7 @@ class Expirer:
     def _on_result(self, entry: Expire, result: object) -> None:
         """Continue after a round was applied or rejected. The state shows what is left to do in either case."""
         self._is_busy = False
-        if not self._machine.expiry.has_hidden:
+        if not self._fsm.expiry.has_hidden:
             self._keys_target = None
         self.wake()
         self._turns.pending.remove(entry)

@@ -5,8 +5,8 @@ import random
 import time
 from typing import Any
 
-from madkv.addresses import show_address
 from madkv.limits import KIB
+from madkv.model.addresses import show_address
 from madkv.monitor.daemon import NodeInternals
 from madkv.node.node import Node
 from madkv.node.options import Setup
@@ -110,18 +110,18 @@ class ServingInMemory(Serving):
     def _status(self) -> dict[str, Any]:
         """Return the replica's state for Status, with the same field names as in a cluster."""
         replica = self.host.replica
-        core, machine = replica.core, self.service.machine
+        core, fsm = replica.core, self.service.fsm
         return {
             "group": self.host.group,
             "role": core.role.value,
             "term": core.term,
             "leader": None if core.leader is None else core.leader.replica,
             "commit": core.commit_index,
-            "applied": machine.last_applied,
+            "applied": fsm.last_applied,
             "last": core.log.last_index,
             "events": replica.events.recent(),
-            "expiring_keys": machine.expiring_keys,
-            "expiring_keys_max": machine.expiring_keys_max,
+            "expiring_keys": fsm.expiring_keys,
+            "expiring_keys_max": fsm.expiring_keys_max,
             **self.service.watches.counted,
         }
 

@@ -2,7 +2,7 @@
 
 from contextlib import closing
 
-from madkv.ranges import KeyRange
+from madkv.model.ranges import KeyRange
 from madkv.state.visible import VisiblePairs
 from madkv.storage.memory import MemoryStore, next_page
 from madkv.storage.overlay import OverlaidPairs

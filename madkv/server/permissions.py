@@ -9,7 +9,7 @@ from functools import partial
 
 from madkv.errors import Denied, MadKVError, UnknownSession
 from madkv.limits import KEY_BYTES_MAX
-from madkv.rights import Rights
+from madkv.model.rights import Rights
 from madkv.state.owners import owner_of
 from madkv.state.state_machine import StateMachine
 from madkv.wire import writes as kinds
@@ -100,21 +100,21 @@ def readable_parts(ranges: Footprint, rights: Rights) -> Footprint:
 # --- Writes -----------------------------------------------------------------------------------------------------------
 
 
-def _write_key(rights: Rights, machine: StateMachine, key: bytes, value: bytes) -> Refusal:
+def _write_key(rights: Rights, fsm: StateMachine, key: bytes, value: bytes) -> Refusal:
     return None if key.startswith(rights.write) else denial(rights, f"write {_key(key)}")
 
 
-def _write_range(rights: Rights, machine: StateMachine, start: bytes, value: bytes) -> Refusal:
+def _write_range(rights: Rights, fsm: StateMachine, start: bytes, value: bytes) -> Refusal:
     before = decode_range_delete(value)[1]
     return None if rights.may_write_range(start, before) else denial(rights, f"write {_range(start, before)}")
 
 
-def _is_foreign(rights: Rights, machine: StateMachine, number: int) -> bool:
+def _is_foreign(rights: Rights, fsm: StateMachine, number: int) -> bool:
     """Return whether a lease is not the program's, or may still be granted to another.
 
     A lease that has ended is nobody's. Its writes go through the log, where a retry finds its recorded outcome.
     """
-    leases = machine.leases
+    leases = fsm.leases
     owner = leases.owner_of(number)
     if owner is None:
         return number > leases.token
@@ -123,21 +123,21 @@ def _is_foreign(rights: Rights, machine: StateMachine, number: int) -> bool:
     return owner != owner_of(rights)
 
 
-def _own_lease(rights: Rights, machine: StateMachine, key: bytes, value: bytes) -> Refusal:
+def _own_lease(rights: Rights, fsm: StateMachine, key: bytes, value: bytes) -> Refusal:
     if rights.refusal:
         return denial(rights, f"use the lease for {_key(key)}")
-    return False if _is_foreign(rights, machine, decode_number(value)) else None
+    return False if _is_foreign(rights, fsm, decode_number(value)) else None
 
 
-def _renew(rights: Rights, machine: StateMachine, key: bytes, value: bytes) -> Refusal:
+def _renew(rights: Rights, fsm: StateMachine, key: bytes, value: bytes) -> Refusal:
     """Deny a renewal that would let a program keep a lock in a prefix that it has lost."""
-    refusal, number = _own_lease(rights, machine, key, value), decode_number(value)
-    if refusal is None and machine.leases.owner_of(number) and not machine.leases.is_within(number, rights.write):
+    refusal, number = _own_lease(rights, fsm, key, value), decode_number(value)
+    if refusal is None and fsm.leases.owner_of(number) and not fsm.leases.is_within(number, rights.write):
         return denial(rights, f"write all keys of lease {number}, which its renewal needs")
     return refusal
 
 
-def _transaction(kind: int, rights: Rights, machine: StateMachine, key: bytes, value: bytes) -> Refusal:
+def _transaction(kind: int, rights: Rights, fsm: StateMachine, key: bytes, value: bytes) -> Refusal:
     """Check the read set as well as the write set. Otherwise, a program could test guesses for a value that it may not
     read, because the verdict reveals whether the read set was valid.
     """
@@ -152,12 +152,12 @@ def _transaction(kind: int, rights: Rights, machine: StateMachine, key: bytes, v
         if not change.key.startswith(rights.write):
             return denial(rights, f"write {_key(change.key)}")
     for lease in dict.fromkeys(change.lease for change in changes if change.attaches):
-        if _is_foreign(rights, machine, lease):
+        if _is_foreign(rights, fsm, lease):
             return encode_verdict(Verdict(lost_lease=lease))
     return None
 
 
-def _write_all(rights: Rights, machine: StateMachine, key: bytes, value: bytes) -> Refusal:
+def _write_all(rights: Rights, fsm: StateMachine, key: bytes, value: bytes) -> Refusal:
     return denial(rights, "write all keys, which this kind of write needs")
 
 
@@ -178,13 +178,13 @@ for _number, _kind in kinds.CLIENT_KINDS.items():
 kinds.assert_complete(set(RULES), f"RULES in {__name__}")
 
 
-def refusals(writes: Writes, rights: Rights, machine: StateMachine) -> list[Refusal] | None:
+def refusals(writes: Writes, rights: Rights, fsm: StateMachine) -> list[Refusal] | None:
     """Return a refusal for each of a limited program's validated writes, or None if all may be proposed."""
     session = writes.session
     if rights.refusal:
         is_known = session in (0, NO_SESSION)
     else:
-        is_known = not session or machine.owner_of_session(session) == owner_of(rights)
+        is_known = not session or fsm.owner_of_session(session) == owner_of(rights)
     if not is_known:  # Not Denied: it may be the retry of a write that was executed under earlier rights.
         error = UnknownSession(f"session {session} is not open here: it has expired or was closed")
         return [error] * len(writes.writes)
@@ -194,5 +194,5 @@ def refusals(writes: Writes, rights: Rights, machine: StateMachine) -> list[Refu
             break
     else:
         return None
-    found = [RULES[kind](rights, machine, key, value) for kind, _, key, value in writes.writes]
+    found = [RULES[kind](rights, fsm, key, value) for kind, _, key, value in writes.writes]
     return None if all(each is None for each in found) else found

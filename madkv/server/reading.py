@@ -7,11 +7,11 @@ from typing import Any
 import attrs
 from twisted.internet.interfaces import IReactorTime
 
-from madkv.arguments import check_key, check_scan
 from madkv.errors import Denied, InvalidArgument, MadKVError, NotLeader, WrongPartition
 from madkv.histogram import Histogram
 from madkv.limits import SCAN_PAGE_PAIRS, VALUE_BYTES_MAX
-from madkv.ranges import EVERYTHING, KeyRange
+from madkv.model.arguments import check_key, check_scan
+from madkv.model.ranges import EVERYTHING, KeyRange
 from madkv.replica.interfaces import READS_SLICE_SECONDS
 from madkv.rpc.needs import Responder
 from madkv.rpc.server import RPCServerProtocol
@@ -123,7 +123,7 @@ class ReadHandlers:
 
         def answer(tag: bytes, pairs: Pairs) -> bytes:
             check_free(service.lock_waits.prepared, key_range(key))  # a prepared TTL has no deadline until it commits
-            return answer_time_left(tag, pairs.exists(key), service.machine.deadline_of(key), service.replica.now_ms())
+            return answer_time_left(tag, pairs.exists(key), service.fsm.deadline_of(key), service.replica.now_ms())
 
         if (level := service.level) is not None and level.level < EXPIRY_LEVEL:
             self._connection.start(lambda _: level.refuse(EXPIRY_LEVEL, "reading a key's TTL"), None, tag, box)
@@ -291,7 +291,7 @@ class ReadHandlers:
         fields = blob(b"pairs", codec.encode_pairs(page))
         if not with_ttls:
             return fields
-        deadline_of = (view or self._service.machine).deadline_of
+        deadline_of = (view or self._service.fsm).deadline_of
         return fields + ttls_field([deadline_of(key) for key, _ in page], self._service.replica.now_ms())
 
     def _page_of(self, pairs: Pairs, request: PageRange, owned: KeyRange) -> tuple[list[codec.Pair], bytes | None]:
@@ -313,7 +313,7 @@ class ReadHandlers:
             check_free(prepared, (start, end + b"\0"))
         if pairs.count(start, end) > SCAN_PAGE_PAIRS:
             self._service.cursors.check_room(self._connection)  # fail before the costly encoding of the page
-        view = self._service.machine.scan_view(start, end) if with_ttls else pairs.read_view(start, end)
+        view = self._service.fsm.scan_view(start, end) if with_ttls else pairs.read_view(start, end)
         return self._page_answer(tag, view, with_ttls)
 
     def _page_answer(self, tag: bytes, view: ReadView | ScanView, with_ttls: bool) -> bytes:

@@ -12,7 +12,6 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IDelayedCall
 from twisted.logger import Logger
 
-from madkv.addresses import Address, parse_nodes, show_address
 from madkv.client.core.retry import RetryState
 from madkv.client.core.router import Router
 from madkv.errors import (
@@ -25,10 +24,11 @@ from madkv.errors import (
     VersionMismatch,
     shown,
 )
-from madkv.partitions import MANAGERS
+from madkv.model.addresses import Address, parse_nodes, show_address
+from madkv.model.partitions import MANAGERS
+from madkv.model.ranges import Ownership
+from madkv.model.rights import Table
 from madkv.raft.configuration import Configuration
-from madkv.ranges import Ownership
-from madkv.rights import Table
 from madkv.rpc.client import CONNECTION_ERRORS, RPCClientProtocol, dial
 from madkv.rpc.log_throttle import TransientFailureLog
 from madkv.tls import check_hello

@@ -10,8 +10,8 @@ from functools import partial
 from twisted.internet.interfaces import IReactorTime
 
 from madkv.errors import MadKVError
+from madkv.model.rights import Table
 from madkv.replica.replica import Replica
-from madkv.rights import Table
 from madkv.rpc.backpressure import Throttled
 from madkv.rpc.protocol import BoxProtocol
 from madkv.state.operations import SetRights

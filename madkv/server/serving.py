@@ -10,15 +10,15 @@ from typing import Any, Protocol
 
 from twisted.internet.threads import deferToThread
 
-from madkv.addresses import Address, show_address
 from madkv.client.api import ReactorDriver
 from madkv.errors import Busy, Interrupted, NotLeader, ProtocolError
+from madkv.model.addresses import Address, show_address
+from madkv.model.partitions import group_name
+from madkv.model.ranges import Ownership
 from madkv.node.membership import NO_MEMBERS
 from madkv.node.replica_host import Dependencies, Owner
 from madkv.node.serving import Serving
-from madkv.partitions import group_name
 from madkv.raft.configuration import Configuration
-from madkv.ranges import Ownership
 from madkv.rpc.client_port import ClientPort
 from madkv.server.backups import Backups
 from madkv.server.balancer import LeaderBalancer
@@ -28,7 +28,7 @@ from madkv.server.service import ServerFactory
 from madkv.server.txn.lock_waits import LockWaits
 from madkv.server.txn.recovery import OtherPartitions, Recovery
 from madkv.server.watches import Watches
-from madkv.state.operations import Own
+from madkv.state.operations import AssignRanges
 from madkv.state.state_machine import StateMachine
 from madkv.wire import codec
 from madkv.wire.boxes import Box
@@ -58,9 +58,9 @@ class ServingServer(Serving):
         super().__init__(node, dependencies)
         host, setup, clock = self.host, node.setup, node.reactor
         assert isinstance(host.fsm, StateMachine)
-        self._node, self._clock, self._machine = node, clock, host.fsm
+        self._node, self._clock, self._fsm = node, clock, host.fsm
         cluster = node.directory.identity.cluster.encode()
-        lock_waits = LockWaits(clock, self._machine)
+        lock_waits = LockWaits(clock, self._fsm)
         self._backups = Backups(
             clock=clock, host=host, ownership=self._owned, lock_waits=lock_waits, in_thread=deferToThread
         )
@@ -105,7 +105,7 @@ class ServingServer(Serving):
         await self.host.stop()
 
     def _owned(self) -> Ownership:
-        return self._machine.ownership
+        return self._fsm.ownership
 
     # --- For the replica ----------------------------------------------------------------------------------------------
 
@@ -135,7 +135,7 @@ class ServingServer(Serving):
 
     def is_new(self) -> bool:
         """Return whether the group has never owned a range."""
-        return not self._machine.ownership.epoch
+        return not self._fsm.ownership.epoch
 
     def must_be_latest(self) -> bool:
         """Return whether the store has a rights table.
@@ -151,7 +151,7 @@ class ServingServer(Serving):
         restore cannot raise the counter while the group is below LEASE_LEVEL. The entry that raises the level cannot do
         it either, because it carries the group time, which starts at zero when the group is created.
         """
-        owned = self._machine.ownership.ranges
+        owned = self._fsm.ownership.ranges
         if level < LEASE_LEVEL or not owned:  # The managers may not have assigned ranges to a new group yet.
             return None
         return single(RAISE_TOKEN, owned[0].start or b"\0", encode_number(token_at(time.time())))
@@ -192,7 +192,7 @@ class ServingServer(Serving):
         # Poll frequently while a learner awaits promotion, or while the managers do not yet know that it has caught up
         # or been promoted. The learner then falls only slightly behind between polls.
         is_known = host.replica.core.configuration == self._reported
-        is_held = not self._machine.ownership.epoch and not self._node.may_begin_serving(self._reported)
+        is_held = not self._fsm.ownership.epoch and not self._node.may_begin_serving(self._reported)
         return bool(stepped or assignment.missed) or not is_known or is_held
 
     def _update_ownership(self, is_current: bool = False) -> None:
@@ -203,9 +203,9 @@ class ServingServer(Serving):
         if assignment is None or not host.leads:
             return
         self._update_rights(assignment)
-        if assignment.ownership.epoch <= self._machine.ownership.epoch:
+        if assignment.ownership.epoch <= self._fsm.ownership.epoch:
             return
-        if not self._machine.ownership.epoch and not is_current:
+        if not self._fsm.ownership.epoch and not is_current:
             # A leader that has just restarted owns nothing until it has applied its log. If it mistook its group for a
             # new one, it would raise the format level without `finish-upgrade`, and without raising the fencing token
             # counter.
@@ -214,17 +214,17 @@ class ServingServer(Serving):
                     self._update_ownership(is_current=True)
 
             host.replica.read(b"", on_read)
-        elif self._machine.ownership.epoch or (
+        elif self._fsm.ownership.epoch or (
             host.level.is_initialised(self._update_ownership)
             and self._update_rights(assignment)  # without its table, a new group would be open to every program
             and self._node.may_begin_serving(self._reported)
         ):
-            host.replica.propose(Own(assignment.ownership), lambda outcome: None)
+            host.replica.propose(AssignRanges(assignment.ownership), lambda outcome: None)
 
     def _update_rights(self, assignment: Assignment) -> bool:
         """As the leader, propose a newer rights table. Return whether the group has it, or is too old for one."""
-        table, machine = assignment.rights, self._machine
-        if table is None or table.version <= machine.rights.version or machine.level < RIGHTS_LEVEL:
+        table, fsm = assignment.rights, self._fsm
+        if table is None or table.version <= fsm.rights.version or fsm.level < RIGHTS_LEVEL:
             return True
         self.service.barrier.propose(table, self._update_ownership)
         return False
@@ -254,23 +254,23 @@ class ServingServer(Serving):
 
     def status(self) -> dict[str, Any]:
         """Return the server's state for the Status response."""
-        host, machine, service = self.host, self._machine, self.service
+        host, fsm, service = self.host, self._fsm, self.service
         managers = tuple(map(show_address, self._node.known_managers()))
         facts = {"cluster": service.cluster.decode(), "managers": managers, **host.status()}
         if self._assignment is not None and host.member in self._assignment.wanted.learners:
             facts["standby"] = True
         return facts | {
-            "leases": len(machine.leases),
-            "expiring_keys": machine.expiring_keys,
-            "expiring_keys_max": machine.expiring_keys_max,
+            "leases": len(fsm.leases),
+            "expiring_keys": fsm.expiring_keys,
+            "expiring_keys_max": fsm.expiring_keys_max,
             **service.watches.counted,
-            "transactions": len(machine.prepared.transactions) + len(machine.prepared.commit_records),
+            "transactions": len(fsm.prepared.transactions) + len(fsm.prepared.commit_records),
             "transaction_seconds": int(self._recovery.oldest_seconds),
             "transaction_groups": ", ".join(map(group_name, self._recovery.awaited)),
             "transaction_waits": len(service.lock_waits),
-            "epoch": machine.ownership.epoch,
+            "epoch": fsm.ownership.epoch,
             "ranges": [
                 [each.start.decode("latin-1"), None if each.end is None else each.end.decode("latin-1")]
-                for each in machine.ownership.ranges
+                for each in fsm.ownership.ranges
             ],
         }

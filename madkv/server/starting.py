@@ -6,7 +6,7 @@ from typing import Any
 from twisted.internet.interfaces import IReactorTime
 
 from madkv.errors import NotLeader
-from madkv.rights import OPEN, Table
+from madkv.model.rights import OPEN, Table
 from madkv.rpc.client_port import ClientPort
 from madkv.rpc.server import RPCServerFactory
 from madkv.rpc.starting import NoGroup, StartingProtocol

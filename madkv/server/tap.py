@@ -6,8 +6,8 @@ from twisted.application.service import IService
 from twisted.logger import Logger
 from twisted.python import usage
 
-from madkv.addresses import parse_address, parse_addresses
 from madkv.limits import PARTITIONS_MAX
+from madkv.model.addresses import parse_address, parse_addresses
 from madkv.node.daemon import daemon
 from madkv.node.options import COMMON_OPTIONS, NodeOptions, Setup, usage_errors
 from madkv.server.clustered import ClusteredServer

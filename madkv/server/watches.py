@@ -20,7 +20,7 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 from madkv.errors import Busy
 from madkv.limits import CALLS_PER_CONNECTION_MAX, CHANGES_RESPONSE_BYTES_MAX, SCAN_PAGE_BYTES, WATCHES_MAX
-from madkv.ranges import Ownership
+from madkv.model.ranges import Ownership
 from madkv.replica.replica import Replica
 from madkv.rpc.protocol import SLICE_SECONDS
 from madkv.server.txn.footprints import NO_END
@@ -154,7 +154,7 @@ class Watches:
         """Watch the pairs of `replica`. `names` identify its group's log, so that a position in another is rejected."""
         assert isinstance(replica.state_machine, StateMachine)
         self._clock = clock
-        self._replica, self._machine = replica, replica.state_machine
+        self._replica, self._fsm = replica, replica.state_machine
         self._names = b"\0".join(names)
         self._marked: Ownership | None = None  # the ownership from which `_mark` was computed
         self._mark = b""
@@ -163,7 +163,7 @@ class Watches:
         self._started = 0
         self._ready: deque[Waiting] = deque()  # to be answered in upcoming reactor iterations
         self._is_due = False  # whether `_answer_ready` is scheduled
-        self._machine.history.added.append(self._on_change)
+        self._fsm.history.added.append(self._on_change)
 
     @property
     def waiting(self) -> int:
@@ -173,7 +173,7 @@ class Watches:
     @property
     def counted(self) -> dict[str, int]:
         """Return the counters for Status."""
-        return {"watches": self.waiting, "changes": self._machine.history.count}
+        return {"watches": self.waiting, "changes": self._fsm.history.count}
 
     def is_in_use(self) -> bool:
         """Return whether a watcher, scan or backup is likely to ask for changes."""
@@ -210,16 +210,16 @@ class Watches:
         """Return whether this replica is the leader and knows of no change since the request's position. If so, advance
         the position.
         """
-        replica, machine = self._replica, self._machine
+        replica, fsm = self._replica, self._fsm
         if not replica.leads:
             return False
         index = self._index_of(request.after)
-        if index is None or not machine.history.horizon <= index <= machine.last_applied:
+        if index is None or not fsm.history.horizon <= index <= fsm.last_applied:
             return False
-        found, scanned = machine.history.after(index, request.start, request.before, 1)
+        found, scanned = fsm.history.after(index, request.start, request.before, 1)
         if found or scanned is not None:
             return False
-        request.after = self._position(machine.last_applied)
+        request.after = self._position(fsm.last_applied)
         return True
 
     def _on_change(self, changed: list[Change] | None) -> None:
@@ -232,11 +232,11 @@ class Watches:
             return
         for key, _ in changed:
             for waiting in waits.of(key):
-                waiting.request.after = self._position(self._machine.last_applied - 1)
+                waiting.request.after = self._position(self._fsm.last_applied - 1)
                 self._wake(waiting)
 
     def _timed_out(self, waiting: Waiting) -> None:
-        waiting.request.after = self._position(self._machine.last_applied)
+        waiting.request.after = self._position(self._fsm.last_applied)
         self._waits.remove(waiting)
         waiting.ready(True)
 
@@ -275,7 +275,7 @@ class Watches:
     def first_key(self, request: WatchRange) -> bytes:
         """Return the first key in the range that this group owns, or the start of the range if it owns none."""
         start, before = request.start, request.before
-        for owned in self._machine.ownership.ranges:
+        for owned in self._fsm.ownership.ranges:
             if (owned.end is None or start < owned.end) and (before is None or owned.start < before):
                 return max(start, owned.start)
         return start
@@ -290,21 +290,21 @@ class Watches:
 
         It ignores the changes and locks of keys that the client may not read.
         """
-        replica, machine = self._replica, self._machine
-        index, changes = self._index_of(request.after), machine.history
-        if index is None or not changes.horizon <= index <= machine.last_applied:
+        replica, fsm = self._replica, self._fsm
+        index, changes = self._index_of(request.after), fsm.history
+        if index is None or not changes.horizon <= index <= fsm.last_applied:
             return self._answer_fresh(tag)
-        if machine.prepared.transactions and not request.seconds:
+        if fsm.prepared.transactions and not request.seconds:
             # A scan is validating that its pairs form a snapshot, and a prepared transaction may already have
             # committed.
-            check_free(machine.prepared, *_validated(request, authoriser))
+            check_free(fsm.prepared, *_validated(request, authoriser))
         entries, scanned = changes.after(index, request.start, request.before, SCAN_PAGE_BYTES)
         entries = authoriser.readable_changes(entries)
-        position = self._position(machine.last_applied if scanned is None else scanned)
+        position = self._position(fsm.last_applied if scanned is None else scanned)
         data = encode_changes(entries)
         fields = blob(b"changes", data) + field(b"position", position)
         if request.wants_ttls:
-            deadlines = [machine.deadline_of(key) for _, changed in entries for key, _ in changed]
+            deadlines = [fsm.deadline_of(key) for _, changed in entries for key, _ in changed]
             if len(data) + 8 * len(deadlines) > CHANGES_RESPONSE_BYTES_MAX:
                 return self._answer_fresh(tag)
             fields += ttls_field(deadlines, replica.now_ms())
@@ -317,7 +317,7 @@ class Watches:
     @property
     def position(self) -> bytes:
         """Return the position after the last applied entry."""
-        return self._position(self._machine.last_applied)
+        return self._position(self._fsm.last_applied)
 
     def _position(self, index: int) -> bytes:
         """Return the position after an entry.
@@ -325,7 +325,7 @@ class Watches:
         Its mark identifies the log and the group's ranges. If either changes, clients start over.
         """
         self._used_at = self._clock.seconds()
-        owned = self._machine.ownership
+        owned = self._fsm.ownership
         if owned is not self._marked:
             names = b"%b\0%b" % (self._names, repr(owned.ranges).encode())
             self._marked, self._mark = owned, blake2b(names, digest_size=MARK_BYTES).digest()

@@ -10,7 +10,6 @@ from typing import Any
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
-from madkv.arguments import check_key, check_value
 from madkv.errors import Busy, InvalidArgument, Locked, MadKVError, WrongPartition
 from madkv.histogram import Histogram
 from madkv.limits import (
@@ -20,6 +19,7 @@ from madkv.limits import (
     LEVEL_4_EXPIRY_SECONDS_MAX,
     SESSIONS_PER_CONNECTION_MAX,
 )
+from madkv.model.arguments import check_key, check_value
 from madkv.replica.proposals import result_of
 from madkv.rpc.needs import Responder
 from madkv.rpc.server import Handler, RPCServerProtocol
@@ -38,7 +38,7 @@ from madkv.wire.features import TWO_PHASE_LEVEL
 from madkv.wire.outcomes import ASK_AGAIN, answer_writes, encode_outcomes
 from madkv.wire.transactions import (
     Change,
-    Checks,
+    ReadSet,
     Verdict,
     encode_expiring,
     encode_number,
@@ -446,7 +446,7 @@ def _take_value(kind: int, key: bytes, box: Box) -> bytes:
     if kind == EXPIRE:
         return encode_number(ttl_ms)
     if kind == TRANSACT:
-        checks, new = Checks(), join_blob(box, b"value")
+        checks, new = ReadSet(), join_blob(box, b"value")
         checks.value_check(key, join_blob(box, b"expected"))
         if new is None and ttl_ms:
             raise InvalidArgument("'seconds' needs 'value': a deleted key has no TTL")

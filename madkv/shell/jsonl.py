@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
 from typing import NamedTuple, TypeVar, cast
 
-from madkv.arguments import check_key, check_value
 from madkv.errors import InvalidArgument
 from madkv.limits import EXPIRY_SECONDS_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
+from madkv.model.arguments import check_key, check_value
 from madkv.wire.ttls import LEASED, NO_TTL
 
 KEY_FIELDS, VALUE_FIELDS = {"key", "key_base64"}, {"value", "value_base64"}

@@ -8,15 +8,15 @@ from collections.abc import Callable, Coroutine, Iterator
 from functools import partial, wraps
 from typing import Any, BinaryIO, TypeVar
 
-from madkv.arguments import check_key, range_of
 from madkv.client.blocking import BlockingClient
 from madkv.client.coordination.operations import delete_range
 from madkv.client.coordination.store_ops import StoreOps
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.io.fast_path import FastPath
-from madkv.console import fail, tell
 from madkv.errors import ClusterUnreachable, InternalError, InvalidArgument, MadKVError, OutcomeUnknown, TimedOut
+from madkv.host.console import fail, tell
 from madkv.limits import VALUE_BYTES_MAX
+from madkv.model.arguments import check_key, range_of
 from madkv.shell.jsonl import format_line
 from madkv.shell.terminal import CANONICAL_BYTES_MAX, TRUNCATED
 from madkv.shell.words import parse_ttl, show, show_field, show_text, show_ttl

@@ -13,8 +13,8 @@ from typing import IO, Any
 from madkv.client.blocking import BlockingClient
 from madkv.client.coordination.watches import Change
 from madkv.client.io.system import reports_reader_loss
-from madkv.console import tell
 from madkv.errors import Abandoned, MadKVError
+from madkv.host.console import tell
 from madkv.limits import KEY_BYTES_MAX, MIB
 from madkv.shell.terminal import CANONICAL_BYTES_MAX, TRUNCATED, is_pasting, line_editing
 from madkv.shell.words import (

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from madkv.errors import Busy, InvalidArgument, Locked, MadKVError, Rejected, WrongPartition, shown
 from madkv.levels import LeaseLimits, PrepareLimits
-from madkv.ranges import EVERYTHING, KeyRange, Ownership
+from madkv.model.ranges import EVERYTHING, KeyRange, Ownership
 from madkv.state.expiry import Expiry
 from madkv.state.leases import Leases
 from madkv.state.operations import Expire, Outcome
@@ -24,8 +24,8 @@ from madkv.wire.transactions import (
     PAIR_READ_BYTES,
     Change,
     Check,
-    Checks,
     Pair,
+    ReadSet,
     Verdict,
     decode_addition,
     decode_expiring,
@@ -174,7 +174,7 @@ class Executor:
 
     # --- Transactions -------------------------------------------------------------------------------------------------
 
-    def _transact(self, checks: Checks, changes: list[Change], entry: Entry) -> Outcome:
+    def _transact(self, checks: ReadSet, changes: list[Change], entry: Entry) -> Outcome:
         ownership = entry.ownership
         if ownership is not EVERYTHING and (elsewhere := _first_not_owned(checks, changes, ownership)) is not None:
             return InvalidArgument(f"a transaction needs keys of one partition; {elsewhere[:40]!r} belongs to another")
@@ -183,7 +183,7 @@ class Executor:
         refusal = self._validate(checks, changes, entry)
         return encode_verdict(Verdict(self._apply_writes(changes, entry))) if refusal is None else refusal
 
-    def _validate(self, checks: Checks, changes: list[Change], entry: Entry) -> Outcome:
+    def _validate(self, checks: ReadSet, changes: list[Change], entry: Entry) -> Outcome:
         """Validate a transaction. Return None if it can commit, otherwise a failed verdict or a retryable error."""
         if self._read_bytes_left <= 0:
             return Busy(TOO_MUCH_READ)
@@ -249,7 +249,7 @@ class Executor:
         changed = {change.key for change in changes if change.key in leases.attached and not leases.has_ttl(change.key)}
         return self.level < REATTACH_LEVEL or new > len(changed)
 
-    def _conflict(self, checks: Checks, skipped: list[bytes]) -> bytes | None:
+    def _conflict(self, checks: ReadSet, skipped: list[bytes]) -> bytes | None:
         """Validate the read set. Return the key of the first check that fails."""
         for check in checks:
             if check.is_range:
@@ -321,7 +321,7 @@ class Executor:
         self.prepared.add(txn, value, self.expiry.watermark_ms)
         return encode_verdict(Verdict())
 
-    def _first_overdue(self, checks: Checks) -> bytes | None:
+    def _first_overdue(self, checks: ReadSet) -> bytes | None:
         """Return the first overdue key in a validated read set.
 
         Such a key vanishes when the earlier transaction that pins it is resolved, so no later one can lock it.
@@ -329,7 +329,7 @@ class Executor:
         lowest_ms = min(map(self.prepared.watermark_of, self.prepared.transactions), default=self.expiry.watermark_ms)
         return next((key for key in self._due_after(lowest_ms, checks, []) if not self.expiry.is_hidden(key)), None)
 
-    def _due_after(self, after_ms: int, checks: Checks, changes: list[Change]) -> Iterator[bytes]:
+    def _due_after(self, after_ms: int, checks: ReadSet, changes: list[Change]) -> Iterator[bytes]:
         """Yield the keys of a validated transaction with after_ms < deadline <= watermark."""
         expiry = self.expiry
         if expiry.count and after_ms < expiry.watermark_ms:
@@ -339,7 +339,7 @@ class Executor:
             yield from (k for k in dict.fromkeys(keys) if after_ms < expiry.stored_deadline(k) <= expiry.watermark_ms)
 
     def _commit(
-        self, partitions: list[int], checks: Checks, changes: list[Change], entry: Entry, commit_id: CommitId
+        self, partitions: list[int], checks: ReadSet, changes: list[Change], entry: Entry, commit_id: CommitId
     ) -> Outcome:
         """Decide a transaction as its coordinator. Once it commits here, every participant will apply its writes."""
         if _first_not_owned(checks, changes, entry.ownership) is not None:
@@ -350,7 +350,7 @@ class Executor:
         self.prepared.decide(commit_id, partitions)
         return encode_verdict(Verdict(self._apply_writes(changes, entry)))
 
-    def _validate_with_locks(self, checks: Checks, changes: list[Change], entry: Entry) -> Outcome:
+    def _validate_with_locks(self, checks: ReadSet, changes: list[Change], entry: Entry) -> Outcome:
         """Like `_validate`, but treat a lock as a conflict: transactions that waited here could deadlock."""
         found = self.prepared.conflict(checks, changes) if self.prepared.transactions else None
         if found is not None:
@@ -510,7 +510,7 @@ def not_owned(ownership: Ownership) -> WrongPartition:
     return WrongPartition(f"this group does not own the key, as of epoch {ownership.epoch}", ownership.epoch)
 
 
-def _first_not_owned(checks: Checks, changes: list[Change], ownership: Ownership) -> bytes | None:
+def _first_not_owned(checks: ReadSet, changes: list[Change], ownership: Ownership) -> bytes | None:
     """Return a transaction's first key, or range start, that the group does not own."""
     for check in checks:
         stretch = ownership.contiguous_range_of(check.key)

@@ -8,15 +8,15 @@ from typing import Any, ClassVar
 
 import attrs
 
-from madkv.addresses import Address, parse_address, show_address
 from madkv.errors import InvalidArgument, MadKVError
 from madkv.levels import ENTRY_VERSION, LEASE_LIMITS, RAISE_KIND, decode_raise
 from madkv.limits import CLIENT_ID_BYTES, EXPIRY_EVENTS_MAX
-from madkv.partitions import MANAGERS
+from madkv.model.addresses import Address, parse_address, show_address
+from madkv.model.partitions import MANAGERS
+from madkv.model.ranges import Ownership
+from madkv.model.rights import Table
+from madkv.model.settings import Settings
 from madkv.raft.configuration import DISK_ID_BYTES, Configuration
-from madkv.ranges import Ownership
-from madkv.rights import Table
-from madkv.settings import Settings
 from madkv.state.owners import checked_owner
 from madkv.wire.features import (
     BATCH_LEVEL,
@@ -57,7 +57,7 @@ class CloseSession:
 
 
 @attrs.frozen
-class Own:
+class AssignRanges:
     """Assign these ranges to the group from this entry on. Ignored unless the epoch is newer than the current one."""
 
     ownership: Ownership
@@ -67,7 +67,7 @@ class Own:
 
 
 @attrs.frozen
-class Found:
+class BootstrapCluster:
     """Bootstrap the cluster with its settings, initial managers and initial ranges.
 
     `ranges` is a list of (start, partition), as in `PartitionMap`. It is part of the entry because another version of
@@ -95,7 +95,7 @@ class Register:
 
 
 @attrs.frozen
-class Vacate:
+class RetireDisk:
     """Declare this replica's disk permanently lost, so that another can replace it. `partition` may be MANAGERS."""
 
     partition: int
@@ -132,7 +132,7 @@ class Join:
 
 
 @attrs.frozen
-class Appoint:
+class Promote:
     """Promote these replicas of a group to voters."""
 
     partition: int
@@ -155,7 +155,7 @@ class Evict:
 
 
 @attrs.frozen
-class Dismiss:
+class Demote:
     """Demote this replica of a group from voter to standby."""
 
     partition: int
@@ -163,7 +163,7 @@ class Dismiss:
 
 
 @attrs.frozen
-class GoAlone:
+class ForceNewCluster:
     """Force a new cluster after all other machines were lost. This machine continues alone, with a new disk id."""
 
     replica: int
@@ -229,18 +229,18 @@ Operation = (
     WriteBatch
     | OpenSession
     | CloseSession
-    | Own
-    | Found
+    | AssignRanges
+    | BootstrapCluster
     | Register
-    | Vacate
+    | RetireDisk
     | FillManager
     | Move
     | Join
-    | Appoint
+    | Promote
     | Remove
     | Evict
-    | Dismiss
-    | GoAlone
+    | Demote
+    | ForceNewCluster
     | RaiseLevel
     | SetRights
     | Tick
@@ -251,7 +251,7 @@ Operation = (
 SINCE: dict[type[Operation], int] = {
     Move: MOVE_LEVEL,
     Tick: LEASE_LEVEL,
-    **dict.fromkeys((Join, Appoint, Remove, Dismiss, GoAlone), MACHINES_LEVEL),
+    **dict.fromkeys((Join, Promote, Remove, Demote, ForceNewCluster), MACHINES_LEVEL),
     Settle: TWO_PHASE_LEVEL,
     Expire: EXPIRY_LEVEL,
     SetRights: RIGHTS_LEVEL,
@@ -271,28 +271,29 @@ _HEAD = struct.Struct(">BBQ")  # version, kind, time
 _WRITE = struct.Struct(">BBQQQQH")  # as in _HEAD, then session, sequence, floor, key length
 _FIXED: dict[type[Operation], tuple[int, struct.Struct]] = {
     CloseSession: (17, struct.Struct(">Q")),
-    Vacate: (21, struct.Struct(">HH")),
+    RetireDisk: (21, struct.Struct(">HH")),
     FillManager: (22, struct.Struct(f">H{DISK_ID_BYTES}s?")),
     RaiseLevel: (RAISE_KIND, struct.Struct(">H")),
     Tick: (26, struct.Struct(">")),
     Remove: (30, struct.Struct(f">{DISK_ID_BYTES}s")),
-    Dismiss: (31, struct.Struct(">HH")),
-    GoAlone: (32, struct.Struct(f">H{DISK_ID_BYTES}s")),
+    Demote: (31, struct.Struct(">HH")),
+    ForceNewCluster: (32, struct.Struct(f">H{DISK_ID_BYTES}s")),
     Expire: (33, struct.Struct(">QHH")),
 }
 """Fixed-size operations: their kind in the encoding, and the layout of their attributes."""
 _FIXED_BY_KIND = {kind: (operation, layout) for operation, (kind, layout) in _FIXED.items()}
-_OWN, _FOUND_KIND, _REGISTER_KIND, _MOVE_KIND, _BATCH, _JOIN_KIND, _APPOINT_KIND = 18, 19, 20, 24, 25, 27, 28
+_ASSIGN_KIND, _BOOTSTRAP_KIND, _REGISTER_KIND, _MOVE_KIND = 18, 19, 20, 24
+_BATCH, _JOIN_KIND, _PROMOTE_KIND = 25, 27, 28
 _SETTLE_KIND, _RIGHTS_KIND = 29, 40
 _OPEN_KIND, _OWNED_OPEN_KIND, _OWNED_SETTLE_KIND = 16, 42, 43
 _CLIENT_ID = struct.Struct(f">{CLIENT_ID_BYTES}s")
 _EVICT_KIND = 41
-_FOUND = struct.Struct(">IH")  # lengths of the settings and of the managers' configuration
+_BOOTSTRAP = struct.Struct(">IH")  # lengths of the settings and of the managers' configuration
 _RANGE = struct.Struct(">HH")  # partition, length of the start
 _REGISTER = struct.Struct(f">HH{DISK_ID_BYTES}s?B")  # partition, replica, disk, is voter, port count
 _MOVE = struct.Struct(">HHH")  # partition, replica, length of the address
 _JOIN = struct.Struct(f">{DISK_ID_BYTES}sH")  # disk, length of the address
-_APPOINT = struct.Struct(">HB")  # partition, number of replicas
+_PROMOTE = struct.Struct(">HB")  # partition, number of replicas
 
 
 def encode(time_ms: int, operation: Operation, level: int = 1) -> bytes:
@@ -323,8 +324,8 @@ def decode(payload: bytes) -> tuple[int, Operation]:
         operation = _decode_rare(kind, payload[_HEAD.size :])
     except struct.error:
         raise ValueError("an operation is truncated") from None
-    # Found is exempt because another version may have serialised the settings' JSON differently.
-    if kind != _FOUND_KIND and encode(time_ms, operation) != payload:
+    # BootstrapCluster is exempt because another version may have serialised the settings' JSON differently.
+    if kind != _BOOTSTRAP_KIND and encode(time_ms, operation) != payload:
         raise ValueError(f"an operation is invalid: kind {kind}, {len(payload)} bytes")
     return time_ms, operation
 
@@ -357,8 +358,8 @@ def _encode_rare(operation: Any) -> tuple[int, bytes]:
     if type(operation) in _FIXED:
         kind, layout = _FIXED[type(operation)]
         return kind, layout.pack(*attrs.astuple(operation, recurse=False))
-    if isinstance(operation, Own):
-        return _OWN, operation.ownership.encode()
+    if isinstance(operation, AssignRanges):
+        return _ASSIGN_KIND, operation.ownership.encode()
     if isinstance(operation, Register):
         *numbers, ports, has_vote = attrs.astuple(operation, recurse=False)
         return _REGISTER_KIND, _REGISTER.pack(*numbers, has_vote, len(ports)) + _shorts(ports)
@@ -368,9 +369,9 @@ def _encode_rare(operation: Any) -> tuple[int, bytes]:
     if isinstance(operation, Join):
         text = show_address(operation.address).encode()
         return _JOIN_KIND, _JOIN.pack(operation.disk, len(text)) + text
-    if isinstance(operation, Appoint):
+    if isinstance(operation, Promote):
         replicas = operation.replicas
-        return _APPOINT_KIND, _APPOINT.pack(operation.partition, len(replicas)) + _shorts(replicas)
+        return _PROMOTE_KIND, _PROMOTE.pack(operation.partition, len(replicas)) + _shorts(replicas)
     if isinstance(operation, OpenSession):
         kind = _OWNED_OPEN_KIND if operation.owner else _OPEN_KIND
         return kind, _CLIENT_ID.pack(operation.client_id) + operation.owner
@@ -382,12 +383,12 @@ def _encode_rare(operation: Any) -> tuple[int, bytes]:
         return _RIGHTS_KIND, operation.table.encode()
     if isinstance(operation, Evict):
         return _EVICT_KIND, operation.disk + operation.table.encode()
-    assert isinstance(operation, Found)
+    assert isinstance(operation, BootstrapCluster)
     settings, managers = operation.settings.encode(), operation.managers.encode()
-    parts = [_FOUND.pack(len(settings), len(managers)), settings, managers]
+    parts = [_BOOTSTRAP.pack(len(settings), len(managers)), settings, managers]
     for start, partition in operation.ranges:
         parts += (_RANGE.pack(partition, len(start)), start)
-    return _FOUND_KIND, b"".join(parts)
+    return _BOOTSTRAP_KIND, b"".join(parts)
 
 
 def _shorts(numbers: tuple[int, ...]) -> bytes:
@@ -399,8 +400,8 @@ def _decode_rare(kind: int, rest: bytes) -> Operation:
     if kind in _FIXED_BY_KIND:
         operation, layout = _FIXED_BY_KIND[kind]
         return operation(*layout.unpack(rest))
-    if kind == _OWN:
-        return Own(Ownership.decode(rest))
+    if kind == _ASSIGN_KIND:
+        return AssignRanges(Ownership.decode(rest))
     if kind == _REGISTER_KIND:
         partition, replica, disk, has_vote, count = _REGISTER.unpack_from(rest)
         return Register(partition, replica, disk, struct.unpack(f">{count}H", rest[_REGISTER.size :]), has_vote)
@@ -409,9 +410,9 @@ def _decode_rare(kind: int, rest: bytes) -> Operation:
     if kind == _JOIN_KIND:
         disk, text_bytes = _JOIN.unpack_from(rest)
         return Join(disk, _decode_address(rest[_JOIN.size : _JOIN.size + text_bytes]))
-    if kind == _APPOINT_KIND:
-        partition, count = _APPOINT.unpack_from(rest)
-        return Appoint(partition, struct.unpack(f">{count}H", rest[_APPOINT.size :]))
+    if kind == _PROMOTE_KIND:
+        partition, count = _PROMOTE.unpack_from(rest)
+        return Promote(partition, struct.unpack(f">{count}H", rest[_PROMOTE.size :]))
     if kind in (_OPEN_KIND, _OWNED_OPEN_KIND):
         return OpenSession(_CLIENT_ID.unpack_from(rest)[0], checked_owner(rest[CLIENT_ID_BYTES:]))
     if kind == _OWNED_SETTLE_KIND:
@@ -423,11 +424,11 @@ def _decode_rare(kind: int, rest: bytes) -> Operation:
         return SetRights(Table.decode(rest))
     if kind == _EVICT_KIND:
         return Evict(rest[:DISK_ID_BYTES], Table.decode(rest[DISK_ID_BYTES:]))
-    if kind != _FOUND_KIND:
+    if kind != _BOOTSTRAP_KIND:
         raise ValueError(f"an operation has the unknown kind {kind}")
-    settings_bytes, managers_bytes = _FOUND.unpack_from(rest)
-    at = _FOUND.size + settings_bytes
-    settings = Settings.decode(rest[_FOUND.size : at])
+    settings_bytes, managers_bytes = _BOOTSTRAP.unpack_from(rest)
+    at = _BOOTSTRAP.size + settings_bytes
+    settings = Settings.decode(rest[_BOOTSTRAP.size : at])
     managers = Configuration.decode(rest[at : at + managers_bytes])
     at += managers_bytes
     ranges = []
@@ -440,7 +441,7 @@ def _decode_rare(kind: int, rest: bytes) -> Operation:
     starts = [start for start, _ in ranges]
     if starts[:1] != [b""] or starts != sorted(set(starts)):
         raise ValueError("the initial ranges are not sorted, or do not start at the first key")
-    return Found(settings, managers, tuple(ranges))
+    return BootstrapCluster(settings, managers, tuple(ranges))
 
 
 def _decode_move(rest: bytes) -> Move:

@@ -4,7 +4,7 @@ From format level 5, a session that is opened over TLS belongs to the name in th
 transactions take the owner of their session. Everything else has the empty owner.
 """
 
-from madkv.rights import Rights, Row, Table
+from madkv.model.rights import Rights, Row, Table
 
 OPERATORS = b"operator"
 """The owner that all operators and nodes share."""

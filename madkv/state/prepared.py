@@ -19,7 +19,7 @@ from madkv.levels import PrepareLimits
 from madkv.limits import ENTRY_BYTES_MAX, SMALL_ENTRY_BYTES
 from madkv.state.listeners import Listeners
 from madkv.state.owners import checked_owner
-from madkv.wire.transactions import Change, Checks, decode_number, encode_number
+from madkv.wire.transactions import Change, ReadSet, decode_number, encode_number
 from madkv.wire.two_phase import (
     PreparedTransaction,
     Step,
@@ -110,7 +110,7 @@ class PreparedTransactions:
                 found.append(first)
         return min((key for key in found if key is not None), default=None)
 
-    def conflict(self, checks: Checks, changes: Iterable[Change]) -> tuple[bytes, TransactionId] | None:
+    def conflict(self, checks: ReadSet, changes: Iterable[Change]) -> tuple[bytes, TransactionId] | None:
         """Return the key and holder of a lock that conflicts with this read set or write set; None if there is none."""
         for check in checks:
             found = self.writer_in(check.key, check.before or None) if check.is_range else self.writer_of(check.key)

@@ -20,18 +20,18 @@ from madkv.levels import (
     decode_level,
     encode_level,
 )
-from madkv.ranges import EVERYTHING, KeyRange, Ownership
-from madkv.rights import OPEN, Table
+from madkv.model.ranges import EVERYTHING, KeyRange, Ownership
+from madkv.model.rights import OPEN, Table
 from madkv.state.executor import LOCKED, Entry, Executor, not_owned
 from madkv.state.expiry import State, decode_state
 from madkv.state.leases import Leases, is_row
 from madkv.state.operations import (
+    AssignRanges,
     CloseSession,
     Expire,
     OpenSession,
     Operation,
     Outcome,
-    Own,
     RaiseLevel,
     Result,
     SetRights,
@@ -160,7 +160,7 @@ class StateMachine:
                 self.rights, self._rights_changed = operation.table, True
                 self.history.added(None)  # waiting watches are checked again
             return None
-        assert isinstance(operation, Own)
+        assert isinstance(operation, AssignRanges)
         if operation.ownership.epoch > self.ownership.epoch:
             self.ownership = operation.ownership
             self._ownership_changed = True

@@ -3,11 +3,11 @@
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
-from madkv.advice import after_retirement
 from madkv.levels import LATEST
 from madkv.limits import CERTIFICATE_DAYS_MIN, TRANSFER_LAG_ENTRIES_MAX
-from madkv.node_id import NodeId, is_node, parse_node
-from madkv.partitions import PartitionMap
+from madkv.model.advice import after_retirement
+from madkv.model.node_id import NodeId, is_node, parse_node
+from madkv.model.partitions import PartitionMap
 from madkv.status.query import Status, known_level
 from madkv.tls import DAY_SECONDS, span
 

@@ -5,9 +5,9 @@ from typing import Any
 
 import attrs
 
-from madkv.addresses import parse_address, show_address
-from madkv.node_id import NodeId, parse_node
-from madkv.settings import shifted
+from madkv.model.addresses import parse_address, show_address
+from madkv.model.node_id import NodeId, parse_node
+from madkv.model.settings import shifted
 from madkv.status.health import Statuses, StatusMap, can_vote, group_of, leader_of, voters_in
 
 DISASTER = "see docs/operations.md#recover-from-a-disaster"

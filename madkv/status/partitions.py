@@ -2,9 +2,9 @@
 
 from collections.abc import Mapping
 
-from madkv.addresses import parse_address
 from madkv.limits import MIB
-from madkv.partitions import PartitionMap, group_name
+from madkv.model.addresses import parse_address
+from madkv.model.partitions import PartitionMap, group_name
 from madkv.status.health import Statuses, furthest_of, group_of, leader_of, size
 from madkv.status.machines import is_partitioned, machines_of
 

@@ -9,12 +9,12 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
 
-from madkv.addresses import parse_address
 from madkv.client.connector import connector
 from madkv.client.io.event_loop import Loop, Unreachable
 from madkv.errors import InvalidArgument, MadKVError, ProtocolError, TimedOut
-from madkv.node_id import is_node
-from madkv.partitions import PartitionMap
+from madkv.model.addresses import parse_address
+from madkv.model.node_id import is_node
+from madkv.model.partitions import PartitionMap
 from madkv.tls import TLSFiles, check_hello
 from madkv.wire import codec
 from madkv.wire.boxes import Box

@@ -6,12 +6,12 @@ from itertools import zip_longest
 
 import attrs
 
-from madkv.addresses import WILDCARDS, is_loopback, parse_address, parse_addresses, show_address
 from madkv.client.connector import connector
 from madkv.errors import ClusterUnreachable, InvalidArgument
-from madkv.node_id import NodeId, parse_node
-from madkv.partitions import PartitionMap
-from madkv.settings import about
+from madkv.model.addresses import WILDCARDS, is_loopback, parse_address, parse_addresses, show_address
+from madkv.model.node_id import NodeId, parse_node
+from madkv.model.partitions import PartitionMap
+from madkv.model.settings import about
 from madkv.status import health, machines, partitions
 from madkv.status.health import StatusMap, name_in, statuses_by_node
 from madkv.status.query import Status, ask_map, ask_statuses

@@ -20,10 +20,10 @@ import attrs
 import lmdb
 from lmdb.verify import VerifyError, verify
 
-from madkv.os_errors import reason
+from madkv.host.os_errors import reason
+from madkv.host.small_files import read_text
 from madkv.raft.configuration import Configuration
 from madkv.raft.messages import EntryKind, HardState
-from madkv.small_files import read_text
 from madkv.storage.directory import (
     ADDRESSES_FILE,
     CREATING_FILE,

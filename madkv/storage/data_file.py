@@ -11,7 +11,7 @@ import lmdb
 
 from madkv.errors import MadKVError
 from madkv.histogram import Histogram
-from madkv.os_errors import reason
+from madkv.host.os_errors import reason
 from madkv.storage.directory import DATA_FILE, READERS_FILE
 from madkv.storage.environment import (
     MAP_BYTES,

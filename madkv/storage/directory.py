@@ -16,17 +16,18 @@ import fcntl
 import json
 import logging
 import os
-from collections.abc import Iterator
+import time
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import attrs
 
 from madkv.errors import MadKVError
+from madkv.host.os_errors import holder_of_lock, reason
+from madkv.host.small_files import read_text
 from madkv.levels import LATEST
-from madkv.os_errors import holder_of_lock, reason
 from madkv.raft.configuration import DISK_ID_BYTES
-from madkv.small_files import read_text
 from madkv.storage.files import NETWORK_FILE_SYSTEMS, file_system, is_disk_full, is_locked, sync
 from madkv.storage.spare import refill_spare, write_with_spare
 
@@ -39,6 +40,7 @@ DATA_FILE = "data.mdb"
 READERS_FILE = "lock.mdb"
 LOST_AND_FOUND = "lost+found"
 """Present if the directory is the root of a file system, which is no reason to reject it."""
+LOCK_POLL_SECONDS = 0.01
 
 
 _log = logging.getLogger(__name__)
@@ -238,6 +240,23 @@ def locked_for_reading(path: Path) -> Iterator[None]:
         yield
     finally:
         os.close(lock)
+
+
+def wait_until_unused(directories: Sequence[Path], seconds: float) -> None:
+    """Raise WrongDirectory if a process still uses any of these node directories after `seconds`.
+
+    The kernel may take seconds to tear down an exited process.
+    """
+    deadline = time.monotonic() + seconds
+    for directory in directories:
+        while True:
+            try:
+                with locked_for_reading(directory):
+                    break
+            except WrongDirectory:
+                if time.monotonic() >= deadline:
+                    raise
+            time.sleep(LOCK_POLL_SECONDS)  # there is no notification when another process releases its lock
 
 
 def _refuse_if_open_elsewhere(path: Path) -> None:

@@ -14,7 +14,7 @@ from typing import Any
 import lmdb
 
 from madkv.errors import MadKVError
-from madkv.os_errors import reason
+from madkv.host.os_errors import reason
 from madkv.storage.directory import DATA_FILE
 from madkv.storage.pages import used_bytes
 from madkv.storage.records import Damaged

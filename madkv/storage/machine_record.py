@@ -14,10 +14,10 @@ from typing import Any
 import attrs
 from attrs.validators import deep_iterable, instance_of
 
-from madkv.addresses import Address, parse_address, show_address
 from madkv.errors import InvalidArgument
-from madkv.os_errors import reason
-from madkv.small_files import read_text
+from madkv.host.os_errors import reason
+from madkv.host.small_files import read_text
+from madkv.model.addresses import Address, parse_address, show_address
 from madkv.storage.directory import WrongDirectory, write_durably
 
 RECORD_FILE = "MACHINE"

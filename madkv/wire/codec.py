@@ -8,7 +8,6 @@ counterparts for responses, used by clients, raise ProtocolError.
 import struct
 from io import BytesIO
 
-from madkv.addresses import Address, parse_addresses
 from madkv.errors import (
     Denied,
     InvalidArgument,
@@ -26,6 +25,7 @@ from madkv.errors import (
     shown,
 )
 from madkv.limits import AMP_VALUE_BYTES_MAX
+from madkv.model.addresses import Address, parse_addresses
 from madkv.wire import writes
 from madkv.wire.boxes import ANSWER, ERROR, ERROR_CODE, ERROR_DESCRIPTION, Box, blob, field, join_blob
 

@@ -292,7 +292,10 @@ class Status(amp.Command):
 
 
 class GetMap(amp.Command):
-    """For managers: return the partition map (`madkv.partitions`). Busy until all servers have registered once."""
+    """For managers: return the partition map (`madkv.model.partitions`).
+
+    Busy until all servers have registered once.
+    """
 
     arguments, response, errors = declare("-> map: Blob")
 
@@ -410,7 +413,7 @@ class VoidInvitations(amp.Command):
 
 
 class GetRights(amp.Command):
-    """For the managers' leader: return the rights table (`madkv.rights`), and the managers' format level.
+    """For the managers' leader: return the rights table (`madkv.model.rights`), and the managers' format level.
 
     `own_ca` says whether this manager's machine issues certificates.
     """
@@ -446,9 +449,10 @@ class Backup(amp.Command):
     """For a partition's leader in a cluster: return all of its group's pairs as of one point in time, in pages.
 
     Send the first request without `cursor`. Its response also describes the read view: the last applied log entry
-    (`index` and `term`), the name of the `group`, and its ranges (`ownership`, encoded as in `madkv.ranges`). `token`
-    is the highest fencing token that the group has issued, if any. The backup contains all writes acknowledged before
-    this request, except keys attached to leases and keys with a TTL. `start` and `before` restrict it to a range.
+    (`index` and `term`), the name of the `group`, and its ranges (`ownership`, encoded as in `madkv.model.ranges`).
+    `token` is the highest fencing token that the group has issued, if any. The backup contains all writes acknowledged
+    before this request, except keys attached to leases and keys with a TTL. `start` and `before` restrict it to a
+    range.
 
     If the first request has `ttls`, the backup includes the keys with a TTL, and the first response has the group's
     format `level`. Each page then has `ttls`: the pairs' remaining times when the view was opened (`madkv.wire.ttls`).

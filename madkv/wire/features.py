@@ -43,4 +43,4 @@ DISK_SPACE_LEVEL = 5
 EXPIRY_LEVEL = 5
 """Keys have exact deadlines, which are indexed on disk (`madkv.state.expiry`)."""
 RIGHTS_LEVEL = 5
-"""A log may contain the rights table (`madkv.rights`)."""
+"""A log may contain the rights table (`madkv.model.rights`)."""

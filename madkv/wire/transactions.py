@@ -85,7 +85,7 @@ class Check(NamedTuple):
         return (count, size_bytes, digest) == (self.pairs, self.size_bytes, self.digest)
 
 
-class Checks(list[Check]):
+class ReadSet(list[Check]):
     """A transaction's read set, in validation order, for optimistic concurrency control."""
 
     def value_check(self, key: bytes, value: bytes | None) -> None:
@@ -114,6 +114,10 @@ class Checks(list[Check]):
         """Return a replica's cost of validating this read set, in bytes. TRANSACTION_READ_BYTES_MAX limits it."""
         pairs_bytes = sum([check.size_bytes + PAIR_READ_BYTES * check.pairs for check in self])
         return pairs_bytes + RANGE_READ_BYTES * self.ranges
+
+
+Checks = ReadSet
+"""The name under which `ReadSet` was released."""
 
 
 def _digest(value: bytes) -> bytes:
@@ -173,7 +177,7 @@ ChangeFields = tuple[bytes, bytes | None, int, bool, int]
 """A Change, or a plain tuple of its fields, which is much cheaper to create."""
 
 
-def encode_transaction(checks: Checks, changes: Sequence[ChangeFields]) -> bytes:
+def encode_transaction(checks: ReadSet, changes: Sequence[ChangeFields]) -> bytes:
     """Encode the value of a TRANSACT. Its changes are applied in order if all checks hold, and otherwise not at all."""
     parts = [_HEAD.pack(len(checks), len(changes))]
     for is_range, key, before, pairs, size_bytes, digest, is_deadline in checks:
@@ -190,9 +194,9 @@ def encode_transaction(checks: Checks, changes: Sequence[ChangeFields]) -> bytes
     return b"".join(parts)
 
 
-def decode_transaction(data: bytes) -> tuple[Checks, list[Change]]:
+def decode_transaction(data: bytes) -> tuple[ReadSet, list[Change]]:
     """Decode a transaction into its read set and write set. Raises ValueError if the data is malformed."""
-    checks, changes = Checks(), list[Change]()
+    checks, changes = ReadSet(), list[Change]()
     try:
         check_count, change_count = _HEAD.unpack_from(data)
         changes_at = _HEAD.size + check_count * _CHECK.size

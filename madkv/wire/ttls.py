@@ -53,7 +53,7 @@ def answer_time_left(tag: bytes, found: bool, deadline: int, now_ms: int) -> byt
 
 
 def take_time_left(answer: Box) -> tuple[float | None, int]:
-    """Return a key's remaining seconds (None without a TTL), and its deadline for `Checks.deadline_check`. Raises
+    """Return a key's remaining seconds (None without a TTL), and its deadline for `ReadSet.deadline_check`. Raises
     ProtocolError.
     """
     seconds = codec.take_answer_integer(answer, b"left_ms") / 1000 if b"left_ms" in answer else None

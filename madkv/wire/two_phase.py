@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from madkv.errors import InvalidArgument
 from madkv.limits import PARTITIONS_MAX, PREPARE_RANGES_MAX, SETTLE_STEPS_MAX
-from madkv.wire.transactions import Change, Checks, decode_transaction, encode_transaction
+from madkv.wire.transactions import Change, ReadSet, decode_transaction, encode_transaction
 
 QUERY_STATUS, RESOLVE_COMMIT, RESOLVE_ABORT, FORGET = range(1, 5)
 """The actions of a `Settle` step.
@@ -71,11 +71,11 @@ class PreparedTransaction(NamedTuple):
     """The recovery timeout, 1 to 255 s, after which the participant queries the coordinator. It starts at 1 and doubles
     with each attempt, so that slow disks cannot cause every attempt to be aborted.
     """
-    checks: Checks
+    checks: ReadSet
     changes: list[Change]
 
 
-def check_participant(checks: Checks) -> None:
+def check_participant(checks: ReadSet) -> None:
     """Raise InvalidArgument if no participant could ever lock this read set."""
     if (ranges := checks.ranges) > PREPARE_RANGES_MAX:
         raise InvalidArgument(
@@ -110,12 +110,12 @@ def decode_partitions(data: bytes) -> list[int]:
     return [partition for partition in range(PARTITIONS_MAX) if bits >> partition & 1]
 
 
-def encode_commit(partitions: Iterable[int], checks: Checks, changes: Sequence[Change]) -> bytes:
+def encode_commit(partitions: Iterable[int], checks: ReadSet, changes: Sequence[Change]) -> bytes:
     """Encode the value of a COMMIT: the participants, and the coordinator's own read set and write set."""
     return encode_partitions(partitions) + encode_transaction(checks, changes)
 
 
-def decode_commit(value: bytes) -> tuple[list[int], Checks, list[Change]]:
+def decode_commit(value: bytes) -> tuple[list[int], ReadSet, list[Change]]:
     """Decode a COMMIT. Raises ValueError if the data is malformed."""
     checks, changes = decode_transaction(value[PARTITIONS_BYTES:])
     return decode_partitions(value[:PARTITIONS_BYTES]), checks, changes

@@ -17,7 +17,7 @@ from madkv.limits import (
 from madkv.wire.features import BASIC_LEVEL, EXPIRY_LEVEL
 from madkv.wire.transactions import (
     Change,
-    Checks,
+    ReadSet,
     decode_addition,
     decode_number,
     decode_range_delete,
@@ -66,7 +66,7 @@ def level_needed(write: Write) -> int:
     return max(KINDS[kind].level, EXPIRY_LEVEL) if needs_exact_deadline else KINDS[kind].level
 
 
-def read_write_set(kind: int, value: bytes) -> tuple[Checks, list[Change]]:
+def read_write_set(kind: int, value: bytes) -> tuple[ReadSet, list[Change]]:
     """Decode the read set and the write set of a write whose scope is TRANSACTION. Raises ValueError."""
     if kind == TRANSACT:
         return decode_transaction(value)

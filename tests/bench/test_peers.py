@@ -12,7 +12,7 @@ import lmdb
 import psutil
 import pytest
 
-from madkv.ports import free_ports
+from madkv.host.ports import free_ports
 from tests.needs import unmet
 from tools.bench import compare, load
 from tools.bench.cells import CELLS_BY_NAME, CellFailed, Settings, measure, run_pipelined

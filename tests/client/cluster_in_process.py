@@ -19,21 +19,21 @@ from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.internet.interfaces import IListeningPort
 from twisted.internet.threads import deferToThread
 
-from madkv.addresses import Address, parse_address, show_address
 from madkv.client.aio import AsyncClient
 from madkv.client.api import TwistedClient
 from madkv.client.blocking import BlockingClient
 from madkv.errors import Busy, Interrupted, MadKVError, NotLeader
 from madkv.levels import LATEST
 from madkv.manager.placement import ClusterFSM
-from madkv.partitions import PartitionMap
+from madkv.model.addresses import Address, parse_address, show_address
+from madkv.model.partitions import PartitionMap
+from madkv.model.ranges import KeyRange, Ownership
 from madkv.raft.configuration import Member
-from madkv.ranges import KeyRange, Ownership
 from madkv.replica.proposals import Callback
 from madkv.server.expirer import Expirer
 from madkv.server.txn.lock_waits import LockWaits
 from madkv.server.watches import Watches
-from madkv.state.operations import CloseSession, OpenSession, Operation, Own, RaiseLevel
+from madkv.state.operations import AssignRanges, CloseSession, OpenSession, Operation, RaiseLevel
 from tests.client.coroutines import finished
 from tests.client.proxy import Proxy, always_pass
 from tools.fixtures.replicas import Alone
@@ -103,7 +103,7 @@ class Seat:
     def __init__(self, group: "Group", number: int) -> None:
         self._group = group
         self._number = number
-        self.state_machine, self.now_ms = group.machine, group.replica.now_ms
+        self.state_machine, self.now_ms = group.fsm, group.replica.now_ms
         self.core = group.replica.core
 
     def propose(self, operation: Operation, answered: Callback) -> None:
@@ -151,15 +151,15 @@ class Group:
         """Errors to return for the next requests, whichever replica receives them."""
         self.sessions_opened = self.sessions_closed = 0
         alone = Alone(network)
-        self.machine, self.replica, self.pairs = alone.machine, alone.replica, alone.pairs
+        self.fsm, self.replica, self.pairs = alone.fsm, alone.replica, alone.pairs
         self.replica.propose(RaiseLevel(LATEST), lambda outcome: None)
         self.watches = Watches(network, self.replica, [CLUSTER.encode(), b"s%d" % partition])
-        shared = {"watches": self.watches, "lock_waits": LockWaits(network, self.machine)}
+        shared = {"watches": self.watches, "lock_waits": LockWaits(network, self.fsm)}
         self.servers: list[Listening] = []
         for number in range(replicas):
             node = f"s{partition}.{number}".encode()
             factory = server_factory(
-                network, Seat(self, number), node, b"", ownership=lambda: self.machine.ownership, **shared
+                network, Seat(self, number), node, b"", ownership=lambda: self.fsm.ownership, **shared
             )
             factory.cluster = CLUSTER.encode()
             factory.partition = partition
@@ -177,7 +177,7 @@ class Group:
 
     def own(self, ownership: Ownership) -> None:
         """Assign key ranges, as the leader does after hearing from the managers."""
-        self.replica.propose(Own(ownership), lambda outcome: None)
+        self.replica.propose(AssignRanges(ownership), lambda outcome: None)
 
     async def move_lead(self, to: int) -> None:
         """Move leadership to another replica, and drop the connections to the old leader."""

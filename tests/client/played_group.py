@@ -12,11 +12,11 @@ from madkv.errors import TimedOut
 from madkv.state.leases import Lease
 from madkv.storage.memory import MemoryStore
 from madkv.wire.pages import PageRange
-from madkv.wire.transactions import Checks, Verdict, decode_verdict, encode_transaction
+from madkv.wire.transactions import ReadSet, Verdict, decode_verdict, encode_transaction
 from madkv.wire.turns import Footprint, Range
 from madkv.wire.validation import check_values
 from madkv.wire.writes import TRANSACT, single
-from tests.state.machine import Machine
+from tests.state.driven_fsm import DrivenFSM
 from tools.fixtures.writes import entry
 
 PAGE_PAIRS = 2
@@ -37,7 +37,7 @@ class Pairs(dict[bytes, bytes]):
         return (pair for pair in sorted(self.items()) if start <= pair[0] and (before is None or pair[0] < before))
 
 
-class Group(Machine):
+class Group(DrivenFSM):
     """One group's state machine, with its clock exposed in seconds."""
 
     def __init__(self) -> None:
@@ -51,7 +51,7 @@ class Group(Machine):
 
     @property
     def leases(self) -> dict[int, Lease]:
-        return self.machine.leases._leases
+        return self.fsm.leases._leases
 
     def pass_time(self, seconds: float) -> None:
         self.pass_ms(round(1000 * seconds))
@@ -102,7 +102,7 @@ class Played:
         """Execute all groups' writes atomically, as two-phase commit would."""
         self.shares.append(shares)
         self.patience.append(patience_seconds)
-        checks, changes = Checks(), []
+        checks, changes = ReadSet(), []
         for share in shares.values():
             checks += share[0]
             changes += share[1]

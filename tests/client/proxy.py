@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from enum import Enum
 from typing import Self
 
-from madkv.addresses import parse_address
+from madkv.model.addresses import parse_address
 from madkv.wire import codec
 from madkv.wire.boxes import COMMAND, Box, parse_boxes
 from tests.hosts import port_that

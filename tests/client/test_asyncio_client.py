@@ -15,13 +15,13 @@ from typing import Any
 
 import pytest
 
-from madkv.addresses import parse_address
 from madkv.client.aio import AsyncClient
 from madkv.client.core import inflight
 from madkv.client.io import aio_connection
 from madkv.client.io.aio_connection import AsyncConnection, CallLost, connect
 from madkv.errors import Abandoned, InvalidArgument
 from madkv.limits import ATTEMPT_SECONDS_MAX, BOX_BYTES_MAX, SESSION_CALLS_MAX, VALUE_BYTES_MAX
+from madkv.model.addresses import parse_address
 from madkv.wire import codec
 from madkv.wire.boxes import COMMAND, Box, blob, field, parse_boxes
 from tests.client.proxy import Fate, LoseOnce, Proxy, is_written

@@ -16,7 +16,7 @@ from madkv.client.io.event_loop import Loop, Unreachable, Waiter
 from madkv.client.io.fast_path import FastPath
 from madkv.errors import Busy, Interrupted, MadKVError, NotLeader, OutcomeUnknown, TimedOut
 from madkv.limits import SESSIONS_PER_CONNECTION_MAX
-from madkv.partitions import PartitionMap
+from madkv.model.partitions import PartitionMap
 from madkv.state.operations import CloseSession, OpenSession, Operation, Outcome, WriteBatch
 from madkv.state.state_machine import StateMachine
 from madkv.storage.memory import MemoryStore
@@ -56,13 +56,13 @@ class World:
         self.leader = 0
         self.on_their_way: list[Operation] = []
         self.pairs = Pairs()
-        self._machine = StateMachine(self.pairs)
+        self._fsm = StateMachine(self.pairs)
 
     def happens(self, probability: float) -> bool:
         return self.has_faults and self.chance.random() < probability
 
     def apply(self, operation: Operation) -> Outcome:
-        return only(self._machine.apply(self._machine.last_applied + 1, 0, operation))
+        return only(self._fsm.apply(self._fsm.last_applied + 1, 0, operation))
 
     def deliver(self, probability: float) -> None:
         """Deliver some of the abandoned or duplicated requests, in any order."""

@@ -17,7 +17,6 @@ from typing import Any
 
 import pytest
 
-from madkv.addresses import parse_address
 from madkv.client import blocking
 from madkv.client.__main__ import _Client
 from madkv.client.blocking import BlockingClient, background, process_state
@@ -34,6 +33,7 @@ from madkv.errors import (
     TimedOut,
     WriteTimedOut,
 )
+from madkv.model.addresses import parse_address
 from madkv.wire.boxes import Box
 from tests.client.proxy import Fate, Proxy, always_pass, is_write
 from tests.client.test_exactly_once import late_duplicates

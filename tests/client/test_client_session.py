@@ -353,10 +353,10 @@ class Server:
             unused_ms=LIFE_MS,
             life_ms=LIFE_MS,
         )
-        self.machine = StateMachine(self.store, session_limits={1: limits})
+        self.fsm = StateMachine(self.store, session_limits={1: limits})
 
     def apply(self, operation: WriteBatch | OpenSession | CloseSession, now_ms: int) -> Outcome:
-        return only(self.machine.apply(self.machine.last_applied + 1, now_ms, operation))
+        return only(self.fsm.apply(self.fsm.last_applied + 1, now_ms, operation))
 
 
 @attrs.define(eq=False)

@@ -9,11 +9,11 @@ from twisted.internet import reactor
 from twisted.internet.defer import CancelledError, gatherResults
 from twisted.internet.threads import deferToThread
 
-from madkv.addresses import show_address
 from madkv.client.core import groups, retry
 from madkv.client.io import connection
 from madkv.errors import Abandoned, Busy, InternalError, Rejected, TimedOut, WrongPartition
 from madkv.limits import SESSION_CALLS_MAX
+from madkv.model.addresses import show_address
 from madkv.server.reading import ReadHandlers
 from madkv.wire.boxes import Box
 from tests.client.cluster_in_process import (

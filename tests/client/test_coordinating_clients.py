@@ -328,7 +328,7 @@ async def test_a_lock_of_a_client_with_many_calls(face: str) -> None:
 
     async with Cluster(*ONE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         await run(store, use)
-        assert len(cluster.groups[0].machine.leases) == 0
+        assert len(cluster.groups[0].fsm.leases) == 0
 
 
 @FACES
@@ -365,7 +365,7 @@ async def test_a_cancelled_wait_for_a_lock_leaves_nothing_behind() -> None:
 
     async with Cluster(*ONE) as cluster, ClientOf("asyncio", managers=cluster.managers_text) as store:
         await run(store, use)
-        assert len(cluster.groups[0].machine.leases) == 0
+        assert len(cluster.groups[0].fsm.leases) == 0
 
 
 @pytest_twisted.ensureDeferred
@@ -395,7 +395,7 @@ async def test_a_failed_partition_does_not_keep_the_keys_in_others(monkeypatch: 
 
     async with Cluster([b"", b"n"], [0, 1]) as cluster, ClientOf("deferred", managers=cluster.managers_text) as store:
         leaving = Deferred.fromCoroutine(use(store))
-        leases, ends = cluster.groups[1].machine.leases, time.monotonic() + 30
+        leases, ends = cluster.groups[1].fsm.leases, time.monotonic() + 30
         while leases.token < 2 or len(leases):
             assert time.monotonic() < ends
             await turn()

@@ -79,7 +79,7 @@ async def test_a_lock_that_is_cancelled_at_any_step_leaves_nothing(face: str, wa
             pass
 
     async with Cluster(*ONE) as cluster:
-        machine = cluster.groups[0].machine
+        fsm = cluster.groups[0].fsm
         with proxy_before(cluster, 0, 0, count):
             cluster.cut(*ONE)
             cancelled = 0
@@ -92,7 +92,7 @@ async def test_a_lock_that_is_cancelled_at_any_step_leaves_nothing(face: str, wa
                         await using
                     except CancelledError:
                         cancelled += 1
-                    await until(lambda: not len(machine.leases))
+                    await until(lambda: not len(fsm.leases))
                     assert await store.get(b"lock") is None
             assert cancelled >= 8, "Hello, Get, OpenSession, a grant, and their answers"
 
@@ -116,8 +116,8 @@ async def test_a_lease_whose_number_does_not_reach_a_cancelled_task_is_revoked()
 
     async with Cluster(*ONE) as cluster, ClientOf("asyncio", managers=cluster.managers_text) as store:
         await run(store, use)
-        assert cluster.groups[0].machine.leases.token, "there was a lease"
-        await until(lambda: not len(cluster.groups[0].machine.leases))
+        assert cluster.groups[0].fsm.leases.token, "there was a lease"
+        await until(lambda: not len(cluster.groups[0].fsm.leases))
 
 
 @FACES
@@ -143,9 +143,9 @@ async def test_a_client_that_is_closed_releases_its_locks(face: str) -> None:
         async with ClientOf(face, managers=cluster.managers_text) as store:
             await run(store, enter_blocking if face == "blocking" else enter)
             assert [lock.is_held for lock in locks] == [True, True]
-            assert len(cluster.groups[0].machine.leases) == 2
+            assert len(cluster.groups[0].fsm.leases) == 2
         assert [lock.is_held for lock in locks] == [False, False]
-        assert not len(cluster.groups[0].machine.leases)
+        assert not len(cluster.groups[0].fsm.leases)
 
 
 @FACES

@@ -36,7 +36,7 @@ from madkv.limits import (
     SESSION_CALLS_MAX,
     SLOWEST_BYTES_PER_SECOND,
 )
-from madkv.partitions import PartitionMap
+from madkv.model.partitions import PartitionMap
 from madkv.rpc.client import RPCClientProtocol
 from madkv.wire import codec
 from madkv.wire.boxes import COMMAND, Box, blob, field, join_blob

@@ -69,7 +69,7 @@ async def test_an_unreferenced_lock_is_released(face: str) -> None:
 
     async with Cluster(*ONE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         await play(face, store, use)
-        leases = cluster.groups[0].machine.leases
+        leases = cluster.groups[0].fsm.leases
         renewals = len(leases)
         await until(lambda: not len(leases))
         assert renewals == 1

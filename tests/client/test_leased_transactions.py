@@ -83,7 +83,7 @@ def test_a_transaction_with_an_expired_lease_changes_nothing(steps: Played, spli
 def test_a_lease_of_another_store(steps: Played) -> None:
     lease = lease_of(Played(Group()))
     steps.group.grant()
-    steps.group.revoke(steps.group.machine.leases.token)
+    steps.group.revoke(steps.group.fsm.leases.token)
     with pytest.raises(InvalidArgument, match="the lease belongs to another store"):
         run(steps, lambda txn: txn.put(b"a", b"1", lease))
 
@@ -122,7 +122,7 @@ def test_a_key_that_has_disappeared_does_not_come_back(steps: Played) -> None:
 
 
 def test_a_group_below_level_4_cannot_keep_a_lease(steps: Played) -> None:
-    steps.group.machine = StateMachine(steps.group.pairs)
+    steps.group.fsm = StateMachine(steps.group.pairs)
     steps.group.apply(RaiseLevel(3))
     steps.group.pairs[b"a"] = b"1"
     with pytest.raises(Rejected, match=r"keep_lease needs format level 4: .*`madkv finish-upgrade`"):

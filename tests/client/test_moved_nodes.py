@@ -10,7 +10,7 @@ from madkv.client.api import TwistedClient
 from madkv.client.core import retry
 from madkv.client.core.retry import RetryState
 from madkv.errors import NotLeader, TimedOut, WrongPartition
-from madkv.partitions import MANAGERS
+from madkv.model.partitions import MANAGERS
 from madkv.server.stale_map import BACK_SECONDS_MAX, BACK_SECONDS_MIN, TELL_SECONDS, StaleMapDetector
 from tests.client.cluster_in_process import FACES, THREE, ClientOf, Cluster
 

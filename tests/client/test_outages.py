@@ -336,5 +336,5 @@ async def test_a_call_that_waits_for_the_managers_adopts_the_map_of_another() ->
         while not manager.asked:
             await turn()
         await manager.down()
-        store._current_calls().router.topology.map = partitions  # as the lock connections would publish it
+        store._current_calls().router.routing_table.map = partitions  # as the lock connections would publish it
         assert await waiting.addTimeout(PATIENCE_SECONDS, network) is None

@@ -28,7 +28,7 @@ from madkv.limits import (
     RETRY_SECONDS_MAX,
     RETRY_SECONDS_MIN,
 )
-from madkv.partitions import MANAGERS, PartitionMap
+from madkv.model.partitions import MANAGERS, PartitionMap
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field, parse_boxes
 
@@ -448,11 +448,11 @@ class HelloTests(SynchronousTestCase):
 
     def test_routers_of_one_client_share_the_map_and_the_leaders(self) -> None:
         first = Router("s:1", None)
-        early = Router(first.topology, None)
+        early = Router(first.routing_table, None)
         self.assertRaises(WrongPartition, first.check_hello, 0, 0, self.hello(b"server", b"s0.1", b"c0ffee"))
         first.update_map(map_answer(2))
         first.fail_over(1, 0, 2)
-        late = Router(first.topology, None)
+        late = Router(first.routing_table, None)
         self.assertEqual((late.map, late.is_single, late.preferred(1)), (first.map, False, 2))
         self.assertEqual([early.catch_up(), early.catch_up()], [True, False])
         self.assertEqual((early.map, early.is_single), (first.map, False))

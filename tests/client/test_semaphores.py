@@ -212,7 +212,7 @@ async def test_permits_are_granted_in_arrival_order(face: str) -> None:
             working = []
             for number in range(6):
                 working.append(Deferred.fromCoroutine(work(number)))
-                while len(group.machine.leases.attached) < 3 + number:
+                while len(group.fsm.leases.attached) < 3 + number:
                     await turn()
             assert not order
             for each in held:

@@ -21,7 +21,6 @@ from twisted.internet import reactor
 from twisted.internet.defer import Deferred
 from twisted.internet.threads import deferToThread
 
-from madkv.addresses import show_address
 from madkv.client.aio import AsyncClient
 from madkv.client.api import TwistedClient
 from madkv.client.blocking import BlockingClient, background, process_state
@@ -32,6 +31,7 @@ from madkv.client.io import event_loop
 from madkv.client.io.connection import Connection
 from madkv.errors import Abandoned
 from madkv.limits import POOL_IDLE_MIN
+from madkv.model.addresses import show_address
 from tests.certified import Certificates
 from tests.client.cluster_in_process import FACES, THREE, ClientOf, Cluster
 from tests.client.proxy import Proxy, always_pass
@@ -259,7 +259,7 @@ async def test_a_handshake_with_an_outdated_address_causes_no_warning(monkeypatc
     notices: list[str] = []
 
     async def connect_and_receive_the_map(link: groups.Link) -> Any:
-        client._calls.router.topology.map = cluster.managers[0].map
+        client._calls.router.routing_table.map = cluster.managers[0].map
         client._calls.router.catch_up()
         return await connect(link)
 

@@ -9,13 +9,13 @@ import pytest_twisted  # type: ignore[import-untyped]
 from twisted.internet.defer import gatherResults
 from twisted.internet.threads import deferToThread
 
-from madkv.addresses import parse_address, show_address
 from madkv.errors import Busy, Denied, NotLeader, OutcomeUnknown, Rejected, Unauthorized
-from madkv.node_id import parse_node
+from madkv.model.addresses import parse_address, show_address
+from madkv.model.node_id import parse_node
+from madkv.model.partitions import MANAGERS, PartitionMap
 from madkv.operate.admin import transfer_to
-from madkv.operate.groups import Groups
+from madkv.operate.admin_client import AdminClient
 from madkv.operate.restore import _skip_tokens
-from madkv.partitions import MANAGERS, PartitionMap
 from madkv.status.survey import Survey, survey_cluster
 from madkv.wire import codec
 from madkv.wire.boxes import field
@@ -236,7 +236,7 @@ async def test_an_operator_finds_a_leading_manager_that_moved_after_the_handshak
 
         monkeypatch.setattr(follower, "move", refuse, raising=False)
         monkeypatch.setattr(leader, "move", execute, raising=False)
-        groups = await deferToThread(Groups, show_address(follower.address))
+        groups = await deferToThread(AdminClient, show_address(follower.address))
         await deferToThread(groups.call, MANAGERS, codec.MOVE, field(b"nodes", b"s0"), repeats=False)
         assert executed == ["s0"]
 
@@ -357,7 +357,7 @@ async def test_the_commands_of_operators_also_continue_with_the_others() -> None
         with stranger(fields) as cluster.addresses[0][0]:
             cluster.cut([b""], [0])
             cluster.groups[0].servers[1].factory.admin = SimpleNamespace(transfer_leader=transfer, status=dict)
-            groups = await deferToThread(Groups, cluster.managers_text)
+            groups = await deferToThread(AdminClient, cluster.managers_text)
             assert await deferToThread(transfer_to, parse_node("s0.1"), groups) == 7
 
 
@@ -378,7 +378,7 @@ async def test_leadership_is_not_transferred_in_another_cluster() -> None:
             server.factory.admin = SimpleNamespace(transfer_leader=transfer_at(place), status=dict)
         cluster.groups[0].servers[0].factory.cluster = b"another"
         cluster.groups[0].servers[1].factory.node = b"s1.1"
-        groups = await deferToThread(Groups, cluster.managers_text)
+        groups = await deferToThread(AdminClient, cluster.managers_text)
         assert await deferToThread(transfer_to, parse_node("s0.1"), groups) == 7
         assert asked == [2]
 

@@ -9,9 +9,9 @@ import pytest_twisted  # type: ignore[import-untyped]
 from twisted.internet.defer import gatherResults
 
 from madkv import InvalidArgument, KeyInfo, OutcomeUnknown, Rejected
-from madkv.arguments import check_ttl
 from madkv.errors import Interrupted
 from madkv.limits import EXPIRY_SECONDS_MAX, VALUE_BYTES_MAX
+from madkv.model.arguments import check_ttl
 from madkv.wire import codec
 from tests.client.cluster_in_process import (
     FACES,
@@ -196,7 +196,7 @@ async def test_key_info_tells_missing_permanent_leased_and_expiring_keys_apart(f
     ):
         await store.put("permanent", "")
         await store.put("z", "1", HOUR)
-        deadline = cluster.groups[2].machine.deadline_of(b"z")
+        deadline = cluster.groups[2].fsm.deadline_of(b"z")
         leased, expiring = KeyInfo(True, is_leased=True), KeyInfo(True, pytest.approx(HOUR, abs=300), deadline)
         assert await read(store) == [KeyInfo(False), KeyInfo(True), leased, expiring]
         assert await run_program(store, partial(transact, function=read)) == [
@@ -312,4 +312,4 @@ async def test_a_refused_commit_aborts_the_participants_unless_an_attempt_was_lo
         assert isinstance(error, Rejected) and errors == []
         for _ in range(2):  # these follow an abort on the same connection
             await store.put("y", "1")
-        assert len(cluster.groups[2].machine.prepared.transactions) == is_lost
+        assert len(cluster.groups[2].fsm.prepared.transactions) == is_lost

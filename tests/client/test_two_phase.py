@@ -20,7 +20,7 @@ from madkv.limits import PREPARE_RANGES_MAX, SESSION_CALLS_MAX, TURN_RANGES_MAX
 from madkv.server.txn import lock_waits
 from madkv.server.txn.turns import TurnQueue
 from madkv.state.operations import Settle
-from madkv.wire.transactions import Change, Checks
+from madkv.wire.transactions import Change, ReadSet
 from madkv.wire.turns import key_range
 from madkv.wire.two_phase import RESOLVE_COMMIT, PreparedTransaction, TransactionId, encode_prepare
 from madkv.wire.writes import COMMIT, PREPARE, PUT, Writes, single
@@ -59,7 +59,7 @@ def moving(face: str, one: bytes = b"a", other: bytes = b"q") -> Callable[[Any],
 
 async def settled(cluster: Cluster) -> None:
     """Wait until no prepared transaction is left. These groups run no recovery of their own."""
-    while any(group.machine.prepared.transactions for group in cluster.groups):
+    while any(group.fsm.prepared.transactions for group in cluster.groups):
         await turn()
 
 
@@ -174,7 +174,7 @@ async def test_writes_to_a_locked_key_do_not_keep_those_to_other_keys_waiting(
     async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         await store.put(b"b", b"0")
         group, transaction = cluster.groups[0], TransactionId(2, 1, 1)
-        part = encode_prepare(PreparedTransaction(transaction, 1, Checks(), [Change(b"a", b"10")]))
+        part = encode_prepare(PreparedTransaction(transaction, 1, ReadSet(), [Change(b"a", b"10")]))
         group.replica.propose(single(PREPARE, b"a", part), lambda outcome: None)
         waiting = store.add(b"a")
         others = [store.add(b"b") for _ in range(2 * SESSION_CALLS_MAX)]
@@ -197,7 +197,7 @@ async def test_a_cancelled_transaction_leaves_no_locks(face: str) -> None:
                 txn.put(key, b"never")
 
         running = store.transact(three)
-        while not cluster.groups[1].machine.prepared.transactions:
+        while not cluster.groups[1].fsm.prepared.transactions:
             await turn()
         running.cancel()
         await failure_of(running)
@@ -220,7 +220,7 @@ async def test_a_closed_client_aborts_its_transaction(face: str) -> None:
             while not happened:
                 await turn()
         assert isinstance(await error, Abandoned)
-        assert [group.machine.prepared.commit_records for group in cluster.groups] == [{}, {}, {}]
+        assert [group.fsm.prepared.commit_records for group in cluster.groups] == [{}, {}, {}]
 
 
 @FACES
@@ -369,10 +369,10 @@ async def test_the_first_call_of_a_client_with_one_address_may_only_write(face: 
 @pytest_twisted.ensureDeferred
 async def test_get_many_does_not_wait_for_a_lock_between_its_keys() -> None:
     async with Cluster(*THREE) as cluster, ClientOf("deferred", managers=cluster.managers_text) as store:
-        txn = PreparedTransaction(TransactionId(2, 1, 1), 1, Checks(), [Change(b"b", b"1")])
+        txn = PreparedTransaction(TransactionId(2, 1, 1), 1, ReadSet(), [Change(b"b", b"1")])
         cluster.groups[0].replica.propose(single(PREPARE, b"b", encode_prepare(txn)), lambda outcome: None)
         assert await store.get_many([b"a", b"c", b"q"]) == dict.fromkeys([b"a", b"c", b"q"])
-        assert cluster.groups[0].machine.prepared.writer_of(b"b")
+        assert cluster.groups[0].fsm.prepared.writer_of(b"b")
 
 
 @pytest_twisted.ensureDeferred

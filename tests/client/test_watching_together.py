@@ -56,7 +56,7 @@ def put_all(keys: list[bytes], value: bytes) -> Callable[[Any], Any]:
 async def test_a_copy_that_takes_them_together_is_always_a_state_of_each_partition(face: str) -> None:
     """This holds even when the watch restarts."""
     async with counting(face) as (cluster, store):
-        machine = cluster.groups[0].machine
+        fsm = cluster.groups[0].fsm
         for _ in range(5):
             watcher, copy, starts, lists = Watcher(store).together(), {}, 0, 0
             while starts < 2:
@@ -70,10 +70,10 @@ async def test_a_copy_that_takes_them_together_is_always_a_state_of_each_partiti
                     assert sorted(key for key, _ in changes) in OWNED
                     copy.update(changes)
                 if lists > 5:  # let the watch fall behind, and discard the history that it missed
-                    later = machine.last_applied + 5
-                    while machine.last_applied < later:
+                    later = fsm.last_applied + 5
+                    while fsm.last_applied < later:
                         await turn()
-                    machine.history.clear(machine.last_applied)
+                    fsm.history.clear(fsm.last_applied)
                 assert [len({copy[key] for key in keys}) for keys in OWNED] == [1, 1, 1]
 
 

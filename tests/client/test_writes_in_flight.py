@@ -52,7 +52,7 @@ class Play:
         self.is_calm = False
         self.pairs = CountedPairs()
         limits = SessionLimits(own_record_bytes_max=record_bytes_max, own_record_bytes_min=300)
-        self.machine = StateMachine(self.pairs, session_limits={1: limits})
+        self.fsm = StateMachine(self.pairs, session_limits={1: limits})
         self.reactor = MemoryReactorClock()
         self.reactor.running = True
         self.client = TwistedClient(self.reactor, "127.0.0.1:3777", notice=lambda line: None)
@@ -88,7 +88,7 @@ class Play:
     # --- The server ---------------------------------------------------------------------------------------------------
 
     def apply(self, operation: Operation) -> Any:
-        return self.machine.apply(self.machine.last_applied + 1, int(1000 * self.reactor.seconds()), operation)
+        return self.fsm.apply(self.fsm.last_applied + 1, int(1000 * self.reactor.seconds()), operation)
 
     def execute(self, box: Box) -> bytes:
         """Return the response's fields, or a complete error response."""
@@ -167,7 +167,7 @@ class Play:
         if self.late and self.chance.random() < 0.3:
             self.execute_late()
         if self.happens(0.02):
-            self.apply(CloseSession(self.chance.randrange(1, self.machine.last_applied + 2)))
+            self.apply(CloseSession(self.chance.randrange(1, self.fsm.last_applied + 2)))
 
     def execute_late(self) -> None:
         try:

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from madkv.addresses import ADDRESS_VARIABLE, DEFAULT_ADDRESS
-from madkv.ports import free_ports
+from madkv.host.ports import free_ports
+from madkv.model.addresses import ADDRESS_VARIABLE, DEFAULT_ADDRESS
 from tests.commands.catalog import python_examples
 from tests.commands.installation import copy_checkout, run, user_environment
 from tests.needs import need

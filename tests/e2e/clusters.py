@@ -7,9 +7,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from madkv.local.cluster import twistd
+from madkv.model.node_id import NodeId
 from madkv.status.health import leader_of
 from madkv.status.query import Status
-from madkv.topology import NodeId
 from tests.processes import ROOT
 from tools.harness.cluster import Cluster
 

@@ -26,7 +26,8 @@ from twisted.internet.threads import deferToThread  # noqa: E402
 from madkv.client.aio import AsyncClient  # noqa: E402
 from madkv.client.api import TwistedClient  # noqa: E402
 from madkv.client.blocking import BlockingClient  # noqa: E402
-from madkv.topology import NodeId, Topology  # noqa: E402
+from madkv.model.node_id import NodeId  # noqa: E402
+from madkv.model.topology import Topology  # noqa: E402
 from tests.e2e.clusters import wait_for_leader  # noqa: E402
 from tools.harness.cluster import Cluster  # noqa: E402
 from tools.harness.network import on_hosts  # noqa: E402

@@ -11,13 +11,13 @@ from pathlib import Path
 import pytest
 
 from madkv import BlockingClient, Denied
-from madkv.addresses import parse_address
 from madkv.errors import MadKVError, Rejected
 from madkv.local.cluster import Cluster
 from madkv.machine.force_new_cluster import force_new_cluster
-from madkv.node_id import parse_node
+from madkv.model.addresses import parse_address
+from madkv.model.node_id import parse_node
 from madkv.operate import rights
-from madkv.operate.groups import Groups
+from madkv.operate.admin_client import AdminClient
 from madkv.pki.authority import Authority, files, options_of
 from madkv.pki.rotation import hash_of
 from tests.processes import StoreProcess, free_address, madkv, madkv_refusal
@@ -210,7 +210,7 @@ def test_separate_nodes_know_programs_by_name(tmp_path: Path) -> None:
             assert_shut_out(cluster.address, cluster.certificates, "was revoked")
             succeed("allow", "client", "--read", "", *operator)
             assert list(program.pairs()) == []
-            groups = Groups(cluster.address, cluster.operator)
+            groups = AdminClient(cluster.address, cluster.operator)
             cluster.kill(second)
             with pytest.raises(MadKVError, match=r"not yet in force in s1 \("):
                 rights.change(groups, partial(rights.revoked, "client"), seconds_max=3)

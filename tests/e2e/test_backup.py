@@ -17,10 +17,10 @@ import pytest
 from madkv.client.aio import AsyncClient
 from madkv.client.blocking import BlockingClient
 from madkv.errors import OutcomeUnknown
+from madkv.operate.admin_client import RESTORING_PREFIX
 from madkv.operate.backup_file import verify
-from madkv.operate.groups import RESTORING_PREFIX
 from madkv.operate.restore import restore
-from madkv.wire.transactions import Change, Checks, decode_number, encode_number, encode_transaction
+from madkv.wire.transactions import Change, ReadSet, decode_number, encode_number, encode_transaction
 from madkv.wire.writes import GRANT, TRANSACT
 from tests.e2e.clusters import wait_for_leader
 from tests.processes import ROOT, Process, free_address, madkv, madkv_command, madkv_refusal
@@ -61,7 +61,7 @@ def full(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with Cluster.local(tmp_path_factory.mktemp("full"), 2, 3, 1) as cluster:
         put(cluster, PAIRS)
         lease = asyncio.run(grant(cluster, b"lock"))[0]
-        change = encode_transaction(Checks(), [Change(b"lock", b"", lease)])
+        change = encode_transaction(ReadSet(), [Change(b"lock", b"", lease)])
         asyncio.run(write(cluster, TRANSACT, change, b"lock"))
         yield cluster
 

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from madkv.client.aio import AsyncClient
+from madkv.model.partitions import PartitionMap
 from madkv.operate.backup_file import BackupReader, Summary
-from madkv.partitions import PartitionMap
 from tests.processes import ROOT
 from tools.harness.cluster import Cluster
 from tools.linearizability.checker import Verdict, check

@@ -15,14 +15,14 @@ import pytest
 from madkv.client.blocking import BlockingClient
 from madkv.errors import MadKVError, Rejected
 from madkv.limits import VALUE_BYTES_MAX
-from madkv.operate import transfer
+from madkv.model.ranges import KeyRange
+from madkv.operate import export_import
+from madkv.operate.admin_client import AdminClient
 from madkv.operate.backup import backup
 from madkv.operate.backup_file import Record, verify
 from madkv.operate.bulk_write import Precheck
 from madkv.operate.consistent_read import read_all
-from madkv.operate.groups import Groups
 from madkv.operate.restore import restore
-from madkv.ranges import KeyRange
 from madkv.shell.keys import run_long
 from tests.needs import need
 from tests.processes import ROOT, StoreProcess, free_address, madkv
@@ -67,7 +67,9 @@ def test_a_restore_subtracts_the_age_from_each_ttl(source: Cluster, tmp_path: Pa
 
 def test_a_read_of_a_range_returns_only_its_keys(source: Cluster) -> None:
     found: list[Record] = []
-    read_all(Groups(source.address), found.clear, lambda point, records: found.extend(records), KeyRange(b"a", b"z"))
+    read_all(
+        AdminClient(source.address), found.clear, lambda point, records: found.extend(records), KeyRange(b"a", b"z")
+    )
     permanent, day = sorted(found)
     assert permanent == (b"a permanent", b"2", 0)
     assert day[:2] == (b"y day", b"3") and DAY - SLACK_SECONDS < day[2] / 1000 <= DAY
@@ -76,7 +78,7 @@ def test_a_read_of_a_range_returns_only_its_keys(source: Cluster) -> None:
 def test_progress_is_shown_on_a_terminal_and_erased(source: Cluster, tmp_path: Path) -> None:
     """Throttling is disabled, so that a small store is enough."""
     need("terminals")
-    script = "import sys; from madkv import cli, console; console.REDRAW_SECONDS = 0; sys.exit(cli.main())"
+    script = "import madkv.cli, madkv.host.console as c; c.REDRAW_SECONDS = 0; raise SystemExit(madkv.cli.main())"
     words = [sys.executable, "-c", script, "backup", str(tmp_path / "file"), "--managers", source.address]
     leader, follower = pty.openpty()
     with subprocess.Popen(words, cwd=ROOT, stdout=follower, stderr=follower):
@@ -98,12 +100,12 @@ def expiring_across_finish_upgrade(address: str) -> list[bytes]:
 
     def take(_: object, records: list[Record]) -> None:
         if not scanned:
-            scanned.extend(run_long(store, lambda calls, _: transfer._scan(KeyRange(), calls, finish)))
+            scanned.extend(run_long(store, lambda calls, _: export_import._scan(KeyRange(), calls, finish)))
         viewed.extend(records)
 
     with BlockingClient(address) as store:
         store.put_many(dict.fromkeys(["0", "1"], bytes(VALUE_BYTES_MAX)))
-        read_all(Groups(address), viewed.clear, take)
+        read_all(AdminClient(address), viewed.clear, take)
         store.delete_range(end="2")
     expiring = [key for key, _, ttl_ms in viewed if ttl_ms]
     assert expiring == [key for key, _, ttl_ms in scanned if ttl_ms]
@@ -147,7 +149,7 @@ def test_ttls_in_and_after_the_last_release(
             done = madkv("export", "--address", address)
             assert (done.returncode, done.stdout) == (2, "") and "the key extended would be missing" in done.stderr
             with pytest.raises(MadKVError, match="too old to report TTLs"):
-                run_long(store, partial(transfer._scan, KeyRange()))
+                run_long(store, partial(export_import._scan, KeyRange()))
             assert backup(file, address) == 0
             assert "note    any keys with a TTL were left out" in capsys.readouterr().out
 

@@ -13,11 +13,11 @@ from pathlib import Path
 
 import pytest
 
-from madkv.addresses import parse_address
 from madkv.client.aio import AsyncClient
 from madkv.client.blocking import BlockingClient
 from madkv.limits import TRANSFER_LAG_ENTRIES_MAX
-from madkv.topology import NodeId
+from madkv.model.addresses import parse_address
+from madkv.model.node_id import NodeId
 from madkv.wire import codec
 from tests.e2e.clusters import command, refusal, wait_for_leader
 from tests.processes import free_address, madkv, patient_queries

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from madkv.client.aio import AsyncClient
-from madkv.wire.transactions import Change, Checks, decode_verdict
+from madkv.wire.transactions import Change, ReadSet, decode_verdict
 from madkv.wire.two_phase import PreparedTransaction, TransactionId, encode_prepare
 from madkv.wire.writes import PREPARE
 from tools.harness.cluster import Cluster
@@ -23,7 +23,7 @@ def test_an_abandoned_prepared_transaction_is_resolved(tmp_path: Path, tls: bool
         async with AsyncClient(managers=managers) as store:
             assert not await store.transact(lambda txn: _put(txn, here, there))
             assert await store.get_many([here, there]) == {here: b"1", there: b"1"}
-            never = encode_prepare(PreparedTransaction(TransactionId(0, 10**9, 1), 1, Checks(), [Change(there, b"2")]))
+            never = encode_prepare(PreparedTransaction(TransactionId(0, 10**9, 1), 1, ReadSet(), [Change(there, b"2")]))
             assert decode_verdict(await store._written(PREPARE, there, never)).is_done
             assert await asyncio.wait_for(store.get(there), 30) == b"1"
             assert await asyncio.wait_for(store.put(there, b"3"), 30)

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from madkv.addresses import parse_address
 from madkv.client.blocking import BlockingClient
 from madkv.limits import CONNECTIONS_MIN, FILES_RESERVED
-from madkv.node_id import NodeId
+from madkv.model.addresses import parse_address
+from madkv.model.node_id import NodeId
 from madkv.wire import codec
 from tests.processes import StoreProcess, wait_until_it_survives, with_files
 from tools.harness.cluster import Cluster

@@ -17,7 +17,7 @@ from madkv.contrib.django import MadKVCache
 from madkv.contrib.limits import MadKVStorage
 from madkv.pki.authority import files, options_of
 from madkv.raft.messages import EntryKind
-from madkv.state.operations import Own, SetRights, decode
+from madkv.state.operations import AssignRanges, SetRights, decode
 from tests.e2e import limited_program
 from tests.needs import need
 from tests.processes import COMMAND_SECONDS_MAX, StoreProcess, madkv
@@ -141,4 +141,4 @@ def test_a_new_partition_has_its_table_before_it_owns_a_key(tmp_path: Path) -> N
     finally:
         storage.close()
     kinds = [type(decode(entry.payload)[1]) for entry in entries]
-    assert kinds.index(SetRights) < kinds.index(Own)
+    assert kinds.index(SetRights) < kinds.index(AssignRanges)

@@ -9,11 +9,11 @@ import attrs
 import pytest
 
 from madkv.client.blocking import BlockingClient
-from madkv.node_id import NodeId
+from madkv.host.ports import free_ports
+from madkv.model.node_id import NodeId
+from madkv.model.topology import Topology
 from madkv.operate.admin import move, transfer_to
-from madkv.operate.groups import Groups
-from madkv.ports import free_ports
-from madkv.topology import Topology
+from madkv.operate.admin_client import AdminClient
 from tools.harness.cluster import Cluster
 
 pytestmark = pytest.mark.ci
@@ -95,7 +95,7 @@ def move_while_clients_work(cluster: Cluster, name: str) -> None:
     )
     if node.partition is not None:
         # Clients do not know the node's new address yet, so it must step down.
-        transfer_to(node, Groups(cluster.address))
+        transfer_to(node, AdminClient(cluster.address))
         cluster.wait_until(lambda: cluster.leader(node.group) not in (None, node), f"another leader than {name}")
     assert move([f"{name}={cluster.shape.address(node)}"], cluster.address) == 0
 
@@ -107,7 +107,7 @@ def test_nodes_move(tmp_path: Path) -> None:
             for name in ("s0.1", "m.0", "s0.2", "m.1"):
                 move_while_clients_work(cluster, name)
             lead = cluster.shape.node("s0.1")
-            transfer_to(lead, Groups(cluster.address))
+            transfer_to(lead, AdminClient(cluster.address))
             reached = client.count + 10
             cluster.wait_until(
                 lambda: client.count > reached or client.fault is not None, "the client at a moved leader"

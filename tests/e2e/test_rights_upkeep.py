@@ -9,12 +9,12 @@ from subprocess import run
 import attrs
 import pytest
 
+from madkv.model.rights import Row, Table
 from madkv.operate import rights
 from madkv.pki import unlisted_keys
 from madkv.pki.authority import Authority
 from madkv.pki.identity import identity_in
 from madkv.pki.rotation import hash_of
-from madkv.rights import Row, Table
 from tests.e2e.test_access_commands import assert_shut_out, client, enrol, invitation, succeed
 from tests.processes import Process, StoreProcess, free_address, madkv, madkv_refusal, patient_queries
 from tests.released.machines import wait_until
@@ -60,7 +60,7 @@ def store(root: Path) -> Iterator[StoreProcess]:
 
 
 def table_of(root: Path) -> Table:
-    return rights.read(rights.groups_in(root)).table
+    return rights.read(rights.admin_client_in(root)).table
 
 
 def fill(root: Path, row: Row) -> None:
@@ -74,7 +74,7 @@ def fill(root: Path, row: Row) -> None:
             table = attrs.evolve(table, programs={**table.programs, **more})
         return table
 
-    rights.change(rights.groups_in(root), edit)
+    rights.change(rights.admin_client_in(root), edit)
 
 
 def await_machines(root: Path, count: int) -> None:
@@ -194,7 +194,7 @@ def test_new_ca_and_remove_make_room(tmp_path: Path) -> None:
             said = madkv_refusal(1, "remove", second.address, "--dir", root)
             assert "for programs with rights" in said and "`madkv revoke`" in said
             assert table_of(root) == before
-            rights.change(rights.groups_in(root), lambda table: table.without(table.programs))
+            rights.change(rights.admin_client_in(root), lambda table: table.without(table.programs))
             fill(root, gone)
             done = madkv("remove", second.address, "--dir", root)
             assert done.returncode == 0 and "rows of revoked programs were deleted" in done.stderr, done

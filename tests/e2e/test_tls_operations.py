@@ -15,11 +15,12 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from madkv.addresses import parse_address
 from madkv.client.blocking import BlockingClient
+from madkv.model.addresses import parse_address
+from madkv.model.roles import OPERATOR, name_of
 from madkv.pki import authority
 from madkv.pki.authority import Authority, CertificatesError
-from madkv.tls import OPERATOR, VARIABLES, name_of
+from madkv.tls import VARIABLES
 from tests.certified import Certificates
 from tests.monitor.daemons import get, get_json
 from tests.processes import ROOT, ServerProcess, free_address

@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from madkv.addresses import Address, parse_address
 from madkv.client.blocking import BlockingClient
 from madkv.client.io.cipher import why_failed
 from madkv.errors import MadKVError, Rejected, TLSError
 from madkv.limits import TLS_UNVERIFIED_MAX
 from madkv.local.cluster import twistd
+from madkv.model.addresses import Address, parse_address
 from madkv.tls import TLSFiles
 from madkv.wire import codec
 from madkv.wire.boxes import field

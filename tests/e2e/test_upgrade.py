@@ -18,9 +18,9 @@ from madkv.client.blocking import BlockingClient
 from madkv.errors import InvalidArgument, Rejected
 from madkv.levels import LATEST
 from madkv.local.restart import restart_all
+from madkv.model.node_id import NodeId
+from madkv.model.ranges import EVERYTHING
 from madkv.operate.backup_file import BackupPoint, BackupWriter
-from madkv.ranges import EVERYTHING
-from madkv.topology import NodeId
 from madkv.wire.transactions import token_at
 from tests.processes import (
     LOOK_SECONDS,

@@ -12,8 +12,8 @@ import pytest
 from madkv import __version__
 from madkv.client.blocking import BlockingClient
 from madkv.errors import Denied
+from madkv.host.ports import free_port_range, free_ports
 from madkv.levels import LATEST
-from madkv.ports import free_port_range, free_ports
 from madkv.tls import TLSFiles
 from tests.needs import need
 from tests.processes import madkv

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from madkv.addresses import parse_address
+from madkv.model.addresses import parse_address
 from tests.processes import ROOT, Process, StoreProcess
 from tools.harness import released
 from tools.harness.cluster import Cluster

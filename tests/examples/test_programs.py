@@ -9,7 +9,7 @@ from urllib.request import urlopen
 import psutil
 
 from madkv.client.blocking import BlockingClient
-from madkv.ports import free_ports
+from madkv.host.ports import free_ports
 from tests.examples.running import every_version_of, example
 from tests.processes import StoreProcess
 

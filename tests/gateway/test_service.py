@@ -17,9 +17,9 @@ from madkv.cli import _parser
 from madkv.errors import InvalidArgument
 from madkv.gateway.connection import TIMED_OUT
 from madkv.gateway.options import options_of
+from madkv.host.ports import free_ports
 from madkv.limits import CONNECTIONS_MIN
 from madkv.pki.authority import Authority, files, words
-from madkv.ports import free_ports
 from tests.gateway.programs import patient
 from tests.processes import ROOT, Process, ServerProcess, StoreProcess, free_address, madkv, madkv_command, with_files
 from tools.harness import released

@@ -9,16 +9,16 @@ from pathlib import Path
 
 import pytest
 
-from madkv import ports
+from madkv.host import ports
+from madkv.host.ports import OUTGOING_PORTS, free_ports
 from madkv.local.cluster import ClusterError
-from madkv.node_id import parse_node
-from madkv.partitions import PartitionMap
-from madkv.ports import OUTGOING_PORTS, free_ports
+from madkv.model.node_id import NodeId, parse_node
+from madkv.model.partitions import PartitionMap
+from madkv.model.topology import Topology
 from madkv.status import health, survey
 from madkv.status.health import StatusMap, leader_of, table
 from madkv.status.query import Status, ask_map, ask_status
 from madkv.tls import TLSFiles
-from madkv.topology import NodeId, Topology
 from tools.course.cluster_cases import keys_of
 from tools.harness.cluster import Cluster
 
@@ -228,7 +228,7 @@ def test_free_ports_are_outside_the_ephemeral_range() -> None:
 
 def test_free_ports_are_not_given_to_two_tools(monkeypatch: pytest.MonkeyPatch) -> None:
     """A killed node's port is free for a while, and its clients must not reach another cluster there."""
-    script = "from madkv.ports import free_ports\nprint(*free_ports(3), flush=True)\ninput()"
+    script = "from madkv.host.ports import free_ports\nprint(*free_ports(3), flush=True)\ninput()"
     command = [sys.executable, "-c", script]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as other:
         assert other.stdout is not None

@@ -12,11 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from madkv.local import cluster, commands, processes
+from madkv.host import processes
+from madkv.host.processes import FoundProcess, find_nodes
+from madkv.local import cluster, commands
 from madkv.local.cluster import Cluster
-from madkv.local.processes import FoundProcess, find_nodes
+from madkv.model.topology import Topology
 from madkv.storage.directory import Directory, WrongDirectory
-from madkv.topology import Topology
 
 
 @pytest.mark.parametrize(

@@ -14,11 +14,10 @@ import pytest
 from madkv import __version__
 from madkv.client.blocking import BlockingClient
 from madkv.local.cluster import STATE
-from madkv.node_id import parse_node
-from madkv.partitions import PartitionMap
+from madkv.model.node_id import NodeId, parse_node
+from madkv.model.partitions import PartitionMap
 from madkv.status import health
 from madkv.status.query import Status
-from madkv.topology import NodeId
 from tests.monitor.daemons import get
 from tests.processes import ROOT, madkv
 from tools.harness.cluster import Cluster

@@ -10,7 +10,6 @@ from itertools import product
 import attrs
 import pytest
 
-from madkv.addresses import Address
 from madkv.errors import Rejected
 from madkv.machine.answers import Answer, Peer
 from madkv.machine.decision import (
@@ -24,6 +23,7 @@ from madkv.machine.decision import (
     decide,
     plan,
 )
+from madkv.model.addresses import Address
 from madkv.storage.machine_record import MachineRecord, TLSMode
 from madkv.tls import TLSFiles
 

@@ -11,8 +11,8 @@ from shutil import rmtree
 
 import pytest
 
-from madkv.addresses import parse_address
 from madkv.client.blocking import BlockingClient
+from madkv.model.addresses import parse_address
 from madkv.pki.authority import files
 from madkv.status.query import ask_map
 from tests.processes import (

@@ -13,12 +13,12 @@ from madkv.client.blocking import BlockingClient
 from madkv.errors import Rejected
 from madkv.machine import force_new_cluster as module
 from madkv.machine.force_new_cluster import ALONE, force_new_cluster
+from madkv.model.partitions import MANAGERS
+from madkv.model.settings import Settings
 from madkv.node.process import EXIT_REMOVED
-from madkv.partitions import MANAGERS
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.messages import Entry, EntryKind, HardState
-from madkv.settings import Settings
-from madkv.state.operations import Found, Join, Operation, RaiseLevel, Register, Remove, Tick, encode
+from madkv.state.operations import BootstrapCluster, Join, Operation, RaiseLevel, Register, Remove, Tick, encode
 from madkv.storage import durable
 from madkv.storage.batch import Batch
 from madkv.storage.directory import Directory
@@ -121,7 +121,7 @@ def write_joiner(root: Path, manager: Log, server: Log, level: int = 5, partitio
     ranges = tuple((b"k" * each, each) for each in range(partitions))
     registered = [Register(each, *FOUNDER, ()) for each in range(partitions)]
     logs = {
-        "m.1": [RaiseLevel(level), Found(settings, FIRST, ranges), *registered, *manager],
+        "m.1": [RaiseLevel(level), BootstrapCluster(settings, FIRST, ranges), *registered, *manager],
         "s0.1": [Tick(), *server],
     }
     for name, log in logs.items():

@@ -7,13 +7,13 @@ import pytest
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
-from madkv.addresses import Address
 from madkv.errors import Busy, TLSError
 from madkv.machine import machine
 from madkv.machine.answers import Answer, Peer
 from madkv.machine.data_directory import DataDirectory
 from madkv.machine.decision import Action, Request
 from madkv.machine.peer_queries import NoResponse, Peers
+from madkv.model.addresses import Address
 from madkv.replica.group_level import GroupLevel
 from madkv.state.operations import Join
 from madkv.status.query import Status

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from madkv.machine.machine import Machine
+from madkv.model.partitions import MANAGERS
 from madkv.operate.invite import invite
-from madkv.partitions import MANAGERS
 from madkv.pki.machine_certificates import make_authority
 from madkv.storage import spare
 from madkv.storage.machine_record import MachineRecord, RecordFile, TLSMode, read_record

@@ -16,19 +16,20 @@ import attrs
 import pytest
 from twisted.internet.task import Clock
 
-from madkv.addresses import Address, parse_address
 from madkv.client import certificates as places
 from madkv.client.blocking import BlockingClient
 from madkv.client.certificates import default_tls_files
 from madkv.errors import InvalidArgument, MadKVError, Rejected
 from madkv.machine.certificate_renewal import Renewal
 from madkv.machine.enrol import wait_for, write_self_signed
+from madkv.model.addresses import Address, parse_address
+from madkv.model.roles import name_of
 from madkv.node.process import EXIT_REMOVED
 from madkv.pki.authority import Authority, files, options_of
 from madkv.pki.invitations import Invitation, Secret, invite, restore, use
 from madkv.pki.machine_certificates import MachineCertificates, make_authority
 from madkv.storage.spare import SPARE_FILE
-from madkv.tls import DAY_SECONDS, TLSFiles, name_of
+from madkv.tls import DAY_SECONDS, TLSFiles
 from madkv.wire import codec
 from tests.processes import (
     COMMAND_SECONDS_MAX,

@@ -12,13 +12,13 @@ from twisted.internet.defer import Deferred, succeed
 from madkv import cli
 from madkv.client.blocking import BlockingClient
 from madkv.errors import InvalidArgument, Rejected
+from madkv.host.ports import free_port_range
 from madkv.machine import backup_splits
 from madkv.machine.command_line import request_of
+from madkv.model.ranges import KeyRange
+from madkv.model.settings import Settings
+from madkv.operate.admin_client import RESTORING_PREFIX
 from madkv.operate.backup_file import BackupPoint, BackupWriter
-from madkv.operate.groups import RESTORING_PREFIX
-from madkv.ports import free_port_range
-from madkv.ranges import KeyRange
-from madkv.settings import Settings
 from tests.processes import Process, madkv, madkv_command, madkv_refusal
 
 PAGE_KEYS = 37

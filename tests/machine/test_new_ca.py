@@ -10,9 +10,9 @@ from shutil import copytree, ignore_patterns, rmtree
 
 import pytest
 
-from madkv.addresses import parse_address
 from madkv.client.blocking import BlockingClient
 from madkv.errors import MadKVError, Removed, TLSError
+from madkv.model.addresses import parse_address
 from madkv.node.process import EXIT_REMOVED
 from madkv.pki.authority import Authority, files
 from madkv.pki.machine_certificates import MachineCertificates, own_key

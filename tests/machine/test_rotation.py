@@ -27,10 +27,11 @@ from madkv.client.io.tls import ssl_context
 from madkv.errors import MadKVError, Rejected, Removed, TLSError
 from madkv.machine.ca_keeper import PAUSE_SECONDS_MAX, CAKeeper
 from madkv.machine.peer_queries import Peers
+from madkv.model.node_id import parse_node
+from madkv.model.rights import AUTHORITIES_MAX, Identity, Table
 from madkv.node.node import ALL_ROLES
 from madkv.node.process import Process
 from madkv.node.reactor import installed_reactor
-from madkv.node_id import parse_node
 from madkv.operate import rights
 from madkv.operate.new_ca import CAKept, _with_new_ca, await_machines, replace_ca
 from madkv.pki import machine_certificates, refresh, rotation
@@ -38,7 +39,6 @@ from madkv.pki.authority import Authority, files
 from madkv.pki.invitations import invite, use
 from madkv.pki.machine_certificates import MachineCertificates, has_had, make_authority, own_key
 from madkv.pki.rotation import hash_of
-from madkv.rights import AUTHORITIES_MAX, Identity, Table
 from madkv.rpc.client import RPCClientProtocol
 from madkv.rpc.endpoint import connect, endpoint_to
 from madkv.rpc.node_trust import GRACE_SECONDS, NodeTrust

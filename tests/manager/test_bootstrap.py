@@ -13,8 +13,8 @@ from twisted.trial.unittest import SynchronousTestCase
 from madkv.errors import Busy, InvalidArgument, MadKVError, NotLeader, ProtocolError, Rejected
 from madkv.manager.bootstrap import POLL_SECONDS, Bootstrap, IntroduceRequest, IntroduceResponse
 from madkv.manager.cluster_state import cluster_id
+from madkv.model.settings import Settings
 from madkv.raft.configuration import Configuration, Member
-from madkv.settings import Settings
 from madkv.wire.boxes import Box, parse_boxes
 
 SETTINGS = Settings(1, (("a", 1), ("b", 2)))

@@ -9,9 +9,9 @@ import pytest
 
 from madkv.cli import main
 from madkv.errors import MadKVError
-from madkv.operate import groups
-from madkv.operate.groups import Groups
-from madkv.partitions import MANAGERS
+from madkv.model.partitions import MANAGERS
+from madkv.operate import admin_client
+from madkv.operate.admin_client import AdminClient
 from madkv.status.query import ask
 from madkv.wire import codec
 from madkv.wire.boxes import field
@@ -82,7 +82,7 @@ def test_a_majority_of_the_listed_managers_must_identify_the_cluster(
     clusters: list[Cluster], server: Any, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """With two managers listed, the unresponsive one might be the one that the operator meant."""
-    monkeypatch.setattr(groups, "LEADERLESS_SECONDS_MAX", 0.0)
+    monkeypatch.setattr(admin_client, "LEADERLESS_SECONDS_MAX", 0.0)
     before = states(clusters)
     nobody, manager = free_address(), clusters[0].managers
     unclear = "it is not clear whose managers these are: only 1 of 2 say it"
@@ -114,18 +114,18 @@ def test_a_bootstrapping_manager_is_waited_for(
             cluster.start(2)
             cluster.leader()
 
-        monkeypatch.setattr(groups, "tell", tell)
-        monkeypatch.setattr(groups, "LEADERLESS_SECONDS_MAX", 120.0)
-        assert Groups(first, require_majority=True).cluster_status.cluster == cluster.status(0)["cluster"] != ""
+        monkeypatch.setattr(admin_client, "tell", tell)
+        monkeypatch.setattr(admin_client, "LEADERLESS_SECONDS_MAX", 120.0)
+        assert AdminClient(first, require_majority=True).cluster_status.cluster == cluster.status(0)["cluster"] != ""
 
 
 def test_a_manager_of_another_cluster_gets_no_request(
     clusters: list[Cluster], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The manager may have been unresponsive during the initial survey."""
-    monkeypatch.setattr(groups, "LEADERLESS_SECONDS_MAX", 0.0)
+    monkeypatch.setattr(admin_client, "LEADERLESS_SECONDS_MAX", 0.0)
     before = states(clusters)
-    found = Groups(clusters[0].managers)
+    found = AdminClient(clusters[0].managers)
     found._router.cluster = "c"
     with pytest.raises(MadKVError, match=f"it is not a node of cluster c, but of {before[0][1]}$"):
         found.call(MANAGERS, codec.REPLACE_DISK, field(b"node", b"s0.1"))

@@ -7,12 +7,12 @@ import pytest
 from madkv.machine.force_new_cluster import _identity_of
 from madkv.manager.former_clusters import POLL_SECONDS, REPORT_SECONDS
 from madkv.manager.placement import ClusterFSM
-from madkv.node_id import NodeId
-from madkv.partitions import MANAGERS
+from madkv.model.node_id import NodeId
+from madkv.model.partitions import MANAGERS
+from madkv.model.settings import Settings
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.messages import Entry, EntryKind, HardState
-from madkv.settings import Settings
-from madkv.state.operations import Found, GoAlone, Join, RaiseLevel, Register, Tick, encode
+from madkv.state.operations import BootstrapCluster, ForceNewCluster, Join, RaiseLevel, Register, Tick, encode
 from madkv.status.health import ailments
 from madkv.storage.batch import Batch
 from madkv.storage.directory import ADDRESSES_FILE
@@ -22,13 +22,13 @@ from tools.sim.fake_storage import FakeStorage
 ME = Member(0, b"the new disk id.")
 
 
-def go_alone(machine: Machine, me: Member = ME) -> None:
+def force_new_cluster(machine: Machine, me: Member = ME) -> None:
     """Apply the equivalent of `force_new_cluster` to a stopped machine's fake stores."""
     alone = Configuration(frozenset((me,)))
     for partition, directory in machine.directories.items():
         store = FakeStorage(directory.disk, alone)
         index, term = store.last_index, store.hard_state.term + 1
-        operation = encode(0, GoAlone(*me) if partition == MANAGERS else Tick())
+        operation = encode(0, ForceNewCluster(*me) if partition == MANAGERS else Tick())
         entries = (
             Entry(index + 1, term, EntryKind.CONFIGURATION, alone.encode()),
             Entry(index + 2, term, EntryKind.OPERATION, operation),
@@ -49,7 +49,7 @@ def test_a_former_majority_exits_when_it_reaches_the_new_store(tmp_path: Path) -
     store = Store(tmp_path, 3)
     first, *others = store.machines
     first.kill()
-    go_alone(first)
+    force_new_cluster(first)
     first.start()
     store.until(lambda: all(each.exit_message for each in others), seconds=3)
     assert all("has forced the new cluster" in each.exit_message for each in others)
@@ -67,7 +67,7 @@ def test_a_former_member_exits_although_its_link_to_the_survivor_is_idle(tmp_pat
     store.run(1)
     store.internet.dark.add(standby.ip)
     standby.kill()
-    go_alone(standby, Member(3, ME.disk))
+    force_new_cluster(standby, Member(3, ME.disk))
     standby.start()
     store.until(lambda: all(each.exit_message for each in store.machines), seconds=10)
     assert all("has forced the new cluster" in each.exit_message for each in store.machines)
@@ -79,7 +79,7 @@ def test_a_server_alone_is_stopped_too(tmp_path: Path) -> None:
     first, second, _ = store.machines
     first.kill()
     second.hosts[1].links.stop()
-    go_alone(first)
+    force_new_cluster(first)
     first.start()
     store.until(lambda: bool(second.exit_message), seconds=3)
     assert second.exit_message.startswith("s0.0 (10.0.0.1:3777) refuses this replica: it has forced the new cluster")
@@ -90,7 +90,7 @@ def test_a_former_majority_that_does_not_know_the_new_address_is_reported(tmp_pa
     store = Store(tmp_path, 3)
     first, *others = store.machines
     first.kill()
-    go_alone(first)
+    force_new_cluster(first)
     first.move("10.0.0.9")
     store.internet.dark.update(each.ip for each in others)
     first.start()
@@ -106,11 +106,11 @@ def test_the_lost_addresses_are_stored_from_level_5_on(level: int, addresses: se
     founder, state, restored = Configuration(frozenset((Member(0, bytes(16)),))), ClusterFSM(), ClusterFSM()
     operations = (
         RaiseLevel(level),
-        Found(Settings(1, (("kv0", 3777),)), founder, ((b"", 0),)),
+        BootstrapCluster(Settings(1, (("kv0", 3777),)), founder, ((b"", 0),)),
         Register(0, 0, bytes(16), ()),
         Join(b"1" * 16, ("kv1", 3777)),
         Join(b"2" * 16, ("::1", 3778)),
-        GoAlone(*ME),
+        ForceNewCluster(*ME),
     )
     for index, operation in enumerate(operations, 1):
         assert state.apply(index, 0, operation) is None

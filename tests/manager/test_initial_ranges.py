@@ -10,7 +10,7 @@ import pytest
 
 from madkv.limits import PARTITIONS_MAX
 from madkv.manager.initial_ranges import initial_ranges
-from madkv.partitions import PartitionMap
+from madkv.model.partitions import PartitionMap
 from tools.bench.workload import CoreWorkload, read_properties, workload_text
 
 WORDS = """

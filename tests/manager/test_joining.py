@@ -4,12 +4,12 @@ from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from madkv.addresses import Address
 from madkv.manager.address_order import SLOW
-from madkv.partitions import MANAGERS
+from madkv.model.addresses import Address
+from madkv.model.partitions import MANAGERS
+from madkv.model.settings import Settings
 from madkv.raft.configuration import Configuration, Member
-from madkv.settings import Settings
-from madkv.state.operations import Appoint, FillManager, Join, Move, RaiseLevel, Register, Vacate
+from madkv.state.operations import FillManager, Join, Move, Promote, RaiseLevel, Register, RetireDisk
 from madkv.wire import codec
 from madkv.wire.boxes import Box
 from tests.manager.test_placement import Machine, disk
@@ -40,7 +40,7 @@ class GrowingTestCase(SynchronousTestCase):
     def join(self, *numbers: int) -> None:
         for number in numbers:
             self.assertIsNone(self.group.apply(Join(disk(f"kv{number}"), at(number))))
-            self.assertEqual(self.group.machine.number_of(disk(f"kv{number}")), number)
+            self.assertEqual(self.group.fsm.number_of(disk(f"kv{number}")), number)
 
     def refusal(self, operation: Any) -> str:
         rows = dict(self.group.rows)
@@ -48,14 +48,14 @@ class GrowingTestCase(SynchronousTestCase):
         self.assertEqual(self.group.rows, rows)
         return why
 
-    def appoint(self, *numbers: int) -> None:
+    def promote(self, *numbers: int) -> None:
         """Promote these caught-up standbys, and report their promotion to the managers."""
         for partition in self.groups:
             ready = [Member(number, disk(f"kv{number}")) for number in numbers]
-            appoint = self.group.machine.to_change(partition, ready)
-            self.assertEqual(appoint, Appoint(partition, numbers))
-            assert appoint is not None
-            self.assertIsNone(self.group.apply(appoint))
+            promote = self.group.fsm.to_change(partition, ready)
+            self.assertEqual(promote, Promote(partition, numbers))
+            assert promote is not None
+            self.assertIsNone(self.group.apply(promote))
             self.vote(partition, *numbers)
 
     def vote(self, partition: int, *numbers: int) -> None:
@@ -69,62 +69,62 @@ class GrowingTestCase(SynchronousTestCase):
 class JoiningTest(GrowingTestCase):
     def test_a_new_machine_is_a_standby_in_every_group(self) -> None:
         self.join(1)
-        machine = self.group.machine
+        fsm = self.group.fsm
         for partition in self.groups:
-            wanted = machine.wanted(partition)
+            wanted = fsm.wanted(partition)
             self.assertEqual({each.replica for each in wanted.voters}, {0})
             self.assertEqual(wanted.learners, {Member(1, disk("kv1"))})
-            self.assertEqual(machine.name_of(partition, 0)[-2:], ".0")
-        found = machine.partition_map()
+            self.assertEqual(fsm.name_of(partition, 0)[-2:], ".0")
+        found = fsm.partition_map()
         self.assertEqual((found.epoch, [replicas[1] for replicas in found.replicas]), (2, [at(1), at(1)]))
-        self.assertEqual(machine.addresses[MANAGERS, 1], at(1))
-        self.assertIsNone(machine.waiting_message())
+        self.assertEqual(fsm.addresses[MANAGERS, 1], at(1))
+        self.assertIsNone(fsm.waiting_message())
 
     def test_the_same_disk_keeps_its_number(self) -> None:
         self.join(1, 2, 1)
-        self.assertEqual(self.group.machine.epoch, 3)
+        self.assertEqual(self.group.fsm.epoch, 3)
         self.assertIsNone(self.group.apply(Join(disk("kv1"), at(7))))
-        self.assertEqual((self.group.machine.epoch, self.group.machine.addresses[1, 1]), (4, at(7)))
+        self.assertEqual((self.group.fsm.epoch, self.group.fsm.addresses[1, 1]), (4, at(7)))
         self.assertIn("s0.2 is at 10.0.0.2:3777 on another disk", self.refusal(Join(disk("kv1"), at(2))))
 
     def test_the_number_of_voters_stays_odd(self) -> None:
         self.join(1)
-        machine, one = self.group.machine, Member(1, disk("kv1"))
-        self.assertIsNone(machine.to_change(0, [one]))
-        self.assertIn("odd", self.refusal(Appoint(0, (1,))))
+        fsm, one = self.group.fsm, Member(1, disk("kv1"))
+        self.assertIsNone(fsm.to_change(0, [one]))
+        self.assertIn("odd", self.refusal(Promote(0, (1,))))
         self.join(2)
-        self.assertIsNone(machine.to_change(0, [one]), "the other one has not caught up")
-        self.assertIsNone(machine.to_change(0, [one, Member(2, disk("old"))]))
-        self.appoint(1, 2)
-        self.assertEqual([machine.votes(partition) for partition in self.groups], [3, 3, 3])
+        self.assertIsNone(fsm.to_change(0, [one]), "the other one has not caught up")
+        self.assertIsNone(fsm.to_change(0, [one, Member(2, disk("old"))]))
+        self.promote(1, 2)
+        self.assertEqual([fsm.votes(partition) for partition in self.groups], [3, 3, 3])
         self.join(3)
-        self.assertIsNone(machine.to_change(0, [Member(3, disk("kv3"))]))
+        self.assertIsNone(fsm.to_change(0, [Member(3, disk("kv3"))]))
         self.join(4)
-        self.appoint(3, 4)
+        self.promote(3, 4)
         self.join(5, 6, 7, 8)
         ready = [Member(number, disk(f"kv{number}")) for number in range(5, 9)]
-        self.assertIsNone(machine.to_change(0, ready), "five votes are enough")
+        self.assertIsNone(fsm.to_change(0, ready), "five votes are enough")
         self.assertEqual(self.refusal(Join(disk("kv9"), at(9))), "a cluster has at most 9 machines")
 
-    def test_only_standbys_are_appointed(self) -> None:
+    def test_only_standbys_are_promoted(self) -> None:
         self.join(1)
         for numbers in ((0, 1), (1, 2), (1, 1, 0)):
-            self.assertIn("is not a standby", self.refusal(Appoint(0, numbers)))
+            self.assertIn("is not a standby", self.refusal(Promote(0, numbers)))
 
-    def test_standbys_are_appointed_one_pair_at_a_time(self) -> None:
+    def test_standbys_are_promoted_one_pair_at_a_time(self) -> None:
         self.join(1, 2, 3, 4)
         ready = [Member(number, disk(f"kv{number}")) for number in range(1, 5)]
-        machine = self.group.machine
-        self.assertEqual(machine.to_change(1, ready), Appoint(1, (1, 2)))
-        self.group.apply(Appoint(1, (1, 2)))
+        fsm = self.group.fsm
+        self.assertEqual(fsm.to_change(1, ready), Promote(1, (1, 2)))
+        self.group.apply(Promote(1, (1, 2)))
         self.vote(1, 1)
-        self.assertIsNone(machine.to_change(1, ready))
+        self.assertIsNone(fsm.to_change(1, ready))
         self.vote(1, 2)
-        self.assertEqual(machine.to_change(1, ready), Appoint(1, (3, 4)))
+        self.assertEqual(fsm.to_change(1, ready), Promote(1, (3, 4)))
 
     def test_a_new_machine_replaces_a_lost_voter(self) -> None:
         self.join(1, 2)
-        self.appoint(1, 2)
+        self.promote(1, 2)
         why = self.refusal(Join(disk("new"), at(1)))
         self.assertIn(
             "s0.1 is at 10.0.0.1:3777 on another disk. Start that machine on its original directory, or give this one "
@@ -132,43 +132,43 @@ class JoiningTest(GrowingTestCase):
             why,
         )
         for partition in self.groups:
-            self.assertIsNone(self.group.apply(Vacate(partition, 1)))
+            self.assertIsNone(self.group.apply(RetireDisk(partition, 1)))
         why = self.refusal(Join(disk("kv1"), at(1)))
         self.assertIn("was retired: start it on an empty directory, with --join or --peers", why)
         self.assertIsNone(self.group.apply(Join(disk("new"), at(1))))
-        machine = self.group.machine
-        self.assertEqual(machine.number_of(disk("new")), 1)
+        fsm = self.group.fsm
+        self.assertEqual(fsm.number_of(disk("new")), 1)
         for partition in self.groups:
-            self.assertIn(Member(1, disk("new")), machine.wanted(partition).voters, "it replaces the lost voter")
-            self.assertTrue(machine.slots[partition, 1].is_catching_up)
+            self.assertIn(Member(1, disk("new")), fsm.wanted(partition).voters, "it replaces the lost voter")
+            self.assertTrue(fsm.slots[partition, 1].is_catching_up)
 
     def test_a_lost_standby_is_replaced_by_a_standby(self) -> None:
         self.join(1)
-        self.assertIn("has no other replica to get its data from", self.refusal(Vacate(0, 0)))
+        self.assertIn("has no other replica to get its data from", self.refusal(RetireDisk(0, 0)))
         for partition in self.groups:
-            self.assertIsNone(self.group.apply(Vacate(partition, 1)))
+            self.assertIsNone(self.group.apply(RetireDisk(partition, 1)))
         self.assertIsNone(self.group.apply(Join(disk("new"), at(2))))
-        self.assertTrue(self.group.machine.slots[0, 1].is_standby)
-        self.assertEqual(self.group.machine.addresses[0, 1], at(2))
+        self.assertTrue(self.group.fsm.slots[0, 1].is_standby)
+        self.assertEqual(self.group.fsm.addresses[0, 1], at(2))
 
     def test_a_standby_lost_during_promotion_can_be_replaced(self) -> None:
         """The other standby cannot be promoted alone, and must not block the replacement."""
         self.join(1, 2)
-        self.group.apply(Appoint(0, (1, 2)))
-        self.assertIsNone(self.group.apply(Vacate(0, 2)))
-        self.assertIn("s0.2 has no new disk yet", self.refusal(Vacate(0, 1)))
+        self.group.apply(Promote(0, (1, 2)))
+        self.assertIsNone(self.group.apply(RetireDisk(0, 2)))
+        self.assertIn("s0.2 has no new disk yet", self.refusal(RetireDisk(0, 1)))
 
     def test_a_cluster_of_daemons_grows(self) -> None:
         """The cluster's groups differ in size. For clients, an unused replica number maps to another replica."""
         self.begin(rf=3, partitions=1, manager_count=1)
         self.join(3)
-        machine = self.group.machine
-        self.assertEqual((machine.replicas(MANAGERS), machine.replicas(0)), ([0, 3], [0, 1, 2, 3]))
+        fsm = self.group.fsm
+        self.assertEqual((fsm.replicas(MANAGERS), fsm.replicas(0)), ([0, 3], [0, 1, 2, 3]))
         self.join(4)
-        self.appoint(3, 4)
-        self.assertEqual((machine.votes(MANAGERS), machine.votes(0)), (3, 5))
-        self.assertIsNone(self.group.apply(Vacate(0, 3)))
-        self.assertEqual(machine.partition_map().replicas[0][3:], [at(3), at(4)])
+        self.promote(3, 4)
+        self.assertEqual((fsm.votes(MANAGERS), fsm.votes(0)), (3, 5))
+        self.assertIsNone(self.group.apply(RetireDisk(0, 3)))
+        self.assertEqual(fsm.partition_map().replicas[0][3:], [at(3), at(4)])
 
     def test_nodes_of_a_machine_share_its_address(self) -> None:
         self.join(1, 2)
@@ -205,7 +205,7 @@ class JoinRequestTest(SynchronousTestCase):
         for number in (1, 2, 1):
             answer = self.join(number)
             self.assertEqual((answer[b"replica"], answer[b"partitions"]), (b"%d" % number, b"1"))
-            self.assertEqual(answer[b"cluster"].decode(), self.manager.machine.cluster)
+            self.assertEqual(answer[b"cluster"].decode(), self.manager.fsm.cluster)
             self.assertEqual(Configuration.decode(answer[b"first"]), Configuration(frozenset([ME])))
 
     def test_a_machine_is_asked_to_retry_until_the_founders_server_has_registered(self) -> None:
@@ -219,7 +219,7 @@ class JoinRequestTest(SynchronousTestCase):
     def test_a_machine_must_know_the_format_level(self) -> None:
         self.manager.apply(RaiseLevel(5))
         self.assertRegex(self.refusal(1), "has format level 5, but .* up to 4: upgrade it")
-        self.assertEqual(self.manager.machine.epoch, 1)
+        self.assertEqual(self.manager.fsm.epoch, 1)
         fields = codec.fields(disk=disk("kv1"), address="10.0.0.1:3777", known_level=5)
         self.assertEqual(self.manager.client.call(codec.JOIN, fields)[b"replica"], b"1")
 
@@ -229,7 +229,7 @@ class JoinRequestTest(SynchronousTestCase):
         self.assertEqual(self.refusal(3), "m.0 cannot reach it at 10.0.0.3:3777: s0 answers there")
         self.assertIn("s0 is at 10.0.0.0:3777 on another disk", self.refusal(0))
         self.assertIn("has 16 bytes", self.refusal(1, "a name of more than 16 bytes"))
-        self.assertEqual(self.manager.machine.epoch, 1)
+        self.assertEqual(self.manager.fsm.epoch, 1)
 
     def test_a_store_with_a_local_address_cannot_be_joined(self) -> None:
         for host in ("127.0.0.1", "0.0.0.0"):
@@ -241,7 +241,7 @@ class JoinRequestTest(SynchronousTestCase):
             self.manager.apply(Move(((0, 0, (host, 3777)),)))
             self.manager.answering[host, 3777] = 0, 0
             self.manager.register(0, 0, address="10.0.0.0:3777")
-            self.assertEqual(self.manager.machine.addresses[0, 0], at(0))
+            self.assertEqual(self.manager.fsm.addresses[0, 0], at(0))
 
     def test_a_disk_replaces_another_only_if_no_node_answers_at_the_address(self) -> None:
         self.join(1)
@@ -249,7 +249,7 @@ class JoinRequestTest(SynchronousTestCase):
         for found, holder in (((0, 1), "kv1"), ("nobody is there", "kv1"), (SLOW, "new"), (SLOW, "new")):
             self.manager.answering[at(1)] = found
             self.manager.client.call(codec.JOIN, fields)
-            slots = [self.manager.machine.slots[group, 1] for group in (0, MANAGERS)]
+            slots = [self.manager.fsm.slots[group, 1] for group in (0, MANAGERS)]
             self.assertEqual([(slot.disk, slot.is_vacant) for slot in slots], [(disk(holder), False)] * 2)
 
     def test_standbys_are_promoted_once_the_leader_reports_them_ready(self) -> None:
@@ -265,7 +265,7 @@ class JoinRequestTest(SynchronousTestCase):
         self.join(1)
         claim = {"disk": disk("kv1"), "address": "10.0.0.7:3777", "peers": ""}
         self.manager.register(0, 1, **claim)
-        self.assertEqual(self.manager.machine.addresses[0, 1], at(1), "it does not answer there")
+        self.assertEqual(self.manager.fsm.addresses[0, 1], at(1), "it does not answer there")
         self.manager.answering |= {at(7): (0, 1), at(1): "nobody is there"}
         self.manager.register(0, 1, **claim)
-        self.assertEqual([self.manager.machine.addresses[group, 1] for group in (0, MANAGERS)], [at(7), at(7)])
+        self.assertEqual([self.manager.fsm.addresses[group, 1] for group in (0, MANAGERS)], [at(7), at(7)])

@@ -6,9 +6,9 @@ from madkv.errors import Rejected
 from madkv.levels import LATEST
 from madkv.manager.initial_ranges import initial_ranges
 from madkv.manager.placement import ClusterFSM
-from madkv.partitions import MANAGERS
-from madkv.settings import Settings
-from madkv.state.operations import Found, Join, Operation, Outcome, RaiseLevel, Register, decode, encode
+from madkv.model.partitions import MANAGERS
+from madkv.model.settings import Settings
+from madkv.state.operations import BootstrapCluster, Join, Operation, Outcome, RaiseLevel, Register, decode, encode
 from tests.manager.test_placement import disk, managers
 
 
@@ -19,7 +19,7 @@ def apply(state: ClusterFSM, operation: Operation) -> Outcome:
 @pytest.fixture
 def state() -> ClusterFSM:
     """A store with two partitions, on ports 3777 to 3779 of kv0."""
-    state, found = ClusterFSM(), Found(Settings.of_machine(("kv0", 3777), 2), managers(1), initial_ranges(2))
+    state, found = ClusterFSM(), BootstrapCluster(Settings.of_machine(("kv0", 3777), 2), managers(1), initial_ranges(2))
     for operation in (RaiseLevel(LATEST), found, *(Register(each, 0, disk(f"s{each}"), ()) for each in range(2))):
         assert apply(state, operation) is None
     return state

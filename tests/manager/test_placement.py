@@ -14,10 +14,10 @@ from madkv.manager.cluster_state import cluster_id
 from madkv.manager.initial_ranges import initial_ranges
 from madkv.manager.placement import ClusterFSM
 from madkv.manager.slot import Slot
-from madkv.partitions import MANAGERS
+from madkv.model.partitions import MANAGERS
+from madkv.model.settings import Settings
 from madkv.raft.configuration import Configuration, Member
-from madkv.settings import Settings
-from madkv.state.operations import FillManager, Found, Move, Operation, Outcome, Register, Vacate
+from madkv.state.operations import BootstrapCluster, FillManager, Move, Operation, Outcome, Register, RetireDisk
 from madkv.state.session_rows import TIME_KEY
 
 
@@ -37,23 +37,23 @@ class Machine:
     """A ClusterFSM that checks after every operation that its rows restore the same state."""
 
     def __init__(self, rf: int = 3, partitions: int = 2, manager_count: int = 3) -> None:
-        self.machine = ClusterFSM()
+        self.fsm = ClusterFSM()
         self.rows: dict[bytes, bytes] = {}
         self.ports = tuple(3700 + replica for replica in range(rf)) if rf > 1 else ()
         self.settings = Settings(rf, addresses(rf * partitions))
-        self.found = Found(self.settings, managers(manager_count), initial_ranges(partitions))
+        self.found = BootstrapCluster(self.settings, managers(manager_count), initial_ranges(partitions))
         assert self.apply(self.found) is None
 
     def apply(self, operation: Operation) -> Outcome:
-        outcome = self.machine.apply(self.machine.last_applied + 1, 7, operation)
-        for key, row in self.machine.take_changes().items():
+        outcome = self.fsm.apply(self.fsm.last_applied + 1, 7, operation)
+        for key, row in self.fsm.take_changes().items():
             if row is None:
                 self.rows.pop(key, None)
             else:
                 self.rows[key] = row
         again = ClusterFSM()
-        again.restore(again.decode_rows(self.rows.items()), self.machine.last_applied)
-        assert vars(again) == vars(self.machine)
+        again.restore(again.decode_rows(self.rows.items()), self.fsm.last_applied)
+        assert vars(again) == vars(self.fsm)
         return outcome
 
     def register(self, partition: int, replica: int, on: str = "", **other: Any) -> Outcome:
@@ -76,11 +76,11 @@ class MovesTest(SynchronousTestCase):
         new, first = ("10.0.0.5", 4777), group.settings.addresses[0, 1]
         for epoch, address in enumerate((new, first, new), 2):
             self.assertIsNone(group.apply(Move(((0, 1, address),))))
-            self.assertEqual((group.machine.epoch, group.machine.addresses[0, 1]), (epoch, address))
+            self.assertEqual((group.fsm.epoch, group.fsm.addresses[0, 1]), (epoch, address))
         self.assertIsNone(group.apply(Move(((MANAGERS, 2, ("10.0.0.6", 3666)), (0, 0, ("10.0.0.6", 4777))))))
-        found = group.machine.partition_map()
+        found = group.fsm.partition_map()
         self.assertEqual(found.replicas[0], [("10.0.0.6", 4777), new, group.settings.addresses[0, 2]])
-        self.assertEqual((found.epoch, group.machine.ownership_of(0).epoch), (5, 5))
+        self.assertEqual((found.epoch, group.fsm.ownership_of(0).epoch), (5, 5))
 
     def test_a_rejected_move_changes_nothing(self) -> None:
         group = Machine()
@@ -93,33 +93,35 @@ class MovesTest(SynchronousTestCase):
             ((7, 0), ("new", 1)),
         ):
             self.assertIsInstance(group.apply(Move(((*place, address),))), Rejected)
-        self.assertEqual((group.machine.epoch, group.machine.addresses), (1, group.settings.addresses))
+        self.assertEqual((group.fsm.epoch, group.fsm.addresses), (1, group.settings.addresses))
 
 
 class FoundingTest(SynchronousTestCase):
     def test_operations_before_found_are_rejected(self) -> None:
-        machine = ClusterFSM()
-        for index, operation in enumerate((Register(0, 0, disk("a"), ()), Vacate(0, 0), FillManager(0, disk("a"))), 1):
-            self.assertIsInstance(machine.apply(index, 0, operation), Rejected)
-        self.assertIsNone(machine.founded)
-        self.assertEqual(machine.epoch, 0)
+        fsm = ClusterFSM()
+        for index, operation in enumerate(
+            (Register(0, 0, disk("a"), ()), RetireDisk(0, 0), FillManager(0, disk("a"))), 1
+        ):
+            self.assertIsInstance(fsm.apply(index, 0, operation), Rejected)
+        self.assertIsNone(fsm.founded)
+        self.assertEqual(fsm.epoch, 0)
 
     def test_found_takes_effect_once(self) -> None:
         group = Machine()
-        other = Found(group.settings, managers(1), initial_ranges(2))
+        other = BootstrapCluster(group.settings, managers(1), initial_ranges(2))
         self.assertIsNone(group.apply(other))  # proposing the same settings again is idempotent
-        self.assertEqual(group.machine.founded, group.found)
-        different = Found(Settings(1, addresses(2)), managers(3), initial_ranges(2))
+        self.assertEqual(group.fsm.founded, group.found)
+        different = BootstrapCluster(Settings(1, addresses(2)), managers(3), initial_ranges(2))
         self.assertEqual(
             group.refused(group.apply(different)), "this cluster was bootstrapped with --server-rf 3, not 1"
         )
-        self.assertEqual(group.machine.founded, group.found)
+        self.assertEqual(group.fsm.founded, group.found)
 
     def test_found_registers_the_managers(self) -> None:
         group = Machine()
-        self.assertEqual(group.machine.wanted(MANAGERS), managers(3))
-        self.assertEqual(group.machine.first_configurations, {MANAGERS: managers(3)})
-        self.assertEqual(group.machine.cluster, cluster_id(managers(3)))
+        self.assertEqual(group.fsm.wanted(MANAGERS), managers(3))
+        self.assertEqual(group.fsm.first_configurations, {MANAGERS: managers(3)})
+        self.assertEqual(group.fsm.cluster, cluster_id(managers(3)))
 
     def test_another_set_of_disks_is_another_cluster(self) -> None:
         self.assertNotEqual(cluster_id(managers(3)), cluster_id(managers(1)))
@@ -131,12 +133,12 @@ class RegistrationTest(SynchronousTestCase):
         group = Machine()
         for replica in (2, 0):
             self.assertIsNone(group.register(0, replica))
-            self.assertNotIn(0, group.machine.first_configurations)
+            self.assertNotIn(0, group.fsm.first_configurations)
         self.assertIsNone(group.register(0, 1))
         first = Configuration(frozenset(Member(replica, disk(f"0.{replica}")) for replica in range(3)))
-        self.assertEqual(group.machine.first_configurations[0], first)
-        self.assertEqual(group.machine.wanted(0), first)
-        self.assertNotIn(1, group.machine.first_configurations)
+        self.assertEqual(group.fsm.first_configurations[0], first)
+        self.assertEqual(group.fsm.wanted(0), first)
+        self.assertNotIn(1, group.fsm.first_configurations)
 
     def test_registration_is_idempotent(self) -> None:
         group = Machine()
@@ -158,7 +160,7 @@ class RegistrationTest(SynchronousTestCase):
         line = "s0.1 has --peers for 5 replicas; the managers' --server-rf is 3"
         group = Machine()
         self.assertEqual(group.refused(group.register(0, 1, ports=(1, 2, 3, 4, 5))), line)
-        self.assertNotIn((0, 1), group.machine.slots)
+        self.assertNotIn((0, 1), group.fsm.slots)
 
     def test_conflicting_ports_are_rejected(self) -> None:
         group = Machine()
@@ -187,7 +189,7 @@ class RegistrationTest(SynchronousTestCase):
             "If that disk is permanently lost: "
             "`madkv replace-disk s0.1 --managers …`, then restart this process",
         )
-        self.assertEqual(group.machine.slots[0, 1].disk, disk("0.1"))
+        self.assertEqual(group.fsm.slots[0, 1].disk, disk("0.1"))
 
     def test_another_disk_for_a_sole_replica_is_rejected(self) -> None:
         group = Machine(rf=1)
@@ -201,16 +203,16 @@ class RegistrationTest(SynchronousTestCase):
         group = Machine()
         group.register_all(0)
         group.register(1, 1)
-        self.assertEqual(group.machine.missing(), ["s1.0", "s1.2"])
-        self.assertEqual(group.machine.waiting_message(), "waiting for s1.0, s1.2 (4 of 6 registered)")
+        self.assertEqual(group.fsm.missing(), ["s1.0", "s1.2"])
+        self.assertEqual(group.fsm.waiting_message(), "waiting for s1.0, s1.2 (4 of 6 registered)")
         group.register(1, 0)
         group.register(1, 2)
-        self.assertIsNone(group.machine.waiting_message())
-        group.apply(Vacate(1, 2))
-        self.assertEqual(group.machine.missing(), [], "it has registered before")
+        self.assertIsNone(group.fsm.waiting_message())
+        group.apply(RetireDisk(1, 2))
+        self.assertEqual(group.fsm.missing(), [], "it has registered before")
 
     def test_a_long_list_of_missing_servers_is_abbreviated(self) -> None:
-        line = Machine(rf=1, partitions=50).machine.waiting_message()
+        line = Machine(rf=1, partitions=50).fsm.waiting_message()
         self.assertEqual(line, "waiting for s0, s1, s2, s3, s4, s5, s6, s7 and 42 more (0 of 50 registered)")
 
 
@@ -220,44 +222,44 @@ class ReplacementTest(SynchronousTestCase):
         self.group.register_all(0)
 
     def refusal(self, partition: int, replica: int) -> str:
-        return self.group.refused(self.group.apply(Vacate(partition, replica)))
+        return self.group.refused(self.group.apply(RetireDisk(partition, replica)))
 
     def test_a_slot_passes_from_the_old_disk_to_the_new(self) -> None:
-        group, machine = self.group, self.group.machine
-        first = machine.first_configurations[0]
-        self.assertIsNone(group.apply(Vacate(0, 1)))
-        self.assertEqual({each.replica for each in machine.wanted(0).voters}, {0, 2})
+        group, fsm = self.group, self.group.fsm
+        first = fsm.first_configurations[0]
+        self.assertIsNone(group.apply(RetireDisk(0, 1)))
+        self.assertEqual({each.replica for each in fsm.wanted(0).voters}, {0, 2})
         self.assertEqual(
             group.refused(group.register(0, 1)),
             "the disk of s0.1 was retired by replace-disk: start it on an empty directory",
         )
         self.assertIsNone(group.register(0, 1, "new"))
-        self.assertEqual(machine.slots[0, 1], Slot(disk("new"), group.ports, is_catching_up=True))
-        self.assertIn(Member(1, disk("new")), machine.wanted(0).voters)
+        self.assertEqual(fsm.slots[0, 1], Slot(disk("new"), group.ports, is_catching_up=True))
+        self.assertIn(Member(1, disk("new")), fsm.wanted(0).voters)
         self.assertIsInstance(group.register(0, 1), Rejected, "the old one")
         self.assertIsNone(group.register(0, 1, "new", has_vote=True))
-        self.assertEqual(machine.slots[0, 1], Slot(disk("new"), group.ports))
+        self.assertEqual(fsm.slots[0, 1], Slot(disk("new"), group.ports))
         # The slot does not revert to catching up: a restarting server does not yet know that it is a voter.
         self.assertIsNone(group.register(0, 1, "new"))
-        self.assertEqual(machine.slots[0, 1], Slot(disk("new"), group.ports))
-        self.assertEqual(machine.first_configurations[0], first)
+        self.assertEqual(fsm.slots[0, 1], Slot(disk("new"), group.ports))
+        self.assertEqual(fsm.first_configurations[0], first)
 
     def test_one_disk_per_group_is_replaced_at_a_time(self) -> None:
         group = self.group
-        self.assertIsNone(group.apply(Vacate(0, 1)))
+        self.assertIsNone(group.apply(RetireDisk(0, 1)))
         self.assertEqual(self.refusal(0, 2), "replace one disk of a group at a time: s0.1 has no new disk yet")
-        self.assertIsNone(group.apply(Vacate(0, 1)), "it is idempotent")
+        self.assertIsNone(group.apply(RetireDisk(0, 1)), "it is idempotent")
         self.assertIsNone(group.register(0, 1, "new"))
         self.assertEqual(self.refusal(0, 2), "replace one disk of a group at a time: s0.1 is still catching up")
         self.assertIsNone(group.register(0, 1, "new", has_vote=True))
-        self.assertIsNone(group.apply(Vacate(0, 2)))
+        self.assertIsNone(group.apply(RetireDisk(0, 2)))
 
     def test_a_disk_lost_while_catching_up_can_be_replaced(self) -> None:
         group = self.group
         for name in ("new", "newer"):
-            self.assertIsNone(group.apply(Vacate(0, 1)))
+            self.assertIsNone(group.apply(RetireDisk(0, 1)))
             self.assertIsNone(group.register(0, 1, name))
-        self.assertEqual(group.machine.slots[0, 1].disk, disk("newer"))
+        self.assertEqual(group.fsm.slots[0, 1].disk, disk("newer"))
 
     def test_a_previously_replaced_disk_is_rejected(self) -> None:
         """The old disk's log ends before the replacement, so it alone still believes that it is a voter."""
@@ -266,7 +268,7 @@ class ReplacementTest(SynchronousTestCase):
             ("new", "the disk of s0.1 was retired by replace-disk"),
             ("newer", "this disk of s0.1 has been replaced"),
         ):
-            self.assertIsNone(group.apply(Vacate(0, 1)))
+            self.assertIsNone(group.apply(RetireDisk(0, 1)))
             refusal = group.refused(group.register(0, 1, has_vote=True))
             self.assertEqual(refusal, f"{why}: start it on an empty directory")
             self.assertIsNone(group.register(0, 1, name))
@@ -274,18 +276,18 @@ class ReplacementTest(SynchronousTestCase):
     def test_other_groups_do_not_wait(self) -> None:
         self.group.register_all(1)
         for partition in (0, 1, MANAGERS):
-            self.assertIsNone(self.group.apply(Vacate(partition, 1)))
+            self.assertIsNone(self.group.apply(RetireDisk(partition, 1)))
 
     def test_a_disk_can_be_replaced_before_the_group_starts(self) -> None:
         """The disk holds no data yet, so its replacement is equivalent and joins the first configuration."""
         group = self.group
         group.register(1, 0)
         group.register(1, 1)
-        self.assertIsNone(group.apply(Vacate(1, 1)))
-        self.assertEqual(group.machine.missing(), ["s1.1", "s1.2"])
+        self.assertIsNone(group.apply(RetireDisk(1, 1)))
+        self.assertEqual(group.fsm.missing(), ["s1.1", "s1.2"])
         self.assertIsNone(group.register(1, 1, "new"))
         self.assertIsNone(group.register(1, 2))
-        self.assertIn(Member(1, disk("new")), group.machine.first_configurations[1].voters)
+        self.assertIn(Member(1, disk("new")), group.fsm.first_configurations[1].voters)
 
     def test_unknown_unregistered_and_sole_replicas_cannot_be_replaced(self) -> None:
         self.assertEqual(self.refusal(1, 1), "s1.1 has never registered: it needs no replacement, just start it")
@@ -300,16 +302,16 @@ class ReplacementTest(SynchronousTestCase):
             )
 
     def test_a_manager_disk_can_be_replaced(self) -> None:
-        group, machine = self.group, self.group.machine
+        group, fsm = self.group, self.group.fsm
         self.assertIn("m.1 is registered on another disk", group.refused(group.apply(FillManager(1, disk("n")))))
-        self.assertIsNone(group.apply(Vacate(MANAGERS, 1)))
-        self.assertEqual({each.replica for each in machine.wanted(MANAGERS).voters}, {0, 2})
+        self.assertIsNone(group.apply(RetireDisk(MANAGERS, 1)))
+        self.assertEqual({each.replica for each in fsm.wanted(MANAGERS).voters}, {0, 2})
         self.assertIsNone(group.apply(FillManager(1, disk("n"))))
         self.assertEqual(self.refusal(MANAGERS, 2), "replace one disk of a group at a time: m.1 is still catching up")
         self.assertIsNone(group.apply(FillManager(1, disk("n"), has_vote=True)))
-        self.assertIsNone(group.apply(Vacate(MANAGERS, 2)))
+        self.assertIsNone(group.apply(RetireDisk(MANAGERS, 2)))
         self.assertIn("there is no manager 3", group.refused(group.apply(FillManager(3, disk("n")))))
-        self.assertEqual(machine.cluster, cluster_id(managers(3)), "the cluster id is unchanged")
+        self.assertEqual(fsm.cluster, cluster_id(managers(3)), "the cluster id is unchanged")
 
 
 class RowsTest(SynchronousTestCase):
@@ -331,8 +333,8 @@ class RowsTest(SynchronousTestCase):
 
     def test_entries_must_be_consecutive(self) -> None:
         group = Machine()
-        self.assertRaises(AssertionError, group.machine.skip, 3)
-        self.assertIsNone(group.machine.misplaced(b"any key"))
+        self.assertRaises(AssertionError, group.fsm.skip, 3)
+        self.assertIsNone(group.fsm.misplaced(b"any key"))
 
 
 # --- The map ----------------------------------------------------------------------------------------------------------
@@ -342,13 +344,13 @@ class RowsTest(SynchronousTestCase):
 @settings(max_examples=50)
 def test_ownership_matches_the_partition_map(partitions: int, data: st.DataObject) -> None:
     group = Machine(rf=1, partitions=partitions)
-    found = group.machine.partition_map()
+    found = group.fsm.partition_map()
     assert (found.epoch, found.cluster) == (1, cluster_id(managers(3)))
     assert [place for places in found.replicas for place in places] == list(group.settings.servers)
     key = data.draw(st.binary(max_size=20) | st.sampled_from([b"usertable_user7", b"us", b"zz", *found.starts]))
-    owners = [number for number in range(partitions) if group.machine.ownership_of(number).range_of(key) is not None]
+    owners = [number for number in range(partitions) if group.fsm.ownership_of(number).range_of(key) is not None]
     assert owners == [found.partition_of(key)]
-    assert group.machine.ownership_of(0).epoch == 1
+    assert group.fsm.ownership_of(0).epoch == 1
 
 
 def test_a_cluster_keeps_its_initial_ranges() -> None:
@@ -368,7 +370,7 @@ def test_a_cluster_keeps_its_initial_ranges() -> None:
 
 def test_a_sole_replica_is_named_after_its_group() -> None:
     group = Machine(rf=1, manager_count=1)
-    assert (group.machine.name_of(1, 0), group.machine.name_of(MANAGERS, 0)) == ("s1", "m")
+    assert (group.fsm.name_of(1, 0), group.fsm.name_of(MANAGERS, 0)) == ("s1", "m")
 
 
 class SlotTest(SynchronousTestCase):

@@ -25,12 +25,12 @@ from madkv.manager.handlers import Handlers
 from madkv.manager.manager import PROBE_SECONDS_MAX
 from madkv.manager.manager import Manager as ManagerNode
 from madkv.manager.registrar import new_cluster_advice
+from madkv.model.partitions import MANAGERS, PartitionMap
+from madkv.model.ranges import Ownership
+from madkv.model.settings import Settings
 from madkv.node.options import Setup
-from madkv.partitions import MANAGERS, PartitionMap
 from madkv.raft.configuration import Configuration, Member
-from madkv.ranges import Ownership
 from madkv.replica.proposals import Callback
-from madkv.settings import Settings
 from madkv.state.operations import FillManager, Operation, RaiseLevel
 from madkv.wire import codec, commands
 from madkv.wire.boxes import Box, field, join_blob
@@ -55,7 +55,7 @@ class RegisterTest(SynchronousTestCase):
             box = manager.register(0, replica)
             self.assertEqual(box[b"cluster"].decode(), cluster_id(MANAGERS_OF_THREE))
             self.assertEqual(box[b"epoch"], b"1")
-            self.assertEqual(Ownership.decode(join_blob(box, b"ownership") or b""), manager.machine.ownership_of(0))
+            self.assertEqual(Ownership.decode(join_blob(box, b"ownership") or b""), manager.fsm.ownership_of(0))
             wanted = Configuration.decode(box[b"wanted"])
             self.assertEqual({each.replica for each in wanted.voters}, set(range(replica + 1)))
             self.assertEqual(b"first" in box, replica == 2)
@@ -67,7 +67,7 @@ class RegisterTest(SynchronousTestCase):
         manager.register_all(0)
         before = manager.replica.core.log.last_index
         for _ in range(3):
-            self.assertNotIn(b"_error", manager.register(0, 1, cluster=manager.machine.cluster))
+            self.assertNotIn(b"_error", manager.register(0, 1, cluster=manager.fsm.cluster))
         self.assertEqual(manager.replica.core.log.last_index, before)
 
     def test_ports_may_change_once_a_group_has_started(self) -> None:
@@ -75,14 +75,14 @@ class RegisterTest(SynchronousTestCase):
         manager.register_all(0)
         before = manager.replica.core.log.last_index
         for other in ({"p2p_port": 9}, {"peers": "h:3702,h:3700"}, {"api_port": 9}):
-            self.assertNotIn(b"_error", manager.register(0, 1, cluster=manager.machine.cluster, **other))
+            self.assertNotIn(b"_error", manager.register(0, 1, cluster=manager.fsm.cluster, **other))
         self.assertEqual(manager.replica.core.log.last_index, before, "only the first start's ports are stored")
 
     def test_inconsistent_registrations_are_rejected(self) -> None:
         manager = Manager().found()
         manager.register_all(0)
         self.assertNotIn(b"_error", manager.register(1, 0))
-        cluster = manager.machine.cluster
+        cluster = manager.fsm.cluster
         for partition, replica, other, line in (
             (0, 1, {"cluster": "0123456789abcdef"}, "this server's directory belongs to cluster 0123456789abcdef; "
              f"these managers belong to cluster {cluster}: see its --backer and its --managers"),
@@ -153,7 +153,7 @@ class RegisterTest(SynchronousTestCase):
     def test_a_replaced_disk_does_not_prompt_retiring_its_replacement(self) -> None:
         manager = Manager().found()
         manager.register_all(0)
-        cluster = manager.machine.cluster
+        cluster = manager.fsm.cluster
         replaced = "this disk of s0.1 has been replaced: start it on "
         line = self.refused(manager.register(0, 1, disk=b"x" * 16, cluster=cluster))
         self.assertTrue(line.startswith(replaced + "the replacement's directory."), line)
@@ -186,7 +186,7 @@ class RegisterTest(SynchronousTestCase):
             {"rf": 1}, {"p2p_port": 0}, {"p2p_port": 70_000}, {"replica": -1}, {"api_port": "x"},
         ):  # fmt: skip
             self.refused(manager.register(0, 0, **other), b"INVALID_ARGUMENT")
-        self.assertEqual(manager.machine.missing(), ["s0.0", "s0.1", "s0.2", "s1.0", "s1.1", "s1.2"])
+        self.assertEqual(manager.fsm.missing(), ["s0.0", "s0.1", "s0.2", "s1.0", "s1.1", "s1.2"])
         self.assertIn("cluster 'a\\nb';", self.refused(manager.register(0, 0, cluster="a\nb")))
         # Numbers too large for a log entry.
         self.assertIn("no partition", self.refused(manager.register(0, 0, partition=2**63 - 1)))
@@ -204,7 +204,7 @@ class RegisterTest(SynchronousTestCase):
         box = manager.client.call(codec.REGISTER, fields)
         answer = commands.Register.parseResponse(box, None)
         self.assertEqual(answer["epoch"], 1)
-        self.assertEqual(Configuration.decode(answer["first"]), manager.machine.first_configurations[0])
+        self.assertEqual(Configuration.decode(answer["first"]), manager.fsm.first_configurations[0])
 
 
 def test_a_non_utf8_directory_can_appear_in_a_message() -> None:
@@ -222,7 +222,7 @@ class AddressesTest(SynchronousTestCase):
         if level > 1:
             assert manager.apply(RaiseLevel(level)) is None
         manager.found().register_all(0, 1)
-        manager.answering = {address: place for place, address in manager.machine.addresses.items()}
+        manager.answering = {address: place for place, address in manager.fsm.addresses.items()}
         return manager
 
     def moved(self, manager: Manager, nodes: str) -> str:
@@ -289,17 +289,17 @@ class AddressesTest(SynchronousTestCase):
         manager = self.restarted(2)
         manager.register_all(0, 1)
         self.assertEqual({host for group in self.map(manager).replicas for host, _ in group}, {"10.0.0.5"})
-        self.assertEqual(manager.machine.epoch, 7)
+        self.assertEqual(manager.fsm.epoch, 7)
         manager.register_all(0, 1)
-        self.assertEqual(manager.machine.epoch, 7)
+        self.assertEqual(manager.fsm.epoch, 7)
 
     def test_options_that_are_wrong_or_old_change_nothing(self) -> None:
         manager = self.restarted(2)
-        manager.answering |= {address: place for place, address in manager.machine.addresses.items()}
+        manager.answering |= {address: place for place, address in manager.fsm.addresses.items()}
         manager.register_all(0, 1)  # the servers respond at both addresses
-        manager.answering = {address: place for place, address in manager.machine.addresses.items()}
+        manager.answering = {address: place for place, address in manager.fsm.addresses.items()}
         manager.register_all(0, 1)
-        self.assertEqual(manager.machine.epoch, 1)
+        self.assertEqual(manager.fsm.epoch, 1)
 
     def test_at_level_1_the_leader_knows_the_new_addresses_and_logs_nothing(self) -> None:
         manager = self.restarted(1)
@@ -311,7 +311,7 @@ class AddressesTest(SynchronousTestCase):
         self.assertEqual(manager.replica.core.log.last_index, before)
         self.assertIsNone(manager.apply(RaiseLevel(2)))
         manager.register_all(0)
-        self.assertEqual(manager.machine.addresses[1, 2], ("10.0.0.5", 3782))
+        self.assertEqual(manager.fsm.addresses[1, 2], ("10.0.0.5", 3782))
 
     def test_an_unreachable_leader_learns_which_replicas_are_reachable(self) -> None:
         manager = self.manager()
@@ -395,7 +395,7 @@ class OtherRequestsTest(SynchronousTestCase):
         manager.register_all(1)
         box = manager.client.call(codec.GET_MAP)
         found = PartitionMap.decode(join_blob(box, b"map") or b"")
-        self.assertEqual(found, manager.machine.partition_map())
+        self.assertEqual(found, manager.fsm.partition_map())
         self.assertEqual(found.replicas[1][2], ("127.0.0.1", 3782))
 
     def test_requests_are_busy_during_bootstrap(self) -> None:
@@ -417,9 +417,9 @@ class OtherRequestsTest(SynchronousTestCase):
             (b"REFUSED", "replace one disk of a group at a time: s0.1 has no new disk yet"),
         )
         self.assertNotIn(b"_error", manager.register(0, 1, disk=b"x" * 16))
-        self.assertTrue(manager.machine.slots[0, 1].is_catching_up)
+        self.assertTrue(manager.fsm.slots[0, 1].is_catching_up)
         self.assertNotIn(b"_error", manager.register(0, 1, disk=b"x" * 16, has_vote="True"))
-        self.assertFalse(manager.machine.slots[0, 1].is_catching_up)
+        self.assertFalse(manager.fsm.slots[0, 1].is_catching_up)
         self.assertEqual(self.replace(manager, "m.2"), (b"", ""))
 
     def test_with_tls_some_requests_require_an_operator(self) -> None:
@@ -432,7 +432,7 @@ class OtherRequestsTest(SynchronousTestCase):
             return 7
 
         manager.factory.admin = SimpleNamespace(transfer_leader=transfer, raise_level=transfer, status=dict)
-        is_vacant = dict.fromkeys(manager.machine.slots, False)
+        is_vacant = dict.fromkeys(manager.fsm.slots, False)
         for names, shown in (
             (["madkv://client/alice"], "client alice"),
             (["madkv://client/operator"], "client operator"),
@@ -453,12 +453,12 @@ class OtherRequestsTest(SynchronousTestCase):
             for command in (codec.STATUS, codec.GET_MAP):
                 self.assertNotIn(b"_error", other.call(command))
         self.assertEqual(lines, [])
-        self.assertEqual({place: slot.is_vacant for place, slot in manager.machine.slots.items()}, is_vacant)
+        self.assertEqual({place: slot.is_vacant for place, slot in manager.fsm.slots.items()}, is_vacant)
         operator: Any = Client(manager.factory, "madkv://operator/alice")  # type: ignore[arg-type]
         self.assertEqual(operator.call(codec.TRANSFER_LEADER, codec.integer(b"replica", 1))[b"term"], b"7")
         self.assertEqual(operator.call(codec.RAISE_LEVEL, codec.integer(b"level", 2))[b"level"], b"7")
         self.assertNotIn(b"_error", operator.call(codec.REPLACE_DISK, field(b"node", b"s0.1")))
-        self.assertTrue(manager.machine.slots[0, 1].is_vacant)
+        self.assertTrue(manager.fsm.slots[0, 1].is_vacant)
 
     def test_invalid_node_names_are_rejected(self) -> None:
         manager = Manager().found()
@@ -580,7 +580,7 @@ class IntroduceTest(SynchronousTestCase):
         self.assertEqual(answer, IntroduceResponse(ME, Configuration(frozenset()), MANAGERS_OF_THREE))
 
     def test_a_member_of_the_first_configuration_is_accepted(self) -> None:
-        """The member was down when the others decided. This also works before Found is applied."""
+        """The member was down when the others decided. This also works before BootstrapCluster is applied."""
         manager = Manager()
         self.assert_accepted(self.introduce(manager, Member(2, b"o" * 16)))
         self.assert_accepted(self.introduce(manager.found(), Member(2, b"o" * 16)))
@@ -608,7 +608,7 @@ class IntroduceTest(SynchronousTestCase):
         self.assertIsInstance(self.introduce(manager, empty, registrar=follower), NotLeader)
         self.assertIn("retired", str(self.introduce(manager, Member(2, b"o" * 16))))
         self.assert_accepted(self.introduce(manager, empty))
-        self.assertTrue(manager.machine.slots[MANAGERS, 2].is_catching_up)
+        self.assertTrue(manager.fsm.slots[MANAGERS, 2].is_catching_up)
         # From now on any manager accepts its retries.
         self.assert_accepted(self.introduce(manager, empty, registrar=follower))
         self.assertIsNone(manager.apply(FillManager(2, b"x" * 16, has_vote=True)))

@@ -16,13 +16,13 @@ from typing import Any
 import pytest
 from twisted.python import usage
 
-from madkv.addresses import show_address
 from madkv.errors import InternalError, Interrupted, MadKVError
+from madkv.host.ports import free_ports
 from madkv.local.cluster import twistd
 from madkv.manager.tap import Options
-from madkv.partitions import PartitionMap
-from madkv.ports import free_ports
-from madkv.settings import Settings
+from madkv.model.addresses import show_address
+from madkv.model.partitions import PartitionMap
+from madkv.model.settings import Settings
 from madkv.status.query import ask
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field, join_blob, parse_boxes
@@ -159,7 +159,7 @@ class Cluster:
         return found
 
     def leader(self) -> int:
-        """Return the leader, once every running manager has applied Found."""
+        """Return the leader, once every running manager has applied BootstrapCluster."""
 
         def found() -> int | None:
             states = {replica: self.status(replica) for replica, each in self.processes.items() if each.is_running}
@@ -350,7 +350,7 @@ def test_replacing_needs_a_manager(tmp_path: Path, stack: ExitStack, server: Any
 def test_replace_disk_is_not_retried_after_a_lost_response(error: MadKVError | None) -> None:
     """A retry could retire the replacement disk. An error response can also mean that the outcome is unknown.
 
-    For example, the leader proposes Vacate and is deposed, and the next leader commits it.
+    For example, the leader proposes RetireDisk and is deposed, and the next leader commits it.
     """
     fields = codec.integer(b"version", codec.PROTOCOL_VERSION) + field(b"boot", b"b")
     fields += field(b"role", b"manager") + field(b"node", b"m") + field(b"cluster", b"c")

@@ -12,11 +12,11 @@ from typing import Any
 
 from twisted.internet import reactor
 
+from madkv.model.node_id import NodeId
+from madkv.model.partitions import PartitionMap
 from madkv.monitor.port import JSON, Response, Site
 from madkv.monitor.service import FILES, _file
 from madkv.monitor.view import HISTORY_POINTS, STEP_SECONDS, View
-from madkv.node_id import NodeId
-from madkv.partitions import PartitionMap
 from madkv.status import health
 from madkv.status.query import Status
 from madkv.status.survey import ClusterStatus

@@ -19,10 +19,10 @@ from madkv.client.blocking import BlockingClient
 from madkv.histogram import SECONDS
 from madkv.levels import LATEST
 from madkv.limits import HTTP_CONNECTIONS_MAX
+from madkv.model.node_id import NodeId
 from madkv.server.context import CALLS
 from madkv.server.tap import Options
 from madkv.status.health import owners
-from madkv.topology import NodeId
 from tests.monitor.daemons import ONLY_WITH_TLS, Samples, get, get_json, samples, value
 from tests.processes import ROOT, ServerProcess, free_address, madkv, patient_queries, server_command
 from tools.harness.cluster import Cluster

@@ -12,10 +12,10 @@ from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.histogram import SECONDS
+from madkv.model.node_id import NodeId
+from madkv.model.partitions import PartitionMap
 from madkv.monitor.service import FILES, PAGE, POLL_SECONDS, Poller
 from madkv.monitor.view import EVENTS_SHOWN, GAP_SECONDS, HISTORY_POINTS, STEP_SECONDS, View, merged
-from madkv.node_id import NodeId
-from madkv.partitions import PartitionMap
 from madkv.status.query import Status
 from madkv.status.survey import ClusterStatus, page_at
 

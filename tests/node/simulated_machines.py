@@ -10,20 +10,20 @@ import attrs
 from twisted.internet.defer import Deferred
 from twisted.internet.protocol import Factory, Protocol
 
-from madkv.addresses import Address, show_address
 from madkv.errors import Rejected
 from madkv.limits import CONNECTIONS_MAX
 from madkv.manager.manager import Manager
+from madkv.model.addresses import Address, show_address
+from madkv.model.partitions import MANAGERS, group_name
+from madkv.model.settings import Settings
 from madkv.node.node import Node
 from madkv.node.options import Setup
 from madkv.node.replica_host import Dependencies
-from madkv.partitions import MANAGERS, group_name
 from madkv.raft.configuration import Configuration
 from madkv.replica.disk import InlineDisk
 from madkv.replica.interfaces import Tuning
 from madkv.rpc.admission import Admission
 from madkv.server.clustered import ClusteredServer
-from madkv.settings import Settings
 from madkv.state.operations import Join
 from madkv.storage.directory import Identity
 from madkv.storage.overlay import OverlaidPairs

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from madkv.addresses import Address
 from madkv.manager.address_handlers import AddressHandlers
+from madkv.model.addresses import Address
 from madkv.node.address_cache import AddressCache
 from madkv.node.peers import PeerLinks
 from madkv.state.operations import Move

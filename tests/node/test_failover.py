@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 from twisted.internet.defer import Deferred
 
-from madkv.addresses import show_address
 from madkv.client.api import TwistedClient
 from madkv.limits import STALL_SECONDS
+from madkv.model.addresses import show_address
 from madkv.raft.bounds import ELECTION_TICKS
 from madkv.replica.interfaces import TICK_SECONDS
 from tests.node.simulated_machines import Machine, Store

@@ -15,15 +15,15 @@ from twisted.internet.protocol import Factory, Protocol
 from twisted.logger import formatEvent, globalLogPublisher
 from twisted.python import usage
 
-from madkv.addresses import show_address
+from madkv.host.ports import free_ports
 from madkv.manager.manager import Manager
 from madkv.manager.tap import Options as ManagerOptions
+from madkv.model.addresses import show_address
+from madkv.model.partitions import MANAGERS
+from madkv.model.settings import Settings
 from madkv.node import node
 from madkv.node.options import Setup
-from madkv.partitions import MANAGERS
-from madkv.ports import free_ports
 from madkv.server.tap import Options
-from madkv.settings import Settings
 from madkv.status.query import ask_status
 from tests.processes import TWISTD, Process
 from tools.fixtures.servers import FakeProcess

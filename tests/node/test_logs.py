@@ -253,7 +253,7 @@ def test_level_warn_shows_warnings_but_not_info(tmp_path: Path) -> None:
 
 
 def _free_port() -> int:
-    from madkv.ports import free_ports
+    from madkv.host.ports import free_ports
 
     return free_ports(1)[0]
 

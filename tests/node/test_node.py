@@ -9,12 +9,12 @@ from twisted.internet.task import Clock
 
 from madkv.errors import NotLeader
 from madkv.manager.serving import ServingManager
+from madkv.model.ranges import NOTHING
 from madkv.node.address_cache import AddressCache
 from madkv.node.membership import NO_MEMBERS, SILENT_TICKS, Membership
 from madkv.node.options import Setup
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.progress import Progress
-from madkv.ranges import NOTHING
 from madkv.server.clustered import ClusteredServer
 from madkv.server.registration import Assignment
 from madkv.server.serving import ServingServer
@@ -44,12 +44,12 @@ class Leading:
             member=A,
         )
         self.steps: list[Configuration] = []
-        machine = StateMachine(MemoryStore(), first_ownership=NOTHING)
+        fsm = StateMachine(MemoryStore(), first_ownership=NOTHING)
         replica = SimpleNamespace(core=self.core, request_members=self.steps.append)
         server: Any = ServingServer.__new__(ServingServer)
         self.server = server
-        server.host = SimpleNamespace(leads=True, fsm=machine, replica=replica)
-        server.membership, server._machine, server._reported = Membership(server.host), machine, NO_MEMBERS
+        server.host = SimpleNamespace(leads=True, fsm=fsm, replica=replica)
+        server.membership, server._fsm, server._reported = Membership(server.host), fsm, NO_MEMBERS
         server.service = SimpleNamespace(confirm_epoch=lambda epoch: None)
         server._balancer = SimpleNamespace(answered=lambda preferred: None)
         server._reachability = SimpleNamespace(answered=lambda missed, found: None)
@@ -132,7 +132,7 @@ def test_a_manager_does_not_reconfigure_from_stale_state() -> None:
     """A new leader may not yet have applied earlier decisions, such as a disk replacement."""
     read: list[Callable[[object], None]] = []
     steps: list[Configuration] = []
-    machine = SimpleNamespace(
+    fsm = SimpleNamespace(
         founded=1, wanted=lambda partition: Configuration(frozenset((A, B, NEW))), numbers_left=lambda partition: ()
     )
     core = SimpleNamespace(
@@ -140,8 +140,8 @@ def test_a_manager_does_not_reconfigure_from_stale_state() -> None:
     )
     replica = SimpleNamespace(core=core, request_members=steps.append, read=lambda key, released: read.append(released))
     manager: Any = ServingManager.__new__(ServingManager)
-    manager._clock, manager._fsm = Clock(), machine
-    manager.host = SimpleNamespace(leads=True, replica=replica, member=A, fsm=machine)
+    manager._clock, manager._fsm = Clock(), fsm
+    manager.host = SimpleNamespace(leads=True, replica=replica, member=A, fsm=fsm)
     manager.membership = Membership(manager.host)
     manager._node = SimpleNamespace(
         former=SimpleNamespace(start_polling=lambda: None),
@@ -152,7 +152,7 @@ def test_a_manager_does_not_reconfigure_from_stale_state() -> None:
     manager._first = lambda: Configuration(frozenset((A, B)))
     manager._settings = SimpleNamespace(difference=lambda other, **_: None)
     manager._has_warned = True
-    machine.settings, machine.addresses, machine.level = None, {}, 1
+    fsm.settings, fsm.addresses, fsm.level = None, {}, 1
     manager._reconcile()
     assert (len(read), steps) == (1, [])
     read[0](NotLeader("another one leads by now"))

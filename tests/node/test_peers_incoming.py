@@ -6,7 +6,6 @@ import attrs
 from twisted.internet.defer import Deferred
 from twisted.internet.testing import MemoryReactorClock, StringTransport
 
-from madkv.addresses import Address
 from madkv.errors import Busy, Rejected
 from madkv.limits import (
     BOX_BYTES_MAX,
@@ -19,6 +18,7 @@ from madkv.limits import (
     UNIDENTIFIED_MAX,
     UNIDENTIFIED_SECONDS_MAX,
 )
+from madkv.model.addresses import Address
 from madkv.node.peer_port import PeerFactory, PeerProtocol
 from madkv.raft.messages import Message
 from madkv.wire import codec

@@ -10,6 +10,7 @@ import pytest_twisted  # type: ignore[import-untyped]
 from twisted.internet import reactor
 from twisted.internet.task import deferLater
 
+from madkv.host.ports import free_ports
 from madkv.limits import (
     CLOSE_SECONDS_MAX,
     KEY_BYTES_MAX,
@@ -18,13 +19,12 @@ from madkv.limits import (
     PEER_UNACKNOWLEDGED_SECONDS_MAX,
     VALUE_BYTES_MAX,
 )
+from madkv.model.roles import SERVER
 from madkv.node.peer_port import PeerFactory
 from madkv.node.peers import PeerLinks
-from madkv.ports import free_ports
 from madkv.raft.bounds import DEFAULT_BOUNDS
 from madkv.raft.messages import ENTRY_OVERHEAD_BYTES, Append, Entry, EntryKind, Heartbeat, Message
 from madkv.rpc.tls import Credentials
-from madkv.tls import SERVER
 from tests.certified import Certificates
 from tools.fixtures.links import RecordedEvents, peer_links
 from tools.fixtures.peers import CLUSTER, heartbeat, member, snapshot_piece

@@ -10,10 +10,10 @@ from twisted.internet.testing import MemoryReactorClock, StringTransport
 from twisted.python.failure import Failure
 from twisted.test.iosim import ConnectionCompleter, IOPump
 
-from madkv.addresses import Address
 from madkv.errors import MadKVError
 from madkv.levels import LATEST
 from madkv.limits import PEER_CONNECT_SECONDS_MAX, PEER_HELLO_SECONDS_MAX, RETRY_SECONDS_MAX, RETRY_SECONDS_MIN
+from madkv.model.addresses import Address
 from madkv.node.address_cache import AddressCache
 from madkv.node.peer_link import HINTS_MAX
 from madkv.node.peer_port import PeerFactory, PeerProtocol

@@ -34,7 +34,7 @@ class Bank(Cluster):
             host: Any = SimpleNamespace(
                 group=f"s{number}",
                 replica=group.replica,
-                fsm=group.machine,
+                fsm=group.fsm,
                 pairs=group.pairs,
                 storage=SimpleNamespace(file=SimpleNamespace(used_bytes=0)),
             )
@@ -166,7 +166,7 @@ async def test_a_leader_is_lost_while_partitions_are_read(
             asked.append(waits)
             if asked == [True, True]:
                 await bank.transfer()
-                while bank.groups[2].machine.prepared.transactions:
+                while bank.groups[2].fsm.prepared.transactions:
                     await turn()
                 await bank.groups[2].move_lead(1)
             return await resume(cursor, owner, waits=waits)

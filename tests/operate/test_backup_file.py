@@ -12,8 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from madkv import console
 from madkv.errors import MadKVError
+from madkv.host import console
+from madkv.model.ranges import KeyRange
 from madkv.operate import backup_file
 from madkv.operate.backup import check_backup
 from madkv.operate.backup_file import (
@@ -29,7 +30,6 @@ from madkv.operate.backup_file import (
     gap_in,
     verify,
 )
-from madkv.ranges import KeyRange
 
 LOW = BackupPoint("s0", (KeyRange(b"", b"k"),), 17, 3, "2026-01-02T03:04:05.678+00:00")
 HIGH = BackupPoint("s1", (KeyRange(b"k", b"\xff"), KeyRange(b"\xff", None)), 5, 1, "2026-01-02T03:04:06.000+00:00", 9)

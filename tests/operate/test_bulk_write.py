@@ -18,7 +18,7 @@ from madkv.operate.backup_file import Record
 from madkv.operate.bulk_write import Count, write_all
 from madkv.wire import codec
 from madkv.wire.boxes import blob
-from madkv.wire.transactions import Change, Checks, decode_verdict
+from madkv.wire.transactions import Change, ReadSet, decode_verdict
 from madkv.wire.two_phase import RESOLVE_ABORT, PreparedTransaction, TransactionId, encode_prepare, encode_steps
 from madkv.wire.writes import PREPARE, PUT, TRANSACT
 from tools.harness.cluster import Cluster
@@ -90,7 +90,7 @@ def test_existing_keys_are_replaced_and_counted(store: Store) -> None:
 def test_a_lock_between_the_keys_does_not_hold_up_a_batch(store: Store) -> None:
     key = b"k0050+"
     transaction = TransactionId(1 - store.cluster.partition_map().partition_of(key), 1, 1)
-    prepare = encode_prepare(PreparedTransaction(transaction, 60, Checks(), [Change(key, b"locked")]))
+    prepare = encode_prepare(PreparedTransaction(transaction, 60, ReadSet(), [Change(key, b"locked")]))
     abort = blob(b"steps", encode_steps([(RESOLVE_ABORT, transaction)]))
     assert decode_verdict(store.client._call(lambda path: path.write(PREPARE, key, prepare))).is_done
     try:

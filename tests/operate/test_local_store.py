@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from madkv import cli
-from madkv.addresses import parse_address
 from madkv.cli import local_store
 from madkv.cli.local_store import locate
 from madkv.client import certificates
 from madkv.errors import Rejected
+from madkv.model.addresses import parse_address
 from madkv.status import query
 from madkv.storage.directory import Directory
 from madkv.storage.machine_record import MachineRecord, RecordFile, TLSMode

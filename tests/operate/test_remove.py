@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from madkv.node_id import NodeId
+from madkv.model.node_id import NodeId
 from madkv.operate import remove as removing
 from madkv.operate.remove import remove
 from madkv.status.survey import ClusterStatus
@@ -41,7 +41,7 @@ def pretend(monkeypatch: pytest.MonkeyPatch, statuses: dict[NodeId, Any]) -> lis
     """Let `remove` find these statuses. Return the address lists at which it waits for the reconfiguration."""
     cluster, polled = ClusterStatus(0.0, statuses, None, []), []
     groups = SimpleNamespace(cluster_status=cluster, has_tls=False, call=lambda *request: {})
-    monkeypatch.setattr(removing, "Groups", lambda managers: groups)
+    monkeypatch.setattr(removing, "AdminClient", lambda managers: groups)
     monkeypatch.setattr(removing, "_await_reconfiguration", lambda others, disks: polled.append(others))
     return polled
 

@@ -3,7 +3,7 @@
 import pytest
 
 from madkv.errors import ClusterUnreachable
-from madkv.node_id import NodeId, parse_node
+from madkv.model.node_id import NodeId, parse_node
 from madkv.operate.admin import why_not
 from madkv.status.query import Status
 from madkv.status.survey import ClusterStatus

@@ -15,12 +15,12 @@ from madkv.cli import main
 from madkv.errors import InvalidArgument, Rejected
 from madkv.levels import LATEST
 from madkv.manager.placement import ClusterFSM
+from madkv.model.rights import OPEN, Row, Table
 from madkv.operate import access, invite, rights, rights_file
 from madkv.operate.access import _closed, _lines
 from madkv.operate.prune import pruned
 from madkv.operate.rights import _redeemed, allowed, revoked, without_keys
 from madkv.pki import authority
-from madkv.rights import OPEN, Row, Table
 from madkv.state.operations import RaiseLevel, SetRights
 from madkv.storage.directory import ADDRESSES_FILE
 from madkv.wire import codec
@@ -220,38 +220,38 @@ def test_concurrent_edits_are_both_kept(manager):
             rights.commit(None, others.pop())
         return allowed("web", WEB, [], table)
 
-    assert rights.commit(None, edit) == manager.machine.rights
-    assert (manager.machine.rights.version, set(manager.machine.rights.programs)) == (2, {"old", "web"})
+    assert rights.commit(None, edit) == manager.fsm.rights
+    assert (manager.fsm.rights.version, set(manager.fsm.rights.programs)) == (2, {"old", "web"})
 
 
 @pytest.mark.parametrize("command", ["invite web --dir .", "certificates --ca tls --clients job,web --dir new"])
 def test_a_revoked_program_gets_no_rights_by_default(command, manager, monkeypatch, tmp_path, capsys):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(rights, "groups_in", lambda root: SimpleNamespace(map=SimpleNamespace(replicas=[])))
+    monkeypatch.setattr(rights, "admin_client_in", lambda root: SimpleNamespace(map=SimpleNamespace(replicas=[])))
     monkeypatch.setattr(invite, "_is_running", lambda root: True)
     authority.make(tmp_path / "tls", {"solo": ["127.0.0.1"]}, [], 1, None)
     (tmp_path / ADDRESSES_FILE).write_text("127.0.0.1:1")
     before, files = rights.commit(None, lambda _: revoked("web", CLOSED)), set(tmp_path.rglob("*"))
     assert main(command.split()) == 1
     assert "web was revoked, and has no rights to keep" in capsys.readouterr().err
-    assert (manager.machine.rights, set(tmp_path.rglob("*"))) == (before, files)
+    assert (manager.fsm.rights, set(tmp_path.rglob("*"))) == (before, files)
 
 
 def test_reissuing_certificates_widens_no_rights(manager, monkeypatch, tmp_path, capsys):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(rights, "groups_in", lambda root: SimpleNamespace(map=SimpleNamespace(replicas=[])))
+    monkeypatch.setattr(rights, "admin_client_in", lambda root: SimpleNamespace(map=SimpleNamespace(replicas=[])))
     authority.make(tmp_path / "tls", {"solo": ["127.0.0.1"]}, [], 1, None)
     (tmp_path / ADDRESSES_FILE).write_text("127.0.0.1:1")
     before = rights.commit(None, lambda _: CLOSED)
     documented = re.search("`madkv (certificates --ca .*?)`", (Path(__file__).parents[2] / "docs/tls.md").read_text())
     assert main(shlex.split(documented[1].replace("DIR/tls", "tls"))) == 0
-    assert manager.machine.rights == before and len(list(tmp_path.glob("*/operator.pem"))) == 2
+    assert manager.fsm.rights == before and len(list(tmp_path.glob("*/operator.pem"))) == 2
     assert main(["certificates", "--ca", "tls", "--dir", "released"]) == 0
-    assert manager.machine.rights.rights_of_program("client").is_unlimited
+    assert manager.fsm.rights.rights_of_program("client").is_unlimited
     assert "--clients ''" in capsys.readouterr().err
     rights.commit(None, partial(allowed, "client", WEB, []))
     assert main(["certificates", "--ca", "tls", "--dir", "again"]) == 0
-    assert manager.machine.rights.programs["client"].write == WEB.write
+    assert manager.fsm.rights.programs["client"].write == WEB.write
 
 
 def test_a_table_larger_than_an_amp_value_reaches_groups_and_snapshots(manager):
@@ -272,20 +272,22 @@ def test_a_version_cannot_be_skipped(manager):
 
 
 def test_a_name_with_a_space_can_be_limited_and_revoked(manager, monkeypatch):
-    monkeypatch.setattr(access, "Groups", lambda _: SimpleNamespace(map=SimpleNamespace(replicas=[]), has_tls=True))
+    monkeypatch.setattr(
+        access, "AdminClient", lambda _: SimpleNamespace(map=SimpleNamespace(replicas=[]), has_tls=True)
+    )
     with pytest.raises(Rejected, match="`madkv revoke` 'my app'"):
         _closed(False, Counter({("my app", ONE): 1}), OPEN)
     assert main(["allow", "my app", "--write", "a/", "--address", "127.0.0.1:1"]) == 0
-    assert manager.machine.rights.rights_of_program("my app").write == (b"a/",)
+    assert manager.fsm.rights.rights_of_program("my app").write == (b"a/",)
     assert main(["revoke", "my app", "--address", "127.0.0.1:1"]) == 0
-    assert manager.machine.rights.programs["my app"].is_revoked
+    assert manager.fsm.rights.programs["my app"].is_revoked
 
 
 @pytest.mark.parametrize("has_own_ca", [True, False])
 def test_only_a_store_that_issues_certificates_shows_a_newest_ca(has_own_ca, monkeypatch, capsys):
     status = SimpleNamespace(statuses={"m.0": {"ca": "ab12"}})
     groups = SimpleNamespace(map=SimpleNamespace(replicas=[]), cluster_status=status, has_tls=True)
-    monkeypatch.setattr(access, "Groups", lambda _: groups)
+    monkeypatch.setattr(access, "AdminClient", lambda _: groups)
     monkeypatch.setattr(rights, "read", lambda _: rights.Current(CLOSED, has_own_ca))
     assert main(["access", "--address", "127.0.0.1:1"]) == 0
     assert ("newest CA: ab12" in capsys.readouterr().out) == has_own_ca

@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from madkv.node_id import parse_node
+from madkv.model.node_id import parse_node
+from madkv.model.partitions import PartitionMap
 from madkv.operate.status import facts
-from madkv.partitions import PartitionMap
 from madkv.status.health import ailments, data_lines, expiring_lines, owners, warnings
 from madkv.status.query import read_status
 from madkv.status.survey import ClusterStatus

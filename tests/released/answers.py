@@ -20,9 +20,12 @@ import objects
 from madkv.cli import main
 
 try:
-    from madkv.ports import free_ports
-except ImportError:  # up to release 846bc90
-    from madkv.local.ports import free_ports
+    from madkv.ports import free_ports  # release b46a8936
+except ImportError:
+    try:
+        from madkv.local.ports import free_ports  # earlier releases
+    except ImportError:
+        from madkv.host.ports import free_ports
 
 WAIT_SECONDS_MAX = 120.0
 POLL_SECONDS = 0.05

@@ -89,20 +89,20 @@ def opened(directory: Path) -> tuple[DurableStorage, FSM, OverlaidPairs]:
     """Recover as a node does: load the tables, then replay the log, all of which is committed in a group of one."""
     store = DurableStorage(Directory(directory, None, directory.name, bytes(16)), Configuration(frozenset()))
     pairs = OverlaidPairs(store)
-    machine: FSM = ClusterFSM() if directory.name.startswith("m") else StateMachine(pairs, first_ownership=NOTHING)
-    machine.restore(machine.decode_rows(store.sessions()), store.applied_index)
-    while machine.last_applied < store.last_index:
-        (entry,) = store.entries(machine.last_applied + 1, machine.last_applied + 1, 1)
+    fsm: FSM = ClusterFSM() if directory.name.startswith("m") else StateMachine(pairs, first_ownership=NOTHING)
+    fsm.restore(fsm.decode_rows(store.sessions()), store.applied_index)
+    while fsm.last_applied < store.last_index:
+        (entry,) = store.entries(fsm.last_applied + 1, fsm.last_applied + 1, 1)
         if entry.kind in (EntryKind.OPERATION, EntryKind.LEVEL):
-            machine.apply(entry.index, *decode(entry.payload))
+            fsm.apply(entry.index, *decode(entry.payload))
         else:
-            machine.skip(entry.index)
-    return store, machine, pairs
+            fsm.skip(entry.index)
+    return store, fsm, pairs
 
 
-def flushed(store: DurableStorage, machine: FSM, pairs: OverlaidPairs) -> None:
+def flushed(store: DurableStorage, fsm: FSM, pairs: OverlaidPairs) -> None:
     """Flush the applied state to the tables, and close the store."""
-    batch = Batch(pairs=pairs.freeze(), sessions=machine.take_changes(), applied_index=machine.last_applied)
+    batch = Batch(pairs=pairs.freeze(), sessions=fsm.take_changes(), applied_index=fsm.last_applied)
     store.write(batch)
     store.written(batch)
     pairs.thaw()

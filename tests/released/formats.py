@@ -18,10 +18,8 @@ from madkv.raft import messages
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.messages import Append, Entry, EntryKind, HardState, SnapshotChunk, SpaceReport
 from madkv.ranges import KeyRange, Ownership
-from madkv.rights import Row, Table
-from madkv.settings import Settings
 from madkv.state import operations, session_rows
-from madkv.state.operations import CloseSession, FillManager, Found, OpenSession, Own, Register, Vacate
+from madkv.state.operations import CloseSession, FillManager, OpenSession, Register
 from madkv.state.state_machine import StateMachine
 from madkv.storage import records
 from madkv.storage.batch import Batch
@@ -30,6 +28,19 @@ from madkv.storage.memory import MemoryStore
 from madkv.wire import transactions, two_phase, writes
 from madkv.wire.peer import Encoder
 from tools.sim.fake_storage import FakeDisk, FakeStorage
+
+try:
+    from madkv.model.rights import Row, Table
+    from madkv.model.settings import Settings
+    from madkv.state.operations import AssignRanges, BootstrapCluster, ForceNewCluster, RetireDisk
+except ImportError:  # up to release b46a8936
+    from madkv.rights import Row, Table
+    from madkv.settings import Settings
+
+    from madkv.state.operations import Found as BootstrapCluster
+    from madkv.state.operations import GoAlone as ForceNewCluster
+    from madkv.state.operations import Own as AssignRanges
+    from madkv.state.operations import Vacate as RetireDisk
 
 
 def write(kind: int, key: bytes, value: bytes = b"", session: int = 0, sequence: int = 0, floor: int = 0) -> Any:
@@ -42,23 +53,25 @@ def write(kind: int, key: bytes, value: bytes = b"", session: int = 0, sequence:
 PUT, SWAP, DELETE = KINDS = 1, 2, 3
 A, B = Member(0, b"a" * 16), Member(1, b"b" * 16)
 MEMBERS = Configuration(frozenset([A, B]), frozenset([Member(2, b"c" * 16)]))
-FOUND = Found(Settings(1, (("host", 1), ("::1", 2)), (b"k",)), Configuration(frozenset([A])), ((b"", 0), (b"k", 1)))
+FOUND = BootstrapCluster(
+    Settings(1, (("host", 1), ("::1", 2)), (b"k",)), Configuration(frozenset([A])), ((b"", 0), (b"k", 1))
+)
 OPERATIONS = (
     write(PUT, b"key", b"value", 7, 8, 6),
     write(SWAP, b"key", b""),
     write(DELETE, b"key"),
     OpenSession(b"i" * 16),
     CloseSession(9),
-    Own(Ownership(3, (KeyRange(b"a", b"b"), KeyRange(b"c")))),
+    AssignRanges(Ownership(3, (KeyRange(b"a", b"b"), KeyRange(b"c")))),
     FOUND,
     Register(1, 0, b"d" * 16, (), True),
-    Vacate(0, 1),
+    RetireDisk(0, 1),
     FillManager(1, b"e" * 16),
 )
 SERVERS = (
     OpenSession(b"i" * 16),
     OpenSession(b"j" * 16),
-    Own(Ownership(1, (KeyRange(b""),))),
+    AssignRanges(Ownership(1, (KeyRange(b""),))),
     *(write(kind, b"k%d" % number, b"", 1, number, 1) for number, kind in enumerate([*KINDS, *KINDS], 1)),
 )
 MANAGERS = (FOUND, Register(0, 0, b"d" * 16, ()), Register(1, 0, b"f" * 16, ()), FillManager(1, b"e" * 16))
@@ -78,11 +91,11 @@ def message_of(kind: Any) -> Any:
     return kind(**{name: value for name, value in values.items() if name in known})
 
 
-def rows_after(machine: Any, steps: Any) -> dict[bytes, bytes | None]:
+def rows_after(fsm: Any, steps: Any) -> dict[bytes, bytes | None]:
     """Return the rows that a state machine writes after these operations."""
     for index, operation in enumerate(steps, 1):
-        machine.apply(index, 1000 * index, operation)
-    rows: dict[bytes, bytes | None] = machine.take_changes()
+        fsm.apply(index, 1000 * index, operation)
+    rows: dict[bytes, bytes | None] = fsm.take_changes()
     return rows
 
 
@@ -140,12 +153,12 @@ def formats_of_level_5() -> dict[str, str]:
         operations.Join(B.disk, ("second", 1)),
         operations.Join(b"c" * 16, ("third", 1)),
         operations.Evict(B.disk, attrs.evolve(table, version=3)),
-        operations.GoAlone(B.replica, b"d" * 16),  # on the removed machine
+        ForceNewCluster(B.replica, b"d" * 16),  # on the removed machine
     )
     found: dict[str, bytes] = {}
-    for name, machine, steps in ("server", StateMachine(MemoryStore()), server), ("manager", ClusterFSM(), manager):
+    for name, fsm, steps in ("server", StateMachine(MemoryStore()), server), ("manager", ClusterFSM(), manager):
         found |= {f"entry of a {name} {at}": operations.encode(1234, each, 5) for at, each in enumerate(steps, 1)}
-        found |= {f"row of a {name} {key!r}": row or b"" for key, row in rows_after(machine, steps).items()}
+        found |= {f"row of a {name} {key!r}": row or b"" for key, row in rows_after(fsm, steps).items()}
     for error in InvalidArgument, Rejected, OutOfSpace:
         found[f"row of a write with {error.__name__}"] = session_rows.encode_record(b"key", error("why"))
     joint = Configuration(MEMBERS.members, entering=MEMBERS.learners, leaving=frozenset([B]))

@@ -99,8 +99,8 @@ def make(commit: str, scratch: Path) -> None:
         (machines.root / MANIFEST).write_text(json.dumps(manifest))
         run(installed, "backup", machines.root / BACKUP, "--managers", FIRST)
     for node in NODES:
-        store, machine, _ = opened(machines.directory(0) / node)
-        assert 0 < store.applied_index < machine.last_applied, "a part is in the tables, and a part only in the log"
+        store, fsm, _ = opened(machines.directory(0) / node)
+        assert 0 < store.applied_index < fsm.last_applied, "a part is in the tables, and a part only in the log"
         store.close()
     with tarfile.open(ARCHIVES[commit], "w:xz") as archive:
         for path in sorted(filter(Path.is_file, machines.root.rglob("*"))):
@@ -109,11 +109,11 @@ def make(commit: str, scratch: Path) -> None:
 
 def verify_owners(directory: Path, receipts: dict[str, Any]) -> None:
     """Check that each program's session and leases belong to it, in the stopped server of partition 0."""
-    store, machine, _ = opened(directory)
-    assert isinstance(machine, StateMachine)
+    store, fsm, _ = opened(directory)
+    assert isinstance(fsm, StateMachine)
     for name, prefix in PROGRAMS.items():
-        leases = [number for key, number in machine.leases.attached.items() if key.startswith(prefix.encode())]
-        owners = [machine.owner_of_session(int(receipts[prefix]["session"])), *map(machine.leases.owner_of, leases)]
+        leases = [number for key, number in fsm.leases.attached.items() if key.startswith(prefix.encode())]
+        owners = [fsm.owner_of_session(int(receipts[prefix]["session"])), *map(fsm.leases.owner_of, leases)]
         assert owners == [f"client/{name}".encode()] * 4, "of a session, a lease, a lock and a semaphore"
     store.close()
 

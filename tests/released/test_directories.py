@@ -10,8 +10,8 @@ import pytest
 
 from madkv.levels import LATEST
 from madkv.manager.placement import ClusterFSM
+from madkv.model.partitions import MANAGERS
 from madkv.operate.backup_file import verify
-from madkv.partitions import MANAGERS
 from madkv.state.operations import Expire, Settle
 from madkv.state.state_machine import StateMachine
 from madkv.storage.directory import IDENTITY_FILE
@@ -63,15 +63,15 @@ def directories(level: int, tmp_path: Path) -> Path:
 def test_a_server(directories: Path, level: int) -> None:
     directory = directories / "s0"
     for _ in range(2):
-        store, machine, pairs = opened(directory)
-        assert isinstance(machine, StateMachine)
+        store, fsm, pairs = opened(directory)
+        assert isinstance(fsm, StateMachine)
         locked = {LOCKED: encode_number(2)} if level > 2 else {}
         expiring = {copy + key: b"1" for copy in (FLUSHED, LOGGED) for key in EXPIRING} if level > 4 else {}
         assert dict(pairs.pairs(b"", b"\xff" * 9)) == PAIRS | locked | expiring
-        assert (machine.leases.attached, machine.leases.token) == (({LOCKED: 1}, 2) if locked else ({}, 0))
-        assert machine.level == level
-        assert len(machine._sessions) == 1
-        flushed(store, machine, pairs)
+        assert (fsm.leases.attached, fsm.leases.token) == (({LOCKED: 1}, 2) if locked else ({}, 0))
+        assert fsm.level == level
+        assert len(fsm._sessions) == 1
+        flushed(store, fsm, pairs)
     assert json.loads((directory / IDENTITY_FILE).read_text())["layout"] == level, "no more than it needs"
 
 
@@ -79,34 +79,34 @@ def test_keys_with_a_ttl_keep_their_deadlines_and_expire(tmp_path: Path) -> None
     directory = unpack(archive_of(5), tmp_path) / "s0"
     keys = [copy + key for copy in (FLUSHED, LOGGED) for key in EXPIRING]
     for copies_in_tables in (1, 2):
-        store, machine, pairs = opened(directory)
-        assert isinstance(machine, StateMachine)
+        store, fsm, pairs = opened(directory)
+        assert isinstance(fsm, StateMachine)
         assert len(list(store.rows(INDEX_START))) == 2 * len(EXPIRING) * copies_in_tables, "one row in each index"
-        assert machine.expiring_keys == len(keys)
-        assert all(YEAR_MS <= machine.deadline_of(key) <= YEAR_MS + machine.time_ms for key in keys)
-        flushed(store, machine, pairs)
-    store, machine, pairs = opened(directory)
-    assert isinstance(machine, StateMachine)
-    machine.apply(machine.last_applied + 1, 3 * YEAR_MS, Expire(2 * YEAR_MS))
-    assert (dict(pairs.pairs(b"", b"\xff" * 9)), machine.expiring_keys) == (PAIRS, 0)
+        assert fsm.expiring_keys == len(keys)
+        assert all(YEAR_MS <= fsm.deadline_of(key) <= YEAR_MS + fsm.time_ms for key in keys)
+        flushed(store, fsm, pairs)
+    store, fsm, pairs = opened(directory)
+    assert isinstance(fsm, StateMachine)
+    fsm.apply(fsm.last_applied + 1, 3 * YEAR_MS, Expire(2 * YEAR_MS))
+    assert (dict(pairs.pairs(b"", b"\xff" * 9)), fsm.expiring_keys) == (PAIRS, 0)
     store.close()
 
 
 def test_a_directory_opens_after_a_machine_joined(tmp_path: Path) -> None:
     unpack(JOINED, tmp_path)
     for _ in range(2):
-        store, machine, nothing = opened(tmp_path / "m.0")
-        assert isinstance(machine, ClusterFSM)
-        assert {place: slot.is_standby for place, slot in machine.slots.items()} == {
+        store, fsm, nothing = opened(tmp_path / "m.0")
+        assert isinstance(fsm, ClusterFSM)
+        assert {place: slot.is_standby for place, slot in fsm.slots.items()} == {
             (MANAGERS, 0): False,
             (MANAGERS, 1): True,
             (0, 0): False,
             (0, 1): True,
         }
-        flushed(store, machine, nothing)
-        store, machine, pairs = opened(tmp_path / "s0.0")
+        flushed(store, fsm, nothing)
+        store, fsm, pairs = opened(tmp_path / "s0.0")
         assert dict(pairs.pairs(b"", b"\xff" * 9)) == PAIRS
-        flushed(store, machine, pairs)
+        flushed(store, fsm, pairs)
 
 
 def test_a_directory_opens_after_a_machine_left(tmp_path: Path) -> None:
@@ -116,23 +116,23 @@ def test_a_directory_opens_after_a_machine_left(tmp_path: Path) -> None:
         done = madkv("check", str(tmp_path / f"{name}.0"))
         assert done.returncode == 0, done.stdout
     for _ in range(2):
-        store, machine, nothing = opened(tmp_path / "m.0")
-        assert isinstance(machine, ClusterFSM)
-        assert machine.slots.keys() == {(MANAGERS, 0), (0, 0)}
-        assert (machine.left, len(machine.removed)) == ({(MANAGERS, 1), (0, 1)}, 1)
-        flushed(store, machine, nothing)
-        store, machine, pairs = opened(tmp_path / "s0.0")
-        assert isinstance(machine, StateMachine)
+        store, fsm, nothing = opened(tmp_path / "m.0")
+        assert isinstance(fsm, ClusterFSM)
+        assert fsm.slots.keys() == {(MANAGERS, 0), (0, 0)}
+        assert (fsm.left, len(fsm.removed)) == ({(MANAGERS, 1), (0, 1)}, 1)
+        flushed(store, fsm, nothing)
+        store, fsm, pairs = opened(tmp_path / "s0.0")
+        assert isinstance(fsm, StateMachine)
         assert dict(pairs.pairs(b"", b"\xff" * 9)) == OPEN
-        assert machine.leases.attached.keys() == {b"counter", b"expiring", b"leased"}
-        assert (machine.leases.expiring, machine.prepared.attaching) == (2, 1)
-        assert [*machine.prepared.commit_records.values()] == [[1]]
-        flushed(store, machine, pairs)
-    store, machine, pairs = opened(tmp_path / "s0.0")
-    assert isinstance(machine, StateMachine)
-    machine.apply(machine.last_applied + 1, machine.time_ms, Settle(((RESOLVE_COMMIT, TransactionId(1, 1, 1)),)))
+        assert fsm.leases.attached.keys() == {b"counter", b"expiring", b"leased"}
+        assert (fsm.leases.expiring, fsm.prepared.attaching) == (2, 1)
+        assert [*fsm.prepared.commit_records.values()] == [[1]]
+        flushed(store, fsm, pairs)
+    store, fsm, pairs = opened(tmp_path / "s0.0")
+    assert isinstance(fsm, StateMachine)
+    fsm.apply(fsm.last_applied + 1, fsm.time_ms, Settle(((RESOLVE_COMMIT, TransactionId(1, 1, 1)),)))
     assert dict(pairs.pairs(b"", b"\xff" * 9)) == OPEN | {b"bound": b"1", b"expiring": b"2"}
-    assert machine.leases.attached.keys() == {b"bound", b"counter", b"expiring", b"leased"}
+    assert fsm.leases.attached.keys() == {b"bound", b"counter", b"expiring", b"leased"}
     store.close()
 
 
@@ -140,24 +140,24 @@ def test_a_machine_that_grew_and_went_on_alone(tmp_path: Path) -> None:
     record = read_record(unpack(FORCED, tmp_path))
     for name in NODES:
         for _ in range(2):
-            store, machine, pairs = opened(tmp_path / f"{name}.0")
+            store, fsm, pairs = opened(tmp_path / f"{name}.0")
             sizes = [[*map(len, each.voter_sets)] for _, each in store.configurations]
-            assert (sizes[-3:], machine.level) == ([[1, 3], [3], [1]], 5)
-            if isinstance(machine, ClusterFSM):
-                assert record is not None and record.cluster == machine.cluster
-                assert (len(machine.former), len(machine.former_addresses)) == (1, 2)
+            assert (sizes[-3:], fsm.level) == ([[1, 3], [3], [1]], 5)
+            if isinstance(fsm, ClusterFSM):
+                assert record is not None and record.cluster == fsm.cluster
+                assert (len(fsm.former), len(fsm.former_addresses)) == (1, 2)
             else:
                 assert dict(pairs.pairs(b"", b"\xff" * 9)) == PAIRS
-            flushed(store, machine, pairs)
+            flushed(store, fsm, pairs)
 
 
 def test_a_manager(directories: Path, level: int) -> None:
     for _ in range(2):
-        store, machine, pairs = opened(directories / "m")
-        assert isinstance(machine, ClusterFSM)
-        assert machine.founded is not None and not machine.missing()
-        assert machine.level == level
-        flushed(store, machine, pairs)
+        store, fsm, pairs = opened(directories / "m")
+        assert isinstance(fsm, ClusterFSM)
+        assert fsm.founded is not None and not fsm.missing()
+        assert fsm.level == level
+        flushed(store, fsm, pairs)
 
 
 @pytest.mark.parametrize("level_before", [1, 2, 3])
@@ -165,14 +165,14 @@ def test_directories_of_the_second_release_open(level_before: int, tmp_path: Pat
     """Covers sessions, locks, leases, transactions and the manager's state."""
     directories = unpack(archive_of(level_before, SECOND), tmp_path)
     test_a_manager(directories, level_before)
-    store, machine, pairs = opened(directories / "s0")
-    assert isinstance(machine, StateMachine)
+    store, fsm, pairs = opened(directories / "s0")
+    assert isinstance(fsm, StateMachine)
     bound = {LOCKED: encode_number(2), b"held": encode_number(4) + b"holder", b"leased": b"value"}
     since_level_3 = TOGETHER | bound if level_before > 2 else {}
     assert dict(pairs.pairs(b"", b"\xff" * 9)) == CONTINUED | since_level_3
-    assert machine.leases.attached == ({LOCKED: 1, b"held": 3, b"leased": 5} if since_level_3 else {})
-    assert machine.level == level_before and machine._sessions
-    flushed(store, machine, pairs)
+    assert fsm.leases.attached == ({LOCKED: 1, b"held": 3, b"leased": 5} if since_level_3 else {})
+    assert fsm.level == level_before and fsm._sessions
+    flushed(store, fsm, pairs)
 
 
 def test_a_backup_of_the_second_released_version(tmp_path: Path) -> None:

@@ -82,7 +82,7 @@ class Machine:
         self.pairs = OverlaidPairs(self.storage)
         self.replica = unobserved_replica(
             self.member, self.storage, self.pairs, disk=self.disk, clock=group.clock, send=group.network.extend,
-            draw=self._draw, failed=self.failures.append, tuning=group.tuning, machine=StateMachine(self.pairs),
+            draw=self._draw, failed=self.failures.append, tuning=group.tuning, fsm=StateMachine(self.pairs),
         )  # fmt: skip
         self.replica.start()
 

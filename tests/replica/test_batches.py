@@ -9,7 +9,7 @@ from madkv.raft.messages import EntryKind
 from madkv.state.operations import OpenSession, RaiseLevel, Settle, WriteBatch, decode
 from madkv.wire.transactions import (
     Change,
-    Checks,
+    ReadSet,
     Verdict,
     decode_verdict,
     encode_range_delete,
@@ -95,7 +95,7 @@ class BatchesTest(ReplicaTestCase):
     def test_transactions_are_validated_when_applied(self) -> None:
         """The key was absent when both transactions were proposed."""
         group, leader, _ = self.begin()
-        checks = Checks()
+        checks = ReadSet()
         checks.value_check(b"k", None)
         for value in (b"1", b"2"):
             self.submit(leader, single(TRANSACT, b"k", encode_transaction(checks, [Change(b"k", value)])))
@@ -162,7 +162,7 @@ class BatchesTest(ReplicaTestCase):
             (SWAP, b"", False, ENTRY_WRITES_MAX),
             (PUT, b"", True, ENTRY_LONG_WRITES_MAX),
             (DELETE, b"", True, ENTRY_LONG_WRITES_MAX),
-            (TRANSACT, encode_transaction(Checks(), [Change(b"k", b"")]), False, ENTRY_READS_MAX),
+            (TRANSACT, encode_transaction(ReadSet(), [Change(b"k", b"")]), False, ENTRY_READS_MAX),
             (DELETE_RANGE, encode_range_delete(None), False, ENTRY_READS_MAX),
         ):
             group, leader, _ = self.begin()

@@ -6,7 +6,7 @@ from madkv.levels import LATEST
 from madkv.raft.bounds import HEARTBEAT_TICKS
 from madkv.replica import interfaces
 from madkv.state.operations import RaiseLevel
-from madkv.wire.transactions import Change, Checks, decode_number, encode_number, encode_transaction
+from madkv.wire.transactions import Change, ReadSet, decode_number, encode_number, encode_transaction
 from madkv.wire.writes import GRANT, RENEW, TRANSACT, single
 from tests.replica.stepped import TICK_SECONDS, Group, Machine, ReplicaTestCase
 
@@ -21,7 +21,7 @@ class GroupTimeTest(ReplicaTestCase):
         leader = group.elect(0)
         self.execute(group, leader, RaiseLevel(LATEST))
         self.lease = decode_number(self.execute(group, leader, single(GRANT, b"k", encode_number(1000 * TTL_SECONDS))))
-        value = encode_transaction(Checks(), [Change(b"k", b"v", self.lease)])
+        value = encode_transaction(ReadSet(), [Change(b"k", b"v", self.lease)])
         self.execute(group, leader, single(TRANSACT, b"k", value))
         self.granted = group.clock.seconds()
         return group, leader
@@ -55,7 +55,7 @@ class GroupTimeTest(ReplicaTestCase):
     def test_15_000_keys_expire_within_a_second(self) -> None:
         """Key `k` was attached to the lease first, and is deleted last."""
         group, leader = self.begin(1)
-        value = encode_transaction(Checks(), [Change(b"%d" % number, b"", self.lease) for number in range(15_000)])
+        value = encode_transaction(ReadSet(), [Change(b"%d" % number, b"", self.lease) for number in range(15_000)])
         self.execute(group, leader, single(TRANSACT, b"k", value))
         ticks = (self.seconds_lived(group, leader) - TTL_SECONDS) / TICK_SECONDS
         self.assertLess(ticks * interfaces.TICK_SECONDS, 1, "with the ticks of a server")

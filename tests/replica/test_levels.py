@@ -9,10 +9,10 @@ from twisted.internet.task import Clock
 
 from madkv.errors import MadKVError, NotLeader, Rejected
 from madkv.levels import LATEST
-from madkv.node_id import parse_node
-from madkv.operate import admin, groups
-from madkv.operate.groups import Groups
-from madkv.partitions import MANAGERS, PartitionMap
+from madkv.model.node_id import parse_node
+from madkv.model.partitions import MANAGERS, PartitionMap
+from madkv.operate import admin, admin_client
+from madkv.operate.admin_client import AdminClient
 from madkv.raft.configuration import Configuration
 from madkv.raft.messages import TimeoutNow
 from madkv.replica.group_level import INITIALISE_SECONDS_MAX
@@ -251,8 +251,10 @@ class TestFinishUpgrade:
         }
         self.raised: list[int] = []
         self.fails: int | None = None
-        monkeypatch.setattr(groups, "survey_cluster", lambda *_, **__: ClusterStatus(0.0, self.statuses, self.MAP, []))
-        monkeypatch.setattr(Groups, "call", self.call)
+        monkeypatch.setattr(
+            admin_client, "survey_cluster", lambda *_, **__: ClusterStatus(0.0, self.statuses, self.MAP, [])
+        )
+        monkeypatch.setattr(AdminClient, "call", self.call)
 
     def call(self, group: int, command: bytes, fields: bytes) -> None:
         assert (command, fields) == (codec.RAISE_LEVEL, codec.integer(b"level", LATEST))

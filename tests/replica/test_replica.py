@@ -6,12 +6,12 @@ from twisted.internet.defer import Deferred, succeed
 
 from madkv.errors import Busy, Interrupted, NotLeader, WrongPartition
 from madkv.levels import LATEST
+from madkv.model.ranges import KeyRange, Ownership
 from madkv.raft.bounds import SLOW_TICKS_MAX
 from madkv.raft.core import Role
 from madkv.raft.messages import Append, Heartbeat
-from madkv.ranges import KeyRange, Ownership
 from madkv.replica.interfaces import BROADCAST_AFTER_SECONDS
-from madkv.state.operations import OpenSession, Own
+from madkv.state.operations import AssignRanges, OpenSession
 from madkv.wire.transactions import encode_number
 from madkv.wire.writes import RAISE_TOKEN, SWAP, single
 from tests.replica.stepped import ELECTION_TICKS_MAX, Group, ReplicaTestCase, put
@@ -206,8 +206,8 @@ class ProposeTest(ReplicaTestCase):
         group.isolated = {0}
         group.elect(1)
         group.settle()
-        machine: Any = successor.replica.state_machine
-        self.assertEqual((machine.level, machine.leases.token), (LATEST, 99))
+        fsm: Any = successor.replica.state_machine
+        self.assertEqual((fsm.level, fsm.leases.token), (LATEST, 99))
 
     def test_too_many_uncommitted_bytes_return_busy(self) -> None:
         group = self.make(3, uncommitted_bytes_max=500)
@@ -246,7 +246,7 @@ class ProposeTest(ReplicaTestCase):
         group = self.make(1)
         machine = group.machines[0]
         machine.disk.is_fast = False
-        machine.propose(Own(Ownership(1, (KeyRange(b"", b"k"),))))
+        machine.propose(AssignRanges(Ownership(1, (KeyRange(b"", b"k"),))))
         answers = machine.propose(put(b"m", b"v"))
         machine.disk.is_fast = True
         group.settle()

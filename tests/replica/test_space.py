@@ -30,7 +30,7 @@ from madkv.storage.durable import DurableStorage
 from madkv.storage.room import RESERVE_BYTES_MIN, Room
 from madkv.wire import writes as kinds
 from madkv.wire.outcomes import decode_outcomes, encode_outcomes
-from madkv.wire.transactions import Change, Checks, encode_number, encode_transaction
+from madkv.wire.transactions import Change, ReadSet, encode_number, encode_transaction
 from madkv.wire.two_phase import PreparedTransaction, TransactionId, encode_prepare
 from madkv.wire.writes import DELETE, EXPIRE, PREPARE, PUT, REFUSE, RENEW, Writes, single, take_writes
 from tools.fixtures.replicas import ME, Alone
@@ -69,7 +69,7 @@ class Single:
 
 def test_only_writes_that_add_data_count_as_growth() -> None:
     def transaction(value: bytes | None) -> int:
-        return growth_of((kinds.TRANSACT, 1, b"k", encode_transaction(Checks(), [Change(b"k", value)])))
+        return growth_of((kinds.TRANSACT, 1, b"k", encode_transaction(ReadSet(), [Change(b"k", value)])))
 
     assert transaction(b"") and not transaction(None)
     others = kinds.KINDS.keys() - {kinds.TRANSACT, kinds.PREPARE, kinds.COMMIT}
@@ -87,7 +87,7 @@ def test_a_ttl_can_be_removed_but_not_set() -> None:
 
 def deleting(sequence: int, keys: range) -> tuple[int, int, bytes, bytes]:
     changes = [Change(b"%05d" % key, None) for key in keys]
-    return kinds.TRANSACT, sequence, changes[0].key, encode_transaction(Checks(), changes)
+    return kinds.TRANSACT, sequence, changes[0].key, encode_transaction(ReadSet(), changes)
 
 
 @pytest.mark.parametrize(
@@ -233,7 +233,7 @@ def test_a_full_disk_limits_batches_and_new_sessions() -> None:
         group.replica.state_machine.sessions.open(b"%016d" % client, 1000 + client, 0)
     group.leave(FULL)
     assert type(group.call(OpenSession(b"n" * 16))[0]) is Busy
-    value = encode_transaction(Checks(), [Change(b"%0500d" % each, None) for each in range(30)])
+    value = encode_transaction(ReadSet(), [Change(b"%0500d" % each, None) for each in range(30)])
     batch = [single(kinds.TRANSACT, b"k", value, 1000 + client, 1, 1) for client in range(30)]
     admitted = [each for each in group.replica._proposer._backpressure.admit(batch) if isinstance(each, Writes)]
     assert len(admitted) == BATCH_BYTES_MAX // len(value) + 1
@@ -247,7 +247,7 @@ def test_unresolved_deletes_cannot_use_up_the_reserve() -> None:
     refused = []
     for number in range(1, 161):
         changes = [Change(b"%03d/%01000d" % (number, each), None) for each in range(15)]
-        value = encode_prepare(PreparedTransaction(TransactionId(1, 1, number), 1, Checks(), changes))
+        value = encode_prepare(PreparedTransaction(TransactionId(1, 1, number), 1, ReadSet(), changes))
         ((outcome,),) = group.call(single(PREPARE, changes[0].key, value, group.session, number, number))
         refused.append(isinstance(outcome, OutOfSpace))
     assert refused == sorted(refused) and refused[-1]

@@ -10,14 +10,14 @@ from twisted.internet.defer import CancelledError, Deferred, maybeDeferred
 from twisted.internet.protocol import Factory, connectionDone
 from twisted.internet.task import deferLater
 
-from madkv.addresses import Address, parse_address
 from madkv.errors import TLSError
+from madkv.model.addresses import Address, parse_address
+from madkv.model.roles import name_of
 from madkv.node.node import ALL_ROLES
 from madkv.node.reactor import installed_reactor
 from madkv.rpc.client import CONNECTION_ERRORS, RPCClientProtocol, dial
 from madkv.rpc.protocol import BoxProtocol
 from madkv.rpc.tls import Credentials
-from madkv.tls import name_of
 from madkv.wire import codec
 from madkv.wire.boxes import ASK, COMMAND, Box
 from tests.certified import LOOPBACK, Certificates

@@ -15,14 +15,15 @@ from cryptography.x509.oid import ExtensionOID, NameOID
 from OpenSSL import SSL
 
 from madkv import cli
-from madkv.alternative_names import DNS, IP, URI, alternative_names
 from madkv.client.io.cipher import names_of
 from madkv.client.io.tls import ssl_context
 from madkv.errors import InvalidArgument
+from madkv.model.roles import name_of
 from madkv.pki import authority as making
 from madkv.pki.authority import files
+from madkv.rpc.alternative_names import DNS, IP, URI, alternative_names
 from madkv.rpc.tls import Credentials, ExpectedPeer
-from madkv.tls import DAY_SECONDS, TLSFiles, due, name_of, span
+from madkv.tls import DAY_SECONDS, TLSFiles, due, span
 
 LOOPBACK = "127.0.0.1"
 S0 = "madkv://server/s0"

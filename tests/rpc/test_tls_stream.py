@@ -10,11 +10,11 @@ from twisted.internet.testing import MemoryReactorClock, StringTransport
 from twisted.python.failure import Failure
 
 from madkv.errors import TLSError
+from madkv.model.roles import CLIENT
 from madkv.rpc import tls_records
 from madkv.rpc.endpoint import endpoint_to
 from madkv.rpc.tls import Credentials
 from madkv.rpc.tls_records import RECORD_BYTES, DirectRecords, Records
-from madkv.tls import CLIENT
 from tests.certified import LOOPBACK, Certificates
 
 

@@ -6,15 +6,15 @@ from twisted.internet.task import Clock
 
 from madkv.errors import MadKVError
 from madkv.levels import LATEST
+from madkv.model.rights import Row, Table
 from madkv.replica.replica import Replica
-from madkv.rights import Row, Table
 from madkv.server.service import ServerFactory
 from madkv.state.operations import RaiseLevel
 from madkv.state.state_machine import StateMachine
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field
 from madkv.wire.outcomes import take_write_outcomes
-from madkv.wire.transactions import Change, Checks, decode_number, encode_number, encode_transaction
+from madkv.wire.transactions import Change, ReadSet, decode_number, encode_number, encode_transaction
 from madkv.wire.two_phase import PreparedTransaction, TransactionId, encode_prepare, encode_steps
 from madkv.wire.writes import GRANT, PREPARE, encode_writes
 from tools.fixtures.connections import Client
@@ -31,17 +31,17 @@ def table(version: int, *, is_closed: bool = True, **programs: Row) -> Table:
 
 def serve(clock: Clock, replica: Replica) -> ServerFactory:
     """Return the service of a clustered server on this replica."""
-    machine: Any = replica.state_machine
-    return server_factory(clock, replica, b"s0", b"", ownership=lambda: machine.ownership)
+    fsm: Any = replica.state_machine
+    return server_factory(clock, replica, b"s0", b"", ownership=lambda: fsm.ownership)
 
 
 def raise_level(replica: Replica) -> None:
     replica.propose(RaiseLevel(LATEST), lambda outcome: None)
 
 
-def rows_of(machine: StateMachine) -> dict[bytes, bytes]:
+def rows_of(fsm: StateMachine) -> dict[bytes, bytes]:
     """Return the rows of a state machine that has never been flushed."""
-    return {key: row for key, row in machine.take_changes().items() if row is not None}
+    return {key: row for key, row in fsm.take_changes().items() if row is not None}
 
 
 def error_in(box: Box, command: bytes = codec.WRITE) -> MadKVError | None:
@@ -57,16 +57,16 @@ def outcomes_in(box: Box, count: int = 1) -> list[Any]:
     return [error] * count if (error := error_in(box)) else take_write_outcomes(box, count)
 
 
-def reads(*keys: bytes) -> Checks:
+def reads(*keys: bytes) -> ReadSet:
     """Return the read set of a transaction that found these keys missing."""
-    checks = Checks()
+    checks = ReadSet()
     for key in keys:
         checks.value_check(key, None)
     return checks
 
 
 def bind(key: bytes, lease: int) -> bytes:
-    return encode_transaction(Checks(), [Change(key, b"v", lease)])
+    return encode_transaction(ReadSet(), [Change(key, b"v", lease)])
 
 
 def steps(action: int, transaction: TransactionId) -> bytes:
@@ -109,5 +109,5 @@ class Program(Client):
         return decode_number(self.write(GRANT, key, encode_number(1000 * seconds)))
 
     def prepare(self, key: bytes, transaction: TransactionId) -> Any:
-        txn = PreparedTransaction(transaction, 1, Checks(), [Change(key, b"prepared")])
+        txn = PreparedTransaction(transaction, 1, ReadSet(), [Change(key, b"prepared")])
         return self.write(PREPARE, key, encode_prepare(txn))

@@ -10,8 +10,8 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.errors import Busy, Denied, InvalidArgument, Locked, NotLeader, UnknownSession
 from madkv.limits import LOG_THROTTLE_SECONDS
-from madkv.ranges import EVERYTHING
-from madkv.rights import Rights, Row, Table
+from madkv.model.ranges import EVERYTHING
+from madkv.model.rights import Rights, Row, Table
 from madkv.rpc.log_throttle import SOURCES_MAX
 from madkv.server.backups import Backups
 from madkv.server.permissions import readable_parts
@@ -63,7 +63,7 @@ class OneReplicaTest(SynchronousTestCase):
     def setUp(self) -> None:
         self.clock: Any = Clock()
         alone = Alone(self.clock, StateMachine, flush_writes=10**6)
-        self.machine, self.replica = alone.machine, alone.replica
+        self.fsm, self.replica = alone.fsm, alone.replica
         self.factory = serve(self.clock, self.replica)
         self.addCleanup(self.replica.stop)
         raise_level(self.replica)
@@ -74,7 +74,7 @@ class OneReplicaTest(SynchronousTestCase):
         """A client whose session has no owner, like those from before format level 5."""
 
     def change(self, web: Row) -> None:
-        self.factory.barrier.propose(table(self.machine.rights.version + 1, web=web, other=OTHER))
+        self.factory.barrier.propose(table(self.fsm.rights.version + 1, web=web, other=OTHER))
         self.clock.advance(0)
 
     def test_a_denial_names_the_program_the_key_and_the_right(self) -> None:
@@ -155,7 +155,7 @@ class OneReplicaTest(SynchronousTestCase):
 
     def test_a_backup_in_progress_ends_with_the_revocation(self) -> None:
         storage = SimpleNamespace(file=SimpleNamespace(used_bytes=0))
-        host: Any = SimpleNamespace(group="s0", replica=self.replica, fsm=self.machine, storage=storage)
+        host: Any = SimpleNamespace(group="s0", replica=self.replica, fsm=self.fsm, storage=storage)
         locks = self.factory.lock_waits
         self.factory.backups = backups = Backups(
             clock=self.clock,
@@ -222,11 +222,11 @@ class OneReplicaTest(SynchronousTestCase):
 
     def test_a_revoked_program_adds_nothing_to_the_log(self) -> None:
         self.change(REVOKED)
-        applied = self.machine.last_applied
+        applied = self.fsm.last_applied
         self.web.open().write(PUT, b"web/a")
         self.web.call(codec.CLOSE_SESSION, codec.integer(b"session", self.web.session))
         self.web.call(codec.SETTLE, steps(RESOLVE_ABORT, TRANSACTION))
-        self.assertEqual(self.machine.last_applied, applied)
+        self.assertEqual(self.fsm.last_applied, applied)
 
     def test_the_same_client_id_gives_each_program_its_own_session(self) -> None:
         self.assertEqual(len({self.web.session, self.other.session, self.operator.session}), 3)
@@ -245,9 +245,9 @@ class OneReplicaTest(SynchronousTestCase):
         self.assertIsNone(self.operator.get(b"web/lock"))
 
     def test_a_lease_that_is_not_granted_yet_is_foreign(self) -> None:
-        applied, lease = self.machine.last_applied, self.machine.leases.token + 1
+        applied, lease = self.fsm.last_applied, self.fsm.leases.token + 1
         outcome = self.web.write(TRANSACT, b"web/a", bind(b"web/a", lease))
-        self.assertEqual((decode_verdict(outcome), self.machine.last_applied), (Verdict(lost_lease=lease), applied))
+        self.assertEqual((decode_verdict(outcome), self.fsm.last_applied), (Verdict(lost_lease=lease), applied))
 
     def test_a_lease_from_before_owners_belongs_to_those_who_may_write_its_keys(self) -> None:
         lease = self.early.grant(b"web/lock")
@@ -261,7 +261,7 @@ class OneReplicaTest(SynchronousTestCase):
         self.other.prepare(b"other/a", TRANSACTION)
         self.web.protocol.dataReceived(codec.unanswered(codec.SETTLE, steps(RESOLVE_COMMIT, TRANSACTION)))
         self.clock.advance(0.1)
-        self.assertIn(TRANSACTION, self.machine.prepared.transactions)
+        self.assertIn(TRANSACTION, self.fsm.prepared.transactions)
 
     def test_a_prepare_that_names_another_session_fences_nothing_there(self) -> None:
         async def settle(partition: int, asked: list[Step], owner: bytes = b"") -> bytes:
@@ -273,7 +273,7 @@ class OneReplicaTest(SynchronousTestCase):
         self.web.prepare(b"web/a", TransactionId(0, self.other.session, 1))
         self.web.prepare(b"web/b", TransactionId(0, self.web.session, 3))
         self.clock.pump([1, 1, 1])
-        self.assertEqual(self.machine.prepared.transactions, {})
+        self.assertEqual(self.fsm.prepared.transactions, {})
         self.assertIs(self.other.write(PUT, b"other/a"), False)
         self.assertIsInstance(self.web.write(PUT, b"web/a"), InvalidArgument, "its own request is fenced")
 
@@ -281,7 +281,7 @@ class OneReplicaTest(SynchronousTestCase):
         lease = self.web.grant(b"web/lock")
         self.web.prepare(b"web/a", TRANSACTION)
         again = StateMachine(MemoryStore())
-        again.restore(again.decode_rows(rows_of(self.machine).items()), self.machine.last_applied)
+        again.restore(again.decode_rows(rows_of(self.fsm).items()), self.fsm.last_applied)
         self.assertEqual(again.rights, table(1, web=WEB, other=OTHER))
         owners = again.owner_of_session(self.web.session), again.leases.owner_of(lease), *again.prepared.owners.values()
         self.assertEqual(owners, (b"client/web",) * 3)

@@ -8,7 +8,7 @@ from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.errors import Denied, UnknownSession
-from madkv.rights import Row, Table
+from madkv.model.rights import Row, Table
 from madkv.server.txn.recovery import Recovery
 from madkv.server.txn.resolve import PIGGYBACK_SECONDS
 from madkv.state import operations
@@ -16,7 +16,7 @@ from madkv.state.operations import Settle
 from madkv.state.state_machine import StateMachine
 from madkv.wire import codec
 from madkv.wire.changes import WatchRange
-from madkv.wire.transactions import Change, Checks, encode_number
+from madkv.wire.transactions import Change, ReadSet, encode_number
 from madkv.wire.two_phase import (
     QUERY_STATUS,
     RESOLVE_ABORT,
@@ -37,19 +37,19 @@ class IsolationTest(SynchronousTestCase):
     def setUp(self) -> None:
         self.clock: Any = Clock()
         alone = Alone(self.clock, StateMachine, flush_writes=10**6)
-        self.machine, self.replica = alone.machine, alone.replica
+        self.fsm, self.replica = alone.fsm, alone.replica
         self.factory = serve(self.clock, self.replica)
         self.addCleanup(self.replica.stop)
         self.early = Program(self.factory, "early").open()
         """A client whose session dates from before format level 5."""
         raise_level(self.replica)
         self.factory.barrier.propose(Table(1, machines={b"key": "m.0"}))
-        self.assertEqual(self.machine.owner_of_session(self.early.session), b"", "no program is limited yet")
+        self.assertEqual(self.fsm.owner_of_session(self.early.session), b"", "no program is limited yet")
         self.change(WEB)
         self.web, self.other = Program(self.factory, "web").open(), Program(self.factory, "other").open()
 
     def change(self, web: Row) -> None:
-        self.factory.barrier.propose(table(self.machine.rights.version + 1, is_closed=False, web=web, other=OTHER))
+        self.factory.barrier.propose(table(self.fsm.rights.version + 1, is_closed=False, web=web, other=OTHER))
         self.clock.advance(0)
 
     # --- A PREPARE may take the id that another program's transaction will have ---------------------------------------
@@ -66,17 +66,17 @@ class IsolationTest(SynchronousTestCase):
         self.web.call(codec.SETTLE, steps(RESOLVE_ABORT, TRANSACTION))
         self.other.prepare(b"other/a", TRANSACTION)
         answer.callback(b"\0")
-        self.assertEqual(self.machine.prepared.owners, {TRANSACTION: b"client/other"})
+        self.assertEqual(self.fsm.prepared.owners, {TRANSACTION: b"client/other"})
 
     def test_a_delayed_resolution_does_not_commit_a_later_transaction_with_the_same_id(self) -> None:
         self.web.prepare(b"web/a", TRANSACTION)
         self.commit_one_way()
         # These two were proposed before that message arrived, and are applied only now.
         self.replica.propose(Settle(((RESOLVE_ABORT, TRANSACTION),), b"client/web"), lambda _: None)
-        value = encode_prepare(PreparedTransaction(TRANSACTION, 1, Checks(), [Change(b"other/a", b"v")]))
+        value = encode_prepare(PreparedTransaction(TRANSACTION, 1, ReadSet(), [Change(b"other/a", b"v")]))
         self.replica.propose(single(PREPARE, b"other/a", value, self.other.session, 1, 1), lambda _: None)
         self.clock.advance(PIGGYBACK_SECONDS)
-        self.assertEqual(self.machine.prepared.owners, {TRANSACTION: b"client/other"})
+        self.assertEqual(self.fsm.prepared.owners, {TRANSACTION: b"client/other"})
 
     def test_a_read_waits_for_a_later_transaction_with_the_id_of_a_committed_one(self) -> None:
         self.web.prepare(b"web/a", TRANSACTION)
@@ -122,11 +122,11 @@ class IsolationTest(SynchronousTestCase):
         lease = self.web.grant(b"web/lock")
         self.web.write(TRANSACT, b"web/lock", bind(b"web/lock", lease))
         self.assertIs(self.web.write(RENEW, b"web/lock", encode_number(lease)), True)
-        expiry_ms = self.machine.leases.next_expiry_ms
+        expiry_ms = self.fsm.leases.next_expiry_ms
         self.change(OTHER)
         self.clock.advance(0.5)
         self.assertIsInstance(self.web.open().write(RENEW, b"web/lock", encode_number(lease)), Denied)
-        self.assertEqual(self.machine.leases.next_expiry_ms, expiry_ms)
+        self.assertEqual(self.fsm.leases.next_expiry_ms, expiry_ms)
         self.change(WEB)
         self.assertIs(self.web.open().write(RENEW, b"web/lock", encode_number(lease)), True)
 
@@ -141,7 +141,7 @@ class IsolationTest(SynchronousTestCase):
         def renew() -> object:
             return self.web.write(RENEW, b"web/a", encode_number(lease))
 
-        leases, lease = self.machine.leases, self.web.grant(b"web/a")
+        leases, lease = self.fsm.leases, self.web.grant(b"web/a")
         for position in range(100):
             leases.attach(Key(b"web/%d" % position), lease, (lease, position))
         self.assertEqual([renew() for _ in range(5)], [True] * 5)

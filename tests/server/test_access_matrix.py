@@ -16,18 +16,18 @@ from twisted.internet.task import Clock
 
 from madkv.errors import Busy, Denied, MadKVError, Rejected, Unauthorized, UnknownSession
 from madkv.levels import LATEST
-from madkv.ranges import EVERYTHING, KeyRange, Ownership
-from madkv.rights import Row
+from madkv.model.ranges import EVERYTHING, KeyRange, Ownership
+from madkv.model.rights import Row
 from madkv.rpc.needs import NEEDS, Responders
 from madkv.server.backups import Backups
 from madkv.server.permissions import RULES
-from madkv.state.operations import Own
+from madkv.state.operations import AssignRanges
 from madkv.state.state_machine import StateMachine
 from madkv.wire import codec
 from madkv.wire import writes as kinds
 from madkv.wire.boxes import Box, blob, field
 from madkv.wire.keys import encode_keys
-from madkv.wire.transactions import Change, Checks, encode_number, encode_range_delete, encode_transaction
+from madkv.wire.transactions import Change, ReadSet, encode_number, encode_range_delete, encode_transaction
 from madkv.wire.two_phase import (
     FORGET,
     QUERY_STATUS,
@@ -104,11 +104,11 @@ class Store:
     def __init__(self, holder: Holder) -> None:
         self.clock: Any = Clock()
         alone = Alone(self.clock, StateMachine)
-        self.machine, self.replica = alone.machine, alone.replica
+        self.fsm, self.replica = alone.fsm, alone.replica
         raise_level(self.replica)
         self.factory = factory = serve(self.clock, self.replica)
         storage = SimpleNamespace(file=SimpleNamespace(used_bytes=0))
-        host: Any = SimpleNamespace(group="s0", replica=self.replica, fsm=self.machine, storage=storage)
+        host: Any = SimpleNamespace(group="s0", replica=self.replica, fsm=self.fsm, storage=storage)
         factory.backups = Backups(
             clock=self.clock,
             host=host,
@@ -152,7 +152,7 @@ VALUES = {
     **dict.fromkeys(("PUT_FOR", "EXPIRE", "GRANT", "RAISE_TOKEN"), encode_number(5000)),
     "DELETE": b"",
 }
-TRANSACTIONS: dict[str, Callable[[Checks, list[Change]], bytes]] = {
+TRANSACTIONS: dict[str, Callable[[ReadSet, list[Change]], bytes]] = {
     "TRANSACT": encode_transaction,
     "PREPARE": lambda checks, changes: encode_prepare(PreparedTransaction(TRANSACTION, 1, checks, changes)),
     "COMMIT": partial(encode_commit, [1]),
@@ -164,13 +164,13 @@ Case = tuple[object, bool, bool]
 def on_keys(right: str, name: str, holder: Holder) -> Iterator[Case]:
     store = Store(holder)
     for key in KEYS:
-        before = store.machine.last_applied
+        before = store.fsm.last_applied
         if name in ON_KEY:
             was_served = served(store.client.call(name.encode(), ON_KEY[name](key)))
             store.client.call(codec.TURN, codec.fields(turn=1))
         else:
             was_served = allowed(store.client.write(getattr(kinds, name), key, VALUES[name]))
-        assert was_served or store.machine.last_applied == before, "a denied write is in the log"
+        assert was_served or store.fsm.last_applied == before, "a denied write is in the log"
         yield key, was_served, holder.write == ALL if right == "all" else key in getattr(holder, right)
 
 
@@ -198,7 +198,7 @@ def transactions(name: str, holder: Holder) -> Iterator[Case]:
     """Put the item in question last, behind one that a limited program may use."""
     client = Store(holder).client
 
-    def attempt(checks: Checks, changes: list[Change]) -> bool:
+    def attempt(checks: ReadSet, changes: list[Change]) -> bool:
         return allowed(client.write(getattr(kinds, name), b"web/a", TRANSACTIONS[name](checks, changes)))
 
     for key in KEYS:
@@ -207,7 +207,7 @@ def transactions(name: str, holder: Holder) -> Iterator[Case]:
         yield ("value", key), attempt(reads(b"web/a", key), []), key in holder.read
         yield ("deadline", key), attempt(deadline, []), key in holder.read
         for change in (Change(key, None), Change(key, b"v", ttl_ms=5000)):
-            yield change, attempt(Checks(), [Change(b"web/a", b"v"), change]), key in holder.write
+            yield change, attempt(ReadSet(), [Change(b"web/a", b"v"), change]), key in holder.write
     for start, before in RANGES:
         checks = reads(b"web/a")
         checks.range_check(start, before, [])
@@ -219,7 +219,7 @@ def owners(name: str, holder: Holder) -> Iterator[Case]:
     for is_own in (False, True) if holder.write else (False,):
         for action in (RESOLVE_COMMIT, RESOLVE_ABORT) if name == "Settle" else (0,):
             store = Store(holder)
-            client, machine = store.client, store.machine
+            client, fsm = store.client, store.fsm
             owner, key = (client, b"web/a") if is_own else (store.other, b"other/a")
             expected = is_own or holder.write == ALL
             if name == "Write":
@@ -228,16 +228,16 @@ def owners(name: str, holder: Holder) -> Iterator[Case]:
                 has_worked = not isinstance(outcome, UnknownSession) and allowed(outcome)
             elif name == "CloseSession":
                 assert served(client.call(codec.CLOSE_SESSION, codec.integer(b"session", owner.session)))
-                has_worked = machine.owner_of_session(owner.session) is None
+                has_worked = fsm.owner_of_session(owner.session) is None
             elif name == "Settle":
                 owner.prepare(key, TRANSACTION)
-                assert machine.prepared.transactions
+                assert fsm.prepared.transactions
                 client.call(codec.SETTLE, steps(action, TRANSACTION))
-                has_worked = not machine.prepared.transactions
+                has_worked = not fsm.prepared.transactions
             else:
                 lease = owner.grant(key)
                 client.write(kinds.TRANSACT, b"web/b", bind(b"web/b", lease))
-                yield ("attach", is_own), b"web/b" in machine.leases.attached, expected
+                yield ("attach", is_own), b"web/b" in fsm.leases.attached, expected
                 has_worked = client.write(getattr(kinds, name), b"web/a", encode_number(lease)) is True
             yield (action, is_own), has_worked, expected
     for action in (QUERY_STATUS, FORGET) if name == "Settle" else ():
@@ -309,8 +309,8 @@ def test_every_command_and_kind_of_write_is_documented() -> None:
 @pytest.mark.parametrize("name", ["Get", "Read", "TimeLeft", "Turn", "Put", "Scan", "Page", "Watch", "Backup"])
 def test_a_revoked_program_cannot_search_for_the_split_keys(name: str) -> None:
     store = Store(HOLDERS["revoked program"])
-    store.replica.propose(Own(Ownership(2, (KeyRange(b"", b"m"),))), lambda outcome: None)
-    assert store.machine.ownership.range_of(b"z") is None
+    store.replica.propose(AssignRanges(Ownership(2, (KeyRange(b"", b"m"),))), lambda outcome: None)
+    assert store.fsm.ownership.range_of(b"z") is None
     boxes = []
     for key in (b"a", b"z"):
         fields = ON_KEY[name](key) if name in ON_KEY else bounds(key, key + b"1") + field(b"end", key)

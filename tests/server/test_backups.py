@@ -12,18 +12,18 @@ from twisted.trial.unittest import SynchronousTestCase
 from madkv.errors import NotLeader
 from madkv.levels import LATEST
 from madkv.limits import BACKUP_IDLE_SECONDS_MAX, BACKUP_SECONDS_MAX, BACKUPS_MAX
+from madkv.model.ranges import KeyRange, Ownership
 from madkv.raft.configuration import Configuration, Member
-from madkv.ranges import KeyRange, Ownership
 from madkv.server import backups
 from madkv.server.backups import Backups
 from madkv.server.txn.lock_waits import POLL_SECONDS
-from madkv.state.operations import Own, RaiseLevel, Settle
+from madkv.state.operations import AssignRanges, RaiseLevel, Settle
 from madkv.storage.memory import next_page
 from madkv.storage.records import Damaged
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field
 from madkv.wire.changes import WatchRange, decode_changes
-from madkv.wire.transactions import Change, Checks, encode_number, encode_transaction
+from madkv.wire.transactions import Change, ReadSet, encode_number, encode_transaction
 from madkv.wire.ttls import NO_TTL, WITH_TTLS, take_ttls
 from madkv.wire.two_phase import RESOLVE_COMMIT, PreparedTransaction, TransactionId, encode_prepare
 from madkv.wire.writes import GRANT, PREPARE, TRANSACT, single
@@ -72,18 +72,18 @@ class BackupsTest(SynchronousTestCase):
         self.storage._disk.free_bytes = AMPLE
         # Some writes are flushed to the tables, and the rest are applied only in memory.
         alone = Alone(self.clock, storage=self.storage, failed=self.failures.append, flush_writes=50)
-        self.machine, self.replica, pairs = alone.machine, alone.replica, alone.pairs
-        self.replica.propose(Own(OWNED), lambda outcome: None)
-        self.factory = server_factory(self.clock, self.replica, b"s0", b"", ownership=lambda: self.machine.ownership)
+        self.fsm, self.replica, pairs = alone.fsm, alone.replica, alone.pairs
+        self.replica.propose(AssignRanges(OWNED), lambda outcome: None)
+        self.factory = server_factory(self.clock, self.replica, b"s0", b"", ownership=lambda: self.fsm.ownership)
         self.file = SimpleNamespace(used_bytes=3 << 30)
         host: Any = SimpleNamespace(
-            group="s0", replica=self.replica, fsm=self.machine, pairs=pairs, storage=SimpleNamespace(file=self.file)
+            group="s0", replica=self.replica, fsm=self.fsm, pairs=pairs, storage=SimpleNamespace(file=self.file)
         )
         self.reads: list[Callable[[], None]] = []
         self.backups = Backups(
             clock=self.clock,
             host=host,
-            ownership=lambda: self.machine.ownership,
+            ownership=lambda: self.fsm.ownership,
             lock_waits=self.factory.lock_waits,
             in_thread=self.in_thread,
         )
@@ -158,9 +158,9 @@ class BackupsTest(SynchronousTestCase):
 
     def test_a_backup_does_not_see_later_writes(self) -> None:
         expected = self.fill()
-        self.assertLess(self.storage.applied_index, self.machine.last_applied, "some of it is in memory only")
+        self.assertLess(self.storage.applied_index, self.fsm.last_applied, "some of it is in memory only")
         box = self.ask()
-        self.assertEqual((box[b"group"], box[b"index"]), (b"s0", b"%d" % self.machine.last_applied))
+        self.assertEqual((box[b"group"], box[b"index"]), (b"s0", b"%d" % self.fsm.last_applied))
         self.assertEqual(box[b"term"], b"%d" % self.replica.core.term)
         self.assertEqual(Ownership.decode(codec.take_blob(box, b"ownership")), OWNED)
         for number in range(200):  # enough that the later writes are flushed too
@@ -189,7 +189,7 @@ class BackupsTest(SynchronousTestCase):
 
     def test_a_backup_of_a_range(self) -> None:
         pairs = self.fill(120)
-        self.assertLess(self.storage.applied_index, self.machine.last_applied)
+        self.assertLess(self.storage.applied_index, self.fsm.last_applied)
         for start, before in ((b"c00010", b"c00020"), (b"c00115", b"d"), (b"x", b"y")):
             found = self.rest(self.client.call(codec.BACKUP, codec.fields(start=start, before=before)))
             self.assertEqual(found, {key: value for key, value in pairs.items() if start <= key < before})
@@ -202,7 +202,7 @@ class BackupsTest(SynchronousTestCase):
         for operation in (
             RaiseLevel(LATEST),
             single(GRANT, b"c", encode_number(5000)),
-            single(TRANSACT, b"c", encode_transaction(Checks(), [Change(b"c1", b"v", 1), Change(b"c2", b"v")])),
+            single(TRANSACT, b"c", encode_transaction(ReadSet(), [Change(b"c1", b"v", 1), Change(b"c2", b"v")])),
         ):
             self.replica.propose(operation, answers.append)
         box = self.ask()
@@ -213,7 +213,7 @@ class BackupsTest(SynchronousTestCase):
         """The transaction has been acknowledged, although this participant does not know that yet."""
         self.put(b"c1", b"old")
         answers: list[Any] = []
-        txn = PreparedTransaction(TransactionId(7, 1, 1), 1, Checks(), [Change(b"c1", b"new")])
+        txn = PreparedTransaction(TransactionId(7, 1, 1), 1, ReadSet(), [Change(b"c1", b"new")])
         for operation in (RaiseLevel(LATEST), single(PREPARE, b"c1", encode_prepare(txn))):
             self.replica.propose(operation, answers.append)
         self.client.send(codec.BACKUP)
@@ -270,7 +270,7 @@ class BackupsTest(SynchronousTestCase):
     def test_a_backup_stays_parked_while_its_client_reads_other_groups(self) -> None:
         expected = self.fill()
         box = self.ask(waits=True)
-        self.assertEqual((box[b"pairs"], box[b"index"]), (b"", b"%d" % self.machine.last_applied))
+        self.assertEqual((box[b"pairs"], box[b"index"]), (b"", b"%d" % self.fsm.last_applied))
         self.put(b"c1", b"later")
         news = self.client.call(codec.WATCH, WatchRange(b"", None, box[b"position"]).request())
         self.assertEqual([changed for _, changed in decode_changes(news[b"changes"])], [[(b"c1", b"later")]])

@@ -10,10 +10,10 @@ from twisted.trial.unittest import SynchronousTestCase
 from madkv.errors import MadKVError, Rejected, WrongPartition
 from madkv.levels import LATEST
 from madkv.limits import SCAN_PAGE_PAIRS
+from madkv.model.ranges import KeyRange, Ownership
 from madkv.raft.configuration import Configuration, Member
-from madkv.ranges import KeyRange, Ownership
 from madkv.replica.group_level import ANSWER_SECONDS
-from madkv.state.operations import Own, RaiseLevel
+from madkv.state.operations import AssignRanges, RaiseLevel
 from madkv.storage import memory
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field
@@ -37,14 +37,14 @@ class ClusteredServiceTest(SynchronousTestCase):
         self.clock = Clock()
         clock: Any = self.clock
         alone = Alone(clock)
-        self.machine, self.replica, self.pairs = alone.machine, alone.replica, alone.pairs
+        self.fsm, self.replica, self.pairs = alone.fsm, alone.replica, alone.pairs
         self.factory = server_factory(
-            clock, self.replica, b"s0", b"", status=lambda: {"term": 1}, ownership=lambda: self.machine.ownership
+            clock, self.replica, b"s0", b"", status=lambda: {"term": 1}, ownership=lambda: self.fsm.ownership
         )
         self.client = Client(self.factory)
 
     def own(self, ownership: Ownership = OWNED) -> None:
-        self.replica.propose(Own(ownership), lambda outcome: self.assertIsNone(outcome))
+        self.replica.propose(AssignRanges(ownership), lambda outcome: self.assertIsNone(outcome))
 
     def put(self, key: bytes, value: bytes = b"v") -> Box:
         return self.client.call(codec.PUT, field(b"key", key) + blob(b"value", value))

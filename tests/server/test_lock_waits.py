@@ -15,7 +15,7 @@ from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field, join_blob
 from madkv.wire.keys import encode_keys
 from madkv.wire.outcomes import ASK_AGAIN, decode_outcomes
-from madkv.wire.transactions import Change, Checks, Verdict, decode_verdict, encode_range_delete, encode_transaction
+from madkv.wire.transactions import Change, ReadSet, Verdict, decode_verdict, encode_range_delete, encode_transaction
 from madkv.wire.two_phase import (
     FORGET,
     QUERY_STATUS,
@@ -47,7 +47,7 @@ class LockWaitsTest(SynchronousTestCase):
         self.session = int(self.client.call(codec.OPEN_SESSION, field(b"client_id", b"c" * 16))[b"session"])
         self.number = 0
         self.write(*[(PUT, key, b"1") for key in (b"a", b"b", b"c")])
-        checks = Checks()
+        checks = ReadSet()
         checks.value_check(b"a", b"1")
         txn = encode_prepare(PreparedTransaction(PREPARED, 1, checks, [Change(b"b", b"2")]))
         self.assertEqual(decode_verdict(self.write((PREPARE, b"a", txn))[0]), Verdict())
@@ -102,7 +102,7 @@ class LockWaitsTest(SynchronousTestCase):
         self.other.send(codec.SCAN, field(b"start", b"a") + field(b"end", b"z"))
         last = PREPARED
         for number, key in enumerate([b"c", b"b"] * STARVATION_WAITS, 2):
-            txn = PreparedTransaction(TransactionId(7, 1, number), 1, Checks(), [Change(key, b"%d" % number)])
+            txn = PreparedTransaction(TransactionId(7, 1, number), 1, ReadSet(), [Change(key, b"%d" % number)])
             outcomes = self.write((PREPARE, key, encode_prepare(txn)), (PUT, b"d", b"1"))
             self.assertEqual(self.other.answers(), [])
             if outcomes[1] is ASK_AGAIN:
@@ -112,7 +112,7 @@ class LockWaitsTest(SynchronousTestCase):
             last = txn.transaction
         self.assertEqual(decode_verdict(outcomes[0]), Verdict(conflict=key))
         self.assertEqual(number, 2 + STARVATION_WAITS)
-        elsewhere = PreparedTransaction(TransactionId(7, 1, 99), 1, Checks(), [Change(b"zz", b"")])
+        elsewhere = PreparedTransaction(TransactionId(7, 1, 99), 1, ReadSet(), [Change(b"zz", b"")])
         self.assertEqual(decode_verdict(self.write((PREPARE, b"zz", encode_prepare(elsewhere)))[0]), Verdict())
         self.other.send(codec.SETTLE, blob(b"steps", encode_steps([(RESOLVE_COMMIT, last)])))
         self.assertIn(b"pairs", self.other.answers()[0])
@@ -129,7 +129,7 @@ class LockWaitsTest(SynchronousTestCase):
         answer = self.client.call(codec.READ, blob(b"keys", encode_keys([b"b", b"a"])))
         self.assertEqual(decode_outcomes(answer[b"outcomes"], 2), [b"2", b"1"])
         self.assertEqual(replica.last_applied, entries, "reads do not need the resolution")
-        txn = encode_prepare(PreparedTransaction(TransactionId(7, 1, 2), 1, Checks(), [Change(b"b", b"3")]))
+        txn = encode_prepare(PreparedTransaction(TransactionId(7, 1, 2), 1, ReadSet(), [Change(b"b", b"3")]))
         self.assertEqual(decode_verdict(self.write((PREPARE, b"b", txn))[0]), Verdict(), "the lock is gone")
         self.assertEqual(replica.last_applied, entries + 2)
         self.client.send(codec.GET, field(b"key", b"b"))
@@ -164,7 +164,7 @@ class LockWaitsTest(SynchronousTestCase):
         self.assertEqual(decode_outcomes(answer[b"outcomes"], 2), [ASK_AGAIN, b"1"])
 
     def test_writes_wait_for_resolution(self) -> None:
-        transaction = encode_transaction(Checks(), [Change(b"a", b"3")])
+        transaction = encode_transaction(ReadSet(), [Change(b"a", b"3")])
         for write in (
             (PUT, b"a", b"3"),
             (PUT, b"b", b"3"),
@@ -188,8 +188,8 @@ class LockWaitsTest(SynchronousTestCase):
             self.assertEqual(answer.get(b"unexecuted"), flag)
 
     def test_prepares_and_commits_never_wait(self) -> None:
-        txn = encode_prepare(PreparedTransaction(TransactionId(7, 1, 2), 1, Checks(), [Change(b"a", b"3")]))
-        commit = encode_commit([1], Checks(), [Change(b"b", b"3")])
+        txn = encode_prepare(PreparedTransaction(TransactionId(7, 1, 2), 1, ReadSet(), [Change(b"a", b"3")]))
+        commit = encode_commit([1], ReadSet(), [Change(b"b", b"3")])
         outcomes = self.write((PREPARE, b"a", txn), (COMMIT, b"b", commit))
         self.assertEqual([decode_verdict(each).conflict for each in outcomes], [b"a", b"b"])
 
@@ -238,7 +238,7 @@ class LockWaitsTest(SynchronousTestCase):
     # --- Settle -------------------------------------------------------------------------------------------------------
 
     def test_settle_returns_one_result_per_step(self) -> None:
-        commit = encode_commit([1], Checks(), [Change(b"c", b"3")])
+        commit = encode_commit([1], ReadSet(), [Change(b"c", b"3")])
         self.write((COMMIT, b"c", commit))
         ids = [TransactionId(0, self.session, number) for number in (self.number, self.number + 1)]
         self.assertEqual(self.settle()[b"answers"], b"")
@@ -258,8 +258,8 @@ class LockWaitsTest(SynchronousTestCase):
         level: Any = SimpleNamespace(level=3, is_missing=lambda level: level > 3, require=require)
         self.factory.level = level
         self.assertEqual(self.settle()[b"_error_code"], b"REFUSED")
-        transaction = encode_transaction(Checks(), [Change(b"c", b"3")])
-        txn = encode_prepare(PreparedTransaction(TransactionId(7, 1, 2), 1, Checks(), [Change(b"c", b"3")]))
+        transaction = encode_transaction(ReadSet(), [Change(b"c", b"3")])
+        txn = encode_prepare(PreparedTransaction(TransactionId(7, 1, 2), 1, ReadSet(), [Change(b"c", b"3")]))
         done, put, refused = self.write((TRANSACT, b"c", transaction), (PUT, b"c", b"4"), (PREPARE, b"c", txn))
         self.assertTrue(decode_verdict(done).is_done and put)
         self.assertEqual(str(refused), "a cross-partition transaction needs format level 4: run finish-upgrade")

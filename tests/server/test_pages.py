@@ -8,10 +8,10 @@ import pytest
 from twisted.internet.task import Clock
 
 from madkv.limits import KEY_BYTES_MAX, SCAN_PAGE_BYTES, SCAN_PAGE_KEYS_WALKED, SCAN_PAGE_PAIRS
+from madkv.model.ranges import EVERYTHING, KeyRange, Ownership
 from madkv.raft.configuration import Member
-from madkv.ranges import EVERYTHING, KeyRange, Ownership
 from madkv.server.pages import read_page
-from madkv.state.operations import Own
+from madkv.state.operations import AssignRanges
 from madkv.storage import memory
 from madkv.storage.memory import MemoryStore
 from madkv.storage.overlay import Changed, OverlaidPairs, Walk
@@ -39,9 +39,9 @@ class Server:
             self.factory = server_factory(clock, self.replica, b"s0", b"boot")
         else:
             alone = Alone(clock)
-            self.replica, self.pairs, machine = alone.replica, alone.pairs, alone.machine
-            self.replica.propose(Own(owned), lambda outcome: None)
-            self.factory = server_factory(clock, self.replica, b"s0", b"", ownership=lambda: machine.ownership)
+            self.replica, self.pairs, fsm = alone.replica, alone.pairs, alone.fsm
+            self.replica.propose(AssignRanges(owned), lambda outcome: None)
+            self.factory = server_factory(clock, self.replica, b"s0", b"", ownership=lambda: fsm.ownership)
         self.client = Client(self.factory)
 
     def page(self, query: PageRange) -> tuple[list[codec.Pair], Box]:

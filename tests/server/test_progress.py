@@ -16,7 +16,7 @@ from madkv.wire import codec
 from madkv.wire.boxes import blob, field
 from madkv.wire.changes import WatchRange
 from madkv.wire.outcomes import ASK_AGAIN, decode_outcomes
-from madkv.wire.transactions import Change, Checks, decode_number, decode_verdict, encode_number, encode_transaction
+from madkv.wire.transactions import Change, ReadSet, decode_number, decode_verdict, encode_number, encode_transaction
 from madkv.wire.turns import key_range, read_request, take_values
 from madkv.wire.two_phase import (
     QUERY_STATUS,
@@ -34,8 +34,8 @@ from tools.fixtures.replicas import started_replica
 from tools.fixtures.servers import server_factory
 
 
-def absent(*keys: bytes) -> Checks:
-    checks = Checks()
+def absent(*keys: bytes) -> ReadSet:
+    checks = ReadSet()
     for key in keys:
         checks.value_check(key, None)
     return checks
@@ -85,7 +85,7 @@ class ProgressTest(SynchronousTestCase):
     def wait(self, seconds: float) -> None:
         self.clock.pump([POLL_SECONDS] * round(seconds / POLL_SECONDS))
 
-    def prepare(self, number: int, checks: Checks, *written: bytes, by: Caller | None = None) -> bytes | None:
+    def prepare(self, number: int, checks: ReadSet, *written: bytes, by: Caller | None = None) -> bytes | None:
         """Prepare a transaction, using the turn of the client `by` if given. Return the conflicting key, if any."""
         txn = PreparedTransaction(TransactionId(7, 1, number), 1, checks, [Change(key, b"new") for key in written])
         (outcome,) = (by or self.others).write((PREPARE, b"k", encode_prepare(txn)), turn=int(by is not None))
@@ -97,18 +97,18 @@ class ProgressTest(SynchronousTestCase):
     def resolve(self, number: int) -> None:
         self.settle(RESOLVE_COMMIT, TransactionId(7, 1, number))
 
-    def attach(self, key: bytes, ttl_ms: int) -> tuple[bytes, Checks]:
+    def attach(self, key: bytes, ttl_ms: int) -> tuple[bytes, ReadSet]:
         """Attach a key to a new lease. Return the lease, and a read set that contains the key."""
         (lease,) = self.one.write((GRANT, key, encode_number(ttl_ms)))
-        self.one.write((TRANSACT, key, encode_transaction(Checks(), [Change(key, b"held", decode_number(lease))])))
-        checks = Checks()
+        self.one.write((TRANSACT, key, encode_transaction(ReadSet(), [Change(key, b"held", decode_number(lease))])))
+        checks = ReadSet()
         checks.value_check(key, b"held")
         return lease, checks
 
     # --- Claims -------------------------------------------------------------------------------------------------------
 
     def test_readers_do_not_overtake_a_waiting_write(self) -> None:
-        scanned = Checks()
+        scanned = ReadSet()
         scanned.range_check(b"a", b"z", [])
         self.prepare(1, absent(b"k"))
         self.assertEqual(self.one.write((PUT, b"k", b"1")), [])
@@ -130,7 +130,7 @@ class ProgressTest(SynchronousTestCase):
     def test_a_waiting_transaction_claims_its_reads_against_writers_only(self) -> None:
         self.prepare(1, absent(b"k"))
         self.one.write((TRANSACT, b"k", encode_transaction(absent(b"r"), [Change(b"k", b"1")])))
-        self.assertEqual([self.prepare(2, Checks(), b"r"), self.prepare(3, absent(b"r"))], [b"r", None])
+        self.assertEqual([self.prepare(2, ReadSet(), b"r"), self.prepare(3, absent(b"r"))], [b"r", None])
 
     def test_a_release_waits_without_log_entries(self) -> None:
         lease, read = self.attach(b"k", 60_000)
@@ -155,20 +155,20 @@ class ProgressTest(SynchronousTestCase):
 
     def test_validation_waits_only_for_the_listed_keys(self) -> None:
         watch = WatchRange(b"a", b"z", self.factory.watches.position)
-        self.prepare(1, Checks(), b"k")
+        self.prepare(1, ReadSet(), b"k")
         for watch.keys, answers in (([b"j", b"l"], 1), ([], 1), ([b"j", b"k"], 0)):
             self.one.send(codec.WATCH, watch.request())
             self.assertEqual(len(self.one.answers()), answers)
 
     def test_a_prepare_that_can_never_fit_fails_alone(self) -> None:
-        checks = Checks()
+        checks = ReadSet()
         for number in range(PREPARE_RANGES_MAX + 1):
             checks.range_check(b"%04d" % number, b"%04d~" % number, [])
         value = encode_prepare(PreparedTransaction(TransactionId(7, 1, 1), 1, checks, []))
         refusal, put = self.one.write((PREPARE, b"k", value), (PUT, b"k", b""))
         self.assertIsInstance(refusal, InvalidArgument)
         self.assertIs(put, ASK_AGAIN)
-        self.assertIsNone(self.prepare(2, Checks(checks[1:])))
+        self.assertIsNone(self.prepare(2, ReadSet(checks[1:])))
 
     # --- Turns --------------------------------------------------------------------------------------------------------
 
@@ -180,7 +180,7 @@ class ProgressTest(SynchronousTestCase):
 
     def test_the_retry_of_a_commit_keeps_its_outcome_during_a_turn(self) -> None:
         """If the retry reported a conflict, the client would abort the participants of a committed transaction."""
-        commit = COMMIT, b"k", encode_commit([1], Checks(), [Change(b"k", b"1")])
+        commit = COMMIT, b"k", encode_commit([1], ReadSet(), [Change(b"k", b"1")])
         self.two.write(commit)
         self.one.take_turn(b"k")
         self.two.sequence -= 1
@@ -195,7 +195,7 @@ class ProgressTest(SynchronousTestCase):
         self.assertEqual(self.one.outcomes(), [b"1"])
 
     def test_a_turn_that_waits_for_a_lock_lets_writes_to_its_other_keys_pass(self) -> None:
-        self.prepare(1, Checks(), b"k")
+        self.prepare(1, ReadSet(), b"k")
         request = read_request(codec.TURN_VERSION, [b"a"], 1, {(b"a", b"z"): False})
         assert request is not None
         self.one.send(*request)
@@ -205,7 +205,7 @@ class ProgressTest(SynchronousTestCase):
 
     def test_a_turn_that_reads_a_range_waits_only_briefly_for_a_lock_within_it(self) -> None:
         """The range may be a summary of many keys, none of which is actually locked."""
-        self.prepare(1, Checks(), b"k")
+        self.prepare(1, ReadSet(), b"k")
         self.two.write((PUT, b"k", b"1"))
         request = read_request(codec.TURN_VERSION, [b"a"], 1, {(b"a", b"z"): False})
         assert request is not None
@@ -227,7 +227,7 @@ class ProgressTest(SynchronousTestCase):
 
     def prepare_many(self) -> None:
         for number in range(1, 13):
-            self.assertIsNone(self.prepare(number, Checks(), b"k%d" % number))
+            self.assertIsNone(self.prepare(number, ReadSet(), b"k%d" % number))
 
     def test_a_writing_turn_waits_once_for_all_stalled_transactions(self) -> None:
         self.prepare_many()
@@ -246,20 +246,20 @@ class ProgressTest(SynchronousTestCase):
         self.prepare_many()
         self.wait(RECOVERY_POLL_SECONDS + STALLED_SECONDS)
         self.assertEqual(self.turn_delay(writes=True), 0)
-        self.prepare(99, Checks(), b"recent")
+        self.prepare(99, ReadSet(), b"recent")
         self.assertEqual(self.turn_delay(writes=True), STALLED_SECONDS)
 
     def test_only_a_turn_that_writes_refuses_readers(self) -> None:
         self.one.take_turn(b"k")
         self.two.take_turn(b"r", writes=False)
         self.assertEqual([self.prepare(1, absent(b"k")), self.prepare(2, absent(b"r"))], [b"k", None])
-        self.assertEqual(self.prepare(3, Checks(), b"r"), b"r")
+        self.assertEqual(self.prepare(3, ReadSet(), b"r"), b"r")
 
     def test_a_turn_for_other_keys_is_no_licence_to_bypass_one(self) -> None:
         self.one.take_turn(b"k")
         self.two.take_turn(b"j")
-        self.assertEqual(self.prepare(1, Checks(), b"j", b"k", by=self.two), b"k")
-        value = encode_transaction(Checks(), [Change(b"j", b"1"), Change(b"k", b"1")])
+        self.assertEqual(self.prepare(1, ReadSet(), b"j", b"k", by=self.two), b"k")
+        value = encode_transaction(ReadSet(), [Change(b"j", b"1"), Change(b"k", b"1")])
         self.assertEqual(self.two.write((TRANSACT, b"j", value), turn=1), [])
         self.assertEqual(self.others.write((PUT, b"j", b"")), [False], "it has given up its own turn")
 
@@ -267,7 +267,7 @@ class ProgressTest(SynchronousTestCase):
         self.one.take_turn(b"j")
         self.two.take_turn(b"k")
         self.clock.advance(TURN_SECONDS_MAX / 2)
-        self.others.write((TRANSACT, b"j", encode_transaction(Checks(), [Change(b"j", b"1"), Change(b"k", b"1")])))
+        self.others.write((TRANSACT, b"j", encode_transaction(ReadSet(), [Change(b"j", b"1"), Change(b"k", b"1")])))
         self.one.send(codec.TURN, codec.integer(b"turn", 1))
         self.assertIsNone(self.store.get(b"k"))
         self.clock.advance(TURN_SECONDS_MAX / 2)
@@ -282,9 +282,9 @@ class ProgressTest(SynchronousTestCase):
         self.one.protocol.dataReceived(codec.unanswered(request[0], request[1] + field(b"renew", b"True")))
         self.assertEqual(self.others.outcomes(), [])
         self.clock.advance(TURN_SECONDS_MAX / 2)
-        self.assertEqual((self.others.outcomes(), self.prepare(1, Checks(), b"k")), ([False], b"k"))
+        self.assertEqual((self.others.outcomes(), self.prepare(1, ReadSet(), b"k")), ([False], b"k"))
         self.clock.advance(TURN_SECONDS_MAX / 2)
-        self.assertIsNone(self.prepare(2, Checks(), b"k"))
+        self.assertIsNone(self.prepare(2, ReadSet(), b"k"))
 
     def test_a_renewed_turn_keeps_its_place_but_lets_writes_pass(self) -> None:
         self.one.take_turn(b"k")

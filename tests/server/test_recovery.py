@@ -11,7 +11,7 @@ from madkv.server.txn.lock_waits import LockWaits
 from madkv.server.txn.recovery import COMMIT_RECORD_SECONDS, POLL_SECONDS, Recovery
 from madkv.state.operations import OpenSession
 from madkv.storage.memory import MemoryStore
-from madkv.wire.transactions import Change, Checks
+from madkv.wire.transactions import Change, ReadSet
 from madkv.wire.two_phase import (
     QUERY_STATUS,
     RESOLVE_COMMIT,
@@ -67,11 +67,12 @@ class Group:
     def prepare(self, transaction: TransactionId, recovery_seconds: int = 1) -> None:
         key = b"%d" % transaction.sequence
         self.call(
-            PREPARE, encode_prepare(PreparedTransaction(transaction, recovery_seconds, Checks(), [Change(key, b"new")]))
+            PREPARE,
+            encode_prepare(PreparedTransaction(transaction, recovery_seconds, ReadSet(), [Change(key, b"new")])),
         )
 
     def commit(self, *partitions: int) -> TransactionId:
-        self.call(COMMIT, encode_commit(partitions, Checks(), [Change(b"k", b"v")]))
+        self.call(COMMIT, encode_commit(partitions, ReadSet(), [Change(b"k", b"v")]))
         return TransactionId(3, self.session, self.number)
 
     def answer(self, partition: int, steps: list[Step], answers: bytes) -> None:

@@ -13,10 +13,10 @@ from twisted.internet.protocol import Factory
 from twisted.internet.task import deferLater
 
 import madkv.server.registration as module
-from madkv.addresses import Address
 from madkv.errors import Busy, MadKVError, NotLeader, Rejected
+from madkv.model.addresses import Address
+from madkv.model.ranges import NOTHING
 from madkv.raft.configuration import Configuration
-from madkv.ranges import NOTHING
 from madkv.rpc.protocol import BoxProtocol
 from madkv.server.registration import Assignment, Claim, Registration
 from madkv.wire import codec

@@ -31,7 +31,7 @@ from madkv.wire import codec
 from madkv.wire.boxes import blob, field, join_blob
 from madkv.wire.keys import encode_keys
 from madkv.wire.outcomes import ASK_AGAIN, decode_outcomes
-from madkv.wire.transactions import Change, Checks, decode_number, decode_verdict, encode_number, encode_transaction
+from madkv.wire.transactions import Change, ReadSet, decode_number, decode_verdict, encode_number, encode_transaction
 from madkv.wire.writes import DELETE, GRANT, PUT, SWAP, TRANSACT, encode_writes
 from tools.fixtures.connections import Client
 from tools.fixtures.replicas import started_replica
@@ -203,7 +203,7 @@ class ServerProtocolTest(SynchronousTestCase):
             return decode_outcomes(self.client.call(codec.WRITE, blob(b"writes", writes))[b"outcomes"], 1)[0]
 
         lease = decode_number(write(1, GRANT, encode_number(5000)))
-        checks = Checks()
+        checks = ReadSet()
         checks.value_check(b"lock", None)
         take = encode_transaction(checks, [Change(b"lock", b"mine", lease)])
         self.assertGreater(decode_verdict(write(2, TRANSACT, take)).token, lease)

@@ -8,12 +8,12 @@ from twisted.trial.unittest import SynchronousTestCase
 from madkv.errors import Busy
 from madkv.levels import LATEST, LeaseLimits
 from madkv.limits import EXPIRY_SECONDS_MAX, RETRY_SECONDS_MAX, SCAN_PAGE_BYTES, TURN_SECONDS_MAX, VALUE_BYTES_MAX
-from madkv.ranges import KeyRange, Ownership
+from madkv.model.ranges import KeyRange, Ownership
 from madkv.replica.interfaces import Tuning
 from madkv.replica.space import PINNED_BATCH_SECONDS
 from madkv.server import expirer, watches
 from madkv.server.expirer import DELETES_MAX, DELETES_MIN, HURRY_SECONDS, INTERVAL_SECONDS, QUIET_SECONDS
-from madkv.state.operations import Own, RaiseLevel
+from madkv.state.operations import AssignRanges, RaiseLevel
 from madkv.state.state_machine import StateMachine
 from madkv.storage.memory import MemoryStore
 from madkv.wire import codec
@@ -22,7 +22,7 @@ from madkv.wire.changes import WatchRange, decode_changes
 from madkv.wire.transactions import (
     KEPT,
     Change,
-    Checks,
+    ReadSet,
     decode_number,
     decode_verdict,
     encode_expiring,
@@ -49,10 +49,10 @@ class OnServer(SynchronousTestCase):
     def setUp(self) -> None:
         self.clock: Any = Clock()
         alone = Alone(self.clock, lambda pairs: StateMachine(pairs, lease_limits=self.limits))
-        self.machine, self.replica = alone.machine, alone.replica
-        for operation in (RaiseLevel(self.level), Own(Ownership(1, (KeyRange(b"", None),)))):
+        self.fsm, self.replica = alone.fsm, alone.replica
+        for operation in (RaiseLevel(self.level), AssignRanges(Ownership(1, (KeyRange(b"", None),)))):
             self.replica.propose(operation, lambda outcome: None)
-        self.factory = server_factory(self.clock, self.replica, b"s0", b"", ownership=lambda: self.machine.ownership)
+        self.factory = server_factory(self.clock, self.replica, b"s0", b"", ownership=lambda: self.fsm.ownership)
         self.factory.level = level_of_group(self.replica, self.fail, self.clock)
         self.factory.expirer.start()
         self.one, self.two = [Caller(self.factory, number) for number in range(2)]
@@ -77,7 +77,7 @@ class OnServer(SynchronousTestCase):
     def seconds_left(self, key: bytes) -> float | None:
         return take_time_left(self.call(codec.TIME_LEFT, key=key))[0]
 
-    def transact(self, checks: Checks, *changes: Change, turn: int = 0) -> bool:
+    def transact(self, checks: ReadSet, *changes: Change, turn: int = 0) -> bool:
         (verdict,) = self.one.write((TRANSACT, b"k", encode_transaction(checks, changes)), turn=turn)
         return decode_verdict(verdict).is_done
 
@@ -124,7 +124,7 @@ class CommandsTest(OnServer):
 
     def test_a_transaction_validates_a_deadline(self) -> None:
         self.call(codec.PUT_FOR, key=b"k", value=b"v", seconds=5)
-        checks = Checks()
+        checks = ReadSet()
         checks.deadline_check(b"k", take_time_left(self.call(codec.TIME_LEFT, key=b"k"))[1])
         self.wait(0.25)
         self.assertTrue(self.transact(checks))
@@ -134,7 +134,7 @@ class CommandsTest(OnServer):
     def test_a_page_has_the_remaining_times(self) -> None:
         (lease,) = self.one.write((GRANT, b"c", encode_number(9000)))
         self.transact(
-            Checks(), Change(b"a", b""), Change(b"b", b"", ttl_ms=900), Change(b"c", b"", decode_number(lease))
+            ReadSet(), Change(b"a", b""), Change(b"b", b"", ttl_ms=900), Change(b"c", b"", decode_number(lease))
         )
         self.wait(0.25)
         self.assertEqual(
@@ -146,7 +146,7 @@ class CommandsTest(OnServer):
     def test_time_left_waits_for_a_transaction_that_writes_the_key(self) -> None:
         transaction = TransactionId(7, 1, 1)
         self.one.write(
-            (PREPARE, b"k", encode_prepare(PreparedTransaction(transaction, 1, Checks(), [Change(b"k", b"")])))
+            (PREPARE, b"k", encode_prepare(PreparedTransaction(transaction, 1, ReadSet(), [Change(b"k", b"")])))
         )
         self.two.send(codec.TIME_LEFT, field(b"key", b"k"))
         self.assertEqual(self.two.answers(), [])
@@ -166,7 +166,7 @@ class BelowLevel5Test(OnServer):
 
     def test_the_other_writes_of_a_batch_are_executed(self) -> None:
         outcomes = self.one.write(
-            (TRANSACT, b"a", encode_transaction(Checks(), [Change(b"a", b"1", ttl_ms=1000)])),
+            (TRANSACT, b"a", encode_transaction(ReadSet(), [Change(b"a", b"1", ttl_ms=1000)])),
             (PUT_FOR, b"b", encode_expiring(b"2", 1000)),
         )
         self.assertIn("a TTL in a transaction or compare-and-swap needs format level 5", str(outcomes[0]))
@@ -176,7 +176,7 @@ class BelowLevel5Test(OnServer):
 class WithExpiringKeys(OnServer):
     def fill(self, prefix: bytes, ttls_ms: Any) -> list[bytes]:
         changes = [Change(b"%b%05d" % (prefix, at), b"", ttl_ms=ttl_ms) for at, ttl_ms in enumerate(ttls_ms)]
-        self.assertTrue(self.transact(Checks(), *changes))
+        self.assertTrue(self.transact(ReadSet(), *changes))
         return [change.key for change in changes]
 
     def scan(self, prefix: bytes) -> tuple[list[codec.Pair], bytes]:
@@ -200,17 +200,17 @@ class WithExpiringKeys(OnServer):
 
     def lock(self, key: bytes, value: bytes | None) -> bytes:
         """Prepare a transaction that reads a key. Return the steps that abort it."""
-        checks, transaction = Checks(), TransactionId(7, 1, 1)
+        checks, transaction = ReadSet(), TransactionId(7, 1, 1)
         checks.value_check(key, value)
         self.one.write((PREPARE, key, encode_prepare(PreparedTransaction(transaction, 1, checks, []))))
         return encode_steps([(RESOLVE_ABORT, transaction)])
 
     def deleted_in_a_round(self) -> int:
-        before, index = self.machine.expiring_keys, self.replica.last_applied
+        before, index = self.fsm.expiring_keys, self.replica.last_applied
         while self.replica.last_applied == index:
-            self.assertIsNotNone(self.machine.expiry.next_deadline_ms)
+            self.assertIsNotNone(self.fsm.expiry.next_deadline_ms)
             self.wait(STEP_SECONDS)
-        return int(before - self.machine.expiring_keys)
+        return int(before - self.fsm.expiring_keys)
 
 
 class DeletionTest(WithExpiringKeys):
@@ -230,19 +230,19 @@ class DeletionTest(WithExpiringKeys):
             self.assertEqual(self.deleted_in_a_round(), DELETES_MIN)
         self.assertEqual(self.deleted_in_a_round(), DELETES_MIN)
         self.wait(QUIET_SECONDS + 3 * INTERVAL_SECONDS)
-        self.assertEqual(self.machine.expiring_keys, 0)
+        self.assertEqual(self.fsm.expiring_keys, 0)
 
     def test_deletion_keeps_up_with_large_transactions(self) -> None:
         left = len(self.hide(100))
         for number in range(3):
             self.fill(b"%d" % number, [1] * 2500)
             self.deleted_in_a_round()
-            self.assertLess(self.machine.expiring_keys, left)
+            self.assertLess(self.fsm.expiring_keys, left)
 
     def test_a_refused_transaction_speeds_up_deletion_for_a_while(self) -> None:
         self.patch(expirer, "HURRY_SECONDS", INTERVAL_SECONDS + 2 * STEP_SECONDS)
         self.hide(2500)
-        checks = Checks()
+        checks = ReadSet()
         checks.range_check(b"a", b"b", [])
         self.assertIsInstance(self.one.write((TRANSACT, b"a", encode_transaction(checks, [])))[0], Busy)
         self.assertEqual([self.deleted_in_a_round() for _ in range(2)], [DELETES_MAX, DELETES_MIN])
@@ -251,7 +251,7 @@ class DeletionTest(WithExpiringKeys):
     def test_a_write_at_the_limit_speeds_up_deletion(self) -> None:
         self.hide(9000)
         changes = [Change(b"%d" % number, b"", ttl_ms=1000) for number in range(100)]
-        self.assertIsInstance(self.one.write((TRANSACT, b"0", encode_transaction(Checks(), changes)))[0], Busy)
+        self.assertIsInstance(self.one.write((TRANSACT, b"0", encode_transaction(ReadSet(), changes)))[0], Busy)
         self.assertEqual(self.deleted_in_a_round(), DELETES_MAX)
 
     def test_a_page_of_hidden_keys_speeds_up_deletion(self) -> None:
@@ -265,13 +265,13 @@ class DeletionTest(WithExpiringKeys):
         unpin = self.replica.space.pin(self.fail)
         self.wait(1 + 2 * PINNED_BATCH_SECONDS)
         self.assertLessEqual(self.replica.last_applied - index, 3 + 1 / PINNED_BATCH_SECONDS)
-        self.assertEqual((self.get(keys[-1]), self.machine.expiring_keys), (None, len(keys)))
+        self.assertEqual((self.get(keys[-1]), self.fsm.expiring_keys), (None, len(keys)))
         index = self.replica.last_applied
         self.wait(1)
         self.assertLessEqual(self.replica.last_applied - index, 1, "only a Tick is left to append")
         unpin()
         self.wait(1)
-        self.assertEqual(self.machine.expiring_keys, 0)
+        self.assertEqual(self.fsm.expiring_keys, 0)
 
     def test_expiry_continues_while_the_leader_refuses_writes(self) -> None:
         (key,) = self.fill(b"a", [1])
@@ -294,7 +294,7 @@ class ExpiryTest(WithExpiringKeys):
         self.fill(b"a", range(1, 501))
         index = self.replica.last_applied
         self.wait(0.5 + 2 * INTERVAL_SECONDS)
-        self.assertEqual(self.machine.expiring_keys, 0)
+        self.assertEqual(self.fsm.expiring_keys, 0)
         self.assertLessEqual(self.replica.last_applied - index, 2 + 0.5 / INTERVAL_SECONDS)
         index = self.replica.last_applied
         self.wait(1)
@@ -306,11 +306,11 @@ class ExpiryTest(WithExpiringKeys):
         keys = self.fill(b"b", [1, 2] * 200)
         pairs, position = self.scan(b"b")
         self.wait(STEP_SECONDS)
-        self.assertEqual((len(pairs), self.machine.expiring_keys), (400, 3600 - DELETES_MIN))
+        self.assertEqual((len(pairs), self.fsm.expiring_keys), (400, 3600 - DELETES_MIN))
         changed, position = self.changed(b"b", position)
         self.assertEqual((changed, self.changed(b"b", position)[0]), ({*keys}, set()))
         self.wait(0.5)
-        self.assertEqual((self.machine.expiring_keys, self.changed(b"b", position)[0]), (0, set()))
+        self.assertEqual((self.fsm.expiring_keys, self.changed(b"b", position)[0]), (0, set()))
 
     def test_a_scan_restarts_if_too_many_keys_were_hidden_at_once(self) -> None:
         self.patch(expirer, "EXPIRY_EVENTS_MAX", 100)
@@ -335,7 +335,7 @@ class ExpiryTest(WithExpiringKeys):
         for turn in (0, 1):
             if turn:
                 self.take_turn(b"a")
-            checks, (pairs, _) = Checks(), self.scan(b"a")
+            checks, (pairs, _) = ReadSet(), self.scan(b"a")
             checks.range_check(b"a", b"a~", pairs)
             self.wait(0.2)
             self.assertEqual(self.transact(checks, turn=turn), bool(turn))
@@ -353,7 +353,7 @@ class ExpiryTest(WithExpiringKeys):
         _, second = self.fill(b"a", [1, 50])
         self.take_turn(b"a")
         self.wait(0.2)
-        self.assertTrue(self.transact(Checks(), Change(b"z", b""), turn=1))
+        self.assertTrue(self.transact(ReadSet(), Change(b"z", b""), turn=1))
         self.assertIsNone(self.get(second))
 
     def test_a_deferred_round_spares_the_keys_of_a_later_turn(self) -> None:
@@ -362,7 +362,7 @@ class ExpiryTest(WithExpiringKeys):
         self.wait(0.02)
         self.take_turn(b"b", 2)
         self.wait(0.1)
-        self.assertTrue(self.transact(Checks(), Change(b"z", b""), turn=1))
+        self.assertTrue(self.transact(ReadSet(), Change(b"z", b""), turn=1))
         self.assertEqual((self.get(first), self.get(second)), (None, b""))
 
     def test_a_mass_expiry_waits_only_for_a_turn_on_its_keys(self) -> None:
@@ -372,7 +372,7 @@ class ExpiryTest(WithExpiringKeys):
             self.take_turn(b"b")
             self.wait(2 * INTERVAL_SECONDS)
             self.assertEqual(self.get(keys[-1]), left)
-            self.assertTrue(self.transact(Checks(), Change(b"z", b""), turn=1))
+            self.assertTrue(self.transact(ReadSet(), Change(b"z", b""), turn=1))
 
     def test_a_turn_on_hidden_keys_delays_nothing(self) -> None:
         self.fill(b"a", [1] * (DELETES_MAX + 10))
@@ -387,7 +387,7 @@ class ExpiryTest(WithExpiringKeys):
         turns, callers = self.factory.turn_queue, [Caller(self.factory, 2 + number) for number in range(50)]
         for caller in callers:
             caller.take_turn(key)
-        increment = TRANSACT, key, encode_transaction(Checks(), [Change(key, b"1", KEPT)])
+        increment = TRANSACT, key, encode_transaction(ReadSet(), [Change(key, b"1", KEPT)])
         while self.get(key) is not None:
             self.assertLess(self.clock.seconds(), 0.5 + INTERVAL_SECONDS)
             self.wait(STEP_SECONDS)

@@ -18,7 +18,7 @@ from madkv.wire import codec
 from madkv.wire.boxes import blob, field
 from madkv.wire.features import TRANSACTION_LEVEL
 from madkv.wire.outcomes import ASK_AGAIN, decode_outcomes
-from madkv.wire.transactions import Change, Checks, decode_verdict, encode_range_delete, encode_transaction
+from madkv.wire.transactions import Change, ReadSet, decode_verdict, encode_range_delete, encode_transaction
 from madkv.wire.turns import Range, key_range, read_request
 from madkv.wire.two_phase import PreparedTransaction, TransactionId, encode_prepare
 from madkv.wire.writes import ADD, DELETE_RANGE, PREPARE, PUT, TRANSACT, Write, encode_writes, turns_field
@@ -59,7 +59,7 @@ class Competitor(Client):
 
     def add(self, read: bytes | None, turn: int = 1) -> None:
         """Send the increment transaction of a client that has read this value."""
-        checks = Checks()
+        checks = ReadSet()
         checks.value_check(b"n", read)
         value = encode_transaction(checks, [Change(b"n", b"%d" % (int(read or b"0") + 1))])
         self.write((TRANSACT, b"n", value), turn=turn)
@@ -158,7 +158,7 @@ class TurnQueueTest(SynchronousTestCase):
 
     def test_a_turn_spans_two_phase_commit(self) -> None:
         """The turn lasts until the client releases it. Other PREPAREs do not wait, since they hold locks elsewhere."""
-        prepare = partial(PreparedTransaction, checks=Checks(), changes=[Change(b"n", b"1")], recovery_seconds=1)
+        prepare = partial(PreparedTransaction, checks=ReadSet(), changes=[Change(b"n", b"1")], recovery_seconds=1)
         self.one.request_turn()
         self.one.answers()
         self.two.write((PREPARE, b"n", encode_prepare(prepare(TransactionId(1, 1, 1)))))

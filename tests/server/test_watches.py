@@ -9,10 +9,10 @@ from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.limits import CALLS_PER_CONNECTION_MAX, CHANGES_BYTES_MAX, CHANGES_SCANNED_MAX, VALUE_BYTES_MAX
-from madkv.ranges import KeyRange, Ownership
+from madkv.model.ranges import KeyRange, Ownership
 from madkv.server import watches
 from madkv.server.watches import Waiting, Waits
-from madkv.state.operations import Own
+from madkv.state.operations import AssignRanges
 from madkv.storage.memory import MemoryStore
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field
@@ -195,7 +195,7 @@ class WatchTest(SynchronousTestCase):
 
     def own(self, epoch: int, *ranges: tuple[bytes, bytes]) -> None:
         owned = Ownership(epoch, tuple(KeyRange(*each) for each in ranges))
-        self.replica.propose(Own(owned), lambda outcome: self.assertIsNone(outcome))
+        self.replica.propose(AssignRanges(owned), lambda outcome: self.assertIsNone(outcome))
 
     def test_a_range_must_overlap_the_owned_ranges(self) -> None:
         """A range may include keys of other groups, but is rejected if it has none of this group's."""

@@ -11,14 +11,14 @@ from typing import NamedTuple
 import pytest
 
 from madkv import cli
-from madkv.addresses import show_address
 from madkv.client.blocking import BlockingClient
 from madkv.client.core.inflight import CallsInFlight
 from madkv.errors import Denied
 from madkv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
-from madkv.node_id import NodeId
-from madkv.operate import bulk_write, transfer
-from madkv.ranges import KeyRange
+from madkv.model.addresses import show_address
+from madkv.model.node_id import NodeId
+from madkv.model.ranges import KeyRange
+from madkv.operate import bulk_write, export_import
 from madkv.shell.jsonl import format_line
 from madkv.shell.keys import run_long
 from madkv.wire.boxes import COMMAND, Box
@@ -265,7 +265,7 @@ def test_a_scan_of_several_pages_has_the_ttls_of_one_moment(store: BlockingClien
             other.expire("d", None)
 
     with BlockingClient() as other:
-        records = run_long(store, lambda calls, _: transfer._scan(KeyRange(), calls, change_after_the_first_page))
+        records = run_long(store, lambda calls, _: export_import._scan(KeyRange(), calls, change_after_the_first_page))
     expiring = [key for key, _, ttl_ms in records if ttl_ms]
     assert (len(records), expiring) in [(4, [b"d"]), (5, [b"a", b"e"])]
 
@@ -380,7 +380,7 @@ def test_an_import_shows_progress_and_stops_at_ctrl_c(
     store: BlockingClient, own_server: ServerProcess, tmp_path: Path
 ) -> None:
     (file := tmp_path / "pairs.json").write_text('{"a": "1"}')
-    script = "import madkv.cli, madkv.console; madkv.console.REDRAW_SECONDS = 0; raise SystemExit(madkv.cli.main())"
+    script = "import madkv.cli, madkv.host.console as c; c.REDRAW_SECONDS = 0; raise SystemExit(madkv.cli.main())"
 
     with (
         Proxy(own_server.host, own_server.port, hold_writes) as proxy,

@@ -8,11 +8,11 @@ import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.manager.slot import Slot
-from madkv.partitions import MANAGERS
+from madkv.model.partitions import MANAGERS
+from madkv.model.ranges import KeyRange
+from madkv.model.settings import Settings
 from madkv.raft.configuration import Configuration, Member
-from madkv.ranges import KeyRange
-from madkv.settings import Settings
-from madkv.state.operations import Found
+from madkv.state.operations import BootstrapCluster
 from tests.processes import ROOT
 from tools.sim.cluster_simulation import ClusterSimulation
 
@@ -90,14 +90,14 @@ class InvariantsTest(SynchronousTestCase):
         group = self.simulation.managers
         node = group.nodes[0]
         node.start()
-        machine = node.process._fsm
+        fsm = node.process._fsm
         settings = Settings(1, (("10.2.0.0", 1),))
-        machine.apply(1, 0, Found(settings, Configuration(frozenset([node.member])), ((b"", 0),)))
+        fsm.apply(1, 0, BootstrapCluster(settings, Configuration(frozenset([node.member])), ((b"", 0),)))
         for disk in (b"a", b"a", b"b"):
-            machine.slots[0, 0] = Slot(disk * 16)
-            group._check_cluster(machine)
-        machine.slots[0, 0] = Slot(b"a" * 16)
-        self.assertRaises(AssertionError, group._check_cluster, machine)
-        machine.slots[0, 0] = Slot(b"b" * 16)
-        machine.first_configurations[MANAGERS] = Configuration(frozenset([Member(0, b"c" * 16)]))
-        self.assertRaises(AssertionError, group._check_cluster, machine)
+            fsm.slots[0, 0] = Slot(disk * 16)
+            group._check_cluster(fsm)
+        fsm.slots[0, 0] = Slot(b"a" * 16)
+        self.assertRaises(AssertionError, group._check_cluster, fsm)
+        fsm.slots[0, 0] = Slot(b"b" * 16)
+        fsm.first_configurations[MANAGERS] = Configuration(frozenset([Member(0, b"c" * 16)]))
+        self.assertRaises(AssertionError, group._check_cluster, fsm)

@@ -6,8 +6,8 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.levels import LATEST
+from madkv.model.rights import Table
 from madkv.replica.group_level import INITIALISE_SECONDS_MAX
-from madkv.rights import Table
 from madkv.state.operations import SetRights
 from tools.sim.cluster_simulation import ClusterSimulation
 

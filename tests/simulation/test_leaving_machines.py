@@ -7,7 +7,7 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.levels import LATEST
-from madkv.partitions import MANAGERS
+from madkv.model.partitions import MANAGERS
 from tools.sim.growth import GrowthSimulation
 from tools.sim.nodes import NodeGroup
 
@@ -125,8 +125,8 @@ class LeavingMachinesTest(MachinesTestCase):
 class DyingNewcomerTest(MachinesTestCase):
     """A single machine grows to three, and one of the newcomers dies."""
 
-    def appoint(self, known_level: int = LATEST) -> None:
-        """Let two machines join, and stop when the managers have appointed them in their own group."""
+    def promote(self, known_level: int = LATEST) -> None:
+        """Let two machines join, and stop when the managers have promoted them in their own group."""
         self.begin(0, known_level)
         self.grow(2)
         self.simulation._begin_to_join()
@@ -134,7 +134,7 @@ class DyingNewcomerTest(MachinesTestCase):
         self.wait(lambda: state.slots[MANAGERS, 1].is_catching_up)
 
     def check_dead_machine_gets_no_vote(self, known_level: int) -> None:
-        self.appoint(known_level)
+        self.promote(known_level)
         self.lose(1)
         self.assertNotIn(1, self.votes()[0])
         self.remove(1)

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 from twisted.internet.defer import Deferred
 
-from madkv.addresses import Address
 from madkv.limits import PARTITIONS_MAX
 from madkv.manager.preferred_leaders import rankings
+from madkv.model.addresses import Address
 from madkv.node.replica_host import ReplicaHost
 from madkv.rpc.client import RPCClientProtocol
 from madkv.rpc.endpoint import connect, endpoint_to

@@ -10,7 +10,7 @@ from madkv.raft.messages import PreVote, Vote
 from madkv.wire.transactions import (
     KEPT,
     Change,
-    Checks,
+    ReadSet,
     encode_addition,
     encode_expiring,
     encode_number,
@@ -128,16 +128,16 @@ def test_objection_names_the_rule_that_forbids_a_vote():
 def test_every_kind_of_write_has_a_description():
     number, changes = encode_number(1500), [Change(b"k", b"v", 1)]
     values = {
-        TRANSACT: encode_transaction(Checks(), changes),
+        TRANSACT: encode_transaction(ReadSet(), changes),
         DELETE_RANGE: encode_range_delete(None, 5),
-        PREPARE: encode_prepare(PreparedTransaction(TransactionId(1, 2, 3), 1, Checks(), changes)),
-        COMMIT: encode_commit([1], Checks(), changes),
+        PREPARE: encode_prepare(PreparedTransaction(TransactionId(1, 2, 3), 1, ReadSet(), changes)),
+        COMMIT: encode_commit([1], ReadSet(), changes),
         ADD: encode_addition(7, 0),
         PUT_FOR: encode_expiring(b"v", 1500),
     }
     texts = [operation_text(entry(kind, b"k", values.get(kind, number))) for kind in CLIENT_KINDS]
     assert len(set(texts)) == len(texts)
-    kept = encode_transaction(Checks(), [Change(b"k", b"v", KEPT)])
+    kept = encode_transaction(ReadSet(), [Change(b"k", b"v", KEPT)])
     assert operation_text(entry(TRANSACT, b"k", kept)).startswith("PUT k v with its current lease")
     assert {"PUT k v with lease 1", "grant a lease of 1.5 s", "renew lease 1500", "ADD k 7", "PUT k v for 1.5 s"} <= {
         *texts

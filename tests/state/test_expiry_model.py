@@ -19,7 +19,7 @@ from madkv.storage.overlay import OverlaidPairs
 from madkv.wire.transactions import (
     KEPT,
     Change,
-    Checks,
+    ReadSet,
     decode_deleted,
     decode_verdict,
     encode_addition,
@@ -52,13 +52,13 @@ class OnDisk:
 
     def load(self) -> None:
         self.pairs = OverlaidPairs(self.store)
-        self.machine = StateMachine(self.pairs)
-        self.machine.restore(self.machine.decode_rows(self.store.sessions()), self.store.applied_index)
+        self.fsm = StateMachine(self.pairs)
+        self.fsm.restore(self.fsm.decode_rows(self.store.sessions()), self.store.applied_index)
 
     def step_flush(self) -> None:
         """Freeze the changes, or write and thaw the frozen ones."""
         if self.flushing is None:
-            index, rows = self.machine.last_applied, self.machine.take_changes()
+            index, rows = self.fsm.last_applied, self.fsm.take_changes()
             self.flushing = Batch(None, entries(self.store.last_index + 1, index, 0), self.pairs.freeze(), rows, index)
         else:
             self.store.write(self.flushing)
@@ -112,7 +112,7 @@ class Run:
     def apply(self, operation: Operation) -> Any:
         time_ms, operation = decode(encode(self.now_ms, operation, 2))
         index = self.memory.last_applied + 1
-        outcome, other = [only(each.apply(index, time_ms, operation)) for each in (self.memory, self.disk.machine)]
+        outcome, other = [only(each.apply(index, time_ms, operation)) for each in (self.memory, self.disk.fsm)]
         assert repr(outcome) == repr(other)
         return outcome
 
@@ -188,7 +188,7 @@ class Run:
         seen = rng.choice([self.items, self.items, *[items for _, _, items in self.views]])
         key, other = rng.sample(KEYS, 2)
         ranged = {each for each in KEYS if min(key, other) <= each < max(key, other)}
-        checks, read, part = Checks(), {key}, 0
+        checks, read, part = ReadSet(), {key}, 0
         if (kind := rng.randrange(2 + has_ttls)) == 0:
             checks.value_check(key, seen.get(key, (None,))[0])
         elif kind == 1:
@@ -236,7 +236,7 @@ class Run:
         if self.views:
             self.close_views()
         else:
-            self.views.append((self.memory.scan_view(b"", END), self.disk.machine.read_view(), dict(self.items)))
+            self.views.append((self.memory.scan_view(b"", END), self.disk.fsm.read_view(), dict(self.items)))
 
     def close_views(self) -> None:
         while self.views:
@@ -257,20 +257,20 @@ class Run:
 
     def compare(self) -> None:
         expected = sorted((key, value) for key, (value, _) in self.items.items())
-        for machine in (self.memory, self.disk.machine):
-            visible = machine.visible
+        for fsm in (self.memory, self.disk.fsm):
+            visible = fsm.visible
             assert list(visible.pairs(b"", None)) == expected
             assert [pair for pair in visible.walk(b"", None, True) if pair[1] is not None] == expected[::-1]
             for key in KEYS:
-                assert (visible.get(key), machine.deadline_of(key)) == self.items.get(key, (None, NO_TTL))
+                assert (visible.get(key), fsm.deadline_of(key)) == self.items.get(key, (None, NO_TTL))
                 assert visible.exists(key) == (key in self.items)
             coming = sorted((at, key) for key, (_, at) in self.items.items() if key not in self.stepped)
             coming = [(at, key) for at, key in coming if at > self.watermark_ms]
-            assert sorted((machine.deadline_of(key), key) for key in machine.expiry.upcoming(2**63, 99)) == coming
-            assert not coming or machine.expiry.next_deadline_ms <= coming[0][0]
+            assert sorted((fsm.deadline_of(key), key) for key in fsm.expiry.upcoming(2**63, 99)) == coming
+            assert not coming or fsm.expiry.next_deadline_ms <= coming[0][0]
         assert self.watched == dict(expected)
         hidden = len([*self.disk.pairs.pairs()]) - len(self.items)
-        assert self.disk.machine.expiring_keys == hidden + sum(at > 0 for _, at in self.items.values())
+        assert self.disk.fsm.expiring_keys == hidden + sum(at > 0 for _, at in self.items.values())
 
 
 @pytest.mark.parametrize("seed", range(6))

@@ -6,28 +6,28 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.levels import LATEST
 from madkv.manager.initial_ranges import initial_ranges
+from madkv.model.ranges import KeyRange, Ownership
+from madkv.model.rights import Table
+from madkv.model.settings import Settings
 from madkv.raft.configuration import Configuration, Member
-from madkv.ranges import KeyRange, Ownership
-from madkv.rights import Table
-from madkv.settings import Settings
 from madkv.state.operations import (
-    Appoint,
+    AssignRanges,
+    BootstrapCluster,
     CloseSession,
-    Dismiss,
+    Demote,
     Evict,
     FillManager,
-    Found,
-    GoAlone,
+    ForceNewCluster,
     Join,
     Move,
     OpenSession,
     Operation,
-    Own,
+    Promote,
     RaiseLevel,
     Register,
     Remove,
+    RetireDisk,
     Settle,
-    Vacate,
     WriteBatch,
     decode,
     encode,
@@ -44,10 +44,12 @@ MEMBERS = st.builds(Member, SHORT, SIXTEEN)
 
 
 @st.composite
-def bootstraps(draw: st.DrawFn) -> Found:
+def bootstraps(draw: st.DrawFn) -> BootstrapCluster:
     rf, partitions = draw(st.sampled_from([1, 3])), draw(st.integers(1, 50))
     settings = Settings(rf, tuple(("host", 1000 + number) for number in range(rf * partitions)))
-    return Found(settings, Configuration(draw(st.frozensets(MEMBERS, max_size=9))), initial_ranges(partitions))
+    return BootstrapCluster(
+        settings, Configuration(draw(st.frozensets(MEMBERS, max_size=9))), initial_ranges(partitions)
+    )
 
 
 OPERATIONS = st.one_of(
@@ -62,26 +64,38 @@ OPERATIONS = st.one_of(
     ),
     st.builds(OpenSession, SIXTEEN),
     st.builds(CloseSession, LONG),
-    st.builds(lambda epoch, start: Own(Ownership(epoch, (KeyRange(start),))), LONG, KEYS),
+    st.builds(lambda epoch, start: AssignRanges(Ownership(epoch, (KeyRange(start),))), LONG, KEYS),
     bootstraps(),
     st.builds(Register, SHORT, SHORT, SIXTEEN, st.lists(SHORT, max_size=9).map(tuple), st.booleans()),
-    st.builds(Vacate, SHORT, SHORT),
+    st.builds(RetireDisk, SHORT, SHORT),
     st.builds(FillManager, SHORT, SIXTEEN, st.booleans()),
     st.just(RaiseLevel(2)),
     st.builds(lambda *place: Move(((*place, ("host", 77)),)), SHORT, SHORT),
     st.builds(lambda disk: Join(disk, ("host", 77)), SIXTEEN),
-    st.builds(Appoint, SHORT, st.lists(SHORT, max_size=9).map(tuple)),
+    st.builds(Promote, SHORT, st.lists(SHORT, max_size=9).map(tuple)),
     st.builds(Settle, st.lists(STEPS, max_size=3).map(tuple)),
     st.builds(Remove, SIXTEEN),
     st.builds(Evict, SIXTEEN, st.builds(Table, certificates=st.lists(SIXTEEN, max_size=2).map(tuple))),
-    st.builds(Dismiss, SHORT, SHORT),
-    st.builds(GoAlone, SHORT, SIXTEEN),
+    st.builds(Demote, SHORT, SHORT),
+    st.builds(ForceNewCluster, SHORT, SIXTEEN),
 )
 KINDS = dict(
     zip(
         (
-            *(OpenSession, CloseSession, Own, Found, Register, Vacate, FillManager, RaiseLevel, Move, Join, Appoint),
-            *(Settle, Remove, Dismiss, GoAlone),
+            *(
+                OpenSession,
+                CloseSession,
+                AssignRanges,
+                BootstrapCluster,
+                Register,
+                RetireDisk,
+                FillManager,
+                RaiseLevel,
+                Move,
+                Join,
+                Promote,
+            ),
+            *(Settle, Remove, Demote, ForceNewCluster),
         ),
         (*range(16, 25), *range(27, 33)),
         strict=True,
@@ -110,8 +124,8 @@ class OperationsTest(SynchronousTestCase):
 
     @given(OPERATIONS, st.data())
     def test_a_truncated_operation_is_rejected(self, operation: Operation, data: st.DataObject) -> None:
-        """The exceptions are a write with a truncated value, and a Found or Settle without its trailing items, which
-        stay valid.
+        """The exceptions are a write with a truncated value, and a BootstrapCluster or Settle without its trailing
+        items, which stay valid.
         """
         payload = encode(7, operation)
         cut = data.draw(st.integers(0, len(payload) - 1))
@@ -119,8 +133,8 @@ class OperationsTest(SynchronousTestCase):
             _, found = decode(payload[:cut])
         except ValueError:
             return
-        if isinstance(operation, Found):
-            assert isinstance(found, Found)
+        if isinstance(operation, BootstrapCluster):
+            assert isinstance(found, BootstrapCluster)
             self.assertEqual(found.ranges, operation.ranges[: len(found.ranges)])
         elif isinstance(operation, Settle):
             assert isinstance(found, Settle)
@@ -145,7 +159,7 @@ class OperationsTest(SynchronousTestCase):
         self.assertEqual(encode(time_ms, operation, 2 if kind == 25 else 1), payload)
 
     def test_an_unknown_version_is_rejected(self) -> None:
-        self.assertRaises(ValueError, decode, b"\x02" + encode(0, Vacate(0, 0))[1:])
+        self.assertRaises(ValueError, decode, b"\x02" + encode(0, RetireDisk(0, 0))[1:])
 
     def test_an_unsupported_level_is_rejected(self) -> None:
         self.assertRaises(ValueError, decode, encode(0, RaiseLevel(LATEST + 1)))
@@ -158,4 +172,4 @@ class OperationsTest(SynchronousTestCase):
     def test_invalid_initial_ranges_are_rejected(self) -> None:
         settings, managers = Settings(1, (("a", 1), ("b", 2))), Configuration(frozenset())
         for cut in ((), ((b"a", 0),), ((b"", 0), (b"b", 1), (b"a", 0)), ((b"", 0), (b"", 1)), ((b"", 2),)):
-            self.assertRaises(ValueError, decode, encode(0, Found(settings, managers, cut)))
+            self.assertRaises(ValueError, decode, encode(0, BootstrapCluster(settings, managers, cut)))

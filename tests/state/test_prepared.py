@@ -6,13 +6,13 @@ import pytest
 
 from madkv.errors import Busy, Locked, StaleCall, UnknownSession, WrongPartition
 from madkv.levels import LeaseLimits, PrepareLimits
+from madkv.model.ranges import KeyRange, Ownership
 from madkv.operate.rows import ServerRows
-from madkv.ranges import KeyRange, Ownership
-from madkv.state.operations import CloseSession, OpenSession, Operation, Own, Settle, Tick
+from madkv.state.operations import AssignRanges, CloseSession, OpenSession, Operation, Settle, Tick
 from madkv.wire.transactions import (
     KEPT,
     Change,
-    Checks,
+    ReadSet,
     Verdict,
     decode_verdict,
     encode_expiring,
@@ -30,13 +30,13 @@ from madkv.wire.two_phase import (
     encode_prepare,
 )
 from madkv.wire.writes import ADD, COMMIT, DELETE, DELETE_RANGE, PREPARE, PUT, PUT_FOR, SWAP, TRANSACT
-from tests.state.machine import Machine
+from tests.state.driven_fsm import DrivenFSM
 from tools.fixtures.writes import entry
 
 LIMITS = PrepareLimits(transactions_max=3, ranges_max=2, bytes_max=500)
 
 
-class Group(Machine):
+class Group(DrivenFSM):
     """A group with one session and the keys `a` to `d`."""
 
     def __init__(self) -> None:
@@ -52,13 +52,13 @@ class Group(Machine):
         outcome = self.apply(entry(kind, b"a", value, self.session, number or self.number, 1))
         return decode_verdict(outcome) if isinstance(outcome, bytes) else outcome
 
-    def prepare(self, transaction: int, checks: Checks | None = None, *changes: Change, number: int = 0) -> Any:
+    def prepare(self, transaction: int, checks: ReadSet | None = None, *changes: Change, number: int = 0) -> Any:
         txn = PreparedTransaction(
-            TransactionId(7, 1, transaction), 1, Checks() if checks is None else checks, list(changes)
+            TransactionId(7, 1, transaction), 1, ReadSet() if checks is None else checks, list(changes)
         )
         return self.call(PREPARE, encode_prepare(txn), number)
 
-    def commit(self, checks: Checks, *changes: Change, number: int = 0) -> Any:
+    def commit(self, checks: ReadSet, *changes: Change, number: int = 0) -> Any:
         return self.call(COMMIT, encode_commit([2, 7], checks, changes), number)
 
     def settle(self, action: int, transaction: int) -> bool:
@@ -75,14 +75,14 @@ def new_group() -> Group:
     return Group()
 
 
-def read(key: bytes, value: bytes | None = b"1") -> Checks:
-    checks = Checks()
+def read(key: bytes, value: bytes | None = b"1") -> ReadSet:
+    checks = ReadSet()
     checks.value_check(key, value)
     return checks
 
 
-def read_range(start: bytes, before: bytes | None, *keys: bytes) -> Checks:
-    checks = Checks()
+def read_range(start: bytes, before: bytes | None, *keys: bytes) -> ReadSet:
+    checks = ReadSet()
     checks.range_check(start, before, [(key, b"1") for key in keys])
     return checks
 
@@ -94,7 +94,7 @@ def read_range(start: bytes, before: bytes | None, *keys: bytes) -> Checks:
 def test_a_prepared_transaction_locks_its_read_set_and_write_set(group: Group, restarts: bool) -> None:
     """The transaction has read `a` and every key from `c` on, and will write `b`."""
     checks = read(b"a") + read_range(b"c", None, b"c", b"d")
-    assert group.prepare(1, Checks(checks), Change(b"b", b"2")) == Verdict()
+    assert group.prepare(1, ReadSet(checks), Change(b"b", b"2")) == Verdict()
     if restarts:
         group.restart()
     refused: list[Operation] = [
@@ -105,19 +105,19 @@ def test_a_prepared_transaction_locks_its_read_set_and_write_set(group: Group, r
         entry(PUT_FOR, b"a", encode_expiring(b"3", 1000)),
         entry(TRANSACT, b"a", encode_transaction(read(b"b"), [Change(b"aa", b"3")])),
         entry(TRANSACT, b"a", encode_transaction(read_range(b"aa", b"bb", b"b"), [Change(b"aa", b"3")])),
-        entry(TRANSACT, b"a", encode_transaction(Checks(), [Change(b"a", b"3")])),
+        entry(TRANSACT, b"a", encode_transaction(ReadSet(), [Change(b"a", b"3")])),
         entry(DELETE_RANGE, b"b", encode_range_delete(None)),
     ]
     for operation in refused:
         assert isinstance(group.apply(operation), Locked)
     assert group.pairs() == dict.fromkeys((b"a", b"b", b"c", b"d"), b"1")
-    both = Checks(read(b"a") + read_range(b"c", None, b"c", b"d"))
+    both = ReadSet(read(b"a") + read_range(b"c", None, b"c", b"d"))
     assert group.transact(both, Change(b"aa", b"3")).is_done, "others may read what it has read"
     assert group.prepare(2, both) == Verdict()
     assert group.prepare(3, read(b"b")) == Verdict(conflict=b"b")
-    assert group.prepare(3, Checks(), Change(b"a", None)) == Verdict(conflict=b"a")
+    assert group.prepare(3, ReadSet(), Change(b"a", None)) == Verdict(conflict=b"a")
     assert group.commit(read(b"b")) == Verdict(conflict=b"b")
-    assert group.commit(Checks(), Change(b"cc", b"3")) == Verdict(conflict=b"cc")
+    assert group.commit(ReadSet(), Change(b"cc", b"3")) == Verdict(conflict=b"cc")
     group.settle(RESOLVE_COMMIT, 1)
     assert group.pairs()[b"b"] == b"2"
     assert group.apply(entry(PUT, b"b", b"3"))
@@ -125,7 +125,7 @@ def test_a_prepared_transaction_locks_its_read_set_and_write_set(group: Group, r
     group.settle(RESOLVE_ABORT, 2)
     for operation in refused:
         assert not isinstance(group.apply(operation), Locked)
-    assert not group.machine.prepared.transactions and not group.machine.prepared.size_bytes
+    assert not group.fsm.prepared.transactions and not group.fsm.prepared.size_bytes
 
 
 def test_a_rejected_write_can_be_retried_after_resolution(group: Group) -> None:
@@ -154,11 +154,11 @@ def test_failed_validation_causes_a_conflict(group: Group) -> None:
     assert group.prepare(1, read(b"a"), number=2) == Verdict(), "a retry returns the original outcome"
     group.settle(RESOLVE_COMMIT, 1)
     assert group.prepare(1, read(b"a"), number=2) == Verdict()
-    assert not group.machine.prepared.transactions, "a late duplicate does not prepare it again"
+    assert not group.fsm.prepared.transactions, "a late duplicate does not prepare it again"
 
 
 def test_keys_of_other_groups_are_rejected(group: Group) -> None:
-    group.apply(Own(Ownership(1, (KeyRange(b"a", b"c"),))))
+    group.apply(AssignRanges(Ownership(1, (KeyRange(b"a", b"c"),))))
     for checks, changes in (
         (read(b"a"), [Change(b"c", b"2")]),
         (read(b"c"), []),
@@ -172,7 +172,7 @@ def test_keys_of_other_groups_are_rejected(group: Group) -> None:
 def test_prepared_transactions_are_limited(group: Group) -> None:
     """The outcome is Busy and is not recorded, so the same request can succeed later."""
     assert group.prepare(1, read_range(b"a", b"b", b"a")).is_done
-    assert isinstance(group.prepare(2, Checks(read_range(b"a", b"b", b"a") * 2)), Busy)
+    assert isinstance(group.prepare(2, ReadSet(read_range(b"a", b"b", b"a") * 2)), Busy)
     assert group.prepare(3, read(b"a")).is_done
     assert group.prepare(4, None, Change(b"x", b"v" * 500)).is_done
     assert isinstance(group.prepare(5, read(b"a")), Busy)
@@ -200,11 +200,11 @@ def test_an_expired_key_stays_until_its_reader_is_resolved(
         group.restart()
         group.pass_ms(1)
     assert locked in group.pairs() and free not in group.pairs()
-    assert group.machine.tick_due_ms is None, "a tick would not unblock the key"
+    assert group.fsm.tick_due_ms is None, "a tick would not unblock the key"
     assert not group.renew(lease), "the lease has expired regardless"
     group.settle(RESOLVE_COMMIT, 1)
     assert locked not in group.pairs()
-    assert not group.machine.leases
+    assert not group.fsm.leases
 
 
 def test_a_lease_cannot_be_revoked_while_its_keys_are_locked(group: Group) -> None:
@@ -232,7 +232,7 @@ def test_a_prepared_transaction_can_replace_an_attached_key(group: Group, expire
     group.settle(RESOLVE_COMMIT if commits else RESOLVE_ABORT, 1)
     group.pass_ms(1)
     assert group.pairs().get(b"lock") == (b"mine" if commits else None)
-    assert not group.machine.leases
+    assert not group.fsm.leases
 
 
 @pytest.mark.parametrize("restarts", [False, True])
@@ -252,14 +252,14 @@ def test_a_prepared_transaction_attaches_keys_to_a_lease(group: Group, ends: str
     assert {key: value for key, value in group.pairs().items() if key in (b"new", b"a")} == expected
     group.pass_ms(4000)
     assert group.pairs().keys() == {b"b", b"c", b"d"}
-    assert not group.machine.leases
+    assert not group.fsm.leases
 
 
 def test_a_prepare_with_an_expired_lease_fails(group: Group) -> None:
     lease = group.grant(1)
     group.pass_ms(2000)
     assert group.prepare(1, None, Change(b"a", b"2", lease)) == Verdict(lost_lease=lease)
-    assert not group.machine.prepared.transactions
+    assert not group.fsm.prepared.transactions
 
 
 @pytest.mark.parametrize("restarts", [False, True])
@@ -275,7 +275,7 @@ def test_a_prepare_reserves_capacity_for_the_keys_it_attaches(group: Group, rest
     assert group.prepare(3, None, Change(b"d", b"2", lease)).is_done
     group.settle(RESOLVE_COMMIT, 2)
     group.settle(RESOLVE_COMMIT, 3)
-    assert len(group.machine.leases.attached) == 2
+    assert len(group.fsm.leases.attached) == 2
     assert group.bind(b"x", lease).is_done
 
 
@@ -305,14 +305,14 @@ def test_a_commit_record_outlives_its_session(group: Group, restarts: bool) -> N
     assert group.commit(read(b"a"), Change(b"a", b"2")) == Verdict()
     assert group.pairs()[b"a"] == b"2"
     commit_id = group.session, 1
-    assert group.machine.prepared.commit_records == {commit_id: [2, 7]}
+    assert group.fsm.prepared.commit_records == {commit_id: [2, 7]}
     group.apply(CloseSession(group.session))
     if restarts:
         group.restart()
     assert group.query_status(1)
     group.apply(Settle(((FORGET, TransactionId(7, *commit_id)),)))
     assert not group.query_status(1)
-    assert not group.machine.prepared.commit_records
+    assert not group.fsm.prepared.commit_records
 
 
 @pytest.mark.parametrize("restarts", [False, True])
@@ -322,7 +322,7 @@ def test_a_status_query_permanently_fences_the_commit(group: Group, restarts: bo
     assert not group.query_status(1)
     if restarts:
         group.restart()
-    assert group.commit(Checks(), Change(b"a", b"2")) == Verdict(conflict=b"")
+    assert group.commit(ReadSet(), Change(b"a", b"2")) == Verdict(conflict=b"")
     assert group.pairs()[b"a"] == b"1"
     assert group.prepare(1, read(b"a")).is_done, "the next call of the session"
 
@@ -335,7 +335,7 @@ def test_a_commit_that_cannot_execute_is_reported_as_aborted(group: Group) -> No
     assert not group.query_status(9), "a Put is not a COMMIT"
     group.apply(CloseSession(group.session))
     assert not group.query_status(10)
-    assert isinstance(group.commit(Checks(), Change(b"a", b"2")), UnknownSession)
+    assert isinstance(group.commit(ReadSet(), Change(b"a", b"2")), UnknownSession)
 
 
 def test_a_status_query_falls_back_to_the_session_record(group: Group) -> None:
@@ -370,9 +370,9 @@ def test_inconsistent_rows_are_rejected(group: Group) -> None:
     rows = ServerRows()
     for key, row in group.rows.items():
         rows.add(key, row)
-    rows.finish(group.machine.last_applied)
+    rows.finish(group.fsm.last_applied)
     ((key, row),) = [(key, row) for key, row in group.rows.items() if key[:1] == b"p"]
-    other = encode_prepare(PreparedTransaction(TransactionId(7, 1, 2), 1, Checks(), [Change(b"a", b"2")]))
+    other = encode_prepare(PreparedTransaction(TransactionId(7, 1, 2), 1, ReadSet(), [Change(b"a", b"2")]))
     for wrong, why in (
         ({key: other}, "another transaction's id"),
         ({key[:-1] + b"\2": other}, "lock the same key"),
@@ -389,18 +389,18 @@ def test_inconsistent_rows_are_rejected(group: Group) -> None:
 
 def test_steps_are_batched_by_write_size(group: Group) -> None:
     """Applying an entry blocks the replica."""
-    group.machine.prepared.limits = PrepareLimits()
+    group.fsm.prepared.limits = PrepareLimits()
     for number in range(1, 5):
         assert group.prepare(number, None, Change(b"%d" % number, b"v" * 400_000)).is_done
     steps = [(RESOLVE_COMMIT, TransactionId(7, 1, number)) for number in range(1, 9)]
-    assert [len(some) for some in group.machine.prepared.divided(steps)] == [2, 6]
-    assert list(group.machine.prepared.divided([])) == []
+    assert [len(some) for some in group.fsm.prepared.divided(steps)] == [2, 6]
+    assert list(group.fsm.prepared.divided([])) == []
 
 
 def test_steps_are_batched_by_number_of_changes(group: Group) -> None:
     """The flush of an entry must fit into the disk reserve."""
-    group.machine.prepared.limits = PrepareLimits()
+    group.fsm.prepared.limits = PrepareLimits()
     for number in range(1, 5):
         assert group.prepare(number, None, *[Change(b"%d.%d" % (number, at), None) for at in range(400)]).is_done
     steps = [(RESOLVE_COMMIT, TransactionId(7, 1, number)) for number in range(1, 5)]
-    assert [len(some) for some in group.machine.prepared.divided(steps)] == [2, 2]
+    assert [len(some) for some in group.fsm.prepared.divided(steps)] == [2, 2]

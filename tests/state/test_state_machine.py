@@ -25,11 +25,11 @@ class StateMachineTest(SynchronousTestCase):
     def setUp(self) -> None:
         self.store = MemoryStore()
         limits = SessionLimits(sessions_max=2, unused_ms=10_000, life_ms=10_000)
-        self.machine = StateMachine(self.store, session_limits={1: limits, 2: attrs.evolve(limits, sessions_max=3)})
+        self.fsm = StateMachine(self.store, session_limits={1: limits, 2: attrs.evolve(limits, sessions_max=3)})
         self.now_ms = 0
 
     def apply(self, operation: Operation) -> Outcome:
-        return only(self.machine.apply(self.machine.last_applied + 1, self.now_ms, operation))
+        return only(self.fsm.apply(self.fsm.last_applied + 1, self.now_ms, operation))
 
     def open(self, client_id: bytes = ALICE) -> int:
         session = self.apply(OpenSession(client_id))
@@ -53,9 +53,9 @@ class StateMachineTest(SynchronousTestCase):
 
     def test_the_level_is_a_row_above_level_1_only(self) -> None:
         """Level 1 tables are byte-identical to those of the first release."""
-        self.assertEqual(self.machine.take_changes().keys(), {TIME_KEY})
+        self.assertEqual(self.fsm.take_changes().keys(), {TIME_KEY})
         self.apply(RaiseLevel(2))
-        rows = self.machine.take_changes()
+        rows = self.fsm.take_changes()
         self.assertEqual(rows.keys(), {TIME_KEY, LEVEL_KEY})
         other = StateMachine(MemoryStore())
         other.restore(other.decode_rows([(key, row) for key, row in rows.items() if row is not None]), 1)
@@ -147,7 +147,7 @@ class StateMachineTest(SynchronousTestCase):
         self.now_ms = 30_001
         self.refused(entry(PUT, b"k", b"w", session, 3, 1), UnknownSession)
         self.refused(entry(PUT, b"k", b"w", session, 1, 1), UnknownSession)
-        self.assertEqual(self.machine._sessions.record_bytes, 0)
+        self.assertEqual(self.fsm._sessions.record_bytes, 0)
         self.assertNotEqual(self.open(), session)
 
     def test_group_time_never_decreases(self) -> None:
@@ -159,7 +159,7 @@ class StateMachineTest(SynchronousTestCase):
         self.apply(entry(PUT, b"k", b"v"))
         self.now_ms = 5_000
         self.assertIs(self.apply(entry(PUT, b"k", b"v", session, 1, 1)), True)
-        self.assertEqual(self.machine.time_ms, 10_000)
+        self.assertEqual(self.fsm.time_ms, 10_000)
         self.now_ms = 20_000
         self.assertIs(self.apply(entry(PUT, b"k", b"v", session, 2, 1)), True)
 
@@ -167,7 +167,7 @@ class StateMachineTest(SynchronousTestCase):
         self.apply(entry(PUT, b"k", b"v"))
         for index in (0, 1, 3):
             with self.assertRaises(AssertionError):
-                self.machine.apply(index, 0, entry(PUT, b"k", b"w"))
+                self.fsm.apply(index, 0, entry(PUT, b"k", b"w"))
         self.assertEqual(self.store.get(b"k"), b"v")
 
 
@@ -204,18 +204,18 @@ history = st.lists(st.tuples(st.integers(0, 4000), operations), max_size=60)
 def run(steps: list[tuple[int, Operation]], restored_every: int = 1000) -> tuple[list[Any], Any, int]:
     """Return the outcomes, the final state and the record bytes, rebuilding the state every `restored_every` steps."""
     store, limits = MemoryStore(), SessionLimits(2, record_bytes_max=700, unused_ms=10_000, life_ms=10_000)
-    machine = StateMachine(store, session_limits={1: limits, 2: attrs.evolve(limits, sessions_max=3, life_ms=20_000)})
-    sessions = machine._sessions
+    fsm = StateMachine(store, session_limits={1: limits, 2: attrs.evolve(limits, sessions_max=3, life_ms=20_000)})
+    sessions = fsm._sessions
     now_ms = 0
     outcomes: list[Any] = []
     rows: dict[bytes, bytes] = {}
     for index, (passed_ms, operation) in enumerate(steps, 1):
         if index % restored_every == 0:
-            changes = machine.take_changes()
+            changes = fsm.take_changes()
             rows = {key: row for key, row in (rows | changes).items() if row is not None}
-            machine.restore(machine.decode_rows(sorted(rows.items())), index - 1)
+            fsm.restore(fsm.decode_rows(sorted(rows.items())), index - 1)
         now_ms += passed_ms
-        outcome = machine.apply(index, now_ms, operation)
+        outcome = fsm.apply(index, now_ms, operation)
         outcomes.append((type(outcome), str(outcome)))
         kept = [record.size_bytes for each in sessions._by_index.values() for record in each.records.values()]
         assert sessions.record_bytes == sum(kept)
@@ -251,15 +251,15 @@ def test_every_write_sent_several_times_takes_effect_once(sent: list[tuple[Write
 
     def pairs_and_answers(times: bool) -> tuple[dict[bytes, bytes], list[Outcome]]:
         store = MemoryStore()
-        machine = StateMachine(store)
-        session = machine.apply(1, 0, OpenSession(ALICE))
+        fsm = StateMachine(store)
+        session = fsm.apply(1, 0, OpenSession(ALICE))
         assert isinstance(session, int)
         answers: list[Outcome] = []
         for sequence, (write, count) in enumerate(sent, 1):
             ((kind, _, key, value),) = write[0].writes
             call = entry(kind, key, value, session, sequence, max(1, sequence - 3))
             for _ in range(count if times else 1):
-                answer = only(machine.apply(machine.last_applied + 1, 0, call))
+                answer = only(fsm.apply(fsm.last_applied + 1, 0, call))
             answers.append(answer)
         return dict(store._live), answers
 

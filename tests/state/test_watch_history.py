@@ -15,22 +15,22 @@ ALL = b"", None, 1 << 18
 
 def test_the_state_machine_records_its_changes() -> None:
     """Retried writes and deletes of missing keys are not changes."""
-    machine = StateMachine(MemoryStore())
-    machine.apply(1, 0, OpenSession(b"a" * 16))
+    fsm = StateMachine(MemoryStore())
+    fsm.apply(1, 0, OpenSession(b"a" * 16))
     put = entry(PUT, b"a", b"1", 1, 1, 1)
-    machine.apply(2, 0, put)
-    machine.apply(3, 0, put)
-    machine.apply(4, 0, entry(DELETE, b"b"))
+    fsm.apply(2, 0, put)
+    fsm.apply(3, 0, put)
+    fsm.apply(4, 0, entry(DELETE, b"b"))
     writes = [(SWAP, 2, b"b", b"2"), (DELETE, 3, b"a", b""), (PUT, 4, b"c", b"3"), (PUT, 5, b"c", b"")]
-    machine.apply(5, 0, WriteBatch([Writes(1, 1, writes)]))
+    fsm.apply(5, 0, WriteBatch([Writes(1, 1, writes)]))
     both = [(2, [(b"a", b"1")]), (5, [(b"b", b"2"), (b"a", None), (b"c", b"3"), (b"c", b"")])]
-    changes = machine.history
+    changes = fsm.history
     assert changes.after(0, *ALL) == (both, None)
     assert changes.after(2, *ALL) == (both[1:], None)
     assert changes.after(5, *ALL) == ([], None)
     assert changes.after(0, b"b", b"c", 1 << 18) == ([(5, [(b"b", b"2")])], None)
     assert changes.count == 5
-    machine.restore(machine.decode_rows([]), 7)
+    fsm.restore(fsm.decode_rows([]), 7)
     assert (changes.horizon, changes.count, changes.size_bytes) == (7, 0, 0)
 
 

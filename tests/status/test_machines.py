@@ -6,11 +6,11 @@ from typing import Any
 import pytest
 
 from madkv.local.cluster import _has_caught_up
+from madkv.model.node_id import parse_node
+from madkv.model.partitions import PartitionMap
 from madkv.monitor.view import View
-from madkv.node_id import parse_node
 from madkv.operate.admin import why_not
 from madkv.operate.status import facts
-from madkv.partitions import PartitionMap
 from madkv.status import health, machines, survey
 from madkv.status.query import Status
 

@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from madkv.limits import MIB
+from madkv.model.node_id import parse_node
+from madkv.model.partitions import PartitionMap
 from madkv.monitor.view import View
-from madkv.node_id import parse_node
 from madkv.operate.admin import transfer_to
-from madkv.partitions import PartitionMap
 from madkv.status import partitions
 from tests.status.test_machines import Store
 

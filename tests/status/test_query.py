@@ -13,7 +13,7 @@ import pytest
 from madkv.client.blocking import BlockingClient
 from madkv.client.io import connection
 from madkv.errors import MadKVError, ProtocolError, TLSError
-from madkv.partitions import PartitionMap
+from madkv.model.partitions import PartitionMap
 from madkv.status.query import ask, ask_map, ask_status, failure_reason
 from madkv.tls import TLSFiles
 from madkv.wire import codec

@@ -73,12 +73,12 @@ def test_an_idle_store_keeps_one_slot_for_itself(store: DurableStorage) -> None:
 
 
 def test_a_view_that_gets_only_one_of_its_two_slots_frees_it(store: DurableStorage) -> None:
-    machine = StateMachine(OverlaidPairs(store))
-    machine._executor.expiry.count = 1  # a view then also reads the expiry index
+    fsm = StateMachine(OverlaidPairs(store))
+    fsm._executor.expiry.count = 1  # a view then also reads the expiry index
     with ExitStack() as stack:
         _, close = store.open_pairs()
         take_free_slots(store, stack)
         close()
         with pytest.raises(Busy) as refusal:
-            machine.read_view()
+            fsm.read_view()
         assert take_free_slots(store, stack) == 1, refusal  # its traceback still refers to the view

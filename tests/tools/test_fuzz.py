@@ -15,7 +15,7 @@ import pytest
 from madkv.client.blocking import BlockingClient
 from madkv.limits import PARTITIONS_MAX
 from madkv.manager.initial_ranges import initial_ranges
-from madkv.partitions import PartitionMap
+from madkv.model.partitions import PartitionMap
 from tests.processes import ROOT, Process, ServerProcess
 from tests.wrong_clients import just_script
 from tools.course.calls import Plan

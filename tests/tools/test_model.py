@@ -6,7 +6,7 @@ import pytest
 
 from madkv.errors import StaleCall, UnknownSession
 from madkv.state.operations import CloseSession, OpenSession, Settle
-from madkv.wire.transactions import Change, Checks, decode_verdict
+from madkv.wire.transactions import Change, ReadSet, decode_verdict
 from madkv.wire.two_phase import (
     FORGET,
     QUERY_STATUS,
@@ -18,7 +18,7 @@ from madkv.wire.two_phase import (
     encode_prepare,
 )
 from madkv.wire.writes import COMMIT, PREPARE, PUT
-from tests.state.machine import Machine
+from tests.state.driven_fsm import DrivenFSM
 from tools.fixtures.writes import entry
 from tools.model.model import MUTATIONS, World
 from tools.model.search import KNOWN, SCENES, explore, initial_state, random_schedules, random_walk
@@ -61,7 +61,7 @@ class RealGroups:
     """One real state machine per model group, replaying the model's actions."""
 
     def __init__(self, count: int) -> None:
-        self.groups = [Machine() for _ in range(count)]
+        self.groups = [DrivenFSM() for _ in range(count)]
         self.leases = [group.grant() for group in self.groups]
         self.sessions: dict[tuple[int, int], int] = {}  # by group and model session name
 
@@ -98,7 +98,7 @@ class RealGroups:
     def call(self, request: Any, answer: str) -> None:
         """Apply a PREPARE or COMMIT."""
         kind, at, _, name, number, txn, others = request
-        checks = Checks()
+        checks = ReadSet()
         if txn.read is not None:
             checks.value_check(KEY, b"%d" % txn.read if txn.read else None)
         changes = [] if txn.new is None else [Change(KEY, b"%d" % txn.new, txn.binds and self.leases[at])]
@@ -115,7 +115,7 @@ class RealGroups:
     def compare(self, world: World) -> None:
         """Check that every group's state matches the model."""
         for real, group in zip(self.groups, world.groups, strict=True):
-            prepared = real.machine.prepared
+            prepared = real.fsm.prepared
             assert real.pairs() == ({KEY: b"%d" % group.value} if group.value else {})
             assert prepared.transactions.keys() == {self.id_of(txn.id) for txn in group.prepared}
             assert prepared.commit_records == {

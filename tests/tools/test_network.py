@@ -14,7 +14,7 @@ SECONDS_MAX = 60
 SCRIPT = """
 import socket, subprocess, sys
 from tools.harness.network import Network, enter
-from madkv.topology import NodeId
+from madkv.model.node_id import NodeId
 
 enter()
 one, other = NodeId(0, 0), NodeId(0, 1)

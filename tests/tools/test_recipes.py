@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from madkv.ports import free_ports
+from madkv.host.ports import free_ports
 from tests.processes import ROOT, free_address
 from tests.shell.test_shell import SECONDS_MAX, Terminal
 

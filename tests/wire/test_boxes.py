@@ -13,10 +13,10 @@ from madkv import errors
 from madkv.errors import WIRE_ERRORS, InvalidArgument, ProtocolError, WrongPartition, from_code
 from madkv.limits import AMP_NAME_BYTES_MAX, AMP_VALUE_BYTES_MAX, BOX_BYTES_MAX, BOX_FIELDS_MAX, KEY_BYTES_MAX, MIB
 from madkv.manager.bootstrap import IntroduceRequest, IntroduceResponse
+from madkv.model.settings import Settings
 from madkv.node.clones import Incarnation
 from madkv.raft.configuration import Configuration, Member
 from madkv.server.registration import Claim
-from madkv.settings import Settings
 from madkv.wire import codec, commands
 from madkv.wire.boxes import Box, blob, field, join_blob, parse_boxes, split_blob
 from madkv.wire.commands import COMMANDS

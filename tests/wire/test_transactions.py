@@ -17,8 +17,8 @@ from madkv.limits import (
 from madkv.wire.transactions import (
     RANGE_READ_BYTES,
     Change,
-    Checks,
     Pair,
+    ReadSet,
     Verdict,
     decode_deleted,
     decode_number,
@@ -68,7 +68,7 @@ def test_a_transaction_round_trips(
     ranges: list[tuple[bytes, bytes | None, list[Pair]]],
     changes: list[Change],
 ) -> None:
-    checks = Checks()
+    checks = ReadSet()
     for key, value in values:
         checks.value_check(key, value)
         checks.deadline_check(key, len(key))
@@ -83,7 +83,7 @@ def test_a_transaction_round_trips(
 
 @given(st.none() | VALUES, st.none() | VALUES)
 def test_a_value_check_holds_only_for_that_value(read: bytes | None, found: bytes | None) -> None:
-    checks = Checks()
+    checks = ReadSet()
     checks.value_check(b"k", read)
     assert checks[0].holds_for(found) is (read == found)
 
@@ -91,14 +91,14 @@ def test_a_value_check_holds_only_for_that_value(read: bytes | None, found: byte
 @settings(max_examples=50)
 @given(PAIRS, PAIRS)
 def test_a_range_check_holds_only_for_those_pairs(read: list[Pair], found: list[Pair]) -> None:
-    checks = Checks()
+    checks = ReadSet()
     checks.range_check(b"", None, read)
     assert checks[0].holds_for_pairs(iter(found)) is (read == found)
     assert checks[0].holds_for_pairs(iter(read))
 
 
 def test_the_digest_covers_the_boundary_between_key_and_value() -> None:
-    checks = Checks()
+    checks = ReadSet()
     checks.range_check(b"a", b"b", [(b"a", b"bc")])
     assert not checks[0].holds_for_pairs(iter([(b"ab", b"c")]))
 
@@ -114,17 +114,17 @@ def test_validation_reads_no_more_than_the_transaction_did(read: list[Pair]) -> 
             seen += 1
             yield b"k%d" % number, b"%d" % number
 
-    checks = Checks()
+    checks = ReadSet()
     checks.range_check(b"k", None, read)
     assert not checks[0].holds_for_pairs(longer())
     assert seen <= len(read) + 1
 
 
 def test_unknown_kinds_are_rejected() -> None:
-    checks = Checks()
+    checks = ReadSet()
     checks.value_check(b"k", b"v")
     for changes, wrong in (([], b"\x09"), ([Change(b"k", b"v")], b"\x09")):
-        data = encode_transaction(checks if not changes else Checks(), changes)
+        data = encode_transaction(checks if not changes else ReadSet(), changes)
         with pytest.raises(ValueError, match="kind 9"):
             decode_transaction(data[:8] + wrong + data[9:])
 
@@ -153,27 +153,27 @@ def test_range_deletes_round_trip() -> None:
 
 
 def read_of(size_bytes: int) -> bytes:
-    checks = Checks()
+    checks = ReadSet()
     checks.value_check(b"k", b"")
-    return encode_transaction(Checks([checks[0]._replace(size_bytes=size_bytes)]), [])
+    return encode_transaction(ReadSet([checks[0]._replace(size_bytes=size_bytes)]), [])
 
 
 def ranges(count: int) -> bytes:
-    checks = Checks()
+    checks = ReadSet()
     checks.range_check(b"k", None, [])
-    return encode_transaction(Checks(checks * count), [])
+    return encode_transaction(ReadSet(checks * count), [])
 
 
 def range_of(start: bytes, before: bytes | None) -> bytes:
-    checks = Checks()
+    checks = ReadSet()
     checks.range_check(start, before, [])
     return encode_transaction(checks, [])
 
 
 def test_valid_values_are_accepted() -> None:
-    long = encode_transaction(Checks(), [Change(b"k", b"")])
+    long = encode_transaction(ReadSet(), [Change(b"k", b"")])
     for kind, value in (
-        (TRANSACT, encode_transaction(Checks(), [Change(b"k", b"v" * (TRANSACTION_BYTES_MAX - len(long)), 7)])),
+        (TRANSACT, encode_transaction(ReadSet(), [Change(b"k", b"v" * (TRANSACTION_BYTES_MAX - len(long)), 7)])),
         (TRANSACT, read_of(TRANSACTION_READ_BYTES_MAX - 100)),
         (TRANSACT, ranges(TRANSACTION_READ_BYTES_MAX // RANGE_READ_BYTES)),
         (TRANSACT, range_of(b"", b"k" * 511 + b"\0")),
@@ -199,19 +199,19 @@ def test_valid_values_are_accepted() -> None:
     ("kind", "value", "why"),
     [
         (TRANSACT, b"", "truncated"),
-        (TRANSACT, encode_transaction(Checks(), []), "an empty transaction"),
-        (TRANSACT, encode_transaction(Checks(), [Change(b"k", b"v" * TRANSACTION_BYTES_MAX)]), "at most 1,048,576"),
+        (TRANSACT, encode_transaction(ReadSet(), []), "an empty transaction"),
+        (TRANSACT, encode_transaction(ReadSet(), [Change(b"k", b"v" * TRANSACTION_BYTES_MAX)]), "at most 1,048,576"),
         (TRANSACT, read_of(TRANSACTION_READ_BYTES_MAX), "has read 8,388,672 bytes; at most 8,388,608"),
         (TRANSACT, ranges(TRANSACTION_READ_BYTES_MAX // RANGE_READ_BYTES + 1), "has read"),
-        (TRANSACT, encode_transaction(Checks(), [Change(b"", b"v")]), "1 to 511 bytes"),
-        (TRANSACT, encode_transaction(Checks(), [Change(b"k" * 512, b"v")]), "1 to 511 bytes"),
+        (TRANSACT, encode_transaction(ReadSet(), [Change(b"", b"v")]), "1 to 511 bytes"),
+        (TRANSACT, encode_transaction(ReadSet(), [Change(b"k" * 512, b"v")]), "1 to 511 bytes"),
         (TRANSACT, range_of(b"k", b"k"), "ends before it starts"),
         (
             TRANSACT,
-            encode_transaction(Checks(), [Change(b"k", None, 7)]),
+            encode_transaction(ReadSet(), [Change(b"k", None, 7)]),
             "a change of kind 2, with 0 bytes and lease 7",
         ),
-        (TRANSACT, encode_transaction(Checks(), [Change(b"k", b"", 0, True)]), "a change of kind 3"),
+        (TRANSACT, encode_transaction(ReadSet(), [Change(b"k", b"", 0, True)]), "a change of kind 3"),
         (GRANT, encode_number(0), "a lease's TTL is 1 to 86,400 s, not 0.0 s"),
         (GRANT, encode_number(1000 * LEASE_SECONDS_MAX + 1), "s, not 86,400.001 s"),
         (RENEW, b"7", "a number of 1 bytes"),
@@ -234,7 +234,7 @@ def test_valid_values_are_accepted() -> None:
         (PUT_FOR, encode_expiring(b"v", 0), "a key expires after"),
         (PUT_FOR, encode_expiring(b"v", 3653 * 86_400_000 + 1), "a key expires after"),
         (EXPIRE, encode_number(3653 * 86_400_000 + 1), "a key expires after"),
-        (TRANSACT, encode_transaction(Checks(), [Change(b"k", b"", ttl_ms=2**64 - 1)]), "a key expires after"),
+        (TRANSACT, encode_transaction(ReadSet(), [Change(b"k", b"", ttl_ms=2**64 - 1)]), "a key expires after"),
         (PUT_FOR, b"v", "a number of 1 bytes"),
     ],
 )
@@ -250,12 +250,12 @@ def test_only_the_ttls_that_level_4_lacks_need_level_5() -> None:
     for ttl_ms, needed in ((999, 5), (1000, 4), (31 * 86_400_000, 4), (31 * 86_400_000 + 1, 5)):
         assert level(PUT_FOR, encode_expiring(b"", ttl_ms)) == level(ADD, encode_addition(1, ttl_ms)) == needed
     assert (level(ADD, b"1"), level(EXPIRE, encode_number(0))) == (4, 5)
-    read, plain = Checks(), [Change(b"k", b"")]
+    read, plain = ReadSet(), [Change(b"k", b"")]
     read.deadline_check(b"k", 0)
     for checks, changes, levels in (
-        (Checks(), plain, (3, 4, 4)),
+        (ReadSet(), plain, (3, 4, 4)),
         (read, plain, (5, 5, 5)),
-        (Checks(), [Change(b"k", b"", ttl_ms=1000)], (5, 5, 5)),
+        (ReadSet(), [Change(b"k", b"", ttl_ms=1000)], (5, 5, 5)),
     ):
         prepare = encode_prepare(PreparedTransaction(TransactionId(1, 1, 1), 1, checks, changes))
         transact, commit = encode_transaction(checks, changes), encode_commit([1], checks, changes)

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from madkv.errors import InvalidArgument
 from madkv.limits import PARTITIONS_MAX, SETTLE_STEPS_MAX
-from madkv.wire.transactions import Checks
+from madkv.wire.transactions import ReadSet
 from madkv.wire.two_phase import (
     FORGET,
     QUERY_STATUS,
@@ -32,7 +32,7 @@ PARTITIONS = st.sets(st.integers(0, PARTITIONS_MAX - 1))
 
 @given(IDS, PARTITIONS, KEYS, st.none() | VALUES, CHANGES)
 def test_prepares_and_commits_round_trip(transaction, partitions, key, value, changes):
-    checks = Checks()
+    checks = ReadSet()
     checks.value_check(key, value)
     txn = PreparedTransaction(transaction, 30, checks, changes)
     assert decode_prepare(encode_prepare(txn)) == txn
@@ -49,7 +49,7 @@ def test_the_encoding_matches_the_documentation():
     transaction = TransactionId(2, 7, 9)
     assert transaction.encode() == bytes.fromhex("0002 0000000000000007 0000000000000009")
     assert encode_steps([(FORGET, transaction)]) == b"\4" + transaction.encode()
-    assert encode_prepare(PreparedTransaction(transaction, 4, Checks(), [])) == transaction.encode() + b"\4" + bytes(8)
+    assert encode_prepare(PreparedTransaction(transaction, 4, ReadSet(), [])) == transaction.encode() + b"\4" + bytes(8)
     assert encode_partitions([0, 9]) == bytes.fromhex("0000000000000201")
 
 

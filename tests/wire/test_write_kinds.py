@@ -13,7 +13,7 @@ from madkv.levels import LATEST
 from madkv.wire import features, writes
 from madkv.wire.transactions import (
     Change,
-    Checks,
+    ReadSet,
     encode_addition,
     encode_expiring,
     encode_number,
@@ -23,7 +23,7 @@ from madkv.wire.transactions import (
 from madkv.wire.two_phase import PreparedTransaction, TransactionId, encode_commit, encode_prepare
 from madkv.wire.validation import level_needed, read_write_set
 from madkv.wire.writes import CLIENT_KINDS, KINDS, Kind
-from tests.state.machine import Machine
+from tests.state.driven_fsm import DrivenFSM
 from tools.fixtures.writes import entry
 
 SOURCE = Path(madkv.__file__).parent
@@ -32,14 +32,14 @@ VALUES = {
     writes.PUT: b"v",
     writes.SWAP: b"v",
     writes.DELETE: b"",
-    writes.TRANSACT: encode_transaction(Checks(), CHANGES),
+    writes.TRANSACT: encode_transaction(ReadSet(), CHANGES),
     writes.GRANT: encode_number(10_000),
     writes.RENEW: encode_number(1),
     writes.REVOKE: encode_number(1),
     writes.DELETE_RANGE: encode_range_delete(b"l"),
     writes.RAISE_TOKEN: encode_number(1),
-    writes.PREPARE: encode_prepare(PreparedTransaction(TransactionId(1, 1, 1), 5, Checks(), CHANGES)),
-    writes.COMMIT: encode_commit([1], Checks(), CHANGES),
+    writes.PREPARE: encode_prepare(PreparedTransaction(TransactionId(1, 1, 1), 5, ReadSet(), CHANGES)),
+    writes.COMMIT: encode_commit([1], ReadSet(), CHANGES),
     writes.ADD: encode_addition(1, 0),
     writes.PUT_FOR: encode_expiring(b"v", 10_000),
     writes.EXPIRE: encode_number(10_000),
@@ -49,7 +49,7 @@ VALUES = {
 
 @pytest.mark.parametrize("number", CLIENT_KINDS, ids=lambda number: KINDS[number].name)
 def test_each_kind_is_validated_and_executed_as_its_row_says(number):
-    kind, value, group = KINDS[number], VALUES[number], Machine()
+    kind, value, group = KINDS[number], VALUES[number], DrivenFSM()
     assert level_needed((number, 1, b"k", value)) == kind.level
     group.apply(entry(writes.PUT, b"k", b"1"))
     assert type(group.apply(entry(number, b"k", value))) is (bytes if kind.returns_bytes else bool)
@@ -85,10 +85,10 @@ def test_an_incomplete_kind_cannot_be_imported(number, module, message):
 def test_the_executor_rejects_an_unknown_kind(like, monkeypatch):
     if like is not None:
         monkeypatch.setitem(KINDS, 99, KINDS[like])
-    group = Machine()
+    group = DrivenFSM()
     with pytest.raises(AssertionError, match="does not know writes of kind 99"):
         group.apply(entry(99, b"k", encode_number(1234)))
-    assert (group.machine.leases.token, group.pairs()) == (0, {})
+    assert (group.fsm.leases.token, group.pairs()) == (0, {})
 
 
 def test_every_level_has_a_named_feature():

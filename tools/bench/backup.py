@@ -19,9 +19,9 @@ import psutil
 from madkv.errors import MadKVError
 from madkv.limits import MIB, VALUE_BYTES_MAX
 from madkv.local.interrupts import interrupt_on_terminate
+from madkv.model.node_id import NodeId
 from madkv.operate.backup_file import verify
 from madkv.shell.jsonl import format_line
-from madkv.topology import NodeId
 from tools.bench.cells import cpu_of
 from tools.bench.comparison import table
 from tools.bench.disk import add_data

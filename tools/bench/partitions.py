@@ -17,14 +17,14 @@ from pathlib import Path
 
 import psutil
 
-from madkv.addresses import parse_address
 from madkv.errors import MadKVError
 from madkv.limits import PARTITIONS_MAX
 from madkv.local.interrupts import interrupt_on_terminate
+from madkv.model.addresses import parse_address
+from madkv.model.node_id import NodeId
 from madkv.operate.admin import transfer_to
-from madkv.operate.groups import Groups
+from madkv.operate.admin_client import AdminClient
 from madkv.status.query import ask_status
-from madkv.topology import NodeId
 from tools.bench.cells import cpu_of
 from tools.bench.comparison import table
 from tools.bench.disk import add_data
@@ -53,9 +53,9 @@ def running_store(data: Path, machines: int, partitions: int) -> Iterator[Machin
     ):
         store.grow(machines)
         if machines > 1:
-            groups = Groups(store.address)
+            admin = AdminClient(store.address)
             for partition in range(partitions):
-                transfer_to(NodeId(partition, partition % machines), groups)
+                transfer_to(NodeId(partition, partition % machines), admin)
         yield store
 
 

@@ -24,7 +24,7 @@ import attrs
 from madkv.errors import MadKVError
 from madkv.local.cluster import twistd
 from madkv.local.interrupts import interrupt_on_terminate
-from madkv.topology import NodeId
+from madkv.model.node_id import NodeId
 from tools.bench.disk import add_data
 from tools.bench.run import Bench, BenchError
 from tools.bench.workload import CoreWorkload, read_properties, workload_text
@@ -57,14 +57,14 @@ LAYERS: tuple[tuple[str, tuple[str, ...]], ...] = (
     ("wire", ("madkv/wire/", "madkv.wire", "madkv/rpc/", "madkv.rpc", "madkv/node/peer")),
     ("raft", ("madkv/raft/", "madkv.raft")),
     ("storage", ("madkv/storage/", "madkv.storage", "madkv/replica/disk.py", "sortedcontainers")),
-    ("state machine", ("madkv/state/", "madkv.state", "madkv/ranges.py")),
+    ("state machine", ("madkv/state/", "madkv.state", "madkv/model/ranges.py")),
     (
         "service",
         (
             "madkv/server/reading.py",
             "madkv/server/writing.py",
             "madkv/server/authoriser.py",
-            "madkv/arguments.py",
+            "madkv/model/arguments.py",
             "madkv/histogram.py",
         ),
     ),

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Protocol
 
 from madkv.local.interrupts import interrupt_on_terminate
-from madkv.partitions import PartitionMap
+from madkv.model.partitions import PartitionMap
 from madkv.status.query import ask_map
 from tools.bench.histogram import Latencies
 from tools.bench.official import OfficialWorkload

@@ -10,9 +10,9 @@ import attrs
 
 import madkv
 from madkv.local.cluster import ClusterError
+from madkv.model.node_id import NodeId
+from madkv.model.roles import OPERATOR
 from madkv.pki import authority
-from madkv.tls import OPERATOR
-from madkv.topology import NodeId
 from tools.bench.disk import sync_us
 from tools.bench.peers import launch
 from tools.bench.peers.launch import Deployment, Members

@@ -11,7 +11,7 @@ from typing import Any, NoReturn
 
 from madkv.errors import InvalidArgument
 from madkv.local.options import whole
-from madkv.topology import Topology
+from madkv.model.topology import Topology
 from tools.common.logs import log_path
 
 CLIENTS_MAX = 100

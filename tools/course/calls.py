@@ -13,7 +13,7 @@ import string
 from collections.abc import Iterator, Sequence
 from itertools import pairwise, product
 
-from madkv.partitions import PartitionMap
+from madkv.model.partitions import PartitionMap
 from tools.linearizability.lines import Call
 
 ALPHANUMERIC = string.digits + string.ascii_uppercase + string.ascii_lowercase

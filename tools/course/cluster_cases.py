@@ -11,8 +11,8 @@ from itertools import product
 import attrs
 
 from madkv.local.cluster import listed
-from madkv.partitions import PartitionMap
-from madkv.topology import NodeId
+from madkv.model.node_id import NodeId
+from madkv.model.partitions import PartitionMap
 from tools.course.calls import ALPHANUMERIC
 from tools.course.cases import delete, get, put, scan, swap
 from tools.course.scene import Scene

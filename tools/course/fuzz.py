@@ -18,10 +18,10 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
-from madkv.addresses import show_address
 from madkv.client.core.router import Router
 from madkv.errors import MadKVError, ProtocolError, TLSError, WrongPartition
-from madkv.partitions import MANAGERS, PartitionMap
+from madkv.model.addresses import show_address
+from madkv.model.partitions import MANAGERS, PartitionMap
 from madkv.status.query import ask, ask_map
 from madkv.wire import codec
 from tools.common.checkout import origin

@@ -7,7 +7,7 @@ from typing import Any
 
 from madkv.limits import LOG_BYTES_KEPT, LOG_ENTRIES_KEPT, MIB
 from madkv.local.cluster import ClusterError
-from madkv.topology import NodeId
+from madkv.model.node_id import NodeId
 from tools.common.options import whole
 from tools.common.transcript import Transcript
 from tools.faults.case import Case, run_case

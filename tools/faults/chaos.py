@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from madkv.local.cluster import ClusterError
-from madkv.topology import NodeId
+from madkv.model.node_id import NodeId
 from tools.faults.case import Case, run_case
 from tools.faults.nemesis import Nemesis
 from tools.harness import network

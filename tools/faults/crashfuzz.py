@@ -4,7 +4,8 @@ import argparse
 from collections.abc import Iterator
 
 from madkv.errors import InvalidArgument
-from madkv.topology import NodeId, Topology
+from madkv.model.node_id import NodeId
+from madkv.model.topology import Topology
 from tools.common.options import check_cluster, whole
 from tools.course import fuzz
 from tools.faults.case import Case, run_case

@@ -7,8 +7,8 @@ from itertools import pairwise
 
 import attrs
 
-from madkv.partitions import PartitionMap
-from madkv.topology import NodeId
+from madkv.model.node_id import NodeId
+from madkv.model.partitions import PartitionMap
 from tools.linearizability.history import Operation
 
 WRITES = ("PUT", "SWAP", "DELETE")

@@ -14,8 +14,8 @@ from collections.abc import Callable, Sequence
 
 import attrs
 
-from madkv.addresses import Address, parse_address, parse_addresses
 from madkv.limits import BOX_BYTES_MAX, KIB, PEER_BOX_BYTES_MAX, VALUE_BYTES_MAX
+from madkv.model.addresses import Address, parse_address, parse_addresses
 from madkv.wire import codec
 from madkv.wire.boxes import blob, field
 from tools.common.options import Parser, whole

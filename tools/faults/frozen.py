@@ -10,8 +10,8 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Self
 
-from madkv.addresses import parse_address
 from madkv.errors import MadKVError
+from madkv.model.addresses import parse_address
 from madkv.wire import codec
 from madkv.wire.boxes import ANSWER, ERROR, Box, field, parse_boxes
 from tools.linearizability.history import Operation

@@ -16,8 +16,8 @@ from madkv.client.blocking import BlockingClient
 from madkv.errors import OutOfSpace
 from madkv.limits import MIB
 from madkv.local.cluster import ClusterError
+from madkv.model.node_id import NodeId
 from madkv.status.survey import survey_cluster
-from madkv.topology import NodeId
 from tools.common.entry_point import run_tool
 from tools.common.options import Parser, add_shared, whole
 from tools.common.transcript import Transcript

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
 
-from madkv.topology import NodeId
+from madkv.model.node_id import NodeId
 from tools.common.transcript import Transcript
 from tools.faults.case import Case, run_case
 from tools.faults.figures import Calls, Fault

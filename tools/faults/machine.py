@@ -6,7 +6,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from madkv.local.cluster import ClusterError
-from madkv.topology import NodeId
+from madkv.model.node_id import NodeId
 from tools.common.options import whole
 from tools.common.preload import NoCompiler
 from tools.common.transcript import Transcript

@@ -12,9 +12,9 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime
 
-from madkv.addresses import parse_address
 from madkv.local.cluster import ClusterError, listed
-from madkv.topology import NodeId
+from madkv.model.addresses import parse_address
+from madkv.model.node_id import NodeId
 from tools.faults.frozen import FrozenReads
 from tools.faults.machine_disks import GROUP, MANAGERS, Context, full, readonly, sync
 from tools.faults.nemesis import POLL_SECONDS

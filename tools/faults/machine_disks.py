@@ -13,8 +13,8 @@ import attrs
 from madkv.client.blocking import BlockingClient
 from madkv.errors import TimedOut
 from madkv.local.cluster import ClusterError, listed
+from madkv.model.node_id import NodeId
 from madkv.status.query import ask_map
-from madkv.topology import NodeId
 from tools.common.checkout import ROOT
 from tools.faults.disk import SmallDisk
 from tools.faults.nemesis import Nemesis

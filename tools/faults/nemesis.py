@@ -12,8 +12,8 @@ from typing import Self
 import psutil
 
 from madkv.local.cluster import ClusterError, listed
-from madkv.partitions import PartitionMap
-from madkv.topology import NodeId
+from madkv.model.node_id import NodeId
+from madkv.model.partitions import PartitionMap
 from tools.common.checkout import ROOT
 from tools.course.fuzz import FuzzFailed, Run
 from tools.faults.figures import Fault

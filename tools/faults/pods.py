@@ -15,7 +15,7 @@ from itertools import product
 from pathlib import Path
 
 from madkv.local.cluster import ClusterError
-from madkv.topology import NodeId
+from madkv.model.node_id import NodeId
 from madkv.wire import codec
 from tools.common.transcript import Transcript
 from tools.faults.case import Case, at_least_one, run_case

@@ -21,17 +21,17 @@ from functools import partial
 from pathlib import Path
 
 from madkv.errors import Denied, MadKVError, OutcomeUnknown, Removed, TLSError
+from madkv.host.ports import free_port_range
 from madkv.local.cluster import LOOPBACK, ClusterError
+from madkv.model.node_id import NodeId
 from madkv.node.process import EXIT_REMOVED
-from madkv.operate.groups import Groups
+from madkv.operate.admin_client import AdminClient
 from madkv.pki.authority import files
 from madkv.pki.machine_certificates import MachineCertificates
-from madkv.ports import free_port_range
 from madkv.status.health import Statuses, group_of, leader_of, slots_of
 from madkv.status.query import ask
 from madkv.status.survey import survey_cluster
 from madkv.tls import TLSFiles
-from madkv.topology import NodeId
 from madkv.wire import codec
 from tools.common.entry_point import run_tool
 from tools.common.options import Parser, add_shared, whole
@@ -209,13 +209,13 @@ class Run:
 
     def _next_leaders(self) -> Callable[[], None]:
         """Return a function that moves each partition's leadership to another replica, even without managers."""
-        groups = Groups(self._store.address, self._store.operator)
+        admin = AdminClient(self._store.address, self._store.operator)
         statuses = survey_cluster(self._store.address, self._store.operator).statuses
         leaders = [self._leader(statuses, partition) for partition in range(self._partitions)]
 
         def transfer() -> None:
             for partition, leader in enumerate(leaders):
-                groups.call(partition, codec.TRANSFER_LEADER, codec.fields(replica=(leader + 1) % MACHINES))
+                admin.call(partition, codec.TRANSFER_LEADER, codec.fields(replica=(leader + 1) % MACHINES))
 
         return transfer
 

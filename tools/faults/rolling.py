@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from madkv.local.restart import restart_all
-from madkv.topology import NodeId
+from madkv.model.node_id import NodeId
 from tools.common.transcript import Transcript
 from tools.faults.case import Case, run_case
 from tools.faults.figures import Calls, Fault

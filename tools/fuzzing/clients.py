@@ -16,14 +16,14 @@ from twisted.internet.testing import StringTransport
 from twisted.python import usage
 from twisted.python.failure import Failure
 
-from madkv.addresses import parse_address, parse_addresses, show_address
-from madkv.arguments import check_key, check_scan, check_value
 from madkv.client import line
 from madkv.client.io.aio_connection import AsyncConnection
 from madkv.client.io.aio_connection import CallLost as AsyncCallLost
 from madkv.errors import InvalidArgument, MadKVError, ProtocolError
 from madkv.manager import tap as manager_tap
-from madkv.node_id import NodeId
+from madkv.model.addresses import parse_address, parse_addresses, show_address
+from madkv.model.arguments import check_key, check_scan, check_value
+from madkv.model.node_id import NodeId
 from madkv.operate.status import facts
 from madkv.rpc.client import CallLost as DeferredCallLost
 from madkv.rpc.client import RPCClientProtocol

@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Callable
 from random import Random
 
-from madkv.addresses import parse_address
+from madkv.model.addresses import parse_address
 from madkv.wire import codec
 from madkv.wire.boxes import blob, field
 

@@ -16,14 +16,14 @@ from twisted.logger import LogEvent, globalLogPublisher
 from madkv.levels import SessionLimits
 from madkv.limits import BOX_SECONDS_MAX, UNIDENTIFIED_SECONDS_MAX
 from madkv.manager.bootstrap import Bootstrap, IntroduceRequest
+from madkv.model.ranges import KeyRange, Ownership
 from madkv.node.peer_port import PeerFactory
 from madkv.raft.configuration import Member
 from madkv.raft.messages import Heartbeat, Message
-from madkv.ranges import KeyRange, Ownership
 from madkv.replica.replica import Replica
 from madkv.rpc.server import RPCServerFactory
 from madkv.server.service import ServerFactory
-from madkv.state.operations import Own
+from madkv.state.operations import AssignRanges
 from madkv.storage.memory import MemoryStore
 from madkv.wire import codec
 from madkv.wire import commands as amp_commands
@@ -164,9 +164,9 @@ def clustered_server(data: bytes) -> None:
     """The client port of a clustered server that owns part of the keyspace."""
     clock: Any = Clock()
     alone = Alone(clock)
-    machine, replica = alone.machine, alone.replica
-    replica.propose(Own(OWNED), lambda outcome: None)
-    _server(data, clock, replica, server_factory(clock, replica, b"s0", b"", dict, lambda: machine.ownership))
+    fsm, replica = alone.fsm, alone.replica
+    replica.propose(AssignRanges(OWNED), lambda outcome: None)
+    _server(data, clock, replica, server_factory(clock, replica, b"s0", b"", dict, lambda: fsm.ownership))
 
 
 def _server(data: bytes, clock: Clock, replica: Replica, factory: ServerFactory) -> None:
@@ -297,7 +297,7 @@ def manager(data: bytes) -> None:
         fuzzed, honest = FuzzedConnection(factory), Connection(factory)
         fixture.client.protocol.connectionLost()
         honest.call(codec.STATUS)  # a connection that never sends a request is soon closed
-        first_configurations = dict(fixture.machine.first_configurations)
+        first_configurations = dict(fixture.fsm.first_configurations)
         while draw.more:
             action = draw.byte() % 8
             if action < 3:
@@ -321,9 +321,9 @@ def manager(data: bytes) -> None:
                 fuzzed.connect()
             assert b"status" in honest.call(codec.STATUS)
         for partition, first in first_configurations.items():
-            assert fixture.machine.first_configurations[partition] == first, "a group's initial configuration changed"
-        for (partition, replica), slot in fixture.machine.slots.items():
-            assert fixture.machine.group_size(partition) > replica and len(slot.disk) == 16
+            assert fixture.fsm.first_configurations[partition] == first, "a group's initial configuration changed"
+        for (partition, replica), slot in fixture.fsm.slots.items():
+            assert fixture.fsm.group_size(partition) > replica and len(slot.disk) == 16
         assert not honest.is_dropped
         fuzzed.close()
         honest.close()

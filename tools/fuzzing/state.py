@@ -4,12 +4,21 @@ from madkv.errors import InvalidArgument, MadKVError, ProtocolError
 from madkv.levels import LATEST
 from madkv.manager.placement import ClusterFSM
 from madkv.manager.slot import Slot
-from madkv.node_id import parse_node
+from madkv.model.node_id import parse_node
+from madkv.model.ranges import Ownership
+from madkv.model.settings import Settings
 from madkv.raft.configuration import Configuration
-from madkv.ranges import Ownership
-from madkv.settings import Settings
 from madkv.state import session_rows
-from madkv.state.operations import CloseSession, Expire, Found, Operation, RaiseLevel, Register, decode, encode
+from madkv.state.operations import (
+    BootstrapCluster,
+    CloseSession,
+    Expire,
+    Operation,
+    RaiseLevel,
+    Register,
+    decode,
+    encode,
+)
 from madkv.state.state_machine import StateMachine
 from madkv.storage.memory import MemoryStore
 from madkv.storage.snapshot import SESSIONS, SnapshotHead, SnapshotReader, records_of
@@ -30,7 +39,7 @@ def operations(data: bytes) -> None:
     if decoded is not None:
         payload = encode(*decoded, level=2 if data[1] == WRITE_BATCH else 1)
         assert decode(payload) == decoded
-        assert payload == data or isinstance(decoded[1], Found)
+        assert payload == data or isinstance(decoded[1], BootstrapCluster)
 
 
 def configurations(data: bytes) -> None:
@@ -51,20 +60,20 @@ def sessions(data: bytes) -> None:
     rows: dict[bytes, bytes] = {}
     while draw.more:
         rows[_session_key(draw)] = _session_row(draw)
-    machine = StateMachine(MemoryStore())
-    decoded = refused(ValueError, lambda: machine.decode_rows(rows.items()))
+    fsm = StateMachine(MemoryStore())
+    decoded = refused(ValueError, lambda: fsm.decode_rows(rows.items()))
     if decoded is None:
         return
-    machine.restore(decoded, 0)
+    fsm.restore(decoded, 0)
     done: list[Operation] = []
     for index in sorted({session_rows.split_key(key)[0] for key in rows if key[:1] in b"sr"}):
         for sequence, floor in ((1, 1), (7, 2), (2**62, 2**62)):
             done.append(entry(SWAP, b"k", b"v", index, sequence, floor))
         done.append(CloseSession(index))
     for number, operation in enumerate(done, 1):
-        machine.apply(number, 0, operation)
-    assert (len(machine._sessions), machine._sessions.record_bytes) == (0, 0)
-    assert all(row is None for key, row in machine.take_changes().items() if key[:1] in b"sr")
+        fsm.apply(number, 0, operation)
+    assert (len(fsm._sessions), fsm._sessions.record_bytes) == (0, 0)
+    assert all(row is None for key, row in fsm.take_changes().items() if key[:1] in b"sr")
 
 
 def coordination(data: bytes) -> None:
@@ -74,7 +83,7 @@ def coordination(data: bytes) -> None:
         kind = (ADD, PUT_FOR, EXPIRE)[data[0] - 0xFD]
     if not accepted(InvalidArgument, lambda: check_values(single(kind, b"k", value))):
         return
-    machine = StateMachine(MemoryStore())
+    fsm = StateMachine(MemoryStore())
     steps: tuple[Operation, ...] = (
         RaiseLevel(LATEST),
         entry(GRANT, b"k", encode_number(1000)),
@@ -82,11 +91,11 @@ def coordination(data: bytes) -> None:
         entry(kind, b"k", value),
     )
     for index, operation in enumerate(steps, 1):
-        machine.apply(index, 0, operation)
-    rows = [(key, row) for key, row in machine.take_changes().items() if row is not None]
-    machine.restore(machine.decode_rows(rows), len(steps))
-    machine.apply(len(steps) + 1, 2**40, Expire(2**40))
-    assert not (machine.leases or machine.leases.attached or machine.expiring_keys)
+        fsm.apply(index, 0, operation)
+    rows = [(key, row) for key, row in fsm.take_changes().items() if row is not None]
+    fsm.restore(fsm.decode_rows(rows), len(steps))
+    fsm.apply(len(steps) + 1, 2**40, Expire(2**40))
+    assert not (fsm.leases or fsm.leases.attached or fsm.expiring_keys)
 
 
 def _session_key(draw: Draw) -> bytes:
@@ -117,21 +126,21 @@ def cluster_rows(data: bytes) -> None:
     rows: list[tuple[bytes, bytes]] = []
     while draw.more:
         rows.append((_cluster_key(draw), draw.take(draw.byte())))
-    machine = ClusterFSM()
+    fsm = ClusterFSM()
     for key, row in rows:
         slot = refused(ValueError, lambda: Slot.decode(row))  # noqa: B023 called at once
         assert slot is None or slot.encode() == row
-        if not accepted((ValueError, MadKVError), lambda: machine.restore([(key, row)], 0)):  # noqa: B023
-            assert not accepted((ValueError, MadKVError), lambda: machine.restore(rows, 0))
+        if not accepted((ValueError, MadKVError), lambda: fsm.restore([(key, row)], 0)):  # noqa: B023
+            assert not accepted((ValueError, MadKVError), lambda: fsm.restore(rows, 0))
             return
-    machine.restore(rows, 0)
-    if machine.founded is not None:
-        for partition in range(machine.settings.partitions):
-            assert machine.ownership_of(partition).epoch == machine.epoch
-        machine.partition_map()
-        machine.waiting_message()
-        machine.apply(1, 0, Register(0, 0, b"d" * 16, ()))
-        machine.take_changes()
+    fsm.restore(rows, 0)
+    if fsm.founded is not None:
+        for partition in range(fsm.settings.partitions):
+            assert fsm.ownership_of(partition).epoch == fsm.epoch
+        fsm.partition_map()
+        fsm.waiting_message()
+        fsm.apply(1, 0, Register(0, 0, b"d" * 16, ()))
+        fsm.take_changes()
 
 
 def _cluster_key(draw: Draw) -> bytes:

@@ -5,11 +5,11 @@ from twisted.protocols import amp
 from madkv.errors import InvalidArgument, MadKVError, ProtocolError
 from madkv.manager.bootstrap import IntroduceRequest, IntroduceResponse
 from madkv.manager.register_request import RegisterRequest
-from madkv.partitions import PartitionMap
+from madkv.model.partitions import PartitionMap
+from madkv.model.ranges import Ownership
+from madkv.model.settings import Settings
 from madkv.raft.configuration import Configuration, Member
-from madkv.ranges import Ownership
 from madkv.server.registration import Assignment
-from madkv.settings import Settings
 from madkv.wire import codec, commands, peer
 from madkv.wire.boxes import Box, blob, join_blob, next_field_end, parse_boxes, split_blob
 from madkv.wire.changes import decode_changes, encode_changes

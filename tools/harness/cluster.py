@@ -11,11 +11,11 @@ from typing import Self
 from madkv.errors import MadKVError
 from madkv.local import cluster
 from madkv.local.interrupts import interrupt_on_terminate
-from madkv.partitions import PartitionMap
+from madkv.model.node_id import NodeId
+from madkv.model.partitions import PartitionMap
 from madkv.pki import authority
 from madkv.status.health import listed
 from madkv.status.query import ask_map
-from madkv.topology import NodeId
 from tools.common.entry_point import complain
 
 

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from madkv.topology import NodeId
+from madkv.model.node_id import NodeId
 from tools.common import preload
 from tools.harness.cluster import Cluster
 

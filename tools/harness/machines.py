@@ -10,15 +10,16 @@ from pathlib import Path
 import psutil
 
 from madkv.errors import ClusterUnreachable
+from madkv.host.ports import free_port_range
 from madkv.local.cluster import LOOPBACK, START_SECONDS_MAX, ClusterError
+from madkv.model.node_id import NodeId
+from madkv.model.roles import OPERATOR, SCHEME, name_of
+from madkv.model.topology import Topology
 from madkv.pki import authority as certificates
-from madkv.ports import free_port_range
 from madkv.status.health import group_of, leader_of, slots_of
 from madkv.status.machines import spare_machines
 from madkv.status.query import Status, ask_map
 from madkv.status.survey import survey_cluster
-from madkv.tls import OPERATOR, SCHEME, name_of
-from madkv.topology import NodeId, Topology
 from tools.harness.cluster import Cluster
 
 CERTIFICATE = "machines"

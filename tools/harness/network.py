@@ -13,8 +13,9 @@ from pathlib import Path
 
 import attrs
 
-from madkv.addresses import parse_address
-from madkv.topology import NodeId, Topology
+from madkv.model.addresses import parse_address
+from madkv.model.node_id import NodeId
+from madkv.model.topology import Topology
 from tools.common import namespace
 from tools.harness.cluster import Cluster
 from tools.harness.service import ServiceError

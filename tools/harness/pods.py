@@ -11,13 +11,14 @@ from pathlib import Path
 
 from madkv.errors import ClusterUnreachable
 from madkv.local.cluster import ClusterError
+from madkv.model.node_id import NodeId
+from madkv.model.topology import Topology
 from madkv.pki.authority import DEFAULT_CLIENT, environment, files
 from madkv.pki.machine_certificates import MachineCertificates, make_authority
 from madkv.status.machines import spare_machines
 from madkv.status.survey import survey_cluster
 from madkv.storage.directory import IDENTITY_FILE, read_identity
 from madkv.tls import TLSFiles
-from madkv.topology import NodeId, Topology
 from tools.harness.cluster import Cluster
 from tools.harness.network import Network
 

@@ -8,7 +8,7 @@ from functools import cache
 from io import BytesIO
 from pathlib import Path
 
-from madkv.topology import NodeId
+from madkv.model.node_id import NodeId
 from tools.common.checkout import ROOT
 from tools.harness.cluster import Cluster
 

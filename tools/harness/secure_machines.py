@@ -8,14 +8,14 @@ from pathlib import Path
 
 import attrs
 
-from madkv.addresses import parse_address
 from madkv.client.certificates import DIRECTORY
 from madkv.errors import ClusterUnreachable
+from madkv.host.ports import free_port_range
 from madkv.local.cluster import LOOPBACK, ClusterError
+from madkv.model.addresses import parse_address
+from madkv.model.node_id import NodeId
 from madkv.pki.authority import files
-from madkv.ports import free_port_range
 from madkv.tls import TLSFiles
-from madkv.topology import NodeId
 from tools.harness.machines import Machines
 
 COMMAND_SECONDS_MAX = 120.0

@@ -19,8 +19,8 @@ from pathlib import Path
 
 from madkv.errors import InvalidArgument
 from madkv.local.cluster import twistd
+from madkv.model.topology import Topology
 from madkv.pki.authority import DIRECTORY, VARIABLE, CertificatesError, options_of
-from madkv.topology import Topology
 from tools.common.checkout import ROOT
 from tools.common.entry_point import complain, run_tool
 from tools.recipes.certificates import require_directory

@@ -3,8 +3,8 @@
 import os
 from collections.abc import Sequence
 
-from madkv.console import fail
 from madkv.errors import MadKVError
+from madkv.host.console import fail
 from madkv.local.commands import report, run
 from madkv.local.options import add_cluster
 from madkv.status.survey import survey_cluster

@@ -6,11 +6,11 @@ from pathlib import Path
 from madkv.machine.data_directory import DataDirectory
 from madkv.machine.force_new_cluster import force_new_cluster
 from madkv.manager.placement import ClusterFSM
-from madkv.partitions import MANAGERS
+from madkv.model.partitions import MANAGERS
+from madkv.model.settings import Settings
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.replacement import next_step
-from madkv.settings import Settings
-from madkv.state.operations import Found, Join, Operation, RaiseLevel, Register, Remove
+from madkv.state.operations import BootstrapCluster, Join, Operation, RaiseLevel, Register, Remove
 from madkv.storage.directory import IDENTITY_FILE, Identity
 from tools.common.checkout import ROOT
 from tools.scenes.sandbox import GuaranteeViolated, Sandbox
@@ -124,12 +124,12 @@ def copy_goes_on_alone(sandbox: Sandbox) -> None:
 
 
 def _bootstrapped() -> ClusterFSM:
-    machine = ClusterFSM()
-    founding = Found(Settings(1, (("kv0", 3777),)), Configuration(frozenset(MEMBERS[:1])), ((b"", 0),))
+    fsm = ClusterFSM()
+    founding = BootstrapCluster(Settings(1, (("kv0", 3777),)), Configuration(frozenset(MEMBERS[:1])), ((b"", 0),))
     operations: list[Operation] = [RaiseLevel(4), founding, Register(0, 0, DISKS[0], ())]
     for index, operation in enumerate(operations, 1):
-        machine.apply(index, 0, operation)
-    return machine
+        fsm.apply(index, 0, operation)
+    return fsm
 
 
 SCRIPTS = (

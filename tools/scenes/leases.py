@@ -4,7 +4,7 @@ from typing import Any
 
 from madkv.wire.transactions import (
     Change,
-    Checks,
+    ReadSet,
     Verdict,
     decode_number,
     decode_verdict,
@@ -25,7 +25,7 @@ def _propose(scene: Scene, leader: Machine, kind: int, value: bytes) -> Any:
 
 
 def _transact(scene: Scene, leader: Machine, value: bytes, lease: int = 0) -> Verdict:
-    return decode_verdict(_propose(scene, leader, TRANSACT, encode_transaction(Checks(), [Change(KEY, value, lease)])))
+    return decode_verdict(_propose(scene, leader, TRANSACT, encode_transaction(ReadSet(), [Change(KEY, value, lease)])))
 
 
 def _attach(scene: Scene, leader: Machine) -> int:
@@ -45,7 +45,7 @@ def transactions_exclude_each_other(scene: Scene) -> None:
     """Two clients have read a key as absent. Each sets it in a transaction, on condition that it still is."""
     leader = scene.elect()
     scene.raise_level()
-    checks = Checks()
+    checks = ReadSet()
     checks.value_check(KEY, None)
     answers: list[list[bytes]] = []
     assert leader.replica is not None

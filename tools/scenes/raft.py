@@ -6,11 +6,11 @@ Correct code passes all of them. The seed determines the timing, and which repli
 from collections.abc import Callable
 
 from madkv.client.core.session import Session
+from madkv.model.ranges import KeyRange, Ownership
 from madkv.raft.bounds import Bounds
 from madkv.raft.core import Role
 from madkv.raft.messages import Append, HeartbeatReply, Message, PreVote, Vote
-from madkv.ranges import KeyRange, Ownership
-from madkv.state.operations import CloseSession, OpenSession, Own
+from madkv.state.operations import AssignRanges, CloseSession, OpenSession
 from madkv.wire.writes import PUT, single
 from tools.scenes.scene import CLIENT_ID, ELECTION_SECONDS_MAX, KEY, SOON_SECONDS, Scene, core_of, with_settings
 from tools.sim.group import Machine
@@ -428,6 +428,6 @@ def keys_are_given_away(scene: Scene) -> None:
     """A write is queued in the log behind the entry that takes its key away from the group."""
     leader = scene.elect()
     assert leader.replica is not None
-    leader.replica.propose(Own(Ownership(1, (KeyRange(b"", b"a"),))), lambda outcome: None)
+    leader.replica.propose(AssignRanges(Ownership(1, (KeyRange(b"", b"a"),))), lambda outcome: None)
     scene.write(b"new", leader)
     scene.run_for(SOON_SECONDS)

@@ -17,7 +17,7 @@ from madkv.state.state_machine import StateMachine
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field
 from madkv.wire.changes import WatchRange, decode_changes
-from madkv.wire.transactions import Change, Checks, encode_number, encode_transaction
+from madkv.wire.transactions import Change, ReadSet, encode_number, encode_transaction
 from madkv.wire.writes import GRANT, TRANSACT, single
 from tools.fixtures.connections import Client
 from tools.fixtures.replicas import Alone
@@ -37,14 +37,14 @@ class Server:
         self._sandbox, self._name = sandbox, name
         clock: Any = Clock()
         alone = Alone(clock, StateMachine)
-        self.machine, self.replica, pairs = alone.machine, alone.replica, alone.pairs
+        self.fsm, self.replica, pairs = alone.fsm, alone.replica, alone.pairs
         self.factory = server_factory(clock, self.replica, b"s0", b"")
         store = SimpleNamespace(file=SimpleNamespace(used_bytes=0))
-        host: Any = SimpleNamespace(group="s0", replica=self.replica, fsm=self.machine, pairs=pairs, storage=store)
+        host: Any = SimpleNamespace(group="s0", replica=self.replica, fsm=self.fsm, pairs=pairs, storage=store)
         self.factory.backups = Backups(
             clock=clock,
             host=host,
-            ownership=lambda: self.machine.ownership,
+            ownership=lambda: self.fsm.ownership,
             lock_waits=self.factory.lock_waits,
             in_thread=_run_inline,
         )
@@ -79,7 +79,7 @@ def _run_inline(work: Callable[[], Any]) -> Deferred[Any]:
 def changes_are_forgotten(sandbox: Sandbox) -> None:
     """A server keeps only its latest changes. Clients resume their watches from older and newer positions."""
     server = Server(sandbox)
-    server.machine.history.bytes_max = 3 * CHANGE_OVERHEAD_BYTES
+    server.fsm.history.bytes_max = 3 * CHANGE_OVERHEAD_BYTES
     positions = []
     for value in range(5):
         positions.append(server.watch(None)[1])
@@ -150,7 +150,7 @@ def entry_has_two_changes(sandbox: Sandbox) -> None:
     server.replica.propose(RaiseLevel(LATEST), lambda outcome: None)
     _, position = server.watch(None)
     changes = [Change(b"a", b"1"), Change(b"b", b"1")]
-    server.replica.propose(single(TRANSACT, b"a", encode_transaction(Checks(), changes)), lambda outcome: None)
+    server.replica.propose(single(TRANSACT, b"a", encode_transaction(ReadSet(), changes)), lambda outcome: None)
     server.tell("executes a transaction: PUT a 1 and PUT b 1")
     reported, _ = server.watch(position)
     if reported != [(b"a", b"1"), (b"b", b"1")]:
@@ -162,7 +162,7 @@ def backup_is_made(sandbox: Sandbox) -> None:
     server = Server(sandbox)
     server.replica.propose(RaiseLevel(LATEST), lambda outcome: None)
     server.replica.propose(single(GRANT, b"k", encode_number(5000)), lambda outcome: None)
-    token = server.machine.leases.token
+    token = server.fsm.leases.token
     server.tell(f"grants a lease with token {token}")
     box = server.client.call(codec.BACKUP)
     saved = int(box.get(b"token", b"0"))

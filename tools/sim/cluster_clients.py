@@ -7,10 +7,10 @@ from typing import Any
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
-from madkv.addresses import Address
 from madkv.client.api import TwistedClient
 from madkv.client.core.retry import jitter_of
 from madkv.errors import OutcomeUnknown
+from madkv.model.addresses import Address
 from tools.linearizability.history import Kind, Operation
 from tools.sim.call_loop import CallLoop
 from tools.sim.nodes import NodeGroup

@@ -10,11 +10,11 @@ from twisted.internet.defer import Deferred
 from twisted.logger import globalLogPublisher
 from twisted.python.failure import Failure
 
-from madkv.addresses import Address
 from madkv.levels import LATEST
 from madkv.manager.placement import ClusterFSM
-from madkv.partitions import MANAGERS
-from madkv.settings import Settings
+from madkv.model.addresses import Address
+from madkv.model.partitions import MANAGERS
+from madkv.model.settings import Settings
 from tools.linearizability.checker import Verdict, check
 from tools.linearizability.history import Operation
 from tools.sim.cluster_clients import ClientHost
@@ -317,8 +317,8 @@ class ClusterSimulation:
         """Test the precision of expiry, once no lock of a dead client's transaction can delay it."""
 
         def is_ready(group: NodeGroup) -> bool:
-            machine: Any = group.leader and group.leader.replica and group.leader.replica.state_machine
-            return bool(machine and machine.level == LATEST and not machine.prepared.transactions)
+            fsm: Any = group.leader and group.leader.replica and group.leader.replica.state_machine
+            return bool(fsm and fsm.level == LATEST and not fsm.prepared.transactions)
 
         self._until(lambda: all(map(is_ready, self.partitions)), HEALED_SECONDS_MAX, lambda: "keys stay locked")
         self._until(self.expiry.probe(self.partitions), HEALED_SECONDS_MAX, lambda: "calls with TTLs make no progress")
@@ -405,9 +405,9 @@ class ClusterSimulation:
         if leader is None or leader.replica is None or lead is None or lead.replica is None:
             return False
         core, members = leader.replica.core, {node.member for node in group.nodes}
-        machine = lead.replica.state_machine
-        assert isinstance(machine, ClusterFSM)
-        slots = [machine.slots.get((group.partition, node.number)) for node in group.nodes]
+        fsm = lead.replica.state_machine
+        assert isinstance(fsm, ClusterFSM)
+        slots = [fsm.slots.get((group.partition, node.number)) for node in group.nodes]
         return (
             core.configuration.voters == members
             and not core.configuration.learners

@@ -309,8 +309,8 @@ class CoordinationSimulation(ClusterSimulation):
         found = []
         for group in self.partitions:
             replica = None if group.leader is None else group.leader.replica
-            machine: Any = None if replica is None else replica.state_machine
-            if machine is None or machine.prepared.transactions or machine.prepared.commit_records:
+            fsm: Any = None if replica is None else replica.state_machine
+            if fsm is None or fsm.prepared.transactions or fsm.prepared.commit_records:
                 found.append(group.name)
         return found
 
@@ -321,7 +321,7 @@ class CoordinationSimulation(ClusterSimulation):
             leader = self.partitions[self.clients[0].partition_of(first)].leader
             if leader is None or leader.pairs is None or leader.replica is None:
                 return [first]
-            machine: Any = leader.replica.state_machine
+            fsm: Any = leader.replica.state_machine
             found = [key for key, _ in leader.pairs.pairs(first, first + b"\xff")]
-            left += [key for key in found if machine.prepared.holder_of(key) is None]
+            left += [key for key in found if fsm.prepared.holder_of(key) is None]
         return left

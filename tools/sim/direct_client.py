@@ -11,7 +11,7 @@ from madkv.replica.space import NEARLY_FULL
 from madkv.state.operations import OpenSession
 from madkv.wire.transactions import (
     Change,
-    Checks,
+    ReadSet,
     decode_verdict,
     encode_addition,
     encode_expiring,
@@ -196,7 +196,7 @@ class _Transaction:
 
     def __init__(self, client: DirectClient) -> None:
         self._client = client
-        self.checks = Checks()
+        self.checks = ReadSet()
         self._changes: dict[bytes, Change] = {}
 
     async def seconds_left(self, key: bytes) -> float | None:

@@ -10,12 +10,12 @@ import attrs
 from madkv.errors import WrongPartition
 from madkv.levels import LATEST, SESSION_LIMITS
 from madkv.limits import EXPIRY_EVENTS_MAX
+from madkv.model.rights import OPEN
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.core import RaftCore, Role
 from madkv.raft.messages import Append, Message, SnapshotChunk
 from madkv.replica.interfaces import Tuning
 from madkv.replica.replica import Replica
-from madkv.rights import OPEN
 from madkv.server.expirer import Expirer
 from madkv.server.txn.lock_waits import LockWaits
 from madkv.server.txn.turns import TurnQueue
@@ -81,13 +81,13 @@ class Machine:
         storage = FakeStorage(self.disk_image, group.first_configuration)
         self.pairs = OverlaidPairs(storage)
         clock: Any = self.clock  # implements the subset of IReactorTime that a replica uses
-        machine = group.state_machine(self.pairs, self.known_level)
+        fsm = group.state_machine(self.pairs, self.known_level)
         replica = Replica(
             self.member, storage, self.pairs, disk=self.disk, clock=clock, send=self._send, draw=world.rng.randrange,
-            failed=self._failed, tuning=group.tuning, machine=machine,
+            failed=self._failed, tuning=group.tuning, fsm=fsm,
             leadership_changed=lambda: expirer.wake(), members_changed=lambda: None,
         )  # fmt: skip
-        turns = TurnQueue(clock, LockWaits(clock, machine))
+        turns = TurnQueue(clock, LockWaits(clock, fsm))
         expirer = self._expirer = Expirer(clock, replica, turns, is_watched=lambda: True)
         self._begin(replica, storage)
         expirer.start()
@@ -178,13 +178,13 @@ class Machine:
     def state(self) -> tuple[Any, ...]:
         """Return the whole replicated state."""
         assert self.replica is not None and self.pairs is not None
-        machine = self.replica.state_machine
-        assert isinstance(machine, StateMachine)
-        owners = {number: lease.owner for number, lease in machine.leases._leases.items()}, machine.prepared.owners
-        rest = machine.ownership, machine.time_ms, machine.level, machine.rights, owners
-        expiry = list(self.pairs.index.pairs(INDEX_START, b"\xff")), machine.expiry.watermark_ms, machine.expiring_keys
-        pairs = [(key, value, machine.deadline_of(key)) for key, value in self.pairs.pairs()]
-        return pairs, _sessions_of(machine), expiry, *rest
+        fsm = self.replica.state_machine
+        assert isinstance(fsm, StateMachine)
+        owners = {number: lease.owner for number, lease in fsm.leases._leases.items()}, fsm.prepared.owners
+        rest = fsm.ownership, fsm.time_ms, fsm.level, fsm.rights, owners
+        expiry = list(self.pairs.index.pairs(INDEX_START, b"\xff")), fsm.expiry.watermark_ms, fsm.expiring_keys
+        pairs = [(key, value, fsm.deadline_of(key)) for key, value in self.pairs.pairs()]
+        return pairs, _sessions_of(fsm), expiry, *rest
 
     def __str__(self) -> str:
         return f"r{self.number}"
@@ -238,18 +238,18 @@ class Machine:
         storage.installed = count_installed  # type: ignore[method-assign]
         replica.core.log.truncate = count_truncated  # type: ignore[method-assign]
         replica.events.add = count_begun  # type: ignore[method-assign]
-        machine = replica.state_machine
-        apply = machine.apply
+        fsm = replica.state_machine
+        apply = fsm.apply
 
         def watched(index: int, time_ms: int, operation: Operation) -> Result:
-            time_before_ms = machine.time_ms
-            owned = machine.ownership if isinstance(machine, StateMachine) else None
+            time_before_ms = fsm.time_ms
+            owned = fsm.ownership if isinstance(fsm, StateMachine) else None
             if isinstance(operation, RaiseLevel):
                 self.count_ttls("a level raise", replica)
-            elif isinstance(operation, WriteBatch) and isinstance(machine, StateMachine) and machine.expiry.has_hidden:
+            elif isinstance(operation, WriteBatch) and isinstance(fsm, StateMachine) and fsm.expiry.has_hidden:
                 world.counts["expiry: entries applied over hidden keys"] += 1
             outcome = apply(index, time_ms, operation)
-            assert machine.time_ms >= time_before_ms, "group time never decreases"
+            assert fsm.time_ms >= time_before_ms, "group time never decreases"
             for _, _, key, of_write in each_write(operation, outcome):
                 if owned is not None and owned.range_of(key) is None:
                     assert isinstance(of_write, WrongPartition), f"a key that is not owned was written at {index}"
@@ -258,7 +258,7 @@ class Machine:
             self.group.applied(index, time_ms, operation, outcome, self.member)
             return outcome
 
-        machine.apply = watched  # type: ignore[method-assign]
+        fsm.apply = watched  # type: ignore[method-assign]
 
 
 def has_ttls(replica: Replica) -> bool:
@@ -365,9 +365,9 @@ class Group:
                 assert other == state, f"two states at index {applied}"
 
 
-def _sessions_of(machine: StateMachine) -> list[tuple[Any, ...]]:
+def _sessions_of(fsm: StateMachine) -> list[tuple[Any, ...]]:
     """Return all sessions with their records."""
-    sessions = machine._sessions
+    sessions = fsm._sessions
     return sorted(
         (index, each.client_id, each.floor, each.last_write_ms, each.owner, is_used, repr(sorted(each.records.items())))
         for table, is_used in ((sessions._by_index, True), (sessions._unused, False))

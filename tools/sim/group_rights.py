@@ -8,8 +8,8 @@ from collections.abc import Callable
 from typing import Any
 
 from madkv.errors import MadKVError
+from madkv.model.rights import Row, Table
 from madkv.raft.configuration import Member
-from madkv.rights import Row, Table
 from madkv.state.operations import OpenSession, Operation, Result, SetRights
 from madkv.wire.features import RIGHTS_LEVEL
 from madkv.wire.writes import Writes

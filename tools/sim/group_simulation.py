@@ -8,12 +8,12 @@ import attrs
 from twisted.internet.defer import Deferred
 
 from madkv.levels import LATEST, SESSION_LIMITS
+from madkv.model.ranges import EVERYTHING, KeyRange, Ownership
 from madkv.raft.bounds import Bounds
 from madkv.raft.configuration import Configuration
 from madkv.raft.replacement import next_step
-from madkv.ranges import EVERYTHING, KeyRange, Ownership
 from madkv.replica.interfaces import Tuning
-from madkv.state.operations import Own
+from madkv.state.operations import AssignRanges
 from madkv.state.state_machine import StateMachine
 from tools.linearizability.checker import Verdict, check
 from tools.linearizability.history import Operation
@@ -435,18 +435,18 @@ class Faults:
         whole = Ownership(self._epoch + 2, EVERYTHING.ranges)
         self._epoch += 2
         self._record_fault("ownership", f"only {part.ranges[0]} for a while")
-        leader.replica.propose(Own(part), lambda outcome: None)
+        leader.replica.propose(AssignRanges(part), lambda outcome: None)
         self.world.later(0.5, lambda: self._own_again(whole))
 
     def _own_again(self, whole: Ownership) -> None:
         """Propose full ownership until it is applied. The entry with partial ownership may commit late."""
         leader = self.group.leader
         if leader is not None and leader.replica is not None:
-            machine = leader.replica.state_machine
-            assert isinstance(machine, StateMachine)
-            if machine.ownership.epoch >= whole.epoch:
+            fsm = leader.replica.state_machine
+            assert isinstance(fsm, StateMachine)
+            if fsm.ownership.epoch >= whole.epoch:
                 return
-            leader.replica.propose(Own(whole), lambda outcome: None)
+            leader.replica.propose(AssignRanges(whole), lambda outcome: None)
         self.world.later(0.5, lambda: self._own_again(whole))
 
     # --- Disk replacement ---------------------------------------------------------------------------------------------

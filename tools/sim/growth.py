@@ -18,7 +18,7 @@ from madkv.levels import LATEST
 from madkv.manager.cluster_state import VOTERS_MAX
 from madkv.manager.placement import ClusterFSM
 from madkv.raft.configuration import Configuration, Member
-from madkv.state.operations import Appoint, Dismiss, Join, Operation, Remove, Result
+from madkv.state.operations import Demote, Join, Operation, Promote, Remove, Result
 from madkv.wire import codec
 from madkv.wire.features import JOINT_CONSENSUS_LEVEL
 from tools.sim.cluster_simulation import ClusterSimulation, GroupFaults
@@ -56,7 +56,7 @@ class GrowingGroup(NodeGroup):
         """Extend NodeGroup to report machines that joined or were removed."""
         is_first = index > self._furthest
         super().applied(index, time_ms, operation, outcome, by)
-        if is_first and isinstance(operation, (Join, Appoint, Remove, Dismiss)) and outcome is None:
+        if is_first and isinstance(operation, (Join, Promote, Remove, Demote)) and outcome is None:
             replica = self.nodes[by.replica].replica
             assert replica is not None and isinstance(replica.state_machine, ClusterFSM)
             if isinstance(operation, Join):
@@ -296,8 +296,8 @@ class GrowthSimulation(ClusterSimulation):
             return  # A change that began below that level may need both of two voters.
         state = leader.replica.state_machine
         assert isinstance(state, ClusterFSM)
-        if appointed := sorted({number for (_, number), slot in state.slots.items() if slot.is_catching_up}):
-            number = self.world.rng.choice(appointed)
+        if promoted := sorted({number for (_, number), slot in state.slots.items() if slot.is_catching_up}):
+            number = self.world.rng.choice(promoted)
             self._record_fault("growth: newcomer lost", str(number))
             self.lose_for_good(number)
             self._start_removal(number)
@@ -371,12 +371,12 @@ class GrowthSimulation(ClusterSimulation):
         leader, lead = group.leader, self.managers.leader
         if leader is None or leader.replica is None or lead is None or lead.replica is None:
             return False
-        core, machine = leader.replica.core, lead.replica.state_machine
-        assert isinstance(machine, ClusterFSM)
+        core, fsm = leader.replica.core, lead.replica.state_machine
+        assert isinstance(fsm, ClusterFSM)
         votes, present = group.founders, [node for node in group.nodes if not node.is_absent]
         while votes + 2 <= min(len(present), VOTERS_MAX):
             votes += 2
-        slots = [machine.slots.get((group.partition, node.number)) for node in present]
+        slots = [fsm.slots.get((group.partition, node.number)) for node in present]
         return (
             core.configuration.members == {node.member for node in present}
             and len(core.configuration.voters) == votes

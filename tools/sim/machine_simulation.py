@@ -13,13 +13,13 @@ from typing import Any
 from twisted.internet.defer import Deferred
 from twisted.logger import formatEvent, globalLogPublisher
 
-from madkv.addresses import Address, show_address
 from madkv.errors import MadKVError, Removed
 from madkv.limits import PEER_UNACKNOWLEDGED_SECONDS_MAX
 from madkv.machine.peer_queries import Peers
-from madkv.partitions import MANAGERS
+from madkv.model.addresses import Address, show_address
+from madkv.model.partitions import MANAGERS
+from madkv.model.settings import Settings
 from madkv.replica.interfaces import Tuning
-from madkv.settings import Settings
 from madkv.storage.directory import Identity
 from madkv.wire import codec
 from tools.linearizability.checker import Verdict, check

@@ -18,15 +18,15 @@ import attrs
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
-from madkv.addresses import Address
 from madkv.errors import MadKVError, Rejected, Removed
+from madkv.host.local_addresses import LOOPBACK
 from madkv.limits import CONNECTIONS_MAX
-from madkv.local_addresses import LOOPBACK
 from madkv.machine.child import ParentPipe
 from madkv.machine.data_directory import DataDirectory
 from madkv.machine.decision import Request
 from madkv.machine.pipe import Exit, Pipe
 from madkv.machine.startup import Startup
+from madkv.model.addresses import Address
 from madkv.node.node import Node
 from madkv.node.process import EXIT_REMOVED
 from madkv.node.replica_host import Dependencies, ReplicaHost

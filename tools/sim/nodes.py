@@ -10,27 +10,37 @@ from typing import Any, NoReturn
 import attrs
 from twisted.internet.defer import Deferred, fail, succeed
 
-from madkv.addresses import Address
 from madkv.client.api import ReactorDriver
 from madkv.errors import MadKVError, Rejected, WrongPartition
 from madkv.levels import LATEST
 from madkv.limits import CONNECTIONS_MAX
 from madkv.manager import manager
 from madkv.manager.placement import ClusterFSM
+from madkv.model.addresses import Address
+from madkv.model.partitions import MANAGERS
+from madkv.model.ranges import KeyRange
+from madkv.model.settings import Settings
 from madkv.node import node
 from madkv.node.options import Setup
 from madkv.node.replica_host import Dependencies, ReplicaHost
-from madkv.partitions import MANAGERS
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.core import RaftCore
 from madkv.raft.messages import Message
-from madkv.ranges import KeyRange
 from madkv.replica.disk import Done, Work
 from madkv.replica.interfaces import Tuning
 from madkv.rpc.admission import Admission
 from madkv.server import clustered as server
-from madkv.settings import Settings
-from madkv.state.operations import Operation, Own, Result, WriteBatch
+from madkv.state.operations import (
+    AssignRanges,
+    BootstrapCluster,
+    Demote,
+    ForceNewCluster,
+    Operation,
+    Promote,
+    Result,
+    RetireDisk,
+    WriteBatch,
+)
 from madkv.state.state_machine import StateMachine
 from madkv.storage.directory import Identity
 from madkv.storage.overlay import OverlaidPairs
@@ -47,6 +57,14 @@ CHANGES_BYTES = 2000
 """Size of a replica's watch history in bytes, per pair in a scan page."""
 POWER_LOST_CHANCE = 0.3
 """Probability that a crash is a power loss, in which case the peers of its connections are not notified."""
+_LABELS: dict[type[Operation], str] = {
+    BootstrapCluster: "Found",
+    RetireDisk: "Vacate",
+    Promote: "Appoint",
+    Demote: "Dismiss",
+    ForceNewCluster: "GoAlone",
+}
+"""The labels under which the printed counts list these operations. All others are listed by their class's name."""
 
 
 class Node(Machine):
@@ -173,10 +191,10 @@ class Node(Machine):
     def state(self) -> tuple[Any, ...]:
         """Return the whole replicated state."""
         assert self.replica is not None
-        machine = self.replica.state_machine
-        if isinstance(machine, ClusterFSM):
-            founding = machine.founded, machine.slots, machine.first_configurations, machine.addresses, machine.epoch
-            return *founding, machine.time_ms, machine.level, machine.rights
+        fsm = self.replica.state_machine
+        if isinstance(fsm, ClusterFSM):
+            founding = fsm.founded, fsm.slots, fsm.first_configurations, fsm.addresses, fsm.epoch
+            return *founding, fsm.time_ms, fsm.level, fsm.rights
         return super().state()
 
     def __str__(self) -> str:
@@ -338,17 +356,17 @@ class SimulatedServer(_Simulated, server.ClusteredServer):
         group = self.place.group
 
         def moment() -> Moment | None:
-            index = machine.last_applied
+            index = fsm.last_applied
             if index > group.noted[0]:
-                group.noted = index, machine
-            return (group.name, index) if group.noted == (index, machine) else None
+                group.noted = index, fsm
+            return (group.name, index) if group.noted == (index, fsm) else None
 
         noted: Any = RecordingPairs(pairs, group.key_history, moment)
-        machine: Any = super().create_fsm(noted)
-        noted.record_hidden_keys(machine)
-        machine.history.scanned_max = self._scan_page_pairs
-        machine.history.bytes_max = CHANGES_BYTES * machine.history.scanned_max
-        return machine
+        fsm: Any = super().create_fsm(noted)
+        noted.record_hidden_keys(fsm)
+        fsm.history.scanned_max = self._scan_page_pairs
+        fsm.history.bytes_max = CHANGES_BYTES * fsm.history.scanned_max
+        return fsm
 
     def driver(self) -> ReactorDriver:
         """Return the driver for requests to other partitions, with deterministic client ids and time."""
@@ -480,19 +498,19 @@ class NodeGroup(Group):
         replica = self.nodes[by.replica].replica
         if replica is None:
             return
-        machine = replica.state_machine
-        if isinstance(machine, ClusterFSM):
-            self._check_cluster(machine)
-        elif isinstance(operation, Own):
-            assert isinstance(machine, StateMachine)
-            ownership = machine.ownership
+        fsm = replica.state_machine
+        if isinstance(fsm, ClusterFSM):
+            self._check_cluster(fsm)
+        elif isinstance(operation, AssignRanges):
+            assert isinstance(fsm, StateMachine)
+            ownership = fsm.ownership
             known = self.owned.setdefault(ownership.epoch, ownership.ranges)
             assert known == ownership.ranges, f"{self.name} owns conflicting ranges in epoch {ownership.epoch}"
             self.owns(self)
         else:
             for _, _, key, of_write in each_write(operation, outcome):
-                assert isinstance(machine, StateMachine)
-                ranges = self.owned.get(machine.ownership.epoch, ())
+                assert isinstance(fsm, StateMachine)
+                ranges = self.owned.get(fsm.ownership.epoch, ())
                 is_owned = any(key in each for each in ranges)
                 assert is_owned or isinstance(of_write, WrongPartition), (
                     f"{self.name} accepted {key!r} without owning it"
@@ -508,14 +526,14 @@ class NodeGroup(Group):
                 if isinstance(of_write, MadKVError):
                     counts[f"cluster: {type(of_write).__name__}"] += 1
         elif self.is_managers:
-            kind = f"cluster: {type(operation).__name__}"
+            kind = f"cluster: {_LABELS.get(type(operation), type(operation).__name__)}"
             counts[f"{kind} refused" if isinstance(outcome, MadKVError) else kind] += 1
 
-    def _check_cluster(self, machine: ClusterFSM) -> None:
-        for partition, first in machine.first_configurations.items():
+    def _check_cluster(self, fsm: ClusterFSM) -> None:
+        for partition, first in fsm.first_configurations.items():
             known = self._firsts.setdefault(partition, first)
             assert known == first, f"the first configuration of {partition} was {known}, and is {first}"
-        for at, slot in machine.slots.items():
+        for at, slot in fsm.slots.items():
             disks = self._disks.setdefault(at, [])
             if not disks or disks[-1] != slot.disk:
                 assert slot.disk not in disks, f"a disk of slot {at} is used again after it was replaced"

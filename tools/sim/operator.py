@@ -9,10 +9,10 @@ from twisted.internet.defer import Deferred
 from twisted.internet.error import ConnectError, ConnectionClosed
 from twisted.python.failure import Failure
 
-from madkv.addresses import Address
 from madkv.errors import Interrupted, NotLeader, ProtocolError, Refused, Rejected
 from madkv.manager.placement import ClusterFSM
 from madkv.manager.slot import Slot
+from madkv.model.addresses import Address
 from madkv.rpc.client import RPCClientProtocol, dial
 from madkv.wire import codec
 from madkv.wire.boxes import Box, field
@@ -84,11 +84,11 @@ class Operator:
         disk = node.member.disk
         at = 0
         while True:
-            machine = self._stable_state()
-            present = None if machine is None else machine.slots.get(slot)
-            if machine is not None and (present is None or present.is_vacant or present.disk == disk):
+            fsm = self._stable_state()
+            present = None if fsm is None else fsm.slots.get(slot)
+            if fsm is not None and (present is None or present.is_vacant or present.disk == disk):
                 break
-            if machine is not None:
+            if fsm is not None:
                 assert isinstance(present, Slot)
                 try:
                     await self._ask(self._addresses[at], codec.REPLACE_DISK, field(b"node", str(node).encode()))
@@ -135,9 +135,9 @@ class Operator:
         leader = self._managers.leader
         if leader is None or leader.replica is None or leader.replica.state_machine.last_applied < last:
             return None
-        machine = leader.replica.state_machine
-        assert isinstance(machine, ClusterFSM)
-        return None if machine.founded is None else machine
+        fsm = leader.replica.state_machine
+        assert isinstance(fsm, ClusterFSM)
+        return None if fsm.founded is None else fsm
 
 
 class _AnswerLost(Exception):

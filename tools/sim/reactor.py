@@ -23,7 +23,7 @@ from twisted.internet.interfaces import IReactorPluggableNameResolver, IReactorT
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from madkv.rights import Identity
+from madkv.model.rights import Identity
 from tools.sim.world import LocalClock, ScheduledCall, World
 
 RESEND_SECONDS_MIN = 0.2

@@ -21,11 +21,11 @@ from twisted.internet.task import deferLater
 
 from madkv.errors import MadKVError
 from madkv.levels import LATEST
+from madkv.model.partitions import MANAGERS
+from madkv.model.rights import Identity, Row, Table, key_hash
+from madkv.model.roles import CLIENT, OPERATOR, SCHEME, name_of
 from madkv.operate import rights as edits
-from madkv.operate.groups import at_leader
-from madkv.partitions import MANAGERS
-from madkv.rights import Identity, Row, Table, key_hash
-from madkv.tls import CLIENT, OPERATOR, SCHEME, name_of
+from madkv.operate.admin_client import at_leader
 from madkv.wire import codec
 from madkv.wire.boxes import Box
 from tools.linearizability.checker import Verdict, check

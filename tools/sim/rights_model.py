@@ -1,7 +1,7 @@
 """What simulated programs may do at each moment, judged only from what their operator has requested and been told.
 
 A call may be decided under any version of the table from the last one that its partition had acknowledged when the call
-began, to the last one that the operator had sent when it ended. This model shares no code with `madkv.rights`.
+began, to the last one that the operator had sent when it ended. This model shares no code with `madkv.model.rights`.
 """
 
 import re

@@ -79,19 +79,19 @@ class RecordingPairs:
             self._key_history.note(key, None, moment)
         return existed
 
-    def record_hidden_keys(self, machine: Any) -> None:
+    def record_hidden_keys(self, fsm: Any) -> None:
         """After each entry that this state machine applies, record expired keys as absent, even if still stored."""
-        apply = machine.apply
+        apply = fsm.apply
 
         def recorded(*entry: Any) -> Any:
             result = apply(*entry)
-            if machine.expiry.has_hidden and (moment := self._moment()):
+            if fsm.expiry.has_hidden and (moment := self._moment()):
                 for key, _ in self._pairs.pairs():
-                    if machine.expiry.is_hidden(key):
+                    if fsm.expiry.is_hidden(key):
                         self._key_history.note(key, None, moment)
             return result
 
-        machine.apply = recorded
+        fsm.apply = recorded
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._pairs, name)

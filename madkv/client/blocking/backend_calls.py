@@ -12,7 +12,7 @@ from madkv.client.coordination.operations import delete_range
 from madkv.client.coordination.store_ops import StoreOps
 from madkv.client.io.fast_path import FastPath
 from madkv.errors import MadKVError, TimedOut
-from madkv.partitions import MANAGERS, PartitionMap
+from madkv.model.partitions import MANAGERS, PartitionMap
 
 CATCH_UP_SECONDS = 0.001
 """How long a probe handles the events since its last run, so that new reads do not join a failed connection."""

@@ -13,8 +13,6 @@ from functools import partial
 from types import CoroutineType
 from typing import Any, Self, TypeVar
 
-from madkv.addresses import Address
-from madkv.arguments import ValuesByKey, as_seconds, check_key, check_keys, check_pairs, check_scan, check_value
 from madkv.client.base import BaseClient
 from madkv.client.blocking.background import Background
 from madkv.client.blocking.leases import BlockingLease, BlockingLock, BlockingSemaphore, call_in_thread
@@ -44,6 +42,8 @@ from madkv.client.core.pairs import Pages, PairsIterator
 from madkv.client.io.fast_path import FastPath
 from madkv.client.io.system import process_mark
 from madkv.errors import InUse, InvalidArgument
+from madkv.model.addresses import Address
+from madkv.model.arguments import ValuesByKey, as_seconds, check_key, check_keys, check_pairs, check_scan, check_value
 from madkv.tls import TLSFiles
 from madkv.wire.codec import Pair
 from madkv.wire.writes import DELETE, PUT, SWAP

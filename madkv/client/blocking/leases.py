@@ -11,7 +11,6 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Self
 
-from madkv.arguments import as_seconds, check_key
 from madkv.client.blocking.background import Background
 from madkv.client.blocking.green import Opener
 from madkv.client.coordination.leases import Lease
@@ -22,6 +21,7 @@ from madkv.client.core.link import SingleFlight
 from madkv.client.io.interrupts import is_from_signal_handler
 from madkv.errors import Abandoned, MadKVError
 from madkv.limits import RELEASE_SECONDS_MAX
+from madkv.model.arguments import as_seconds, check_key
 
 
 def call_in_thread(callback: Callable[[], object], name: str) -> None:

@@ -1,8 +1,8 @@
 """The per-process state shared by all threads that use one blocking client.
 
-It owns the topology, the connection pools, and the background thread with its locks, leases and live copies. Like the
-pool, it uses no mutex. If two threads create the same object, each tries to publish its own with `dict.setdefault`, and
-the loser of the race discards it.
+It owns the routing table, the connection pools, and the background thread with its locks, leases and live copies. Like
+the pool, it uses no mutex. If two threads create the same object, each tries to publish its own with `dict.setdefault`,
+and the loser of the race discards it.
 
 A `lease.put` or `set_value` runs on the background thread, and continues there if its caller is interrupted or times
 out. To keep writes in order, the next write to its key waits for it, and so does any transaction, `put_many` or
@@ -22,14 +22,14 @@ from madkv.client.blocking.background import Background, BackgroundWrites
 from madkv.client.blocking.inherited import close_inherited
 from madkv.client.blocking.pool import Pool, WatchPool, next_serial
 from madkv.client.core.inflight import CallsInFlight
-from madkv.client.core.topology import KnownAddresses, Topology
+from madkv.client.core.topology import KnownAddresses, RoutingTable
 from madkv.client.io.event_loop import Loop
 from madkv.client.io.fast_path import FastPath
 from madkv.client.io.interrupts import is_caller, is_in_signal_handler
 from madkv.client.io.system import process_mark
 from madkv.errors import Abandoned
 from madkv.limits import CLOSE_SECONDS_MAX
-from madkv.partitions import PartitionMap
+from madkv.model.partitions import PartitionMap
 
 
 class ProcessState:
@@ -41,7 +41,7 @@ class ProcessState:
         self.process = process_mark()
         self._new_loop = new_loop
         self._notice = notice
-        self._topology = Topology(addresses)
+        self._routing_table = RoutingTable(addresses)
         self._abandoned_sessions: dict[tuple[int, int], bytes | None] = {}  # see `Groups.abandoned_sessions`
         # The pools get only a weak reference, because a cycle would keep an unreferenced client's sockets open.
         self._new_path = partial(ProcessState._open_path, proxy(self))
@@ -65,7 +65,7 @@ class ProcessState:
         """Return this object, or its replacement if the process has forked. All threads get the same replacement."""
         if self.process == process_mark():
             return self
-        new = ProcessState(self._topology.addresses, self._new_loop, self._notice)
+        new = ProcessState(self._routing_table.addresses, self._new_loop, self._notice)
         new._is_used = self._is_used
         close_inherited()
         return self._children.setdefault(new.process, new)
@@ -78,7 +78,7 @@ class ProcessState:
         self._is_used = True
         loop = self._new_loop()
         # `close` shuts down the connections of an abandoned loop, which must not be reported as an outage.
-        calls = CallsInFlight(loop, self._topology, None, lambda line: loop.is_abandoned or notice(line))
+        calls = CallsInFlight(loop, self._routing_table, None, lambda line: loop.is_abandoned or notice(line))
         calls.abandoned_sessions = self._abandoned_sessions
         return FastPath(loop, calls)
 
@@ -89,7 +89,7 @@ class ProcessState:
     @property
     def partition_map(self) -> PartitionMap | None:
         """The newest map that a manager has sent."""
-        return self._topology.map
+        return self._routing_table.map
 
     def watch_pool(self, watch: object) -> WatchPool:
         """Return the pool of a watch. It is dropped when `watch` is garbage-collected."""
@@ -158,7 +158,7 @@ class ProcessState:
         if not is_last:
             return
         self.pool.check_not_interrupted()
-        self._topology = Topology(self._topology.addresses)
+        self._routing_table = RoutingTable(self._routing_table.addresses)
         if since is None:
             for pool in self._watches.copy().values():
                 if pool.reader != _thread.get_ident() or is_in_signal_handler():

@@ -6,7 +6,6 @@ from collections.abc import Callable, Mapping
 from datetime import timedelta
 from typing import Any, Generic, Self
 
-from madkv.arguments import as_seconds
 from madkv.client.blocking.background import Background
 from madkv.client.blocking.green import Opener
 from madkv.client.blocking.pool import WatchPool
@@ -16,6 +15,7 @@ from madkv.client.core.inflight import CallsInFlight
 from madkv.client.io.fast_path import FastPath
 from madkv.errors import Abandoned, InUse
 from madkv.limits import RELEASE_SECONDS_MAX
+from madkv.model.arguments import as_seconds
 
 
 class _PoolKey:

@@ -168,7 +168,7 @@ class SuspendedLeases:
             grant.expires_at = 0.0  # for `is_held` in later exit handlers
         loop = self._new_loop()
         loop.deadline = deadline
-        calls = CallsInFlight(loop, self._calls.router.topology, None, lambda line: None)
+        calls = CallsInFlight(loop, self._calls.router.routing_table, None, lambda line: None)
         try:
             loop.run(loop.gather([revoke(grant, StoreOps(calls)) for grant in grants]))
             loop.run(calls.close())

@@ -32,5 +32,5 @@ def take_key_info(answer: Box) -> KeyInfo:
 
 
 def encoded_deadline(info: KeyInfo) -> int:
-    """Return a key's deadline in the form that `Checks.deadline_check` takes."""
+    """Return a key's deadline in the form that `ReadSet.deadline_check` takes."""
     return LEASED if info.is_leased else info.deadline or NO_TTL

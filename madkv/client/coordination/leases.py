@@ -16,7 +16,6 @@ from functools import partial
 from typing import Any, Self
 from weakref import WeakMethod, ref
 
-from madkv.arguments import check_key, check_seconds, check_value
 from madkv.client.coordination.store_ops import BackgroundJob, StoreOps
 from madkv.client.coordination.transactions import execute
 from madkv.client.coordination.waiters import Waiters
@@ -38,7 +37,8 @@ from madkv.limits import (
     RETRY_SECONDS_MAX,
     RETRY_SECONDS_MIN,
 )
-from madkv.wire.transactions import Change, Checks, decode_number, encode_number
+from madkv.model.arguments import check_key, check_seconds, check_value
+from madkv.wire.transactions import Change, ReadSet, decode_number, encode_number
 from madkv.wire.writes import GRANT, RENEW, REVOKE
 
 CLOCK_ERROR = 0.001
@@ -169,7 +169,7 @@ class Lease:
     async def _put(self, key: bytes | str, value: bytes | str) -> None:
         key, value = check_key(key), check_value(value)
         grant, ops = await self._grant_for(key)
-        if not (await execute(ops.ordinary, Checks(), [Change(key, value, grant.number)])).is_done:
+        if not (await execute(ops.ordinary, ReadSet(), [Change(key, value, grant.number)])).is_done:
             self._lose(grant)
             self.check()
 

@@ -12,11 +12,11 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Self, TypeVar, cast, overload
 from weakref import ref
 
-from madkv.arguments import ValuesByKey
 from madkv.client.coordination.waiters import Waiters
 from madkv.client.coordination.watches import Change, Watch, WatchedRange
 from madkv.client.core.inflight import CallsInFlight
 from madkv.errors import Abandoned, InUse, InvalidArgument
+from madkv.model.arguments import ValuesByKey
 
 if TYPE_CHECKING:
     T = TypeVar("T")

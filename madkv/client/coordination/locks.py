@@ -10,14 +10,14 @@ import math
 from collections.abc import Callable
 from datetime import timedelta
 
-from madkv.arguments import check_key, check_seconds, check_value
 from madkv.client.coordination.leases import AsyncLease, Grant, Lease
 from madkv.client.coordination.store_ops import StoreOps
 from madkv.client.coordination.transactions import execute
 from madkv.client.coordination.waiters import Waiters
 from madkv.errors import InvalidArgument, LockLost, LockTaken, LockTimedOut, TimedOut, shown
 from madkv.limits import WATCH_SECONDS_MAX
-from madkv.wire.transactions import Change, Checks, decode_number, encode_number
+from madkv.model.arguments import check_key, check_seconds, check_value
+from madkv.wire.transactions import Change, ReadSet, decode_number, encode_number
 
 NO_RESPONSE = "no answer in time"
 NUMBER_BYTES = len(encode_number(0))
@@ -106,7 +106,7 @@ class Lock(Lease):
             self._holder = None
             grant = await self._grant(ops, self.name)
             self._grants.append(grant)
-            checks = Checks()
+            checks = ReadSet()
             checks.value_check(self.name, None)
             verdict = await execute(ops, checks, [Change(self.name, self._value, grant.number, is_stamped=True)])
             if verdict.is_done:
@@ -160,7 +160,7 @@ class Lock(Lease):
         assert ops is not None
         entry, expected = encode_number(self.token) + value, self.entry
         while True:
-            checks = Checks()
+            checks = ReadSet()
             checks.value_check(self.name, expected)
             verdict = await execute(ops, checks, [Change(self.name, entry, grant.number)])
             if verdict.is_done:

@@ -4,15 +4,15 @@ from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from typing import TypeVar
 
-from madkv.arguments import check_key, check_pairs, check_ttl, check_value, range_of
 from madkv.client.coordination.store_ops import StoreOps
 from madkv.client.coordination.transactions import execute
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.core.write_queue import Write
 from madkv.errors import InvalidArgument, MadKVError, OutcomeUnknown, OutOfFiles, Rejected
+from madkv.model.arguments import check_key, check_pairs, check_ttl, check_value, range_of
 from madkv.wire.transactions import (
     Change,
-    Checks,
+    ReadSet,
     decode_deleted,
     encode_addition,
     encode_expiring,
@@ -108,7 +108,7 @@ async def compare_and_swap(
     """Implement `BlockingClient.compare_and_swap`."""
     key, ttl_ms = check_key(key), check_ttl(seconds)
     expected, value = (None if each is None else check_value(each) for each in (expected, value))
-    checks = Checks()
+    checks = ReadSet()
     checks.value_check(key, expected)
     return (await execute(ops, checks, [Change(key, value, ttl_ms=0 if value is None else ttl_ms)])).is_done
 

@@ -12,13 +12,13 @@ release therefore wakes about `count` waiters, however long the queue is.
 import re
 from typing import Any
 
-from madkv.arguments import check_key
 from madkv.client.coordination.locks import NUMBER_BYTES, AsyncLock, Lock
 from madkv.client.coordination.store_ops import StoreOps
 from madkv.client.coordination.transactions import execute
 from madkv.errors import InvalidArgument, shown
+from madkv.model.arguments import check_key
 from madkv.wire.pages import PageRange
-from madkv.wire.transactions import Change, Checks, decode_number, encode_number
+from madkv.wire.transactions import Change, ReadSet, decode_number, encode_number
 
 SUFFIX = b"/%016x"
 SUFFIX_PATTERN = re.compile(rb"/([0-9a-f]{16})")
@@ -89,7 +89,7 @@ class Semaphore(Lock):
         self._grants.append(grant)
         self.name = self._semaphore + SUFFIX % grant.number
         change = Change(self.name, self._value, grant.number, is_stamped=True)
-        self.token = (await execute(ops, Checks(), [change])).token
+        self.token = (await execute(ops, ReadSet(), [change])).token
         self.entry = encode_number(self.token) + self._value
         self._renew(grant)  # even while waiting
 

@@ -30,7 +30,7 @@ from madkv.limits import (
     READ_KEYS_MAX,
     TURN_RANGES_MAX,
 )
-from madkv.partitions import MANAGERS
+from madkv.model.partitions import MANAGERS
 from madkv.wire import codec
 from madkv.wire.boxes import field
 from madkv.wire.changes import WatchRange

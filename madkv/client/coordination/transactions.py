@@ -19,7 +19,6 @@ from itertools import chain
 from types import BuiltinMethodType, CellType, FunctionType, MethodType
 from typing import TypeVar
 
-from madkv.arguments import check_key, check_scan, check_ttl, check_value
 from madkv.client.coordination.key_info import KeyInfo, encoded_deadline
 from madkv.client.coordination.store_ops import Prefetched, StoreOps, Turn
 from madkv.client.coordination.transaction_base import Lease as Lease
@@ -34,6 +33,7 @@ from madkv.limits import (
     TRANSACTION_BYTES_MAX,
     TRANSACTION_READ_BYTES_MAX,
 )
+from madkv.model.arguments import check_key, check_scan, check_ttl, check_value
 from madkv.wire.codec import Pair
 from madkv.wire.pages import PageRange
 from madkv.wire.transactions import (
@@ -42,7 +42,7 @@ from madkv.wire.transactions import (
     PAIR_READ_BYTES,
     RANGE_READ_BYTES,
     Change,
-    Checks,
+    ReadSet,
     Verdict,
     decode_verdict,
     encode_transaction,
@@ -101,7 +101,7 @@ class AsyncTransaction(Transaction):
         self._leases: dict[bytes, Lease | None] = {}
         self._ttls_ms: dict[bytes, int] = {}  # the new TTL of each written key; 0 or absent for none
         self._written_bytes = 0  # the size of `_written`
-        self._read_bytes = 0  # the cost of validating the reads; see Checks.read_bytes
+        self._read_bytes = 0  # the cost of validating the reads; see ReadSet.read_bytes
         self._is_finished = False
         self.failures: list[BaseException] = []
         """The errors raised by requests to the store, as opposed to those raised by the function itself."""
@@ -320,7 +320,7 @@ class AsyncTransaction(Transaction):
         `leases` maps attached keys to their lease numbers.
         """
         group_of = self._ops.group_of
-        rw_sets: defaultdict[int, ReadWriteSet] = defaultdict(lambda: (Checks(), []))
+        rw_sets: defaultdict[int, ReadWriteSet] = defaultdict(lambda: (ReadSet(), []))
         coordinator = rw_sets[group_of(self._first or b"")]
         for key, value in self._values.items():
             rw_sets[group_of(key)][0].value_check(key, value)
@@ -381,7 +381,7 @@ async def _number(lease: Lease | None, key: bytes) -> int:
     return KEPT if lease is None else await lease.number_for(key)
 
 
-async def execute(ops: StoreOps, checks: Checks, changes: list[Change]) -> Verdict:
+async def execute(ops: StoreOps, checks: ReadSet, changes: list[Change]) -> Verdict:
     """Atomically validate `checks` and apply `changes`. Raises InvalidArgument if a limit is exceeded."""
     data = encode_transaction(checks, changes)
     _check_size(len(data))

@@ -22,7 +22,7 @@ from madkv.limits import SESSION_CALLS_MAX
 from madkv.wire import codec
 from madkv.wire.boxes import blob
 from madkv.wire.pending_calls import Caller
-from madkv.wire.transactions import Change, Checks, Verdict, decode_verdict
+from madkv.wire.transactions import Change, ReadSet, Verdict, decode_verdict
 from madkv.wire.two_phase import (
     RESOLVE_ABORT,
     RESOLVE_COMMIT,
@@ -34,7 +34,7 @@ from madkv.wire.two_phase import (
 )
 from madkv.wire.writes import COMMIT, PREPARE
 
-ReadWriteSet = tuple[Checks, list[Change]]
+ReadWriteSet = tuple[ReadSet, list[Change]]
 """A transaction's read set and write set in one group."""
 CONCURRENT_MAX = SESSION_CALLS_MAX // 4
 """The maximum number of concurrent two-phase commits per client.

@@ -18,7 +18,6 @@ from functools import partial
 from itertools import chain, starmap
 from typing import Any, Generic, NamedTuple, Self, TypeVar
 
-from madkv.arguments import range_of
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.core.router import Router
 from madkv.errors import (
@@ -31,6 +30,7 @@ from madkv.errors import (
     WrongPartition,
 )
 from madkv.limits import KEY_BYTES_MAX, WATCH_SECONDS_MAX
+from madkv.model.arguments import range_of
 from madkv.wire import codec
 from madkv.wire.boxes import Box
 from madkv.wire.changes import WatchRange, decode_changes

@@ -12,7 +12,7 @@ if TYPE_CHECKING:  # importing `typing` would double the line client's start-up 
     from collections.abc import Awaitable, Callable, Coroutine
     from typing import Any, Protocol, TypeVar
 
-    from madkv.addresses import Address
+    from madkv.model.addresses import Address
     from madkv.wire.pending_calls import Caller
 
     T = TypeVar("T")

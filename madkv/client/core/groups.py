@@ -18,7 +18,7 @@ from madkv.client.core.router import Router
 from madkv.client.core.tasks import TaskTracker
 from madkv.errors import Abandoned, Busy, MadKVError, ProtocolError, TimedOut, Unauthorized, WrongPartition
 from madkv.limits import FIRST_ATTEMPT_SECONDS, NOTICE_THROTTLE_SECONDS, STALL_SECONDS
-from madkv.partitions import MANAGERS, group_name
+from madkv.model.partitions import MANAGERS, group_name
 from madkv.wire import codec
 
 TYPE_CHECKING = False
@@ -26,9 +26,9 @@ if TYPE_CHECKING:  # importing `typing` would double the line client's start-up 
     from collections.abc import Awaitable, Callable
     from typing import Any, TypeVar
 
-    from madkv.addresses import Address
     from madkv.client.core.driver import Driver, TaskHandle
     from madkv.client.core.session import Session
+    from madkv.model.addresses import Address
     from madkv.wire.boxes import Box
     from madkv.wire.pending_calls import Caller
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from functools import partial
 
-from madkv.arguments import ValuesByKey, check_key, check_keys, check_scan, check_value
 from madkv.client.core.groups import Groups
 from madkv.client.core.retry import jitter_of
 from madkv.client.core.router import Router
@@ -17,6 +16,7 @@ from madkv.client.core.write_queue import Write
 from madkv.client.core.writer import MAY_STILL_APPLY, Writer
 from madkv.errors import MadKVError, Rejected, WrongPartition
 from madkv.limits import CLOSE_SECONDS_MAX, READ_KEYS_MAX, VALUE_BYTES_MAX
+from madkv.model.arguments import ValuesByKey, check_key, check_keys, check_scan, check_value
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field
 from madkv.wire.keys import encode_keys
@@ -28,11 +28,11 @@ if TYPE_CHECKING:  # importing `typing` would double the line client's start-up 
     from collections.abc import Callable, Coroutine, Iterable
     from typing import Any, TypeVar
 
-    from madkv.addresses import Address
     from madkv.client.core.driver import Driver
     from madkv.client.core.groups import Failed
     from madkv.client.core.session import Session
-    from madkv.client.core.topology import Topology
+    from madkv.client.core.topology import RoutingTable
+    from madkv.model.addresses import Address
     from madkv.wire.pages import PageRange
     from madkv.wire.pending_calls import Caller
     from madkv.wire.turns import Footprint, Range
@@ -113,7 +113,7 @@ class CallsInFlight(Groups):
     def __init__(
         self,
         driver: Driver,
-        server: str | Address | Topology | None,
+        server: str | Address | RoutingTable | None,
         managers: str | Iterable[str | Address] | None,
         notice: Callable[[str], object],
     ) -> None:
@@ -313,7 +313,7 @@ class CallsInFlight(Groups):
     def _dedicated_calls(self, purpose: str) -> CallsInFlight:
         calls = self._dedicated.get(purpose)
         if calls is None:
-            calls = self._dedicated[purpose] = CallsInFlight(self.driver, self.router.topology, None, self.notice)
+            calls = self._dedicated[purpose] = CallsInFlight(self.driver, self.router.routing_table, None, self.notice)
             calls.closed = calls.is_dropped = self.closed
             calls.on_unreachable = self.on_unreachable
             calls.wait_timeout = self.wait_timeout

@@ -11,8 +11,8 @@ if TYPE_CHECKING:  # importing `typing` would double the line client's start-up 
     from collections.abc import Callable, Coroutine
     from typing import Any
 
-    from madkv.addresses import Address
     from madkv.client.core.driver import Driver, TaskHandle
+    from madkv.model.addresses import Address
     from madkv.wire.boxes import Box
     from madkv.wire.pending_calls import Caller
 

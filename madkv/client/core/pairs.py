@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections import deque
 
-from madkv.arguments import range_of
 from madkv.errors import InUse, InvalidArgument
+from madkv.model.arguments import range_of
 from madkv.wire.pages import PageRange
 
 TYPE_CHECKING = False

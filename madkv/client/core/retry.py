@@ -38,7 +38,7 @@ from madkv.limits import (
     RETRY_SECONDS_MAX,
     RETRY_SECONDS_MIN,
 )
-from madkv.partitions import MANAGERS
+from madkv.model.partitions import MANAGERS
 
 WRONG_NODE_ERRORS = Rejected, VersionMismatch
 """Errors that mean the node at a replica's address is the wrong one, or speaks another protocol version."""

@@ -11,8 +11,7 @@ if it has heard of new machines.
 
 from collections.abc import Container, Iterable
 
-from madkv.addresses import Address, show_address
-from madkv.client.core.topology import KnownAddresses, Topology
+from madkv.client.core.topology import KnownAddresses, RoutingTable
 from madkv.errors import (
     NotLeader,
     ProtocolError,
@@ -23,7 +22,8 @@ from madkv.errors import (
 from madkv.limits import (
     MAP_REFRESH_SECONDS_MIN,
 )
-from madkv.partitions import MANAGERS, PartitionMap
+from madkv.model.addresses import Address, show_address
+from madkv.model.partitions import MANAGERS, PartitionMap
 from madkv.wire import codec
 from madkv.wire.boxes import Box
 
@@ -41,10 +41,14 @@ class Router:
     becomes the first manager to query.
     """
 
-    def __init__(self, server: str | Address | Topology | None, managers: str | Iterable[str | Address] | None) -> None:
-        """Accept the same arguments as KnownAddresses. Alternatively, `server` is an existing Topology to share."""
-        self.topology = server if isinstance(server, Topology) else Topology(KnownAddresses(server, managers))
-        self._known = known = self.topology.addresses
+    def __init__(
+        self, server: str | Address | RoutingTable | None, managers: str | Iterable[str | Address] | None
+    ) -> None:
+        """Accept the same arguments as KnownAddresses. Alternatively, `server` is an existing RoutingTable to share."""
+        self.routing_table = (
+            server if isinstance(server, RoutingTable) else RoutingTable(KnownAddresses(server, managers))
+        )
+        self._known = known = self.routing_table.addresses
         self._managers = known.managers
         self.is_single = False
         self.map: PartitionMap | None = None
@@ -61,14 +65,14 @@ class Router:
         self._preferred: dict[int, int] = {}  # per group: the replica to try first
         self._wrong_nodes: dict[tuple[int, int], str] = {}  # per replica: the last wrong-node error
         if self.catch_up():
-            leaders = self.topology.leaders.copy()
+            leaders = self.routing_table.leaders.copy()
             self._preferred = {group: to for group, to in leaders.items() if to < len(self.addresses(group))}
 
     # --- The map ------------------------------------------------------------------------------------------------------
 
     def catch_up(self) -> bool:
-        """Adopt the shared topology's map if it is newer than this router's. Return whether it was adopted."""
-        newest = self.topology.map
+        """Adopt the shared routing table's map if it is newer than this router's. Return whether it was adopted."""
+        newest = self.routing_table.map
         if newest is None or (self.map is not None and newest.epoch <= self.map.epoch):
             return False
         self.is_single, self.map = False, newest
@@ -119,7 +123,7 @@ class Router:
         if self.map is None or not self.map.epoch:
             return False
         known, self._managers_at_refresh = self._managers_at_refresh, len(self._managers)
-        return max(known, self.topology.managers_at_map) < len(self._managers)
+        return max(known, self.routing_table.managers_at_map) < len(self._managers)
 
     def update_map(self, response: Box) -> None:
         """Adopt the map in a manager's response.
@@ -142,8 +146,8 @@ class Router:
             # Keep using the address that worked. The server may not know it, for example if it runs in a container.
             partitions.replicas[0][0] = self._known.sole_address
         self.map = partitions
-        if self.topology.map is None or self.topology.map.epoch <= partitions.epoch:
-            self.topology.map, self.topology.managers_at_map = partitions, len(self._managers)
+        if self.routing_table.map is None or self.routing_table.map.epoch <= partitions.epoch:
+            self.routing_table.map, self.routing_table.managers_at_map = partitions, len(self._managers)
 
     @property
     def doubts_first_map(self) -> bool:
@@ -186,7 +190,7 @@ class Router:
     def fail_over(self, group: int, replica: int, to: int) -> None:
         """Redirect calls from the failed `replica` to replica `to`, unless they have been redirected already."""
         if self._preferred.get(group, 0) == replica:
-            self._preferred[group] = self.topology.leaders[group] = to
+            self._preferred[group] = self.routing_table.leaders[group] = to
 
     def avoid(self, silent: list[Address], in_use: Container[int]) -> None:
         """Make each group that is not `in_use` start with a replica away from these addresses and their hosts."""

@@ -3,13 +3,15 @@
 Each thread, watch and set of lock connections has its own `Router`, so that the map never changes in the middle of a
 routing decision. The routers publish what they learn here, and catch up when they are created and after a failure.
 Every update is a single assignment or append, so threads need no lock, and a fork cannot copy a partial update.
+
+A pickled client refers to `KnownAddresses` by this module's path, so the path must not change.
 """
 
 from collections.abc import Iterable
 
-from madkv.addresses import Address, parse_address, parse_addresses, show_address
 from madkv.errors import InvalidArgument
-from madkv.partitions import PartitionMap
+from madkv.model.addresses import Address, parse_address, parse_addresses, show_address
+from madkv.model.partitions import PartitionMap
 
 
 class KnownAddresses:
@@ -38,7 +40,7 @@ class KnownAddresses:
         self.managers.extend([address for address in addresses if address not in self.managers])
 
 
-class Topology:
+class RoutingTable:
     """The routing information shared by a client's routers. It is reset when the client is closed, forked or copied."""
 
     def __init__(self, addresses: KnownAddresses) -> None:

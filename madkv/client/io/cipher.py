@@ -3,10 +3,11 @@
 import socket
 import ssl
 
-from madkv.alternative_names import URI, alternative_names, texts
 from madkv.client.io.interrupts import is_from_signal_handler
 from madkv.errors import TLSError
-from madkv.tls import NO_TLS, NODES, certificate_error, explain, identities_among, role_mismatch
+from madkv.model.roles import NODES, identities_among, role_mismatch
+from madkv.rpc.alternative_names import URI, alternative_names, texts
+from madkv.tls import NO_TLS, certificate_error, explain
 
 RECORD_BYTES = 1 << 14
 """The most plaintext in one TLS record."""

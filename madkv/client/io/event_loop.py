@@ -43,8 +43,8 @@ if TYPE_CHECKING:  # importing typing would take as long as half of all other im
     from collections.abc import Callable, Coroutine, Generator
     from typing import Any, TypeVar
 
-    from madkv.addresses import Address
     from madkv.client.io.system import Poll
+    from madkv.model.addresses import Address
     from madkv.wire.pending_calls import Caller
 
     T = TypeVar("T")

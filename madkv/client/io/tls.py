@@ -7,7 +7,6 @@ import socket
 import ssl
 import time
 
-from madkv.addresses import Address
 from madkv.client.io.cipher import Cipher, names_of
 from madkv.client.io.connection import Connection
 from madkv.client.io.event_loop import READ_BYTES, Loop
@@ -15,6 +14,7 @@ from madkv.client.io.interrupts import is_from_signal_handler
 from madkv.client.io.system import READABLE
 from madkv.errors import InvalidArgument, TLSError
 from madkv.limits import CONNECT_SECONDS_MAX
+from madkv.model.addresses import Address
 from madkv.tls import NO_TLS, TLSFiles, read_pem
 
 

@@ -6,7 +6,7 @@ from typing import NamedTuple
 from madkv.errors import InvalidArgument
 from madkv.server.txn.lock_waits import LockWaits
 from madkv.server.txn.turns import Owner, Turn, TurnQueue
-from madkv.wire.transactions import DIGEST_BYTES, Check, Checks, Verdict, encode_verdict
+from madkv.wire.transactions import DIGEST_BYTES, Check, ReadSet, Verdict, encode_verdict
 from madkv.wire.turns import Range
 from madkv.wire.two_phase import check_participant, decode_commit, decode_prepare, encode_commit
 from madkv.wire.writes import COMMIT, PREPARE, Write
@@ -59,4 +59,4 @@ def _conflicting(commit: Write, key: bytes) -> Write:
     """
     kind, sequence, routed_by, value = commit
     impossible = Check(False, key, b"", 1, 0, bytes(DIGEST_BYTES))  # an empty value whose digest is zero
-    return kind, sequence, routed_by, encode_commit(decode_commit(value)[0], Checks([impossible]), [])
+    return kind, sequence, routed_by, encode_commit(decode_commit(value)[0], ReadSet([impossible]), [])

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from madkv.limits import KEY_BYTES_MAX
 from madkv.state.leases import Leases
-from madkv.wire.transactions import Change, Checks, decode_number, decode_range_delete
+from madkv.wire.transactions import Change, ReadSet, decode_number, decode_range_delete
 from madkv.wire.turns import Footprint, Range, key_range
 from madkv.wire.validation import read_write_set
 from madkv.wire.writes import GROUP, KEY, KINDS, LEASE, LEASED_KEYS, RANGE, TRANSACTION, Write
@@ -30,7 +30,7 @@ def footprint_of(write: Write, leases: Leases, now_ms: int) -> Footprint:
     return {}
 
 
-def _of_transaction(checks: Checks, changes: list[Change]) -> Footprint:
+def _of_transaction(checks: ReadSet, changes: list[Change]) -> Footprint:
     read = [(each.key, each.before or NO_END) if each.is_range else key_range(each.key) for each in checks]
     return dict.fromkeys(read, False) | {key_range(change.key): True for change in changes}
 

@@ -86,10 +86,10 @@ class _Waiters:
 class LockWaits:
     """The requests that are waiting for locks on one server."""
 
-    def __init__(self, clock: IReactorTime, machine: StateMachine) -> None:
+    def __init__(self, clock: IReactorTime, fsm: StateMachine) -> None:
         self._clock = clock
-        self._machine = machine
-        self.prepared = machine.prepared
+        self._fsm = fsm
+        self.prepared = fsm.prepared
         """The group's prepared transactions. While there are none, callers can skip this class."""
         self.resolver = Resolver(clock, self.prepared)
         self._waiters: dict[TransactionId, _Waiters] = {}
@@ -188,7 +188,7 @@ class LockWaits:
 
     def footprint(self, write: Write) -> Footprint:
         """Return the keys and ranges that a write accesses."""
-        return footprint_of(write, self._machine.leases, self._machine.time_ms)
+        return footprint_of(write, self._fsm.leases, self._fsm.time_ms)
 
     def holder_for(self, write: Write) -> TransactionId | None:
         """Return a transaction that this write must wait for."""
@@ -222,7 +222,7 @@ class LockWaits:
     def overdue(self, footprint: Footprint) -> bytes | None:
         """Return a key of a PREPARE's footprint that has expired and will be deleted as soon as it is unlocked."""
         for start, before in footprint:
-            for key in self._machine.leases.overdue_keys(start, before):
+            for key in self._fsm.leases.overdue_keys(start, before):
                 if (holder := self.prepared.holder_of(key)) is not None and not self._is_stalled(holder):
                     return start
         return None

@@ -16,11 +16,11 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.logger import Logger
 
-from madkv.addresses import Address
 from madkv.client.core.driver import Driver
 from madkv.client.core.inflight import CallsInFlight
 from madkv.errors import MadKVError
 from madkv.limits import SETTLE_STEPS_MAX
+from madkv.model.addresses import Address
 from madkv.replica.proposals import result_of
 from madkv.replica.replica import Replica
 from madkv.server.txn.lock_waits import LockWaits
@@ -153,9 +153,9 @@ class Recovery:
 
     def _limited_owner(self, transaction: TransactionId) -> bytes:
         """Return the owner of a prepared transaction if it is a limited program, which may have named any session."""
-        owner, machine = self._prepared.owners.get(transaction, b""), self._replica.state_machine
-        assert isinstance(machine, StateMachine)
-        return owner if is_limited(machine.rights, owner) else b""
+        owner, fsm = self._prepared.owners.get(transaction, b""), self._replica.state_machine
+        assert isinstance(fsm, StateMachine)
+        return owner if is_limited(fsm.rights, owner) else b""
 
     async def _in_batches(
         self, work: Callable[[int, list[Any]], Awaitable[None]], partition: int, items: list[Any]

@@ -7,7 +7,7 @@ from twisted.internet.endpoints import TCP4ClientEndpoint, connectProtocol
 from twisted.internet.protocol import Protocol, connectionDone
 from twisted.python.failure import Failure
 
-from madkv.addresses import parse_address
+from madkv.model.addresses import parse_address
 from tools.bench.peers import etcd_messages as etcd
 from tools.bench.peers.http2 import Connection, RpcError
 

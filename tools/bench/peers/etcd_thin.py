@@ -9,8 +9,8 @@ import sys
 from contextlib import closing
 from typing import Any
 
-from madkv.addresses import parse_address
 from madkv.client.io.event_loop import READ_BYTES
+from madkv.model.addresses import parse_address
 from tools.bench.peers.etcd_messages import STATUS, EtcdStore, StatusRequest, StatusResponse
 from tools.bench.peers.http2 import Connection, RpcError
 from tools.bench.peers.serving import serve

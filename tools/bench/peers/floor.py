@@ -18,7 +18,7 @@ from pathlib import Path
 
 import lmdb
 
-from madkv.addresses import parse_address
+from madkv.model.addresses import parse_address
 from tools.bench.peers import framed
 
 MAP_BYTES = 64 << 30

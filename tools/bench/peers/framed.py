@@ -9,7 +9,7 @@ import struct
 import sys
 from collections.abc import Iterable
 
-from madkv.addresses import parse_address
+from madkv.model.addresses import parse_address
 from tools.bench.peers.serving import serve
 
 PUT, SWAP, GET, DELETE, SCAN, LEADS = b"P", b"S", b"G", b"D", b"C", b"L"

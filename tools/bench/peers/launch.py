@@ -12,8 +12,8 @@ from pathlib import Path
 
 import attrs
 
+from madkv.host.ports import free_ports
 from madkv.pki import authority
-from madkv.ports import free_ports
 from tools.harness.service import START_SECONDS_MAX, Service, ServiceError, is_listening
 
 HOST = "127.0.0.1"

@@ -10,8 +10,8 @@ from typing import Any
 
 import redis
 
-from madkv.addresses import parse_address
 from madkv.errors import InvalidArgument
+from madkv.model.addresses import parse_address
 from tools.bench.peers.serving import serve
 
 ORDERED = "/ordered"

@@ -57,13 +57,13 @@ OWNERS: list[Mutation] = [
         PERMISSIONS,
         [("return False if _is_foreign(", "return None if _is_foreign(")],
     ),
-    ("a key is attached to another's lease", PERMISSIONS, [("if _is_foreign(rights, machine, lease):", NEVER)]),
+    ("a key is attached to another's lease", PERMISSIONS, [("if _is_foreign(rights, fsm, lease):", NEVER)]),
     ("the next lease is guessed", PERMISSIONS, [("return number > leases.token", "return False")]),
-    ("another's session is used", PERMISSIONS, [("machine.owner_of_session(session) == owner_of(rights)", "True")]),
+    ("another's session is used", PERMISSIONS, [("fsm.owner_of_session(session) == owner_of(rights)", "True")]),
     (
         "another's session is closed",
         AUTHORISER,
-        [("self._service.machine.owner_of_session(session) == owner_of(rights)", "True")],
+        [("self._service.fsm.owner_of_session(session) == owner_of(rights)", "True")],
     ),
     ("another's client id opens its session", AUTHORISER, [("blake2b(client_id + owner,", "blake2b(client_id,")]),
     (
@@ -133,7 +133,7 @@ REVOCATION: list[Mutation] = [
         [
             (
                 "        self._update_rights(assignment)\n",
-                "        self._machine.ownership.epoch and self._update_rights(assignment)\n",
+                "        self._fsm.ownership.epoch and self._update_rights(assignment)\n",
             ),
             ("and self._update_rights(assignment)  #", "and True  #"),
         ],

@@ -36,12 +36,12 @@ MUTATIONS: list[Mutation] = [
     (
         "the new key created on the machine that is removed",
         "operate/new_ca.py",
-        [("_ready_table(groups, disk)", '_ready_table(groups, b"")')],
+        [("_ready_table(admin, disk)", '_ready_table(admin, b"")')],
     ),
     (
         "a new CA unlists a machine that has just joined",
         "operate/new_ca.py",
-        [("groups.survey().statuses", "groups.cluster_status.statuses")],
+        [("admin.survey().statuses", "admin.cluster_status.statuses")],
     ),
     ("a machine that is off is not named", "operate/new_ca.py", [("in sorted(off - warned):", "in ():")]),
     (

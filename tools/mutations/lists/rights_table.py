@@ -17,7 +17,7 @@ MUTATIONS: list[Mutation] = [
     ),
     (
         "an open store compares no keys after a revocation",
-        "rights.py",
+        "model/rights.py",
         [("(self.is_closed or row.revocations > 0)", "self.is_closed")],
     ),
     (

@@ -158,10 +158,10 @@ MUTATIONS: list[tuple[str, str, list[tuple[str, str]]]] = [
         [
             (
                 'field(b"position", self.position)',
-                'field(b"position", self._position(self._machine.last_applied + 1))',
+                'field(b"position", self._position(self._fsm.last_applied + 1))',
             ),
             (
-                "changes.horizon <= index <= machine.last_applied:\n            return self._answer_fresh",
+                "changes.horizon <= index <= fsm.last_applied:\n            return self._answer_fresh",
                 "changes.horizon <= index:\n            return self._answer_fresh",
             ),
         ],
@@ -176,11 +176,11 @@ MUTATIONS: list[tuple[str, str, list[tuple[str, str]]]] = [
         "madkv/server/watches.py",
         [
             (
-                "not machine.history.horizon <= index <= machine.last_applied:",
-                "not machine.history.horizon <= index:",
+                "not fsm.history.horizon <= index <= fsm.last_applied:",
+                "not fsm.history.horizon <= index:",
             ),
             (
-                "not changes.horizon <= index <= machine.last_applied:\n            return self._answer_fresh",
+                "not changes.horizon <= index <= fsm.last_applied:\n            return self._answer_fresh",
                 "not changes.horizon <= index:\n            return self._answer_fresh",
             ),
         ],
@@ -229,13 +229,13 @@ MUTATIONS: list[tuple[str, str, list[tuple[str, str]]]] = [
         [
             (
                 "            self._proposals.enqueue(operation, callback)\n",
-                "            from madkv.wire.transactions import Checks, decode_transaction, encode_transaction\n"
+                "            from madkv.wire.transactions import ReadSet, decode_transaction, encode_transaction\n"
                 "            each = []\n"
                 "            for kind, sequence, key, value in operation.writes:\n"
                 "                if kind == 4:\n"
                 "                    checks, changes = decode_transaction(value)\n"
                 "                    if self.state_machine._executor._conflict(checks) is None:\n"
-                "                        value = encode_transaction(Checks(), changes)\n"
+                "                        value = encode_transaction(ReadSet(), changes)\n"
                 "                each.append((kind, sequence, key, value))\n"
                 "            self._proposals.enqueue(Writes(operation.session, operation.floor, each), callback)\n",
             )
@@ -268,9 +268,9 @@ MUTATIONS: list[tuple[str, str, list[tuple[str, str]]]] = [
             (
                 "            if self._proposer.term is not None:\n                self._proposer.tick()\n",
                 "            if self._proposer.time._since:\n"
-                "                machine = self.state_machine\n"
-                "                machine._executor._index = 0\n"
-                "                machine._executor.expire_leases(machine._entry._replace(time_ms=self._proposer.time.now_ms()))\n"
+                "                fsm = self.state_machine\n"
+                "                fsm._executor._index = 0\n"
+                "                fsm._executor.expire_leases(fsm._entry._replace(time_ms=self._proposer.time.now_ms()))\n"
                 "            if self._proposer.term is not None:\n                self._proposer.tick()\n",
             )
         ],

@@ -23,11 +23,11 @@ from madkv.raft.messages import (
     VoteReply,
 )
 from madkv.state.operations import (
+    AssignRanges,
     CloseSession,
     Expire,
     OpenSession,
     Operation,
-    Own,
     RaiseLevel,
     Tick,
     WriteBatch,
@@ -36,7 +36,7 @@ from madkv.state.operations import (
 from madkv.wire.transactions import (
     KEPT,
     Change,
-    Checks,
+    ReadSet,
     decode_addition,
     decode_expiring,
     decode_number,
@@ -171,7 +171,7 @@ def operation_text(operation: Operation) -> str:
         return "open a session"
     if isinstance(operation, CloseSession):
         return f"close session {operation.session}"
-    if isinstance(operation, Own):
+    if isinstance(operation, AssignRanges):
         return f"own {count(len(operation.ownership.ranges), 'key range')} (epoch {operation.ownership.epoch})"
     if isinstance(operation, Expire):
         return f"expire the keys due by group time {operation.watermark_ms / 1000:g} s"
@@ -220,7 +220,7 @@ def _write_text(kind: int, sequence: int, key: bytes, value: bytes) -> str:
     return text + (f" for {ttl_ms / 1000:g} s" if ttl_ms else "")
 
 
-def _transaction_text(checks: Checks, changes: Sequence[Change]) -> str:
+def _transaction_text(checks: ReadSet, changes: Sequence[Change]) -> str:
     """Describe a transaction's write set and read set."""
     parts = []
     for key, value, lease, _, ttl_ms in changes:

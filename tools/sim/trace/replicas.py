@@ -153,14 +153,14 @@ class ReplicaRecorder:
 
     def _changed_pairs(self) -> tuple[tuple[str, str | None], ...]:
         """Return the keys whose values changed since the last step in which the replica was running."""
-        machine = self.machine
-        applied = None if machine.replica is None else machine.replica.state_machine.last_applied
+        fsm = self.machine
+        applied = None if fsm.replica is None else fsm.replica.state_machine.last_applied
         if applied == self._applied:
             return ()
         self._applied = applied
-        if machine.pairs is None:
+        if fsm.pairs is None:
             return ()
-        known, self._pairs = self._pairs, dict(machine.pairs.pairs())
+        known, self._pairs = self._pairs, dict(fsm.pairs.pairs())
         pairs = self._pairs
         changed = sorted(key for key in {*known, *pairs} if known.get(key) != pairs.get(key))
         return tuple((shown(key), shown(pairs[key]) if key in pairs else None) for key in changed)

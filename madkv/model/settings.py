@@ -7,10 +7,10 @@ from itertools import pairwise
 
 import attrs
 
-from madkv.addresses import Address, parse_address, show_address
 from madkv.errors import InvalidArgument, Rejected, shown
 from madkv.limits import KEY_BYTES_MAX, PARTITIONS_MAX, REPLICAS_MAX
-from madkv.partitions import MANAGERS
+from madkv.model.addresses import Address, parse_address, show_address
+from madkv.model.partitions import MANAGERS
 
 
 @contextmanager

@@ -22,11 +22,11 @@ from madkv.errors import (
     ScanExpired,
     UnknownCommand,
 )
-from madkv.operate import groups
+from madkv.model.partitions import MANAGERS, PartitionMap
+from madkv.model.ranges import EVERYTHING
+from madkv.operate import admin_client
+from madkv.operate.admin_client import LEADERLESS_SECONDS_MAX, AdminClient, ResponseLost
 from madkv.operate.consistent_read import ATTEMPTS_MAX, read_all
-from madkv.operate.groups import LEADERLESS_SECONDS_MAX, Groups, ResponseLost
-from madkv.partitions import MANAGERS, PartitionMap
-from madkv.ranges import EVERYTHING
 from madkv.status.survey import ClusterStatus
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field, parse_boxes
@@ -57,12 +57,12 @@ class Nodes:
             self.sleep(min(when for when, _ in loop._timers.values()) - self.seconds)
 
         monkeypatch.setattr(time, "monotonic", lambda: self.seconds)
-        monkeypatch.setattr(groups._Loop, "now", lambda _: self.seconds)
-        monkeypatch.setattr(groups._Loop, "connect", connect)
-        monkeypatch.setattr(groups._Loop, "_poll", poll)
+        monkeypatch.setattr(admin_client._Loop, "now", lambda _: self.seconds)
+        monkeypatch.setattr(admin_client._Loop, "connect", connect)
+        monkeypatch.setattr(admin_client._Loop, "_poll", poll)
         look = ClusterStatus(0.0, {}, PartitionMap(1, "c", [b""], [0], [ADDRESSES]), [], cluster="c")
-        monkeypatch.setattr(groups, "survey_cluster", lambda *_, **__: look)
-        self.groups = Groups("127.0.0.1:1")
+        monkeypatch.setattr(admin_client, "survey_cluster", lambda *_, **__: look)
+        self.admin = AdminClient("127.0.0.1:1")
 
     def sleep(self, seconds: float) -> None:
         self.seconds += seconds
@@ -116,7 +116,7 @@ def test_the_leader_is_found_through_redirects(monkeypatch: pytest.MonkeyPatch) 
         return {b"term": b"7"}
 
     nodes = Nodes(monkeypatch, answer)
-    assert nodes.groups.call(0, codec.TRANSFER_LEADER, b"") == {b"term": b"7"}
+    assert nodes.admin.call(0, codec.TRANSFER_LEADER, b"") == {b"term": b"7"}
     assert (nodes.asked, nodes.seconds) == ([0, 1], 0.0)
 
 
@@ -124,7 +124,7 @@ def test_a_leaderless_group_times_out(monkeypatch: pytest.MonkeyPatch, capsys: p
     """An election takes a moment, so the command waits, and reports the reason once."""
     nodes = Nodes(monkeypatch, raising(NotLeader("no replica leads")))
     with pytest.raises(MadKVError, match=r"no answer in time from s0\.\d at 127\.0\.0\.1:\d: no replica leads$"):
-        nodes.groups.call(0, codec.TRANSFER_LEADER, b"")
+        nodes.admin.call(0, codec.TRANSFER_LEADER, b"")
     assert nodes.seconds == pytest.approx(LEADERLESS_SECONDS_MAX)
     assert capsys.readouterr().err == "waiting: partition 0 is electing a leader\n"
 
@@ -142,7 +142,7 @@ def test_a_leaderless_group_times_out(monkeypatch: pytest.MonkeyPatch, capsys: p
 def test_a_refusal_is_final(error: Exception, why: str, monkeypatch: pytest.MonkeyPatch) -> None:
     nodes = Nodes(monkeypatch, raising(error))
     with pytest.raises(MadKVError, match=why):
-        nodes.groups.call(0, codec.MOVE, b"")
+        nodes.admin.call(0, codec.MOVE, b"")
     assert nodes.asked == [0]
 
 
@@ -158,11 +158,11 @@ def test_a_refusal_is_final(error: Exception, why: str, monkeypatch: pytest.Monk
 def test_only_idempotent_requests_are_retried(error: Exception, monkeypatch: pytest.MonkeyPatch) -> None:
     nodes = Nodes(monkeypatch, raising(NotLeader("no", 1), error))
     with pytest.raises(ResponseLost, match=str(error)):
-        nodes.groups.call(0, codec.REPLACE_DISK, b"", repeats=False)
+        nodes.admin.call(0, codec.REPLACE_DISK, b"", repeats=False)
     assert nodes.asked == [0, 1]
     nodes = Nodes(monkeypatch, raising(error, Rejected("the end")))
     with pytest.raises(MadKVError, match="the end"):
-        nodes.groups.call(0, codec.TRANSFER_LEADER, b"")
+        nodes.admin.call(0, codec.TRANSFER_LEADER, b"")
     assert len(nodes.asked) == 2
 
 
@@ -181,7 +181,7 @@ def test_a_group_read_that_restarts_repeatedly(monkeypatch: pytest.MonkeyPatch) 
     nodes = Nodes(monkeypatch, answer)
     begin = Mock()
     with pytest.raises(MadKVError, match=r"^the partitions cannot be read to the end: s0: too late$"):
-        read_all(nodes.groups, begin, lambda point, records: nodes.sleep(LEADERLESS_SECONDS_MAX - 1))
+        read_all(nodes.admin, begin, lambda point, records: nodes.sleep(LEADERLESS_SECONDS_MAX - 1))
     assert begin.call_count == ATTEMPTS_MAX
 
 
@@ -193,7 +193,7 @@ def test_a_consumer_error_does_not_restart_the_read(monkeypatch: pytest.MonkeyPa
         raise OSError("No space left on device")
 
     with pytest.raises(OSError, match="No space left"):
-        read_all(nodes.groups, lambda: None, full)
+        read_all(nodes.admin, lambda: None, full)
     assert nodes.asked == [0]
 
 
@@ -202,8 +202,8 @@ def test_waiting_for_managers_is_reported(
     words: tuple[str, ...], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     seconds = [0.0]
-    monkeypatch.setattr(groups.time, "monotonic", lambda: seconds[0])
-    monkeypatch.setattr(groups.time, "sleep", lambda pause: seconds.append(seconds.pop() + pause))
+    monkeypatch.setattr(admin_client.time, "monotonic", lambda: seconds[0])
+    monkeypatch.setattr(admin_client.time, "sleep", lambda pause: seconds.append(seconds.pop() + pause))
     nobody = free_address()
     assert cli.main([*words, "--managers", nobody]) != 0
     why = f"no manager answers at {nobody}"
@@ -215,5 +215,5 @@ def test_managers_have_their_own_group(monkeypatch: pytest.MonkeyPatch) -> None:
     """A server found at a manager's address is not queried."""
     nodes = Nodes(monkeypatch, raising(AssertionError("it is asked")))
     with pytest.raises(Rejected, match=r"is server s0\.0, not a manager"):
-        nodes.groups.call(MANAGERS, codec.MOVE, b"")
+        nodes.admin.call(MANAGERS, codec.MOVE, b"")
     assert nodes.asked == []

@@ -6,7 +6,7 @@ import attrs
 import pytest
 
 from madkv.errors import InvalidArgument, Rejected
-from madkv.rights import OPEN, PREFIXES_MAX, UNLIMITED, Identity, Rights, Row, Table, checked_prefixes
+from madkv.model.rights import OPEN, PREFIXES_MAX, UNLIMITED, Identity, Rights, Row, Table, checked_prefixes
 from madkv.state.owners import OPERATORS, loses_sessions
 
 WEB = Row((b"config/",), (b"web/",), frozenset({b"k1"}))

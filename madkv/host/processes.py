@@ -12,8 +12,6 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from madkv.storage.directory import WrongDirectory, locked_for_reading
-
 EXIT_POLL_SECONDS = 0.01
 PROC = Path("/proc")
 _NODE = re.compile(r"([ \0])madkv-(?:manager|server)\1(?:.*\1)?--backer\1(.+?)(?:\1--.*)?$", re.DOTALL)
@@ -72,23 +70,6 @@ def _wait(processes: Sequence[AnyProcess], seconds: float) -> list[AnyProcess]:
     while (alive := [process for process in processes if process.poll() is None]) and time.monotonic() < deadline:
         time.sleep(EXIT_POLL_SECONDS)  # `wait` works only for child processes, and some nodes are not our children
     return alive
-
-
-def wait_until_unused(directories: Sequence[Path], seconds: float) -> None:
-    """Raise WrongDirectory if a process still uses any of these node directories after `seconds`.
-
-    The kernel may take seconds to tear down an exited process.
-    """
-    deadline = time.monotonic() + seconds
-    for directory in directories:
-        while True:
-            try:
-                with locked_for_reading(directory):
-                    break
-            except WrongDirectory:
-                if time.monotonic() >= deadline:
-                    raise
-            time.sleep(EXIT_POLL_SECONDS)  # there is no notification when another process releases its lock
 
 
 def _directory(pid: int, line: str) -> str:

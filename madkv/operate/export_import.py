@@ -13,20 +13,20 @@ from contextlib import closing, contextmanager
 from functools import partial
 from typing import BinaryIO
 
-from madkv.arguments import range_of
 from madkv.client.aio import AsyncClient
 from madkv.client.blocking import BlockingClient
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.core.router import Router
 from madkv.client.core.scan import GroupRead, RangeRead, read_atomically
-from madkv.console import clear_progress, fail, show_progress, tell
 from madkv.errors import ClusterUnreachable, Denied, InvalidArgument, MadKVError, Rejected
+from madkv.host.console import clear_progress, fail, show_progress, tell
 from madkv.limits import KEY_BYTES_MAX
+from madkv.model.arguments import range_of
+from madkv.model.ranges import KeyRange
+from madkv.operate.admin_client import AdminClient
 from madkv.operate.backup_file import BackupPoint, Record
 from madkv.operate.bulk_write import Count, Precheck, write_all
 from madkv.operate.consistent_read import MOVED, ReadViewLost, read_all
-from madkv.operate.groups import Groups
-from madkv.ranges import KeyRange
 from madkv.shell.jsonl import InvalidLine, format_line, parse
 from madkv.shell.keys import (
     CHUNK_BYTES,
@@ -121,7 +121,7 @@ def _read_views(address: str, keys: KeyRange, table: sqlite3.Connection) -> set[
             partial_ranges.update(point.ranges)
 
     try:
-        read_all(Groups(address), begin, take, keys)
+        read_all(AdminClient(address), begin, take, keys)
     except MadKVError as error:
         if isinstance(error, InvalidArgument) or isinstance(error.__cause__, Rejected):
             return None

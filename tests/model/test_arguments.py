@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from madkv.arguments import check_scan, range_of
 from madkv.errors import InvalidArgument
+from madkv.model.arguments import check_scan, range_of
 
 keys = st.lists(st.sampled_from([0, 97, 98, 254, 255]), max_size=4).map(bytes)
 

@@ -6,7 +6,7 @@ import socket
 import struct
 import sys
 
-from madkv.addresses import WILDCARDS, Address, is_loopback
+from madkv.model.addresses import WILDCARDS, Address, is_loopback
 
 LOOPBACK = "127.0.0.1"
 _SIOCGIFCONF = 0x8912

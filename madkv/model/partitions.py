@@ -7,8 +7,8 @@ import struct
 from bisect import bisect_right
 from itertools import pairwise
 
-from madkv.addresses import Address, parse_address, show_address
 from madkv.errors import InvalidArgument, ProtocolError
+from madkv.model.addresses import Address, parse_address, show_address
 
 MANAGERS = 0xFFFF
 """The pseudo partition number of the manager group."""

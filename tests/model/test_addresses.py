@@ -4,10 +4,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from madkv.addresses import parse_address, parse_addresses, show_address
 from madkv.cli import main
 from madkv.errors import InvalidArgument
 from madkv.limits import AMP_VALUE_BYTES_MAX, HOST_CHARACTERS_MAX
+from madkv.model.addresses import parse_address, parse_addresses, show_address
 from tests.processes import free_address
 
 LONG_LABEL = "".join(chr(0x4E00 + number % 20_000) for number in range(AMP_VALUE_BYTES_MAX // 3))

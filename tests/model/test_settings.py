@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from madkv.errors import InvalidArgument
-from madkv.settings import Settings, check_group_size
+from madkv.model.settings import Settings, check_group_size
 
 
 def servers(count: int) -> tuple[tuple[str, int], ...]:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from madkv.ranges import KeyRange, Ownership
+from madkv.model.ranges import KeyRange, Ownership
 
 TWO = Ownership(7, (KeyRange(b"b", b"d"), KeyRange(b"m", None)))
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import TextIO
 
 from madkv.errors import ClusterUnreachable, InvalidArgument, MadKVError
-from madkv.os_errors import explain
+from madkv.host.os_errors import explain
 
 PROGRESS_SECONDS = 3.0
 REDRAW_SECONDS = 0.5

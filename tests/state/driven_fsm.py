@@ -9,7 +9,7 @@ from madkv.storage.memory import MemoryStore
 from madkv.wire.features import EXPIRY_LEVEL
 from madkv.wire.transactions import (
     Change,
-    Checks,
+    ReadSet,
     Verdict,
     decode_deleted,
     decode_number,
@@ -22,30 +22,30 @@ from madkv.wire.writes import DELETE_RANGE, GRANT, RENEW, REVOKE, TRANSACT
 from tools.fixtures.writes import entry, only
 
 
-class Machine:
+class DrivenFSM:
     """A state machine and its stored rows. Each method call applies one entry."""
 
     def __init__(self, level: int = LATEST, store: Any = None, **limits: Any) -> None:
         self.store = MemoryStore() if store is None else store
         self.limits = limits
-        self.machine = StateMachine(self.store, **limits)
+        self.fsm = StateMachine(self.store, **limits)
         self.now_ms = 1000
         self.rows: dict[bytes, bytes] = {}
         if level > 1:
             self.apply(RaiseLevel(level))
 
     def apply(self, operation: Operation) -> Any:
-        return only(self.machine.apply(self.machine.last_applied + 1, self.now_ms, operation))
+        return only(self.fsm.apply(self.fsm.last_applied + 1, self.now_ms, operation))
 
     def pairs(self) -> dict[bytes, bytes]:
-        return dict(self.machine.visible.pairs(b"", None))
+        return dict(self.fsm.visible.pairs(b"", None))
 
-    def transact(self, checks: Checks, *changes: Change, session: int = 0, sequence: int = 0) -> Verdict:
+    def transact(self, checks: ReadSet, *changes: Change, session: int = 0, sequence: int = 0) -> Verdict:
         value = encode_transaction(checks, changes)
         return decode_verdict(self.apply(entry(TRANSACT, b"a", value, session, sequence, sequence)))
 
     def bind(self, key: bytes, lease: int, value: bytes = b"bound") -> Verdict:
-        return self.transact(Checks(), Change(key, value, lease))
+        return self.transact(ReadSet(), Change(key, value, lease))
 
     def grant(self, seconds: float = 10) -> int:
         return decode_number(self.apply(entry(GRANT, b"a", encode_number(int(1000 * seconds)))))
@@ -64,12 +64,12 @@ class Machine:
     def pass_ms(self, milliseconds: int) -> None:
         """Advance the clock, and apply an entry that carries the new time and lets keys expire."""
         self.now_ms += milliseconds
-        self.apply(Expire(self.now_ms) if self.machine.level >= EXPIRY_LEVEL else Tick())
+        self.apply(Expire(self.now_ms) if self.fsm.level >= EXPIRY_LEVEL else Tick())
 
     def restart(self) -> None:
         """Rebuild the state from its rows, as a restart or a snapshot does."""
-        changes = self.rows | self.machine.take_changes()
+        changes = self.rows | self.fsm.take_changes()
         self.rows = {key: row for key, row in changes.items() if row is not None}
-        last_applied = self.machine.last_applied
-        self.machine = StateMachine(self.store, **self.limits)
-        self.machine.restore(self.machine.decode_rows(sorted(self.rows.items())), last_applied)
+        last_applied = self.fsm.last_applied
+        self.fsm = StateMachine(self.store, **self.limits)
+        self.fsm.restore(self.fsm.decode_rows(sorted(self.rows.items())), last_applied)

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from madkv.errors import InvalidArgument
-from madkv.node_id import parse_node
-from madkv.topology import NodeId, Topology
+from madkv.model.node_id import NodeId, parse_node
+from madkv.model.topology import Topology
 from tests.processes import ROOT
 from tools.harness.network import on_hosts
 from tools.recipes import node as node_tool

@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.errors import ProtocolError
-from madkv.partitions import PartitionMap
+from madkv.model.partitions import PartitionMap
 
 ADDRESSES = [[("10.0.0.1", 1), ("::1", 2)], [("host", 3)], [("10.0.0.1", 4)]]
 MAP = PartitionMap(7, "c0ffee", [b"", b"d", b"m", b"p"], [0, 1, 0, 2], ADDRESSES)

@@ -5,13 +5,11 @@ from collections.abc import Awaitable, Callable, Coroutine
 from datetime import UTC, datetime
 from typing import Any, TypeVar
 
-from madkv.addresses import Address
 from madkv.client.connector import connector
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.core.router import Router
 from madkv.client.core.scan import RangeRead
 from madkv.client.io.event_loop import Loop, Unreachable
-from madkv.console import tell
 from madkv.errors import (
     ClusterUnreachable,
     InternalError,
@@ -23,8 +21,10 @@ from madkv.errors import (
     UnknownCommand,
     shown,
 )
+from madkv.host.console import tell
 from madkv.limits import ATTEMPT_SECONDS_MAX, KEY_BYTES_MAX
-from madkv.partitions import MANAGERS, PartitionMap
+from madkv.model.addresses import Address
+from madkv.model.partitions import MANAGERS, PartitionMap
 from madkv.status.survey import ClusterStatus, survey_cluster
 from madkv.tls import TLSFiles
 from madkv.wire.boxes import Box
@@ -70,8 +70,8 @@ class _Loop(Loop):
         return await super().connect(address, ATTEMPT_SECONDS_MAX)
 
 
-class Groups:
-    """The groups of a cluster, discovered through its managers."""
+class AdminClient:
+    """A blocking client for operator requests, which discovers a cluster's groups through its managers."""
 
     def __init__(
         self, managers: str, files: TLSFiles | None = None, *, require_all: bool = False, require_majority: bool = False
@@ -150,7 +150,7 @@ class Groups:
     def run(self, work: Callable[[CallsInFlight], Coroutine[Any, Any, T]]) -> T:
         """Run `work` on a new set of connections to all groups, and return its result."""
         loop = _Loop(connector(self._files))
-        calls = CallsInFlight(loop, self._router.topology, None, tell)
+        calls = CallsInFlight(loop, self._router.routing_table, None, tell)
         calls.router = self._router
         calls.wait_timeout = LEADERLESS_SECONDS_MAX
         try:

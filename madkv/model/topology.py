@@ -9,11 +9,11 @@ from typing import Self
 
 import attrs
 
-from madkv.addresses import parse_address, parse_addresses, show_address
 from madkv.errors import InvalidArgument
 from madkv.limits import PARTITIONS_MAX
-from madkv.node_id import NodeId
-from madkv.settings import Settings, about, check_group_size
+from madkv.model.addresses import parse_address, parse_addresses, show_address
+from madkv.model.node_id import NodeId
+from madkv.model.settings import Settings, about, check_group_size
 
 NONE = "none"
 """The spelling of an empty address list."""

@@ -11,8 +11,8 @@ import attrs
 
 from madkv.errors import InvalidArgument, Rejected
 from madkv.limits import KEY_BYTES_MAX, KIB
-from madkv.ranges import KeyRange
-from madkv.tls import CLIENT, NODES, OPERATOR, SCHEME, roles_of
+from madkv.model.ranges import KeyRange
+from madkv.model.roles import CLIENT, NODES, OPERATOR, SCHEME, roles_of
 
 PREFIXES_MAX = 64
 """The maximum number of prefixes that one program may read, and of those that it may write."""
