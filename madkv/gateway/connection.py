@@ -20,7 +20,7 @@ from madkv.gateway import containers, keyspace, sorted_sets  # noqa: F401  (impo
 from madkv.gateway.commands import Call, Command, Kind, command, look_up
 from madkv.gateway.execute import NOT_EXECUTED, Executor, Job, Watch
 from madkv.gateway.limits import BATCH_COMMANDS_MAX, BUFFER_BYTES_MAX, CONNECTIONS_MAX, TIMEOUT_SECONDS
-from madkv.gateway.resp import NULL_ARRAY, Error, MalformedRequest, Parser, Refusal, Words, encode, size_of
+from madkv.gateway.resp import NULL_ARRAY, WORD_OVERHEAD_BYTES, Error, MalformedRequest, Parser, Refusal, Words, encode
 from madkv.gateway.view import Session, full_key
 from madkv.histogram import Histogram
 from madkv.limits import TRANSACTION_BYTES_MAX
@@ -185,7 +185,7 @@ class Connection(Protocol):
                 return [*jobs, encode(Error(f"ERR Protocol error: {error}"), 2)], self._end
             if request is None:
                 break
-            request_bytes = 0 if isinstance(request, Error) else size_of(request)
+            request_bytes = self._parser.request_bytes or WORD_OVERHEAD_BYTES  # an inline PING has no size
             job = self._refuse(request) if isinstance(request, Error) else self._plan(request, request_bytes)
             if callable(job):
                 return jobs, job

@@ -28,8 +28,6 @@ Job = bytes | Call | list[Call]
 """A reply that is already known and encoded, a command, or the commands of an EXEC."""
 Batch = tuple[Session, Sequence[Job]]
 """The jobs of one connection."""
-Run = tuple[View, list[bytes]]
-"""A view after some batches have run on it, and the encoded replies of each."""
 KeyState = tuple[bytes | None, int | None, bool]
 """What WATCH compares: the digest of a key's value, its deadline, and whether it is leased."""
 
@@ -38,6 +36,17 @@ READS_IN_FLIGHT_MAX = 256
 READ_OVERHEAD_BYTES = 29
 """What a read adds to the size of a transaction, apart from its key."""
 _LOG_LEVELS = LogLevel.debug, LogLevel.debug, LogLevel.info, LogLevel.warn
+
+
+@attrs.define
+class Run:
+    """A view after some batches have run on it."""
+
+    view: View
+    replies: list[bytes]
+    """The encoded replies of each batch. They count only if nothing is missing from the view."""
+    has_seen_change: bool = False
+    """Whether a watched key differed."""
 
 
 @attrs.define
@@ -101,23 +110,24 @@ class Executor:
             if call is not None and (reply := await self.limit(call)) is not NotImplemented:
                 return session, encode(reply, session.protocol)
         batches = [(session, jobs)]
-        view, replies = first = self._run_once(batches, {}, _now_us())
+        run = self._run_once(batches, {}, _now_us())
+        view = run.view
         if not view.missing and not view.written:
             pass
         elif is_watching:
-            view, replies, is_changed = await self._transact(batches, first, watch.states)
-            watch.is_dirty = is_changed or not view.written.keys().isdisjoint(watch.states)
+            run = await self._transact(batches, run, watch.states)
+            watch.is_dirty = run.has_seen_change or not run.view.written.keys().isdisjoint(watch.states)
         elif not view.missing and len(view.written) == 1:
             [(key, value, ttl_ms)] = _writes(view)
             await self.limit(self.store.delete(key) if value is None else self.store.put(key, value, _seconds(ttl_ms)))
         elif (kinds := _kinds_in(jobs)) == {Kind.READ}:
-            view, replies = self._run_once(batches, await self._get([key for _, key in view.missing]), view.now_us)
-            assert not view.missing
+            run = self._run_once(batches, await self._get([key for _, key in view.missing]), view.now_us)
+            assert not run.view.missing
         elif view.missing and Kind.SESSION not in kinds:
-            return session, await self._transact_in_turn((session, jobs), first)
+            return session, await self._transact_in_turn((session, jobs), run)
         else:
-            view, replies, _ = await self._transact(batches, first, {})
-        return self._finish(view), replies[0]
+            run = await self._transact(batches, run, {})
+        return self._finish(run).view.session, run.replies[0]
 
     async def run_unless_changed(
         self, session: Session, calls: list[Call], watch: Watch
@@ -126,9 +136,9 @@ class Executor:
         if not watch.is_dirty:
             batches: list[Batch] = [(session, [calls])]
             first = self._run_once(batches, {}, _now_us())
-            view, replies, is_changed = await self._transact(batches, first, watch.states, is_conditional=True)
-            if not is_changed:
-                return self._finish(view), replies[0]
+            run = await self._transact(batches, first, watch.states, is_conditional=True)
+            if not run.has_seen_change:
+                return self._finish(run).view.session, run.replies[0]
         return session, None
 
     async def watch(self, watch: Watch, keys: Iterable[bytes] = ()) -> None:
@@ -139,13 +149,13 @@ class Executor:
             watch.states = states
 
     def _run_once(self, batches: list[Batch], fetched: dict[Need, Any], now_us: int) -> Run:
-        """Run batches on a new view. The replies count only if nothing is missing from it."""
+        """Run batches on a new view."""
         view = View(batches[0][0], self._scripts, fetched, now_us)
         try:
-            return view, [_run_batch(view, *batch) for batch in batches]
+            return Run(view, [_run_batch(view, *batch) for batch in batches])
         except Refusal:
             if view.missing:  # a key that seemed absent may be the cause
-                return view, []
+                return Run(view, [])
             raise
 
     async def _get(self, keys: list[bytes]) -> dict[Need, Any]:
@@ -160,21 +170,16 @@ class Executor:
         Concurrent transactions on a busy key, such as a shared rate limit, would conflict and commit one by one. Here
         they wait instead, and then all commit as one.
         """
-        footprint = (*first[0].missing, *first[0].written)
+        footprint = (*first.view.missing, *first.view.written)
         if footprint not in self._waiting:
             self._waiting[footprint] = deque()
             try:
-                return await self._transact_alone(batch, first)
+                return self._finish(await self._transact([batch], first, {})).replies[0]
             finally:
                 self._start_waiting(footprint, first)
         waiter: Deferred[bytes | None] = Deferred()
         self._waiting[footprint].append((batch, waiter))
-        return await self.limit(waiter) or await self._transact_alone(batch, first)
-
-    async def _transact_alone(self, batch: Batch, first: Run) -> bytes:
-        view, [replies], _ = await self._transact([batch], first, {})
-        self._finish(view)
-        return replies
+        return await self.limit(waiter) or self._finish(await self._transact([batch], first, {})).replies[0]
 
     def _start_waiting(self, footprint: Hashable, first: Run) -> None:
         """Start one transaction for the next waiting batches. If it is refused, each gets None, and runs alone."""
@@ -186,12 +191,11 @@ class Executor:
                 waiters.append(waiter)
                 jobs += len(batch[1])
 
-        def finished(outcome: tuple[View, list[bytes], bool] | Failure) -> None:
+        def finished(outcome: Run | Failure) -> None:
             if isinstance(outcome, Failure):
                 results: Sequence[Any] = [None if outcome.check(*NOT_EXECUTED) else outcome] * len(waiters)
             else:
-                self._finish(outcome[0])
-                results = outcome[1]
+                results = self._finish(outcome).replies
             for waiter, result in zip(waiters, results, strict=True):
                 if not waiter.called:
                     (waiter.errback if isinstance(result, Failure) else waiter.callback)(result)
@@ -204,41 +208,42 @@ class Executor:
 
     def _transact(
         self, batches: list[Batch], first: Run, watched: dict[bytes, KeyState], is_conditional: bool = False
-    ) -> Deferred[tuple[View, list[bytes], bool]]:
-        """Continue the `first` run in a transaction. Return the last run, and whether a watched key has changed.
+    ) -> Deferred[Run]:
+        """Continue the `first` run in a transaction. Return the last run.
 
         Every command after a WATCH compares the keys, not just the EXEC. Otherwise a client could read B between two
         states A, and commit a result that is based on B.
         """
 
-        async def attempt(txn: DeferredTransaction) -> tuple[View, list[bytes], bool]:
+        async def attempt(txn: DeferredTransaction) -> Run:
             fetched: dict[Need, Any] = {}
-            (view, replies), now_us = first, _now_us()
+            run, now_us = first, _now_us()
             is_changed = bool(watched) and await _states(txn, list(watched)) != watched
             if is_changed and is_conditional:
-                return view, [], True
+                return Run(run.view, [], has_seen_change=True)
             rounds = 0
-            while view.missing:
+            while run.view.missing:
                 if (rounds := rounds + 1) > ROUNDS_MAX:
                     raise Refusal(f"the script needs more than {ROUNDS_MAX} rounds to find its keys")
-                needs = list(view.missing)
+                needs = list(run.view.missing)
                 fetched.update(zip(needs, await _read_all(txn, needs), strict=True))
-                view, replies = self._run_once(batches, fetched, now_us)
-            for key, value, ttl_ms in _writes(view):
+                run = self._run_once(batches, fetched, now_us)
+            for key, value, ttl_ms in _writes(run.view):
                 if value is None:
                     txn.delete(key)
                 else:
                     txn.put(key, value, keep_lease=ttl_ms == KEEP, seconds=_seconds(ttl_ms))
-            return view, replies, is_changed
+            run.has_seen_change = is_changed
+            return run
 
         return self.limit(self.store.transact(attempt))
 
-    def _finish(self, view: View) -> Session:
-        """Apply the effects of a committed run that lie outside the store."""
-        self._scripts.update(view)
-        for level, message in view.log:
+    def _finish(self, run: Run) -> Run:
+        """Apply the effects of a committed run that lie outside the store, and return the run."""
+        self._scripts.update(run.view)
+        for level, message in run.view.log:
             self.log.emit(_LOG_LEVELS[level], "a script logged {text!r}", text=message.decode(errors="replace"))
-        return view.session
+        return run
 
 
 def _run_batch(view: View, session: Session, jobs: Sequence[Job]) -> bytes:

@@ -31,7 +31,6 @@ from madkv.gateway.resp import (
     as_text,
     check_reply_size,
     flattened,
-    size_of,
 )
 from madkv.gateway.view import Random, Script, View
 from madkv.host.small_files import read_bytes
@@ -120,40 +119,40 @@ class Sandbox:
 
     # --- What scripts call --------------------------------------------------------------------------------------------
 
-    def _callback(self, function: Callable[..., object]) -> Callable[..., object]:
-        """Wrap a function for Lua. If it raises an exception, it returns nil, on which the sandbox stops the script."""
+    def _callback(self, function: Callable[..., Reply]) -> Callable[..., object]:
+        """Wrap a function for Lua. After an exception other than Error it returns nil, which stops the script."""
 
         def callback(*arguments: object) -> object:
-            # Lua reports a failed allocation with `longjmp`, which must not cross Python's frames.
-            self._lua.set_max_memory(0)
             try:
-                result = function(*arguments)
-                result_bytes = KIB + (len(result) if isinstance(result, bytes) else 0)
-                if self._lua.get_memory_used() + result_bytes > self._memory_max:
-                    raise _exceeded(b"memory")
-                return result
+                try:
+                    reply = function(*arguments)
+                except Error as error:
+                    reply = error.with_traceback(None)
+                return int(reply) if isinstance(reply, int) else self._allocate(reply)
             except Exception as error:
                 self._failure = error
                 return None
-            finally:
-                self._lua.set_max_memory(self._memory_max)
 
         return callback
 
-    def _command(self, *arguments: Any) -> object:
-        try:
-            return self._to_lua(self._reply_to(arguments))
-        except Error as error:
-            return self._to_lua(error)
+    def _allocate(self, reply: Reply) -> object:
+        """Convert a reply without Lua's own limit, which it enforces by a `longjmp` that must not cross Python."""
+        self._lua.set_max_memory(0)
+        value = self._to_lua(reply)
+        if self._lua.get_memory_used() + KIB + (len(value) if isinstance(value, bytes) else 0) > self._memory_max:
+            raise _exceeded(b"memory")
+        self._lua.set_max_memory(self._memory_max)
+        return value
 
-    def _reply_to(self, arguments: tuple[Any, ...]) -> Reply:
+    def _command(self, *arguments: Any) -> Reply:
         if not arguments:
             raise Error("ERR Please specify at least one argument for this redis lib call")
         if not {bytes, int, float}.issuperset(map(type, arguments)):
             raise Error("ERR Lua redis lib command arguments must be strings or integers")
         words = [each if isinstance(each, bytes) else b"%.17g" % each for each in arguments]
         self._last_command = words[0][:KIB]
-        self._argument_bytes += size_of(words)  # containers keep them, outside Lua's memory
+        # Containers keep these, outside Lua's memory.
+        self._argument_bytes += sum(map(len, words)) + WORD_OVERHEAD_BYTES * len(words)
         if self._argument_bytes > SCRIPT_MEMORY_BYTES_MAX:
             raise _exceeded(b"memory")
         try:

@@ -34,9 +34,9 @@ def is_integer(word: bytes) -> bool:
 
 def integer(word: bytes, error: str = NOT_AN_INTEGER) -> int:
     """Parse an integer. Raises Error."""
-    if not is_integer(word):
+    if _INTEGER.fullmatch(word) is None or not INTEGER_MIN <= (number := int(word)) <= INTEGER_MAX:
         raise Error(error)
-    return int(word)
+    return number
 
 
 def non_negative(word: bytes) -> int:

@@ -67,11 +67,6 @@ def as_bytes(text: object) -> bytes:
     return str(text).replace("\r", " ").replace("\n", " ").encode(errors="surrogateescape")
 
 
-def size_of(words: Words) -> int:
-    """Return the bytes that a request counts towards the limits."""
-    return sum(map(len, words)) + WORD_OVERHEAD_BYTES * len(words)
-
-
 class Parser:
     """Splits a connection's input into requests, in time that is linear however the input is fragmented."""
 
@@ -82,7 +77,8 @@ class Parser:
         self._wanted_bytes = 1  # how much of `_received` is needed for any progress
         self._words: Words = []
         self._words_left = 0
-        self._request_bytes = 0
+        self.request_bytes = 0
+        """What the latest request counts towards the limits."""
         self._skipped_bytes = 0  # the remainder of a word that is being discarded
 
     @property
@@ -102,7 +98,7 @@ class Parser:
         while True:
             if self._at < len(self._data) and not self._wanted_bytes and self._parse(is_authenticated):
                 words, self._words = self._words, []
-                if self._request_bytes <= self._request_bytes_max:
+                if self.request_bytes <= self._request_bytes_max:
                     return words
                 return Error(f"ERR a request has at most {self._request_bytes_max:,} bytes")
             if len(self._received) < (self._wanted_bytes or 1):
@@ -118,7 +114,7 @@ class Parser:
         while not self._words_left:
             if self._at == len(data):
                 return False
-            self._request_bytes = 0
+            self.request_bytes = 0
             if data[self._at] != ord("*"):
                 if (line := self._line("inline request")) is None:
                     return False
@@ -153,9 +149,9 @@ class Parser:
             raise MalformedRequest("invalid bulk length")
         if not is_authenticated and length > UNAUTHENTICATED_WORD_BYTES_MAX:
             raise MalformedRequest("unauthenticated bulk length")
-        start, request_bytes = header.end(), self._request_bytes + length + WORD_OVERHEAD_BYTES
+        start, request_bytes = header.end(), self.request_bytes + length + WORD_OVERHEAD_BYTES
         if request_bytes > self._request_bytes_max:
-            self._at, self._skipped_bytes, self._request_bytes, self._words = start, length + 2, request_bytes, []
+            self._at, self._skipped_bytes, self.request_bytes, self._words = start, length + 2, request_bytes, []
             return self._skip()
         end = start + length
         if end + 2 > len(data):
@@ -164,7 +160,7 @@ class Parser:
         if data[end : end + 2] != b"\r\n":
             raise MalformedRequest("expected CRLF after a bulk string")
         self._words.append(data[start:end])
-        self._at, self._request_bytes = end + 2, request_bytes
+        self._at, self.request_bytes = end + 2, request_bytes
         return True
 
     def _skip(self) -> bool:

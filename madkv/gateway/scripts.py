@@ -8,7 +8,7 @@ from madkv.gateway.limits import SCRIPT_BYTES_MAX, SCRIPTS_MAX
 from madkv.gateway.numbers import integer
 from madkv.gateway.resp import Error, Reply, as_text
 from madkv.gateway.session import is_flush_mode
-from madkv.gateway.view import Item, Script, View
+from madkv.gateway.view import Script, View
 from madkv.model.advice import missing_package
 
 if TYPE_CHECKING:
@@ -95,8 +95,7 @@ def _split_keys(count: bytes, words: tuple[bytes, ...]) -> tuple[tuple[bytes, ..
 
 def _run(view: View, script: Script, keys: tuple[bytes, ...], arguments: tuple[bytes, ...]) -> Reply:
     # Most scripts read the keys that they declare. Fetching those first saves a run that would be discarded.
-    absent = [key for key in keys if not view.exists(key)]
-    if any((Item.VALUE, view.session.prefix + key) in view.missing for key in absent):
+    if not all([view.is_known(key) for key in keys]):  # noqa: C419  (each call notes a missing key)
         return None
     return view.scripts.sandbox.run(view, script, keys, arguments)
 

@@ -1,6 +1,7 @@
 """The `madkv gateway` command: the Twisted service, its start and its shutdown."""
 
 import argparse
+import gc
 import signal
 from pathlib import Path
 from typing import Any
@@ -28,6 +29,8 @@ from madkv.rpc.client import RPCClientProtocol
 from madkv.wire.features import EXPIRY_LEVEL
 
 PROGRAM = "madkv gateway"
+GC_OBJECTS = 5000
+"""With the default, the collector keeps examining the objects of running transactions, for a tenth of the CPU time."""
 
 
 class _CoalescingProtocol(RPCClientProtocol):
@@ -134,6 +137,7 @@ def run(given: argparse.Namespace) -> int:
     log_to_stderr(given.log_level, given.log_format, "gateway", lambda: False)
     # Scripts that renew certificates send SIGHUP. Here there is nothing to reload: new connections read new files.
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    gc.set_threshold(GC_OBJECTS)
     process.startService()
     reactor.addSystemEventTrigger("before", "shutdown", process.stopService)
     reactor.callLater(0, lambda: Deferred.fromCoroutine(serve()).addErrback(failed))

@@ -133,6 +133,10 @@ class View:
         """Return whether a key exists."""
         return self.value(key) is not None
 
+    def is_known(self, key: bytes) -> bool:
+        """Return whether a key's value is in the view. If not, it will be fetched."""
+        return self.value(key) is not None or (Item.VALUE, self.session.prefix + key) not in self.missing
+
     def string(self, key: bytes) -> bytes | None:
         """Return a key's string, or None if it does not exist. Raises Error for another type."""
         return decode_string(self.value(key))
