@@ -2,7 +2,7 @@
 
 The first use starts an in-memory server on a free port, which stops after the test run. For its scope, each fixture
 sets MADKV_ADDRESS to that server and, since the server has no TLS, unsets MADKV_CERTIFICATES, MADKV_TLS_CA,
-MADKV_TLS_CERT and MADKV_TLS_KEY.
+MADKV_TLS_CERT and MADKV_TLS_KEY. That also holds for the other fixtures that are set up or torn down with the test.
 """
 
 import os
@@ -35,6 +35,8 @@ which forked processes would keep open.
 """
 _patches = ExitStack()
 _users: list[str] = []
+_during_test = ExitStack()
+_servers: dict[object, str] = {}  # the address of each test run's server, by its configuration
 
 
 @contextmanager
@@ -67,8 +69,8 @@ def _as_default(address: str) -> Iterator[None]:
             _patches.close()
 
 
-@pytest.fixture(scope="session")
-def _madkv_server() -> Iterator[str]:
+@contextmanager
+def _running_server() -> Iterator[str]:
     from madkv.client.blocking import BlockingClient
     from madkv.host.ports import free_ports
 
@@ -84,6 +86,34 @@ def _madkv_server() -> Iterator[str]:
     finally:
         server.kill()
         server.wait()
+
+
+def _server_of(config: "pytest.Config") -> str:
+    """Return the address of a test run's server. The first call starts it."""
+    if config not in _servers:
+        stack = ExitStack()
+        config.add_cleanup(stack.close)
+        _servers[config] = stack.enter_context(_running_server())
+    return _servers[config]
+
+
+def pytest_runtest_setup(item: "pytest.Item") -> None:
+    """Redirect the environment before any fixture of a test that uses the server.
+
+    Autouse fixtures run before `madkv_store`, and finish after it. One that clears a cache would clear the real one.
+    """
+    if "_madkv_server" in getattr(item, "fixturenames", ()):
+        _during_test.enter_context(_as_default(_server_of(item.config)))
+
+
+def pytest_runtest_logfinish() -> None:
+    """Restore the environment after the test's fixtures have been torn down."""
+    _during_test.close()
+
+
+@pytest.fixture(scope="session")
+def _madkv_server(pytestconfig: "pytest.Config") -> str:
+    return _server_of(pytestconfig)
 
 
 @pytest.fixture

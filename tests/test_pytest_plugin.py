@@ -71,6 +71,40 @@ def test_the_session_address_keeps_the_pairs(shared, number):
     assert "MADKV_ADDRESS" in os.environ and "MADKV_CERTIFICATES" not in os.environ
     assert shared.add(b"visits") == number
 """
+AUTOUSE = """
+import os
+
+import pytest
+
+seen = []
+
+
+def record():
+    seen.append(os.environ["MADKV_ADDRESS"])
+
+
+@pytest.fixture(scope="class", autouse=True)
+def around_the_class():
+    record()
+    yield
+    record()
+
+
+@pytest.fixture(autouse=True)
+def around_the_test():
+    record()
+    yield
+    record()
+
+
+class TestWithTheStore:
+    def test_it(self, madkv_address):
+        assert seen == [madkv_address] * 2
+
+
+def test_without_the_store():
+    assert seen == [seen[0]] * 4 + ["real:3777"] * 2
+"""
 KILLED = """
 import os, signal
 
@@ -99,6 +133,13 @@ def test_the_fixtures_work_with_exported_certificates_a_forked_pool_and_warnings
     assert done.returncode == 0 and "27 passed" in done.stdout, done.stdout + done.stderr
     shown = subprocess.run([*command, "--fixtures"], cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
     assert "A client of an empty MadKV store." in shown.stdout
+
+
+def test_the_other_fixtures_of_a_test_do_not_see_the_real_store(tmp_path: Path) -> None:
+    """They run before `madkv_store` and finish after it, and often call `cache.clear()`."""
+    command, environment = pytest_command(tmp_path, AUTOUSE), os.environ | {"MADKV_ADDRESS": "real:3777"}
+    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=120, check=False)
+    assert done.returncode == 0 and "2 passed" in done.stdout, done.stdout + done.stderr
 
 
 @pytest.mark.ci
