@@ -24,6 +24,7 @@ class Guard:
         self._client = client
         self._breaker = CircuitBreaker()
         self._probes: dict[Partition, Probe] = {}  # a thread removes a probe while it uses it
+        self._last_timeout = ""  # its message often names the cause, such as a missing certificate
 
     def check(self, keys: Iterable[bytes]) -> None:
         """Raise TimedOut if the circuit of any of these keys is open, unless a probe closes it."""
@@ -32,7 +33,8 @@ class Guard:
         for partition, (key, *_) in by_partition(self._client, keys).items():
             seconds = self._breaker.admit(partition, time.monotonic())
             if seconds is not None and not (seconds and self._has_recovered(partition, key, seconds)):
-                raise TimedOut(f"{_name(partition)} has not answered since an earlier call timed out")
+                since = f"since an earlier call timed out: {self._last_timeout}"
+                raise TimedOut(f"{_name(partition)} has not answered {since}")
 
     def _has_recovered(self, partition: Partition, key: bytes, seconds: float) -> bool:
         probe = self._probes.pop(partition, None)
@@ -53,8 +55,9 @@ class Guard:
             if self._probes.get(partition) is not probe:
                 probe.close()
 
-    def timed_out(self, keys: Iterable[bytes], waited_seconds: float) -> None:
+    def timed_out(self, keys: Iterable[bytes], waited_seconds: float, error: TimedOut) -> None:
         """Probe the store after a call on these keys has timed out, and open the circuits that have an outage."""
+        self._last_timeout = str(error)
         called = {partition: _next_to(key) for partition, (key, *_) in by_partition(self._client, keys).items()}
         if all(partition in self._breaker.failed_at for partition in called):
             return
@@ -117,8 +120,8 @@ class Connection:
         began = time.monotonic()
         try:
             yield client
-        except TimedOut:
-            guard.timed_out(keys, time.monotonic() - began)
+        except TimedOut as error:
+            guard.timed_out(keys, time.monotonic() - began, error)
             raise
 
     def delete_prefix(self, prefix: bytes) -> int:

@@ -1,6 +1,7 @@
 """The backends while their store is down, silent, distant or partly dead. A message tells whether a call waited."""
 
 import asyncio
+import re
 import socket
 import threading
 import time
@@ -19,8 +20,8 @@ from tests.contrib.test_django import configured
 from tests.processes import ServerProcess, free_address
 from tools.harness.cluster import Cluster
 
-FAILS_FAST = "has not answered since an earlier call timed out"
-WAITS = "no answer in time"
+FAILS_FAST = "has not answered since an earlier call timed out: .*no answer in time"
+WAITS = "^(?!.*an earlier call).*no answer in time"
 
 
 @pytest.fixture(autouse=True)
@@ -239,7 +240,7 @@ def test_a_call_that_times_out_in_an_election_does_not_fail_others_but_a_lost_qu
             try:
                 cache.get("key")
             except TimedOut as error:
-                assert WAITS in str(error)
+                assert re.search(WAITS, str(error))
         cluster.kill(next(filter(cluster.is_running, cluster.shape.nodes("s0"))))
         for message in (WAITS, FAILS_FAST):
             with pytest.raises(TimedOut, match=message):
