@@ -29,7 +29,7 @@ def page() -> str:
     for heading, group in GROUPS.items():
         members = [(name, summary) for name, summary, _ in commands if name.split()[1] in group]
         index = [(link(name.removeprefix("madkv "), name), _text(summary)) for name, summary in members]
-        blocks.append(table((heading, ""), index))
+        blocks.append(table((heading, "purpose"), index))
     shared = _shared_options()
     for heading in dict.fromkeys(shared.values()):
         blocks += [f"## {heading}", table(HEADS, [row for row in shared if shared[row] == heading])]
