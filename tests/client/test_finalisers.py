@@ -12,12 +12,12 @@ from typing import Any
 
 import pytest
 
-from madkv import tls
 from madkv.client.blocking import BlockingClient
 from madkv.client.coordination import watches
 from madkv.client.io import event_loop, system
 from madkv.client.io.connection import Connection
 from madkv.errors import InUse
+from madkv.host import small_files
 from tests.certified import Certificates
 from tests.client.test_shared_client import other, run_program, store, time_out, until
 from tests.processes import ServerProcess
@@ -145,7 +145,7 @@ def test_a_signal_handlers_os_error_is_not_taken_for_a_file_error(
                 monkeypatch.setattr(system.os, "open", send_signal)
                 system.check_files()
             else:
-                monkeypatch.setattr(tls, "open", send_signal, raising=False)
+                monkeypatch.setattr(small_files, "open", send_signal, raising=False)
                 BlockingClient("127.0.0.1:1", tls=files)
     finally:
         signal.signal(signal.SIGUSR1, before)

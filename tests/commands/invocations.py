@@ -243,6 +243,8 @@ kill $!
 wait $!"""
 STORE_FROM_A_SECRET = """printf %064d 1 >old.secret
 serve 'serving on' madkv start kv0:3777 --new --secret-file old.secret"""
+STORE_WITH_TLS = SERVICES["madkv start with TLS"]
+STORE_WITH_A_PROGRAM = f"{STORE_WITH_TLS}\nmadkv certificates --ca madkv-data/tls --program web --dir old"
 VARIANTS = {
     r" --help$": Invocation(),
     r"^madkv start --tls-ca": until("serving on", before="madkv certificates"),
@@ -251,6 +253,12 @@ VARIANTS = {
     r"^madkv start --alone": until("serving on", before=TWO_STOPPED_MACHINES),
     r"^madkv new-ca --secret-file": Invocation(script=f"{STORE_FROM_A_SECRET}\nprintf %064d 2 >{{last}}\n{{command}}"),
     r"^madkv certificates --ca": Invocation(service="madkv start with TLS"),
+    r"^madkv certificates --refresh": Invocation(script=f"{STORE_WITH_A_PROGRAM}\nMADKV_CERTIFICATES=old {{command}}"),
+    r"^madkv revoke web --cert": Invocation(script=f"{STORE_WITH_A_PROGRAM}\n{{command}}"),
+    r"^madkv access --prune \w": Invocation(
+        script=f"{STORE_WITH_TLS}\nmadkv invite {{last}}\nmadkv revoke {{last}}\n{{command}}"
+    ),
+    r"^madkv start --prepare$": Invocation(),
     r"^madkv cluster down": Invocation(script="madkv cluster up --partitions 1 --rf 1 --managers 1\n{command}"),
     r"^madkv cluster up": Invocation("--partitions 1 --rf 1 --managers 1"),
     r"scene=x$": Invocation(script="({command} || true) 2>&1 | grep figure-8"),
