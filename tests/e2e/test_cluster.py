@@ -290,7 +290,8 @@ def test_a_lost_disk_is_replaced(cluster: Cluster, name: str) -> None:
         cluster.kill(node)
         cluster.wipe(node)
         said = refusal(command(cluster, name, cluster.directory(node)))
-        assert said.startswith(f"{node} is registered on another disk. If that disk is permanently lost: ")
+        remedies = "Start it on its original directory. If that disk is permanently lost: "
+        assert said.startswith(f"{node} is registered on another disk. {remedies}")
         cluster.wait_until(lambda: replace_disk(cluster, node) == "", "a leader that gives the disk up")
         assert f"group {node.group} needs {other}: " in replace_disk(cluster, other)
         cluster.start(node)

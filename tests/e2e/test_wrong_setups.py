@@ -287,7 +287,8 @@ def test_a_manager_on_another_directory(
     own = cluster.directory(shape.node("m.1"))
     with out_of_the_way(cluster, "m.1"):
         line = refusal(command(cluster, "m.1", blank))
-        assert line.startswith("m.1 is registered on another disk. If that disk is permanently lost: ")
+        remedies = "Start it on its original directory. If that disk is permanently lost: "
+        assert line.startswith(f"m.1 is registered on another disk. {remedies}")
         line = refusal(command(cluster, "m.1", foreign_directories / "m.1"))
         # Depends on which mismatch is detected first
         assert line.startswith(("this manager was started with ", "m.0 (", "m.2 ("))
