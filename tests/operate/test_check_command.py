@@ -29,6 +29,7 @@ from tests.released.stores import archive_of
 from tests.released.test_directories import unpack
 from tools.fixtures.stores import commit, entry, opened
 from tools.harness.cluster import Cluster
+from tools.harness.released import THIRD
 
 NODE = struct.Struct("=HHHH")  # LMDB node header: data size (low, high), flags, key size
 BIG = 1
@@ -195,7 +196,7 @@ def test_an_interrupt_exits_promptly(store: Path) -> None:
 
 
 def test_a_machine_has_one_result_that_covers_all_its_nodes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    root = unpack(archive_of("three"), tmp_path) / "kv1"
+    root = unpack(archive_of(THIRD, "three"), tmp_path) / "kv1"
 
     def checked(status: int) -> dict[str, Any]:
         assert check(root, as_json=True) == status
