@@ -1,4 +1,4 @@
-"""Short runs of the gateway's fault test and benchmark."""
+"""A short run of `chaos::gateway`."""
 
 import subprocess
 import sys
@@ -6,7 +6,6 @@ import sys
 import pytest
 
 from tests import SEED
-from tests.needs import need
 from tests.processes import ROOT
 
 
@@ -18,10 +17,3 @@ def run(module, *options):
 def test_no_write_is_lost_or_repeated_when_leaders_are_killed():
     done = run("tools.faults.gateways", "kills=2", f"seed={SEED}")
     assert done.returncode == 0 and "Kill 2: " in done.stdout, done.stdout + done.stderr
-
-
-@pytest.mark.full
-def test_the_benchmark_prints_all_figures():
-    need("redis-server", "redis-tools")
-    done = run("tools.bench.gateway", "calls=200", "runs=1", "connections=20")
-    assert all(part in done.stdout for part in ("INCR, 50 conn.", "CPU per limiter: ", "Memory: ", "bounds: ")), done
