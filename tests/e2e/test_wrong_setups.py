@@ -256,13 +256,14 @@ def test_a_manager_with_wrong_options(cluster: Cluster, is_blank: bool, blank: P
     directory = blank if is_blank else cluster.directory(shape.node("m.1"))
     as_on = ["on m.0", "on m.2"] if is_blank else ["when the cluster was bootstrapped"]
     who = ["m.1 was started with", "as"] if is_blank else ["this manager was started with", "as"]
+    remedy = "" if is_blank else ". Start it with the original options"
     with out_of_the_way(cluster, "m.1"):
         for changed, difference in (
             ({"server_rf": 1}, "--server-rf 1, not 3"),
             ({"splits": "m"}, "--splits m, not left out"),
         ):
             line = refusal(command(cluster, "m.1", directory, **changed)).partition(". For a new, empty cluster, ")[0]
-            assert line in [f"{who[0]} {difference} {who[1]} {name}" for name in as_on]
+            assert line in [f"{who[0]} {difference} {who[1]} {name}{remedy}" for name in as_on]
         line = refusal(command(cluster, "m.1", directory, peers=f"{p2p[2]},{p2p[0]}"))
         # Depends on which mismatch is detected first
         said = ("m.1 is registered on another disk", "m.0 answers", "m.2 answers")
