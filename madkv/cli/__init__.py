@@ -27,8 +27,8 @@ from madkv.cli.options import Default, add_tls
 from madkv.errors import MadKVError
 from madkv.tls import OPTIONS, VARIABLES, tls_files
 
-WITHOUT_TLS = ("check", "compact", "cluster", "certificates", "invite", "help")
-"""Commands that contact no node, or only nodes whose certificates they manage themselves."""
+WITHOUT_TLS = ("check", "compact", "cluster", "certificates", "invite", "probe", "help")
+"""Commands that contact no node's client port, or only nodes whose certificates they manage themselves."""
 FOR_OPERATORS = ("replace-disk", "remove", "new-ca", "move", "transfer-leader", "finish-upgrade")
 _DECLARATIONS = (
     help_command,

@@ -44,6 +44,7 @@ GROUPS: dict[str, dict[str, list[str]]] = {
         "new-ca": ["madkv new-ca"],
     },
     "Machines and nodes": {
+        "probe": ["madkv probe 127.0.0.1:9100", "madkv probe --live"],
         "remove": ["madkv remove 192.0.2.3:3777"],
         "transfer-leader": ["madkv transfer-leader s0.1"],
         "finish-upgrade": ["madkv finish-upgrade"],

@@ -13,6 +13,7 @@ def add_commands(commands: Commands) -> None:
     """Declare the subcommands of this module."""
     for add in (
         _status,
+        _probe,
         _backup,
         _restore,
         _check,
@@ -42,6 +43,25 @@ def _status(commands: Commands) -> None:
     command.add_argument(
         "--nodes", action="store_true", help="print a row per node, even if `start --partitions` created the store"
     )
+
+
+def _probe(commands: Commands) -> None:
+    command = add_command(
+        commands,
+        "probe",
+        "operate.probe:probe address live",
+        "ask one machine or gateway whether it is ready, as a health check",
+        "It requests /readyz from the port that --http opened. It needs no certificate, and never uses a proxy.",
+        "0 the probe passes; 1 it fails or nothing answers, with the reason on stderr",
+    )
+    command.add_argument(
+        "address",
+        nargs="?",
+        default="127.0.0.1:9100",
+        metavar="ADDRESS",
+        help="the [HOST:]PORT of its --http; default: %(default)s",
+    )
+    command.add_argument("--live", action="store_true", help="request /healthz, the liveness probe, instead")
 
 
 def _backup(commands: Commands) -> None:

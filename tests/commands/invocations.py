@@ -202,6 +202,7 @@ INVOCATIONS = {
         service="madkv cluster",
     ),
     "madkv new-ca": Invocation(script=f"{SERVICES['madkv start with TLS']}\n{{command}}"),
+    "madkv probe": Invocation(script="serve 'serving on' madkv start --http 9100\n{command}"),
     "madkv put": Invocation(arguments="colour green", service="madkv start"),
     "madkv replace-disk": Invocation(
         arguments="s0.1 --managers $managers",
