@@ -98,7 +98,7 @@ def replace_disk(node: str, managers: str) -> int:
 
     def work() -> str:
         admin = AdminClient(managers, require_majority=True)
-        if is_node(node) and (why := why_not(parse_node(node), admin.cluster_status)):
+        if is_node(node) and (why := why_not(parse_node(node), admin.await_elections())):
             raise MadKVError(why)
         machine = addresses_by_node(admin.cluster_status.statuses).get(node)
         fields = field(b"node", node.encode(errors="surrogateescape"))

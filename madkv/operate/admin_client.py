@@ -25,6 +25,7 @@ from madkv.host.console import tell
 from madkv.limits import ATTEMPT_SECONDS_MAX, KEY_BYTES_MAX
 from madkv.model.addresses import Address
 from madkv.model.partitions import MANAGERS, PartitionMap
+from madkv.status.health import Statuses, can_vote, furthest_of, group_of, known_leader, leader_of, voters_in
 from madkv.status.survey import ClusterStatus, survey_cluster
 from madkv.tls import TLSFiles
 from madkv.wire.boxes import Box
@@ -32,6 +33,8 @@ from madkv.wire.pending_calls import Caller
 
 LEADERLESS_SECONDS_MAX = 30.0
 """How long to wait for a group to have a leader."""
+ELECTION_SECONDS_MAX = 10.0
+"""How long a command that needs the leaders' view of the cluster waits for an election to end."""
 POLL_SECONDS = 0.2
 """The poll interval while waiting for the managers to respond. They take about a second to start."""
 
@@ -94,6 +97,17 @@ class AdminClient:
     def survey(self) -> ClusterStatus:
         """Poll the cluster again. Raises ClusterUnreachable."""
         return survey_cluster(self._managers, self._files, require_all=False)
+
+    def await_elections(self) -> ClusterStatus:
+        """Poll until no group is in the middle of an election, or for a few seconds. Return the last poll.
+
+        Operators often run a command right after they have stopped a machine, which may have been a leader.
+        """
+        deadline = time.monotonic() + ELECTION_SECONDS_MAX
+        while _is_electing(self.cluster_status.statuses) and time.monotonic() < deadline:
+            time.sleep(POLL_SECONDS)  # Nodes send no notification of an election's result.
+            self.cluster_status = self.survey()
+        return self.cluster_status
 
     @property
     def map(self) -> PartitionMap:
@@ -173,6 +187,19 @@ async def at_leader(calls: CallsInFlight, group: int, work: Callable[[Caller], A
             raise
 
     return await calls.with_retries(group, lambda: b"", attempt)
+
+
+def _is_electing(statuses: Statuses) -> bool:
+    """Return whether some group has a quorum that responds, but no leader of which that quorum knows."""
+    for name in {node.group for node in statuses}:
+        group = group_of(statuses, name)
+        voters = voters_in(furthest_of(statuses, name))
+        able = [node for node, status in group.items() if node.place[1] in voters and can_vote(status)]
+        leader = leader_of(group)
+        following = [node for node in able if leader and known_leader(node, group) == leader]
+        if len(following) <= len(voters) // 2 < len(able):
+            return True
+    return False
 
 
 def _poll_majority(managers: str, files: TLSFiles | None) -> ClusterStatus:

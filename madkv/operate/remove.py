@@ -28,7 +28,7 @@ def remove(address: str, managers: str) -> int:
     def work() -> str:
         gone = show_address(parse_address(address))
         admin = AdminClient(managers)
-        statuses = admin.cluster_status.statuses
+        statuses = admin.await_elections().statuses
         slots = {parse_node(name): slot for name, slot in slots_of(statuses).items()}
         if not slots:
             raise ClusterUnreachable(f"no manager leads: {_way_out(statuses)}")

@@ -1,11 +1,11 @@
 """When `madkv remove` is complete, and which nodes it refuses to remove."""
 
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from madkv.model.node_id import NodeId
+from madkv.operate import admin_client
 from madkv.operate import remove as removing
 from madkv.operate.remove import remove
 from madkv.status.survey import ClusterStatus
@@ -37,11 +37,11 @@ def test_removal_does_not_wait_for_a_dead_machine() -> None:
     assert removing._is_reconfigured(look("0/aaaa 1/2222 4/eeee", "rrcrr", silent=2), GONE, GONE_DISK)
 
 
-def pretend(monkeypatch: pytest.MonkeyPatch, statuses: dict[NodeId, Any]) -> list[str]:
-    """Let `remove` find these statuses. Return the address lists at which it waits for the reconfiguration."""
-    cluster, polled = ClusterStatus(0.0, statuses, None, []), []
-    groups = SimpleNamespace(cluster_status=cluster, has_tls=False, call=lambda *request: {})
-    monkeypatch.setattr(removing, "AdminClient", lambda managers: groups)
+def pretend(monkeypatch: pytest.MonkeyPatch, *statuses: dict[NodeId, Any]) -> list[str]:
+    """Let `remove` find these statuses, one per poll. Return the address lists at which it awaits the new votes."""
+    polls, polled = [ClusterStatus(0.0, each, None, []) for each in statuses], []
+    monkeypatch.setattr(admin_client, "survey_cluster", lambda *args, **options: polls.pop(0))
+    monkeypatch.setattr(admin_client.AdminClient, "call", lambda *request: {})
     monkeypatch.setattr(removing, "_await_reconfiguration", lambda others, disks: polled.append(others))
     return polled
 
@@ -64,6 +64,16 @@ def test_a_lost_machine_leaves_a_cluster_that_grew_from_separate_daemons(monkeyp
     polled = pretend(monkeypatch, grown(leader=0))
     assert remove("kv2:3777", "kv0:3666") == 0
     assert polled == ["kv0:3666,kv0:3777,kv1:3777"], "the first manager is only known from --managers"
+
+
+def test_a_removal_right_after_the_leader_stopped_waits_for_the_election(monkeypatch: pytest.MonkeyPatch) -> None:
+    electing = {node: status and status | {"role": "follower", "leader": 2} for node, status in grown(0).items()}
+    unannounced = {
+        node: status | {"leader": None} if status and node.replica else status for node, status in grown(0).items()
+    }
+    polled = pretend(monkeypatch, electing, unannounced, grown(leader=0))
+    assert remove("kv2:3777", "kv0:3666") == 0
+    assert polled
 
 
 def test_without_a_majority_the_advice_is_not_to_retry(
