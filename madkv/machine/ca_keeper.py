@@ -2,7 +2,7 @@
 
 import errno
 import json
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 
 from cryptography.hazmat.primitives.serialization import Encoding
@@ -15,7 +15,7 @@ from madkv.errors import InvalidArgument, MadKVError, Rejected
 from madkv.host.os_errors import explain, explain_write
 from madkv.machine.peer_queries import QUERY_SECONDS_MAX, Peers
 from madkv.model.addresses import Address
-from madkv.model.rights import OPEN, Identity, Table
+from madkv.model.rights import OPEN, Table
 from madkv.node.process import Process
 from madkv.pki import invitations, rotation
 from madkv.pki.authority import Authority, private_pem
@@ -139,10 +139,12 @@ class CAKeeper(Service):
             maker=rotation.hash_of(own_key(self._directory)),
         )
 
-    def give_key(self, box: Box, caller: Identity) -> bytes:
-        """Handle GetCAKey. Raises MadKVError."""
-        if caller.key not in rotation.read_table(self._directory).machines:
-            raise Rejected("only a listed machine gets the key of the CA")
+    def listed_machines(self) -> Collection[bytes]:
+        """Return the keys of the machines in the table that was saved together with the CA's key."""
+        return rotation.read_table(self._directory).machines
+
+    def give_key(self, box: Box) -> bytes:
+        """Handle GetCAKey, whose caller has been authorised. Raises MadKVError."""
         key = Authority(self._directory).key  # never an uncommitted one
         if rotation.hash_of(key) != codec.take_bytes(box, b"ca"):
             raise Rejected("this machine does not have the key of that CA")

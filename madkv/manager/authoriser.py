@@ -1,6 +1,6 @@
 """The access checks of a connection to a manager."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 from madkv.errors import Busy, Rejected, Unauthorized
 from madkv.rpc.authoriser import CommandAuthoriser, GuardedService
@@ -37,6 +37,12 @@ class ManagerAuthoriser(CommandAuthoriser):
     def check_join(self, manager: str) -> None:
         """Raise Rejected, and log it, unless the client may join as the machine of this manager."""
         self._check_names("the machine", check_joining, manager)
+
+    def check_listed(self, machines: Collection[bytes]) -> None:
+        """Raise Rejected unless the client's key is one of these. An operator's certificate is not enough."""
+        identity = self._connection.identity
+        if identity is None or identity.key not in machines:
+            raise Rejected("only a listed machine gets the key of the CA")
 
     def _check_names(self, what: str, check: Callable[..., None], *nodes: str) -> None:
         try:

@@ -1,6 +1,6 @@
 """The AMP service on a manager's port, for clients, servers and operators. It delegates requests to `handlers`."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import Protocol
 
@@ -13,7 +13,7 @@ from madkv.manager.register_request import RegisterRequest
 from madkv.manager.rights_keeper import RightsKeeper
 from madkv.model.addresses import parse_address, show_address
 from madkv.model.partitions import MANAGERS
-from madkv.model.rights import Identity, Table
+from madkv.model.rights import Table
 from madkv.raft.configuration import DISK_ID_BYTES
 from madkv.rpc.client_port import ClientPort
 from madkv.rpc.server import GroupAdmin, RPCServerFactory, RPCServerProtocol
@@ -29,7 +29,8 @@ class LocalCA(Protocol):
 
     def table_changed(self, table: Table) -> None: ...
     def make(self, box: Box) -> bytes: ...
-    def give_key(self, box: Box, caller: Identity) -> bytes: ...
+    def listed_machines(self) -> Collection[bytes]: ...
+    def give_key(self, box: Box) -> bytes: ...
     def give_certificate(self) -> bytes: ...
     def void_invitations(self, box: Box) -> bytes: ...
 
@@ -113,7 +114,8 @@ class ManagerProtocol(RPCServerProtocol):
         return self._ca.make(box)
 
     async def _get_ca_key(self, box: Box) -> bytes:
-        return self._ca.give_key(box, self.identity or Identity(frozenset()))
+        self.authoriser.check_listed(self._ca.listed_machines())
+        return self._ca.give_key(box)
 
     async def _get_ca(self, box: Box) -> bytes:
         return self._ca.give_certificate()

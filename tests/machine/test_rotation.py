@@ -48,6 +48,8 @@ from madkv.storage import directory, spare
 from madkv.tls import TLSFiles
 from madkv.wire import codec
 from madkv.wire.boxes import ASK, Box, field, parse_boxes
+from tools.fixtures.connections import Client
+from tools.fixtures.managers import Manager
 
 SECONDS_MAX = 30.0
 
@@ -209,15 +211,20 @@ def test_only_the_removed_machine_keeps_its_raft_connections_and_only_for_the_ha
 def test_only_listed_machines_get_the_key_and_only_once_it_is_committed(store: Store) -> None:
     process: Any = None
     keeper, keys = CAKeeper(process, store.tls[0], list), list(store.table.machines)
+    manager = Manager().found()
+    manager.factory.ca = keeper
+
+    def ask(key: bytes, ca: bytes) -> Box:
+        client = Client(manager.factory, "operator")
+        client.protocol.identity = Identity(frozenset({"operator"}), key, frozenset({store.table.authority}))
+        return client.call(codec.GET_CA_KEY, field(b"ca", ca))
+
     uncommitted = hash_of(rotation.make_link(store.tls[0]))
-    with pytest.raises(Rejected, match="does not have the key"):
-        keeper.give_key({b"ca": uncommitted}, Identity(frozenset(), keys[2]))
+    assert b"does not have the key" in ask(keys[2], uncommitted)[b"_error_description"]
     store.commit(maker=0, without=2)
-    request = {b"ca": store.table.authority}
-    assert (store.tls[0] / "ca.key").read_bytes() in keeper.give_key(request, Identity(frozenset(), keys[1]))
+    assert ask(keys[1], store.table.authority)[b"pem"] == (store.tls[0] / "ca.key").read_bytes()
     for unlisted in (keys[2], b"an operator's key"):
-        with pytest.raises(Rejected, match="only a listed machine"):
-            keeper.give_key(request, Identity(frozenset(), unlisted, frozenset({store.table.authority})))
+        assert b"only a listed machine" in ask(unlisted, store.table.authority)[b"_error_description"]
 
 
 def test_a_replayed_table_does_not_bring_a_removed_key_back(store: Store) -> None:

@@ -3,7 +3,7 @@
 from tools.mutations.mutation import Mutation
 
 FAULT = "        if identity.programs or identity.key == self._own.key or self.table.admits(identity):\n"
-LISTED = "        if caller.key not in rotation.read_table(self._directory).machines:\n"
+LISTED = "        self.authoriser.check_listed(self._ca.listed_machines())\n"
 
 MUTATIONS: list[Mutation] = [
     ("any CA of the store counts for nodes", "rpc/node_trust.py", [(FAULT, "        if True:\n")]),
@@ -20,7 +20,7 @@ MUTATIONS: list[Mutation] = [
         [("self.trust = credentials.trust", "self.trust = NodeTrust() if is_client else credentials.trust")],
     ),
     ("a replayed table brings a key back", "pki/rotation.py", [("if table.version <= saved.version:", "if False:")]),
-    ("the key of the CA given to an unlisted operator", "machine/ca_keeper.py", [(LISTED, "        if False:\n")]),
+    ("the key of the CA given to an unlisted operator", "manager/service.py", [(LISTED, "")]),
     (
         "a machine's invitation outlives its CA",
         "pki/rotation.py",
