@@ -111,7 +111,8 @@ class AddressHandlers:
     async def reachability_fields(self, place: Place) -> bytes:
         """Probe a partition's leader at its published address, and return fields for the response to its registration.
 
-        They are empty if it responds. Otherwise they report that address, and the replicas that do respond.
+        If the leader responds there, no fields are needed. Otherwise they tell it the address at which it was missed,
+        and which of its group's replicas do respond.
         """
         addresses = self.client_addresses()
         if await self._is_at(place, addresses[place]):

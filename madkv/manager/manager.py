@@ -110,8 +110,10 @@ class Manager(Node[ServingManager]):
         return frozenset(self._fsm.former)
 
     def known_addresses(self) -> tuple[tuple[str, ...], tuple[str, ...]]:
-        """Return the servers' addresses. Servers know the managers' client addresses, but a manager does so only on a
-        machine.
+        """Return the addresses of the managers and of the servers, as far as this manager knows them.
+
+        On a machine of `madkv start`, it knows the managers'. As a separate daemon, it knows only the servers', which
+        can be asked for the managers'.
         """
         if self.setup.address is not None:
             return (self.setup.address, *map(show_address, self.address_cache.of("m"))), ()

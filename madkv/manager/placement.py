@@ -230,7 +230,10 @@ class ClusterFSM(ClusterState):
         self._set_first(MANAGERS, bootstrap.managers)
 
     def _set_rights(self, table: Table) -> bool:
-        """Return whether this is the table now. An edit of an outdated version is not, but a retry is."""
+        """Install the table if it is newer, and return whether it is now the current one.
+
+        So the retry of an edit that was applied succeeds, while an edit of an outdated version fails.
+        """
         if table.version > self.rights.version:
             self.rights, self._changed[_RIGHTS_KEY] = table, table.encode()
             self.rights_changed(table)

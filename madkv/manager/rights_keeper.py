@@ -31,7 +31,10 @@ class RightsKeeper:
     _has_own_ca: bool
     """Whether this manager's machine issues certificates."""
     _inherited: Table = OPEN
-    """The machine's copy of the table. In a new store, it has the CAs of a `tls` directory from another store."""
+    """The table in this machine's `tls` directory.
+
+    A new store may be started with the `tls` directory of an earlier one. Its first table then keeps those CAs.
+    """
 
     @property
     def is_current(self) -> bool:

@@ -109,8 +109,10 @@ class Admission:
         return False
 
     def _evict_idle(self, host: str) -> bool:
-        """Evict an idle connection from the host with the most connections, provided that this is `host` itself or has
-        more than twice as many connections as `host`.
+        """Try to make room for a new connection from `host`, when the port is at its limit.
+
+        The victim is an idle connection of the host that has the most. If that is another host, it must have more than
+        twice as many connections as `host`.
 
         Without eviction, one host could take every connection within seconds, and then lock out all other hosts by
         sending one byte per connection per hour.

@@ -20,9 +20,9 @@ class Need(Enum):
     """What a caller needs beyond a certificate of the store's CA."""
 
     NOTHING = auto()
-    """It reveals only which node this is."""
+    """Any certificate will do, because the response only says which node this is."""
     ADMISSION = auto()
-    """A certificate that the rights table does not refuse. It reveals the store's layout, including split keys."""
+    """A certificate that the rights table does not refuse: the response shows the store's layout, with split keys."""
     KEYS = auto()
     """Rights on its keys, which `madkv.server.authoriser` verifies when a write is proposed or a read is answered."""
     NODE = auto()

@@ -27,7 +27,7 @@ def machines_beside(files: TLSFiles) -> Table:
     try:
         return Table.decode(read_bytes(path))
     except FileNotFoundError:
-        return OPEN  # Only the newest CA is trusted then, because the earlier ones are in this file.
+        return OPEN  # This file lists the earlier CAs. Without it, only the newest one is trusted.
     except (OSError, ValueError) as error:
         raise InvalidArgument(f"{path} cannot be read: {error}") from None
 
@@ -50,7 +50,8 @@ class NodeTrust:
 
     def fault(self, identity: Identity) -> str:
         """Return why a certificate with a valid chain does not count, or "" if it does."""
-        # A removed machine that forces a new cluster must reach its own manager to be listed again.
+        # A removed machine may force a new cluster. Its key is no longer listed, but its server must still reach its
+        # own manager, so a process always accepts its own key.
         if identity.programs or identity.key == self._own.key or self.table.admits(identity):
             return ""
         return f"the certificate of {holder(identity.names)} is from a replaced CA, and its key is not listed"

@@ -437,7 +437,7 @@ class BoxProtocol(Protocol):
     def _write(self, data: bytes) -> None:
         """Write as much as the socket accepts immediately, and queue the rest in the transport."""
         if not self.open or self._is_abandoned:
-            return  # earlier data may have been discarded, so nothing may follow it
+            return  # Earlier data may have been discarded, and later data would leave a gap in the stream.
         transport = self.transport
         if self._encrypt is not None:
             data, transport = self._encrypt(data), transport.transport

@@ -115,7 +115,10 @@ def _pair(member: _Member) -> tuple[bytes, bytes, int]:
 
 
 def _is_record(names: set[str]) -> bool:
-    """Include near misses, which must be reported and not be stored under the keys `key` and `value`."""
+    """Return whether an object with these member names is meant as a record, rather than as keys and their values.
+
+    A record with a missing member counts too. It must be reported, instead of being stored under a key named `key`.
+    """
     return bool(names & KEY_FIELDS) and bool(names & VALUE_FIELDS or names <= FIELDS)
 
 
@@ -239,7 +242,7 @@ class _Scanner:
             yield _Member(name, value, line)
             line, following = self.line, self.peek()
             if following not in (",", "}"):
-                self.line = line  # it is missing after the value, and not in the next line
+                self.line = line  # report the line of the value, not that of the next token
                 raise self._error("expected ',' or '}'", self._at)
             if is_more := following == ",":
                 self._at += 1

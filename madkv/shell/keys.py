@@ -41,7 +41,8 @@ def command(work: Callable[[Namespace, BlockingClient, BinaryIO], int]) -> Calla
 
     @wraps(work)
     def run(options: Namespace) -> int:
-        if sys.stdout is None:  # a socket could take its descriptor
+        # If stdout is closed, the next socket gets its descriptor, and the output would be sent to the store.
+        if sys.stdout is None:
             return fail(options.command, "stdout must be open", REFUSED)
         try:
             with (
@@ -69,7 +70,7 @@ def _with_advice(error: MadKVError) -> str:
 
 
 def notice(text: str) -> None:
-    """Tell a user what a command is waiting for. A script gets the reason only with the timeout."""
+    """In a terminal, say what the command is waiting for. Elsewhere, only the timeout's message gives the reason."""
     if os.isatty(2):
         tell(f"madkv: {text}")
 

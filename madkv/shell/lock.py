@@ -112,7 +112,8 @@ def _keep(
             return command.run(lock)
     except MadKVError as error:
         say(str(error))
-        return EXIT_TAKEN if type(error) is LockTaken else EXIT_FAILED  # LockTimedOut means a store outage
+        # The subclass LockTimedOut means that the store did not respond, and not that the lock is held.
+        return EXIT_TAKEN if type(error) is LockTaken else EXIT_FAILED
     except OSError as error:
         say(f"cannot run {command.words[0]}: {error.strerror}")
         return EXIT_NOT_FOUND if isinstance(error, FileNotFoundError) else EXIT_NOT_EXECUTABLE

@@ -444,7 +444,7 @@ class Shell(cmd.Cmd):
         return line.removeprefix("\ufeff")
 
     def parseline(self, line: str) -> tuple[str | None, str | None, str]:
-        """Keep what `cmd` would strip from the end of a value, such as a no-break space."""
+        """Split a line like `cmd`, but keep the end of a value: `cmd` strips characters such as a no-break space."""
         command, arguments, stripped = super().parseline(line)
         tail = line[len(line.rstrip()) :].rstrip(SEPARATORS)
         return command, arguments and arguments + tail, stripped and stripped + tail

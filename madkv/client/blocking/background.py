@@ -155,7 +155,7 @@ class Background:
                 if left <= 0:
                     raise TimedOut("no answer in time")
                 if not finished.acquire(timeout=min(left, ABANDON_POLL_SECONDS)) and not self._claim:
-                    # No thread has claimed the loop yet. Whoever created this object may have been interrupted, or
+                    # No thread has claimed the loop yet. The caller that created it may have been interrupted, or
                     # failed to start the thread.
                     self.start_thread()
         finally:
