@@ -36,7 +36,7 @@ mod storage 'justmod/storage.just'
 [group('tests and measurements')]
 mod bench 'justmod/bench.just'
 
-# generate the reference pages and the README's picture
+# build the manual as a site; generate its reference pages and pictures
 mod docs 'justmod/docs.just'
 
 python := quote(justfile_directory() / "justmod/python")

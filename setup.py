@@ -50,7 +50,8 @@ PEERS = [
 RECIPES = [*HTTP, "psutil>=5.9,<8", "rust-just>=1.34,<2"]
 BENCH = ["hdrhistogram>=0.10.3,<0.11"]
 REPORT = [*BENCH, "matplotlib>=3.8,<4"]
-DEV = [*RECIPES, *REPORT, *TEST]
+SITE = ["markdown-it-py>=3,<5", "mkdocs>=1.6,<2", "mkdocs-material>=9.6,<10"]
+DEV = [*RECIPES, *REPORT, *SITE, *TEST]
 # Available only on some platforms.
 FUZZ = ["atheris>=3,<4"]
 

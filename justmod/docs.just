@@ -6,6 +6,12 @@ just := quote(just_executable())
 default:
     @exec {{ just }} --justfile {{ quote(justfile()) }} --list docs
 
+# build the manual, the tour, the laboratory and the exercises as a static site in DIRECTORY (default: site); needs npm, unless only=manual
+[no-exit-message]
+[positional-arguments]
+site *options:
+    @exec {{ python }} --with=dev -m tools.site "$@"
+
 # write docs/api.md and docs/commands.md from the docstrings and the argument parsers
 [no-exit-message]
 references:

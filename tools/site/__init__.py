@@ -1,0 +1,1 @@
+"""Builds the static site: the manual, the tour, and the laboratory and exercises that run in the browser."""

@@ -1,0 +1,36 @@
+# The settings of the manual. `./justw docs::site` builds it; manual.py adds the pages and the navigation.
+site_name: MadKV
+site_description: A replicated, durable key-value store for Python programs that must agree on something
+copyright: MadKV is meant for study. Do not hand it in as coursework.
+docs_dir: static
+use_directory_urls: false  # so that any file server will do
+strict: true
+
+theme:
+  name: material
+  custom_dir: theme
+  font: false  # web fonts would come from another host
+  logo: assets/icon.svg
+  favicon: assets/icon.svg
+  palette:
+    - { media: "(prefers-color-scheme: light)", scheme: default, primary: white, accent: blue }
+    - { media: "(prefers-color-scheme: dark)", scheme: slate, primary: black, accent: blue }
+  features: [content.code.copy, navigation.footer, navigation.tabs, search.highlight]
+
+extra:
+  generator: false
+extra_css: [assets/manual.css]
+
+markdown_extensions:
+  - md_in_html
+  - tables
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc:
+      permalink: true
+      toc_depth: 3
+      slugify: !!python/object/apply:pymdownx.slugs.slugify { kwds: { case: lower } }  # the anchors of Git forges
+
+validation:
+  nav: { omitted_files: ignore }
+  links: { absolute_links: warn, anchors: warn, unrecognized_links: warn }
