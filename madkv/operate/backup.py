@@ -114,7 +114,7 @@ def lines(summary: Summary) -> list[str]:
 
 
 def facts(path: Path, summary: Summary) -> dict[str, Any]:
-    """Return the summary as the JSON object that docs/operations.md describes."""
+    """Return the summary as the JSON object that docs/maintenance.md describes."""
     return {
         "backup": str(path),
         "cluster": summary.cluster,

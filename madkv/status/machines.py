@@ -10,7 +10,7 @@ from madkv.model.node_id import NodeId, parse_node
 from madkv.model.settings import shifted
 from madkv.status.health import Statuses, StatusMap, can_vote, group_of, leader_of, voters_in
 
-DISASTER = "see docs/operations.md#recover-from-a-disaster"
+DISASTER = "see docs/maintenance.md#recover-from-a-disaster"
 
 
 @attrs.frozen

@@ -1,4 +1,4 @@
-"""Run the commands of docs/deploy.md and then one of the `RUNBOOKS` verbatim, with namespaces as machines:
+"""Run the commands of docs/systemd.md and then one of the `RUNBOOKS` verbatim, with namespaces as machines:
 
     python -m tests.e2e.played RUNBOOK DIRECTORY INSTALLATION
 
@@ -24,7 +24,7 @@ from tools.harness import network
 MACHINES = "kv0", "kv1", "kv2", "app"
 HOME = "/var/lib/madkv"
 SMALL_DISK_MIB = 64
-PAGES = "".join((ROOT / "docs" / name).read_text() for name in ("deploy.md", "operations.md", "access.md"))
+PAGES = "".join((ROOT / "docs" / name).read_text() for name in ("systemd.md", "maintenance.md", "access.md"))
 SECTIONS = dict(re.findall(r"^#+ (.*?)\n(.*?)(?=^#|\Z)", PAGES, re.M | re.S))
 LINE = re.compile(r"^ {4}(?:(\w+)[$#] )?(.*?)(?:  +# .*)?$", re.M)
 SYSTEMCTL = """#!/bin/sh
@@ -111,7 +111,7 @@ def play(section: str, machines: Machines) -> str:
 
 
 def program(code: str) -> str:
-    """Return a command that runs `code` with `store`, the client of docs/deploy.md."""
+    """Return a command that runs `code` with `store`, the client of docs/systemd.md."""
     (client,) = re.findall(r"`(BlockingClient\(.*?\))`", SECTIONS["Connect clients"])
     text = f"from madkv.client.blocking import BlockingClient\nwith {client} as store:\n{indent(code, '    ')}"
     return f"python -c {quote(text)}"

@@ -1,4 +1,4 @@
-"""The commands in docs/deploy.md produce a store on which the runbooks of docs/operations.md and access.md work."""
+"""The commands in docs/systemd.md produce a store on which the runbooks of docs/maintenance.md and access.md work."""
 
 import subprocess
 import sys

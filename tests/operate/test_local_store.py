@@ -54,7 +54,7 @@ def test_every_documented_directory_is_searched() -> None:
 
 
 def test_the_guide_says_where_programs_find_the_certificate() -> None:
-    (paragraph,) = [each for each in (ROOT / "docs/start.md").read_text().split("\n\n") if "same user" in each]
+    (paragraph,) = [each for each in (ROOT / "docs/start-a-store.md").read_text().split("\n\n") if "same user" in each]
     assert certificates.DIRECTORY_VARIABLE in paragraph
     assert all(f"{place}`" in paragraph for place in certificates.PLACES if not place.endswith("/madkv-data"))
 

@@ -15,7 +15,7 @@ from tools.docs.markdown import as_code, document, link, table
 INTRODUCTION = """\
 `madkv help` lists the commands, every command takes `--help`, and `madkv --version` prints the version. Results go to
 stdout, and errors to stderr. A command exits with status 2 if it cannot parse its arguments. See also
-[shell scripts](shell.md), [starting a store](start.md), [operations](operations.md) and
+[shell scripts](command-line.md), [starting a store](start-a-store.md), [operations](maintenance.md) and
 [access control](access.md)."""
 HEADS = "argument", "meaning"
 Row = tuple[str, str]
