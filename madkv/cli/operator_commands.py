@@ -64,6 +64,11 @@ def _probe(commands: Commands) -> None:
     command.add_argument("--live", action="store_true", help="request /healthz, the liveness probe, instead")
 
 
+def _path_or_stream(text: str) -> Path | None:
+    """Return None for `-`, which stands for stdin or stdout. A Path could not tell it from `./-`."""
+    return None if text == "-" else Path(text)
+
+
 def _backup(commands: Commands) -> None:
     command = add_command(
         commands,
@@ -73,9 +78,15 @@ def _backup(commands: Commands) -> None:
         "The file contains every write that was acknowledged before the backup started, except keys that are attached "
         "to a lease, such as locks. `madkv check FILE` verifies it, and `madkv restore FILE` loads it into an empty "
         "cluster. With TLS, an operator may run this, and so may a program with the right to read all keys.",
-        f"0 written; {FAILED}; 2 no manager responds, or the managers belong to several clusters",
+        f"0 written; {FAILED}; 2 no manager responds, the managers belong to several clusters, or FILE is - and stdout "
+        "is a terminal",
     )
-    command.add_argument("file", type=Path, metavar="FILE", help="the file to write; it appears when it is complete")
+    command.add_argument(
+        "file",
+        type=_path_or_stream,
+        metavar="FILE",
+        help="the file to write, which appears when it is complete; - for stdout, by way of a file in $TMPDIR",
+    )
     add_managers(command)
     command.add_argument("--force", action="store_true", help="replace an existing file")
     command.add_argument(
@@ -95,7 +106,12 @@ def _restore(commands: Commands) -> None:
         "TLS, it needs the right to write all keys.",
         f"0 restored; 1 incomplete; 2 {UNCHANGED}",
     )
-    command.add_argument("file", type=Path, metavar="FILE", help="a file written by `madkv backup`")
+    command.add_argument(
+        "file",
+        type=_path_or_stream,
+        metavar="FILE",
+        help="a file written by `madkv backup`; - for stdin, by way of a file in $TMPDIR",
+    )
     add_managers(command)
     command.add_argument("--resume", action="store_true", help="continue an interrupted restore of the same file")
     command.add_argument(
@@ -113,7 +129,12 @@ def _check(commands: Commands) -> None:
         "0 intact; 1 damaged, with a line for each kind of damage; 2 not checked, because it is neither a backup nor a "
         "node's directory, or is in use by a running process",
     )
-    command.add_argument("path", type=Path, metavar="PATH", help="a backup, a store's --dir, or a node's --backer")
+    command.add_argument(
+        "path",
+        type=_path_or_stream,
+        metavar="PATH",
+        help="a backup, a store's --dir, or a node's --backer; - for a backup on stdin",
+    )
     command.add_argument("--json", action="store_true", help="print one JSON object")
 
 

@@ -15,17 +15,19 @@ REDRAW_SECONDS = 0.5
 """The interval at which the progress line is redrawn. A command that finishes sooner shows none."""
 
 
-def run(command: str, work: Callable[[], str], *others: type[MadKVError]) -> int:
+def run(
+    command: str, work: Callable[[], str], *others: type[MadKVError], report: Callable[[str], object] | None = None
+) -> int:
     """Run `work`, print its result or its error, and return the exit status.
 
     The status is 0 on success, 2 for the error classes in `others`, and 1 for any other error. `others` defaults to
-    invalid arguments and unreachable managers.
+    invalid arguments and unreachable managers. `report` prints the result; the default is `say`.
     """
     try:
         done = work()
     except (MadKVError, OSError) as error:
         return fail(command, error, 2 if isinstance(error, others or (ClusterUnreachable, InvalidArgument)) else 1)
-    say(done)
+    (report or say)(done)
     return 0
 
 

@@ -1,4 +1,4 @@
-"""`madkv backup`: writes a consistent snapshot of a running cluster to a file. Also verifies such files."""
+"""`madkv backup`: writes a consistent snapshot of a running cluster to a file or stdout. Also verifies backups."""
 
 import json
 from collections.abc import Callable
@@ -6,10 +6,25 @@ from pathlib import Path
 from typing import Any
 
 from madkv import __version__
-from madkv.errors import MadKVError
+from madkv.errors import InvalidArgument, MadKVError
 from madkv.host.console import fail, run, say, show_progress, tell
 from madkv.operate.admin_client import AdminClient, now
-from madkv.operate.backup_file import BackupPoint, BackupWriter, NotABackup, Record, Summary, verify
+from madkv.operate.backup_file import (
+    BackupEncoder,
+    BackupPoint,
+    BackupReader,
+    BackupWriter,
+    NotABackup,
+    Record,
+    Summary,
+)
+from madkv.operate.backup_stream import (
+    check_stdout,
+    copy_to_stdout,
+    stdin_reader,
+    temporary_file,
+    temporary_file_errors,
+)
 from madkv.operate.consistent_read import read_all
 from madkv.status.health import size
 from madkv.wire.features import EXPIRY_LEVEL
@@ -17,13 +32,23 @@ from madkv.wire.features import EXPIRY_LEVEL
 SOUND, DAMAGED, NOT_CHECKED = 0, 1, 2
 
 
-def backup(path: Path, managers: str, force: bool = False, without_ttl_keys: bool = False) -> int:
-    """Write a backup, and print its summary.
+def backup(path: Path | None, managers: str, force: bool = False, without_ttl_keys: bool = False) -> int:
+    """Write a backup, and print its summary. If `path` is None, they go to stdout and stderr.
 
     Return the exit status, as `run` does. The file is created only on success.
     """
-    if path == Path("-"):  # Many tools take this for stdout, so the user may be piping the summary into an archive.
-        tell("madkv backup: warning: the backup goes to a file with the name `-`; stdout gets only a summary")
+
+    def to_stdout() -> str:
+        check_stdout()
+        with temporary_file() as file:
+            copy = _Copy(BackupEncoder(file), AdminClient(managers), without_ttl_keys)
+            with temporary_file_errors():
+                summary = copy.run()
+            copy_to_stdout(file)
+        return "\n".join([*lines(summary), *copy.notes(), "stdout: written"])
+
+    if path is None:
+        return run("backup", to_stdout, report=tell)
 
     def work() -> str:
         with BackupWriter(path, force=force) as writer:
@@ -36,7 +61,7 @@ def backup(path: Path, managers: str, force: bool = False, without_ttl_keys: boo
 class _Copy:
     """Copies a consistent read of a cluster into a backup file."""
 
-    def __init__(self, writer: BackupWriter, admin: AdminClient, without_ttl_keys: bool) -> None:
+    def __init__(self, writer: BackupEncoder, admin: AdminClient, without_ttl_keys: bool) -> None:
         self._writer = writer
         self._admin = admin
         self._without_ttl_keys = without_ttl_keys
@@ -81,21 +106,25 @@ class _Copy:
 
 
 def byte_progress(what: str) -> Callable[[int, int], None]:
-    """Return a callback that shows progress through a file in bytes."""
-    return lambda done, total: show_progress(f"{what} {size(done)} of {size(total)}", done, total)
+    """Return a callback that shows progress through a file in bytes. A total of 0 is unknown."""
+    return lambda done, total: show_progress(f"{what} {size(done)}{f' of {size(total)}' * bool(total)}", done, total)
 
 
-def check_backup(path: Path, as_json: bool = False) -> int:
-    """Verify a backup, and print its summary or describe the damage. Return SOUND, DAMAGED or NOT_CHECKED."""
+def check_backup(path: Path | None, as_json: bool = False) -> int:
+    """Verify a backup, and print its summary or describe the damage. Return SOUND, DAMAGED or NOT_CHECKED.
+
+    If `path` is None, the backup is read from stdin.
+    """
+    name = path or "stdin"
     try:
-        summary = verify(path, byte_progress("read"))
-    except (NotABackup, OSError) as error:
+        summary = BackupReader(name, None if path else stdin_reader()).verify(byte_progress("read"))
+    except (NotABackup, InvalidArgument, OSError) as error:
         return fail("check", error, NOT_CHECKED)
     except MadKVError as error:
-        found = {"backup": str(path), "sound": False, "damage": str(error)}
+        found = {"backup": str(name), "sound": False, "damage": str(error)}
         say(json.dumps(found, indent=2) if as_json else str(error))
         return DAMAGED
-    output = json.dumps(facts(path, summary), indent=2) if as_json else "\n".join([*lines(summary), f"{path}: sound"])
+    output = json.dumps(facts(name, summary), indent=2) if as_json else "\n".join([*lines(summary), f"{name}: sound"])
     return SOUND if say(output) else NOT_CHECKED
 
 
@@ -113,7 +142,7 @@ def lines(summary: Summary) -> list[str]:
     return [*output, f"pairs   {summary.pairs:,}, {size(summary.data_bytes)}{expiring}", f"sha256  {summary.sha256}"]
 
 
-def facts(path: Path, summary: Summary) -> dict[str, Any]:
+def facts(path: Path | str, summary: Summary) -> dict[str, Any]:
     """Return the summary as the JSON object that docs/maintenance.md describes."""
     return {
         "backup": str(path),

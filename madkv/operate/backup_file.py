@@ -29,6 +29,7 @@ import struct
 import zlib
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from itertools import compress
 from operator import ge
 from pathlib import Path
@@ -165,20 +166,11 @@ def _first_outside(ranges: Sequence[KeyRange], keys: Sequence[bytes]) -> bytes |
 # --- Writing ----------------------------------------------------------------------------------------------------------
 
 
-class BackupWriter:
-    """Writes a backup atomically: the file appears only when it is complete and synced. A context manager."""
+class BackupEncoder:
+    """Writes a backup to an open file, which must be able to seek."""
 
-    def __init__(self, path: Path, *, force: bool) -> None:
-        """Create the file. Raises OSError, such as FileExistsError if `path` exists and `force` is not set."""
-        self._path = path
-        self._force = force
-        self._check_absent()
-        self._partial = path.with_name(f"madkv-{os.urandom(8).hex()}.partial")  # short enough for every file system
-        descriptor = _open_unnamed(path.parent)
-        self._is_unnamed = descriptor is not None
-        if descriptor is None:  # This file is left behind if the process is killed.
-            descriptor = os.open(self._partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, MODE)
-        self._file: BinaryIO = os.fdopen(descriptor, "wb")
+    def __init__(self, file: BinaryIO) -> None:
+        self._file = file
         self.summary = Summary()
         """The summary of what has been written so far."""
         self._point: BackupPoint | None = None
@@ -186,21 +178,6 @@ class BackupWriter:
         """The number of pairs written for the current group, and their size in bytes."""
         self._last_key = b""
         self._begin_file()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        try:
-            self._file.close()  # flushes the buffer
-        except OSError as last:
-            if error is None:
-                error = last
-                raise
-        finally:
-            self._partial.unlink(missing_ok=True)  # a complete file has already been renamed
-            if isinstance(error, OSError) and error.errno is not None and error.filename is None:
-                error.filename = str(self._path)  # ENOSPC from a write carries no path
 
     def begin(self, cluster: str, epoch: int, began: str, version: str) -> None:
         """Write the header, discarding anything written before."""
@@ -238,7 +215,7 @@ class BackupWriter:
         self._point = None
 
     def finish(self) -> Summary:
-        """Sync the file, rename it into place, and return its summary. Raises OSError."""
+        """Complete the backup, and return its summary. Raises OSError."""
         summary = self.summary
         assert self._point is None
         summary.sha256 = self._digest.hexdigest()
@@ -247,6 +224,59 @@ class BackupWriter:
             self._file.seek(0)
             self._file.write(MAGIC_WITH_TTLS)
         self._file.flush()
+        return summary
+
+    def _begin_file(self) -> None:
+        self._file.seek(0)
+        self._file.truncate()
+        self._digest = hashlib.sha256()
+        self._write(MAGIC)
+
+    def _json(self, kind: int, facts: Mapping[str, Any]) -> None:
+        self._frame(kind, json.dumps(facts).encode())
+
+    def _frame(self, kind: int, body: bytes) -> None:
+        head = _FRAME.pack(kind, len(body))
+        self._write(head + body + _CRC.pack(zlib.crc32(body, zlib.crc32(head))))
+
+    def _write(self, data: bytes) -> None:
+        self._digest.update(data)
+        self._file.write(data)
+
+
+class BackupWriter(BackupEncoder):
+    """Writes a backup atomically: the file appears only when it is complete and synced. A context manager."""
+
+    def __init__(self, path: Path, *, force: bool) -> None:
+        """Create the file. Raises OSError, such as FileExistsError if `path` exists and `force` is not set."""
+        self._path = path
+        self._force = force
+        self._check_absent()
+        self._partial = path.with_name(f"madkv-{os.urandom(8).hex()}.partial")  # short enough for every file system
+        descriptor = _open_unnamed(path.parent)
+        self._is_unnamed = descriptor is not None
+        if descriptor is None:  # This file is left behind if the process is killed.
+            descriptor = os.open(self._partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, MODE)
+        super().__init__(os.fdopen(descriptor, "wb"))
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        try:
+            self._file.close()  # flushes the buffer
+        except OSError as last:
+            if error is None:
+                error = last
+                raise
+        finally:
+            self._partial.unlink(missing_ok=True)  # a complete file has already been renamed
+            if isinstance(error, OSError) and error.errno is not None and error.filename is None:
+                error.filename = str(self._path)  # ENOSPC from a write carries no path
+
+    def finish(self) -> Summary:
+        """Sync the file, rename it into place, and return its summary. Raises OSError."""
+        summary = super().finish()
         sync(self._file.fileno())
         self._check_absent()  # another process may have created it in the meantime
         directory = os.open(self._path.parent, os.O_RDONLY | os.O_DIRECTORY)
@@ -272,23 +302,6 @@ class BackupWriter:
         if not self._force:
             raise FileExistsError(f"{self._path} exists already; --force replaces it")
 
-    def _begin_file(self) -> None:
-        self._file.seek(0)
-        self._file.truncate()
-        self._digest = hashlib.sha256()
-        self._write(MAGIC)
-
-    def _json(self, kind: int, facts: Mapping[str, Any]) -> None:
-        self._frame(kind, json.dumps(facts).encode())
-
-    def _frame(self, kind: int, body: bytes) -> None:
-        head = _FRAME.pack(kind, len(body))
-        self._write(head + body + _CRC.pack(zlib.crc32(body, zlib.crc32(head))))
-
-    def _write(self, data: bytes) -> None:
-        self._digest.update(data)
-        self._file.write(data)
-
 
 def _open_unnamed(directory: Path) -> int | None:
     """Open an unnamed file, which is deleted on exit unless linked. Return None if O_TMPFILE is unsupported."""
@@ -306,40 +319,47 @@ def _open_unnamed(directory: Path) -> int | None:
 
 
 def verify(path: Path, progress: Callable[[int, int], None] = lambda done, total: None) -> Summary:
-    """Read a whole backup, verify its checksums, key order and ranges, and return its summary.
-
-    `progress` is called with the bytes read and the file size. Raises NotABackup, DamagedBackup and OSError.
-    """
-    reader = BackupReader(path)
-    total = path.stat().st_size
-    for _ in reader.pages():
-        progress(reader.position, total)
-    return reader.summary
+    """Verify a backup file, as `BackupReader.verify` does."""
+    return BackupReader(path).verify(progress)
 
 
 class BackupReader:
     """Reads a backup once, sequentially. `summary` covers the part read so far."""
 
-    _file: BinaryIO
-
-    def __init__(self, path: Path) -> None:
-        self._path = path
+    def __init__(self, name: Path | str, read: Callable[[int], bytes] | None = None, size: int = 0) -> None:
+        """Read the file `name`, or else call `read`, which returns fewer bytes than requested only at the end."""
+        self.name = name
+        self._read = read
         self._digest = hashlib.sha256(MAGIC)
         self.summary = Summary()
         self.position = len(MAGIC)
         """Bytes read."""
+        self.size = size
+        """The size of the backup in bytes; 0 while it is unknown."""
+
+    def verify(self, progress: Callable[[int, int], None]) -> Summary:
+        """Read the whole backup, verify its checksums, key order and ranges, and return its summary.
+
+        `progress` is called with `position` and `size`. Raises NotABackup, DamagedBackup and OSError.
+        """
+        for _ in self.pages():
+            progress(self.position, self.size)
+        return self.summary
 
     def pages(self) -> Iterator[list[Record]]:
         """Yield all records, one page at a time. The file is verified only once the iterator is exhausted.
 
         Raises NotABackup, DamagedBackup and OSError.
         """
-        if not stat.S_ISREG(self._path.stat().st_mode):  # a pipe could not be read twice
-            raise NotABackup(f"{self._path} is not a file")
-        with self._path.open("rb") as self._file:
-            beginning = self._file.read(len(MAGIC))
+        with ExitStack() as files:
+            if self._read is None:
+                found = os.stat(self.name)
+                if not stat.S_ISREG(found.st_mode):  # a pipe could not be read twice
+                    raise NotABackup(f"{self.name} is not a file")
+                self._read, self.size = files.enter_context(open(self.name, "rb")).read, found.st_size
+            beginning = self._read(len(MAGIC))
             if beginning not in (MAGIC, MAGIC_WITH_TTLS):
-                raise NotABackup(f"{self._path} {_other_kind(beginning)}")
+                raise NotABackup(f"{self.name} {_other_kind(beginning)}")
             try:
                 yield from self._groups()
             except DamagedBackup:
@@ -374,7 +394,7 @@ class BackupReader:
             raise self._damaged("the checksum of the whole file does not match")
         if (_number(end, "groups"), _number(end, "pairs")) != (len(summary.points), summary.pairs):
             raise self._damaged(f"it has {summary.pairs:,} pairs, and should have {end['pairs']:,}")
-        if self._file.read(1):
+        if self._read and self._read(1):
             raise self._damaged("there is data after its end")
         if summary.gap is not None:
             raise self._damaged(f"its groups do not own each key once, such as {summary.gap[:40]!r}")
@@ -437,13 +457,14 @@ class BackupReader:
         return kind, body
 
     def _exactly(self, count: int) -> bytes:
-        data = self._file.read(count)
+        assert self._read is not None
+        data = self._read(count)
         if len(data) < count:
             raise self._damaged("it is truncated, or was never completed")
         return data
 
     def _damaged(self, why: str) -> DamagedBackup:
-        return DamagedBackup(f"{self._path} is damaged after byte {self.position:,}: {why}")
+        return DamagedBackup(f"{self.name} is damaged after byte {self.position:,}: {why}")
 
 
 def _other_kind(beginning: bytes) -> str:

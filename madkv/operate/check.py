@@ -40,12 +40,13 @@ Update = tuple[Report, str, int, int]
 """The findings so far, the current table (empty when done), and its numbers of records read and records in total."""
 
 
-def check(directory: Path, as_json: bool = False) -> int:
+def check(directory: Path | None, as_json: bool = False) -> int:
     """Print a summary of a directory's contents and any damage. Return SOUND, DAMAGED or NOT_CHECKED.
 
-    If the path is a file, check it as a backup. If it is a `madkv start` data directory, check each of its nodes.
+    If the path is a file, or None for stdin, check it as a backup. If it is a `madkv start` data directory, check each
+    of its nodes.
     """
-    if os.path.isfile(directory):  # Path.is_file raises for an invalid file name
+    if directory is None or os.path.isfile(directory):  # Path.is_file raises for an invalid file name
         return check_backup(directory, as_json)
 
     def show(table: str, done: int, total: int) -> None:

@@ -14,6 +14,7 @@ import math
 import os
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import ExitStack
 from datetime import datetime
 from functools import partial
 from pathlib import Path
@@ -29,7 +30,8 @@ from madkv.host.console import fail, say, show_progress, tell
 from madkv.model.arguments import check_seconds
 from madkv.operate.admin_client import LEADERLESS_SECONDS_MAX, RESTORING_PREFIX, AdminClient, now
 from madkv.operate.backup import byte_progress
-from madkv.operate.backup_file import BackupReader, Record, Summary, verify
+from madkv.operate.backup_file import BackupReader, Record, Summary
+from madkv.operate.backup_stream import stdin_reader, temporary_file
 from madkv.operate.bulk_write import Count, Precheck, write_all
 from madkv.status.health import size
 from madkv.wire.transactions import encode_number, token_at
@@ -40,6 +42,8 @@ CLOCK_SKEW_SECONDS_MAX = 60
 """If a backup's time is further in the future than this, one of the two clocks is wrong, and its age is unknown."""
 
 T = TypeVar("T")
+Reread = Callable[[], BackupReader]
+"""Returns a reader at the beginning of the backup."""
 
 
 class NotStarted(MadKVError):
@@ -87,40 +91,63 @@ def _unexpired(reader: BackupReader, age: _Age) -> Iterator[Record]:
                 yield key, value, math.ceil(left_ms)
 
 
-def _check_ttls(path: Path, managers: str, age: _Age) -> None:
+def _check_ttls(reader: BackupReader, managers: str, age: _Age) -> None:
     """Raise MadKVError unless the cluster can take the keys with a TTL."""
-    reader, report, total = BackupReader(path), byte_progress("checked TTLs in"), path.stat().st_size
+    report = byte_progress("checked TTLs in")
     with BlockingClient(managers=managers, timeout=LEADERLESS_SECONDS_MAX) as client:
         precheck = Precheck(client)
         for number, record in enumerate(_unexpired(reader, age)):
             precheck.add(*record)
             if not number % 1000:
-                report(reader.position, total)
+                report(reader.position, reader.size)
 
 
-def restore(path: Path, managers: str, resume: bool = False, age_seconds: float | None = None) -> int:
+def _verify(path: Path | None, files: ExitStack) -> tuple[Summary, Reread]:
+    """Verify a backup file, or stdin if `path` is None. Stdin is copied to a temporary file, which `files` closes."""
+    progress = byte_progress("verified")
+    if path is not None:
+        return BackupReader(path).verify(progress), partial(BackupReader, path)
+    copy = files.enter_context(temporary_file())
+    summary = BackupReader("stdin", stdin_reader(copy)).verify(progress)
+    size_bytes = copy.tell()
+
+    def reread() -> BackupReader:
+        copy.seek(0)
+        return BackupReader("stdin", copy.read, size_bytes)
+
+    return summary, reread
+
+
+def restore(path: Path | None, managers: str, resume: bool = False, age_seconds: float | None = None) -> int:
     """Run the command, and print the number of pairs. `age_seconds` overrides the backup's age by the wall clock.
+
+    If `path` is None, the backup is read from stdin.
 
     Return DONE, FAILED (the cluster has some of the pairs, and `--resume` continues) or NOT_STARTED (nothing has
     changed: the file is damaged, or the cluster is unreachable, not empty, or cannot take the keys with a TTL).
     """
+    with ExitStack() as files:
+        return _run(path, managers, resume, age_seconds, files)
+
+
+def _run(path: Path | None, managers: str, resume: bool, age_seconds: float | None, files: ExitStack) -> int:
     try:
         age = None if age_seconds is None else _Age(age_seconds)
-        summary = verify(path, byte_progress("verified"))
+        summary, reread = _verify(path, files)
         age = age or _Age(_age_by_clock(summary) if summary.expiring_keys else 0)
         admin = AdminClient(managers)
         existing = _first_key(admin)  # fails if a group has no leader, whereas a client would wait
         if summary.expiring_keys:
-            _check_ttls(path, managers, age)
+            _check_ttls(reread(), managers, age)
     except (MadKVError, OSError) as error:
         return fail("restore", error, NOT_STARTED)
-    tell(f"{path} is sound: {summary.pairs:,} pairs of cluster {summary.cluster}")
+    tell(f"{path or 'stdin'} is sound: {summary.pairs:,} pairs of cluster {summary.cluster}")
     if summary.expiring_keys:
         tell(
             f"{summary.expiring_keys:,} of them have a TTL, which is reduced by the backup's age: {age.seconds:,.0f} s"
         )
     try:
-        count = asyncio.run(_restore(path, summary, managers, resume, admin, existing, age))
+        count = asyncio.run(_restore(reread(), summary, managers, resume, admin, existing, age))
     except NotStarted as error:
         return fail("restore", error, NOT_STARTED)
     except _Superseded:
@@ -138,7 +165,7 @@ def restore(path: Path, managers: str, resume: bool = False, age_seconds: float 
 
 
 async def _restore(
-    path: Path, summary: Summary, managers: str, resume: bool, admin: AdminClient, existing: str, age: _Age
+    reader: BackupReader, summary: Summary, managers: str, resume: bool, admin: AdminClient, existing: str, age: _Age
 ) -> Count:
     async with AsyncClient(managers=managers, notice=tell) as client:
         try:
@@ -146,14 +173,13 @@ async def _restore(
         except asyncio.CancelledError:  # Ctrl-C
             raise NotStarted("interrupted") from None
         await _remove(client, run.before)
-        reader, total = BackupReader(path), path.stat().st_size
 
         def report(pairs: int) -> None:
-            show_progress(f"restored {pairs:,} pairs", reader.position, total)
+            show_progress(f"restored {pairs:,} pairs", reader.position, reader.size)
 
         count = await write_all(client, _unexpired(reader, age), report, guard=run.check)
         if reader.summary.sha256 != summary.sha256:
-            raise MadKVError(f"{path} was changed meanwhile")
+            raise MadKVError(f"{reader.name} was changed meanwhile")
         await run.check()
         await _remove(client, [run.marker])
     return count

@@ -139,6 +139,7 @@ def recover(machines: Machines) -> None:
     machines["app"].run('test "$(madkv get k)" = v')
     play(SECTIONS["Restart machines"], machines)
     machines["kv2"].run("madkv backup pairs.backup")
+    assert "stdin: sound" in play(SECTIONS["Through a pipe"], machines)
     machines["kv1"].close()
     machines["app"].run(program("store.put(b'k', b'v')"))
     machines["kv2"].run("madkv put k newer --timeout 60")  # kv2 is needed for the quorum, so it has this write

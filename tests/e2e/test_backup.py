@@ -120,11 +120,78 @@ def test_backup_replaces_only_regular_files(full: Cluster, tmp_path: Path) -> No
         assert path.lstat().st_ino == before.st_ino
 
 
+def shell(script: str, cluster: Cluster, directory: Path, **streams) -> subprocess.CompletedProcess[str]:
+    """Run a script that calls `madkv` for this cluster. A pipeline fails if any of its commands does."""
+    script = f'set -o pipefail; madkv() {{ {shlex.join(madkv_command())} "$@"; }}; {script}'
+    environment = os.environ | {"MADKV_ADDRESS": cluster.address, "TMPDIR": str(directory)}
+    streams = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE} | streams
+    return subprocess.run(["bash", "-c", script], cwd=directory, env=environment, text=True, check=False, **streams)
+
+
 @pytest.mark.ci
-def test_backup_warns_that_a_dash_is_not_stdout(full: Cluster, tmp_path: Path) -> None:
-    command = madkv_command("backup", "-", "--managers", full.address)
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
-    assert "warning: the backup goes to a file with the name `-`" in done.stderr
+def test_a_backup_streams_into_a_restore(full: Cluster, empty: Cluster, tmp_path: Path) -> None:
+    (work := tmp_path / "work").mkdir()
+    done = shell(f"madkv backup - | tee copy | madkv restore - --address {empty.address}", full, work)
+    assert done.returncode == 0 and "stdout: written" in done.stderr, done
+    assert held(empty) == PAIRS
+    assert os.listdir(work) == ["copy"] and verify(work / "copy").pairs == len(PAIRS)
+    found = json.loads(shell("cat copy | madkv check - --json", full, work).stdout)
+    assert (found["backup"], found["pairs"], found["sound"]) == ("stdin", len(PAIRS), True)
+
+
+@pytest.mark.ci
+def test_a_streamed_backup_keeps_its_ttls(empty: Cluster, tmp_path: Path) -> None:
+    with BlockingClient(managers=empty.address) as client:
+        client.put("k", "v", 3600)
+        assert shell("madkv backup - | cat > copy", empty, tmp_path).returncode == 0
+        client.delete("k")
+        assert shell("cat copy | madkv restore -", empty, tmp_path).returncode == 0
+        assert 3000 < client.seconds_left("k") <= 3600
+
+
+@pytest.mark.ci
+def test_a_bad_stream_restores_nothing(file: Path, empty: Cluster, tmp_path: Path) -> None:
+    for script, status, words in [
+        (f"head -c -1 {file} | madkv restore -", 2, "it is truncated"),
+        (f"head -c -1 {file} | madkv check -", 1, "it is truncated"),
+        ("true | madkv restore -", 2, "stdin is not a backup"),
+        ("madkv restore - < /dev/zero", 2, "stdin is not a backup"),
+        ("madkv check - <&-", 2, "stdin is closed"),
+        (f"ulimit -f 100; madkv restore - < {file}", 2, "set $TMPDIR"),
+    ]:
+        done = shell(script, empty, tmp_path)
+        assert done.returncode == status and words in done.stdout + done.stderr, done
+    assert held(empty) == {}
+
+
+@pytest.mark.ci
+def test_a_backup_to_stdout_fails_unless_all_of_it_is_written(full: Cluster, tmp_path: Path) -> None:
+    for script, status, words in [
+        ("madkv backup - | true", 1, "cannot write to stdout: Broken pipe"),
+        ("madkv backup - > /dev/full", 1, "cannot write to stdout: No space left"),
+        ("madkv backup - >&-", 2, "stdout is closed"),
+        ("ulimit -f 100; madkv backup -", 1, "set $TMPDIR"),
+    ]:
+        done = shell(script, full, tmp_path)
+        assert (done.returncode, done.stdout) == (status, "") and words in done.stderr, done
+    assert os.listdir(tmp_path) == []
+
+
+@pytest.mark.ci
+def test_a_terminal_is_no_place_for_a_backup(full: Cluster, tmp_path: Path) -> None:
+    ours, theirs = os.openpty()
+    try:
+        for command, stream in ("backup", "stdout"), ("restore", "stdin"):
+            done = shell(f"madkv {command} -", full, tmp_path, **{stream: theirs})
+            assert done.returncode == 2 and f"{stream} is a terminal" in done.stderr, done
+    finally:
+        os.close(ours)
+        os.close(theirs)
+
+
+@pytest.mark.ci
+def test_a_file_can_be_named_dash(full: Cluster, tmp_path: Path) -> None:
+    assert shell("madkv backup ./- && madkv check ./- < /dev/null", full, tmp_path).returncode == 0
     assert verify(tmp_path / "-").pairs == len(PAIRS)
 
 
