@@ -54,6 +54,7 @@ REQUIREMENTS = {
     "chromium": Requirement(find_chromium, "no chromium (on Debian, install chromium)"),
     "gevent": Requirement(lambda: find_spec("gevent") and find_spec("gunicorn"), "no gevent and gunicorn modules"),
     "git": _program("git", package="git"),
+    "kubectl": _program("kubectl", package="kubernetes-client"),
     "logrotate": _program("logrotate", package="logrotate"),
     "node": _program("node", package="nodejs"),
     "npm": _program("npm", package="npm"),

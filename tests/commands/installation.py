@@ -1,12 +1,11 @@
 """Real installations of the working tree. They need the package index."""
 
 import os
-import shutil
 import subprocess
 import sys
 from pathlib import Path
 
-from tests.processes import ROOT
+from tools.common.checkout import copy_checkout
 
 
 def user_environment() -> dict[str, str]:
@@ -20,15 +19,6 @@ def user_environment() -> dict[str, str]:
 def run(*command: str | Path, cwd: Path) -> None:
     done = subprocess.run(command, cwd=cwd, env=user_environment(), capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
-
-
-def copy_checkout(clone: Path) -> None:
-    """Copy the files that a clone would contain if the working tree were committed."""
-    listing = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
-    for name in subprocess.check_output(listing, cwd=ROOT, text=True).split("\0"):
-        if (ROOT / name).is_file():
-            (clone / name).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy2(ROOT / name, clone / name)
 
 
 def pip_install(prefix: Path, requirement: str = ".") -> None:

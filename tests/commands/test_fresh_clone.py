@@ -10,9 +10,10 @@ from pathlib import Path
 import pytest
 
 from justmod.bootstrap import SETS
-from tests.commands.installation import copy_checkout, pip_install, run, user_environment
+from tests.commands.installation import pip_install, run, user_environment
 from tests.commands.invocations import Case, cases
 from tests.needs import need
+from tools.common.checkout import copy_checkout
 
 # The first test of a package set also waits for its installation.
 pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]

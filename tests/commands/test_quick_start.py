@@ -11,9 +11,10 @@ import pytest
 from madkv.host.ports import free_ports
 from madkv.model.addresses import ADDRESS_VARIABLE, DEFAULT_ADDRESS
 from tests.commands.catalog import python_examples
-from tests.commands.installation import copy_checkout, run, user_environment
+from tests.commands.installation import run, user_environment
 from tests.needs import need
 from tests.processes import ROOT, Process
+from tools.common.checkout import copy_checkout
 
 pytestmark = pytest.mark.ci
 

@@ -1,5 +1,6 @@
 """Locates the source checkout, for tools that cannot run from an installed package."""
 
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -15,6 +16,15 @@ def checkout() -> Path:
     if not (ROOT / "Justfile").is_file():
         sys.exit(f"madkv: {ROOT} is not a checkout of MadKV (it has no Justfile), so there is nothing to do here")
     return ROOT
+
+
+def copy_checkout(clone: Path) -> None:
+    """Copy the files that a clone would contain if the working tree were committed."""
+    listing = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
+    for name in subprocess.check_output(listing, cwd=ROOT, text=True).split("\0"):
+        if (ROOT / name).is_file():
+            (clone / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy2(ROOT / name, clone / name)
 
 
 def revision() -> str:
