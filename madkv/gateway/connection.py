@@ -21,6 +21,7 @@ from madkv.gateway.commands import Call, Command, Kind, command, look_up
 from madkv.gateway.execute import NOT_EXECUTED, Executor, Job, Watch
 from madkv.gateway.limits import BATCH_COMMANDS_MAX, BUFFER_BYTES_MAX, CONNECTIONS_MAX, TIMEOUT_SECONDS
 from madkv.gateway.resp import NULL_ARRAY, WORD_OVERHEAD_BYTES, Error, MalformedRequest, Parser, Refusal, Words, encode
+from madkv.gateway.session import no_such_database
 from madkv.gateway.view import Session, full_key
 from madkv.histogram import Histogram
 from madkv.limits import TRANSACTION_BYTES_MAX
@@ -200,6 +201,9 @@ class Connection(Protocol):
             known, arguments = call = look_up(words)
             if not self._session.is_authenticated and known.name not in ("auth", "hello", "quit"):
                 raise Error("NOAUTH Authentication required.")
+            # Some clients, such as ioredis, carry on after a failed SELECT. They must not use another database's keys.
+            if (missing := self._session.missing_database) is not None and _needs_database(known):
+                raise no_such_database(missing)
         except Error as error:
             if words[0].lower() == b"exec":
                 reason = str(error).removeprefix("ERR ")
@@ -339,6 +343,11 @@ class Connection(Protocol):
 
 
 _QUEUED_UNWATCH: Call = Command("unwatch", 1, Kind.READ, lambda view: "OK"), []
+
+
+def _needs_database(known: Command) -> bool:
+    """Return False for the commands with which clients open, check and close a connection."""
+    return known.kind is not Kind.SESSION and known.name not in ("ping", "info", "quit")
 
 
 class Gateway(Factory):

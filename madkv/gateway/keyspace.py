@@ -29,24 +29,27 @@ class Keyspace:
 
     def __init__(self, executor: Executor) -> None:
         self.executor = executor
-        self._cursors: dict[int, bytes] = {}  # oldest first
+        # Both are oldest first. Used cursors are kept, because a client may send a SCAN again. They are kept apart, so
+        # that the many steps of one iteration do not displace the cursor that a slower one has yet to use.
+        self._unused_cursors: dict[int, bytes] = {}
+        self._used_cursors: dict[int, bytes] = {}
         # Clients take a cursor for a number, and JavaScript's are exact below 2**53. The random start keeps a restarted
         # gateway from mistaking an old cursor for one of its own.
         self._numbers = count(1 + secrets.randbelow(2**52))
 
     def new_cursor(self, key: bytes) -> int:
         """Return a cursor that resumes at this Redis key."""
-        self._cursors[number := next(self._numbers)] = key
-        if len(self._cursors) > CURSORS_MAX:
-            del self._cursors[next(iter(self._cursors))]
+        _remember(self._unused_cursors, number := next(self._numbers), key)
         return number
 
     def key_at(self, cursor: bytes) -> bytes:
         """Return the Redis key at which a cursor resumes. Raises Error."""
         number = int(cursor) if cursor.isdigit() and len(cursor) <= 20 else -1
-        if number and number not in self._cursors:
+        if number in self._unused_cursors:
+            _remember(self._used_cursors, number, self._unused_cursors.pop(number))
+        if number and number not in self._used_cursors:
             raise Error("ERR invalid cursor")
-        return self._cursors.get(number, b"")
+        return self._used_cursors.get(number, b"")
 
     def page(self, prefix: bytes, start: bytes, pairs_max: int = PAGE_PAIRS) -> Deferred[tuple[Page, bytes | None]]:
         """Return some pairs with this prefix, from `start` on, and the next key if there is one."""
@@ -72,6 +75,12 @@ class Keyspace:
             page, start = await self.page(prefix, start)
             if page:
                 yield [key for key, _ in page]
+
+
+def _remember(cursors: dict[int, bytes], number: int, key: bytes) -> None:
+    cursors[number] = key
+    if len(cursors) > CURSORS_MAX:
+        del cursors[next(iter(cursors))]
 
 
 @command("scan", -2, Kind.KEYSPACE)

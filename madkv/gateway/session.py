@@ -51,10 +51,21 @@ def info(view: View, *sections: bytes) -> Reply:
 def select(view: View, database: bytes) -> Reply:
     if not -(2**31) <= (number := integer(database)) < 2**31:
         raise Error(f"ERR value is out of range, value must between {-(2**31)} and {2**31 - 1}")
-    if not 0 <= number < len(view.session.prefixes):
+    if number < 0:
         raise Error("ERR DB index is out of range")
-    view.session = attrs.evolve(view.session, prefix=view.session.prefixes[number])
+    if number >= len(view.session.prefixes):
+        view.session = attrs.evolve(view.session, missing_database=number)
+        raise no_such_database(number)
+    view.session = attrs.evolve(view.session, prefix=view.session.prefixes[number], missing_database=None)
     return "OK"
+
+
+def no_such_database(number: int) -> Error:
+    """Return the error for the SELECT of a database that has no prefix, and for the commands that follow it."""
+    return Error(
+        f"ERR DB index is out of range: the gateway has no database {number}; "
+        "use database 0, or give it one --prefix for each database from 0 on"
+    )
 
 
 @command("auth", -2, Kind.SESSION)

@@ -57,6 +57,8 @@ class Session:
     is_authenticated: bool = True
     protocol: int = 2
     name: bytes | None = None
+    missing_database: int | None = None
+    """The number that the latest SELECT asked for, if the gateway has no such database."""
 
 
 @attrs.frozen

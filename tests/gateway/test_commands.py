@@ -77,6 +77,16 @@ def test_commands_stay_within_their_database(call, store):
     assert call("flushall") == "OK" and dict(store.scan()) == outside
 
 
+def test_a_client_that_ignores_a_failed_select_does_not_reach_the_previous_database(call, store):
+    store.put("web/session", "ada")
+    handshake = call.pipeline([["select", 2], ["client", "setname", "cache"], ["ping"], ["info", "nonsense"]])
+    assert handshake[1:] == ["OK", "PONG", b""]
+    commands = [["flushdb"], ["get", "session"], ["eval", "return 1", 0], ["multi"], ["del", "session"], ["exec"]]
+    for reply in [handshake[0], *call.pipeline(commands)]:
+        assert isinstance(reply, ErrorReply) and "DB index is out of range" in reply.text and "--prefix" in reply.text
+    assert call.pipeline([["select", 0], ["get", "session"]]) == ["OK", b"ada"]
+
+
 def test_a_key_expires_after_a_ttl_of_milliseconds(call):
     assert call.pipeline([["psetex", "a", 1, "v"], ["sadd", "b", "v"], ["pexpire", "b", 20]]) == ["OK", 1, 1]
     wait_until(lambda: call("exists", "a", "b") == 0)
@@ -119,6 +129,18 @@ def test_only_the_latest_cursors_are_known(call):
     call("mset", "a", 1, "b", 2)
     cursors = [cursor for cursor, _ in call.pipeline([["scan", 0, "count", 1]] * (CURSORS_MAX + 1))]
     assert call.pipeline([["scan", cursor] for cursor in cursors[:2]]) == [("ERR invalid cursor",), [b"0", [b"b"]]]
+
+
+@pytest.mark.ci
+def test_a_long_scan_does_not_displace_the_cursor_of_a_slow_one(call, other, store):
+    store.put_many({b"web/%04d" % number: b"" for number in range(CURSORS_MAX + 2)})
+    slow, _ = other("scan", 0, "count", 1)
+    cursors = [call("scan", 0, "count", 1)[0]]
+    while cursors[-1] != b"0":
+        cursors.append(call("scan", cursors[-1], "count", 1)[0])
+    assert other("scan", slow, "count", 1)[1:] == [[b"0001"]]
+    assert call("scan", cursors[-2]) == [b"0", [b"%04d" % (CURSORS_MAX + 1)]], "a client may send a SCAN again"
+    assert call("scan", cursors[0]) == ("ERR invalid cursor",), "used cursors are limited too"
 
 
 def test_a_pattern_with_many_stars_does_not_backtrack():

@@ -125,7 +125,7 @@ SEQUENCES = f"""
     set a 1; watch a; flushdb; multi; exec; watch a; flushall; multi; exec; set a 1; watch a; watch a b; multi; exec
     watch a; select 1; set a 2; multi; get a; select 0; get a; exec; get a; watch a; expire a 9000; multi; exec
     watch a; set a 2; multi; discard; multi; exec; watch a; set a 3; multi; nonsense; exec; multi; exec
-    select 2; select -1; select 99999999999; select; auth x; auth default x; auth someone x; auth a b c; auth
+    select -1; select 99999999999; select; auth x; auth default x; auth someone x; auth a b c; auth
     hello 4; hello x; hello 3 auth; hello 3 auth a b; hello 2 setname; hello 2 nonsense; ping a; ping a b; time x
     client; client nonsense; client setname; client getname x; client setname é; client|getname; CLIENT SetName n
     function; function flush; function flush sync; function flush x; function flush sync x; function nonsense
