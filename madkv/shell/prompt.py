@@ -20,9 +20,9 @@ from madkv.shell.terminal import CANONICAL_BYTES_MAX, TRUNCATED, is_pasting, lin
 from madkv.shell.words import (
     ESCAPED,
     SEPARATORS,
-    ends_in_quote,
-    opens_quote,
+    opened_quote,
     parse_ttl,
+    quote_at_end,
     read_arguments,
     show,
     show_field,
@@ -132,11 +132,11 @@ class Shell(cmd.Cmd):
                 return self._fail(f"a line has at most {LINE_CHARACTERS_MAX:,} characters; the rest was not run")
             if self.onecmd(line):
                 return None
-            if source is self.stdin and self.failed_line == self._line_number and opens_quote(line):
-                source = self._skip_quoted_lines()
+            if source is self.stdin and self.failed_line == self._line_number and (quote := opened_quote(line)):
+                source = self._skip_quoted_lines(quote)
         return None
 
-    def _skip_quoted_lines(self) -> IO[str] | None:
+    def _skip_quoted_lines(self, quote: str) -> IO[str] | None:
         """Skip the rest of quoted text with line breaks. Return the input that is left to run, or None to stop.
 
         Such text is a value, perhaps from `shlex.quote`, and must not be taken for commands. If the quote is never
@@ -149,7 +149,7 @@ class Shell(cmd.Cmd):
             if length > LINE_CHARACTERS_MAX:
                 self._fail(f"the quote is not closed within {LINE_CHARACTERS_MAX:,} characters; the rest was not run")
                 return None
-            if not ends_in_quote(f"'{text}"):
+            if not (quote := quote_at_end(quote + text)):
                 self._fail(
                     f"its quoted text goes on to line {last}, so those lines were not run; "
                     "store text with line breaks with `madkv put` or `madkv import`"

@@ -77,19 +77,20 @@ def _may_be_pasted(line: str) -> bool:
     )
 
 
-def opens_quote(line: str) -> bool:
-    """Return whether a line has no literal reading, and ends between single quotes, as the first of several may."""
+def opened_quote(line: str) -> str:
+    """Return the quote that a line without a literal reading leaves open, as the first of several may; or else ""."""
     try:
         _limited(_literal_words(line))
     except ValueError:
-        return ends_in_quote(line)
-    return False
+        unclosed = (word[3][0] for word in _WORD.finditer(line) if word[3] and word[3][0] in "'\"")
+        return next(unclosed, "") or quote_at_end(line)
+    return ""
 
 
-def ends_in_quote(line: str) -> bool:
-    """Return whether a POSIX shell would be between single quotes at the end of a line."""
+def quote_at_end(line: str) -> str:
+    """Return the quote that a POSIX shell would still have open at the end of a line, or "" if there is none."""
     incomplete = (part[0] for part in _POSIX_PART.finditer(line) if part.lastindex is None)
-    return next(incomplete, "") == "'"
+    return next(incomplete, "").strip("\\")
 
 
 def _limited(words: Iterator[str]) -> list[bytes]:

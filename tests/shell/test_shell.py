@@ -252,6 +252,14 @@ def test_the_lines_of_a_quoted_value_are_not_run_as_commands(empty_store: str, f
     assert (done.returncode, last.split(": ")[1]) == (1, "line 8")
 
 
+@pytest.mark.parametrize(("key", "quote"), [("note", '"'), ("O'Brien", '"'), ("O'Brien", "'")])
+def test_neither_kind_of_quotes_lets_its_lines_run(empty_store: str, key: str, quote: str) -> None:
+    done = piped(empty_store, f'put kept 1\nput {key} {quote}{{\n"a": 1\ndelete kept\n}}{quote}\nput after 2\n')
+    with BlockingClient(empty_store) as client:
+        assert list(client.pairs()) == [(b"after", b"2"), (b"kept", b"1")]
+    assert "line 2: its quoted text goes on to line 5" in done.stderr
+
+
 def test_the_lines_after_a_stray_apostrophe_are_run(empty_store: str) -> None:
     done = piped(empty_store, "# 'tis a comment\nput a it's late\nput b it's\nput c 'open\nput d 'x y'\nfetch\n")
     with BlockingClient(empty_store) as client:
