@@ -3,12 +3,13 @@
 The first use starts an in-memory server on a free port, which stops after the test run. For its scope, each fixture
 sets MADKV_ADDRESS to that server and, since the server has no TLS, unsets MADKV_CERTIFICATES, MADKV_TLS_CA,
 MADKV_TLS_CERT and MADKV_TLS_KEY. That also holds for the other fixtures that are set up or torn down with the test.
+A fixture of a wider scope that was set up with the test is also torn down in that environment.
 """
 
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING
 
@@ -104,6 +105,26 @@ def pytest_runtest_setup(item: "pytest.Item") -> None:
     """
     if "_madkv_server" in getattr(item, "fixturenames", ()):
         _during_test.enter_context(_as_default(_server_of(item.config)))
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_fixture_setup(request: "pytest.FixtureRequest") -> Generator[None, object, None]:
+    """Keep a fixture that is set up with the server away from the real store during its teardown too.
+
+    A module's fixture is torn down with the module's last test, which may be skipped, or may not use the server.
+    """
+    if not _users:
+        yield
+        return
+    address, teardown = _users[-1], ExitStack()
+
+    def redirect() -> None:
+        if not _users:
+            teardown.enter_context(_as_default(address))
+
+    request.addfinalizer(teardown.close)  # finalizers run in reverse order, so these two surround the fixture's own
+    yield
+    request.addfinalizer(redirect)
 
 
 def pytest_runtest_logfinish() -> None:

@@ -104,6 +104,19 @@ class TestWithTheStore:
 
 def test_without_the_store():
     assert seen == [seen[0]] * 4 + ["real:3777"] * 2
+
+
+class TestThatEndsWithoutTheStore:
+    def test_it(self, madkv_address):
+        seen.clear()
+
+    @pytest.mark.skip
+    def test_skipped(self, madkv_address):
+        pass
+
+
+def test_a_fixture_is_torn_down_with_the_server_that_it_was_set_up_with():
+    assert seen == [seen[0]] * 2 + ["real:3777"] * 2
 """
 KILLED = """
 import os, signal
@@ -139,7 +152,7 @@ def test_the_other_fixtures_of_a_test_do_not_see_the_real_store(tmp_path: Path) 
     """They run before `madkv_store` and finish after it, and often call `cache.clear()`."""
     command, environment = pytest_command(tmp_path, AUTOUSE), os.environ | {"MADKV_ADDRESS": "real:3777"}
     done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=120, check=False)
-    assert done.returncode == 0 and "2 passed" in done.stdout, done.stdout + done.stderr
+    assert done.returncode == 0 and "4 passed" in done.stdout, done.stdout + done.stderr
 
 
 @pytest.mark.ci
