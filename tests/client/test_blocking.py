@@ -15,6 +15,7 @@ import pytest
 
 from madkv.client.blocking import BlockingClient
 from madkv.client.core import retry, session
+from madkv.client.core.inflight import CallsInFlight
 from madkv.client.io import connection, event_loop
 from madkv.errors import Abandoned, InvalidArgument
 from madkv.limits import RETRY_SECONDS_MIN
@@ -238,6 +239,19 @@ def test_a_call_is_abandoned_when_stdout_is_closed(monkeypatch: pytest.MonkeyPat
     finally:
         leaving.join()
         os.close(writing)
+
+
+def test_counters_and_keys_with_a_ttl_take_the_fast_path(
+    server: ServerProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with BlockingClient(server.address) as client:
+        client.put(b"bk.text", b"opens the session")
+        monkeypatch.setattr(CallsInFlight, "write", lambda *write: pytest.fail("it took the slow path"))
+        assert [client.put(b"bk.ttl", b"v", seconds=900) for _ in range(2)] == [False, True]
+        assert [client.add(b"bk.count", -2, seconds=900) for _ in range(2)] == [-2, -4]
+        with pytest.raises(InvalidArgument):
+            client.add(b"bk.text")
+        assert all(600 < (client.seconds_left(key) or 0) <= 900 for key in (b"bk.ttl", b"bk.count"))
 
 
 def test_a_closed_stdout_is_noticed_with_a_fast_server(server: ServerProcess) -> None:

@@ -27,11 +27,11 @@ from madkv.client.coordination.key_info import KeyInfo
 from madkv.client.coordination.locks import lock_holder
 from madkv.client.coordination.operations import (
     Key,
-    add,
+    addition,
     compare_and_swap,
     delete_range,
     expire,
-    put_for,
+    expiring,
     put_many,
     seconds_left,
 )
@@ -46,7 +46,7 @@ from madkv.model.addresses import Address
 from madkv.model.arguments import ValuesByKey, as_seconds, check_key, check_keys, check_pairs, check_scan, check_value
 from madkv.tls import TLSFiles
 from madkv.wire.codec import Pair
-from madkv.wire.writes import DELETE, PUT, SWAP
+from madkv.wire.writes import ADD, DELETE, PUT, PUT_FOR, SWAP
 
 Result = TypeVar("Result")
 
@@ -176,7 +176,7 @@ class BlockingClient(BaseClient):
         if self._process_state.lease_puts:  # saves a call on the fast path
             self.__after_lease_puts(check_key(key))
         if seconds is not None:
-            return self.__run(partial(put_for, key=key, value=value, seconds=seconds))
+            return bool(self._call(FastPath.write, PUT_FOR, check_key(key), expiring(value, seconds)))
         return bool(self._call(FastPath.write, PUT, check_key(key), check_value(value)))
 
     def put_many(
@@ -220,8 +220,9 @@ class BlockingClient(BaseClient):
         and changes nothing if the key holds any other value, or if the result would overflow a signed 64-bit integer.
         Otherwise raises the same errors as `put`.
         """
-        self.__after_lease_puts(check_key(key))
-        return self.__run(lambda calls: add(calls, key, number, seconds))
+        if self._process_state.lease_puts:
+            self.__after_lease_puts(check_key(key))
+        return int(self._call(FastPath.write, ADD, check_key(key), addition(number, seconds)))
 
     def compare_and_swap(
         self,

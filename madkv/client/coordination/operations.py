@@ -34,15 +34,25 @@ If a call consists of several writes, the others may have had an effect, so it a
 
 
 async def add(calls: CallsInFlight, key: bytes | str, number: int, seconds: float | timedelta | None) -> int:
-    """Implement `BlockingClient.add`."""
+    """Implement `AsyncClient.add`."""
+    return int(await calls.execute_write(ADD, key, addition(number, seconds)))
+
+
+def addition(number: int, seconds: float | timedelta | None) -> bytes:
+    """Return the value of an ADD. Raises InvalidArgument."""
     if not isinstance(number, int) or not -(2**63) <= number < 2**63:
         raise InvalidArgument("the number to add must be an integer from -2**63 to 2**63-1")
-    return int(await calls.execute_write(ADD, key, encode_addition(number, check_ttl(seconds))))
+    return encode_addition(number, check_ttl(seconds))
 
 
 async def put_for(calls: CallsInFlight, key: bytes | str, value: bytes | str, seconds: float | timedelta) -> bool:
-    """Implement `BlockingClient.put` for a key with a TTL."""
-    return bool(await calls.execute_write(PUT_FOR, key, encode_expiring(check_value(value), check_ttl(seconds))))
+    """Implement `AsyncClient.put` for a key with a TTL."""
+    return bool(await calls.execute_write(PUT_FOR, key, expiring(value, seconds)))
+
+
+def expiring(value: bytes | str, seconds: float | timedelta) -> bytes:
+    """Return the value of a PUT_FOR. Raises InvalidArgument."""
+    return encode_expiring(check_value(value), check_ttl(seconds))
 
 
 async def put_many(

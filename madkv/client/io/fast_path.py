@@ -12,7 +12,7 @@ from madkv.client.core.write_queue import Write
 from madkv.errors import MadKVError, TimedOut, WriteTimedOut, WrongPartition
 from madkv.wire import codec
 from madkv.wire.boxes import blob
-from madkv.wire.writes import SWAP, encode_write
+from madkv.wire.writes import ADD, DELETE, SWAP, encode_write
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     T = TypeVar("T")
 
 _FOUND = {b"\0": False, b"\1": True}
-"""The encoded outcomes of a single Put or Delete."""
+"""The encoded outcomes of a single write that only says whether its key existed."""
 
 
 class FastPath:
@@ -69,10 +69,11 @@ class FastPath:
         return self.run(calls.retry_get(key, target, failure))
 
     def write(self, kind: int, key: bytes, value: bytes) -> Any:
-        """Execute a write and return its outcome."""
+        """Execute a write of one key, and return its outcome."""
         calls = self.calls
         caller = self._caller(key)
-        if caller is not None:
+        # An older server may lack the kinds above DELETE. The slow path knows which, and explains the refusal.
+        if caller is not None and (kind <= DELETE or caller.takes_writes >= codec.TTL_VERSION):
             group = calls.router.group_of(key)
             writer = calls.writer(group)
             session = writer.session
@@ -82,10 +83,10 @@ class FastPath:
                 sequence = session.next_fast_sequence()
                 data = blob(b"writes", encode_write(index, kind, sequence, key, value))
                 outcome = caller.call_fast(codec.WRITE, data, b"outcomes")
-                if kind != SWAP:
+                if kind != SWAP and kind != ADD:
                     if outcome in _FOUND:
                         return _FOUND[outcome]
-                elif outcome == b"\2":
+                elif outcome == b"\2" and kind == SWAP:
                     return None
                 elif outcome is not None and outcome[:1] == b"\3":
                     return outcome[5:]
