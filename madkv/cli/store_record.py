@@ -1,0 +1,112 @@
+"""Reads a machine's data directory, to learn the addresses and the certificate with which to reach its store."""
+
+import os
+import re
+import socket
+from contextlib import suppress
+from pathlib import Path
+
+from madkv.client.certificates import DIRECTORY, FILES, VARIABLES, default_tls_files
+from madkv.errors import MadKVError, Rejected
+from madkv.host.os_errors import explain
+from madkv.host.small_files import read_text
+from madkv.model.addresses import (
+    WILDCARDS,
+    Address,
+    parse_address,
+    show_address,
+)
+from madkv.storage.directory import ADDRESSES_FILE, IDENTITY_FILE, read_identity
+from madkv.storage.machine_record import MachineRecord, TLSMode, read_record
+from madkv.tls import TLSFiles
+
+CONNECT_SECONDS_MAX = 1.0
+
+
+def record_in(root: Path) -> MachineRecord:
+    """Return a directory's addresses, TLS mode and cluster id. Release 846bc90 wrote no record, so infer them there."""
+    record = read_record(root)
+    if record is None:
+        try:
+            address = parse_address(read_text(root / ADDRESSES_FILE, errors="replace"))
+        except (FileNotFoundError, NotADirectoryError, MadKVError):
+            raise Rejected(f"there is no store in {root}: --dir is the data directory of `madkv start`") from None
+        except OSError as error:
+            raise Rejected(explain(error)) from None
+        record = MachineRecord(address, TLSMode.MANAGED, peers=_cached_peers(root, address))
+    elif not record.cluster:  # The machine has not served yet.
+        return record
+    # The record's cluster id is outdated after an --alone start that has not served yet, or that release 846bc90 ran.
+    with suppress(OSError, MadKVError):
+        for path in root.glob(f"m.*/{IDENTITY_FILE}"):
+            cluster = read_identity(path.parent).cluster
+            return MachineRecord(record.address, record.tls, cluster, peers=record.peers, listen=record.listen)
+    return record
+
+
+def _cached_peers(root: Path, own: Address) -> dict[int, Address]:
+    """Return the other machines in the nodes' address caches. A server's cache wins, as it preserves host names."""
+    peers = {}
+    with suppress(OSError, MadKVError):
+        for path in sorted(root.glob(f"[ms]*/{ADDRESSES_FILE}")):
+            for number, address in re.findall(r"(?m)^m\.([0-9]) (.+)$", read_text(path, errors="replace")):
+                peers[int(number)] = parse_address(address)
+    return {number: address for number, address in peers.items() if address != own}
+
+
+def files_in(root: Path, record: MachineRecord) -> TLSFiles | None:
+    if record.tls is TLSMode.OFF or not os.path.exists(root / DIRECTORY) or not os.environ.keys().isdisjoint(VARIABLES):
+        return None
+    files = TLSFiles(*(str(root.absolute() / DIRECTORY / name) for name in FILES))
+    if not os.access(files.key, os.R_OK):
+        raise Rejected(f"cannot read {files.key}: run this as the user of the store")
+    return files
+
+
+def choose(records: list[MachineRecord], files: TLSFiles | None) -> str:
+    """Return the address of the first running machine, falling back to a running peer and then to the first machine."""
+    own = [(record, _dialled(at)) for record in records for at in (record.address, record.listen) if at is not None]
+    taken = {}
+    for record, address in own:
+        if accepts(address):
+            found = _cluster_at(address, files) if record.cluster else ""
+            if found is None:  # This may be another store, with a different CA.
+                return _running_peer([record], files) or show_address(address)
+            if found == record.cluster:
+                return show_address(address)
+            taken[address] = record.cluster
+    if peer := _running_peer(records, files):
+        return peer
+    for address, cluster in taken.items():
+        raise Rejected(f"cluster {cluster} is not running: {show_address(address)} now belongs to another store")
+    return show_address(own[0][1])
+
+
+def _running_peer(records: list[MachineRecord], files: TLSFiles | None) -> str | None:
+    for record in records:
+        for peer in record.peers.values():
+            if _cluster_at(peer, files) == record.cluster:  # the address may have been reused
+                return show_address(peer)
+    return None
+
+
+def _cluster_at(address: Address, files: TLSFiles | None) -> str | None:
+    """Return the cluster id of the node at an address, or None if none responds."""
+    from madkv.status.query import ask_status
+
+    where = show_address(address)
+    status = ask_status(where, files or default_tls_files(where, None))
+    return str(status.get("cluster", "")) if isinstance(status, dict) else None
+
+
+def _dialled(address: Address) -> Address:
+    host, port = address
+    return ("127.0.0.1" if host in WILDCARDS else host), port
+
+
+def accepts(address: Address) -> bool:
+    try:
+        socket.create_connection(address, CONNECT_SECONDS_MAX).close()
+    except (OSError, UnicodeError):
+        return False
+    return True
