@@ -62,6 +62,12 @@ class Precheck:
             return partition
         return self._client._call(lambda path: path.run(self._query(path.calls, key)))
 
+    def end_of_range(self, key: bytes) -> bytes | None:
+        """Wait like `locate`, and return where the key's range ends; None if it is the last range."""
+        partition = self.locate(key)
+        assert self._map is not None
+        return min((end for _, end in self._map.ranges()[partition] if end is not None and key < end), default=None)
+
     async def _query(self, calls: CallsInFlight, key: bytes) -> int:
         await calls.get(key)  # followers would answer Status too, so find the leader first
         status = await calls.read(codec.STATUS, key, b"", _status_in)

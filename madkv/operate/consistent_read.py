@@ -10,6 +10,7 @@ different point in time.
 """
 
 import time
+from bisect import bisect_left
 from collections.abc import Callable
 
 import attrs
@@ -97,10 +98,13 @@ class RemoteView(GroupRead):
         Raises MadKVError if the page shows that a restore is incomplete.
         """
         pairs = codec.decode_pairs(codec.take_answer_blob(self.answer, b"pairs"))
-        if any(key.startswith(RESTORING_PREFIX) for key, _ in pairs):
+        at = bisect_left(pairs, (RESTORING_PREFIX,))
+        if at < len(pairs) and pairs[at][0].startswith(RESTORING_PREFIX):
             raise MadKVError("a restore into this cluster is not complete: `madkv restore --resume` completes it")
         ttls = [ttl_ms and max(1, ttl_ms - late_ms) for ttl_ms in take_ttls(self.answer, len(pairs)) or ()]
         records = records_of(pairs, ttls)
+        if records and records[0][0] in self._keys and records[-1][0] in self._keys:
+            return records
         return [record for record in records if record[0] in self._keys]  # older servers ignore the range
 
     async def fetch(self, fields: bytes = b"") -> None:

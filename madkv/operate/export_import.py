@@ -1,16 +1,19 @@
 """`madkv export` and `madkv import`.
 
-Both go through a temporary table on disk, so memory use does not depend on the amount of data. For an export, the table
-sorts the keys and lets a read start again; for an import, it finds duplicates and holds stdin until all of it is valid.
+Both go through a temporary table on disk, so memory use does not depend on the amount of data. An export keeps pages
+of finished lines there, which puts the partitions' ranges in order and lets a read start again. An import keeps pairs,
+to find duplicates and to hold stdin until all of it is valid.
 """
 
 import asyncio
 import os
 import sqlite3
 from argparse import Namespace
+from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager
 from functools import partial
+from itertools import pairwise, starmap
 from typing import BinaryIO
 
 from madkv.client.aio import AsyncClient
@@ -27,7 +30,7 @@ from madkv.operate.admin_client import AdminClient
 from madkv.operate.backup_file import BackupPoint, Record
 from madkv.operate.bulk_write import Count, Precheck, write_all
 from madkv.operate.consistent_read import MOVED, ReadViewLost, read_all
-from madkv.shell.jsonl import InvalidLine, format_line, parse
+from madkv.shell.jsonl import ROWS_AT_ONCE, InvalidLine, Row, format_line, parse
 from madkv.shell.keys import (
     CHUNK_BYTES,
     DONE,
@@ -44,8 +47,11 @@ from madkv.wire.boxes import Box
 from madkv.wire.changes import decode_changes
 from madkv.wire.ttls import LEASED, WITH_TTLS, take_ttls
 
-_INSERT = "INSERT INTO pairs (key, value, ttl_ms) VALUES (?, ?, ?)"
-_SELECT = "SELECT key, value, ttl_ms FROM pairs ORDER BY key"
+_EXPORT_TABLES = """
+CREATE TABLE pages (first_key BLOB PRIMARY KEY, pairs INTEGER, lines BLOB);
+CREATE TABLE keys_of_old_servers (key BLOB PRIMARY KEY);
+"""
+_IMPORT_TABLE = "CREATE TABLE pairs (key BLOB PRIMARY KEY, ttl_ms INTEGER, line INTEGER, value BLOB)"
 _TOO_OLD = (
     "a server is too old to report TTLs: upgrade all nodes, or use `madkv list --json --values`, in which keys with a "
     "TTL or a lease look permanent"
@@ -53,17 +59,13 @@ _TOO_OLD = (
 
 
 @contextmanager
-def _temporary_table() -> Iterator[sqlite3.Connection]:
+def _temporary_table(schema: str) -> Iterator[sqlite3.Connection]:
     try:
         with closing(sqlite3.connect("")) as table:  # SQLite unlinks the file at once, so even a kill leaves nothing
-            table.execute("CREATE TABLE pairs (key BLOB PRIMARY KEY, ttl_ms INTEGER, line INTEGER, value BLOB)")
+            table.executescript(schema)
             yield table
     except sqlite3.OperationalError as error:
         raise MadKVError(f"cannot use a temporary file: {error}; set $TMPDIR to a directory with room") from None
-
-
-def _count(table: sqlite3.Connection) -> int:
-    return int(table.execute("SELECT count(*) FROM pairs").fetchone()[0])
 
 
 def _pairs(count: int) -> str:
@@ -81,21 +83,29 @@ def export_pairs(options: Namespace, client: BlockingClient, output: BinaryIO) -
         if keys.start or not names_key:
             raise
         raise Denied(f"{denial} all keys") from None  # The user never asked for the zero byte.
-    with _temporary_table() as table:
+    with _temporary_table(_EXPORT_TABLES) as table:
         partial_ranges = _read_views(options.server or options.managers, keys, table)
         if partial_ranges is None:
-            table.execute("DELETE FROM pairs")
-            table.executemany(_INSERT, run_long(client, partial(_scan, keys)))
+            table.execute("DELETE FROM pages")
+            for record in run_long(client, partial(_scan, keys)):
+                _add_page(table, [record])
         elif partial_ranges:
             _check_complete(client, options.prefix, partial_ranges, table)
-        total, is_terminal = _count(table), output.isatty()
+        (total,), done, is_terminal = table.execute("SELECT sum(pairs) FROM pages").fetchone(), 0, output.isatty()
         clear_progress()
-        for done, record in enumerate(table.execute(_SELECT)):
-            output.write(format_line(*record))
+        for count, lines in table.execute("SELECT pairs, lines FROM pages ORDER BY first_key"):
+            output.write(lines)
             if not is_terminal:
-                show_progress("writing", done, total)
+                show_progress("writing", done := done + count, total)
     clear_progress()
     return DONE
+
+
+def _add_page(table: sqlite3.Connection, records: list[Record]) -> None:
+    """Store the lines of sorted records. No other record of the export may lie between them."""
+    if records:
+        lines = b"".join(starmap(format_line, records))
+        table.execute("INSERT INTO pages VALUES (?, ?, ?)", (records[0][0], len(records), lines))
 
 
 def _read_views(address: str, keys: KeyRange, table: sqlite3.Connection) -> set[KeyRange] | None:
@@ -110,15 +120,20 @@ def _read_views(address: str, keys: KeyRange, table: sqlite3.Connection) -> set[
         nonlocal count
         count = 0
         partial_ranges.clear()
-        table.execute("DELETE FROM pairs")
+        table.execute("DELETE FROM pages")
+        table.execute("DELETE FROM keys_of_old_servers")
 
     def take(point: BackupPoint, records: list[Record]) -> None:
         nonlocal count
         count += len(records)
-        table.executemany(_INSERT, records)
+        # A group's page may span several of its ranges, and other groups own the keys between them.
+        offsets = sorted(bisect_left(records, (each.start,)) for each in point.ranges)
+        for at, end in pairwise([0, *offsets, len(records)]):
+            _add_page(table, records[at:end])
         show_progress(f"reading: {_pairs(count)}")
         if point.level is None:
             partial_ranges.update(point.ranges)
+            table.executemany("INSERT INTO keys_of_old_servers VALUES (?)", [record[:1] for record in records])
 
     try:
         read_all(AdminClient(address), begin, take, keys)
@@ -134,7 +149,7 @@ def _read_views(address: str, keys: KeyRange, table: sqlite3.Connection) -> set[
 def _check_complete(client: BlockingClient, prefix: bytes, ranges: set[KeyRange], table: sqlite3.Connection) -> None:
     """Raise MadKVError if the store has a key in these ranges that the table lacks."""
     for done, (key, _, _) in enumerate(pairs_with_ttls(client, prefix)):
-        is_exported = table.execute("SELECT 1 FROM pairs WHERE key = ?", [key]).fetchone()
+        is_exported = table.execute("SELECT 1 FROM keys_of_old_servers WHERE key = ?", [key]).fetchone()
         if not is_exported and any(key in each for each in ranges):
             raise MadKVError(f"the key {show(key)} would be missing, because it may have a TTL and {_TOO_OLD}")
         show_progress(f"checking: {_pairs(done)}")
@@ -195,7 +210,7 @@ async def _scan(keys: KeyRange, calls: CallsInFlight, extend: Callable[[], None]
 @command
 def import_pairs(options: Namespace, client: BlockingClient, output: BinaryIO) -> int:
     """Implement `madkv import`."""
-    with _temporary_table() as table:
+    with _temporary_table(_IMPORT_TABLE) as table:
         _load(_file_chunks(options.file), table)
         _precheck(client, table)
         try:
@@ -222,13 +237,20 @@ def _file_chunks(path: bytes) -> Iterator[bytes]:
 
 def _load(chunks: Iterable[bytes], table: sqlite3.Connection) -> None:
     """Validate a file, and fill the table with its pairs. Raises InvalidLine and OSError."""
-    for done, row in enumerate(parse(chunks)):
-        try:
-            table.execute("INSERT INTO pairs (key, value, ttl_ms, line) VALUES (?, ?, ?, ?)", row)
-        except sqlite3.IntegrityError:
-            (first,) = table.execute("SELECT line FROM pairs WHERE key = ?", [row.key]).fetchone()
-            raise InvalidLine(row.line, f"the key {show(row.key)} is already in line {first}") from None
-        show_progress(f"validating: {_pairs(done)}")
+    latest: Row
+
+    def rows() -> Iterator[Row]:
+        nonlocal latest
+        for done, latest in enumerate(parse(chunks)):
+            if not done % ROWS_AT_ONCE:
+                show_progress(f"validating: {_pairs(done)}")
+            yield latest
+
+    try:
+        table.executemany("INSERT INTO pairs (key, value, ttl_ms, line) VALUES (?, ?, ?, ?)", rows())
+    except sqlite3.IntegrityError:
+        (first,) = table.execute("SELECT line FROM pairs WHERE key = ?", [latest.key]).fetchone()
+        raise InvalidLine(latest.line, f"the key {show(latest.key)} is already in line {first}") from None
     if leased := table.execute("DELETE FROM pairs WHERE ttl_ms = ?", [LEASED]).rowcount:
         tell(f"skipping {_pairs(leased)} that a lease held")  # no client would ever release them here
 
@@ -236,8 +258,14 @@ def _load(chunks: Iterable[bytes], table: sqlite3.Connection) -> None:
 def _precheck(client: BlockingClient, table: sqlite3.Connection) -> None:
     """Wait for the partitions that own the pairs, up to the timeout. Raises MadKVError if one would refuse its own."""
     check = Precheck(client)
-    for done, (line, key, value, ttl_ms) in enumerate(table.execute("SELECT line, key, value, ttl_ms FROM pairs")):
-        check.locate(key)  # if this fails, the line is not to blame
+    start: bytes | None = b""
+    while start is not None and (
+        key := table.execute("SELECT min(key) FROM pairs WHERE key >= ?", [start]).fetchone()[0]
+    ):
+        start = check.end_of_range(key)  # If the partition is down, no line is to blame.
+    # `parse` has checked keys and values. Only whether a TTL is accepted depends on the store.
+    expiring = table.execute("SELECT line, key, value, ttl_ms FROM pairs WHERE ttl_ms")
+    for done, (line, key, value, ttl_ms) in enumerate(expiring):
         try:
             check.add(key, value, ttl_ms)
         except (InvalidArgument, Rejected) as error:
@@ -247,6 +275,8 @@ def _precheck(client: BlockingClient, table: sqlite3.Connection) -> None:
 
 
 async def _write(options: Namespace, table: sqlite3.Connection) -> Count:
-    written = partial(show_progress, "importing", total=_count(table))
+    (total,) = table.execute("SELECT count(*) FROM pairs").fetchone()
+    written = partial(show_progress, "importing", total=total)
+    records = table.execute("SELECT key, value, ttl_ms FROM pairs ORDER BY key")
     async with AsyncClient(options.server, managers=options.managers, notice=notice) as client:
-        return await write_all(client, table.execute(_SELECT), written, timeout=options.timeout or None)
+        return await write_all(client, records, written, timeout=options.timeout or None)

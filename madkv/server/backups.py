@@ -73,7 +73,7 @@ class _Backup:
     def page(self) -> Page:
         """Read the next page. This may block on the disk."""
         page, last = next_page(self.pairs)
-        deadlines = [self.view.deadline_of(key) for key, _ in page]
+        deadlines = self.view.deadlines_of(page)
         # If the client has not asked for TTLs, it would restore keys with a TTL as permanent ones, so omit them.
         if self.time_ms is None:
             page, ttls = [pair for pair, deadline in zip(page, deadlines, strict=True) if deadline == NO_TTL], b""

@@ -7,6 +7,7 @@ import json
 import math
 import re
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from itertools import chain, islice
 from typing import NamedTuple, TypeVar, cast
 
@@ -24,6 +25,7 @@ TOKEN_CHARACTERS_MAX = 6 * VALUE_BYTES_MAX + 2
 STRING_CHARACTERS_MAX = 4 * math.ceil(VALUE_BYTES_MAX / 3)
 """The longest value in base64."""
 SHORT_LINE_CHARACTERS_MAX = 4096
+ROWS_AT_ONCE = 1000
 HEAD_BYTES = 12
 """Enough to recognise the encoding, or another kind of file."""
 
@@ -34,6 +36,7 @@ _OTHER_FILES = {
 _TOO_LONG = f"a value has at most {VALUE_BYTES_MAX:,} bytes"
 _INVISIBLE = re.compile("[\x7f-\x9f\u2028\u2029\ufeff]")  # valid in JSON, but terminals and editors act on them
 _SPACE = re.compile("[ \t\n\ufeff]*")  # concatenated files have a byte-order mark in the middle
+_LINE_END = re.compile(r'(?:, "seconds": ((?:0|[1-9][0-9]*)(?:\.[0-9]+)?))?\}\n')
 _ENCODER, _DECODER = json.JSONEncoder(ensure_ascii=False), json.JSONDecoder(parse_int=float)
 _MEMBERS_DECODER = json.JSONDecoder(parse_int=float, object_pairs_hook=list)
 _UNDECODABLE = "madkv.undecodable"
@@ -68,24 +71,30 @@ class Row(NamedTuple):
 
 def format_line(key: bytes, value: bytes | None = None, ttl_ms: int = NO_TTL) -> bytes:
     """Format a record as one line of UTF-8."""
-    record: dict[str, str | float] = {}
-    for name, data in (("key", key), ("value", value)):
-        if data is not None:
-            try:
-                record[name] = data.decode()
-            except UnicodeDecodeError:
-                record[f"{name}_base64"] = base64.b64encode(data).decode()
-    if ttl_ms == LEASED:
-        record["leased"] = True
-    elif ttl_ms != NO_TTL:
-        record["seconds"] = ttl_ms / 1000
-    return _INVISIBLE.sub(lambda match: f"\\u{ord(match[0]):04x}", _ENCODER.encode(record)).encode() + b"\n"
+    line = "{" + _format_member("key", key)
+    if value is not None:
+        line += ", " + _format_member("value", value)
+    if ttl_ms != NO_TTL:
+        line += ', "leased": true' if ttl_ms == LEASED else f', "seconds": {ttl_ms / 1000}'
+    if not line.isascii() or "\x7f" in line:
+        line = _INVISIBLE.sub(lambda match: f"\\u{ord(match[0]):04x}", line)
+    return (line + "}\n").encode()
+
+
+def _format_member(name: str, data: bytes) -> str:
+    try:
+        return f'"{name}": {_ENCODER.encode(data.decode())}'
+    except UnicodeDecodeError:
+        return f'"{name}_base64": "{base64.b64encode(data).decode()}"'
 
 
 def parse(chunks: Iterable[bytes]) -> Iterator[Row]:
     """Yield the pairs of a file in bounded memory. Raises InvalidLine."""
     text, is_first = _Scanner(iter(chunks)), True
     while text.peek():
+        if not is_first and (rows := text.exported_records()):
+            yield from rows
+            continue
         if not is_first and (row := text.short_record()) is not None:
             yield row
             continue
@@ -204,6 +213,26 @@ class _Scanner:
                 return self._text[self._at : self._at + 1]
             self.line += space[0].count("\n")
             self._at = space.end()
+
+    def exported_records(self) -> list[Row]:
+        """Fastest path: take the next valid lines that are spelt exactly as `format_line` spells text."""
+        text, at, decode = self._text, self._at, _DECODER.raw_decode
+        rows: list[Row] = []
+        with suppress(ValueError, InvalidArgument):  # `members` reports it, with its exact position
+            while len(rows) < ROWS_AT_ONCE and text.startswith('{"key": "', at):
+                name, end = decode(text, at + len('{"key": '))
+                if not text.startswith(', "value": "', end):
+                    break
+                content, end = decode(text, end + len(', "value": '))
+                rest = _LINE_END.match(text, end)
+                if rest is None or len(name) > KEY_BYTES_MAX or len(content) > VALUE_BYTES_MAX:
+                    break
+                ttl_ms = _ttl_ms({"seconds": float(rest[1])}) if rest[1] else NO_TTL
+                rows.append(Row(check_key(name.encode()), check_value(content.encode()), ttl_ms, self.line + len(rows)))
+                at = rest.end()
+        self._at = at
+        self.line += len(rows)
+        return rows
 
     def short_record(self) -> Row | None:
         """Fast path: take a valid record that fills the rest of a short line. Otherwise return None."""

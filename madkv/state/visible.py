@@ -9,7 +9,7 @@ from madkv.limits import SCAN_PAGE_BYTES, SCAN_PAGE_PAIRS
 from madkv.state.executor import Executor
 from madkv.state.expiry import deadline_in, is_expired
 from madkv.wire.transactions import Pair
-from madkv.wire.ttls import LEASED
+from madkv.wire.ttls import LEASED, NO_TTL
 
 HIDDEN_STEPS, EXAMINED_BYTES = 4, 256
 """A page of a scan examines a limited number of keys, but a hidden key also costs an index lookup and a read of its
@@ -60,10 +60,11 @@ class _View:
     """A store's read view, together with the deadlines, the watermark and the pins of the same moment."""
 
     def __init__(self, pairs: Any, executor: Executor, view: Any, attached: dict[bytes, int]) -> None:
-        """`attached` is the result of `Leases.deadlines`. It may be empty if nobody calls `deadline_of`."""
+        """`attached` is the result of `Leases.deadlines`. It may be empty if nobody calls `deadlines_of`."""
         expiry = executor.expiry
         self._view = view
         self._attached = attached
+        self._has_deadlines = bool(attached or expiry.count)
         try:
             self._get_row, self._close_index = pairs.open_index() if expiry.count else ({}.get, lambda: None)
         except BaseException:  # such as Busy, if `view` has taken the last reader slot
@@ -76,9 +77,11 @@ class _View:
         pins = self._pins
         return pins is not None and is_expired(key, deadline_in(self._get_row, key), self._watermark_ms, pins)
 
-    def deadline_of(self, key: bytes) -> int:
-        """Return the deadline that a visible key had, or NO_TTL, or LEASED."""
-        return self._attached.get(key) or deadline_in(self._get_row, key)
+    def deadlines_of(self, page: list[Pair]) -> list[int]:
+        """Return the deadline that each of these visible keys had, or NO_TTL, or LEASED."""
+        if not self._has_deadlines:
+            return [NO_TTL] * len(page)
+        return [self._attached.get(key) or deadline_in(self._get_row, key) for key, _ in page]
 
     def close(self) -> None:
         """Release the view."""

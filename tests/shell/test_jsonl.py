@@ -123,3 +123,20 @@ def test_the_fast_path_for_short_lines_changes_no_result(monkeypatch: pytest.Mon
     lines += ["".join(rng.choice(others) if rng.random() < 0.1 else each for each in valid) for _ in range(500)]
     for data in (GOOD + line.encode() + GOOD for line in lines):
         assert result(data, 4096) == result(data, 0)
+
+
+def test_the_fast_path_for_exported_lines_changes_no_result(monkeypatch: pytest.MonkeyPatch) -> None:
+    def result(data: bytes, rows_at_once: int) -> list[Row] | str:
+        monkeypatch.setattr(jsonl, "ROWS_AT_ONCE", rows_at_once)
+        try:
+            return list(parse([data]))
+        except InvalidLine as error:
+            return str(error)
+
+    rng = random.Random(1)
+    valid = ['{"key": "', "a", '", "value": "', '\\"é', '"', ', "seconds": ', "1", ".5", "}", "\n"]
+    others = [*valid, "", " ", "0", "-", "e9", "9" * 12, "\\ud800", "\\x", "\t", "\0", "\r", "k" * 511, "é" * 256]
+    lines = ["".join(rng.choice(others) if rng.random() < 0.1 else each for each in valid) for _ in range(1000)]
+    lines += [format_line(b"k", b"v" * size).decode() for size in (VALUE_BYTES_MAX, VALUE_BYTES_MAX + 1)]
+    for data in (GOOD * 3 + line.encode() + GOOD * 3 for line in lines):
+        assert result(data, 2) == result(data, 0)

@@ -301,6 +301,21 @@ def test_an_import_needs_only_its_own_partitions(madkv: Script, tmp_path: Path) 
         assert madkv("get", "zz", "--address", cluster.address).status == 1
 
 
+def test_an_export_sorts_the_interleaved_ranges_of_partitions(madkv: Script, tmp_path: Path) -> None:
+    with Cluster.local(tmp_path / "cluster", 2, 1, 1) as cluster:
+        starts = cluster.partition_map().starts
+        assert len(starts) > 2, "each partition has several ranges"
+        lines = b"".join(format_line(key, b"v") for key in sorted({b"\1", *starts[1:], b"\xff"}))
+        assert madkv("import", "--address", cluster.address, stdin=lines).status == 0
+        assert madkv("export", "--address", cluster.address) == Done(0, lines)
+
+
+def test_a_command_for_keys_starts_without_attrs(store: BlockingClient) -> None:
+    script = "import sys, madkv.cli; print(madkv.cli.main(['get', 'k']), 'attrs' in sys.modules)"
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, cwd=ROOT, check=True)
+    assert done.stdout == "1 False\n"
+
+
 def test_an_export_needs_no_operator_certificate(madkv: Script, tmp_path: Path) -> None:
     certificates = Certificates(tmp_path, ["s0"])
     with StoreProcess(tmp_path / "store", *certificates.words("s0")) as store:

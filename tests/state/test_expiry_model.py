@@ -246,7 +246,9 @@ class Run:
                 while not scan.done:
                     scanned += scan.page(pairs_max=2)
                 for view, pairs in ((scan, scanned), (backup, backup)):
-                    assert {key: (value, view.deadline_of(key)) for key, value in pairs if value is not None} == items
+                    page = [(key, value) for key, value in pairs if value is not None]
+                    with_deadlines = zip(page, view.deadlines_of(page), strict=True)
+                    assert {key: (value, deadline) for (key, value), deadline in with_deadlines} == items
 
     def restart(self) -> None:
         self.close_views()
