@@ -78,9 +78,11 @@ class _ProgressLine:
         now = time.monotonic()
         if self._drawn_at is None:
             self._drawn_at = now
-        if now - self._drawn_at < REDRAW_SECONDS or sys.stderr is None or not sys.stderr.isatty():
+        if now - self._drawn_at < REDRAW_SECONDS:
             return
         self._drawn_at = now
+        if sys.stderr is None or not sys.stderr.isatty():  # a system call, so only after the time check
+            return
         try:
             columns = os.get_terminal_size(sys.stderr.fileno()).columns or 80
         except OSError:  # the terminal has hung up
