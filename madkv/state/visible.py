@@ -60,7 +60,7 @@ class _View:
     """A store's read view, together with the deadlines, the watermark and the pins of the same moment."""
 
     def __init__(self, pairs: Any, executor: Executor, view: Any, attached: dict[bytes, int]) -> None:
-        """`attached` is the result of `Leases.deadlines`. It may be empty if nobody calls `deadlines_of`."""
+        """`attached` is the result of `Leases.deadlines`. It may be empty if nobody calls `deadline_of`."""
         expiry = executor.expiry
         self._view = view
         self._attached = attached
@@ -77,11 +77,13 @@ class _View:
         pins = self._pins
         return pins is not None and is_expired(key, deadline_in(self._get_row, key), self._watermark_ms, pins)
 
+    def deadline_of(self, key: bytes) -> int:
+        """Return the deadline that a visible key had, or NO_TTL, or LEASED."""
+        return self._attached.get(key) or deadline_in(self._get_row, key)
+
     def deadlines_of(self, page: list[Pair]) -> list[int]:
-        """Return the deadline that each of these visible keys had, or NO_TTL, or LEASED."""
-        if not self._has_deadlines:
-            return [NO_TTL] * len(page)
-        return [self._attached.get(key) or deadline_in(self._get_row, key) for key, _ in page]
+        """Return `deadline_of` for each key of a page. This is fast if no key of the group had a deadline."""
+        return [self.deadline_of(key) for key, _ in page] if self._has_deadlines else [NO_TTL] * len(page)
 
     def close(self) -> None:
         """Release the view."""
