@@ -474,6 +474,12 @@ def _why_not_expose(request: Request, local: Local, answers: Answers) -> str:
     return "" if published else why
 
 
+_SCALE_UP = (
+    "If it is new, start it now; if it was removed, update --peers. To add machines without an outage, run this one "
+    "with its previous --peers until the new ones have joined, and only then restart it with the longer list"
+)
+
+
 def _why_not_resume(request: Request, local: Local, answers: Answers) -> str:
     """Return why a founder must still wait for its --peers; empty if none of them has newer data. Raises Rejected."""
     assert local.record is not None
@@ -489,7 +495,8 @@ def _why_not_resume(request: Request, local: Local, answers: Answers) -> str:
             )
     for address, answer in others.items():
         if answer.peer in (Peer.SILENT, Peer.INCOMPATIBLE) and not answer.is_starting:
-            return f"{show_address(address)} is unreachable and may hold newer data. If it was removed, update --peers"
+            advice = "If it was removed, update --peers" if known else _SCALE_UP
+            return f"{show_address(address)} is unreachable and may hold newer data. {advice}"
     return ""
 
 

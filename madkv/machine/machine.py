@@ -4,7 +4,7 @@ All nodes share one process and one port, unless the store has a port per partit
 process, and only the manager runs here.
 """
 
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
@@ -17,13 +17,13 @@ from madkv.machine.data_directory import DataDirectory, lost_node
 from madkv.machine.decision import LEADERLESS_SECONDS_MAX, Action, Request, have_peers_joined
 from madkv.machine.join import Joined
 from madkv.machine.pipe import Poll, Start
+from madkv.machine.readiness import Readiness
 from madkv.manager.cluster_state import ClusterState
 from madkv.manager.manager import Manager
 from madkv.manager.service import LocalCA
 from madkv.model.addresses import WILDCARDS, show_address
 from madkv.model.partitions import MANAGERS, group_name
 from madkv.model.settings import Settings, port_offset, shifted
-from madkv.monitor.option import http_port
 from madkv.monitor.probes import process_not_ready
 from madkv.node.node import Node
 from madkv.node.options import Setup
@@ -33,6 +33,9 @@ from madkv.server.clustered import ClusteredServer
 from madkv.storage.files import is_disk_full
 from madkv.storage.machine_record import RecordFile
 from madkv.tls import TLSFiles
+
+if TYPE_CHECKING:  # at run time, the HTTP code is imported only with --http
+    from madkv.monitor.starting import StartingPort
 
 POLL_SECONDS, FULL_POLL_SECONDS = 0.02, 1.0
 """The poll intervals while waiting for the nodes to become ready, and for room on the disk."""
@@ -127,15 +130,17 @@ class Machine:
             port_offset=offset,
         )
 
-    def start(self) -> None:
-        """Start the nodes and the HTTP port. Raises MadKVError and OSError."""
+    def start(self, http: "StartingPort | None") -> None:
+        """Start the nodes, and take over the HTTP port. Raises MadKVError and OSError."""
         # If an earlier run found this directory to be a clone, a child would see its marker file and exit. But the
         # manager would run until then, so check for the marker first.
         if self.children is not None and (why := self._directory.why_a_copy()):
             raise Rejected(why)
         self._process.host(self.nodes, self.files, issuer=self._issuer, children=self.children)
-        if self.request.http is not None:
-            http_port(self.nodes[0], self.request.http, self.children).setServiceParent(self._process)
+        if http is not None and not self._process.is_stopping:
+            from madkv.monitor.service import MonitorService
+
+            MonitorService(self.nodes[0], http, self.children, Readiness(self.manager)).setServiceParent(self._process)
         if self.children is not None and not self._process.is_stopping:
             self.children.setServiceParent(self._process)
 

@@ -41,8 +41,9 @@ from madkv.node.process import Process
 from madkv.storage.machine_record import MachineRecord
 from madkv.tls import TLSFiles
 
-if TYPE_CHECKING:  # at run time, OpenSSL and `cryptography` are imported only with TLS
+if TYPE_CHECKING:  # at run time, OpenSSL and `cryptography` are imported only with TLS, and HTTP only with --http
     from madkv.machine.staged_certificates import StagedCertificates
+    from madkv.monitor.starting import StartingPort
     from madkv.rpc.tls import Credentials
 
 POLL_SECONDS = 0.2
@@ -71,6 +72,7 @@ class Startup:
         self._process = process
         self._port = StartupPort(reactor, token)
         self._staged: StagedCertificates | None = None
+        self._http: StartingPort | None = None
         self._joined: Joined | None = None
         self._may_be_admitted = False  # whether a cluster may have recorded this directory's disk id
 
@@ -93,7 +95,7 @@ class Startup:
         except (MadKVError, OSError):
             await self._undo()
             raise
-        machine.start()
+        machine.start(self._http)
         return machine
 
     # --- Decide ---------------------------------------------------------------------------------------------------
@@ -118,6 +120,10 @@ class Startup:
         for bind, number in (*((request.bind, each) for each in numbers), *filter(None, [request.http])):
             port.listen(bind, number, None)  # Fail early if a port is in use.
             await port.close()
+        if request.http is not None:
+            from madkv.monitor.starting import StartingPort
+
+            self._http = StartingPort(reactor, request.http)
         peers = Peers(reactor, await self._credentials(), port.token)
         if local.phase is Phase.EMPTY or may_be_outdated(request, local):
             port.listen(request.bind, request.port, peers.tls)
@@ -125,6 +131,9 @@ class Startup:
             await deferLater(reactor, GRACE_SECONDS)
         began, logged = reactor.seconds(), dict[str, float]()
         while True:
+            if request.files is not None and peers.tls is not None:
+                with suppress(InvalidArgument):  # The wait may outlast the certificate, whose files are then renewed.
+                    peers.tls.reload()
             port.announce_empty(request.peers if local.phase is Phase.EMPTY else ())
             answers = await peers.query(planned.queried)
             decision = decide(request, local, answers, port.expected_by)
@@ -132,6 +141,8 @@ class Startup:
                 decision = await self._join(peers, decision, answers)
             if decision.action is not Action.WAIT:
                 return decision
+            if self._http is not None:
+                self._http.note_waiting(decision.why)
             now = reactor.seconds()
             if now - began >= decision.seconds_max:
                 raise Rejected(decision.why)
@@ -194,6 +205,8 @@ class Startup:
     async def _undo(self) -> None:
         """Restore the directory, but keep the staged key for a retry if the cluster may have admitted the machine."""
         await self._port.close()
+        if self._http is not None:
+            await self._http.close()
         if self._staged is not None and not (self._may_be_admitted and self._source is Source.INVITATION):
             with suppress(OSError):
                 await self._staged.discard()

@@ -24,8 +24,8 @@ def parse_http(text: str) -> Address:
     return address
 
 
-def http_port(node: Any, address: Address, children: Any = None) -> IService:
-    """Return the HTTP service for a `madkv.node.node.Node`, and the `ChildNodes` of its process."""
+def http_port(node: Any, address: Address) -> IService:
+    """Return the HTTP service for a separate daemon's `madkv.node.node.Node`."""
     from madkv.monitor.service import MonitorService
 
-    return MonitorService(node, address, children)
+    return MonitorService(node, address)

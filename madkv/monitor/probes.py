@@ -97,8 +97,8 @@ def _of_each(nodes: Sequence[NodeInternals], reasons_of: Callable[[NodeInternals
     return [*reasons_of(first), *(f"{_id(node)}: {reason}" for node in others for reason in reasons_of(node))]
 
 
-def probe_body(internals: NodeInternals, node: str, reasons: list[str]) -> dict[str, Any]:
-    """Return the response body of either probe."""
-    status = internals.service.status()
+def probe_body(internals: NodeInternals | None, node: str | None, reasons: list[str]) -> dict[str, Any]:
+    """Return the response body of either probe. A machine has no node while it waits for its peers."""
+    status = {} if internals is None else internals.service.status()
     names = ("role", "term", "leader", "commit", "applied")
     return {"node": node, "ok": not reasons, "reasons": reasons, **{name: status.get(name) for name in names}}

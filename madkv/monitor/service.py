@@ -1,8 +1,7 @@
 """A daemon's HTTP service: its routes, and the polling that feeds the status page."""
 
 import json
-from collections.abc import Callable, Collection, Sequence
-from functools import partial
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
@@ -16,10 +15,11 @@ from twisted.web import http
 
 from madkv import __version__
 from madkv.model.addresses import Address, is_loopback, show_address
-from madkv.monitor.daemon import ChildNodes, NodeInternals
+from madkv.monitor.daemon import ChildNodes, MachineReadiness, NodeInternals
 from madkv.monitor.metrics import CONTENT_TYPE, Metrics
-from madkv.monitor.port import JSON, Response, Route, Site
+from madkv.monitor.port import JSON, TEXT, Response, Route, Site
 from madkv.monitor.probes import probe_body, process_not_ready, process_unhealthy
+from madkv.monitor.starting import StartingPort
 from madkv.monitor.view import STEP_SECONDS, View
 from madkv.status.survey import ClusterStatus, Survey
 
@@ -39,10 +39,18 @@ class MonitorService(Service):
 
     log = Logger()
 
-    def __init__(self, process: Any, address: Address, children: ChildNodes | None = None) -> None:
+    def __init__(
+        self,
+        process: Any,
+        where: Address | StartingPort,
+        children: ChildNodes | None = None,
+        machine: MachineReadiness | None = None,
+    ) -> None:
+        """`where` is the address to listen on, or the port that a machine has already opened."""
         self._process = process
         self._children = children
-        self._address = address
+        self._machine = machine
+        self._where = where
         self._port: IListeningPort | None = None
         self._site: Site | None = None
 
@@ -58,11 +66,16 @@ class MonitorService(Service):
         routes |= {
             b"/cluster.json": self._cluster,
             b"/metrics": self._scrape,
-            b"/healthz": partial(self._probe, process_unhealthy),
-            b"/readyz": partial(self._probe, process_not_ready),
+            b"/healthz": self._healthz,
+            b"/readyz": self._readyz,
         }
-        self._site = Site(process.reactor, routes)
-        port = self._port = process.listen(self._address, self._site, None)
+        if isinstance(self._where, StartingPort):
+            self._site, port = self._where.site, self._where.port
+            self._site.routes = routes
+        else:
+            self._site = Site(process.reactor, routes)
+            port = process.listen(self._where, self._site, None)
+        self._port = port
         self._metrics.start()
         where: Any = port.getHost()
         self._site.is_on_loopback = is_loopback(where.host)
@@ -94,10 +107,23 @@ class MonitorService(Service):
             self._metrics.of_children = await self._children.metrics()
         return Response(CONTENT_TYPE, self._metrics.text())
 
-    async def _probe(self, reasons_of: Callable[[Sequence[NodeInternals], ChildNodes | None], list[str]]) -> Response:
-        nodes = self._internals()
-        reasons = reasons_of(nodes, self._children)
-        body = json.dumps(probe_body(nodes[0], self._node, reasons), indent=2).encode() + b"\n"
+    async def _healthz(self) -> Response:
+        return self._probe(process_unhealthy(self._internals(), self._children))
+
+    async def _readyz(self) -> Response:
+        if self._machine is not None:
+            await self._machine.refresh()
+        if not self.running:  # The stores may have been closed meanwhile.
+            return Response(TEXT, b"it is shutting down\n", http.SERVICE_UNAVAILABLE)
+        reasons = process_not_ready(self._internals(), self._children)
+        if self._machine is not None:
+            reasons += self._machine.not_ready()
+        if (tls := self._process.tls) is not None and tls.has_expired:
+            reasons.append("its certificate has expired: replace the files")
+        return self._probe(reasons)
+
+    def _probe(self, reasons: list[str]) -> Response:
+        body = json.dumps(probe_body(self._process.internals(), self._node, reasons), indent=2).encode() + b"\n"
         return Response(JSON, body, http.SERVICE_UNAVAILABLE if reasons else http.OK)
 
     async def _cluster(self) -> Response:

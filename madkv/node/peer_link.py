@@ -308,6 +308,18 @@ class Link:
         except CONNECTION_ERRORS as error:
             raise MadKVError(str(error)) from None
 
+    async def request_dial_back(self) -> str | None:
+        """Ask the connected peer to connect to this machine's advertised address.
+
+        Return why it has not reached this process there: empty if it has, and None if it cannot try, as in an earlier
+        version. Raises MadKVError and CONNECTION_ERRORS.
+        """
+        assert self.protocol is not None
+        response = await self.protocol.call(codec.KNOWN_LEVEL, codec.fields(dial_back=True))
+        if b"reached" not in response:
+            return None
+        return "" if response[b"reached"] == b"True" else f"{self._name}: {shown(response.get(b'why', b''), 300)}"
+
     def _dial(self, address: Address, build: Callable[[], RPCClientProtocol]) -> Deferred[RPCClientProtocol]:
         return dial(
             self._reactor,

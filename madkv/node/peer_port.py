@@ -6,7 +6,7 @@ peers.py describes the PeerHello handshake, and which replica is at fault when t
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import CancelledError, Deferred, succeed
 from twisted.internet.interfaces import IAddress, IDelayedCall
 from twisted.internet.protocol import Factory, connectionDone
 from twisted.logger import Logger
@@ -33,7 +33,7 @@ from madkv.limits import (
     UNIDENTIFIED_MAX,
     UNIDENTIFIED_SECONDS_MAX,
 )
-from madkv.model.addresses import show_address
+from madkv.model.addresses import Address, show_address
 from madkv.model.advice import REJOIN
 from madkv.node.peer_link import advertised_in
 from madkv.node.peers import PeerLinks
@@ -65,6 +65,9 @@ class PeerProtocol(BoxProtocol):
         self._links: PeerLinks | None = None
         self._sender: Member | None = None
         self._hello_timeout: IDelayedCall | None = None
+        self._advertised: Address | None = None  # the sender's, if it is a machine
+        self._incarnation = b""
+        self._dialling_back: Deferred[None] = succeed(None)
 
     def connectionMade(self) -> None:
         """Register the connection. It must identify itself within UNIDENTIFIED_SECONDS_MAX."""
@@ -77,6 +80,7 @@ class PeerProtocol(BoxProtocol):
         super().connectionLost(reason)
         self._factory.unregister(self)
         self._cancel_hello_timeout()
+        self._dialling_back.cancel()
         if self._links is not None and self._sender is not None and self._links.incoming.get(self._sender) is self:
             self._links.peer_disconnected(self._sender)
 
@@ -110,7 +114,7 @@ class PeerProtocol(BoxProtocol):
         if command == codec.PEER_HELLO:
             self._peer_hello(tag, box)
         elif command == codec.KNOWN_LEVEL:
-            self.send(codec.answer(tag, codec.integer(b"level", LATEST)))
+            self._known_level(tag, box)
         elif command == codec.INTRODUCE and self._factory.introduce is not None:
             Deferred.fromCoroutine(self._introduce(tag, box))
         elif command == codec.HELLO:
@@ -124,6 +128,21 @@ class PeerProtocol(BoxProtocol):
                 codec.answer_error_code(tag, codec.UNHANDLED, "this port is for replicas; clients connect to another")
             )
             self.finish()
+
+    def _known_level(self, tag: bytes, box: Box) -> None:
+        links = self._factory.current_links()
+        fields = codec.fields(level=LATEST, incarnation=(links and links.incarnation.id) or None)
+        if b"dial_back" not in box or self._links is None or self._sender is None or self._advertised is None:
+            self.send(codec.answer(tag, fields))
+            return
+        if not self._dialling_back.called:
+            raise ProtocolError("a second dial-back request before the first was answered")
+
+        def respond(why: str) -> None:
+            self.send(codec.answer(tag, fields + codec.fields(reached=not why, why=why or None)))
+
+        dialling = self._links.dial_back(self._sender.replica, self._advertised, self._incarnation)
+        self._dialling_back = dialling.addCallbacks(respond, lambda failure: failure.trap(CancelledError))
 
     # --- PeerHello --------------------------------------------------------------------------------------------------
 
@@ -159,6 +178,7 @@ class PeerProtocol(BoxProtocol):
         descriptor.is_urgent = True  # DaemonReactor prioritises it
         self._links = links
         self._sender = Member(replica, disk)
+        self._advertised, self._incarnation = advertised_in(box, host), box.get(b"incarnation", b"")
         former = links.incoming.pop(self._sender, None)
         links.incoming[self._sender] = self
         if former is not None:
@@ -167,7 +187,7 @@ class PeerProtocol(BoxProtocol):
         if len(theirs) > MEMBER_CONNECTIONS_MAX:
             links.peer_disconnected(theirs[0]).drop("superseded by connections from other disks of its replica")
         self.send(codec.answer(tag, links.hello_response()))
-        links.peer_connected(self._sender, [*filter(None, (advertised_in(box, host), (host, port)))] if host else [])
+        links.peer_connected(self._sender, [*filter(None, (self._advertised, (host, port)))] if host else [])
 
     def _hello_timed_out(self) -> None:
         self._hello_timeout = None

@@ -30,19 +30,22 @@ its group rejects is at fault, and exits. Any other replica logs the mismatch an
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import attrs
 from twisted.internet.defer import Deferred, DeferredList
 from twisted.logger import Logger
 
-from madkv.errors import Busy, InvalidArgument
+from madkv.errors import Busy, InvalidArgument, MadKVError
 from madkv.limits import (
     BOX_BYTES_MAX,
     ENTRY_BYTES_MAX,
     KEY_BYTES_MAX,
     PEER_BOX_BYTES_MAX,
     PEER_BUFFER_BYTES_MAX,
+    PEER_CONNECT_SECONDS_MAX,
+    PEER_HELLO_SECONDS_MAX,
     REPLICAS_MAX,
     VALUE_BYTES_MAX,
 )
@@ -53,6 +56,7 @@ from madkv.node.peer_link import HINTS_MAX, Link, OutgoingProtocol, PeerEvents
 from madkv.raft.bounds import DEFAULT_BOUNDS
 from madkv.raft.configuration import Member
 from madkv.raft.messages import Message, SnapshotChunk
+from madkv.rpc.client import CONNECTION_ERRORS, RPCClientProtocol, dial
 from madkv.rpc.protocol import BoxProtocol
 from madkv.storage.snapshot import CHUNK_BYTES
 from madkv.wire import codec
@@ -270,6 +274,29 @@ class PeerLinks:
     def known_level(self, replica: int) -> Deferred[int]:
         """Query a peer's highest supported format level. Fails with a MadKVError if the peer does not respond."""
         return Deferred.fromCoroutine(self._links[replica].known_level())
+
+    async def request_dial_back(self, replica: int) -> str | None:
+        """See `Link.request_dial_back`."""
+        return await self._links[replica].request_dial_back()
+
+    def dial_back(self, replica: int, address: Address, incarnation: bytes) -> Deferred[str]:
+        """Connect to a peer's advertised address, as a client would. Return why that incarnation of the peer is not
+        there; empty if it is.
+        """
+
+        async def identify() -> str:
+            build, name = partial(RPCClientProtocol, self._reactor), self.name_of(replica)
+            try:
+                with await dial(
+                    self._reactor, address, build, tls=self._tls, node=name, seconds=PEER_CONNECT_SECONDS_MAX
+                ) as connection:
+                    response = await connection.call(codec.KNOWN_LEVEL, codec.fields(group=self.group))
+            except (*CONNECTION_ERRORS, MadKVError) as error:
+                return str(error).rstrip(".") or "the connection failed"
+            return "" if response.get(b"incarnation") == incarnation else "another process answers there"
+
+        seconds = 2 * PEER_CONNECT_SECONDS_MAX + PEER_HELLO_SECONDS_MAX  # including name resolution
+        return Deferred.fromCoroutine(identify()).addTimeout(seconds, self._reactor, lambda *_: "no answer")
 
     def stop(self) -> Deferred[None]:
         """Close every connection. The Deferred fires once the outgoing ones are flushed and closed."""

@@ -77,6 +77,11 @@ class Credentials:
         return int(self.expires - time.time())
 
     @property
+    def has_expired(self) -> bool:
+        """Return whether other processes refuse the certificate because of its age."""
+        return time.time() > self.expires
+
+    @property
     def is_due(self) -> bool:
         """Return whether the certificate is due for renewal."""
         return time.time() >= self.due

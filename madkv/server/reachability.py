@@ -22,6 +22,11 @@ CLIENTS_MIN = 100
 connections are in use, the managers' probe may fail to connect, and the next leader would fare no better.
 """
 
+SEPARATE = "see `madkv move`"
+ON_MACHINE = (
+    "if this machine has a new IP address, that ends once DNS has it; otherwise check its name and the firewall"
+)
+
 
 @attrs.define(eq=False, slots=False, kw_only=True)
 class ReachabilityCheck:
@@ -31,6 +36,8 @@ class ReachabilityCheck:
 
     _clock: IReactorTime
     _node: str
+    _is_on_machine: bool
+    """Whether the server is part of `madkv start`, which publishes its own address."""
     _transfer: Callable[[int], Awaitable[int]]
     """A function that transfers the leadership to a replica, by number. It raises Rejected or NotLeader."""
     _connections: Callable[[], int]
@@ -62,8 +69,8 @@ class ReachabilityCheck:
         if self._missed_in_a_row == 1:
             return  # the server may merely have been slow
         if self._missed_in_a_row == 2:
-            line = "clients do not find {node} at {address}, the address that they know: see `madkv move`"
-            self.log.warn(line, node=self._node, address=missed)
+            line = "clients do not find {node} at {address}, the address that they know: {advice}"
+            self.log.warn(line, node=self._node, address=missed, advice=ON_MACHINE if self._is_on_machine else SEPARATE)
         self.step_down(found)
 
     def step_down(self, replicas: tuple[int, ...]) -> None:

@@ -87,6 +87,7 @@ class ServingServer(Serving):
         self._reachability = ReachabilityCheck(
             clock=clock,
             node=setup.node,
+            is_on_machine=setup.address is not None,
             transfer=host.transfer_leader,
             connections=lambda: len(self.service.connections),
         )

@@ -523,9 +523,15 @@ class KnownLevel(amp.Command):
     """Return the highest format level that a replica of the group supports.
 
     MadKV's first release supports only level 1, and lacks this command.
+
+    A machine's replica also returns its `incarnation`. With `dial_back`, after PeerHello, a replica first connects to
+    the sender's advertised address. It reports whether it has `reached` the sender's incarnation there, or else `why`
+    not. Earlier versions ignore `dial_back`.
     """
 
-    arguments, response, errors = declare("group? -> level: Integer")
+    arguments, response, errors = declare(
+        "group?, dial_back: Boolean? -> level: Integer, incarnation?, reached: Boolean?, why?"
+    )
 
 
 class Raft(amp.Command):

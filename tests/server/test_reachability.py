@@ -14,7 +14,11 @@ class ReachabilityCheckTest(SynchronousTestCase):
         self.targets: list[int] = []
         self.refusals: dict[int, Exception] = {}
         self.check = ReachabilityCheck(
-            clock=self.clock, node="s0.1", transfer=self.transfer, connections=lambda: self.connections
+            clock=self.clock,
+            node="s0.1",
+            is_on_machine=False,
+            transfer=self.transfer,
+            connections=lambda: self.connections,
         )
 
     async def transfer(self, replica: int) -> int:
