@@ -4,9 +4,15 @@ Subcommands are declared in the modules named `*_commands`. Each declaration nam
 imported only when that subcommand runs. Each command also needs a group and an example in `help`.
 """
 
+import os
+
+if os.getpid() == 1:  # before the other imports, which take most of the start-up time
+    from madkv.host.init_process import exit_on_signals
+
+    exit_on_signals()
+
 import argparse
 import gc
-import os
 import sys
 from collections.abc import Sequence
 from importlib import import_module

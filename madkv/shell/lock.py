@@ -284,7 +284,7 @@ def _die_of(number: int) -> NoReturn:
     signal.signal(number, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {number})
     os.kill(os.getpid(), number)
-    raise AssertionError("the signal did not terminate this process")
+    os._exit(128 + number)  # Process 1 is immune to it.
 
 
 def _next_signal(numbers: set[signal.Signals]) -> tuple[int, bool]:
