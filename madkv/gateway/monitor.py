@@ -1,7 +1,9 @@
 """The gateway's HTTP port: probes and metrics. docs/monitoring.md describes them."""
 
 import json
+import os
 from collections.abc import Iterator
+from contextlib import suppress
 from itertools import accumulate
 
 from prometheus_client import CollectorRegistry, GCCollector, PlatformCollector, ProcessCollector, generate_latest
@@ -17,15 +19,18 @@ from twisted.internet.defer import CancelledError
 from twisted.web import http
 
 from madkv import __version__
-from madkv.errors import Denied, MadKVError, Unauthorized
+from madkv.errors import Denied, InvalidArgument, MadKVError, Unauthorized
 from madkv.gateway.connection import Gateway
+from madkv.gateway.ports import ListenCertificate
 from madkv.model.addresses import Address, is_loopback
 from madkv.monitor.metrics import CONTENT_TYPE
 from madkv.monitor.port import JSON, Response, Site
+from madkv.rpc.tls import Credentials
+from madkv.tls import tls_files
 
 
-def site_for(gateway: Gateway, address: Address) -> Site:
-    """Return the factory for the HTTP port at this address."""
+def site_for(gateway: Gateway, address: Address, certificate: ListenCertificate | None) -> Site:
+    """Return the factory for the HTTP port at this address. `certificate` is that of --listen-cert."""
     registry = CollectorRegistry()
     for collector in (ProcessCollector, PlatformCollector, GCCollector):
         collector(registry=registry)
@@ -38,11 +43,23 @@ def site_for(gateway: Gateway, address: Address) -> Site:
         return _probe([])  # any response proves that the reactor runs, and a restart would not bring the store back
 
     async def readyz() -> Response:
-        return _probe(await _not_ready(gateway))
+        return _probe(_expired(certificate) or await _not_ready(gateway))
 
     site = Site(gateway.reactor, {b"/metrics": metrics, b"/healthz": healthz, b"/readyz": readyz})
     site.is_on_loopback = is_loopback(address[0])
     return site
+
+
+def _expired(certificate: ListenCertificate | None) -> list[str]:
+    """Return a reason for each expired certificate. Open connections still work, but no new one would."""
+    reasons = []
+    if certificate is not None and certificate.has_expired():
+        reasons.append("the certificate of --listen-cert has expired: replace the files")
+    if (files := tls_files(None, None, None, os.environ)) is not None:  # `madkv.cli` exports the files that it found
+        with suppress(InvalidArgument):  # they may be in the middle of a renewal
+            if Credentials(files).has_expired:
+                reasons.append(f"its certificate for the store has expired: replace {files.certificate} and its key")
+    return reasons
 
 
 async def _not_ready(gateway: Gateway) -> list[str]:

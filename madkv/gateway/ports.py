@@ -3,6 +3,7 @@
 import errno
 import os
 import socket
+import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,7 @@ from zope.interface import implementer
 
 from madkv.errors import InvalidArgument, Rejected
 from madkv.host.os_errors import explain, holder_of_port
+from madkv.host.small_files import versions_of
 from madkv.model.addresses import Address, show_address
 
 BACKLOG = 1024
@@ -53,14 +55,8 @@ class ListenCertificate:
     def __init__(self, certificate: Path, key: Path) -> None:
         """Raises InvalidArgument and OSError."""
         self._paths = certificate, key
-        self._versions = self._current_versions()
+        self._versions = versions_of(self._paths)
         self._context = self._load()
-
-    def _current_versions(self) -> list[object]:
-        try:
-            return [(status.st_ino, status.st_ctime_ns) for status in map(os.stat, self._paths)]
-        except OSError:
-            return []
 
     def _load(self) -> SSL.Context:
         certificate, key = self._paths
@@ -82,7 +78,15 @@ class ListenCertificate:
 
     def serverConnectionForTLS(self, tlsProtocol: Any) -> SSL.Connection:
         """Return the TLS state for a new connection."""
-        if (versions := self._current_versions()) != self._versions:
+        return self._new_connection()
+
+    def has_expired(self) -> bool:
+        """Return whether the certificate that a new connection would get has expired."""
+        certificate = self._new_connection().get_certificate(as_cryptography=True)
+        return certificate is not None and certificate.not_valid_after_utc.timestamp() < time.time()
+
+    def _new_connection(self) -> SSL.Connection:
+        if (versions := versions_of(self._paths)) != self._versions:
             self._versions = versions
             try:
                 self._context = self._load()

@@ -64,10 +64,12 @@ class GatewayService(Service):
         options = self._options
         factory: Any = self._gateway
         self._fit_into_file_limit()
+        certificate = None
         if options.certificate_and_key is not None:
             from twisted.protocols.tls import TLSMemoryBIOFactory
 
-            factory = TLSMemoryBIOFactory(ListenCertificate(*options.certificate_and_key), False, factory)
+            certificate = ListenCertificate(*options.certificate_and_key)
+            factory = TLSMemoryBIOFactory(certificate, False, factory)
         self._ports.append(port := listen(self._reactor, options.listen, factory))
         where = options.listen if isinstance(options.listen, Path) else _address_of(port)
         tls = " with TLS" if options.certificate_and_key else ""
@@ -75,7 +77,7 @@ class GatewayService(Service):
         if options.http is not None:
             from madkv.gateway.monitor import site_for
 
-            site = site_for(self._gateway, options.http)
+            site = site_for(self._gateway, options.http, certificate)
             self._ports.append(port := listen(self._reactor, options.http, site))
             self._serving_lines += f"\nmetrics at http://{_address_of(port)}/metrics"
 

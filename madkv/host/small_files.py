@@ -5,6 +5,7 @@ A mistyped path may name a disk image or `/dev/zero`. Such a file raises OSError
 
 import errno
 import os
+from collections.abc import Iterable
 
 from madkv.limits import MIB
 
@@ -24,3 +25,11 @@ def read_bytes(path: str | os.PathLike[str]) -> bytes:
 def read_text(path: str | os.PathLike[str], errors: str = "strict") -> str:
     """Return the text of a file in UTF-8, with any line ends as `\\n`. Raises OSError and UnicodeDecodeError."""
     return read_bytes(path).decode("utf-8", errors).replace("\r\n", "\n").replace("\r", "\n")
+
+
+def versions_of(paths: Iterable[str | os.PathLike[str]]) -> list[object]:
+    """Return a value that changes when a file is rewritten, replaced or removed, or a link to it leads elsewhere."""
+    try:
+        return [(each.st_dev, each.st_ino, each.st_size, each.st_ctime_ns) for each in map(os.stat, paths)]
+    except OSError:
+        return []

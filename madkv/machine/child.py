@@ -116,6 +116,8 @@ class ParentPipe(Pipe):
 class ChildProcess(Process):
     """A process that leaves its exit message and its removal to the parent."""
 
+    watches_certificates = False  # The parent does, and forwards reloads.
+
     def __init__(self, node: str, reactor: Any) -> None:
         super().__init__(node, reactor)
         self.pipe = ParentPipe(self)

@@ -27,6 +27,7 @@ from twisted.python.failure import Failure
 
 from madkv.errors import MadKVError
 from madkv.limits import CONNECTIONS_MAX, CONNECTIONS_MIN, FILES_RESERVED, TLS_CONNECTIONS_MAX
+from madkv.node.certificate_watch import CertificateWatch
 from madkv.node.logs import last_line, observe
 from madkv.node.options import Setup
 from madkv.node.peer_port import PeerFactory
@@ -100,6 +101,8 @@ class Process(MultiService):
     """The state that a process's nodes share. It starts them in order, and they shut down together."""
 
     log = Logger()
+    watches_certificates = True
+    """Whether to reload the operator's certificate files when they change."""
 
     def __init__(self, program: str, reactor: Any, observer: ILogObserver | None = None) -> None:
         """Prepare a process, without opening any file or port. It has no nodes until `host`.
@@ -231,6 +234,8 @@ class Process(MultiService):
         if self.tls_files is not None:
             from madkv.rpc.tls import Credentials
 
+            if self._issuer is None and self.watches_certificates:
+                CertificateWatch(self.reactor, self.tls_files, self.reload_certificates).setServiceParent(self)
             try:
                 self._sign_unless_disk_is_full()
                 names = [node.setup.node for node in self.nodes]
