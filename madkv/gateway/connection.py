@@ -18,7 +18,7 @@ from zope.interface import implementer
 from madkv.errors import Denied, MadKVError, OutOfSpace
 from madkv.gateway import containers, keyspace, sorted_sets  # noqa: F401  (importing them registers their commands)
 from madkv.gateway.commands import Call, Command, Kind, command, look_up
-from madkv.gateway.execute import NOT_EXECUTED, Executor, Job, Watch
+from madkv.gateway.execute import NOT_EXECUTED, Executor, Job, Watch, calls_in
 from madkv.gateway.limits import BATCH_COMMANDS_MAX, BUFFER_BYTES_MAX, CONNECTIONS_MAX, TIMEOUT_SECONDS
 from madkv.gateway.resp import NULL_ARRAY, WORD_OVERHEAD_BYTES, Error, MalformedRequest, Parser, Refusal, Words, encode
 from madkv.gateway.session import no_such_database
@@ -63,6 +63,9 @@ class Connection(Protocol):
         self._slice_ends_at = 0.0
         self._unread_bytes: int | None = None  # the replies since the transport's buffer became full, if it is
         self._drained: Deferred[None] | None = None
+        self._received_bytes = 0
+        self._overdue_until = 0  # `_received_bytes` at the latest timeout: the requests before it were waiting then
+        self._is_overdue = False  # whether the current batch is among them
 
     # --- The transport ------------------------------------------------------------------------------------------------
 
@@ -84,6 +87,7 @@ class Connection(Protocol):
         """Buffer the input, and execute it unless earlier commands are still running."""
         if self._is_open:
             self._parser.feed(data)
+            self._received_bytes += len(data)
             if self._is_working:
                 self._throttle()
             else:
@@ -142,6 +146,7 @@ class Connection(Protocol):
         self._slice_ends_at = self._gateway.reactor.seconds() + SLICE_SECONDS
         try:
             while self._is_open:
+                self._is_overdue = self._received_bytes - self._parser.unparsed_bytes < self._overdue_until
                 jobs, step = self._next_batch()
                 if jobs:
                     await self._execute(jobs)
@@ -228,12 +233,14 @@ class Connection(Protocol):
             return None
         began = gateway.reactor.seconds()
         try:
+            if self._is_overdue and any(_needs_database(known) for known, _ in calls_in(jobs)):
+                raise CancelledError
             if len(jobs) == 1 and isinstance(job, tuple) and job[0].name == "keys" and not self._watch.states:
                 return await self._page_through(keyspace.keys, job[1])
             self._session, replies = await self._executor.run(self._session, jobs, self._watch)
         except _ERRORS as error:
             if len(jobs) == 1 or not isinstance(error, NOT_EXECUTED):
-                failed = gateway.reply_for(error)
+                failed = self._reply_for(error)
                 return self._write(b"".join([each if isinstance(each, bytes) else failed for each in jobs]))
         else:
             return self._write(replies)
@@ -250,9 +257,24 @@ class Connection(Protocol):
         try:
             await step()
         except _ERRORS as error:
-            self._write(self._gateway.reply_for(error))
+            self._write(self._reply_for(error))
+
+    def _reply_for(self, error: Exception) -> bytes:
+        """Return the reply for an error. After a timeout, the requests that are already waiting must fail at once.
+
+        If each batch waited for its own timeout, a client that shares one connection would get its errors ever later
+        during an outage, and would resend its commands before they arrive.
+        """
+        if isinstance(error, CancelledError) and not self._is_overdue:
+            self._is_overdue, self._overdue_until = True, self._received_bytes
+        return self._gateway.reply_for(error)
+
+    def _check_not_overdue(self) -> None:
+        if self._is_overdue:
+            raise CancelledError
 
     async def _page_through(self, function: Callable[..., Any], arguments: Words) -> None:
+        self._check_not_overdue()
         reply = await function(self._gateway.keyspace, self._session, *arguments)
         await self._executor.watch(self._watch)
         self._write(encode(reply, self._session.protocol))
@@ -311,6 +333,7 @@ class Connection(Protocol):
 
     async def _exec_watched(self, calls: list[Call]) -> None:
         watch, self._watch = self._watch, Watch()
+        self._check_not_overdue()
         self._session, replies = await self._executor.run_unless_changed(self._session, calls, watch)
         self._write(replies or encode(NULL_ARRAY, self._session.protocol))
 
@@ -321,6 +344,7 @@ class Connection(Protocol):
 
         async def watch() -> None:
             try:
+                self._check_not_overdue()
                 await self._executor.watch(self._watch, [full_key(self._session.prefix, key) for key in keys])
             except _ERRORS:
                 self._watch.is_dirty = True  # the EXEC may already be on its way, and must not commit unguarded

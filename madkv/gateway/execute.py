@@ -120,7 +120,7 @@ class Executor:
         elif not view.missing and len(view.written) == 1:
             [(key, value, ttl_ms)] = _writes(view)
             await self.limit(self.store.delete(key) if value is None else self.store.put(key, value, _seconds(ttl_ms)))
-        elif (kinds := _kinds_in(jobs)) == {Kind.READ}:
+        elif (kinds := {command.kind for command, _ in calls_in(jobs)}) == {Kind.READ}:
             run = self._run_once(batches, await self._get([key for _, key in view.missing]), view.now_us)
             assert not run.view.missing
         elif view.missing and Kind.SESSION not in kinds:
@@ -262,9 +262,9 @@ def _run_batch(view: View, session: Session, jobs: Sequence[Job]) -> bytes:
     return bytes(replies)
 
 
-def _kinds_in(jobs: Sequence[Job]) -> set[Kind]:
-    calls = [call for job in jobs if not isinstance(job, bytes) for call in (job if isinstance(job, list) else [job])]
-    return {command.kind for command, _ in calls}
+def calls_in(jobs: Sequence[Job]) -> list[Call]:
+    """Return the commands of these jobs, including those of each EXEC."""
+    return [call for job in jobs if not isinstance(job, bytes) for call in (job if isinstance(job, list) else [job])]
 
 
 def _now_us() -> int:

@@ -16,12 +16,14 @@ import pytest
 from madkv.cli import _parser
 from madkv.errors import InvalidArgument
 from madkv.gateway.connection import TIMED_OUT
+from madkv.gateway.limits import BATCH_COMMANDS_MAX
 from madkv.gateway.options import options_of
 from madkv.host.ports import free_ports
 from madkv.limits import CONNECTIONS_MIN
 from madkv.pki.authority import Authority, files, words
 from tests.gateway.programs import patient
 from tests.processes import ROOT, Process, ServerProcess, StoreProcess, free_address, madkv, madkv_command, with_files
+from tests.released.machines import wait_until
 from tools.harness import released
 from tools.harness.gateway import RespClient, request, running_gateway
 
@@ -119,6 +121,25 @@ def test_it_waits_for_the_store_and_keeps_connections_through_an_outage():
                 assert replies == ["OK", "QUEUED", "QUEUED", (TIMED_OUT,), (TIMED_OUT,)]
         assert 'madkv_gateway_failures_total{reason="timeout"} 0.0' not in fetch(http, "/metrics")[1]
         assert process.stop() == 0 and "Traceback" not in process.output
+
+
+@pytest.mark.ci
+def test_the_commands_that_wait_behind_a_timeout_fail_with_it(backend, store, tmp_path):
+    """If each batch waited for its own timeout, a client that shares one connection would give up and resend."""
+    waiting = [["incr", "n"]] * 3 * BATCH_COMMANDS_MAX + [["dbsize"], ["watch", "n"], ["unwatch"], ["ping"]]
+    with (
+        running_gateway(backend.address, tmp_path / "log", "--prefix", "web/") as server,
+        RespClient(server.port) as call,
+    ):
+        backend.signal(signal.SIGSTOP)
+        try:
+            call.socket.sendall(b"".join([request(*words) for words in [["get", "n"], ["select", 0], *waiting]]))
+            assert [call.read(), call.read()] == [(TIMED_OUT,), "OK"]
+        finally:
+            backend.signal(signal.SIGCONT)
+        assert [call.read() for _ in waiting] == [(TIMED_OUT,)] * (len(waiting) - 2) + ["OK", "PONG"]
+        wait_until(lambda: call("get", "n") is None, lambda: "later commands still fail")
+        assert store.get("web/n") is None
 
 
 def test_probes_metrics_the_connection_limit_and_a_clean_stop(backend, store):
