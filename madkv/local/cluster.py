@@ -31,6 +31,7 @@ from madkv.pki import authority
 from madkv.status.health import can_vote, leader_of, listed
 from madkv.status.query import Status, ask_map, ask_statuses
 from madkv.storage.directory import wait_until_unused
+from madkv.storage.mount_points import names_in, remove_directory
 from madkv.tls import TLSFiles
 from madkv.wire import codec
 from madkv.wire.boxes import field
@@ -240,9 +241,9 @@ class Cluster:
             shutil.rmtree(self.certificates, ignore_errors=True)
         self._scratch.unlink(missing_ok=True)
         (self.root / STATE).unlink(missing_ok=True)
-        left = sorted(path.name for path in self.root.iterdir())
+        left = names_in(self.root)
         if not left:
-            self.root.rmdir()
+            remove_directory(self.root)
         return left
 
     def fallen(self) -> list[NodeId]:

@@ -23,6 +23,7 @@ from madkv.monitor.option import parse_http
 from madkv.pki import authority
 from madkv.status.health import slot_state, table, why_needed
 from madkv.status.survey import ClusterStatus, Survey
+from madkv.storage.mount_points import names_in
 from madkv.tls import VARIABLES, TLSFiles
 
 REPLACED_SECONDS_MAX = 60.0
@@ -60,7 +61,7 @@ def described(cluster: Cluster) -> str:
 
 
 def _new(root: Path, options: argparse.Namespace) -> Cluster:
-    if root.exists() and any(root.iterdir()):
+    if root.exists() and names_in(root):
         raise ClusterError(f"{root} is not empty, and has no cluster: choose another root")
     rf = REPLICAS_DEFAULT if options.rf is None else options.rf or None
     managers = options.managers

@@ -17,7 +17,6 @@ from base64 import b64decode
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
-from shutil import rmtree
 
 import attrs
 
@@ -51,6 +50,7 @@ from madkv.storage.directory import (
     write_durably,
 )
 from madkv.storage.machine_record import RECORD_FILE, MachineRecord, RecordFile, TLSMode, read_record
+from madkv.storage.mount_points import names_in, remove_directory
 
 JOINING = "JOINING"
 DEFAULT_ADDRESS = LOOPBACK, 3777
@@ -182,7 +182,7 @@ class DataDirectory:
 
     def _has_store(self, node: str) -> bool:
         """Return whether a node's directory was fully initialised, even if it has lost files since."""
-        names = set(os.listdir(self.root / node)) - {LOST_AND_FOUND}
+        names = names_in(self.root / node)
         return IDENTITY_FILE in names or (bool(names) and CREATING_FILE not in names)
 
     def _infer_record(self, stores: dict[str, Identity]) -> MachineRecord | None:
@@ -239,7 +239,7 @@ class DataDirectory:
     def _authority(self) -> bytes | None:
         """Return the CA's fingerprint, without importing `cryptography`; empty if its certificate is unreadable."""
         directory = self.root / CERTIFICATES
-        if not directory.exists() or not os.listdir(directory):
+        if not directory.exists() or not names_in(directory):
             return None
         try:
             return sha256(b64decode(read_bytes(directory / "ca.pem").split(b"-----")[2])).digest()
@@ -273,7 +273,7 @@ class DataDirectory:
         (self.root / ADDRESSES_FILE).unlink(missing_ok=True)
         for node in self._nodes():
             assert not self._has_store(node)
-            rmtree(self.root / node)
+            remove_directory(self.root / node)
 
     def force_new_cluster(self, number: int, address: Address, allow_partial: bool) -> None:
         """Turn this machine's replicas into a new cluster."""

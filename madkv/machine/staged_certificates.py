@@ -33,6 +33,7 @@ from madkv.pki.machine_certificates import (
 from madkv.pki.rotation import forget_store
 from madkv.storage.files import is_disk_full
 from madkv.storage.machine_record import RecordFile
+from madkv.storage.mount_points import is_vacant, make_private, move_files
 from madkv.storage.spare import create_spare
 from madkv.tls import TLSFiles
 
@@ -74,6 +75,8 @@ class StagedCertificates:
 
     def _stage(self) -> TLSFiles:
         request = self._request
+        for directory in (self._directory, self._staging):  # Kubernetes' fsGroup opens a volume at each mount.
+            make_private(directory)
         self._hosts = hosts_of(request.advertised[0], request.bind, request.names)
         try:
             return self._write_files()
@@ -113,7 +116,12 @@ class StagedCertificates:
         if self._source is Source.EXISTING_CA:
             rmtree(self._staging, ignore_errors=True)  # A full disk may have had no room for it.
         else:
-            self._staging.rename(self._directory)
+            try:
+                self._staging.rename(self._directory)
+            except OSError:
+                if not (self._directory.is_dir() and is_vacant(self._directory)):
+                    raise
+                move_files(self._staging, self._directory)  # It is a mount point.
         if is_new:
             forget_store(self._directory)
         return MachineCertificates(self._directory, self._hosts).files

@@ -4,7 +4,6 @@ table.
 
 import argparse
 import os
-import shutil
 from functools import partial
 from pathlib import Path
 
@@ -25,6 +24,7 @@ from madkv.pki.authority import DIRECTORY, check_client_name
 from madkv.pki.identity import identity_in
 from madkv.storage.directory import ADDRESSES_FILE, DATA_FILE, READERS_FILE
 from madkv.storage.files import is_disk_full, is_locked
+from madkv.storage.mount_points import remove_directory
 
 
 def invite(options: argparse.Namespace) -> int:
@@ -186,7 +186,7 @@ def _issue_and_list(options: argparse.Namespace, root: Path, files: dict[str, Pa
             return done
         table = rights.commit(admin, partial(_with_keys, keys))
     except (MadKVError, OSError):
-        shutil.rmtree(options.dir)
+        remove_directory(options.dir)
         raise
     try:
         rights.await_groups(admin, table.version)

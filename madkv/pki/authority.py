@@ -31,6 +31,7 @@ from madkv.host.small_files import read_bytes
 from madkv.model.addresses import ascii_host, parse_address
 from madkv.model.roles import CLIENT, OPERATOR, SCHEME, name_of
 from madkv.model.topology import Topology, addresses
+from madkv.storage.mount_points import is_vacant, move_files, names_in
 from madkv.tls import CA_DAYS, DAYS, VARIABLES, TLSFiles
 
 DIRECTORY = "tls"
@@ -298,20 +299,31 @@ def make_for_program(directory: Path, name: str, days: int, ca: Path) -> None:
 
 @contextmanager
 def _new_directory(directory: Path, ca: Path | None) -> Iterator[tuple[Path, Authority]]:
-    """Yield a staging directory that has `ca.pem`, and its CA. Afterwards, rename it to `directory`."""
+    """Yield a staging directory that has `ca.pem`, and its CA. Afterwards, move its files to `directory`.
+
+    An empty directory is filled instead of replaced, because it may be a mount point.
+    """
     authority = None if ca is None else Authority(ca)
-    if directory.exists():
-        raise CertificatesError(f"{directory} exists already, and nothing is overwritten: choose another directory")
+    taken = CertificatesError(f"{directory} exists already, and nothing is overwritten: choose another directory")
+    if not is_vacant(directory):
+        raise taken
+    exists = directory.exists()
     directory.parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=directory.parent, prefix=f".{directory.name}-") as scratch:
-        whole_directory = Path(scratch) / directory.name
+    beside = directory if exists else directory.parent
+    with tempfile.TemporaryDirectory(dir=beside, prefix=f".{directory.name}-") as scratch:
+        whole_directory = Path(scratch) / DIRECTORY
         whole_directory.mkdir(mode=0o700)
         if authority is None:
             authority = Authority.make(whole_directory)
         else:
             (whole_directory / f"{CA}.pem").write_bytes(authority.trust_anchor().public_bytes(Encoding.PEM))
         yield whole_directory, authority
-        whole_directory.rename(directory)
+        if not exists:
+            whole_directory.rename(directory)
+        elif names_in(directory) == [Path(scratch).name]:
+            move_files(whole_directory, directory)
+        else:  # Another command is filling it.
+            raise taken
 
 
 def run(options: argparse.Namespace) -> int:
