@@ -126,9 +126,9 @@ def dial(
     With `tls`, the other side must present a node's certificate. If `node` is given, the certificate must name that
     node. Unless `checks_host` is false, it must also be valid for the host in `address`.
 
-    `seconds` limits the TCP connect to each of the host's IP addresses, but not name resolution or the TLS handshake.
-    If the host has several addresses, the attempts start `stagger_seconds` apart. `source` is the local IP address to
-    bind; if it is empty, the system chooses.
+    `seconds` limits the TCP connect to each of the host's IP addresses, but not the TLS handshake. Name resolution may
+    take as long again, and at least CONNECT_SECONDS_MAX. If the host has several addresses, the attempts start
+    `stagger_seconds` apart. `source` is the local IP address to bind; if it is empty, the system chooses.
     """
     endpoint = endpoint_to(address, reactor, seconds, stagger_seconds, source)
     if tls is not None:

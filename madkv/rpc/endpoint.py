@@ -1,5 +1,6 @@
 """Endpoints that connect to an IP address or a host name."""
 
+import socket
 from collections.abc import Callable
 from typing import Any, TypeVar
 
@@ -13,11 +14,14 @@ from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
+from madkv.host.lookups import Lookup
+from madkv.limits import CONNECT_SECONDS_MAX
 from madkv.model.addresses import Address
 
 P = TypeVar("P", bound=Protocol)
 
 ATTEMPT_SECONDS = 0.3
+_ADDRESS_TYPES: dict[int, Any] = {socket.AF_INET: IPv4Address, socket.AF_INET6: IPv6Address}
 
 
 def endpoint_to(
@@ -97,12 +101,9 @@ class _NameEndpoint:
         return Deferred.fromCoroutine(self._connect(protocolFactory))
 
     async def _connect(self, factory: IProtocolFactory) -> Any:
-        host, port = self._address
-        receiver = _Addresses()
-        self._reactor.nameResolver.resolveHostName(receiver, host, port)
-        addresses = await receiver.complete
+        addresses = await self._resolve()
         if not addresses:
-            raise DNSLookupError(f"no results for hostname lookup: {host}")
+            raise DNSLookupError(f"no results for hostname lookup: {self._address[0]}")
         attempts: list[Deferred[Any]] = [
             deferLater(
                 self._reactor,
@@ -117,6 +118,25 @@ class _NameEndpoint:
         except FailureGroup as group:
             group.failures[0].raiseException()
         return protocol
+
+    async def _resolve(self) -> list[Any]:
+        """Return the host's addresses; none if its name is unknown, or does not resolve in time.
+
+        A resolver that the program has installed is used. Twisted's default is not, because it runs in the reactor's
+        thread pool, where slow lookups would hold up other names, disk writes and the reactor's shutdown.
+        """
+        resolver = self._reactor.nameResolver
+        if type(resolver).__name__ != "GAIResolver":
+            receiver = _Addresses()
+            resolver.resolveHostName(receiver, *self._address)
+            return await receiver.complete
+        try:
+            lookup = Lookup(*self._address, max(self._seconds, CONNECT_SECONDS_MAX))
+            while (found := lookup.result()) is None:
+                await deferLater(self._reactor, lookup.pause_seconds)
+        except OSError:
+            return []
+        return [_ADDRESS_TYPES[family]("TCP", *at) for family, _, _, _, at in found if family in _ADDRESS_TYPES]
 
 
 @implementer(IResolutionReceiver)

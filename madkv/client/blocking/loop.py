@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import socket
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from madkv.client.blocking.green import GreenPoll, blocking_function, polls_with_gevent, socket_class
+from madkv.client.blocking.green import GreenPoll, polls_with_gevent, socket_class
 from madkv.client.blocking.inherited import close_in_children
 from madkv.client.io.event_loop import Loop
 
@@ -18,10 +18,6 @@ class BlockingLoop(Loop):
 
     def _empty_poll(self) -> Poll:
         return GreenPoll() if polls_with_gevent() else super()._empty_poll()
-
-    def _resolve(self, host: bytes | str, port: int) -> list[Any]:
-        found: list[Any] = blocking_function(socket, "getaddrinfo")(host, port, type=socket.SOCK_STREAM)
-        return found
 
     def _new_socket(self, family: int, kind: int, protocol: int) -> socket.socket:
         sock = socket_class()(family, kind, protocol)

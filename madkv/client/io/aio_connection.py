@@ -8,6 +8,7 @@ from madkv.client.io.cipher import Cipher, names_of
 from madkv.client.io.event_loop import READ_BYTES
 from madkv.client.io.tls import fresh_context
 from madkv.errors import ProtocolError, TLSError
+from madkv.host.lookups import Lookup
 from madkv.limits import CONNECT_SECONDS_MAX, NEXT_ADDRESS_SECONDS
 from madkv.model.addresses import Address, show_address
 from madkv.tls import NO_TLS, TLSFiles
@@ -101,26 +102,24 @@ class AsyncConnection(asyncio.BufferedProtocol, Caller):
 
 async def connect(address: Address, try_seconds: float, tls: TLSFiles | None = None) -> AsyncConnection:
     """Connect to one of a host's addresses. Raises OSError (including TimeoutError) or TLSError."""
+    lookup = Lookup(*address)
+    while (found := lookup.result()) is None:
+        await asyncio.sleep(lookup.pause_seconds)
     try:
         async with asyncio.timeout(CONNECT_SECONDS_MAX):
             cipher = None if tls is None else Cipher(fresh_context(tls), address[0])
-            return await _connected(address, try_seconds, cipher)
+            return await _connected(found, try_seconds, cipher)
     except TimeoutError:
         raise TimeoutError(f"no connection to {show_address(address)} in time") from None
 
 
-async def _connected(address: Address, try_seconds: float, cipher: Cipher | None) -> AsyncConnection:
+async def _connected(found: list[Any], try_seconds: float, cipher: Cipher | None) -> AsyncConnection:
     """Connect a socket, then attach the protocol to it.
 
     `create_connection` could try several addresses itself, but uvloop lacks `happy_eyeballs_delay`, and in asyncio that
     option fails with eager tasks before Python 3.13.1.
     """
     loop = asyncio.get_running_loop()
-    host, port = address
-    try:
-        found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
-    except socket.gaierror:
-        found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     sock = await (_connect_socket(found[0]) if len(found) == 1 else _connect_first(found))
     try:
         if cipher is not None:

@@ -31,6 +31,7 @@ from madkv.client.io.system import (
     process_mark,
 )
 from madkv.errors import Abandoned, MadKVError, ProtocolError, TimedOut
+from madkv.host.lookups import Lookup
 from madkv.limits import CONNECT_SECONDS_MAX, NEXT_ADDRESS_SECONDS
 
 READ_BYTES = 120 * 1024
@@ -310,13 +311,7 @@ class Loop(Driver):
         last, such as IPv6 ones on a machine without IPv6.
         """
         self.check_files()
-        host, port = address
-        # Given a str, Python would import the IDNA codec, which takes as long as the rest of this method.
-        name = host.encode() if host.isascii() else host
-        try:
-            found = self._resolve(name, port)
-        except OSError as error:
-            raise _unreachable(error) from None
+        found = await self._resolve(*address)
         failures: list[Unreachable] = []
         for seconds_max in (NEXT_ADDRESS_SECONDS, CONNECT_SECONDS_MAX)[len(found) == 1 :]:
             for resolved in found:
@@ -331,6 +326,22 @@ class Loop(Driver):
                     sock.close()
                     raise
         raise failures[0]
+
+    async def _resolve(self, host: str, port: int) -> list[Any]:
+        """Return the results of `getaddrinfo`. Raises Unreachable."""
+        try:
+            # Given a str, Python would import the IDNA codec, which takes as long as the rest of `connect`.
+            lookup = Lookup(host.encode() if host.isascii() else host, port)
+            while (found := lookup.result()) is None:
+                pause = Waiter()
+                stop = self.call_later(lookup.pause_seconds, partial(self.succeed, pause, None))
+                try:
+                    await pause
+                finally:
+                    stop()
+        except OSError as error:
+            raise _unreachable(error) from None
+        return found
 
     async def _connected(self, resolved: Any, seconds_max: float) -> socket.socket:
         """Connect to one `getaddrinfo` result."""
@@ -361,9 +372,6 @@ class Loop(Driver):
 
     def _empty_poll(self) -> Poll:
         return new_poll()
-
-    def _resolve(self, host: bytes | str, port: int) -> list[Any]:
-        return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
 
     def _new_socket(self, family: int, kind: int, protocol: int) -> socket.socket:
         return socket.socket(family, kind, protocol)
