@@ -175,6 +175,13 @@ class ManagerFactory(ManagerService):
         return self.keeper.state.rights
 
     def hello_fields(self) -> bytes:
-        """Return the new addresses of moved managers, since servers and clients were configured with the old ones."""
+        """Return the new addresses of moved managers, since servers and clients were configured with the old ones.
+
+        Also say if partitions have ports of their own, so that a client can explain why a published port is not enough.
+        """
         moved = self.handlers.addresses.moved_managers()
-        return field(b"managers", ",".join(map(show_address, moved)).encode()) if moved else b""
+        fields = field(b"managers", ",".join(map(show_address, moved)).encode()) if moved else b""
+        state = self.keeper.state
+        if state.founded is not None and state.settings.port_per_partition:
+            fields += codec.integer(b"partition_ports", state.settings.partitions)
+        return fields

@@ -23,7 +23,7 @@ from madkv.operate.prune import pruned
 from madkv.operate.rights import NAME_CHARACTERS_MAX, Current, check_name
 from madkv.shell.words import show
 from madkv.status.health import Statuses
-from madkv.status.query import PARALLEL_QUERIES_MAX, ask
+from madkv.status.query import PARALLEL_QUERIES_MAX
 from madkv.wire import codec
 from madkv.wire.features import RIGHTS_LEVEL
 
@@ -189,8 +189,10 @@ def _connected(admin: AdminClient) -> Connected:
     """Return the programs that are connected to the servers that respond."""
 
     def at(address: str) -> Connected:
+        group, replica = servers[address]
         try:
-            listed = json.loads(codec.take_answer_blob(ask(address, codec.LIST_PROGRAMS), b"programs"))
+            response = admin.ask_server(group, replica, codec.LIST_PROGRAMS)
+            listed = json.loads(codec.take_answer_blob(response, b"programs"))
             return Counter(
                 {
                     (shown(name.encode(), NAME_CHARACTERS_MAX), bytes.fromhex(key)): int(count)
@@ -201,8 +203,11 @@ def _connected(admin: AdminClient) -> Connected:
             tell(f"warning: the programs that are connected to {address} are unknown: {error}")
             return Counter()
 
-    replicas = enumerate(admin.map.replicas)
-    servers = {f"{group_name(number)}@{show_address(each)}" for number, addresses in replicas for each in addresses}
+    servers = {  # A vacant slot repeats the address of the next replica, whose entry then replaces it.
+        f"{group_name(group)}@{show_address(address)}": (group, replica)
+        for group, addresses in enumerate(admin.map.replicas)
+        for replica, address in enumerate(addresses)
+    }
     with ThreadPoolExecutor(PARALLEL_QUERIES_MAX) as pool:
         return sum(pool.map(at, sorted(servers)), Counter())
 

@@ -23,9 +23,11 @@ from madkv.errors import (
 )
 from madkv.host.console import tell
 from madkv.limits import ATTEMPT_SECONDS_MAX, KEY_BYTES_MAX
-from madkv.model.addresses import Address
-from madkv.model.partitions import MANAGERS, PartitionMap
+from madkv.model.addresses import Address, show_address
+from madkv.model.partitions import MANAGERS, PartitionMap, group_name
 from madkv.status.health import Statuses, can_vote, furthest_of, group_of, known_leader, leader_of, voters_in
+from madkv.status.machines import is_partitioned
+from madkv.status.query import ask, ask_through
 from madkv.status.survey import ClusterStatus, survey_cluster
 from madkv.tls import TLSFiles
 from madkv.wire.boxes import Box
@@ -93,6 +95,8 @@ class AdminClient:
         self._managers, self._files = managers, files
         self._router = _Router(None, managers)
         self._router.map, self._router.cluster = self.cluster_status.partition_map, self.cluster_status.cluster
+        self._router.routing_table.detours.in_use |= self.cluster_status.forwarded
+        self._router.routing_table.has_partition_ports = is_partitioned(self.cluster_status.statuses)
 
     def survey(self) -> ClusterStatus:
         """Poll the cluster again. Raises ClusterUnreachable."""
@@ -128,7 +132,7 @@ class AdminClient:
         request that may have been executed.
         """
 
-        async def ask(connection: Caller) -> Box:
+        async def send(connection: Caller) -> Box:
             try:
                 return await connection.call(command, fields)
             except UnknownCommand:
@@ -138,7 +142,14 @@ class AdminClient:
                     raise
                 raise ResponseLost(f"the answer was lost, so the outcome is unknown: {error}") from None
 
-        return self._at_leader(group, ask)
+        return self._at_leader(group, send)
+
+    def ask_server(self, group: int, replica: int, command: bytes) -> Box:
+        """Send a command to one server, once, and return the response. Raises OSError and MadKVError."""
+        detour = self._router.detour(group, replica)
+        if detour is not None and detour.is_in_use:
+            return ask_through(detour, group_name(group), command, self._files)[1]
+        return ask(f"{group_name(group)}@{show_address(self.map.replicas[group][replica])}", command, files=self._files)
 
     def first_key(self, group: int) -> bytes | None:
         """Return a group's first key, ignoring restore markers; None if the group is empty.

@@ -11,6 +11,7 @@ from typing import Any, BinaryIO, TypeVar
 from madkv.client.blocking import BlockingClient
 from madkv.client.coordination.operations import delete_range
 from madkv.client.coordination.store_ops import StoreOps
+from madkv.client.core.detours import FROM_HERE
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.io.fast_path import FastPath
 from madkv.errors import ClusterUnreachable, InternalError, InvalidArgument, MadKVError, OutcomeUnknown, TimedOut
@@ -70,8 +71,11 @@ def _with_advice(error: MadKVError) -> str:
 
 
 def notice(text: str) -> None:
-    """In a terminal, say what the command is waiting for. Elsewhere, only the timeout's message gives the reason."""
-    if os.isatty(2):
+    """In a terminal, say what the command is waiting for. Elsewhere, only the timeout's message gives the reason.
+
+    The exception is a port that is not published, because waiting rarely helps then.
+    """
+    if os.isatty(2) or FROM_HERE in text:
         tell(f"madkv: {text}")
 
 

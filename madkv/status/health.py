@@ -3,6 +3,7 @@
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
+from madkv.client.core.detours import FROM_HERE
 from madkv.levels import LATEST
 from madkv.limits import CERTIFICATE_DAYS_MIN, TRANSFER_LAG_ENTRIES_MAX
 from madkv.model.advice import after_retirement
@@ -38,6 +39,8 @@ class StatusMap(dict[NodeId, Status | None]):
 
         Nodes that simply did not respond have no entry.
         """
+        self.is_forwarded = False
+        """Whether the store was reached through a published or forwarded port, so that silent nodes may be running."""
 
     def add(self, node: NodeId, reported: Status | str | None) -> None:
         """Add a node's status, or the failure reason that `ask_status` returned."""
@@ -45,6 +48,11 @@ class StatusMap(dict[NodeId, Status | None]):
         self.faults.pop(node, None)
         if isinstance(reported, str) and reported:
             self.faults[node] = reported
+
+
+def is_forwarded(statuses: Statuses) -> bool:
+    """Return whether these statuses came through a published or forwarded port."""
+    return isinstance(statuses, StatusMap) and statuses.is_forwarded
 
 
 def leader_of(statuses: Statuses) -> NodeId | None:
@@ -202,7 +210,14 @@ def ailments(
         found.append(f"{listed([node for node in statuses if faults.get(node) == fault])}: {fault}")
     for group in dict.fromkeys(node.group for node in statuses):
         members = group_of(statuses, group)
-        if leader_of(members) is None:
+        if leader_of(members) is not None or (is_forwarded(statuses) and not any(members.values())):
+            continue
+        silent = [node for node, status in members.items() if status is None]
+        named = [known_leader(node, members) for node in members]
+        leader = next((node for node in named if node in silent), None)
+        if machines and leader and (is_forwarded(statuses) or 2 * len(silent) >= len(members)):
+            found.append(f"{leader} leads group {group}, but is {FROM_HERE}")
+        else:
             found.append(_leaderless(group, len(members), len([node for node in members if node in down])))
     for node, status in statuses.items():
         found += [f"{node} {fault}" for fault in _node_problems(status or {}, group_of(statuses, node.group))]

@@ -5,10 +5,11 @@ from typing import Any
 
 import attrs
 
+from madkv.client.core.detours import FROM_HERE, PARTITION_PORTS
 from madkv.model.addresses import parse_address, show_address
 from madkv.model.node_id import NodeId, parse_node
 from madkv.model.settings import shifted
-from madkv.status.health import Statuses, StatusMap, can_vote, group_of, leader_of, voters_in
+from madkv.status.health import Statuses, StatusMap, can_vote, group_of, is_forwarded, leader_of, voters_in
 
 DISASTER = "see docs/maintenance.md#recover-from-a-disaster"
 
@@ -113,13 +114,15 @@ def with_outages(statuses: Statuses, ailments: list[str]) -> list[str]:
     of_machines = {node for machine in down for node in machine.nodes}
     by_nodes = [group for group in lost if not of_machines.issuperset(_silent_voters(statuses, group))]
     lines = [*ailments, *(_missing_voters(statuses, group) for group in by_nodes)]
+    if any(_is_hidden(statuses, group) for group in _groups(statuses)):
+        lines.insert(0, PARTITION_PORTS if is_partitioned(statuses) else f"the servers are {FROM_HERE}")
     if not down:
         return lines
     faults = statuses.faults if isinstance(statuses, StatusMap) else {}
     spare = tolerance(statuses)
-    # An unresponsive machine may still be running: its certificate may have been rejected, or it may be part of a
-    # quorum that only we cannot reach.
-    is_certain = of_machines.isdisjoint(faults) and (spare is not None or bool(lost))
+    if not lost and (spare is None or is_forwarded(statuses)):  # they may be part of a quorum that only we cannot reach
+        return [f"{_subject(each.address for each in down)} {FROM_HERE}", *lines]
+    is_certain = of_machines.isdisjoint(faults)  # a machine whose certificate was rejected is still running
     line = f"{_subject(each.address for each in down)} {'down' if is_certain else 'unreachable'}"
     if by_machines := [group for group in lost if group not in by_nodes]:
         needed = -min(_spare_voters(statuses, group) for group in by_machines)
@@ -193,12 +196,19 @@ def _spare_voters(statuses: Statuses, group: str) -> int:
     return len(voters & working) - (len(voters) // 2 + 1)
 
 
+def _is_hidden(statuses: Statuses, group: str) -> bool:
+    """Return whether nothing is known about a group, because no published or forwarded port leads to it."""
+    return is_forwarded(statuses) and not any(group_of(statuses, group).values())
+
+
 def _has_lost_quorum(statuses: Statuses, group: str) -> bool:
     """Return whether a group has lost its quorum.
 
     As long as any member knows of a leader, the missing voters may merely be unreachable from here. But a replica
     that has lost entries, or waits for disk space, keeps a leader in office without letting it commit.
     """
+    if _is_hidden(statuses, group):
+        return False
     members = [status for status in group_of(statuses, group).values() if status]
     knows_leader = any(status.get("leader") is not None for status in members)
     may_commit = knows_leader and not any(each.get("forgotten") or each.get("waits_for_space") for each in members)

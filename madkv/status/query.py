@@ -3,16 +3,18 @@
 import errno
 import json
 import re
+import socket
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
 
 from madkv.client.connector import connector
+from madkv.client.core.detours import Detour
 from madkv.client.io.event_loop import Loop, Unreachable
-from madkv.errors import InvalidArgument, MadKVError, ProtocolError, TimedOut
-from madkv.model.addresses import parse_address
+from madkv.errors import ClusterUnreachable, InvalidArgument, MadKVError, ProtocolError, TimedOut
+from madkv.model.addresses import parse_address, show_address
 from madkv.model.node_id import is_node
 from madkv.model.partitions import PartitionMap
 from madkv.tls import TLSFiles, check_hello
@@ -47,19 +49,24 @@ _MEMBER = re.compile(r"[0-9]{1,5}/.*")
 _AGO_SECONDS_MAX = 1e9
 
 
+class Unresolved(str):
+    """Marks the failure reason of a query whose host name did not resolve."""
+
+
 def ask(
     address: str,
     command: bytes,
     fields: bytes = b"",
     files: TLSFiles | None = None,
     seconds_max: float = QUERY_TIMEOUT_SECONDS,
+    check: Callable[[Box], None] = lambda hello: None,
 ) -> Box:
     """Send a command with its encoded arguments, and return the response.
 
     If the port serves several groups, the manager responds unless `address` names a group, as in `s0@127.0.0.1:3777`.
 
     If `files` is None, the TLS files come from environment variables, if set. Raises OSError, MadKVError, or
-    TimeoutError if the response is incomplete after `seconds_max`.
+    TimeoutError if the response is incomplete after `seconds_max`. `check` may raise to refuse the response to Hello.
     """
     group, _, where = address.rpartition("@")
     loop = Loop(connector(files))
@@ -70,6 +77,7 @@ def ask(
         loop.deadline = time.monotonic() + seconds_max
         hello = await connection.call(codec.HELLO, codec.hello_fields(group or "m"))
         check_hello(connection.certified, hello)
+        check(hello)
         if command == codec.GET_MAP and hello.get(b"role") != b"manager":
             raise ProtocolError("it is not a manager")
         return await connection.call(command, fields)
@@ -82,6 +90,21 @@ def ask(
         raise error.why from None
     finally:
         loop.close()
+
+
+def ask_through(detour: Detour, group: str, command: bytes, files: TLSFiles | None = None) -> tuple[str, Box]:
+    """Send a command to a node through an address that the user gave. Return that address and the response.
+
+    Raises ClusterUnreachable if none leads to the node.
+    """
+    why: object = "no address was given"
+    for at in detour.addresses():
+        address = f"{group}@{show_address(at)}"
+        try:
+            return address, ask(address, command, files=files, check=partial(detour.check, at))
+        except (OSError, MadKVError) as error:
+            why = error
+    raise ClusterUnreachable(str(why))
 
 
 def ask_statuses(addresses: Iterable[str], files: TLSFiles | None = None) -> list[Status | str]:
@@ -106,6 +129,8 @@ def failure_reason(error: Exception) -> str:
     """
     if isinstance(error, (ConnectionError, TimeoutError)):
         return ""
+    if isinstance(error, socket.gaierror):
+        return Unresolved(error.strerror or error)
     if isinstance(error, OSError):
         return "" if error.errno in _UNREACHABLE else error.strerror or str(error)
     return str(error)

@@ -7,15 +7,17 @@ from itertools import zip_longest
 import attrs
 
 from madkv.client.connector import connector
-from madkv.errors import ClusterUnreachable, InvalidArgument
-from madkv.model.addresses import WILDCARDS, is_loopback, parse_address, parse_addresses, show_address
+from madkv.client.core.detours import Detour, Detours
+from madkv.errors import ClusterUnreachable, InvalidArgument, MadKVError
+from madkv.model.addresses import WILDCARDS, Address, is_loopback, parse_address, parse_addresses, show_address
 from madkv.model.node_id import NodeId, parse_node
 from madkv.model.partitions import PartitionMap
 from madkv.model.settings import about
 from madkv.status import health, machines, partitions
 from madkv.status.health import StatusMap, name_in, statuses_by_node
-from madkv.status.query import Status, ask_map, ask_statuses
+from madkv.status.query import Status, Unresolved, ask_map, ask_statuses, ask_through, read_status
 from madkv.tls import TLSFiles
+from madkv.wire import codec
 
 Responses = dict[str, Status | str]
 """The status or failure reason for each address, as `ask_statuses` returns them."""
@@ -36,6 +38,8 @@ class ClusterStatus:
     """The URLs of the reachable status pages. Pages on loopback are included only if the cluster is local."""
     cluster: str = ""
     """The cluster id, if known."""
+    forwarded: frozenset[Address] = frozenset()
+    """The advertised addresses that are unreachable, but whose nodes have responded at a given address."""
 
     @property
     def remarks(self) -> list[str]:
@@ -58,6 +62,7 @@ class Survey:
         self._addresses: dict[tuple[int, int], str] = {}
         """The addresses queried by the last poll, keyed by `NodeId.place`."""
         self._map: PartitionMap | None = None
+        self._detours = Detours(())
 
     def poll_from(self, node: str, own: Status, managers: Sequence[str], servers: Sequence[str]) -> ClusterStatus:
         """Poll the cluster that `node` belongs to. `own` is that node's status.
@@ -104,7 +109,12 @@ class Survey:
         if require_all and count and (given < addresses.count("") or (given > count and not any(addresses))):
             raise InvalidArgument(f"managers: name all {count} of this cluster, each once, not {given}")
         cluster = "".join(places)
-        return attrs.evolve(self._evaluate(self._collect(managers, responses, cluster)), cluster=cluster)
+        given_machines = [parse_address(address) for address, (_, status) in found.items() if status.get("machine")]
+        self._detours = Detours(given_machines)
+        results = self._collect(managers, responses, cluster)
+        forwarded = frozenset(self._detours.in_use)
+        results.is_forwarded = bool(forwarded) or _lacks_partition_ports(results, given_machines)
+        return attrs.evolve(self._evaluate(results), cluster=cluster, forwarded=forwarded)
 
     def poll_addresses(self, addresses: Mapping[NodeId, str]) -> ClusterStatus:
         """Poll a cluster whose node addresses are already known."""
@@ -139,7 +149,30 @@ class Survey:
     def _collect_at(self, places: Sequence[tuple[NodeId, str]], responses: Responses, cluster: str) -> StatusMap:
         self._addresses = {node.place: address for node, address in places}
         responses |= self._query(address for _, address in places if address not in responses)
-        return statuses_by_node([(node, self._response(at, responses, cluster)) for node, at in places], cluster)
+        answers = [(node, self._response(at, responses, cluster)) for node, at in places]
+        if self._detours.given:
+            answers += self._take_detours(responses, cluster)
+        return statuses_by_node(answers, cluster)
+
+    def _take_detours(self, responses: Responses, cluster: str) -> list[tuple[NodeId, Status]]:
+        """Return the statuses of the nodes that are unreachable at their own addresses, but respond at a given one."""
+        advertised = {node: parse_address(at.rpartition("@")[2]) for node, at in self._registered.items() if at}
+        is_partitioned = any(isinstance(each, dict) and each.get("partition_ports") for each in responses.values())
+        found = []
+        for node, address in advertised.items():
+            response = responses[self._registered[node]]
+            if (response and not isinstance(response, Unresolved)) or (is_partitioned and node.group != "m"):
+                continue
+            detour = Detour(self._detours, cluster, str(node), address, advertised.values())
+            try:
+                given, answer = ask_through(detour, node.group, codec.STATUS, self._files)
+                status = read_status(codec.take_answer_blob(answer, b"status"))
+            except MadKVError:
+                continue
+            if status is not None:
+                self._addresses[node.place] = given
+                found.append((node, status))
+        return found
 
     def _response(self, address: str, responses: Responses, cluster: str) -> Status | str:
         """Return the response from an address, or a failure reason if the machine there is missing the expected node.
@@ -178,6 +211,14 @@ def survey_cluster(text: str, files: TLSFiles | None = None, *, require_all: boo
         managers = list(map(show_address, parse_addresses(text)))
     connector(files)  # Fail early on unusable TLS files, which would otherwise make every node look unreachable.
     return Survey(files).poll(managers, require_all=require_all)
+
+
+def _lacks_partition_ports(statuses: StatusMap, given: Sequence[Address]) -> bool:
+    """Return whether a store with `--partitions` seems to be reached through its managers' published ports only."""
+    own = {machine.address for machine in machines.machines_of(statuses)}
+    is_outside = bool(given) and own.isdisjoint(map(show_address, given))
+    has_servers = any(status for node, status in statuses.items() if node.group != "m")
+    return machines.is_partitioned(statuses) and is_outside and not has_servers
 
 
 def _managers_in(responses: Responses, cluster: str) -> dict[str, tuple[NodeId, Status]]:

@@ -78,7 +78,7 @@ class Store:
             + ALONE,
         ),
         # The survivor follows a leader that this command cannot reach. Forcing a new cluster would split the store.
-        (3, 3, 1, [1, 2], None, "kv1:1, kv2:1 are unreachable"),
+        (3, 3, 1, [1, 2], None, "kv1:1, kv2:1 are unreachable from here"),
     ],
 )  # fmt: skip
 def test_the_first_problem_names_the_missing_machines(

@@ -198,7 +198,7 @@ class Groups:
         serves others, the notice repeats every NOTICE_THROTTLE_SECONDS.
         """
         now = self.driver.now()
-        self.last_wait, self.last_wait_group = f"{tries.target()}: {why}", tries.group
+        self.last_wait, self.last_wait_group = tries.why_unreachable() or f"{tries.target()}: {why}", tries.group
         lacks_quorum = not isinstance(why, Busy) and bool(tries.missing())
         if tries.group not in self._waited_for or (lacks_quorum and not self._lacked_quorum.get(tries.group)):
             self._waited_for.setdefault(tries.group, now)
@@ -388,7 +388,13 @@ class Groups:
                 return RetryState(self.router, group).try_seconds
 
             link = self._links[group, replica, address] = Link(
-                self.driver, address, partial(self._hello_fields, group), first_try_seconds, on_hello, on_push
+                self.driver,
+                address,
+                partial(self._hello_fields, group),
+                first_try_seconds,
+                on_hello,
+                on_push,
+                partial(self.router.detour, group, replica),
             )
         # The link may date from the placeholder map.
         if link.on_stall is None and group != MANAGERS and not self.router.is_single:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from madkv.errors import Abandoned
+from madkv.errors import Abandoned, MadKVError
 from madkv.limits import ATTEMPT_SECONDS_MAX, STALL_SECONDS
 from madkv.wire import codec
 
@@ -11,6 +11,7 @@ if TYPE_CHECKING:  # importing `typing` would double the line client's start-up 
     from collections.abc import Callable, Coroutine
     from typing import Any
 
+    from madkv.client.core.detours import Detour
     from madkv.client.core.driver import Driver, TaskHandle
     from madkv.model.addresses import Address
     from madkv.wire.boxes import Box
@@ -93,12 +94,13 @@ class Link:
         first_try_seconds: Callable[[], float],
         on_hello: Callable[[Box], None],
         on_push: Callable[[Box], object],
+        find_detour: Callable[[], Detour | None] = lambda: None,
     ) -> None:
         """Create a link to a replica.
 
         `hello_fields` and `first_try_seconds` are called for each connection, because they depend on the map.
         `on_hello` validates the handshake response, and raises if the wrong node responded. `on_push` receives the
-        node's unsolicited messages.
+        node's unsolicited messages. `find_detour` says where else to look if the address is unreachable.
         """
         self._driver = driver
         self.address = address
@@ -106,6 +108,7 @@ class Link:
         self._first_try_seconds = first_try_seconds
         self._on_hello = on_hello
         self._on_push = on_push
+        self._find_detour = find_detour
         self._last: Caller | None = None  # the latest connection, even if its handshake failed
         self.connecting = SingleFlight(driver, self._connect)
         """The connection attempt."""
@@ -139,7 +142,38 @@ class Link:
         last, seconds = self._last, self._first_try_seconds()
         if last is not None and last.is_overdue:
             seconds = min(2 * last.try_seconds, ATTEMPT_SECONDS_MAX)
-        connection = await self._driver.connect(self.address, seconds)
+        detour = self._find_detour()
+        if detour is None:
+            return await self._open(self.address, seconds)
+        is_first_choice = detour.is_in_use
+        if is_first_choice and (connection := await self._take(detour, seconds)):
+            return connection
+        try:
+            connection = await self._open(self.address, seconds)
+        except self._driver.unreachable:
+            if not is_first_choice and (connection := await self._take(detour, seconds)):
+                return connection
+            raise
+        detour.end()
+        return connection
+
+    async def _take(self, detour: Detour, seconds: float) -> Caller | None:
+        """Return a connection to the node through an address that the user gave; None if none leads to it."""
+        last = self._last
+        errors: tuple[type[Exception], ...] = (MadKVError, *self._driver.unreachable)
+        for address in detour.addresses():
+            try:
+                return await self._open(address, seconds, detour)
+            except Abandoned:
+                raise
+            except errors:
+                # The next timeout depends on whether this node was too slow, and not on other nodes.
+                if last is not None and not (self._last and self._last.is_overdue):
+                    self._last = last
+        return None
+
+    async def _open(self, address: Address, seconds: float, detour: Detour | None = None) -> Caller:
+        connection = await self._driver.connect(address, seconds)
         self._last, connection.told = connection, self._on_push
         try:
             hello = await connection.call(codec.HELLO, self._hello_fields() + codec.integer(b"news", 1))
@@ -147,6 +181,8 @@ class Link:
                 from madkv.tls import check_hello
 
                 check_hello(connection.certified, hello)
+            if detour is not None:
+                detour.check(address, hello)
             connection.takes_writes = codec.take_writes_version(hello)
             self._on_hello(hello)
         except BaseException:

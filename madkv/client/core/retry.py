@@ -77,7 +77,7 @@ class RetryState:
     __slots__ = (
         *("_backoff", "_busy_responses", "_follower_responded", "_has_refreshed", "_refresh_after", "_router"),
         *("_tried", "_waited_seconds", "_wrong_nodes", "group", "is_unreachable", "replica", "try_seconds"),
-        *("_last_refusal", "_silent", "_waiting_since", "started_at"),
+        *("_last_refusal", "_silent", "_waiting_since", "started_at", "_named_leader"),
     )
 
     def __init__(self, router: Router, group: int, replica: int = 0, started_at: float = 0.0) -> None:
@@ -94,6 +94,7 @@ class RetryState:
         self._wrong_nodes: set[int] | None = None  # replicas whose last error was a wrong-node error
         self._silent: frozenset[int] = frozenset()  # replicas whose last error was a connection error
         self._last_refusal: Exception | None = None  # why the last manager that responded gave no map
+        self._named_leader: int | None = None  # according to the last follower that responded
         self.group = group
         self.started_at = started_at
         """When the call began. Its timeout must not include the part of an outage that preceded it."""
@@ -157,7 +158,7 @@ class RetryState:
         self.is_unreachable = not self._follower_responded and not isinstance(why, (Refused, Interrupted))
         if isinstance(why, NotLeader):
             self._follower_responded = True
-            leader = why.leader
+            leader = self._named_leader = why.leader
             if leader is not None and leader < count and leader not in self._tried:
                 next_replica = leader
             elif all_tried:
@@ -222,8 +223,14 @@ class RetryState:
             else [self._router.describe(self.group, at) for at in silent.values()]
         )
 
+    def why_unreachable(self) -> str | None:
+        """Return the node that the call waits for and the reason, if published or forwarded ports are the cause."""
+        return self._router.why_unreachable(self.group, self._silent, self._named_leader)
+
     def notice(self, why: Exception) -> str:
         """Return the notice for the user when the call starts backing off after this error."""
+        if cause := self.why_unreachable():
+            return f"waiting for {cause}"
         if not isinstance(why, Busy) and (missing := self.missing()):
             are, them = ("are", "them") if len(missing) > 1 else ("is", "it")
             return (

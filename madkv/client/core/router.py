@@ -9,8 +9,9 @@ refreshes the map periodically while a call waits for a group, because the repli
 if it has heard of new machines.
 """
 
-from collections.abc import Container, Iterable
+from collections.abc import Collection, Container, Iterable
 
+from madkv.client.core.detours import PARTITION_PORTS, PUBLISH_ALL, Detour
 from madkv.client.core.topology import KnownAddresses, RoutingTable
 from madkv.errors import (
     NotLeader,
@@ -23,7 +24,7 @@ from madkv.limits import (
     MAP_REFRESH_SECONDS_MIN,
 )
 from madkv.model.addresses import Address, show_address
-from madkv.model.partitions import MANAGERS, PartitionMap
+from madkv.model.partitions import MANAGERS, PartitionMap, group_name
 from madkv.wire import codec
 from madkv.wire.boxes import Box
 
@@ -202,6 +203,48 @@ class Router:
             if group not in in_use:
                 self.fail_over(group, first, ranks.index(min(ranks)))
 
+    def detour(self, group: int, replica: int) -> Detour | None:
+        """Return the search for a node among the given addresses; None if they cannot lead to it."""
+        detours = self.routing_table.detours
+        if self.map is None or not self.map.epoch or len(self.map.replicas) > 1:
+            return None
+        machines, address = self.map.replicas[0], self.addresses(group)[replica]
+        if group == MANAGERS:  # The given addresses are tried as managers anyway, so only skip a known timeout.
+            is_possible = address in detours.in_use and machines.count(address) == 1
+            replica = machines.index(address) if is_possible else replica
+        else:
+            # Trying managers that run as separate daemons would be futile, and would delay the failover.
+            is_machine = len(machines) == 1 or address in self._managers
+            is_possible = is_machine or self._known.sole_address is not None or bool(detours.in_use)
+        if not is_possible:
+            return None
+        return Detour(detours, self.map.cluster, f"{group_name(group)}.{replica}", address, machines)
+
+    def why_unreachable(self, group: int, silent: Collection[int], leader: int | None) -> str | None:
+        """Explain a wait that published or forwarded ports cause; None if they do not seem to.
+
+        `silent` are the replicas that were unreachable, and `leader` is the one that a follower has named.
+        """
+        if group == MANAGERS or self.map is None:
+            return None
+        table, addresses = self.routing_table, self.addresses(group)
+        if table.has_partition_ports:
+            machines = {(host, port - 1) for host, port in self.map.replicas[0]}
+            if (
+                len(silent) == len(addresses)
+                and machines.isdisjoint(table.detours.given)
+                and not table.has_reached_a_server
+            ):
+                return f"{self.describe(group, 0)}: {PARTITION_PORTS}"
+        elif (
+            leader is not None
+            and leader in silent
+            and table.detours.in_use
+            and len(table.detours.given) < len(set(addresses))
+        ):
+            return f"{self.describe(group, leader)}: {PUBLISH_ALL}"
+        return None
+
     def is_new_wrong_node(self, group: int, replica: int, what: str) -> bool:
         """Record a wrong-node error for this replica, and return whether it has not been reported yet."""
         is_new = self._wrong_nodes.get((group, replica)) != what
@@ -231,6 +274,7 @@ class Router:
         where = show_address(at)
         is_manager = role == "manager"
         if group == MANAGERS:
+            self.routing_table.has_partition_ports |= b"partition_ports" in hello
             if not is_manager and role != "server":
                 raise Rejected(f"{where} is a server without managers: give the client its address as --server")
             if not self.learn_managers(hello) and not is_manager:
@@ -266,4 +310,5 @@ class Router:
             raise Rejected(
                 f"{where} is {node} of cluster {cluster}; the managers are of {self.map.cluster}. {_RESTART}"
             )
+        self.routing_table.has_reached_a_server |= group != MANAGERS
         return boot

@@ -9,6 +9,7 @@ A pickled client refers to `KnownAddresses` by this module's path, so the path m
 
 from collections.abc import Iterable
 
+from madkv.client.core.detours import Detours
 from madkv.errors import InvalidArgument
 from madkv.model.addresses import Address, parse_address, parse_addresses, show_address
 from madkv.model.partitions import PartitionMap
@@ -16,6 +17,9 @@ from madkv.model.partitions import PartitionMap
 
 class KnownAddresses:
     """The addresses that a client was given or has discovered. They survive `close`, forks and copies."""
+
+    given: tuple[Address, ...] = ()
+    """The addresses that the user gave. The default is for the pickles of earlier versions."""
 
     def __init__(self, server: str | Address | None, managers: str | Iterable[str | Address] | None) -> None:
         """Take the address of a server or the managers' addresses (a list or a comma-separated string).
@@ -32,6 +36,7 @@ class KnownAddresses:
         """The only address that the client was given, which may belong to a server without managers."""
         self.managers: list[Address] = [] if managers is None else parse_addresses(managers)
         """The managers' addresses. The list is append-only, because routers refer to a manager by its index."""
+        self.given = tuple(self.managers) if self.server is None else (self.server,)
         self.sole_address: Address | None = None
         """The address at which the client reached a cluster server. Overrides the map if that is the only server."""
 
@@ -51,6 +56,10 @@ class RoutingTable:
         """How many managers' addresses were known when that map arrived."""
         self.leaders: dict[int, int] = {}
         """Per group: the replica to which a router last failed over."""
+        self.detours = Detours(addresses.given)
+        self.has_partition_ports = False
+        """Whether a manager has said that each partition has a port of its own."""
+        self.has_reached_a_server = False
 
 
 def _format_address(address: str | Address) -> str:
