@@ -27,7 +27,7 @@ from madkv.replica.interfaces import FSM, AppliedPairs, Storage, Tuning
 from madkv.replica.snapshot_transfer import ChunkReceiver, SnapshotStreams, head_of
 from madkv.replica.space import Space
 from madkv.storage.batch import Batch
-from madkv.storage.data_file import DiskFull
+from madkv.storage.records import DiskFull
 from madkv.storage.snapshot import SnapshotHead
 
 FLUSH_TICKS_MAX = 3 * STALLED_TICKS

@@ -16,10 +16,10 @@ import lmdb
 
 from madkv.errors import MadKVError
 from madkv.limits import KIB, MIB
-from madkv.storage.data_file import DiskFull
 from madkv.storage.directory import COMPACTING_FILE, DATA_FILE, sync_directory
 from madkv.storage.durable import DurableStorage
 from madkv.storage.files import sync
+from madkv.storage.records import DiskFull
 
 LOG_BYTES_KEPT = 256 * KIB
 """How much of the flushed log remains, for peers that lag slightly when this replica becomes their leader."""

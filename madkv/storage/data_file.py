@@ -22,7 +22,7 @@ from madkv.storage.environment import (
     open_environment,
 )
 from madkv.storage.files import free_bytes, is_disk_full, reserve
-from madkv.storage.records import Damaged
+from madkv.storage.records import Damaged, DiskFull, StoreFailed
 
 FULL_FRACTION = 0.9
 """Writes are rejected above this fraction of the map, since LMDB needs free space even to delete."""
@@ -48,20 +48,6 @@ _log = logging.getLogger(__name__)
 
 class StoreFull(MadKVError):
     """The store has nearly filled its memory map. Nothing was written."""
-
-
-class StoreFailed(MadKVError):
-    """A commit failed, and it is unknown whether it reached the disk.
-
-    The replica must stop without responding to any caller. Further commits are rejected.
-    """
-
-
-class DiskFull(StoreFailed):
-    """A commit did not fit on the disk. Unlike other failures, it may be tried again.
-
-    Its pages were not part of any commit yet. Had the meta page failed, LMDB would reject all further transactions.
-    """
 
 
 class DataFile:

@@ -32,7 +32,7 @@ from madkv.levels import LEVEL_KEY, decode_level
 from madkv.raft.configuration import Configuration
 from madkv.raft.messages import Entry, HardState
 from madkv.storage.batch import Batch, Table
-from madkv.storage.data_file import SIZE_CHECK_BYTES, DataFile, DiskFull, StoreFailed, room, table_bytes
+from madkv.storage.data_file import SIZE_CHECK_BYTES, DataFile, room, table_bytes
 from madkv.storage.directory import DATA_FILE, IDENTITY_FILE, Directory, Identity, write_durably
 from madkv.storage.environment import MANAGER_MAP_BYTES, Unavailable, is_system_error
 from madkv.storage.files import is_disk_full, length
@@ -43,7 +43,9 @@ from madkv.storage.records import (
     EXPIRY_KEY,
     INDEX_START,
     Damaged,
+    DiskFull,
     Meta,
+    StoreFailed,
     decode_entry,
     decode_hard_state,
     decode_meta,

@@ -32,6 +32,20 @@ class Damaged(MadKVError):
     """The data on disk is not what MadKV wrote."""
 
 
+class StoreFailed(MadKVError):
+    """A commit failed, and it is unknown whether it reached the disk.
+
+    The replica must stop without responding to any caller. Further commits are rejected.
+    """
+
+
+class DiskFull(StoreFailed):
+    """A commit did not fit on the disk. Unlike other failures, it may be tried again.
+
+    Its pages were not part of any commit yet. Had the meta page failed, LMDB would reject all further transactions.
+    """
+
+
 @attrs.frozen
 class Meta:
     """Identifies the active tables and the log entries that they cover. Written atomically with the changes to them.

@@ -10,8 +10,8 @@ import pytest
 
 from tests.monitor.browser import START_SECONDS_MAX, Browser
 from tools.mutations.lessons import LESSONS
-from tools.mutations.replay import name_of
 from tools.mutations.tour import main, stops, write_tour
+from tools.scenes.simulated import name_of
 
 FIGURE_8 = 4
 WIDTHS = {"wide": 1600, "narrow": 390}

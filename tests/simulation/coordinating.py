@@ -20,7 +20,7 @@ from madkv.server.txn.resolve import Resolver
 from madkv.state.prepared import PreparedTransactions
 from madkv.wire.two_phase import QUERY_STATUS
 from tools.sim.coordination import ACCOUNTS, CoordinationSimulation, Worker
-from tools.sim.seeds import silence_logs
+from tools.sim.logs import silence_logs
 
 _answer, _settle = ReadHandlers._values_answer, OtherPartitions.settle
 

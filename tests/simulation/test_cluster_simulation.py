@@ -20,7 +20,7 @@ pytestmark = pytest.mark.ci
 
 PROGRAM = """
 import sys
-from tools.sim.seeds import silence_logs
+from tools.sim.logs import silence_logs
 from tools.sim.cluster_simulation import ClusterSimulation
 
 silence_logs()

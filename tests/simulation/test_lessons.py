@@ -10,7 +10,8 @@ from tests.needs import need
 from tools.mutations.catalogue import REQUIRED
 from tools.mutations.lessons import LESSONS, SANDBOX_SCRIPTS
 from tools.mutations.mutation import ROOT
-from tools.mutations.replay import SCENES, attempt, choose, main, name_of
+from tools.mutations.replay import SCENES, attempt, choose, main
+from tools.scenes.simulated import name_of
 
 pytestmark = pytest.mark.ci
 

@@ -7,7 +7,8 @@ import lmdb
 import pytest
 
 from madkv.limits import MIB
-from madkv.storage.data_file import DataFile, DiskFull, StoreFailed
+from madkv.storage.data_file import DataFile
+from madkv.storage.records import DiskFull, StoreFailed
 
 
 @pytest.mark.parametrize("is_over_quota", [False, True])

@@ -13,8 +13,9 @@ from madkv.raft.messages import Entry, EntryKind
 from madkv.state.operations import RaiseLevel, encode
 from madkv.storage import directory as directories
 from madkv.storage.batch import Batch
-from madkv.storage.data_file import DataFile, DiskFull, StoreFailed
+from madkv.storage.data_file import DataFile
 from madkv.storage.directory import IDENTITY_FILE
+from madkv.storage.records import DiskFull, StoreFailed
 from tools.fixtures.stores import commit, entries, fresh_path, install, log_of, opened, pieces_of
 
 RAISING = Entry(3, 1, EntryKind.LEVEL, encode(0, RaiseLevel(2)))

@@ -12,15 +12,17 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
 from madkv.local.interrupts import interrupt_on_terminate
 from tools.common.entry_point import run_tool
 from tools.common.options import Parser, whole
+from tools.common.transcript import Progress
 from tools.exercises.answer import Answer, AnswerFailed, compile_answer
 from tools.exercises.exercise import BadExercise, Exercise, exercises
 from tools.mutations.mutation import copy_project
-from tools.sim.trace.output import add_options
+from tools.sim.trace.output import add_options, tell
 
 ANSWERS = Path("exercises")
 ACCEPTED = ANSWERS / ".held"
@@ -59,7 +61,7 @@ def check(exercise: Exercise, answer: Path, argv: Sequence[str]) -> int:
     if status == 0:
         ACCEPTED.mkdir(exist_ok=True)
         (ACCEPTED / answer.name).write_bytes(source)
-        print(f"Compare it with MadKV's own code, {exercise.file}, line {rule.line}:\n    {rule.code}")
+        print(exercise.comparison(rule))
     return status
 
 
@@ -89,7 +91,8 @@ def main(argv: Sequence[str]) -> int:
             signal.signal(signal.SIGINT, signal.SIG_DFL)  # the parent reports Ctrl-C
             from tools.exercises.search import search  # takes a second to load, and only the child needs it
 
-            return search(Answer(exercise, answer), options)
+            show_trace = partial(tell, name=str(exercise), options=options)
+            return search(Answer(exercise, answer), options.runs, show_trace, Progress())
         return check(exercise, answer, argv) if answer.exists() else start(exercise, answer)
     except AnswerFailed as error:
         print(f"{answer}, {error}")

@@ -22,6 +22,8 @@ TICK_SECONDS = 0.5
 CALL_TICKS_MAX = 4
 """A call is aborted after this many watchdog ticks. A process that is suspended or starved gets only one tick for the
 whole pause, so load cannot abort a correct answer."""
+CALL_ITERATIONS_MAX = 1_000_000
+"""A browser has no timer signal. There, a call is aborted after this many iterations of its loops."""
 RUN_CPU_SECONDS_MAX = 60.0
 """A simulated run is aborted after this much CPU time. The longest ones take a few seconds."""
 
@@ -71,6 +73,8 @@ class Answer:
         parameters = ", ".join([*self._names, "result"])
         self._checks = [(each, eval(f"lambda {parameters}: {each.when}", {})) for each in exercise.feedback]
         self._call_ticks = 0
+        if sys.version_info >= (3, 12) and sys.platform == "emscripten":
+            self._limit_iterations()
 
     def install(self) -> None:
         """Define the function in the module that `Exercise.patch` has changed to call it."""
@@ -129,6 +133,9 @@ class Answer:
     @contextmanager
     def watchdog(self) -> Iterator[None]:
         """Abort a call that hangs with AnswerFailed, and the whole block with EndlessRun if it does not finish."""
+        if sys.platform == "emscripten":  # The page terminates a worker that reports no progress.
+            yield
+            return
         deadline = time.process_time() + RUN_CPU_SECONDS_MAX
 
         def tick(number: int, frame: FrameType | None) -> None:
@@ -148,6 +155,24 @@ class Answer:
         finally:
             signal.setitimer(signal.ITIMER_REAL, *timer)
             signal.signal(signal.SIGALRM, handler)
+
+    if sys.version_info >= (3, 12):
+
+        def _limit_iterations(self) -> None:
+            """Count the jumps in the student's code as ticks. Unlike a trace function, this slows no other code."""
+
+            def count(code: CodeType, source: int, target: int) -> None:
+                self._call_ticks += 1
+                if self._call_ticks >= CALL_ITERATIONS_MAX:
+                    raise _CallTimeout
+
+            tool, jump = sys.monitoring.DEBUGGER_ID, sys.monitoring.events.JUMP
+            sys.monitoring.use_tool_id(tool, "exercise")
+            sys.monitoring.register_callback(tool, jump, count)
+            codes = [self._code]
+            for code in codes:
+                sys.monitoring.set_local_events(tool, code, jump)
+                codes += [each for each in code.co_consts if isinstance(each, CodeType)]
 
     def _return_line(self, arguments: Sequence[Any]) -> int:
         """Return the line at which the function returns for these arguments."""

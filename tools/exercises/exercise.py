@@ -87,9 +87,13 @@ class Exercise:
         return f"{self.number:02}-{self.name}"
 
     @property
+    def signature(self) -> str:
+        """The first line of the student's function."""
+        return f"def {self.function}({', '.join(argument.name for argument in self.arguments)}) -> {self.returns}:"
+
+    @property
     def template(self) -> str:
         """The initial answer file: the task, and a function without a body."""
-        names = ", ".join(argument.name for argument in self.arguments)
         paragraphs = [fill(each, WIDTH) for each in self.task.strip().split("\n\n")]
         about = [
             fill(f"{argument.name}: {argument.text}", WIDTH, initial_indent=" " * 4, subsequent_indent=" " * 8)
@@ -105,7 +109,7 @@ class Exercise:
                 '"""',
                 "",
                 "",
-                f"def {self.function}({names}) -> {self.returns}:",
+                self.signature,
                 fill(f'"""Return {self.result}', WIDTH, initial_indent=" " * 4, subsequent_indent=" " * 4),
                 "",
                 *about,
@@ -136,6 +140,10 @@ class Exercise:
         starts = [0, *(line.end() for line in re.finditer(rb"\n", source.encode()))]
         begin, end = starts[node.lineno - 1] + node.col_offset, starts[node.end_lineno - 1] + node.end_col_offset
         return Rule(node.lineno, ast.unparse(node), begin, end)
+
+    def comparison(self, rule: Rule) -> str:
+        """Return the lines that follow an accepted answer."""
+        return f"Compare it with MadKV's own code, {self.file}, line {rule.line}:\n    {rule.code}"
 
     def patch(self, copy: Path) -> Rule:
         """Replace the rule with a call to the student's function, in a copy of MadKV. Return the rule."""

@@ -8,54 +8,55 @@ from itertools import count
 from pathlib import Path
 from textwrap import fill
 from traceback import extract_tb
-from typing import Any
 
 from tools.common.transcript import Progress
 from tools.exercises.answer import Answer, AnswerFailed, EndlessRun
 from tools.exercises.exercise import WIDTH, BadExercise, Exercise, Feedback
-from tools.mutations.lessons import SANDBOX_SCRIPTS
-from tools.mutations.replay import SCENES, SEEDS_TRIED, title_of
 from tools.scenes.scene import Scene
+from tools.scenes.simulated import SEEDS_TRIED, SIMULATED, title_of
 from tools.sim.group_simulation import GroupSimulation
-from tools.sim.seeds import silence_logs
-from tools.sim.trace.output import record, tell
+from tools.sim.logs import silence_logs
+from tools.sim.trace.events import Trace
+from tools.sim.trace.output import record
 from tools.sim.trace.recorder import Simulation
 
 SEARCH_SECONDS = 15.0
 
 Attempt = tuple[str, int, Callable[[], Simulation]]
 """A run's description, its seed, and a function that sets it up."""
+ShowTrace = Callable[[Trace, str], None]
+"""Presents the trace of a failed run, given with its title."""
 
 
 def attempts(exercise: Exercise) -> Iterator[Attempt]:
     """Yield runs forever: the exercise's own scenes, then all other scenes, then runs with random faults."""
     for name in exercise.scenes:
-        if name not in SCENES:
-            raise BadExercise(f"{exercise}: {name!r} is not a scene; there are: {', '.join(sorted(SCENES))}")
+        if name not in SIMULATED:
+            raise BadExercise(f"{exercise}: {name!r} is not a scene; there are: {', '.join(sorted(SIMULATED))}")
     own = [(name, seed) for seed in range(1, SEEDS_TRIED + 1) for name in exercise.scenes]
-    for name, seed in [*own, *((name, 1) for name in SCENES)]:
-        play: Any = SCENES[name]
-        if play not in SANDBOX_SCRIPTS:  # those are not simulations
-            yield title_of(name), seed, partial(Scene, play, seed)
+    for name, seed in [*own, *((name, 1) for name in SIMULATED)]:
+        yield title_of(SIMULATED[name]), seed, partial(Scene, SIMULATED[name], seed)
     for seed in count(1):
         yield f"Random faults, seed {seed}.", seed, partial(GroupSimulation, seed)
 
 
-def search(answer: Answer, options: Any) -> int:
-    """Check an answer, and print the verdict. Return the exit status: 0 if it is accepted."""
+def search(answer: Answer, runs: int | None, show_trace: ShowTrace, progress: Progress) -> int:
+    """Check an answer, and print the verdict. Return the exit status: 0 if it is accepted.
+
+    If `runs` is None, the search takes SEARCH_SECONDS.
+    """
     exercise = answer.exercise
     with answer.watchdog():
         answer.check_examples()
     wrong_results = dict(answer.wrong_results)
     answer.install()
     silence_logs()
-    progress = Progress()
     deadline = time.monotonic() + SEARCH_SECONDS
     for done, (what, seed, prepare) in enumerate(attempts(exercise)):
         # An answer that is known to be wrong only needs an illustration, and the exercise's own scenes provide the best
         # ones.
         has_enough = done >= SEEDS_TRIED * len(exercise.scenes) if wrong_results else time.monotonic() >= deadline
-        if has_enough if options.runs is None else done == options.runs:
+        if has_enough if runs is None else done == runs:
             break
         if time.monotonic_ns() >= progress.due_ns:
             progress.show(f"{done} runs simulated")
@@ -70,7 +71,7 @@ def search(answer: Answer, options: Any) -> int:
         except Exception as error:
             if not _is_off_script(error):
                 progress.clear()
-                _print_failing_run(answer, (what, seed, prepare), options)
+                _print_failing_run(answer, (what, seed, prepare), show_trace)
                 return _reject(answer.wrong_results)
         wrong_results = answer.wrong_results | wrong_results
     progress.clear()
@@ -87,7 +88,7 @@ def _is_off_script(error: Exception) -> bool:
     return not is_check and Path(extract_tb(error.__traceback__)[-1].filename).parent == Path(getfile(Scene)).parent
 
 
-def _print_failing_run(answer: Answer, attempt: Attempt, options: Any) -> None:
+def _print_failing_run(answer: Answer, attempt: Attempt, show_trace: ShowTrace) -> None:
     """Rerun a failed run with a recorder, and print its trace."""
     exercise, (what, seed, prepare) = answer.exercise, attempt
     with answer.watchdog():
@@ -95,7 +96,7 @@ def _print_failing_run(answer: Answer, attempt: Attempt, options: Any) -> None:
     if failure is None:
         raise AnswerFailed(f"{exercise.function} must always return the same result for the same arguments")
     print(f"With your {exercise.function}, this run fails:\n{what}\n")
-    tell(trace, f"Exercise {exercise.number}: {exercise.title}. {what}", str(exercise), options)
+    show_trace(trace, f"Exercise {exercise.number}: {exercise.title}. {what}")
 
 
 def _reject(wrong_results: dict[Feedback, str]) -> int:

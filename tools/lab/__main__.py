@@ -16,7 +16,7 @@ from tools.common.entry_point import complain, run_tool
 from tools.common.options import Parser
 from tools.lab.server import LabSite
 from tools.lab.session import BadSession, read_session
-from tools.sim.seeds import silence_logs
+from tools.sim.logs import silence_logs
 
 
 def has_display() -> bool:

@@ -26,33 +26,19 @@ from tools.common.preload import NoCompiler
 from tools.mutations.catalogue import entries
 from tools.mutations.lessons import LESSONS, SANDBOX_SCRIPTS, Lesson
 from tools.mutations.mutation import ROOT, copy_project, mutated
-from tools.scenes import failover, rules
 from tools.scenes.sandbox import LEGEND as SANDBOX_LEGEND
 from tools.scenes.sandbox import SandboxScript, record_in_sandbox
 from tools.scenes.scene import Scene, Script
-from tools.sim.seeds import silence_logs
+from tools.scenes.simulated import SEEDS_TRIED, SIMULATED, name_of, title_of
+from tools.sim.logs import silence_logs
+from tools.sim.seeds import replay_seed
 from tools.sim.trace.events import Trace
-from tools.sim.trace.output import add_options, record, replay_seed, tell
+from tools.sim.trace.output import add_options, record, tell
 from tools.sim.trace.text import LEGEND
 from tools.sim.trace.violations import explain_rule_violation
 
-SEEDS_TRIED = 12
-"""Not every seed exposes a mutation."""
-
-
-def name_of(script: Script | SandboxScript) -> str:
-    """Return the name of a scene."""
-    return script.__name__.replace("_", "-")
-
-
-SCRIPTS = (*(lesson.shown_by for lesson in LESSONS.values()), *rules.SCRIPTS, *failover.SCRIPTS)
-SCENES = {name_of(script): script for script in SCRIPTS}
+SCENES = {name_of(lesson.shown_by): lesson.shown_by for lesson in LESSONS.values()} | SIMULATED
 """All scenes, by name."""
-
-
-def title_of(name: str) -> str:
-    """Return a scene's name and description."""
-    return " ".join(f"{name.replace('-', ' ').capitalize()}. {SCENES[name].__doc__}".split())
 
 
 def choose(words: str) -> str:
@@ -140,7 +126,7 @@ def replay_scene(name: str, options: Any) -> int:
     seed = 1 if options.seed is None else options.seed
     scene = SCENES[name]
     trace, failure = attempt(scene, seed)
-    tell(trace, title_of(name), name, options, legend_of(scene))
+    tell(trace, title_of(scene), name, options, legend_of(scene))
     print("no violation" if failure is None else f"FAILED: {failure}")
     return 0 if failure is None else 1
 

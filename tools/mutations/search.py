@@ -10,7 +10,8 @@ import sys
 from types import FrameType
 
 from tools.sim.group_simulation import Outcome
-from tools.sim.seeds import attempt, silence_logs
+from tools.sim.logs import silence_logs
+from tools.sim.seeds import attempt
 
 SEED_SECONDS_MAX = 60
 """A simulation takes under a second, but mutated code may loop forever."""

@@ -21,7 +21,7 @@ from tools.common.options import Parser
 from tools.common.transcript import Progress
 from tools.mutations import replay
 from tools.mutations.mutation import ROOT
-from tools.sim.seeds import silence_logs
+from tools.sim.logs import silence_logs
 
 COMMAND = "    ./justw sim::replay "
 STOP = re.compile(

@@ -137,15 +137,3 @@ def voter_is_replaced_at_once(scene: Scene) -> None:
     scene.cut(new, follower, third)
     change_voters(scene, leader, leader, follower, new)
     _continue_without(scene, leader, new)
-
-
-SCRIPTS = (
-    client_is_served,
-    longer_log_is_older,
-    newer_entry_is_replaced,
-    half_is_cut_off,
-    follower_hears_nothing,
-    voter_is_removed_by_two_of_five,
-    voters_are_removed_in_a_hurry,
-    voter_is_replaced_at_once,
-)

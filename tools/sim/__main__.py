@@ -17,10 +17,11 @@ from tools.common.transcript import Progress
 from tools.sim.adversaries import VICTIMS
 from tools.sim.group_rights import MUST_HAPPEN as MUST_HAPPEN_TO_OWNERS
 from tools.sim.group_simulation import Outcome
+from tools.sim.logs import silence_logs
 from tools.sim.machine_simulation import MUST_HAPPEN as MUST_HAPPEN_TO_MACHINES
 from tools.sim.rights import MUST_HAPPEN as MUST_HAPPEN_TO_RIGHTS
-from tools.sim.seeds import CLUSTER_EVERY, MACHINES_FIRST, RIGHTS_FIRST, attempt, checks_liveness, silence_logs
-from tools.sim.trace.output import add_options, replay_seed
+from tools.sim.seeds import CLUSTER_EVERY, MACHINES_FIRST, RIGHTS_FIRST, attempt, checks_liveness, replay_seed
+from tools.sim.trace.output import add_options
 
 SEEDS_PER_TASK = 5
 FAILURES_SHOWN_MAX = 5

@@ -14,9 +14,8 @@ from madkv.levels import LEVEL_KEY, decode_level
 from madkv.raft.configuration import Configuration
 from madkv.raft.messages import Entry, HardState
 from madkv.storage.batch import Batch, Table
-from madkv.storage.data_file import DiskFull
 from madkv.storage.overlay import Changed, Lookup, Walk
-from madkv.storage.records import INDEX_START, Damaged, Meta
+from madkv.storage.records import INDEX_START, Damaged, DiskFull, Meta
 from madkv.storage.room import Room
 from madkv.storage.snapshot import PAIRS, SESSIONS, SnapshotHead, SnapshotReader, records_of
 from madkv.storage.state import StoredState

@@ -1,11 +1,8 @@
 """Maps a seed to its simulation, and runs it."""
 
 import os
-import sys
 import traceback
 from typing import Any
-
-from twisted.logger import globalLogBeginner
 
 from tools.sim.cluster_simulation import ClusterSimulation
 from tools.sim.coordination import CoordinationSimulation
@@ -13,8 +10,10 @@ from tools.sim.group_rights import GroupRightsSimulation
 from tools.sim.group_simulation import GroupSimulation, Outcome
 from tools.sim.growth import GrowthSimulation
 from tools.sim.liveness import LivenessSimulation
+from tools.sim.logs import silence_logs
 from tools.sim.machine_simulation import MachineSimulation
 from tools.sim.rights import CoordinatedRightsSimulation, RightsSimulation
+from tools.sim.trace.output import record, tell
 
 CLUSTER_EVERY = 3
 LIVENESS_EVERY = 9
@@ -60,15 +59,15 @@ def attempt(seed: int) -> Outcome | tuple[int, str]:
         return seed, f"{type(error).__name__}: {error} ({os.path.basename(where.filename)}:{where.lineno})"
 
 
-def silence_logs() -> None:
-    """Suppress log output, and warnings about the generators of killed processes.
-
-    The simulation watches the log for failures itself.
-    """
-    globalLogBeginner.beginLoggingTo([], redirectStandardIO=False, discardBuffer=True)
-
-    def unraisable(what: Any) -> None:
-        if "GeneratorExit" not in str(what.exc_value):
-            sys.__unraisablehook__(what)
-
-    sys.unraisablehook = unraisable
+def replay_seed(seed: int, options: Any) -> int:
+    """Replay one seed and print its trace. Return the exit status: 0 if it passed."""
+    silence_logs()
+    simulation = simulation_for(seed)
+    trace, failure = record(simulation, seed)
+    tell(trace, f"Seed {seed}", str(seed), options)
+    if failure is None:
+        print(f"seed {seed}: no violation")
+        return 0
+    traceback.print_exception(failure)
+    print(f"seed {seed} FAILED at {simulation.world.now:.4f} s: {failure}")
+    return 1

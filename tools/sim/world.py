@@ -14,7 +14,7 @@ from typing import Any
 import attrs
 
 from madkv.replica.disk import Done, Work, outcome_of
-from madkv.storage.data_file import DiskFull
+from madkv.storage.records import DiskFull
 
 INLINE_CHANCE = 0.3
 """Probability that a short job completes before the disk's `run` returns."""

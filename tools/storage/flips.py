@@ -27,6 +27,7 @@ from madkv.errors import MadKVError
 from madkv.operate.check import examine
 from madkv.storage import data_file
 from madkv.storage.directory import DATA_FILE, IDENTITY_FILE
+from madkv.storage.records import StoreFailed
 from tools.storage.recording import PAGE_BYTES, write_image
 from tools.storage.workload import Facts, Workload, facts, take
 from tools.storage.writer import FILE_AHEAD_BYTES, open_store
@@ -58,7 +59,7 @@ def outcome(path: Path, expected: Facts) -> str:
             for _ in store.open_snapshot()._records:
                 pass
             result = "same" if facts(store) == expected else "different"
-        except data_file.StoreFailed:
+        except StoreFailed:
             result = "unwritable"
         except MadKVError as error:
             result = "refused" if "\n" not in str(error) else "error"

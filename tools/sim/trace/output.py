@@ -1,11 +1,9 @@
 """Runs a simulation with a recorder, and prints its trace as text or writes it as a page."""
 
-import traceback
 from argparse import ArgumentParser
 from pathlib import Path
 from typing import Any
 
-from tools.sim.seeds import silence_logs, simulation_for
 from tools.sim.trace.events import Trace
 from tools.sim.trace.page import page_of
 from tools.sim.trace.recorder import Recorder, Simulation
@@ -47,17 +45,3 @@ def tell(trace: Trace, title: str, name: str, options: Any, legend: str = LEGEND
             print(line)
     for line in ending_of(trace):
         print(line)
-
-
-def replay_seed(seed: int, options: Any) -> int:
-    """Replay one seed and print its trace. Return the exit status: 0 if it passed."""
-    silence_logs()
-    simulation = simulation_for(seed)
-    trace, failure = record(simulation, seed)
-    tell(trace, f"Seed {seed}", str(seed), options)
-    if failure is None:
-        print(f"seed {seed}: no violation")
-        return 0
-    traceback.print_exception(failure)
-    print(f"seed {seed} FAILED at {simulation.world.now:.4f} s: {failure}")
-    return 1

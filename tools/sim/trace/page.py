@@ -13,12 +13,17 @@ TEMPLATE = Path(__file__).with_name("template")
 SCRIPTS = ("data.js", "diagram.js", "moment.js", "page.js")
 
 
+def script_of_pages() -> str:
+    """Return the text of the script element, which is the same in every page."""
+    return "".join((TEMPLATE / name).read_text() for name in SCRIPTS)
+
+
 def page_of(trace: Trace, title: str) -> str:
     """Return the page. User data is escaped, so it cannot close the enclosing element."""
     parts = {
         "title": html.escape(title),
         "style": (TEMPLATE / "page.css").read_text(),
-        "script": "".join((TEMPLATE / name).read_text() for name in SCRIPTS),
+        "script": script_of_pages(),
         "trace": json.dumps(_data(trace, title), ensure_ascii=False, separators=(",", ":")).replace("<", "\\u003c"),
     }
     return re.sub(r"{(title|style|script|trace)}", lambda place: parts[place[1]], (TEMPLATE / "page.html").read_text())
