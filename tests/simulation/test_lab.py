@@ -10,9 +10,10 @@ from madkv.raft.core import RaftCore
 from madkv.raft.log import RaftLog
 from tools.lab.__main__ import main
 from tools.lab.lab import SEEK_MS_MAX, Lab
+from tools.lab.replayer import Replayer, trace_page
 from tools.lab.scenarios import FIGURE_8, SCENARIOS
 from tools.lab.script import Script
-from tools.lab.server import BODY_BYTES_MAX, LabSite, trace_page
+from tools.lab.server import BODY_BYTES_MAX, LabSite
 from tools.lab.session import BadSession, Session, encode_session, read_session
 from tools.lab.view import view_of
 
@@ -240,11 +241,11 @@ def test_incremental_replay_equals_replay_from_the_start():
     student.do("write", 1)
     student.do("lose power", 1)
     student.run_until(lambda: student.lab.group.leader)
-    session, site = student.lab.session, LabSite(b"null")
-    assert view_of(site.replay(session)) == student.view
+    session, replayer = student.lab.session, Replayer()
+    assert view_of(replayer.replay(session)) == student.view
     assert trace_page(session) == trace_page(session)
-    assert view_of(site.replay(session.until(100)))["now"] == 100, "rewound"
-    assert view_of(site.replay(session)) == student.view
+    assert view_of(replayer.replay(session.until(100)))["now"] == 100, "rewound"
+    assert view_of(replayer.replay(session)) == student.view
 
 
 VALID = {"version": 1, "seed": 1, "replicas": 3, "steps": [], "ends": 1000}

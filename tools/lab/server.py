@@ -1,8 +1,5 @@
 """The laboratory's HTTP server, for browsers on this machine.
 
-The server is stateless: each request carries the whole session, and rewinding means sending a prefix of it. The last
-run is cached only so that a session that extends it need not be replayed from the start.
-
 Cross-origin requests are rejected. Another site could not read the responses, but it could consume this machine's CPU.
 """
 
@@ -17,11 +14,9 @@ from twisted.web.server import Request, Site
 
 from madkv.monitor import port
 from madkv.monitor.port import HEADERS, JSON, TEXT
-from tools.lab.lab import Lab
-from tools.lab.scenarios import SCENARIOS
-from tools.lab.session import SECONDS_MAX, BadSession, Session, encode_session, read_session
-from tools.lab.view import view_of
-from tools.sim.trace.page import TEMPLATE, page_of
+from tools.lab.replayer import CONSTANTS, Replayer
+from tools.lab.session import BadSession
+from tools.sim.trace.page import TEMPLATE
 
 PAGE = Path(__file__).with_name("page")
 ICON = Path(port.__file__).with_name("page") / "icon.svg"
@@ -36,6 +31,8 @@ FILES = {
     "/ring.js": (PAGE / "ring.js", SCRIPT),
     "/keyboard.js": (PAGE / "keyboard.js", SCRIPT),
     "/panels.js": (PAGE / "panels.js", SCRIPT),
+    "/links.js": (PAGE / "links.js", SCRIPT),
+    "/backend.js": (PAGE / "backend.js", SCRIPT),
     "/page.js": (PAGE / "page.js", SCRIPT),
 }
 """The static files. The base style sheet and the log table are shared with trace pages."""
@@ -51,30 +48,15 @@ TRACE_POLICY = b"default-src 'none'; style-src 'unsafe-inline'; script-src 'unsa
 
 
 class LabSite(Site):
-    """The static files, and the cached last run."""
+    """The static files, and the Replayer that answers all other requests."""
 
     def __init__(self, initial_session: bytes) -> None:
         """`initial_session` is the session file that the page loads first, or `null` for a new session."""
         super().__init__(Resource(), requestFactory=_Request)
         self.pages = {path.encode(): (content_type, file.read_bytes()) for path, (file, content_type) in FILES.items()}
         self.pages[b"/opened"] = JSON, initial_session
-        self.pages[b"/scenarios"] = JSON, json.dumps({name: each.guide for name, each in SCENARIOS.items()}).encode()
-        self._last: Lab | None = None
-
-    def replay(self, session: Session) -> Lab:
-        """Return the run at the end of a session, continuing the cached run if that is a prefix of it."""
-        lab, self._last = self._last, None
-        if lab is not None and session.continues(lab.session):
-            lab.advance(session)
-        else:
-            lab = Lab(session)
-        self._last = lab
-        return lab
-
-
-def trace_page(session: Session) -> str:
-    """Return the trace of a session as a self-contained HTML page."""
-    return page_of(Lab(session).finish(), f"Laboratory session with seed {session.seed}")
+        self.pages |= {f"/{name}".encode(): (JSON, json.dumps(value).encode()) for name, value in CONSTANTS.items()}
+        self.replayer = Replayer()
 
 
 class _Request(Request):
@@ -120,34 +102,19 @@ class _Request(Request):
             return site.pages[self.path]
         if self.method == b"POST":
             try:
-                return self._post(site)
+                body = site.replayer.respond(self.path[1:].decode(errors="replace"), self._field)
             except BadSession as error:
                 self.setResponseCode(http.BAD_REQUEST)
                 return TEXT, str(error).encode()
+            if body is not None and self.path == b"/story":
+                self.setHeader(POLICY, TRACE_POLICY)
+                return HTML, body.encode()
+            if body is not None:
+                return JSON, body.encode()
         return self._not_found()
 
-    def _post(self, site: LabSite) -> tuple[bytes, bytes]:
-        match self.path:
-            case b"/scenario" if scenario := SCENARIOS.get(self._field(b"name").decode(errors="replace")):
-                return JSON, encode_session(scenario.prepare())
-            case b"/story":
-                page = trace_page(read_session(self._field(b"session")))
-                self.setHeader(POLICY, TRACE_POLICY)
-                return HTML, page.encode()
-            case b"/view":
-                lab = site.replay(read_session(self._field(b"session")))
-            case b"/next-event" | b"/next-milestone":
-                session, after = read_session(self._field(b"session")), self._field(b"after")
-                if not re.fullmatch(rb"\d{1,6}", after) or int(after) > SECONDS_MAX * 1000:
-                    raise BadSession(f"`after` must be an integer from 0 to {SECONDS_MAX * 1000}")
-                lab = site.replay(session.until(int(after)))
-                lab.seek(session, milestones_only=self.path == b"/next-milestone")
-            case _:
-                return self._not_found()
-        return JSON, json.dumps(view_of(lab)).encode()
-
-    def _field(self, name: bytes) -> bytes:
-        value: bytes = self.args.get(name, [b""])[0]
+    def _field(self, name: str) -> bytes:
+        value: bytes = self.args.get(name.encode(), [b""])[0]
         return value
 
     def _not_found(self) -> tuple[bytes, bytes]:

@@ -7,7 +7,6 @@ reached from there by links; a source file or a directory becomes a page too. do
 import os
 import posixpath
 import re
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlsplit
@@ -101,26 +100,37 @@ class _Repository(BasePlugin):
         return files
 
 
-def write_manual(
-    site: Path, root: Path = ROOT, extend: Callable[[dict[str, Any], list[dict[str, Any]]], None] | None = None
-) -> None:
-    """Replace the contents of `site` with the manual. `extend` may change the pages and the navigation first."""
-    contents = sources(root)
-    groups = navigation(str(contents[INDEX]))
-    listed = {INDEX, *(posixpath.normpath(f"docs/{urlsplit(link).path}") for link in links_of(str(contents[INDEX])))}
-    if missing := sorted({f"docs/{page.name}" for page in root.glob("docs/*.md")} - listed):
-        raise BadSite(f"{INDEX} does not list {', '.join(missing)}")
-    nav: list[dict[str, Any]] = [{"Home": [{"Overview": "README.md"}, {"All pages": INDEX}]}, *groups]
-    if extend:
-        extend(contents, nav)
-    os.environ["NO_MKDOCS_2_WARNING"] = "1"  # the theme's notice about a version that setup.py excludes
-    config = load_config(str(HERE / "mkdocs.yml"), site_dir=str(site), nav=nav)
-    config.plugins["repository"] = _Repository(contents | {"assets/icon.svg": ICON.read_bytes()})
-    config.plugins.on_startup(command="build", dirty=False)
-    try:
-        build(config)
-    except Abort:
-        raise BadSite("the manual has the broken links that are listed above") from None
-    finally:
-        config.plugins.on_shutdown()
-    (site / "404.html").unlink()  # its links are absolute, so they would break under a path prefix
+class Manual:
+    """The pages and the navigation of the manual in a checkout. Raises BadSite if the index omits a page."""
+
+    def __init__(self, root: Path = ROOT) -> None:
+        self._contents = sources(root)
+        index = str(self._contents[INDEX])
+        listed = {INDEX, *(posixpath.normpath(f"docs/{urlsplit(link).path}") for link in links_of(index))}
+        if missing := sorted({f"docs/{page.name}" for page in root.glob("docs/*.md")} - listed):
+            raise BadSite(f"{INDEX} does not list {', '.join(missing)}")
+        self.navigation = [{"Home": [{"Overview": "README.md"}, {"All pages": INDEX}]}, *navigation(index)]
+        self.licences: str | None = None
+        """The file of the site that the footer links to."""
+
+    def insert_below(self, page: str, heading: str, html: str) -> None:
+        """Insert a paragraph below the first line of a page that begins with `heading`."""
+        pattern = re.compile(f"^{re.escape(heading)}.*\n", re.MULTILINE)
+        self._contents[page] = pattern.sub(lambda line: f"{line[0]}\n{html}\n\n", str(self._contents[page]), count=1)
+
+    def write(self, site: Path) -> None:
+        """Replace the contents of `site` with the manual. Raises BadSite."""
+        os.environ["NO_MKDOCS_2_WARNING"] = "1"  # the theme's notice about a version that setup.py excludes
+        config = load_config(str(HERE / "mkdocs.yml"), site_dir=str(site), nav=self.navigation)
+        config.extra["licences"] = self.licences
+        config.plugins["repository"] = _Repository(self._contents | {"assets/icon.svg": ICON.read_bytes()})
+        config.plugins.on_startup(command="build", dirty=False)
+        try:
+            build(config)
+        except Abort:
+            raise BadSite("the manual has the broken links that are listed above") from None
+        finally:
+            config.plugins.on_shutdown()
+        # The links of the first would be absolute, and the others are empty, because the site's address is unknown.
+        for name in ("404.html", "sitemap.xml", "sitemap.xml.gz"):
+            (site / name).unlink()

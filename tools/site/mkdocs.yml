@@ -1,7 +1,6 @@
 # The settings of the manual. `./justw docs::site` builds it; manual.py adds the pages and the navigation.
 site_name: MadKV
 site_description: A replicated, durable key-value store for Python programs that must agree on something
-copyright: MadKV is meant for study. Do not hand it in as coursework.
 docs_dir: static
 use_directory_urls: false  # so that any file server will do
 strict: true
@@ -17,8 +16,6 @@ theme:
     - { media: "(prefers-color-scheme: dark)", scheme: slate, primary: black, accent: blue }
   features: [content.code.copy, navigation.footer, navigation.tabs, search.highlight]
 
-extra:
-  generator: false
 extra_css: [assets/manual.css]
 
 markdown_extensions:
@@ -32,5 +29,5 @@ markdown_extensions:
       slugify: !!python/object/apply:pymdownx.slugs.slugify { kwds: { case: lower } }  # the anchors of Git forges
 
 validation:
-  nav: { omitted_files: ignore }
+  nav: { omitted_files: ignore, not_found: ignore }  # links.py checks the navigation
   links: { absolute_links: warn, anchors: warn, unrecognized_links: warn }

@@ -1,12 +1,14 @@
 "use strict";
 
-// The controller. The page owns the session, a list of timed steps; the server computes its state at any time.
+// The controller. The page owns the session, a list of timed steps; Python computes its state at any time,
+// in the local server or in a worker (see backend.js).
 
 const PREFETCH_MS = 100; // of real time, requested at once while running
 const SESSION_MS_MAX = 300_000;
 
 const page = {
-  guides: {}, // by scenario name
+  guides: Object.create(null), // by scenario name, which may come from a link
+  version: "", // of MadKV
   origin: null, // the session and time that "Start over" returns to
   session: null,
   undoStack: [],
@@ -22,13 +24,6 @@ const page = {
 };
 
 // --- Server ------------------------------------------------------------------------------------------------------------
-
-async function post(path, fields) {
-  const request = fetch(path, { method: "POST", body: new URLSearchParams(fields) });
-  const response = await request.catch(() => Promise.reject(new Error("No response. Is the laboratory still running?")));
-  if (!response.ok) throw new Error(await response.text());
-  return response.json();
-}
 
 // The session up to a time. Later steps stay recorded and replay again, until a new action replaces them.
 const prefix = (session, at) => ({ ...session, steps: session.steps.filter((step) => step.at <= at), ends: at });
@@ -94,6 +89,11 @@ async function beginSetup(setup) {
   }
   const [seed, replicas, compaction] = [Math.floor(Math.random() * 1e6), parseInt(setup), setup.endsWith("compacting")];
   return begin({ version: 1, seed, replicas, compaction, steps: [], ends: 0 }, 0, setup);
+}
+
+async function chooseSetup(setup) {
+  await beginSetup(setup);
+  history.replaceState(null, "", setup in page.guides ? `#${setup}` : location.pathname);
 }
 
 // Apply an action to a selection now. This discards the steps that were recorded after the current time.
@@ -209,6 +209,30 @@ async function openFile(input) {
   await beginSaved(JSON.parse(text));
 }
 
+// Open what the address names after its "#": a scenario, or a session.
+async function followLink() {
+  const fragment = location.hash.slice(1);
+  if (fragment in page.guides) return beginSetup(fragment);
+  if (!fragment) return;
+  const { session, at, version } = await decodeLink(fragment);
+  const versions = version === page.version ? "" : `It was made with MadKV ${version}, and this is ${page.version}.`;
+  try {
+    await post("view", { session: JSON.stringify(session) });
+    await begin(session, Math.min(at, session.ends), "");
+  } catch (error) {
+    throw new Error(`The session in this link cannot be replayed: ${error.message}. ${versions}`);
+  }
+  if (versions) notify(`The session in this link may take another course here. ${versions}`);
+}
+
+async function shareLink() {
+  const fragment = await encodeLink({ session: page.session, at: page.state.now, version: page.version });
+  history.replaceState(null, "", `#${fragment}`);
+  // A page has a clipboard only on HTTPS and on localhost.
+  const isCopied = await navigator.clipboard?.writeText(location.href).then(() => true, () => false);
+  notify(isCopied ? "Copied a link to this moment of the session." : "The address bar now has a link to this moment of the session.");
+}
+
 function bindControls() {
   const commands = {
     play: () => setRunning(!page.isRunning),
@@ -218,13 +242,15 @@ function bindControls() {
     undo: paused(undo),
     reset: paused(reset),
     save: () => enqueue(save),
+    link: paused(shareLink),
     open: () => element("file").click(),
   };
   const on = (id, type, handler) => element(id).addEventListener(type, ({ target }) => handler(target));
   for (const [id, command] of Object.entries(commands)) on(id, "click", command);
   bindShortcuts({ " ": commands.play, ArrowLeft: commands.back, ArrowRight: commands.step, n: commands.milestone, u: commands.undo });
+  addEventListener("hashchange", paused(followLink));
   on("file", "change", paused(openFile));
-  on("setup", "change", ({ value }) => paused(beginSetup)(value));
+  on("setup", "change", ({ value }) => paused(chooseSetup)(value));
   on("time", "input", ({ value }) => goTo(Number(value)));
   on("story", "submit", (form) => (form.session.value = JSON.stringify(page.session)));
   on("events", "click", (target) => target.closest("li") && goTo(Number(target.closest("li").dataset.at)));
@@ -235,13 +261,17 @@ function bindControls() {
 }
 
 enqueue(async () => {
-  const get = async (path) => (await fetch(path)).json();
   readColours();
   matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => (readColours(), render(page.state)));
-  page.guides = await get("scenarios");
+  const [guides, version, saved] = await Promise.all(["scenarios", "version", "opened"].map(get));
+  Object.assign(page.guides, guides);
+  page.version = version;
   element("scenarios").append(...Object.entries(page.guides).map(([name, { title }]) => new Option(title, name)));
   bindControls();
   requestAnimationFrame(animate);
-  const saved = await get("opened");
-  await (saved ? beginSaved(saved) : beginSetup("5"));
+  try {
+    await followLink();
+  } finally {
+    if (!page.state) await (saved ? beginSaved(saved) : beginSetup("5"));
+  }
 });
