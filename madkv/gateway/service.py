@@ -139,7 +139,8 @@ def run(given: argparse.Namespace) -> int:
     log_to_stderr(given.log_level, given.log_format, "gateway", lambda: False)
     # Scripts that renew certificates send SIGHUP. Here there is nothing to reload: new connections read new files.
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    gc.set_threshold(GC_OBJECTS)
+    if hasattr(gc, "set_threshold"):  # PyPy lacks it
+        gc.set_threshold(GC_OBJECTS)
     process.startService()
     reactor.addSystemEventTrigger("before", "shutdown", process.stopService)
     reactor.callLater(0, lambda: Deferred.fromCoroutine(serve()).addErrback(failed))

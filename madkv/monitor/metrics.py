@@ -7,6 +7,7 @@ modules. docs/monitoring.md describes each metric.
 import gc
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from prometheus_client import CollectorRegistry, GCCollector, PlatformCollector, ProcessCollector, generate_latest
@@ -72,11 +73,11 @@ class Metrics:
 
     def start(self) -> None:
         """Start timing garbage collections."""
-        gc.callbacks.append(self._pauses.note)
+        self._pauses.start()
 
     def stop(self) -> None:
         """Stop timing garbage collections."""
-        gc.callbacks.remove(self._pauses.note)
+        self._pauses.stop()
 
     def families(self) -> list[Metric]:
         """Return the current values, except for the names and versions, which a child shares with its parent."""
@@ -91,14 +92,39 @@ class Metrics:
 
 
 class _Pauses(Collector):
-    """Measures garbage collection pauses."""
+    """Measures garbage collection pauses.
+
+    PyPy has `gc.hooks` instead of `gc.callbacks`, and two generations: 0 for its minor collections, and 1 for the steps
+    of its incremental major ones.
+    """
 
     def __init__(self) -> None:
         self._started_at = 0.0
-        self._seconds = [0.0] * len(gc.get_stats())
+        self._hooks: Any = getattr(gc, "hooks", None)
+        self._seconds = [0.0] * (len(gc.get_stats()) if self._hooks is None else 2)
         self._longest = 0.0
 
-    def note(self, phase: str, info: Mapping[str, int]) -> None:
+    def start(self) -> None:
+        """Start measuring."""
+        if self._hooks is None:
+            gc.callbacks.append(self._note)
+        else:
+            self._hooks.on_gc_minor = partial(self._add, 0)
+            self._hooks.on_gc_collect_step = partial(self._add, 1)
+
+    def stop(self) -> None:
+        """Stop measuring."""
+        if self._hooks is None:
+            gc.callbacks.remove(self._note)
+        else:
+            self._hooks.reset()
+
+    def _add(self, generation: int, stats: Any) -> None:
+        """Add the collections that PyPy has timed since its last call."""
+        self._seconds[generation] += stats.duration
+        self._longest = max(self._longest, stats.duration_max)
+
+    def _note(self, phase: str, info: Mapping[str, int]) -> None:
         """Time one collection; called by `gc.callbacks`."""
         if phase == "start":
             self._started_at = time.monotonic()

@@ -37,7 +37,8 @@ def installed_reactor() -> Any:
     macOS default uses `select`, which is limited to 1,024 descriptors.
     """
     if "twisted.internet.reactor" not in sys.modules:
-        gc.freeze()  # All modules are loaded. Collections can skip them, and the process exits sooner.
+        if hasattr(gc, "freeze"):  # PyPy lacks it
+            gc.freeze()  # All modules are loaded. Collections can skip them, and the process exits sooner.
         if hasattr(select, "epoll"):
             from twisted.internet.main import installReactor
 
