@@ -13,7 +13,7 @@ import pytest
 
 from tools.common.browser import find_chromium
 from tools.common.preload import compiler
-from tools.harness import network, released
+from tools.harness import interpreters, network, released
 
 OPEN_FILES_MIN = 2000
 
@@ -60,6 +60,7 @@ REQUIREMENTS = {
     "npm": _program("npm", package="npm"),
     "promtool": _program("promtool", package="prometheus"),
     "ps": _program("ps", package="procps"),
+    "pypy": Requirement(interpreters.pypy_version, interpreters.NO_PYPY),
     "redis-server": _program("redis-server", package="redis-server"),
     "redis-tools": _program("redis-cli", package="redis-tools"),
     "systemd-analyze": _program("systemd-analyze", package="systemd"),

@@ -3,7 +3,8 @@
 import os
 import signal
 import subprocess
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Self
@@ -16,7 +17,9 @@ from madkv.model.partitions import PartitionMap
 from madkv.pki import authority
 from madkv.status.health import listed
 from madkv.status.query import ask_map
+from tools.common.checkout import ROOT
 from tools.common.entry_point import complain
+from tools.harness.interpreters import node_pythons
 
 
 class Cluster(cluster.Cluster):
@@ -28,6 +31,8 @@ class Cluster(cluster.Cluster):
 
     p2p = True
     """Early releases require separate peer ports."""
+    pythons: Sequence[str] = ()
+    """The nodes' interpreters, which the replicas of each group take in turn. By default, `node_pythons` decides."""
     _environment: dict[str, str] | None = None
 
     def __enter__(self) -> Self:
@@ -57,6 +62,20 @@ class Cluster(cluster.Cluster):
             os.environ.pop(name, None)
         if self.tls:
             os.environ.update(names)
+        if self._pythons() != [sys.executable]:  # Other interpreters need only MadKV's dependencies.
+            os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))
+
+    def _pythons(self) -> list[str]:
+        return list(self.pythons) or node_pythons()
+
+    def python(self, node: NodeId) -> str:
+        """Return the interpreter that runs a node."""
+        pythons = self._pythons()
+        return pythons[(node.replica or 0) % len(pythons)]
+
+    def program(self, node: NodeId) -> list[str]:
+        """Return the command that runs twistd for a node, on the node's interpreter."""
+        return [self.python(node), *super().program(node)[1:]]
 
     def start_all(self) -> None:
         """Start all nodes that are not running."""

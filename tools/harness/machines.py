@@ -77,9 +77,9 @@ class Machines(Cluster):
         return shlex.join(words)
 
     def command(self, node: NodeId) -> list[str]:
-        """Return a machine's start command for this interpreter."""
+        """Return a machine's start command, on the machine's interpreter."""
         files = certificates.options_of(self.certificates, CERTIFICATE) if self.tls else ()
-        return [sys.executable, "-m", "madkv.cli", *shlex.split(self.user_command(node))[1:], *files]
+        return [self.python(node), "-m", "madkv.cli", *shlex.split(self.user_command(node))[1:], *files]
 
     def processes(self, *machines: NodeId) -> list[psutil.Process]:
         """Return the running processes of these machines, or of all. Each parent precedes its children."""

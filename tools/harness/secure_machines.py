@@ -81,7 +81,7 @@ class SecureMachines(Machines):
         words = ["start", self.shape.address(node), "--dir", str(self.directory(node))]
         if not self.directory(node).exists():
             words += self._founding if node == self._host else self._invitation()
-        return [sys.executable, "-m", "madkv.cli", *words]
+        return [self.python(node), "-m", "madkv.cli", *words]
 
     def operate(self, *words: str) -> str:
         """Run an operator's command, and return its output. Raises ClusterError if it fails."""
