@@ -61,7 +61,7 @@ SCAN END
 STOP
 """
 
-_VARIANTS = "madkv-rf3-p5", "madkv-rf3-slow", "madkv-rf3-tls", "madkv-rf3-rights-tls"
+_VARIANTS = [f"madkv-rf3-{each}" for each in ("p5", "slow", "tls", "rights-tls", "pypy", "pypy-tls")]
 STORES = [system for system in SYSTEMS if system.name not in ("floor", *_VARIANTS)]
 """Systems with distinct line clients; MadKV's variants share one."""
 
