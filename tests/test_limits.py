@@ -170,7 +170,7 @@ QUOTED = {
         f"lags by more than {READY_LAG_ENTRIES_MAX:,} entries",
         f"Values are cached for up to {METRICS_SECONDS} s",
     ),
-    "operations": (f"lags by more than {TRANSFER_LAG_ENTRIES_MAX:,} entries",),
+    "maintenance": (f"lags by more than {TRANSFER_LAG_ENTRIES_MAX:,} entries",),
 }
 """Limits quoted on other pages."""
 
