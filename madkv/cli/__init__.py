@@ -51,7 +51,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run one subcommand, and return the exit status."""
     words = sys.argv[1:] if argv is None else argv
     is_for_keys = bool(words) and words[0] in key_commands.NAMES
-    top = _parser([client_commands]) if words and words[0] == "client" else _parser()  # keeps its start fast
+    # Scripts start the commands for keys and the line client very often, so only their own parsers are built.
+    is_line_client = bool(words) and words[0] == "client"
+    top = _parser([key_commands] if is_for_keys else [client_commands] if is_line_client else _DECLARATIONS)
     options, unknown = key_commands.parse(top, words) if is_for_keys else top.parse_known_args(words or ["help"])
     parser: argparse.ArgumentParser = options.parser
     if unknown:
@@ -126,5 +128,7 @@ def _run(options: argparse.Namespace) -> int:
     arguments = [getattr(options, name) for name in names] or [options]
     gc.disable()  # imports create little garbage, yet collection accounts for a tenth of the import time
     handler = getattr(import_module(f"madkv.{module}"), function)
+    if options.command in key_commands.NAMES and hasattr(gc, "freeze"):  # PyPy lacks it
+        gc.freeze()  # Later collections skip the modules, among them the one at exit.
     gc.enable()
     return int(handler(*arguments))
