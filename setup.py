@@ -78,9 +78,9 @@ setup(
     },
     install_requires=[
         "attrs>=23.2,<27",
-        "cryptography>=45.0.7,<52",
+        "cryptography>=45.0.7,<52; implementation_name != 'pypy' or implementation_version > '7.3.19'",
         # Later wheels need a function that this PyPy lacks.
-        "cryptography<47; implementation_name == 'pypy' and implementation_version <= '7.3.19'",
+        "cryptography>=45.0.7,<47; implementation_name == 'pypy' and implementation_version <= '7.3.19'",
         "lmdb>=3,<4",
         "sortedcontainers>=2.4,<3",
         "pyOpenSSL>=25.3,<27",
