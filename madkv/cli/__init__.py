@@ -78,6 +78,8 @@ def main(argv: Sequence[str] | None = None) -> int:
             parser.error("give either a server or the managers")
     if getattr(options, "secret", None) and not options.join:
         parser.error("--secret requires --join: copy the whole line that `madkv invite` printed")
+    if options.command == "certificates" and options.secret_file and not options.join:
+        parser.error("--secret-file requires --join, with the addresses of the store's machines")
     try:
         if options.command not in (*WITHOUT_TLS, "start"):
             _locate_store(options)
@@ -122,7 +124,7 @@ def _run(options: argparse.Namespace) -> int:
     if options.command == "certificates" and options.refresh is not None:
         options.handler = "pki.refresh:run"
     elif options.command == "certificates" and options.join:
-        options.handler = "machine.enrol:run"
+        options.handler = "machine.enrol_program:run"
     path, *names = options.handler.split()
     module, function = path.split(":")
     arguments = [getattr(options, name) for name in names] or [options]

@@ -88,6 +88,15 @@ def _start(commands: Commands) -> None:
         metavar="FILE",
         help="derive the store's CA from this secret, the same on each machine",
     )
+    command.add_argument(
+        "--program",
+        action="append",
+        default=[],
+        metavar="NAME,write=PREFIX,secret-file=FILE",
+        help="declare a program, whose instances get their certificate with the secret in FILE; write= and read= may "
+        "be repeated, and an empty prefix means all keys; the rights apply only if the program has none yet; may be "
+        "repeated",
+    )
     command.add_argument("--prepare", action="store_true", help="exit once the store is ready to run as a service")
     command.add_argument(
         "--alone", action="store_true", help="all other machines are lost: force a new cluster from this machine's data"
@@ -137,7 +146,7 @@ def _certificates(commands: Commands) -> None:
         "operate.invite:certificates",
         "create a CA, and issue certificates for the nodes and clients of a cluster",
         "The defaults suit a single server on this machine. With --join, it instead fetches the certificate of an "
-        "invited program, and with --refresh the newest CA.",
+        "invited or declared program, and with --refresh the newest CA.",
     )
     add_nodes(command, DEFAULT_ADDRESS)
     add_certificates(command, CERTIFICATES_DIRECTORY)
@@ -147,13 +156,22 @@ def _certificates(commands: Commands) -> None:
         metavar="NAME",
         help="with --ca: issue only this program's certificate, into a directory that suits MADKV_CERTIFICATES",
     )
-    either.add_argument("--join", metavar="HOST:PORT", help="request a program's certificate from that machine")
+    either.add_argument(
+        "--join", metavar="HOST:PORT", help="request a program's certificate from that machine, or from any of A,B,C"
+    )
     command.add_argument(
         "--refresh",
         metavar="HOST:PORT",
         help="make the program whose certificate is in --dir trust only that machine's newest CA",
     )
     _add_secret(command)
+    command.add_argument(
+        "--secret-file",
+        type=Path,
+        metavar="FILE",
+        help="with --join: the secret of a program that `madkv start --program` declares; waits for the store, and "
+        "may be run again",
+    )
 
 
 def _cluster(commands: Commands) -> None:

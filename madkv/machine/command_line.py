@@ -6,6 +6,7 @@ import socket
 from hashlib import sha256
 from pathlib import Path
 
+import attrs
 from twisted.internet.abstract import isIPAddress, isIPv6Address
 
 from madkv.errors import InvalidArgument, Rejected
@@ -43,7 +44,7 @@ def request_of(options: argparse.Namespace, record: MachineRecord | None) -> Req
     partitions, splits = _partitioning(options)
     with about("--http"):
         http = None if options.http is None else parse_http(options.http)
-    return Request(
+    request = Request(
         address,
         advertised(address),
         _bind(address[0], listen, may_be_unpublished=bool(peers)),
@@ -67,6 +68,11 @@ def request_of(options: argparse.Namespace, record: MachineRecord | None) -> Req
         log_format=options.log_format,
         log_level=options.log_level,
     )
+    if not options.program:
+        return request
+    from madkv.pki.declarations import read_declarations  # It needs `cryptography`.
+
+    return attrs.evolve(request, programs=read_declarations(options.program, options.secret_file))
 
 
 def _partitioning(options: argparse.Namespace) -> tuple[int | None, tuple[bytes, ...]]:

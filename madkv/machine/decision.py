@@ -6,6 +6,7 @@ store.
 """
 
 from enum import Enum, auto
+from typing import TYPE_CHECKING
 
 import attrs
 
@@ -17,6 +18,9 @@ from madkv.model.advice import REJOIN
 from madkv.raft.configuration import Configuration
 from madkv.storage.machine_record import MachineRecord, TLSMode
 from madkv.tls import TLSFiles
+
+if TYPE_CHECKING:  # at run time, `cryptography` is imported only if the store issues its own certificates
+    from madkv.pki.declarations import Declaration
 
 STARTING_SECONDS_MAX = 10.0
 """How long --join waits for a first response from the store."""
@@ -56,6 +60,7 @@ class Request:
     files: TLSFiles | None = None
     invitation: Secret | None = None
     shared_secret: Secret | None = None
+    programs: tuple["Declaration", ...] = ()
     http: Address | None = None
     partitions: int | None = None
     """The number of partitions that the store must have; None for any, which means 1 in a new store."""
@@ -196,6 +201,8 @@ def plan(request: Request, local: Local) -> Plan:
                 f"there is no store in {local.root}: add --new to create one, or --join to join an existing one"
             )
     source = _source(request, local)
+    if request.programs and source.mode is not TLSMode.MANAGED:
+        raise Rejected(_PROGRAMS_NEED_CA[source])
     # No wait is needed with a new CA, because no existing replica or client would trust this store.
     awaits_members = request.new and is_empty and not queried and source is not Source.NEW_CA
     return Plan(source, tuple(dict.fromkeys(queried)), awaits_members)
@@ -311,6 +318,10 @@ def _foreign_secret(request: Request, tls: str) -> str:
 
 
 _EXPOSED = "other machines can reach this address: pass a secret or --tls-ca to enable TLS, or --insecure"
+_PROGRAMS_NEED_CA = {
+    Source.NONE: "--program needs TLS, because a program is known by its certificate: pass --secure or --secret-file",
+    Source.PROVIDED: "--program needs a store that issues its own certificates: with --tls-ca, use `madkv allow`",
+}
 _TLS_CHOICES = (
     "Pass --secure for a new CA, an invitation or --secret-file for the store's CA, your own certificates, "
     "or --insecure to turn TLS off"

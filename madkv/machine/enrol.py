@@ -1,6 +1,5 @@
 """The client side of enrolment: a new machine or program redeems an invitation for its certificate."""
 
-import argparse
 import socket
 import time
 from contextlib import suppress
@@ -11,29 +10,27 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
-from madkv.client.certificates import DIRECTORY_VARIABLE
-from madkv.errors import InvalidArgument, MadKVError, Rejected
-from madkv.host.console import fail, say, tell
+from madkv.errors import Rejected
 from madkv.host.small_files import read_bytes
 from madkv.limits import ATTEMPT_SECONDS_MAX
 from madkv.machine.decision import STARTING_SECONDS_MAX
-from madkv.model.addresses import Address, parse_addresses, show_address
+from madkv.model.addresses import Address, show_address
 from madkv.pki.authority import CA, DEFAULT_CLIENT, EPOCH, FOREVER, files, has_signed
 from madkv.pki.invitations import Secret, fingerprint
-from madkv.pki.machine_certificates import begin, own_key
+from madkv.pki.machine_certificates import own_key
 from madkv.pki.refresh import ask_machine, refresh
-from madkv.rpc.tls_context import fetch_chain
+from madkv.rpc.unverified import fetch_chain
 from madkv.storage.directory import write_durably
 from madkv.wire import codec
 
 POLL_SECONDS = 0.2
 
 
-def redeem(staging: Path, address: Address, secret: str, *, is_machine: bool) -> None:
+def redeem(staging: Path, address: Address, secret: str, *, is_machine: bool) -> list[x509.Certificate]:
     """Redeem an invitation at the machine that issued it, into a staging directory.
 
     A machine receives the CA key, and a program its certificate. A retry in the same directory reuses the same key, so
-    the invitation remains valid for it. Raises MadKVError and OSError.
+    the invitation remains valid for it. Return the machine's chain. Raises MadKVError and OSError.
     """
     invitation, mine = Secret.read(secret), files(staging, DEFAULT_CLIENT)
     write_self_signed(staging)
@@ -53,6 +50,7 @@ def redeem(staging: Path, address: Address, secret: str, *, is_machine: bool) ->
     path.chmod(0o600)
     if not is_machine and (authority != chain[-1] or not has_signed(authority, authority)):
         refresh(staging, address)  # The store has replaced its CA, before or since the invitation.
+    return chain
 
 
 def release(staging: Path, address: Address, secret: str) -> None:
@@ -77,30 +75,6 @@ def wait_for(address: Address) -> None:
         if time.monotonic() >= deadline:
             raise Rejected(f"no response from {show_address(address)}: start the store there first")
         time.sleep(POLL_SECONDS)  # There is no notification when another process starts listening.
-
-
-def run(options: argparse.Namespace) -> int:
-    """Run `madkv certificates --join`, and return the exit status."""
-    try:
-        if not options.secret:
-            raise InvalidArgument("--join requires --secret: copy the whole line that `madkv invite` printed")
-        if options.dir.exists():
-            raise Rejected(f"{options.dir} already exists and will not be overwritten: choose another directory")
-        (*others, last), staging = parse_addresses(options.join), begin(options.dir)
-        Secret.read(options.secret)  # A malformed one fails once.
-        for address in others:  # Only the machine that issued the invitation knows it.
-            try:
-                redeem(staging, address, options.secret, is_machine=False)
-                break
-            except (MadKVError, OSError) as error:
-                tell(f"trying the next address, since {show_address(address)} failed: {error}")
-        else:
-            redeem(staging, last, options.secret, is_machine=False)
-        staging.rename(options.dir)
-    except (MadKVError, OSError) as error:
-        return fail("certificates", error, 1)
-    say(f"the certificate is in {options.dir}; programs find it by {DIRECTORY_VARIABLE}={options.dir.absolute()}")
-    return 0
 
 
 def write_self_signed(directory: Path) -> None:

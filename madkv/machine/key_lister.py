@@ -1,5 +1,9 @@
-"""Lists the keys that `madkv certificates --ca` has left for this machine; see `madkv.pki.unlisted_keys`."""
+"""Lists the keys of declared programs, and those that `madkv certificates --ca` has left for this machine.
 
+See `madkv.operate.declare` and `madkv.pki.unlisted_keys`.
+"""
+
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -9,10 +13,13 @@ from twisted.internet.interfaces import IDelayedCall
 from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
 
-from madkv.errors import MadKVError, Rejected
+from madkv.errors import MadKVError, Rejected, Unauthorized
+from madkv.operate.access import describe
+from madkv.operate.declare import declare
 from madkv.operate.rights import WAIT_SECONDS_MAX, admit
 from madkv.pki import unlisted_keys
 from madkv.pki.authority import DIRECTORY
+from madkv.pki.declarations import Declaration
 from madkv.rpc.log_throttle import TransientFailureLog
 
 POLL_SECONDS = 5.0
@@ -24,10 +31,11 @@ class KeyLister(Service):
 
     log = Logger()
 
-    def __init__(self, reactor: Any, root: Path) -> None:
+    def __init__(self, reactor: Any, root: Path, programs: Sequence[Declaration]) -> None:
         """`root` is the machine's data directory."""
         self._reactor = reactor
         self._root = root
+        self._undeclared = list(programs)
         self._failures = TransientFailureLog(reactor, self.log)
         self._next: IDelayedCall | None = None
 
@@ -39,15 +47,31 @@ class KeyLister(Service):
 
     async def list_keys(self) -> None:
         """Try once to list all keys in every partition, and schedule the next attempt."""
+        what = "a certificate of `madkv certificates --ca`"
         try:
             for path in unlisted_keys.paths(self._root / DIRECTORY):
                 if self.running:
                     await deferToThreadPool(self._reactor, self._reactor.getThreadPool(), self._list, path)
+            while self.running and self._undeclared:
+                what = f"program {self._undeclared[0].name}"
+                await self._declare(self._undeclared[0])
+                del self._undeclared[0]
             self._failures.recovered()
         except (MadKVError, OSError) as error:
-            self._failures.emit(None, f"cannot list a certificate of `madkv certificates --ca` yet: {error}")
+            self._failures.emit(None, f"cannot list {what} yet: {error}")
         if self.running:
             self._next = self._reactor.callLater(POLL_SECONDS, lambda: Deferred.fromCoroutine(self.list_keys()))
+
+    async def _declare(self, program: Declaration) -> None:
+        pool = self._reactor.getThreadPool()
+        try:
+            row = await deferToThreadPool(self._reactor, pool, declare, self._root, program, WAIT_SECONDS_MAX)
+        except Unauthorized as refusal:
+            self.log.warn("--program {name} has no effect: {why}", name=program.name, why=str(refusal))
+            return
+        if (row.read, row.write) != (program.rights.read, program.rights.write):
+            line = "{rights}, unlike its --program: only `madkv allow` changes the rights of an existing program"
+            self.log.warn(line, rights=describe(program.name, row))
 
     def _list(self, path: Path) -> None:
         try:

@@ -129,7 +129,8 @@ class StagedCertificates:
     def serve(self, process: Process, nodes: list[str], file: RecordFile) -> OwnCA:
         """Add the services that renew the certificate of these nodes and that follow changes of the store's CA."""
         own = MachineCertificates(self._directory, self._hosts)
-        issuer = _Issuer(own, self._directory, nodes, enrol_factory=EnrolmentFactory(process.reactor, self._directory))
+        enrolment = EnrolmentFactory(process.reactor, self._directory, self._request.programs)
+        issuer = _Issuer(own, self._directory, nodes, enrol_factory=enrolment)
         Renewal(process).setServiceParent(process)
         keeper = CAKeeper(process, self._directory, lambda: file.record.peers.values())
         keeper.setServiceParent(process)

@@ -42,7 +42,7 @@ def run(options: argparse.Namespace) -> int:
             if machine.file.record.tls is TLSMode.MANAGED:
                 from madkv.machine.key_lister import KeyLister  # It needs `cryptography`.
 
-                (lister := KeyLister(reactor, options.dir)).setServiceParent(process)
+                (lister := KeyLister(reactor, options.dir, machine.request.programs)).setServiceParent(process)
                 await lister.list_keys()  # A script may start its programs as soon as it sees the next line.
             if not process.running:
                 return

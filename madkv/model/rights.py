@@ -24,6 +24,8 @@ AUTHORITIES_MAX = 64
 MACHINES_FILE = "machines.json"
 """A machine's copy of the table without its programs, beside its certificate."""
 _PROGRAM = f"{SCHEME}{CLIENT}/"
+_DECLARED = "declared:"
+"""The encoded table has `Table.declared` as rows without rights, under this prefix, which every release preserves."""
 
 
 def key_hash(public_key: bytes) -> bytes:
@@ -161,6 +163,8 @@ class Table:
     """The certificates of all CAs in DER, oldest first, if there are several (`madkv.pki.rotation`)."""
     authority: bytes = b""
     """The `key_hash` of the newest CA; empty until the CA is first replaced."""
+    declared: Mapping[str, bytes] = attrs.field(factory=dict)
+    """The programs that a machine has ever declared, each with the hash of the key that its secret yields."""
 
     def admits(self, identity: Identity) -> bool:
         """Return whether a node's or operator's certificate counts.
@@ -210,6 +214,11 @@ class Table:
         """Return the names of the revoked programs."""
         return [name for name, row in self.programs.items() if row.is_revoked]
 
+    @property
+    def prunable(self) -> list[str]:
+        """Return the revoked programs whose rows may be deleted. That of a declared program must stay."""
+        return [name for name in self.revoked if name not in self.declared]
+
     def without(self, names: Iterable[str]) -> "Table":
         """Return the table without the rows of these programs."""
         deleted = set(names)
@@ -222,7 +231,7 @@ class Table:
 
     def why_full(self) -> str:
         """Return the message for a full table: what fills it, and which commands make room."""
-        others, bare = self.without(revoked := self.revoked), self.without(self.programs)
+        others, bare = self.without(revoked := self.prunable), self.without(self.programs)
         parts = (
             (others.free_bytes - self.free_bytes, f"revoked programs ({len(revoked):,})"),
             (bare.free_bytes - others.free_bytes, f"programs with rights ({len(others.programs):,})"),
@@ -250,8 +259,9 @@ class Table:
         return data
 
     def _json(self) -> bytes:
-        fields = attrs.asdict(self, recurse=False) | {
-            "programs": {name: _row_json(row) for name, row in self.programs.items()},
+        marks = {_DECLARED + name: Row(keys=frozenset([key])) for name, key in self.declared.items()}
+        fields = attrs.asdict(self, recurse=False, filter=lambda field, _: field.name != "declared") | {
+            "programs": {name: _row_json(row) for name, row in {**marks, **self.programs}.items()},
             "machines": {key.hex(): label for key, label in self.machines.items()},
             "removed": [*map(bytes.hex, self.removed)],
             "certificates": [*map(bytes.hex, self.certificates)],
@@ -275,6 +285,11 @@ class Table:
                 )
                 for name, (read, write, keys, revocations) in fields["programs"].items()
             }
+            declared = {
+                name.removeprefix(_DECLARED): min(programs.pop(name).keys)
+                for name, row in list(programs.items())
+                if name.startswith(_DECLARED) and len(row.keys) == 1 and row == Row(keys=row.keys)
+            }
             table = cls(
                 int(fields["version"]),
                 bool(fields["is_closed"]),
@@ -284,6 +299,7 @@ class Table:
                 tuple(map(bytes.fromhex, fields["removed"])),
                 tuple(map(bytes.fromhex, fields["certificates"])),
                 bytes.fromhex(fields["authority"]),
+                declared,
             )
             if table.encode() != data or not 0 <= table.version < 1 << 63:
                 raise ValueError("it is not in canonical form")

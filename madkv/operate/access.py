@@ -164,11 +164,13 @@ def _prune(admin: AdminClient, has_own_ca: bool, names: Sequence[str]) -> Table:
         machines = machines_in(admin.survey().statuses) if has_own_ca else {}
         if has_own_ca and not machines:
             raise ClusterUnreachable("no manager leads: see `madkv status`")
-        deleted = set(names or table.revoked)
+        deleted = set(names or table.prunable)
         return pruned(table, deleted, machines.values())
 
     table = rights.change(admin, edit)
     tell(f"rows deleted: {len(deleted):,}")
+    if not names and table.revoked:
+        tell(f"the revoked rows of declared programs stay, to keep their secrets void: {', '.join(table.revoked)}")
     return table
 
 
@@ -266,6 +268,8 @@ def _lines(current: Current, connected: Connected, authorities: Sequence[str] = 
     lines = [_policy(current), f"operators and nodes may do everything, with any certificate of {signer}"]
     if len(cells) > 1:
         lines += ["  ".join(map(str.ljust, each, widths)).rstrip() for each in cells]
+    if table.declared:
+        lines.append(f"declared with `madkv start --program`: {', '.join(sorted(table.declared))}")
     if table.machines and current.has_own_ca:
         lines.append(f"machines with a listed certificate: {', '.join(sorted(set(table.machines.values())))}")
     if authorities:

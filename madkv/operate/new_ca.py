@@ -48,7 +48,11 @@ def new_ca(managers: str, secret_file: Path | None) -> int:
         from madkv.pki.machine_certificates import derive_authority, read_shared_secret
 
         key = None if secret_file is None else private_pem(derive_authority(read_shared_secret(secret_file))[1])
-        table, machines = replace_ca(AdminClient(managers), key=key)
+        admin = AdminClient(managers)
+        if secret_file is not None:
+            _check_not_of_a_program(secret_file, rights.read(admin).table)
+        table, machines = replace_ca(admin, key=key)
+        warn_of_declared(table)
         await_machines(machines, table)
         if key is not None:
             tell("once every machine has caught up, put the new secret into its --secret-file; none needs a restart")
@@ -57,9 +61,26 @@ def new_ca(managers: str, secret_file: Path | None) -> int:
     return run("new-ca", work)
 
 
+def _check_not_of_a_program(secret_file: Path, table: Table) -> None:
+    """Raise Rejected if a declared program has this secret, since it could then derive the CA."""
+    from madkv.pki.declarations import ProgramSecret, secret_in
+
+    if table.declared and ProgramSecret.derive(secret_in(secret_file)).key_hash in table.declared.values():
+        raise Rejected(f"{secret_file} has the secret of a declared program: the store needs one of its own")
+
+
 def announcement(table: Table) -> str:
     """Return what an operator must know after a change of the CA."""
     return f"the new CA is {table.authority.hex()}; run `madkv certificates --refresh HOST:PORT` at each program"
+
+
+def warn_of_declared(table: Table, shut_out: str = "a machine that is shut out") -> None:
+    """Tell the operator that a new CA does not void the secrets of declared programs."""
+    if names := sorted(table.declared.keys() - table.revoked):
+        tell(
+            f"warning: {shut_out} knows the secrets of the declared programs ({', '.join(names)}), so they need new "
+            "ones: declare each under a new name with a new secret, switch its instances over, and revoke the old name"
+        )
 
 
 def machines_in(statuses: Statuses, without_disk: bytes = b"") -> Machines:
@@ -96,10 +117,10 @@ def _with_room(table: Table, machines: Machines, spare_bytes: int = 0) -> Table:
     """Return the table, without its revoked rows if it needs their room. Raises CAKept, or Rejected if it is full."""
     if table.free_bytes >= spare_bytes:
         return table
-    if (smallest := table.without(table.revoked)).free_bytes < spare_bytes:
+    if (smallest := table.without(table.prunable)).free_bytes < spare_bytes:
         raise Rejected(smallest.why_full())
     try:
-        return pruned(table, table.revoked, machines.values())
+        return pruned(table, table.prunable, machines.values())
     except InvitationsKept as error:  # This must not block a removal: of two lost machines, neither could go first.
         raise CAKept(f"the rights table has no room for a new CA: {error}, and then run `madkv new-ca`") from None
 

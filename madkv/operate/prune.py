@@ -29,6 +29,8 @@ def pruned(table: Table, names: Collection[str], machines: Collection[str]) -> T
         raise Rejected("this store is open, so a program without a row may do everything: run `madkv access --close`")
     if others := set(names).difference(table.revoked):
         raise Rejected(f"{min(others)} is not a revoked program: see `madkv access`")
+    if declared := set(names).intersection(table.declared):
+        raise Rejected(f"{min(declared)} was declared with `madkv start --program`, so its revoked row must stay")
     for address in machines if names else ():
         _void_invitations(address, names)
     return table.without(names)

@@ -12,8 +12,9 @@ from madkv.host.console import Progress, run, tell
 from madkv.model.addresses import parse_address, parse_addresses, show_address
 from madkv.model.node_id import NodeId, parse_node
 from madkv.model.partitions import MANAGERS
+from madkv.operate import rights
 from madkv.operate.admin_client import LEADERLESS_SECONDS_MAX, POLL_SECONDS, AdminClient
-from madkv.operate.new_ca import CAKept, announcement, await_machines, replace_ca
+from madkv.operate.new_ca import CAKept, announcement, await_machines, replace_ca, warn_of_declared
 from madkv.status.health import Statuses, group_of, leader_of, slot_state, slots_of, why_needed
 from madkv.status.machines import is_partitioned, machines_of, spare_machines, with_outages
 from madkv.status.query import ask_status
@@ -69,9 +70,10 @@ def _commit(admin: AdminClient, gone: str, disk: bytes) -> bool:
         try:
             table, staying = replace_ca(admin, disk=disk)
         except CAKept as error:
-            why = str(error)
+            why, table = str(error), rights.read(admin).table
         else:
             tell(f"{gone} is being shut out: {announcement(table)}")
+            warn_of_declared(table, gone)
             if await_machines(staying, table, gone):
                 return True
             deadline = time.monotonic() + LEADERLESS_SECONDS_MAX
@@ -81,6 +83,7 @@ def _commit(admin: AdminClient, gone: str, disk: bytes) -> bool:
     admin.call(MANAGERS, codec.REMOVE, field(b"disk", disk))
     if why:
         tell(f"warning: {gone} still has access to all data, because {why}")
+        warn_of_declared(table, gone)
     return True
 
 

@@ -39,7 +39,8 @@ def to_json(table: Table, authorities: Sequence[str]) -> dict[str, Any]:
     }
     machines = {key.hex(): label for key, label in sorted(table.machines.items())}
     facts = {"version": table.version, "closed": table.is_closed, "lists_keys": table.lists_keys}
-    return facts | {"programs": programs, "machines": machines, "cas": list(authorities)}
+    declared = {name: key.hex() for name, key in sorted(table.declared.items())}
+    return facts | {"programs": programs, "declared": declared, "machines": machines, "cas": list(authorities)}
 
 
 def _of_type(kind: type, value: Any) -> Any:
@@ -54,6 +55,12 @@ def _prefixes(listed: Any) -> tuple[bytes, ...]:
         each.encode() if isinstance(each, str) else b64decode(_of_type(dict, each)["base64"], validate=True)
         for each in _of_type(list, listed)
     )
+
+
+def _key(text: Any) -> bytes:
+    if len(key := bytes.fromhex(text)) != HASH_BYTES:
+        raise ValueError("the key of a declared program is invalid")
+    return key
 
 
 def _row(fields: Any) -> Row:
@@ -76,7 +83,8 @@ def read(path: Path) -> tuple[Table, list[str]]:
         facts = _of_type(dict, json.loads(text))
         programs = {check_name(name): _row(row) for name, row in _of_type(dict, facts["programs"]).items()}
         authorities = [_of_type(str, each) for each in _of_type(list, facts.get("cas", []))]
-        return Table(is_closed=_of_type(bool, facts["closed"]), programs=programs), authorities
+        declared = {check_name(name): _key(key) for name, key in _of_type(dict, facts.get("declared", {})).items()}
+        return Table(is_closed=_of_type(bool, facts["closed"]), programs=programs, declared=declared), authorities
     except (ValueError, TypeError, KeyError, RecursionError, InvalidArgument) as error:
         why = f"{error} is missing" if isinstance(error, KeyError) else error
         raise InvalidArgument(f"{path} is not the output of `madkv access --json`: {why}") from None
@@ -87,8 +95,15 @@ def merged(saved: Table, table: Table) -> Table:
 
     A store without rows also takes over whether the saved one was closed. Otherwise that is left to `--close`.
     """
-    programs = dict(table.programs)
+    programs, declared = dict(table.programs), {**saved.declared, **table.declared}
     for name, row in saved.programs.items():
-        if row.revocations >= programs.get(name, row).revocations:
+        current = programs.get(name, row)
+        if row.revocations >= current.revocations:
             programs[name] = row
-    return attrs.evolve(table, programs=programs, is_closed=table.is_closed if table.programs else saved.is_closed)
+            if name in saved.declared:
+                declared[name] = saved.declared[name]
+            elif row.revocations == current.revocations and not row.is_revoked and declared.get(name) in current.keys:
+                # The copy predates the declaration, which lists its key only once.
+                programs[name] = attrs.evolve(row, keys=row.keys | {declared[name]})
+    is_closed = table.is_closed if table.programs else saved.is_closed
+    return attrs.evolve(table, programs=programs, declared=declared, is_closed=is_closed)

@@ -34,6 +34,7 @@ SECONDS_MAX = 3600
 KEPT_SECONDS = 7 * 86_400
 """How long an invitation's file is retained, so that a rejection can give the precise reason."""
 INVITATIONS = "invitations"
+ALREADY_USED = "this invitation has already been used"
 _ROW_PENDING = ".row"
 _PASSWORD_BYTES = 16
 _SECRET = re.compile(r"1([\w-]{64})", re.ASCII)
@@ -133,7 +134,7 @@ def use(certificates: Path, password: bytes, key: bytes, *, is_machine: bool) ->
         raise Rejected(f"this machine did not issue this invitation, or it is void: {_NEW}") from None
     key_hash = sha256(key).hexdigest()
     if invitation.key not in ("", key_hash):
-        raise Rejected(f"this invitation has already been used: {_NEW}")
+        raise Rejected(f"{ALREADY_USED}: {_NEW}")
     if invitation.ends < time.time():
         raise Rejected(f"this invitation has expired: {_NEW}")
     if is_machine is bool(invitation.program):

@@ -18,7 +18,7 @@ from madkv.limits import ATTEMPT_SECONDS_MAX
 from madkv.model.addresses import Address, parse_addresses, show_address
 from madkv.pki.authority import CA, DEFAULT_CLIENT, DIRECTORY, files, has_signed
 from madkv.pki.rotation import hash_of
-from madkv.rpc.tls_context import fetch_chain
+from madkv.rpc.unverified import fetch_chain
 from madkv.storage.directory import write_durably
 from madkv.tls import TLSFiles, read_pem
 from madkv.wire import codec

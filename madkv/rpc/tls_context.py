@@ -1,6 +1,5 @@
 """Loading of PEM files and verification of remote certificates, for the daemons and the Twisted client."""
 
-import socket
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
@@ -23,12 +22,11 @@ from twisted.internet.abstract import isIPAddress, isIPv6Address
 from twisted.internet.ssl import Certificate as TrustedCertificate
 from twisted.internet.ssl import CertificateOptions, TLSVersion, trustRootFromCertificates
 
-from madkv.errors import InvalidArgument, TLSError
-from madkv.limits import CONNECT_SECONDS_MAX
-from madkv.model.addresses import Address, ascii_host
+from madkv.errors import InvalidArgument
+from madkv.model.addresses import ascii_host
 from madkv.model.roles import holder, identities_among, name_of, role_mismatch
 from madkv.rpc.alternative_names import DNS, IP, URI, alternative_names, texts
-from madkv.tls import NO_TLS, TLSFiles, certificate_error, explain, read_pem
+from madkv.tls import TLSFiles, certificate_error, read_pem
 
 _HANDSHAKE_BYTES_MAX = 1 << 20
 _REFUSALS = (ValueError, TypeError, UnsupportedAlgorithm, SSL.Error, crypto.Error)
@@ -153,11 +151,8 @@ def _accepted_chain(context: SSL.Context, files: TLSFiles) -> list[x509.Certific
     return [each.to_cryptography() for each in client.get_verified_chain() or ()]
 
 
-def fetch_chain(address: Address, files: TLSFiles) -> list[x509.Certificate]:
-    """Return the certificates that the node at an address presents, its own first, without verifying them.
-
-    Only our own certificate is sent. Raises InvalidArgument, OSError and TLSError.
-    """
+def unverifying_context(files: TLSFiles) -> SSL.Context:
+    """Return a context that presents our certificate, and accepts any. Raises InvalidArgument."""
     context = SSL.Context(SSL.TLS_METHOD)
     context.set_min_proto_version(SSL.TLS1_3_VERSION)
     _certificates("tls-cert", files.certificate)  # These give better messages than OpenSSL, and bound the files' size.
@@ -167,24 +162,7 @@ def fetch_chain(address: Address, files: TLSFiles) -> list[x509.Certificate]:
         context.use_privatekey_file(files.key)
     except SSL.Error as error:
         raise InvalidArgument(f"{files.certificate} and its key cannot be used: {reason_of(error)}") from None
-    connection = SSL.Connection(context, None)
-    connection.set_connect_state()
-    with socket.create_connection(address, CONNECT_SECONDS_MAX) as sock:
-        while True:
-            try:
-                connection.do_handshake()
-                break
-            except SSL.WantReadError:
-                sock.sendall(connection.bio_read(_HANDSHAKE_BYTES_MAX))
-            except SSL.Error as error:
-                raise TLSError(explain(reason_of(error))) from None
-            if not (received := sock.recv(_HANDSHAKE_BYTES_MAX)):
-                raise TLSError(NO_TLS)
-            connection.bio_write(received)
-        sock.sendall(connection.bio_read(_HANDSHAKE_BYTES_MAX))
-    chain = connection.get_peer_cert_chain()
-    assert chain, "a TLS server always presents a certificate"
-    return [each.to_cryptography() for each in chain]
+    return context
 
 
 def reason_of(error: BaseException) -> str:

@@ -374,6 +374,16 @@ class Certify(amp.Command):
     arguments, response, errors = declare("password, machine: Boolean, release: Boolean? -> pem", errors.Rejected)
 
 
+class Enrol(amp.Command):
+    """For any machine that declares a program: issue its certificate. See `madkv.pki.declarations`.
+
+    The caller presents a self-signed certificate, as for `Certify`. Each `proof` shows that its sender knows the
+    program's secret.
+    """
+
+    arguments, response, errors = declare("proof -> pem, ca, proof", errors.Rejected)
+
+
 class Remove(amp.Command):
     """For managers: permanently remove a machine from the cluster. `disk` is the disk id of any of its nodes.
 

@@ -251,6 +251,7 @@ VARIANTS = {
     r" --help$": Invocation(),
     r"^madkv start --tls-ca": until("serving on", before="madkv certificates"),
     r"^madkv shell --tls-ca": Invocation(script=f"madkv certificates\n{TLS_STORE}\n{{command}} <<<'get k'"),
+    r"^madkv start --secure --program": until("serving on", before="printf %064d 1 >web.secret"),
     r"^madkv start --secure": until("serving on", before=f"{STOPPED_STORE}\nrm -r madkv-data/tls"),
     r"^madkv start --alone": until("serving on", before=TWO_STOPPED_MACHINES),
     r"^madkv new-ca --secret-file": Invocation(script=f"{STORE_FROM_A_SECRET}\nprintf %064d 2 >{{last}}\n{{command}}"),

@@ -4,6 +4,7 @@ from tools.mutations.lists import access, spreading
 from tools.mutations.lists.addresses import MUTATIONS as ADDRESSES
 from tools.mutations.lists.clients import MUTATIONS as CLIENTS
 from tools.mutations.lists.coordination import MUTATIONS as COORDINATION
+from tools.mutations.lists.declarations import MUTATIONS as DECLARATIONS
 from tools.mutations.lists.disk_space import MUTATIONS as DISK_SPACE
 from tools.mutations.lists.expiry import MUTATIONS as EXPIRY
 from tools.mutations.lists.failover import MUTATIONS as FAILOVER
@@ -147,6 +148,12 @@ LISTS = (
         "madkv",
         INVITATIONS,
         (tests("tests/machine/test_decision.py"), tests("tests/machine/test_invitations.py")),
+    ),
+    MutationSuite(
+        "declarations",
+        "madkv",
+        DECLARATIONS,
+        (tests("tests/machine/test_declarations.py"), tests("tests/e2e/test_declared_programs.py")),
     ),
     MutationSuite(
         "rights table",

@@ -1,0 +1,140 @@
+"""Declared programs, without a store: the option, the secret, and what a declaration does to the rights table."""
+
+import codecs
+import json
+from pathlib import Path
+
+import pytest
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from madkv.errors import InvalidArgument, Rejected
+from madkv.model.rights import Row, Table
+from madkv.operate import rights, rights_file
+from madkv.operate.declare import declared, refusal
+from madkv.operate.prune import pruned
+from madkv.pki.declarations import MACHINE, PROGRAM, ProgramSecret, read_declarations, read_secret
+
+SECRET = "0123456789abcdef" * 4
+KEY, OTHER_KEY = b"k" * 16, b"o" * 16
+WEB, WIDER = Row(write=(b"web/",)), Row(write=(b"",))
+CLOSED = Table(is_closed=True, lists_keys=True)
+WITH_WEB = declared("web", WEB, KEY, CLOSED)
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        f"{SECRET}\n".encode(),
+        f" {SECRET}\r\n\r\n".encode(),
+        f"{SECRET[:40]}\r\n{SECRET[40:]}\r\n".encode(),
+        f"{SECRET}\r\n".encode("utf-8-sig"),
+        f"{SECRET}\r\n".encode("utf-16"),
+    ],
+)
+def test_a_secret_is_the_same_however_it_was_saved(tmp_path: Path, data: bytes) -> None:
+    (tmp_path / "secret").write_bytes(data)
+    assert read_secret(tmp_path / "secret") == SECRET
+
+
+def test_the_key_of_a_secret_never_changes() -> None:
+    assert ProgramSecret.derive(SECRET).key_hash.hex() == "fbcc14edd00e359cc2f998a32b806b3c"
+
+
+def test_a_proof_holds_only_for_its_secret_its_role_and_all_three_keys() -> None:
+    secret = ProgramSecret.derive(SECRET)
+    other, *keys = (ec.generate_private_key(ec.SECP256R1()).public_key() for _ in range(4))
+    proof = secret.proof(PROGRAM, keys)
+    assert secret.is_proved(proof, PROGRAM, keys)
+    assert not ProgramSecret.derive(SECRET + "0").is_proved(proof, PROGRAM, keys)
+    assert not secret.is_proved(proof, MACHINE, keys)
+    assert not any(secret.is_proved(part, PROGRAM, keys) for part in (b"", proof[:-1]))
+    for place in range(3):
+        assert not secret.is_proved(proof, PROGRAM, [*keys[:place], other, *keys[place + 1 :]])
+
+
+def test_a_declaration_has_several_prefixes_or_an_empty_one(tmp_path: Path) -> None:
+    (tmp_path / "a").write_text(SECRET)
+    (tmp_path / "b").write_bytes(bytes(range(128, 200)))
+    options = [f"web,write=w/,read=a=b,write=v/, secret-file={tmp_path}/a", f"backup,read=,secret-file={tmp_path}/b"]
+    assert [(each.name, each.rights) for each in read_declarations(options, None)] == [
+        ("web", Row((b"a=b",), (b"v/", b"w/"))),
+        ("backup", Row((b"",), ())),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("options", "why"),
+    [
+        ("web,secret-file=a", "--program web: it needs read=PREFIX or write=PREFIX"),
+        ("web,write=web/", "it needs one secret-file"),
+        ("web,write=web/,secret-file=a,secret-file=b", "it needs one secret-file"),
+        ("web,write=a,b,secret-file=a", "'b' is not understood.*no comma in a prefix"),
+        (f"web,write=,secret={SECRET}", "^[^0]*'secret=' is not understood[^0]*$"),
+        ("write=web/,secret-file=a", "is not a name"),
+        ("web,write=,secret-file=missing", "cannot read the secret.*missing"),
+        ("web,write=,secret-file=short", "short must contain 32 to 4096 random characters"),
+        ("web,write=,secret-file=/dev/zero", "larger than"),
+        ("web,write=,secret-file=a web,read=,secret-file=short", "declared twice"),
+        ("web,write=,secret-file=a api,read=,secret-file=copy", "the same secret as program web"),
+        ("web,write=,secret-file=store_copy", "the same secret as the store"),
+    ],
+)
+def test_a_wrong_declaration_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: str, why: str):
+    monkeypatch.chdir(tmp_path)
+    for name, text in {
+        "a": SECRET,
+        "copy": f"{SECRET}\n",
+        "short": f"{SECRET[:31]}\r\n",
+        "store_copy": "s" * 32,
+    }.items():
+        Path(name).write_text(text)
+    Path("store").write_bytes(codecs.BOM_UTF8 + b"s" * 32)
+    with pytest.raises(InvalidArgument, match=why):
+        read_declarations(options.split(), Path("store"))
+
+
+def test_a_declaration_creates_a_missing_row_and_keeps_the_rights_of_an_existing_one() -> None:
+    assert WITH_WEB.programs == {"web": Row(write=(b"web/",), keys=frozenset([KEY]))}
+    invited = declared("web", WIDER, KEY, rights.allowed("web", WEB, [OTHER_KEY], CLOSED))
+    assert invited.programs == {"web": Row(write=(b"web/",), keys=frozenset([KEY, OTHER_KEY]))}
+    assert refusal("web", KEY, WITH_WEB) == refusal("web", KEY, invited) == ""
+
+
+def test_no_declaration_undoes_a_revocation() -> None:
+    revoked = rights.revoked("web", WITH_WEB)
+    for table in (revoked, rights.allowed("web", WEB, [], revoked), rights.without_keys("web", [KEY], WITH_WEB)):
+        assert declared("web", WEB, KEY, table) == declared("renamed", WEB, KEY, table) == table
+        assert "was revoked" in refusal("web", KEY, table)
+        assert "has the secret with which web was declared" in refusal("renamed", KEY, table)
+    early = declared("web", WEB, KEY, rights.revoked("web", Table(lists_keys=True)))
+    assert early.programs["web"] == Row(revocations=1) and early.prunable == []
+
+
+def test_the_first_of_two_secrets_for_a_name_counts() -> None:
+    assert declared("web", WEB, OTHER_KEY, WITH_WEB) == WITH_WEB
+    assert "first declared with another secret" in refusal("web", OTHER_KEY, WITH_WEB)
+
+
+def test_the_row_of_a_declared_program_is_not_deleted() -> None:
+    table = rights.revoked("web", rights.revoked("invited", rights.allowed("invited", WEB, [], WITH_WEB)))
+    assert pruned(table, table.prunable, []).revoked == ["web"]
+    with pytest.raises(Rejected, match="web was declared"):
+        pruned(table, ["web"], [])
+
+
+def test_declarations_are_encoded_as_ordinary_rows_without_rights() -> None:
+    table = rights.revoked("declared:odd", rights.allowed("declared:odd", WEB, [KEY], WITH_WEB))
+    assert Table.decode(table.encode()) == table
+    fields = json.loads(table.encode())
+    assert "declared" not in fields and fields["programs"]["declared:web"] == [[], [], [KEY.hex()], 0]
+
+
+def test_loading_saved_rights_restores_revocations_and_keeps_later_declarations(tmp_path: Path) -> None:
+    def loaded(saved: Table, table: Table) -> Table:
+        (tmp_path / "rights.json").write_text(json.dumps(rights_file.to_json(saved, [])))
+        return rights_file.merged(rights_file.read(tmp_path / "rights.json")[0], table)
+
+    revoked, earlier = rights.revoked("web", WITH_WEB), rights.allowed("web", WEB, [], CLOSED)
+    assert loaded(revoked, WITH_WEB) == loaded(revoked, CLOSED) == loaded(WITH_WEB, revoked) == revoked
+    assert loaded(earlier, WITH_WEB) == WITH_WEB
+    assert loaded(earlier, revoked) == revoked

@@ -1,0 +1,34 @@
+"""Mutations of how declared programs enrol, and of what their declarations do to the rights table."""
+
+from tools.mutations.mutation import Mutation
+
+MUTATIONS: list[Mutation] = [
+    ("a proof without its role", "pki/declarations.py", [('role + b"".join(', 'b"".join(')]),
+    ("a proof of the CA alone", "pki/declarations.py", [("for each in keys)", "for each in keys[2:])")]),
+    ("one secret for two programs", "pki/declarations.py", [('        holders[text] = f"program {name}"\n', "")]),
+    (
+        "a revoked key listed again",
+        "operate/declare.py",
+        [("if name in table.declared or key in table.declared.values():", "if False:")],
+    ),
+    (
+        "a declaration that replaces rights",
+        "operate/declare.py",
+        [("rights.allowed(name, row, [key], table)", "rights.allowed(name, given, [key], table)")],
+    ),
+    (
+        "a declared row deleted",
+        "operate/prune.py",
+        [("if declared := set(names).intersection(table.declared):", "if declared := set():")],
+    ),
+    (
+        "a machine that need not prove itself",
+        "machine/enrol_program.py",
+        [("if not secret.is_proved(proof, MACHINE, (mine, theirs, authority.public_key())):", "if False:")],
+    ),
+    (
+        "a program that need not prove itself",
+        "machine/enrol_service.py",
+        [(" if each.secret.is_proved(proof, PROGRAM, keys)]", "][:1]")],
+    ),
+]
