@@ -59,6 +59,7 @@ def ask(
     fields: bytes = b"",
     files: TLSFiles | None = None,
     seconds_max: float = QUERY_TIMEOUT_SECONDS,
+    *,
     check: Callable[[Box], None] = lambda hello: None,
 ) -> Box:
     """Send a command with its encoded arguments, and return the response.
