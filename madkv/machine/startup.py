@@ -17,6 +17,7 @@ from twisted.logger import Logger
 
 from madkv.client.certificates import DIRECTORY as CERTIFICATES
 from madkv.errors import Busy, InvalidArgument, MadKVError, Rejected, Removed
+from madkv.host.small_files import versions_of
 from madkv.limits import RETRY_SECONDS_MAX
 from madkv.machine.answers import Answers, Peer
 from madkv.machine.data_directory import DataDirectory, node_names
@@ -124,6 +125,7 @@ class Startup:
             from madkv.monitor.starting import StartingPort
 
             self._http = StartingPort(reactor, request.http)
+        versions = _certificate_versions(request)
         peers = Peers(reactor, await self._credentials(), port.token)
         if local.phase is Phase.EMPTY or may_be_outdated(request, local):
             port.listen(request.bind, request.port, peers.tls)
@@ -131,9 +133,10 @@ class Startup:
             await deferLater(reactor, GRACE_SECONDS)
         began, logged = reactor.seconds(), dict[str, float]()
         while True:
-            if request.files is not None and peers.tls is not None:
+            if peers.tls is not None and (current := _certificate_versions(request)) != versions:
                 with suppress(InvalidArgument):  # The wait may outlast the certificate, whose files are then renewed.
                     peers.tls.reload()
+                    versions = current
             port.announce_empty(request.peers if local.phase is Phase.EMPTY else ())
             answers = await peers.query(planned.queried)
             decision = decide(request, local, answers, port.expected_by)
@@ -287,6 +290,11 @@ class Startup:
         if local.lacks_address:
             record = attrs.evolve(record, address=request.address, listen=request.listen, names=request.names)
         return record
+
+
+def _certificate_versions(request: Request) -> list[object]:
+    files = request.files
+    return [] if files is None else versions_of((files.ca, files.certificate, files.key))
 
 
 def _partition_ports(request: Request, count: int) -> range:

@@ -1,6 +1,7 @@
 """A leader that clients cannot reach transfers its leadership."""
 
 from twisted.internet.task import Clock
+from twisted.logger import LogEvent, Logger, formatEvent
 from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.errors import NotLeader, Rejected
@@ -46,6 +47,19 @@ class ReachabilityCheckTest(SynchronousTestCase):
         self.assertEqual(self.targets, [])
         self.register("old:1", (0, 2))
         self.assertEqual(self.targets, [0])
+
+    def test_only_a_separate_server_is_advised_to_move(self) -> None:
+        """A machine publishes its own address, and `madkv move` does nothing about a name that DNS has cached."""
+        for is_on_machine in (False, True):
+            events: list[LogEvent] = []
+            self.check = ReachabilityCheck(
+                clock=self.clock, node="s0.1", is_on_machine=is_on_machine, transfer=self.transfer, connections=int
+            )
+            self.check.log = Logger(observer=events.append)
+            for _ in range(2):
+                self.register("kv1:3777")
+            (line,) = map(formatEvent, events)
+            self.assertEqual(("madkv move" in line, "DNS" in line), (not is_on_machine, is_on_machine))
 
     def test_a_leader_with_many_clients_stays(self) -> None:
         """After an election, clients may reconnect so fast that no connection is left for the managers' probe."""
