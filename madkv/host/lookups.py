@@ -13,6 +13,7 @@ Imports are kept light for the line client's start-up.
 from __future__ import annotations
 
 import _thread
+import codecs
 import os
 import socket
 import sys
@@ -72,6 +73,8 @@ class Lookup:
         if ":" in self._name or self._name.replace(".", "").isdigit():
             query.found = getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
             return
+        if isinstance(host, str):
+            codecs.lookup("idna")  # Otherwise the thread would import it, and a fork during that import could hang.
         earlier = []
         for each in _queries.copy():
             if each.useful_until < now:
