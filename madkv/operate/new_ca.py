@@ -20,7 +20,7 @@ from madkv.model.rights import AUTHORITIES_MAX, Table
 from madkv.operate import rights
 from madkv.operate.admin_client import LEADERLESS_SECONDS_MAX, POLL_SECONDS, AdminClient
 from madkv.operate.prune import InvitationsKept, pruned
-from madkv.status.health import Statuses, is_forwarded, slots_of
+from madkv.status.health import Statuses, slots_of
 from madkv.status.machines import machines_of
 from madkv.status.query import ask, ask_status
 from madkv.status.survey import survey_cluster
@@ -139,13 +139,7 @@ def _ready_table(admin: AdminClient, without_disk: bytes) -> tuple[Table, Machin
     while True:
         table = _replaceable(rights.read(admin))
         # Poll after the read: a machine that joins later changes the table's version, which fails the commit.
-        statuses = admin.survey().statuses
-        if is_forwarded(statuses):  # A machine that is unreachable would pass for one that is off.
-            raise MadKVError(
-                "nothing was changed: the CA cannot be replaced through a published or forwarded port. Run this on a "
-                "machine of the store"
-            )
-        machines = machines_in(statuses, without_disk)
+        machines = machines_in(admin.survey().statuses, without_disk)
         unlisted = ", ".join(sorted(machines.keys() - table.machines.values()))
         if machines and not unlisted:
             return table, machines
@@ -209,7 +203,10 @@ def _make_ca(addresses: Collection[str], known: list[str], key: bytes | None) ->
     statuses = {address: ask_status(address) for address in addresses}
     held = {address: str(status.get("ca")) for address, status in statuses.items() if not isinstance(status, str)}
     if not held:
-        raise ClusterUnreachable("none of the remaining machines responds")
+        raise ClusterUnreachable(
+            "none of the remaining machines responds at its advertised address. The CA cannot be replaced through a "
+            "published or forwarded port: run this on a machine of the store"
+        )
     made = {}
     for address in held:
         try:

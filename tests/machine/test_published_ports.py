@@ -9,6 +9,7 @@ import itertools
 import json
 import os
 import socket
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -30,6 +31,7 @@ import socket
 real = socket.getaddrinfo
 socket.getaddrinfo = lambda host, *rest, **named: real("127.0.0.1" if ".test" in str(host) else host, *rest, **named)
 """
+REFUSED = INSIDE.replace("127.0.0.1", "127.0.0.2")
 
 
 class Forwarder(Relay):
@@ -122,6 +124,17 @@ def test_clients_and_commands_use_the_published_ports(published, outside, advert
 
 
 @pytest.mark.ci
+def test_the_twisted_client_uses_the_published_ports(published: list[str]) -> None:
+    program = f"""{REFUSED}
+from twisted.internet.task import react
+from madkv import TwistedClient
+react(lambda reactor: TwistedClient(reactor, {",".join(published)!r}).get("missing").addCallback(print))
+"""
+    with Process([sys.executable, "-c", program]) as process:
+        process.wait_for("^None$")
+
+
+@pytest.mark.ci
 def test_a_forwarder_may_lead_to_another_machine_each_time(published: list[str], tmp_path: Path) -> None:
     with Forwarder(published[1], published[1], published[0]) as forwarder:
         for number in range(3):
@@ -169,7 +182,7 @@ def test_only_a_follower_is_published(published: list[str]) -> None:
 @pytest.mark.ci
 def test_the_ca_is_not_replaced_from_outside(published: list[str]) -> None:
     healthy_status(",".join(published))
-    assert "through a published or forwarded port" in madkv_refusal(1, "new-ca", "--address", ",".join(published))
+    assert "through a published or forwarded port" in madkv_refusal(2, "new-ca", "--address", ",".join(published))
 
 
 @pytest.mark.ci
@@ -181,7 +194,7 @@ def test_partitions_say_at_once_that_a_published_port_is_not_enough(tmp_path: Pa
             "serving on"
         )
         (tmp_path / "outside").mkdir()
-        (tmp_path / "outside" / "sitecustomize.py").write_text(INSIDE.replace("127.0.0.1", "127.0.0.2"))  # refuses
+        (tmp_path / "outside" / "sitecustomize.py").write_text(REFUSED)
         command = madkv_command("get", "k", "--address", address, "--timeout", "3600")
         getting = stack.enter_context(Process(command, os.environ | {"PYTHONPATH": str(tmp_path / "outside")}))
         getting.wait_for(PARTITION_PORTS)
