@@ -19,7 +19,9 @@ from madkv.host import small_files
 from madkv.limits import *
 from madkv.operate import backup_file, rights_file
 from madkv.pki.machine_certificates import SECRET_CHARACTERS
-from madkv.replica.interfaces import Tuning
+from madkv.raft.bounds import STALLED_TICKS
+from madkv.replica.disk_work import FLUSH_TICKS_MAX
+from madkv.replica.interfaces import TICK_SECONDS, Tuning
 from madkv.rpc.protocol import SLICE_SECONDS
 from madkv.server.expirer import DELETES_MAX, DELETES_MIN, INTERVAL_SECONDS, UNWATCHED_EVENTS_MAX
 from madkv.server.watches import IN_USE_SECONDS
@@ -28,7 +30,6 @@ from madkv.shell.words import WORDS_MAX
 from madkv.storage import environment
 from madkv.storage.data_file import FULL_FRACTION
 from madkv.storage.memory import MemoryStore
-from madkv.wire.features import EXPIRY_LEVEL
 from madkv.wire.transactions import ReadSet, encode_transaction
 from tests.processes import ROOT
 
@@ -57,51 +58,58 @@ def held(space_gib):
 
 TIED = {
     # Data
-    "a key; a value": (KEY_BYTES_MIN, KEY_BYTES_MAX, VALUE_BYTES_MAX),
-    "a transaction": (TRANSACTION_BYTES_MAX, read_bytes(), TRANSACTION_READ_BYTES_MAX),
+    "a key's length": (KEY_BYTES_MIN, KEY_BYTES_MAX),
+    "a value's length": (VALUE_BYTES_MAX,),
+    "a transaction's size": (TRANSACTION_BYTES_MAX, read_bytes()),
+    "the data that a transaction reads": (TRANSACTION_READ_BYTES_MAX,),
+    "TTL of a key": (EXPIRY_SECONDS_MIN, EXPIRY_SECONDS_MAX),
     "TTL of a lock or lease": (LEASE_SECONDS_MIN, LEASE_SECONDS_MAX),
+    "keys with a TTL": (LEASES.indexed_keys_max,),
     "leases, and keys attached": (LEASES.leases_max,),
     "prepared": (PARTS.transactions_max, PARTS.ranges_max, PARTS.bytes_max),
-    "TTL of a key": (
-        *(EXPIRY_SECONDS_MIN, EXPIRY_SECONDS_MAX),
-        *(EXPIRY_LEVEL, LEASE_SECONDS_MIN, LEVEL_4_EXPIRY_SECONDS_MAX),
-    ),
-    "keys with a TTL": (LEASES.indexed_keys_max, EXPIRY_LEVEL, LEASES.expiring_keys_max),
-    "partitions; replicas": (PARTITIONS_MAX, *range(1, REPLICAS_MAX + 1, 2)),
+    "partitions of a store": (PARTITIONS_MAX,),
+    "replicas of a group": tuple(range(1, REPLICAS_MAX + 1, 2)),
     # Input of commands
     "a certificate, a key": (small_files.BYTES_MAX,),
     "a shared secret": (SECRET_CHARACTERS[0], SECRET_CHARACTERS[-1]),
     "the file of": (rights_file.FILE_BYTES_MAX, rights_file.VALUES_MAX),
-    "a piped line": (LINE_CHARACTERS_MAX, WORDS_MAX),
+    "a piped line": (LINE_CHARACTERS_MAX,),
+    "the words in such a line": (WORDS_MAX,),
     "the metadata of a backup": (PARTITIONS_MAX, backup_file.RANGES_MAX, 64, backup_file.TEXT_CHARACTERS_MAX),
     # Connections
-    "to the client port": (CONNECTIONS_MAX, TLS_CONNECTIONS_MAX, FILES_RESERVED, TLS_CONNECTION_BYTES),
-    "idle, while all connections": (EVICT_IDLE_SECONDS, EVICT_BATCH_MAX / EVICT_SCAN_SECONDS),
-    "without any message": (HANDSHAKE_SECONDS_MAX, IDLE_SECONDS_MAX),
+    "to the client port": (CONNECTIONS_MAX,),
+    "to that port with TLS": (TLS_CONNECTIONS_MAX, TLS_CONNECTION_BYTES),
+    "idle, while all connections": (EVICT_IDLE_SECONDS,),
+    "without any message": (HANDSHAKE_SECONDS_MAX,),
+    "without a further message": (IDLE_SECONDS_MAX,),
     "with a partial message": (BOX_SECONDS_MAX, SLOWEST_BYTES_PER_SECOND),
     "whose client does not read": (UNREAD_SECONDS_MAX, UNSENT_BYTES_MAX),
     "with TLS, to any port": (TLS_HANDSHAKE_SECONDS_MAX, TLS_UNVERIFIED_MAX),
-    "from replicas, before they identify": (UNIDENTIFIED_SECONDS_MAX, UNIDENTIFIED_MAX, UNIDENTIFIED_BOX_BYTES_MAX),
+    "not yet identified": (UNIDENTIFIED_SECONDS_MAX, UNIDENTIFIED_MAX),
     "claiming to be one replica": (MEMBER_CONNECTIONS_MAX,),
-    "When a node starts": tuple(FILES_RESERVED + n for n in (CONNECTIONS_MAX, TLS_CONNECTIONS_MAX, CONNECTIONS_MIN)),
+    "A connection is *not yet identified*": (UNIDENTIFIED_BOX_BYTES_MAX,),
+    "When all connections are in use": (EVICT_BATCH_MAX / EVICT_SCAN_SECONDS,),
+    "When a node starts": tuple(FILES_RESERVED + n for n in (0, CONNECTIONS_MAX, TLS_CONNECTIONS_MAX, CONNECTIONS_MIN)),
     # Backpressure
     "requests in flight, all": (CALLS_MAX, CALL_BYTES_MAX),
     "requests in flight, one": (CALLS_PER_CONNECTION_MAX, CALL_BYTES_PER_CONNECTION_MAX),
     "large requests": (LARGE_CALL_BYTES, LARGE_PAUSE_SECONDS_MAX, VALUE_BYTES_MAX),
     "messages that take several reads": (UNTHROTTLED_CONNECTIONS_MAX, LONG_BOX_BYTES_PER_SECOND),
-    "writes in one log entry": (
-        *(ENTRY_WRITES_MAX, ENTRY_BYTES_MAX, ENTRY_READS_MAX),
-        *(2 * KIB, ENTRY_LONG_WRITES_MAX, ENTRY_READS_MAX),
-    ),
+    "writes in one log entry": (ENTRY_WRITES_MAX, ENTRY_LONG_WRITES_MAX, 2 * KIB),
+    "bytes in one log entry": (ENTRY_BYTES_MAX,),
+    "transactions and range deletes": (ENTRY_READS_MAX,),
     "a leader's proposals": (Tuning().uncommitted_bytes_max,),
     "responses and messages of one": (SLICE_SECONDS,),
     "data buffered": (PEER_BUFFER_BYTES_MAX,),
-    "turns of transactions": (TURN_SECONDS_MAX, TURN_RANGES_MAX, TURNS_MAX, TURN_RANGE_KEYS, TURN_SECONDS_MAX),
+    "the [turn": (TURN_SECONDS_MAX, TURN_RANGES_MAX),
+    "keys in all turns": (TURNS_MAX, TURN_RANGE_KEYS),
     "watches that wait": (WATCHES_MAX, CALLS_PER_CONNECTION_MAX),
     # Memory
     "A node takes at most": (NODE_MEMORY_BYTES,),
-    "sessions per partition": (SESSIONS.sessions_max, SESSIONS_PER_CONNECTION_MAX),
-    "session records": (SESSIONS.record_bytes_max, SESSIONS.own_record_bytes_max, 2 * SESSIONS.record_bytes_max),
+    "[sessions per partition": (SESSIONS.sessions_max,),
+    "sessions opened by one": (SESSIONS_PER_CONNECTION_MAX,),
+    "session records": (SESSIONS.record_bytes_max, 2 * SESSIONS.record_bytes_max),
+    "records of one session": (SESSIONS.own_record_bytes_max,),
     "partial messages, queued": (BUFFERED_BYTES_MAX,),
     "old values for open scans": (MemoryStore()._undo_bytes_max,),
     "recent changes": (CHANGES_BYTES_MAX, BOX_BYTES_MAX),
@@ -115,15 +123,10 @@ TIED = {
     "cached scripts": (gateway.SCRIPTS_MAX, gateway.SCRIPT_BYTES_MAX),
     "SCAN cursors": (gateway.CURSORS_MAX,),
     # Disk
-    "The data file": (
-        environment.MAP_BYTES,
-        FULL_FRACTION,
-        math.log2(512 * GIB),
-        *(number for gib in (512, 32, 8) for number in (held(gib), gib * GIB)),
-        environment.MAP_BYTES_MIN + environment.KEPT_BYTES,
-        environment.MANAGER_MAP_BYTES,
-        math.log2(sys.maxsize + 1) + 1,
-    ),
+    "The data file": (environment.MAP_BYTES, FULL_FRACTION),
+    "LMDB maps the file": (math.log2(sys.maxsize + 1) + 1, math.log2(512 * GIB)),
+    **{f"a space of {gib} GiB": (gib * GIB, held(gib)) for gib in (512, 32, 8)},
+    "With less than": (environment.MAP_BYTES_MIN + environment.KEPT_BYTES, environment.MANAGER_MAP_BYTES),
 }
 
 
@@ -160,9 +163,9 @@ QUOTED = {
         f"more than {EXPIRY_EVENTS_MAX:,} keys, or {BOX_BYTES_MAX // MIB} MiB of keys, expire",
         f"That limit is {UNWATCHED_EVENTS_MAX} keys after {IN_USE_SECONDS:g} s",
         f"up to {TURN_SECONDS_MAX} s for the keys of that partition. It can be {2 * TURN_SECONDS_MAX} s",
-        f"calls wait about {FIRST_ATTEMPT_SECONDS} s more",
         f"former leader loses {STALL_SECONDS} s",
-        f"up to {PARTITIONS_MAX} partitions, each of up to {environment.MAP_BYTES // GIB // 1024} TiB",
+        f"up to {PARTITIONS_MAX} partitions",
+        f"after {STALLED_TICKS * TICK_SECONDS:g} s, or {FLUSH_TICKS_MAX * TICK_SECONDS:g} s if it was flushing",
     ),
     "monitoring": (
         f"times a request out after {HTTP_REQUEST_SECONDS_MAX:g} s",

@@ -1,0 +1,48 @@
+"""The application of docs/first-application.md behaves as the page's transcripts show."""
+
+import doctest
+import re
+import sys
+import time
+
+import pytest
+
+from tests.examples.running import DEFAULT_ADDRESS
+from tests.processes import LOOK_SECONDS, ROOT, Process, StoreProcess
+
+pytestmark = pytest.mark.ci
+
+BLOCKS = re.findall(r"```(py|pycon|text)\n(.*?)```", (ROOT / "docs/first-application.md").read_text(), re.DOTALL)
+
+
+def type_in(transcript: str, names: dict) -> None:
+    """Run a transcript of Python's prompt, and then wait for its short reservations to expire, as the reader does."""
+    test = doctest.DocTestParser().get_doctest(transcript, {}, "first-application.md", None, None)
+    test.globs = names  # the constructor would copy them
+    failed, attempted = doctest.DocTestRunner().run(test, clear_globs=False)
+    assert attempted and not failed
+    store = names["store"]
+    while any((store.seconds_left(key) or 60) < 60 for key, _ in store.scan(prefix="seats/")):
+        time.sleep(LOOK_SECONDS)
+
+
+@pytest.mark.parametrize("machine", ["plaintext"], indirect=True)
+def test_each_step_works_with_the_code_written_so_far(machine: StoreProcess, request: pytest.FixtureRequest) -> None:
+    assert {kind for kind, _ in BLOCKS} == {"py", "pycon", "text"}
+    program, names = "", {}
+    for kind, block in BLOCKS:
+        if kind == "py":
+            code = block.replace(DEFAULT_ADDRESS, machine.address)
+            program += code
+            exec(code, names)
+            request.addfinalizer(names["store"].close)
+            if "def display(" in code:
+                display = Process([sys.executable, "-u", "-c", f"{program}\ndisplay()"])
+                request.addfinalizer(display.end)
+                display.wait_for("A2")
+        elif kind == "pycon":
+            type_in(block, names)
+        else:
+            display.wait_for(block.splitlines()[-1])
+            assert display.lines["stdout"] == block.splitlines()
+    display.wait_for("A2: printed for Bob")
