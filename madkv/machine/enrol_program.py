@@ -31,6 +31,7 @@ from madkv.pki.invitations import ALREADY_USED, Secret
 from madkv.pki.machine_certificates import begin, own_key
 from madkv.rpc.unverified import UnverifiedConnection
 from madkv.storage.directory import make_directory, sync_directory, write_durably
+from madkv.storage.mount_points import names_in
 from madkv.wire import codec
 
 WAIT_SECONDS_MAX = 300.0
@@ -67,7 +68,7 @@ def run(options: argparse.Namespace) -> int:
 
 def _check_entries(directory: Path) -> None:
     """Raise Rejected if a directory has other files than a program's, as that of a machine does."""
-    if others := [each for each in os.listdir(directory) if each not in (*FILES, "lost+found") and each[0] != "."]:
+    if others := [each for each in names_in(directory) if each not in FILES and not each.startswith(".")]:
         raise Rejected(
             f"{directory} already exists, and has other files than a program's certificate, such as {min(others)}: "
             "choose another directory"

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import attrs
 
-from madkv.errors import Rejected, Unauthorized
+from madkv.errors import Busy, Rejected, Unauthorized
 from madkv.model.rights import Row, Table
 from madkv.operate import rights
 from madkv.pki.declarations import Declaration
@@ -43,6 +43,9 @@ def declare(root: Path, program: Declaration, seconds_max: float) -> Row:
     Raises Unauthorized if the table refuses the program, and other MadKVErrors and OSError.
     """
     admin, name, key = rights.admin_client_in(root), program.name, program.secret.key_hash
+    # A program may be waiting while the store is founded. A table that preceded the store's first would leave it open.
+    if admin.cluster_status.partition_map is None:
+        raise Busy("the managers have no partition map yet")
     current = rights.read(admin, seconds_max)
     if not current.is_supported:  # A certificate would give the program all keys.
         raise Rejected("declared programs need access control: upgrade all machines, and run `madkv finish-upgrade`")

@@ -9,17 +9,19 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+import attrs
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from madkv.cli import main
 from madkv.client.certificates import FILES
-from madkv.errors import Denied, Rejected
+from madkv.errors import Busy, Denied, Rejected
 from madkv.machine import enrol_program
 from madkv.machine.enrol import write_self_signed
 from madkv.model.addresses import parse_address
+from madkv.operate import rights
+from madkv.operate.declare import declare
 from madkv.pki.authority import Authority, files
-from madkv.pki.declarations import PROGRAM, ProgramSecret, read_secret
+from madkv.pki.declarations import PROGRAM, ProgramSecret, read_declarations, read_secret
 from madkv.pki.identity import identity_in
 from madkv.pki.machine_certificates import own_key
 from madkv.rpc.unverified import UnverifiedConnection
@@ -30,6 +32,7 @@ from tests.e2e.test_rights_upkeep import await_machines, table_of
 from tests.machine.test_invitations import new_certificates
 from tests.processes import (
     COMMAND_SECONDS_MAX,
+    RUN_HERE,
     Process,
     StoreProcess,
     free_address,
@@ -44,7 +47,8 @@ pytestmark = pytest.mark.ci
 
 
 @pytest.fixture(autouse=True)
-def _patient() -> Iterator[None]:
+def _patient(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setattr("tests.processes.RUN_HERE", (*RUN_HERE, "certificates"))
     with patient_queries():
         yield
 
@@ -102,6 +106,16 @@ def test_instances_share_one_listed_key_and_have_the_declared_rights(store: Stor
 def test_an_unknown_secret_is_refused_and_leaves_nothing(store: StoreProcess, base: Path) -> None:
     assert "declares no program with this secret" in madkv_refusal(1, *joining(store.address, base, "stranger"))
     assert not (base / "stranger").exists()
+
+
+def test_a_declaration_waits_until_the_store_is_founded(store: StoreProcess, base: Path, monkeypatch) -> None:
+    admin = rights.admin_client_in(root := base / "data")
+    admin.cluster_status = attrs.evolve(admin.cluster_status, partition_map=None)
+    monkeypatch.setattr(rights, "admin_client_in", lambda root: admin)
+    (program,) = read_declarations([f"early,read=,secret-file={secret_file(base, 'early')}"], None)
+    with pytest.raises(Busy):
+        declare(root, program, COMMAND_SECONDS_MAX)
+    assert "early" not in table_of(root).programs
 
 
 def test_the_certificates_of_a_machine_are_not_overwritten(store: StoreProcess, base: Path) -> None:
@@ -208,14 +222,22 @@ def test_enrolment_waits_for_the_store_and_no_restart_undoes_allow_or_revoke(tmp
             reader.put("web/a", "1")
 
 
-def test_enrolment_gives_up_with_the_reason(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys) -> None:
+def test_a_store_that_got_tls_later_stays_open_but_restricts_a_declared_program(tmp_path: Path) -> None:
+    StoreProcess(root := tmp_path / "data").end()
+    with StoreProcess(root, "--secure", declaration(tmp_path, "web")) as store:
+        succeed(*joining(store.address, tmp_path, "web"))
+        with client(store.address, tmp_path / "web") as web, pytest.raises(Denied, match="write"):
+            web.put("other", "1")
+        assert not table_of(root).is_closed
+
+
+def test_enrolment_gives_up_with_the_reason(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(enrol_program, "WAIT_SECONDS_MAX", 0)
     assert "--program needs TLS" in madkv_refusal(
         1, "start", free_address(), "--dir", tmp_path / "data", declaration(tmp_path, "web")
     )
     with StoreProcess(tmp_path / "data") as plain:
-        assert main([*map(str, joining(f"{plain.address},{free_address()}", tmp_path, "web"))]) == 1
-    why = capsys.readouterr().err
+        why = madkv_refusal(1, *joining(f"{plain.address},{free_address()}", tmp_path, "web"))
     assert "no certificate within" in why and "has no TLS" in why and "Connection refused" in why
 
 
