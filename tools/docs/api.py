@@ -16,11 +16,23 @@ import madkv
 from tools.docs.markdown import as_code, document, link, table
 
 INTRODUCTION = """\
-Import these names from `madkv`, except for the fixtures and the backends. [clients.md](clients.md) and
-[coordination.md](coordination.md) have examples, and [limits.md](limits.md) all limits.
+Import these names from `madkv`, except for the fixtures and the backends. [Python clients](clients.md) and
+[Coordination](coordination.md) have examples, and [Limits](limits.md) has all limits.
 
 Signatures are those of the blocking client. With the other two, await the methods that call the store, and use
-`async with` and `async for`."""
+`async with` and `async for`.
+
+Each client has its own classes for transactions, locks and the like, which you need only for type annotations:
+
+| blocking client | asyncio and Twisted clients | common base class |
+|---|---|---|
+| `BlockingTransaction` | `AsyncTransaction` for asyncio, `DeferredTransaction` for Twisted | `Transaction` |
+| `BlockingLease` | `AsyncLease` | `Lease` |
+| `BlockingLock` | `AsyncLock` | `Lock` |
+| `BlockingSemaphore` | `AsyncSemaphore` | `Semaphore` |
+| `BlockingLiveCopy` | `AsyncLiveCopy` | `LiveCopy` |
+| `BlockingWatch` | `Watch` | |
+| `PairsIterator` | `AsyncPairs` | |"""
 
 
 class Family(NamedTuple):
@@ -177,7 +189,7 @@ def _fixtures() -> Iterator[str]:
 
 
 def _backends() -> Iterator[str]:
-    yield from ("## Backends", "[integrations.md](integrations.md) shows how to install and configure them.")
+    yield from ("## Backends", "[Django and Flask-Limiter](integrations.md) shows how to configure them.")
     for name, classes in BACKENDS.items():
         for each in classes.split():
             yield from (f"### madkv.contrib.{name}.{each}", _text(_definition(f"madkv.contrib.{name}", each)))

@@ -15,8 +15,8 @@ from tools.docs.markdown import as_code, document, link, table
 INTRODUCTION = """\
 `madkv help` lists the commands, every command takes `--help`, and `madkv --version` prints the version. Results go to
 stdout, and errors to stderr. A command exits with status 2 if it cannot parse its arguments. See also
-[shell scripts](command-line.md), [starting a store](start-a-store.md), [operations](maintenance.md) and
-[access control](access.md)."""
+[shell scripts](command-line.md), [starting a store](start-a-store.md), [maintenance](maintenance.md),
+[access control](access.md) and the [environment variables](environment.md)."""
 HEADS = "argument", "meaning"
 Row = tuple[str, str]
 
