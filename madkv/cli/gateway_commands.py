@@ -49,4 +49,8 @@ def add_commands(commands: Commands) -> None:
     command.add_argument(
         "--log-format", choices=("text", "json"), default="text", help="the log's format; default: %(default)s"
     )
-    command.add_argument("--http", metavar="[HOST:]PORT", help="where to serve metrics and probes")
+    command.add_argument(
+        "--http",
+        metavar="[HOST:]PORT",
+        help="where to serve metrics and probes; needs MadKV installed with the extra `http`",
+    )

@@ -31,7 +31,7 @@ def _start(commands: Commands) -> None:
         "run a durable store on this machine, until Ctrl-C",
         "The first start creates a store in an empty directory. Later starts recover its data.",
         "0 stopped by a signal, or prepared; 1 failed to start or to keep running, with the reason on stderr; 3 the "
-        "machine was removed from its store",
+        "machine was removed from its store, or another machine has forced a new cluster with --alone",
     )
     command.add_argument(
         "address",
@@ -54,7 +54,8 @@ def _start(commands: Commands) -> None:
     command.add_argument(
         "--splits",
         metavar="KEY,KEY",
-        help="the keys at which partitions 1, 2, ... of a new store start; default: equal shares of common keys",
+        help="the keys at which partitions 1, 2, ... of a new store start; by default, keys are spread by their first "
+        "characters, so keys with a common prefix such as jobs/ share a partition",
     )
     command.add_argument(
         "--like", metavar="BACKUP", help="give the partitions of a new store equal shares of this backup's keys"
@@ -114,7 +115,11 @@ def _start(commands: Commands) -> None:
     command.add_argument(
         "--log-format", choices=("text", "json"), default="text", help="the log's format; default: %(default)s"
     )
-    command.add_argument("--http", metavar="[HOST:]PORT", help="where to serve metrics, probes and a status page")
+    command.add_argument(
+        "--http",
+        metavar="[HOST:]PORT",
+        help="where to serve metrics, probes and a status page; needs MadKV installed with the extra `http`",
+    )
 
 
 def _invite(commands: Commands) -> None:
