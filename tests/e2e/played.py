@@ -12,6 +12,7 @@ import re
 import shutil
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 from shlex import quote
 from textwrap import indent
@@ -24,14 +25,20 @@ from tools.harness import network
 MACHINES = "kv0", "kv1", "kv2", "app"
 HOME = "/var/lib/madkv"
 SMALL_DISK_MIB = 64
-PAGES = "".join((ROOT / "docs" / name).read_text() for name in ("systemd.md", "maintenance.md", "access.md"))
-SECTIONS = dict(re.findall(r"^#+ (.*?)\n(.*?)(?=^#|\Z)", PAGES, re.M | re.S))
+PAGES = "systemd", "maintenance", "backups", "restore", "lost-majority", "disks", "upgrading", "access"
+TEXT = "".join((ROOT / f"docs/{name}.md").read_text() for name in PAGES)
+SECTIONS = dict(re.findall(r"^#+ (.*?)\n(.*?)(?=^#|\Z)", TEXT, re.M | re.S))
 LINE = re.compile(r"^ {4}(?:(\w+)[$#] )?(.*?)(?:  +# .*)?$", re.M)
 SYSTEMCTL = """#!/bin/sh
-# Does what systemd does with the unit. Like systemd, it keeps its own files off the data disk.
+# Does what systemd does with the units. Like systemd, it keeps its own files off the data disk.
 pid=/opt/pid
-value() { sed -n "s/^$1=//p" UNIT; }
+for unit; do :; done
+value() { sed -n "s/^$1=//p" "UNITS/$unit.service"; }
 cd "$(value WorkingDirectory)" || exit
+if [ "$(value Type)" = oneshot ]; then
+    read_only='mount --bind -o ro "$PWD" "$PWD" && cd "$PWD" && exec "$@"'
+    exec unshare --mount sh -c "$read_only" sh env "$(value Environment)" $(value ExecStart)
+fi
 case $1 in stop | restart) kill "$(cat $pid)" && while kill -0 "$(cat $pid)" 2>/dev/null; do sleep 0.1; done ;; esac
 [ "$1" = stop ] && exit
 setsid $(value ExecStart) >>"$(dirname "$0")/$(hostname).log" 2>&1 &
@@ -59,8 +66,8 @@ class Machine:
     """A shell on a machine, which has its own copy of the installation."""
 
     def __init__(self, name: str, root: Path, installation: str, net: network.Network) -> None:
-        home = root / name
-        home.mkdir()
+        self._arguments = name, root, installation, net
+        self.home = home = Path(tempfile.mkdtemp(prefix=f"{name}-", dir=root))
         shutil.copytree(installation, f"{home}-venv", symlinks=True, copy_function=os.link)
         apart = ["unshare", "--mount", "--uts", "--pid", "--fork", "--kill-child", "--mount-proc"]
         self._shell = subprocess.Popen(
@@ -90,6 +97,11 @@ class Machine:
         self._shell.kill()
         self._shell.wait()
 
+    def replacement(self) -> "Machine":
+        """Destroy this machine, and return a newly installed one with the same name."""
+        self.close()
+        return Machine(*self._arguments)
+
 
 Machines = dict[str, Machine]
 
@@ -110,6 +122,11 @@ def play(section: str, machines: Machines) -> str:
     return output
 
 
+def steps(heading: str) -> list[str]:
+    """Return the numbered steps of a section."""
+    return re.split(r"^\*\*\d\. ", SECTIONS[heading], flags=re.M)[1:]
+
+
 def program(code: str) -> str:
     """Return a command that runs `code` with `store`, the client of docs/systemd.md."""
     (client,) = re.findall(r"`(BlockingClient\(.*?\))`", SECTIONS["Connect clients"])
@@ -118,8 +135,7 @@ def program(code: str) -> str:
 
 
 def deploy(machines: Machines) -> None:
-    first, rest = SECTIONS["Start the machines"].split("Each other machine needs")
-    joining, status = rest.split("Do the same for `kv2`.")
+    first, joining, _, status = steps("Start the machines")
     play(first, machines)
     play(joining, machines)
     play(joining.replace("kv1", "kv2"), machines)
@@ -138,17 +154,52 @@ def recover(machines: Machines) -> None:
     connect(machines)
     machines["app"].run('test "$(madkv get k)" = v')
     play(SECTIONS["Restart machines"], machines)
-    machines["kv2"].run("madkv backup pairs.backup")
+    play(SECTIONS["Back up the pairs"].replace("kv0", "kv2"), machines)
     assert "stdin: sound" in play(SECTIONS["Through a pipe"], machines)
     machines["kv1"].close()
     machines["app"].run(program("store.put(b'k', b'v')"))
     machines["kv2"].run("madkv put k newer --timeout 60")  # kv2 is needed for the quorum, so it has this write
-    play(SECTIONS["Replace a machine"], machines)
+    play(SECTIONS["Remove a machine"], machines)
+    machines["kv1"] = machines["kv1"].replacement()
+    assert "1 at kv1:3777" in play(SECTIONS["Add a machine"].replace("kv3", "kv1"), machines)
+    machines["kv1"].close()
     machines["kv0"].close()
     assert "now has only the CA" in play(SECTIONS["Force a new cluster"], machines)
     machines["app"].run('test "$(madkv get k --timeout 60)" = newer')
-    play(SECTIONS["Restore into a new store"], machines)
+    play((SECTIONS["Set old data aside"] + SECTIONS["Restore only the pairs"]).replace("kv0", "kv2"), machines)
     machines["kv2"].run('test "$(madkv get k)" = v')
+
+
+def restore(machines: Machines) -> None:
+    """Lose all machines after a nightly backup. Programs keep their access, and the lost CA is void."""
+    kv0, app = machines["kv0"], machines["app"]
+    deploy(machines)
+    play(SECTIONS["Connect clients"].replace("madkv invite web", "madkv invite web --write web/"), machines)
+    kv0.run("madkv new-ca")  # The program does not refresh, so it needs the saved link between the two CAs.
+    kv0.run("madkv certificates --ca madkv-data/tls --program gone --dir gone && madkv revoke gone")
+    kv0.run("madkv certificates --ca madkv-data/tls --clients '' --dir lost")
+    kv0.run("cp /opt/checkout/contrib/systemd/madkv-backup /opt/madkv/bin/")
+    play(SECTIONS["Back up every night"], machines)
+    kv0.run("cp -r /var/lib/madkv-backups/latest/. saved")
+    app.run("madkv put web/later lost")
+
+    for name in MACHINES[:3]:
+        machines[name] = machines[name].replacement()
+    for name in ("saved", "gone", "lost"):
+        shutil.copytree(kv0.home / name, machines["kv0"].home / name)
+    kv0 = machines["kv0"]
+    as_lost_machine = "madkv get k --tls-ca lost/ca.pem --tls-cert lost/operator.pem --tls-key lost/operator.key"
+    runbook = steps("Restore the store")
+    play("".join(runbook[:4]), machines)
+    assert "has no rights" in app.run("! madkv get web/greeting")
+    play(runbook[4], machines)
+    app.run('test "$(madkv get web/greeting)" = hello')
+    kv0.run(f"madkv put k v && {as_lost_machine} --address kv1:3777")
+    play("".join(runbook[5:]), machines)
+    kv0.run(f"! {as_lost_machine} --address kv1:3777")
+    app.run(program("assert (store.swap(b'web/greeting', b'again'), store.get(b'web/later')) == (b'hello', None)"))
+    assert "may not" in app.run("! madkv get k")
+    assert "was revoked" in kv0.run("! MADKV_CERTIFICATES=gone madkv get k --address kv1:3777")
 
 
 def upgrade(machines: Machines) -> None:
@@ -160,7 +211,7 @@ def upgrade(machines: Machines) -> None:
     deploy(machines)
     connect(machines)
     assert __version__ not in reported("version")
-    backup, one_machine, finish = re.split("Stop it first|You can roll back", SECTIONS["Upgrade to another version"])
+    backup, one_machine, finish, _ = steps("Upgrade to another version")
     play(backup, machines)
     for count, name in enumerate(("kv1", "kv2", "kv0"), 1):
         # There is no package index here. pip reads the 0 as "do not isolate", and builds with the installed setuptools.
@@ -171,7 +222,7 @@ def upgrade(machines: Machines) -> None:
     assert LATEST not in reported("level")
     play(finish, machines)
     machines["app"].run(program("assert store.swap(b'k', b'newer') == b'v'"))
-    machines["kv0"].run("madkv check pairs.backup")
+    machines["kv0"].run("madkv check before-upgrade.backup")
 
 
 def rotate_ca(machines: Machines) -> None:
@@ -230,18 +281,17 @@ def run_out_of_disk(machines: Machines) -> None:
     machines["kv0"].run("madkv status | grep 'warning: disk space is low'")
     app.run(program(FILL))
     app.run(program("assert store.get(b'k') == b'v'"))
-    delete, compact = SECTIONS["Out of disk"].split("Deletes leave free pages")
-    play(delete, machines)
+    play(SECTIONS["Out of disk"], machines)
     machines["kv0"].run("until madkv status; do sleep 0.2; done")  # The replicas measure their space periodically.
     app.run(program("store.put(b'large', bytes(100_000))"))
     for name in servers:
         assert used_mib(name) > SMALL_DISK_MIB / 2
-        play(compact.replace("kv1", name), machines)
+        play(SECTIONS["Shrink the data files"].replace("kv1", name), machines)
         assert used_mib(name) < SMALL_DISK_MIB / 2
     app.run(program("assert (store.swap(b'k', b'newer'), store.get(b'large')) == (b'v', bytes(100_000))"))
 
 
-RUNBOOKS = {each.__name__: each for each in (recover, upgrade, rotate_ca, restrict, run_out_of_disk)}
+RUNBOOKS = {each.__name__: each for each in (recover, restore, upgrade, rotate_ca, restrict, run_out_of_disk)}
 
 
 def main() -> None:
@@ -252,7 +302,7 @@ def main() -> None:
     hosts.write_text("127.0.0.1 localhost\n" + "".join(f"{net.host(name)} {name}\n" for name in MACHINES))
     subprocess.run(["mount", "--bind", hosts, "/etc/hosts"], check=True)
     systemctl = root / "systemctl"
-    systemctl.write_text(SYSTEMCTL.replace("UNIT", str(ROOT / "contrib/systemd/madkv.service")))
+    systemctl.write_text(SYSTEMCTL.replace("UNITS", str(ROOT / "contrib/systemd")))
     systemctl.chmod(0o755)
     machines = {name: Machine(name, root, installation, net) for name in MACHINES}
     try:

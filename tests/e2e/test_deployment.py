@@ -1,4 +1,4 @@
-"""The commands in docs/systemd.md produce a store on which the runbooks of docs/maintenance.md and access.md work."""
+"""The commands in docs/systemd.md produce a store on which the manual's runbooks work."""
 
 import subprocess
 import sys
@@ -23,7 +23,7 @@ def play(runbook: str, root: Path) -> None:
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("runbook", ["recover", "rotate_ca", "restrict", "run_out_of_disk"])
+@pytest.mark.parametrize("runbook", ["recover", "restore", "rotate_ca", "restrict", "run_out_of_disk"])
 def test_the_documented_commands_work(runbook: str, tmp_path: Path) -> None:
     need("git", "network namespaces")
     pip_install(tmp_path / "venv")

@@ -13,7 +13,7 @@ from madkv.manager.tap import Options as ManagerOptions
 from madkv.node.process import EXIT_REMOVED, STOP_SECONDS_MAX
 from madkv.server.tap import Options as ServerOptions
 from tests.needs import need
-from tests.processes import ROOT, TWISTD
+from tests.processes import ROOT, TWISTD, StoreProcess
 
 UNITS = ROOT / "contrib" / "systemd"
 INSTALLED = "/opt/madkv/bin/twistd"
@@ -46,6 +46,38 @@ def test_systemd_verifies_the_units(name: str, tmp_path: Path) -> None:
     path.write_text(path.read_text().replace("KillSignal=SIGTERM", "KillSignal=PLEASE"))
     done = subprocess.run(["systemd-analyze", "verify", str(path)], capture_output=True, text=True, check=False)
     assert "Failed to parse signal name" in done.stderr
+
+
+def test_systemd_verifies_the_backup_timer_and_its_service(tmp_path: Path) -> None:
+    need("systemd-analyze")
+    paths = [tmp_path / "madkv-backup.service", tmp_path / "madkv-backup.timer"]
+    for path in paths:
+        path.write_text((UNITS / path.name).read_text().replace("ExecStart=/opt/madkv/bin", f"ExecStart={UNITS}"))
+    done = subprocess.run(["systemd-analyze", "verify", *paths], capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
+
+
+@pytest.mark.ci
+def test_the_backup_script_deletes_old_backups_only_after_a_new_one(tmp_path: Path) -> None:
+    """tests/e2e/test_deployment.py restores such a backup."""
+    target, work = tmp_path / "my backups", tmp_path / "work"
+    earlier = ["2001-01-01T030000Z", "2002-01-01T030000Z", "2999-01-01T030000Z", "2999-01-02T030000Z", "notes"]
+    for directory in (work, *(target / name for name in earlier)):
+        directory.mkdir(parents=True)
+
+    def back_up(count: str) -> tuple[int, list[str]]:
+        path = {"PATH": f"{TWISTD.parent}:/usr/bin:/bin"}
+        done = subprocess.run([UNITS / "madkv-backup", target, count], cwd=work, env=path, check=False)
+        return done.returncode, sorted(each.name for each in target.iterdir())
+
+    with StoreProcess(work / "madkv-data"):
+        assert back_up("0") == (2, earlier)
+        status, names = back_up("2")
+    newest = (target / "latest").resolve()
+    assert (status, names) == (0, [newest.name, "2999-01-02T030000Z", "latest", "notes"])
+    assert sorted(each.name for each in newest.iterdir()) == ["pairs.backup", "rights.json"]
+    assert newest.stat().st_mode & 0o077 == 0
+    assert back_up("1") == (2, names), "the store is stopped"
 
 
 @BOTH
