@@ -5,7 +5,7 @@ thread pool, the retries for one such name would fill all threads, and the progr
 each query gets a daemon thread of its own.
 
 Callers poll for the result. A thread that woke them would need a descriptor or an event loop, and either may be gone by
-then, as after a fork. There is no lock either, which a fork or a signal handler could find taken.
+then, as after a fork. Callers share no lock either, which a fork or a signal handler could find taken.
 
 Imports are kept light for the line client's start-up.
 """
@@ -31,6 +31,8 @@ SLOW_SECONDS = 1.0
 KEPT_SECONDS = 5.0
 """How long the answer to a slow query is reused. Its callers may have given up, and their retries would be as slow."""
 QUERIES_PER_ADDRESS_MAX = 16
+START_SECONDS_MAX = 1.0
+"""How long to wait for a new thread to run. A child that is forked meanwhile has no such thread."""
 POLL_SECONDS_MIN, POLL_SECONDS_MAX = 0.001, 0.05
 
 
@@ -44,7 +46,8 @@ class _Query:
         self.found: list[Any] | None = None
         self.error: Exception | None = None
 
-    def run(self, getaddrinfo: Any) -> None:
+    def run(self, getaddrinfo: Any, starting: Any) -> None:
+        starting.release()
         try:
             found = getaddrinfo(*self.key[1:], type=socket.SOCK_STREAM)
         except Exception as error:
@@ -111,10 +114,15 @@ def _start_thread(query: _Query, getaddrinfo: Any) -> bool:
     """Run a query in a daemon thread. Return False if there is none to be had, as when the interpreter exits."""
     if sys.is_finalizing():
         return False
+    starting = _unpatched(_thread, "allocate_lock")()
+    starting.acquire()
     try:
-        _unpatched(_thread, "start_new_thread")(query.run, (getaddrinfo,))
+        _unpatched(_thread, "start_new_thread")(query.run, (getaddrinfo, starting))
     except RuntimeError:
         return False
+    # Wait for the thread, as `Thread.start` does. Before 3.11.6, CPython crashes if a thread first runs after the
+    # interpreter has shut down, which happens to a short command on a busy machine.
+    starting.acquire(timeout=START_SECONDS_MAX)
     return True
 
 

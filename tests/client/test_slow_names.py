@@ -101,6 +101,8 @@ def test_a_program_finishes_although_a_name_never_resolves(port: str, program: s
 class Resolver:
     """Stands in for `getaddrinfo` and the clock. A query blocks if it starts while `is_slow` is set."""
 
+    allocate_lock = staticmethod(threading.Lock)
+
     def __init__(self) -> None:
         self.now, self.is_slow, self.threads = 100.0, True, 0
         self.released = threading.Event()
@@ -108,7 +110,13 @@ class Resolver:
     def start_new_thread(self, function, arguments) -> None:
         self.threads += 1
         gate = self.released.wait if self.is_slow else lambda: None
-        threading.Thread(target=lambda: (gate(), function(*arguments)), daemon=True).start()
+        getaddrinfo, *others = arguments
+
+        def gated(*address, **options):
+            gate()
+            return getaddrinfo(*address, **options)
+
+        threading.Thread(target=function, args=(gated, *others), daemon=True).start()
 
 
 @pytest.fixture
@@ -131,6 +139,21 @@ def result_of(lookup: Lookup) -> list:
 @pytest.mark.parametrize("host", ["192.0.2.1", b"192.0.2.1", "::1"])
 def test_an_ip_address_needs_no_thread(resolver: Resolver, host: str) -> None:
     assert (Lookup(host, 1).result(), resolver.threads) == ([(host, 1)], 0)
+
+
+def test_the_thread_is_running_before_the_program_can_exit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Before 3.11.6, CPython crashes if a thread first runs after the interpreter has shut down."""
+    asked = []
+    monkeypatch.setattr(lookups, "_queries", {})
+    monkeypatch.setattr(lookups, "START_SECONDS_MAX", 60)
+    monkeypatch.setattr(socket, "getaddrinfo", lambda host, port, **_: asked.append(host) or [])
+    interval = sys.getswitchinterval()
+    sys.setswitchinterval(60)  # Threads now take turns only when one of them waits.
+    try:
+        Lookup(b"kv0", 1)
+        assert asked == [b"kv0"]
+    finally:
+        sys.setswitchinterval(interval)
 
 
 def test_retries_of_a_slow_name_use_a_bounded_number_of_threads(resolver: Resolver) -> None:
