@@ -12,6 +12,12 @@ default:
 site *options:
     @exec {{ python }} --with=dev -m tools.site "$@"
 
+# measure the time to the laboratory's first picture in the site in DIRECTORY (default: site); needs Chromium
+[no-exit-message]
+[positional-arguments]
+timing *directory:
+    @exec {{ python }} -m tools.site.timing "$@"
+
 # write docs/api.md and docs/commands.md from the docstrings and the argument parsers
 [no-exit-message]
 references:

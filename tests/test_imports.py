@@ -67,7 +67,7 @@ LAYERS = {
     "tools.scenes": "attrs twisted",
     "tools.mutations": "attrs",
     "tools.exercises": "attrs",
-    "tools.site": "markdown_it mkdocs",
+    "tools.site": "markdown_it mkdocs psutil",
     "tools.course": "attrs psutil",
     "tools.faults": "attrs psutil",
     "tools.fuzzing": "atheris attrs lmdb psutil twisted zope",

@@ -37,7 +37,7 @@ NOT_RUN = {
     r"^(\.venv/bin/)?(mypy|ruff|pytest) ?": "a development tool that `./justw test` runs with the same packages",
     r"sim::replay .*(scene|mistake)=.* page=yes": "a step of docs/tour.md; `sim::tour` runs all of them",
     r"^\./justw docs::picture": "needs Chromium; tests/tools/test_references.py runs it",
-    r"^\./justw docs::site": "needs npm; tests/site builds the site, and uses it in a browser",
+    r"^\./justw docs::(site|timing)": "needs npm; tests/site builds the site, and uses it in a browser",
     r"^MADKV_PICTURES=": "runs a browser test that CI runs anyway",
 }
 """Patterns of commands that are not run, each with the reason."""
