@@ -86,6 +86,12 @@ disk *options:
 pods *options:
     @exec {{ python }} -m tools.faults.pods --just {{ just }} "$@"
 
+# build the image, and run compose.yaml under faults on a Docker engine of its own (Debian, root); options: delay=3 shell=yes|no
+[no-exit-message]
+[positional-arguments]
+containers *options:
+    @exec {{ python }} -m tools.faults.containers "$@"
+
 # kill the leader of three machines while Redis clients use two gateways, with TLS; options: kills=20 seed=
 [no-exit-message]
 [positional-arguments]

@@ -25,6 +25,7 @@ NOT_RUN = {
     r"--join|^export MADKV_CERTIFICATES|^madkv remove": "needs several hosts, like its twin in test_deployment.py",
     r"^madkv start --peers": "needs several hosts; tests/machine/test_fail_closed.py runs it on loopback",
     r"^(python3 -m venv /opt/|ln -s |useradd |cp contrib/|systemctl )": "changes the system's configuration",
+    r"^(docker|kubectl|curl|for \w in|contrib/containers/)": "needs containers; docs/containers.md says what is tested",
     r"^pip install (\.|'\.\[http\]')$": "this is how the `plain` and `http` sets are installed for these tests",
     r"^pip install '\.\[(django|limits|gateway)\]'$": "in the `dev` set; test_dependencies.py checks what each adds",
     r"^pip (wheel|install '?(madkv|\./madkv|\.\[http,))": "test_quick_start.py installs a wheel and a Git URL",
@@ -126,6 +127,7 @@ INVOCATIONS = {
     "bench::watchers": completes("bound", "count=2 rf=1 runs=1 seconds=0.2"),
     "chaos::access": until("madkv revoke took ", options="partitions=1"),
     "chaos::catchup": completes(HISTORY_CHECKED, "writes=300 value-bytes=250000 clients=2"),
+    "chaos::containers": Invocation("--help"),  # It is a stage of .ci/run.
     "chaos::coordinate": completes("Locks: ", f"seconds=3 {SMALL_CLUSTER}"),
     "chaos::disk": Invocation("--help"),  # It needs loop mounts; tests/e2e/test_machine.py runs it.
     "chaos::flood": completes(HISTORY_CHECKED, "seconds=1 idle=10 half=2"),

@@ -1,0 +1,43 @@
+# MadKV's image: the `madkv` command, with probes, metrics and the gateway. See docs/containers.md.
+# BASE is an image with CPython or PyPy, 3.11 or later, and with the module venv.
+ARG BASE=python:3.13-slim
+
+FROM ${BASE} AS build
+# lmdb has no wheels for PyPy, so there it needs a C compiler. The final image has none.
+RUN if python3 -c 'import __pypy__' 2>/dev/null && ! command -v cc; then \
+        apt-get update && apt-get install --yes --no-install-recommends gcc libc6-dev patch; \
+    fi
+RUN python3 -m venv /opt/madkv
+# PyPy crashes when it compiles a file of lmdb's build tools. Unlike --no-compile, PIP_COMPILE also applies to those.
+ENV PATH=/opt/madkv/bin:$PATH PIP_COMPILE=0 PIP_NO_CACHE_DIR=1 PIP_PREFER_BINARY=1
+COPY setup.py pyproject.toml README.md LICENSE /source/
+COPY twisted /source/twisted
+COPY madkv /source/madkv
+# Lua's package, lupa, may not build on PyPy. The gateway then works without scripts.
+RUN if python3 -c 'import __pypy__' 2>/dev/null; then \
+        pip install '/source[http]' && { pip install '/source[gateway]' || echo 'This image will run no Lua scripts.'; }; \
+    else \
+        pip install '/source[http,gateway]'; \
+    fi \
+ && pip uninstall --yes pip setuptools
+# The containers are read-only, so without bytecode every command would compile its modules again. On PyPy, lmdb
+# also writes a file when it is first imported.
+RUN find /opt/madkv/lib/*/site-packages/twisted -type d -name test -prune -exec rm -r {} + \
+ && python3 -m compileall -q /opt/madkv/lib \
+ && python3 -c 'import lmdb'
+
+FROM ${BASE}
+# A new named volume takes its owner and mode from the directory at which it is mounted.
+RUN echo 'madkv:x:10001:10001::/data:/usr/sbin/nologin' >>/etc/passwd \
+ && echo 'madkv:x:10001:' >>/etc/group \
+ && install -d -o madkv -g madkv -m 700 /data /certs /backups \
+ && install -d -o madkv -g madkv -m 750 /sockets
+COPY --from=build /opt/madkv /opt/madkv
+COPY contrib/containers/madkv-backups /opt/madkv/bin/
+# A clone that was made with a strict umask, or on Windows, has other modes.
+RUN chmod 755 /opt/madkv/bin/madkv-backups
+ENV PATH=/opt/madkv/bin:$PATH
+USER 10001:10001
+EXPOSE 3777 9100
+ENTRYPOINT ["madkv"]
+CMD ["--help"]

@@ -1,0 +1,34 @@
+"""An example application that counts its visitors, on port 8000.
+
+It is an ordinary Redis client, and finds the gateway in REDIS_URL.
+"""
+
+import os
+import signal
+import sys
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import redis
+from redis.backoff import NoBackoff
+from redis.retry import Retry
+
+# The gateway applies each command once, even during a failover. A command that this client repeated could count twice.
+store = redis.Redis.from_url(os.environ["REDIS_URL"], socket_timeout=10, retry=Retry(NoBackoff(), 0))
+
+
+class Visit(BaseHTTPRequestHandler):
+    def do_GET(self) -> None:
+        try:
+            status, text = (200, f"visitor {store.incr('visits')}") if self.path == "/" else (404, "not found")
+        except redis.RedisError as error:
+            status, text = 503, str(error)
+        self.send_response(status)
+        self.send_header("Content-Type", "text/plain; charset=utf-8")
+        self.end_headers()
+        self.wfile.write(f"{text}\n".encode())
+
+
+# Process 1 of a container ignores a signal that it does not handle.
+signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+print(f"start number {store.incr('starts')}", flush=True)
+ThreadingHTTPServer(("", 8000), Visit).serve_forever()

@@ -1,0 +1,114 @@
+# Gives each pod a name, such as madkv-0.madkv.default.svc. Clients use those names, and follow the leader themselves.
+apiVersion: v1
+kind: Service
+metadata:
+  name: madkv
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true # No pod is ready before it has reached the others.
+  selector: {app: madkv}
+  ports:
+    - {name: madkv, port: 3777}
+    - {name: http, port: 9100}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: madkv
+spec:
+  serviceName: madkv
+  replicas: 3 # MADKV_ADDRESS below lists them.
+  podManagementPolicy: Parallel # The first pod cannot become ready alone.
+  selector:
+    matchLabels: {app: madkv}
+  template:
+    metadata:
+      labels: {app: madkv}
+    spec:
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      # One pod for each node, as far as there are nodes.
+      topologySpreadConstraints:
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          whenUnsatisfiable: DoNotSchedule
+          nodeTaintsPolicy: Honor
+          labelSelector:
+            matchLabels: {app: madkv}
+      containers:
+        - name: madkv
+          image: madkv:local
+          env:
+            - name: NAMESPACE
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            - name: MADKV_ADDRESS
+              value: madkv-0.madkv.$(NAMESPACE).svc:3777,madkv-1.madkv.$(NAMESPACE).svc:3777,madkv-2.madkv.$(NAMESPACE).svc:3777
+          args:
+            - start
+            - --peers=$(MADKV_ADDRESS)
+            - --dir=/data
+            - --http=0.0.0.0:9100
+            - --secret-file=/secrets/store
+            - --program=web,write=web/,secret-file=/secrets/web
+            - --program=backup,read=,secret-file=/secrets/backup
+          ports:
+            - {name: madkv, containerPort: 3777}
+            - {name: http, containerPort: 9100}
+          startupProbe:
+            httpGet: {path: /healthz, port: http}
+            periodSeconds: 2
+            timeoutSeconds: 3
+            failureThreshold: 60
+          livenessProbe:
+            httpGet: {path: /healthz, port: http}
+            periodSeconds: 10
+            timeoutSeconds: 5
+          # A rolling update and the disruption budget wait for this probe before they stop the next pod.
+          readinessProbe:
+            httpGet: {path: /readyz, port: http}
+            periodSeconds: 2
+            timeoutSeconds: 3
+          # A CPU limit would pause the process, and so cause elections. Memory also serves as the page cache.
+          resources:
+            requests: {cpu: 250m, memory: 512Mi}
+          securityContext:
+            readOnlyRootFilesystem: true
+            allowPrivilegeEscalation: false
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: data, mountPath: /data}
+            - {name: tmp, mountPath: /tmp}
+            - {name: secrets, mountPath: /secrets, readOnly: true}
+      volumes:
+        - name: tmp # `madkv backup -` and `madkv restore -` keep the whole backup there.
+          emptyDir: {}
+        - name: secrets
+          projected:
+            defaultMode: 0440
+            sources:
+              - secret: {name: madkv-store}
+              - secret: {name: madkv-web}
+              - secret: {name: madkv-backup}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: {storage: 10Gi}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: madkv
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app: madkv}

@@ -1,0 +1,102 @@
+"""The Kubernetes manifests: their schemas, their references to each other, and their pods at work."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import kubernetes_validate
+import pytest
+import yaml
+
+from tests.containers.manifests import (
+    DIRECTORY,
+    containers_of,
+    find,
+    resources,
+    secrets_of,
+    selects,
+    template_of,
+    workloads,
+)
+from tests.needs import need
+from tests.processes import ROOT
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("version", ["1.29", "1.34"])
+def test_the_manifests_match_the_schemas(version: str) -> None:
+    """1.29 is the oldest version that runs sidecars by default."""
+    for resource in resources():
+        assert kubernetes_validate.validate(resource, version, strict=True) == version
+
+
+@pytest.mark.ci
+def test_kustomize_renders_every_manifest_and_can_rename_every_image(tmp_path: Path) -> None:
+    need("kubectl", "network namespaces")
+    for path in DIRECTORY.iterdir():
+        (tmp_path / path.name).write_text(path.read_text().replace("newTag: local", "newTag: other"))
+    # Some builds of kubectl ask a cluster for its version, whatever the command.
+    command = ["unshare", "--net", "kubectl", "kustomize", tmp_path]
+    rendered = subprocess.check_output(command, env=os.environ | {"KUBECONFIG": os.devnull}, text=True)
+    assert ":local" not in rendered
+    written = [each for path in DIRECTORY.iterdir() for each in yaml.safe_load_all(path.read_text())]
+    found = list(yaml.safe_load_all(rendered.replace(":other", ":local")))
+    assert [each["kind"] for each in written if each not in found] == ["Kustomization"]
+
+
+def test_the_machines_can_find_each_other_before_they_are_ready() -> None:
+    store = find("StatefulSet", "madkv")["spec"]
+    service = find("Service", store["serviceName"])["spec"]
+    assert (service["clusterIP"], service["publishNotReadyAddresses"]) == ("None", True)
+    assert store["podManagementPolicy"] == "Parallel"
+
+
+def test_each_selector_selects_only_its_own_pods() -> None:
+    """The disruption budget would miscount if it also selected the pods of the backup."""
+    for resource in resources():
+        if selector := resource["spec"].get("selector"):
+            selected = [each for each in workloads() if selects(selector.get("matchLabels", selector), each)]
+            assert [each["metadata"]["name"] for each in selected] == [resource["metadata"]["name"]]
+    assert find("PodDisruptionBudget", "madkv")["spec"]["maxUnavailable"] == 1
+
+
+def test_every_pod_meets_the_restricted_security_standard_and_is_read_only() -> None:
+    for workload in workloads():
+        spec = template_of(workload)["spec"]
+        assert spec["securityContext"]["runAsNonRoot"] and not spec["automountServiceAccountToken"]
+        assert spec["securityContext"]["seccompProfile"] == {"type": "RuntimeDefault"}
+        for container in containers_of(spec):
+            assert container["securityContext"] == {
+                "readOnlyRootFilesystem": True,
+                "allowPrivilegeEscalation": False,
+                "capabilities": {"drop": ["ALL"]},
+            }
+
+
+def test_outside_the_store_only_the_enrolment_sees_a_secret_and_only_its_own() -> None:
+    seen = {}
+    for workload in workloads():
+        spec = template_of(workload)["spec"]
+        volumes = {each["name"]: set(secrets_of(each)) for each in spec["volumes"]}
+        for container in containers_of(spec):
+            if names := {name for each in container.get("volumeMounts", []) for name in volumes.get(each["name"], ())}:
+                seen[workload["metadata"]["name"], container["name"]] = names
+    assert seen == {
+        ("madkv", "madkv"): {"madkv-store", "madkv-web", "madkv-backup"},
+        ("web", "certificate"): {"madkv-web"},
+        ("madkv-backup", "certificate"): {"madkv-backup"},
+    }
+    assert "Secret" not in {each["kind"] for each in resources()}
+
+
+@pytest.mark.ci
+@pytest.mark.timeout(600)
+def test_the_pods_serve_through_an_update_a_lost_volume_and_a_restore(tmp_path: Path) -> None:
+    need("network namespaces")
+    # If this test is stopped, the end of the PID namespace ends every pod.
+    unshare = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc"]
+    command = [*unshare, sys.executable, "-m", "tests.containers.pods", tmp_path]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "was restored" in done.stdout
