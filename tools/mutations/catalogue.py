@@ -460,6 +460,18 @@ REQUIRED: dict[str, tuple[str, ...]] = {
         "rights table: a command returns before the groups have the table",
         "rights table: a new store begins open",
     ),
+    "an enrolment without the program's secret": (
+        "declarations: a proof without its role",
+        "declarations: a proof of the CA alone",
+        "declarations: one secret for two programs",
+        "declarations: a machine that need not prove itself",
+        "declarations: a program that need not prove itself",
+    ),
+    "a declaration that undoes an operator's change": (
+        "declarations: a revoked key listed again",
+        "declarations: a declaration that replaces rights",
+        "declarations: a declared row deleted",
+    ),
     "a secret that works twice": ("invitations: an invitation that stays new",),
     "an invitation that has expired": ("invitations: an invitation without an end",),
     "the secret sent before the fingerprint is checked": ("invitations: the fingerprint checked after the answer",),

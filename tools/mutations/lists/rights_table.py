@@ -28,7 +28,7 @@ MUTATIONS: list[Mutation] = [
     (
         "an old file undoes a revocation",
         "operate/rights_file.py",
-        [("if row.revocations >= programs.get(name, row).revocations:", "if True:")],
+        [("if row.revocations >= current.revocations:", "if True:")],
     ),
     (
         "closing lists a revoked key that is still connected",
