@@ -96,7 +96,7 @@ def read_pem(option: str, path: str) -> bytes:
     try:
         text = read_bytes(path)
     except OSError as error:
-        hint = "; docs/tls.md says how to make certificates" if isinstance(error, FileNotFoundError) else ""
+        hint = "; `madkv certificates` makes such files" if isinstance(error, FileNotFoundError) else ""
         raise InvalidArgument(f"--{option}: {path}: {reason(error, path)}{hint}") from None
     # PEM parsers silently skip an unterminated block.
     if text.count(b"-----BEGIN ") != sum(b"-----" in rest for rest in text.split(b"-----END ")[1:]):
@@ -124,7 +124,7 @@ def check_operator(names: frozenset[str] | None, command: str) -> None:
     if names is not None and OPERATOR not in roles_of(names):
         raise Rejected(
             f"{command} is for operators: the certificate belongs to {holder(names)}. "
-            "Run it on a machine of the store, or see docs/tls.md"
+            "Run it on a machine of the store, or with an operator's certificate from `madkv certificates`"
         )
 
 
@@ -139,7 +139,7 @@ def check_joining(names: frozenset[str] | None, manager: str) -> None:
     if OPERATOR not in roles_of(names) or (MANAGER in roles_of(names) and name_of("m") not in names):
         raise Rejected(
             f"this machine would have the nodes {manager}, s0{manager[1:]} and so on, but its certificate belongs to "
-            f"{holder(names)}; see docs/tls.md"
+            f"{holder(names)}. Give it a certificate with the names of those nodes"
         )
 
 

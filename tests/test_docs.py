@@ -2,6 +2,7 @@
 
 import ast
 import re
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -28,19 +29,18 @@ def words_of(text: str) -> set[str]:
     return set(re.findall(r"(?<![\w/.:-])[a-z']{2,}(?![\w/]|[.:-]\w)", text))
 
 
-def messages() -> list[set[str]]:
-    """Return the words of each string in the product, except docstrings and other comments."""
+@cache
+def messages() -> list[str]:
+    """Return each string in the product, except docstrings and other comments."""
     found = []
     for path in (ROOT / "madkv").rglob("*.py"):
         tree = ast.parse(path.read_text())
         comments = {id(node.value) for node in ast.walk(tree) if isinstance(node, ast.Expr)}
         for node in ast.walk(tree):
             if isinstance(node, ast.JoinedStr):
-                found.append(
-                    words_of("".join(str(p.value) if isinstance(p, ast.Constant) else "…" for p in node.values))
-                )
+                found.append("".join(str(p.value) if isinstance(p, ast.Constant) else "…" for p in node.values))
             elif isinstance(node, ast.Constant) and isinstance(node.value, str) and id(node) not in comments:
-                found.append(words_of(node.value))
+                found.append(node.value)
     return found
 
 
@@ -63,24 +63,43 @@ def test_documented_messages_exist_in_the_product() -> None:
     quoted = re.findall(r"`([^`]+)`", "\n".join(rows))
     parts = {part: words_of(part) for message in quoted for part in re.split(r": |; | with ", message)}
     assert len(parts) > 50
-    strings = messages()
+    strings = [words_of(each) for each in messages()]
     gone = [part for part, words in parts.items() if len(words) > 1 and not any(words <= string for string in strings)]
     assert gone == []
+
+
+def exists(page: Path, anchor: str) -> bool:
+    """Return whether the file exists and, unless `anchor` is empty, has such a heading."""
+    if not (anchor and page.exists()):
+        return page.exists()
+    headings = re.findall(r"^#+ (.+)$", page.read_text(), re.M)
+    return anchor in [re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings]
 
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: path.name)
 def test_links_between_pages_resolve(document: Path) -> None:
     """Every relative link points to an existing file and, if it has an anchor, to an existing heading."""
     for target in re.findall(r"\]\(([^)\s]+)\)", document.read_text()):
-        if "://" in target:
-            continue
-        name, _, anchor = target.partition("#")
-        path = document.parent / name if name else document
-        assert path.exists(), f"{document.name} links to {target}"
-        if anchor:
-            headings = re.findall(r"^#+ (.+)$", path.read_text(), re.M)
-            anchors = [re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings]
-            assert anchor in anchors, f"{document.name} links to {target}"
+        if "://" not in target:
+            name, _, anchor = target.partition("#")
+            assert exists(document.parent / name if name else document, anchor), f"{document.name} links to {target}"
+
+
+def test_pages_that_the_source_names_exist() -> None:
+    files = [path for top in ("madkv", "contrib", "examples") for path in (ROOT / top).rglob("*") if path.is_file()]
+    named = [
+        (path.name, page, anchor)
+        for path in files
+        if "__pycache__" not in path.parts
+        for page, anchor in re.findall(r"\b(docs/[\w-]+\.md)(?:#([\w-]+))?", path.read_text(errors="replace"))
+    ]
+    assert len(named) > 10
+    assert [(file, page, anchor) for file, page, anchor in named if not exists(ROOT / page, anchor)] == []
+
+
+def test_no_message_refers_to_a_file_of_the_checkout() -> None:
+    """An installation has neither the manual nor the examples, so messages and help texts name the remedy itself."""
+    assert [each for each in messages() if re.search(r"\b(docs|contrib|examples)/|\w\.md\b", each)] == []
 
 
 def test_each_rule_of_raft_names_tests_that_exist() -> None:

@@ -6,13 +6,16 @@ import shutil
 import subprocess
 import sys
 import sysconfig
+import tarfile
 import zipfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
+from tests.needs import need
 from tests.processes import ROOT, TWISTD, Process
+from tools.common.checkout import copy_checkout
 
 SECONDS_MAX = 200
 PACKAGED = ("README.md", "madkv", "pyproject.toml", "setup.py", "twisted")
@@ -141,3 +144,16 @@ def test_certificates_for_a_server(run: Run, programs: Path) -> None:
 def test_the_daemons_are_plugins(run: Run, programs: Path) -> None:
     shown = subprocess.run([programs / "python", programs / "twistd", "--help"], capture_output=True, text=True)
     assert {"madkv-manager", "madkv-server"} <= set(shown.stdout.split())
+
+
+def test_the_source_distribution_has_the_manual_the_examples_and_the_units(tmp_path: Path) -> None:
+    need("git")
+    copy_checkout(source := tmp_path / "source")
+    files = [path for top in ("docs", "examples", "contrib") for path in (source / top).rglob("*") if path.is_file()]
+    build = "import sys, setuptools.build_meta as backend; backend.build_sdist(sys.argv.pop())"
+    subprocess.run([sys.executable, "-c", build, tmp_path], cwd=source, check=True, timeout=SECONDS_MAX)
+    (path,) = tmp_path.glob("*.tar.gz")
+    with tarfile.open(path) as archive:
+        modes = {each.name.partition("/")[2]: each.mode for each in archive}
+    assert {"CHANGELOG.md", "LICENSE", *(str(each.relative_to(source)) for each in files)} <= modes.keys()
+    assert modes["contrib/systemd/madkv-backup"] & 0o100

@@ -96,7 +96,7 @@ def test_status_names_the_unusable_file(
     assert cli.main(["status", "--managers", "127.0.0.1:1", *words]) == 2
     assert (
         capsys.readouterr().err
-        == "madkv status: --tls-ca: nowhere: No such file or directory; docs/tls.md says how to make certificates\n"
+        == "madkv status: --tls-ca: nowhere: No such file or directory; `madkv certificates` makes such files\n"
     )
 
 
@@ -133,7 +133,7 @@ def test_names() -> None:
         check_operator(allowed, "Backup")
     for refused in (names, frozenset[str](), frozenset(["madkv://operators/o", "madkv://client/operator"])):
         with pytest.raises(
-            Rejected, match=r"^Backup is for operators: the certificate belongs to .*\. Run it on a machine .*/tls\.md$"
+            Rejected, match=r"^Backup is for operators: the certificate belongs to .*\. Run it on a .* certificates`$"
         ):
             check_operator(refused, "Backup")
     check_hello(None, {})

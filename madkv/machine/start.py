@@ -83,5 +83,5 @@ def _next_steps(machine: Machine) -> str:
     new_ca = "run `madkv new-ca`, " if machine.file.record.tls is TLSMode.MANAGED else ""
     return (
         f"next, while this machine runs: {new_ca}restart the programs with {show_address(machine.request.address)} "
-        "among their addresses, and let other machines join; see docs/maintenance.md#force-a-new-cluster"
+        "among their addresses, and let other machines join with empty directories"
     )

@@ -10,6 +10,7 @@ import attrs
 
 from madkv.errors import InvalidArgument, Rejected
 from madkv.manager.cluster_state import ClusterState
+from madkv.model.advice import RIGHTS_NEED_TLS
 from madkv.model.partitions import MANAGERS
 from madkv.model.rights import OPEN, Table
 from madkv.replica.proposals import result_of
@@ -67,7 +68,7 @@ class RightsKeeper:
         except ValueError as error:
             raise InvalidArgument(str(error)) from None
         if not self._has_tls:
-            raise Rejected("rights need TLS, because a program is known by its certificate: see docs/tls.md")
+            raise Rejected(RIGHTS_NEED_TLS)
         await self._require_level(RIGHTS_LEVEL, "access control")
         await result_of(self._replica.read, b"")
         if table.version > self.state.rights.version + 1:

@@ -12,6 +12,7 @@ from madkv.manager.handlers import Handlers
 from madkv.manager.register_request import RegisterRequest
 from madkv.manager.rights_keeper import RightsKeeper
 from madkv.model.addresses import parse_address, show_address
+from madkv.model.advice import REPLACE_OWN_CA
 from madkv.model.partitions import MANAGERS
 from madkv.model.rights import Table
 from madkv.raft.configuration import DISK_ID_BYTES
@@ -126,7 +127,7 @@ class ManagerProtocol(RPCServerProtocol):
     @property
     def _ca(self) -> LocalCA:
         if self._service.ca is None:
-            raise Rejected("this machine does not issue its own certificates: see docs/tls.md#new-certificates")
+            raise Rejected(f"this machine does not issue its own certificates. To replace the CA, {REPLACE_OWN_CA}")
         return self._service.ca
 
 

@@ -2,6 +2,16 @@
 
 REJOIN = "on an empty directory, with --join or --peers"
 """How to start a machine that must give up its data. Without those options, it could create a second store."""
+ENABLE_TLS = (
+    "To enable TLS, stop all machines, and start one with --secure and the others with an invitation from it. "
+    "Or give every node your own certificates, with --tls-ca, --tls-cert and --tls-key"
+)
+RIGHTS_NEED_TLS = f"rights need TLS, because a program is known by its certificate. {ENABLE_TLS}"
+REPLACE_OWN_CA = (
+    "add a new CA to every --tls-ca file, give all nodes and clients certificates from it, and then remove the old CA "
+    "from those files"
+)
+"""How to replace a CA that is not the store's own."""
 
 
 def after_retirement(node: str, machine: str | None) -> str:

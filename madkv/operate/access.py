@@ -14,6 +14,7 @@ import attrs
 from madkv.errors import ClusterUnreachable, InvalidArgument, MadKVError, Rejected, shown
 from madkv.host.console import run, tell
 from madkv.model.addresses import show_address
+from madkv.model.advice import ENABLE_TLS, RIGHTS_NEED_TLS
 from madkv.model.partitions import group_name
 from madkv.model.rights import Row, Table, checked_prefixes
 from madkv.operate import rights, rights_file
@@ -57,7 +58,7 @@ def _warn_if_keyless(table: Table, name: str) -> None:
 def _with_tls(admin: AdminClient) -> AdminClient:
     """Raise Rejected without TLS. The managers do so too, but never see a command that leaves the table as it is."""
     if not admin.has_tls:
-        raise Rejected("rights need TLS, because a program is known by its certificate: see docs/tls.md")
+        raise Rejected(RIGHTS_NEED_TLS)
     return admin
 
 
@@ -132,7 +133,7 @@ def access(options: argparse.Namespace) -> int:
                 tell(
                     f"warning: this store lacks {len(missing)} of the saved store's {len(saved_authorities)} CAs, so "
                     "programs that were invited under those cannot connect. Invite them again, or repeat the recovery "
-                    "with the saved `tls` files on every machine: see docs/access.md#disaster-recovery"
+                    "with the saved ca.pem, ca.key and machines.json in the `tls` directory of the new machines"
                 )
         elif options.close:
             table = rights.change(admin, partial(_closed, current.has_own_ca, connected))
@@ -147,7 +148,7 @@ def access(options: argparse.Namespace) -> int:
             kept = "; its rights table applies again with TLS" if table.is_closed or table.programs else ""
             return (
                 f"this store has no TLS, and so no access control: anyone who can connect may do everything{kept}. "
-                "To enable TLS, see docs/tls.md"
+                f"{ENABLE_TLS}"
             )
         return "\n".join(_lines(attrs.evolve(current, table=table), connected, authorities))
 

@@ -40,7 +40,10 @@ def invite(options: argparse.Namespace) -> int:
         if not (root / ADDRESSES_FILE).exists():
             raise Rejected(f"there is no store in {root}: run this on one of the store's machines, and pass its --dir")
         if not (root / DIRECTORY).exists():
-            raise Rejected(f"the store in {root} does not issue its own certificates: see docs/tls.md")
+            raise Rejected(
+                f"the store in {root} does not issue its own certificates, so it has no invitations. Without TLS, "
+                "machines and programs need only its address. With your own CA, issue their certificates yourself"
+            )
         if (root / DIRECTORY).stat().st_uid != os.geteuid():
             raise Rejected(f"{root} belongs to another user: run this as the user of the store")
         here = show_address(advertised(parse_address(read_text(root / ADDRESSES_FILE, errors="replace"))))

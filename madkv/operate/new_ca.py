@@ -14,6 +14,7 @@ import attrs
 
 from madkv.errors import ClusterUnreachable, MadKVError, Rejected, Removed, TLSError
 from madkv.host.console import Progress, run, tell
+from madkv.model.advice import REPLACE_OWN_CA
 from madkv.model.node_id import parse_node
 from madkv.model.partitions import MANAGERS
 from madkv.model.rights import AUTHORITIES_MAX, Table
@@ -158,9 +159,12 @@ def _ready_table(admin: AdminClient, without_disk: bytes) -> tuple[Table, Machin
 def _replaceable(current: rights.Current) -> Table:
     """Return the table. Raises CAKept if this kind of store cannot replace its CA."""
     if not current.is_supported:
-        raise CAKept("the store's format level is too low to replace its CA: see docs/access.md#shut-out-a-machine")
+        raise CAKept(
+            "the store's format level is too low to replace its CA: upgrade all machines, and run "
+            "`madkv finish-upgrade`, `madkv access --close` and then `madkv new-ca`"
+        )
     if not current.has_own_ca or not current.table.lists_keys:
-        raise CAKept("the store does not issue its own certificates: replace the CA as in docs/tls.md#new-certificates")
+        raise CAKept(f"the store does not issue its own certificates: {REPLACE_OWN_CA}")
     if not current.table.is_closed:
         raise CAKept("the store is open to unlisted programs: run `madkv access --close`, and then `madkv new-ca`")
     return current.table

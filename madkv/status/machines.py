@@ -11,7 +11,7 @@ from madkv.model.node_id import NodeId, parse_node
 from madkv.model.settings import shifted
 from madkv.status.health import Statuses, StatusMap, can_vote, group_of, is_forwarded, leader_of, voters_in
 
-DISASTER = "see docs/maintenance.md#recover-from-a-disaster"
+DISASTER = "move the directories of all nodes away, start them as a new cluster, and `madkv restore` a backup"
 
 
 @attrs.frozen

@@ -80,4 +80,5 @@ def _imbalance(amounts: Mapping[str, float], amount_min: float, what: str) -> li
     group, total = max(amounts, key=amounts.__getitem__), sum(amounts.values())
     if amounts[group] < amount_min or amounts[group] <= total * (1 + 1 / len(amounts)) / 2:
         return []
-    return [f"{group} has {amounts[group] / total:.0%} of {what}: to repartition, see docs/start-a-store.md#partitions"]
+    remedy = "to repartition, restore a backup into a new store that has --partitions and --like, or --splits"
+    return [f"{group} has {amounts[group] / total:.0%} of {what}: {remedy}"]

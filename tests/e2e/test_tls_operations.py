@@ -113,7 +113,7 @@ def test_operator_commands_refuse_a_client_certificate(cluster: Cluster, tmp_pat
             cluster.kill(down)
         done = madkv(cluster, command, word, certified_as="client")
         line = f"{called} is for operators: the certificate belongs to client client. "
-        line += "Run it on a machine of the store, or see docs/tls.md"
+        line += "Run it on a machine of the store, or with an operator's certificate from `madkv certificates`"
         assert (done.returncode, done.stdout, done.stderr) == (1, "", f"madkv {command}: {line}\n")
         log = cluster.log(cluster.shape.node(node)).read_text()
         assert re.findall(rf"refused a request from \S+:\d+: {re.escape(line)}$", log, re.MULTILINE), log

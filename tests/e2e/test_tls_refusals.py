@@ -208,7 +208,7 @@ def test_a_server_exits_with_the_wrong_certificate(certificates: Certificates) -
 @pytest.mark.parametrize(
     ("which", "said"),
     [
-        ("no file", "--tls-ca: nowhere: No such file or directory; docs/tls.md says how to make certificates"),
+        ("no file", "--tls-ca: nowhere: No such file or directory; `madkv certificates` makes such files"),
         ("no certificate", "--tls-cert: {key} holds no certificate in PEM format"),
         ("other key", "--tls-key: {other} does not match {certificate}"),
     ],

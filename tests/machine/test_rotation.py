@@ -325,8 +325,8 @@ def test_refresh_moves_only_forwards_and_only_within_the_store(store: Store, mon
 @pytest.mark.parametrize(
     ("table", "has_own_ca", "is_supported", "advice"),
     [
-        (Table(), True, False, "format level"),
-        (Table(1, is_closed=True), False, True, "docs/tls.md#new-certificates"),
+        (Table(), True, False, "format level .* `madkv finish-upgrade`"),
+        (Table(1, is_closed=True), False, True, "add a new CA to every --tls-ca file"),
         (Table(1, lists_keys=True, machines={b"k": "m.0"}), True, True, "madkv access --close"),
         (Table(1, is_closed=True, lists_keys=True), True, True, "the key of m.0 is not listed"),
     ],

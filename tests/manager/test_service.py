@@ -447,7 +447,7 @@ class OtherRequestsTest(SynchronousTestCase):
             ):
                 box = other.call(command, fields)
                 line = f"{name} is for operators: the certificate belongs to {shown}. "
-                line += "Run it on a machine of the store, or see docs/tls.md"
+                line += "Run it on a machine of the store, or with an operator's certificate from `madkv certificates`"
                 self.assertEqual((box[b"_error_code"], box[b"_error_description"].decode()), (b"REFUSED", line))
                 self.assertIn(f"{line}: refused a request from ", lines.pop())
             for command in (codec.STATUS, codec.GET_MAP):

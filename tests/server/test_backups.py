@@ -239,7 +239,7 @@ class BackupsTest(SynchronousTestCase):
             self.assertEqual(
                 box[b"_error_description"].decode(),
                 "Backup is for operators: the certificate belongs to client alice. "
-                "Run it on a machine of the store, or see docs/tls.md",
+                "Run it on a machine of the store, or with an operator's certificate from `madkv certificates`",
             )
         self.assertNotIn(b"_error", other.call(codec.GET, field(b"key", b"c1")))
         self.assertIn(b"cursor", self.ask(client=Client(self.factory, "madkv://operator/bob", "madkv://client/bob")))
