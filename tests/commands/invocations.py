@@ -258,6 +258,7 @@ VARIANTS = {
     r"^madkv shell --tls-ca": Invocation(script=f"madkv certificates\n{TLS_STORE}\n{{command}} <<<'get k'"),
     r"^madkv start --secure --program": until("serving on", before="printf %064d 1 >web.secret"),
     r"^madkv start --secure": until("serving on", before=f"{STOPPED_STORE}\nrm -r madkv-data/tls"),
+    r"^madkv start kv0:4777$": until("serving on", before=STOPPED_STORE),
     r"^madkv start --alone": until("serving on", before=TWO_STOPPED_MACHINES),
     r"^madkv new-ca --secret-file": Invocation(script=f"{STORE_FROM_A_SECRET}\nprintf %064d 2 >{{last}}\n{{command}}"),
     r"^madkv certificates --ca": Invocation(service="madkv start with TLS"),
