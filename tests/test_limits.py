@@ -30,6 +30,7 @@ from madkv.shell.words import WORDS_MAX
 from madkv.storage import environment
 from madkv.storage.data_file import FULL_FRACTION
 from madkv.storage.memory import MemoryStore
+from madkv.wire.features import EXPIRY_LEVEL
 from madkv.wire.transactions import ReadSet, encode_transaction
 from tests.processes import ROOT
 
@@ -166,6 +167,12 @@ QUOTED = {
         f"former leader loses {STALL_SECONDS} s",
         f"up to {PARTITIONS_MAX} partitions",
         f"after {STALLED_TICKS * TICK_SECONDS:g} s, or {FLUSH_TICKS_MAX * TICK_SECONDS:g} s if it was flushing",
+    ),
+    "upgrading": (
+        f"Below format level {EXPIRY_LEVEL}",
+        f"A TTL is {LEASE_SECONDS_MIN} second to {LEVEL_4_EXPIRY_SECONDS_MAX // 86_400} days",
+        f"at most {LEASES.expiring_keys_max:,} keys with a TTL",
+        f"calls wait about {FIRST_ATTEMPT_SECONDS} s more",
     ),
     "monitoring": (
         f"times a request out after {HTTP_REQUEST_SECONDS_MAX:g} s",
