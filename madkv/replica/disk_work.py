@@ -144,6 +144,7 @@ class DiskWork:
                 assert persist is not None
                 batch = Batch(persist.hard_state, persist.entries)
             leading = self._core.leading
+            # A leader that waits for its disk on the reactor thread reads no responses or requests meanwhile.
             may_block = leading is None or (not leading.voting and self.excess_reads < READS_BURST)
             self._run(
                 partial(self._storage.write, batch),

@@ -80,7 +80,7 @@ class DataFile:
             max_readers=READERS_MAX,
             max_spare_txns=1,  # reserves a reader slot for the replica's own reads; see durable.py
             sync=sync,
-            metasync=sync,
+            metasync=sync,  # Without this second sync, a power loss could lose the last acknowledged writes.
         )
         self.map_bytes: int = self.environment.info()["map_size"]
         """Maximum size of the file."""

@@ -2,7 +2,8 @@
 
 Threading: `write`, `stage` and `install` block on the disk. They may run on any thread, one at a time, and no
 transaction outlives its call. All other methods belong to the reactor thread and never wait for a commit. They reflect
-a commit once `written` has been called for it.
+a commit once `written` has been called for it. On PyPy they do wait, because py-lmdb's CFFI module holds one lock for
+all calls, including the commit.
 
 An LMDB reader sees the state either before or after a commit. Both are correct, since the overlay holds everything
 newer, provided that a commit deletes nothing that the reactor thread may read before `written`. Compacted entries are

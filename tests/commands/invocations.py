@@ -39,6 +39,7 @@ NOT_RUN = {
     r"sim::replay .*(scene|mistake)=.* page=yes": "a step of docs/tour.md; `sim::tour` runs all of them",
     r"^\./justw docs::picture": "needs Chromium; tests/tools/test_references.py runs it",
     r"^\./justw docs::(site|timing)": "needs npm; tests/site builds the site, and uses it in a browser",
+    r"^apt-get |^pypy3 |/madkv-pypy|/madkv/pypy|^MADKV_NODE_PYTHON=": "`.ci/run` installs PyPy, and runs nodes on it",
     r"^MADKV_PICTURES=": "runs a browser test that CI runs anyway",
 }
 """Patterns of commands that are not run, each with the reason."""
@@ -111,7 +112,9 @@ INVOCATIONS = {
     "bench::across": completes("bound", "calls=10 seconds=0.2"),
     "bench::backup": Invocation("pairs=100"),
     "bench::compare": Invocation("systems=madkv-rf3,pysyncobj cells=put-1 repeats=1 seconds=0.5 records=10"),
-    "bench::ratios": Invocation("systems=madkv-start,madkv-rf1 cells=a rounds=2 seconds=0.1 records=10 clients=1"),
+    "bench::ratios": Invocation(
+        "systems=madkv-start,madkv-rf1 cells=a rounds=2 seconds=0.1 warm-up=0.1 records=10 clients=1"
+    ),
     "bench::contention": completes("bound", "clients=2 seconds=0.2 threads=2 repeats=1 rf=1"),
     "bench::counting": completes("bound", "clients=2 rf=1 seconds=0.5"),
     "bench::cpu": completes("bound", "calls=1000 runs=1 starts=1"),

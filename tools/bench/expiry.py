@@ -106,10 +106,14 @@ class Store:
         self._progress.clear()
 
     def measure(self, puts: int, lasting: int) -> list[str]:
-        """Return a row of the table. Puts with a TTL overwrite random ones of the first `lasting` keys."""
+        """Return a row of the table.
+
+        Puts with a TTL overwrite random ones of the first `lasting` keys. The others write next to such keys, so that
+        both kinds touch as many pages.
+        """
         rng = random.Random(self.loaded)
         memory_mib = self.memory_mib()
-        plain_us = self._put_us([b"plain:%d" % rng.randrange(1000) for _ in range(puts)], None)
+        plain_us = self._put_us([key_of(rng.randrange(lasting)) + b":plain" for _ in range(puts)], None)
         expiring_us = self._put_us([key_of(rng.randrange(lasting)) for _ in range(puts)], LONG_SECONDS)
         self.memory_mib()
         restart_seconds = self._restart()
