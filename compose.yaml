@@ -32,6 +32,7 @@ x-machine: &machine
   healthcheck: &probe
     test: [CMD, madkv, probe]
     interval: 5s
+    retries: 12
     start_period: 10m # An empty machine is ready only when it has copied the data.
 
 x-program: &program
@@ -103,7 +104,7 @@ services:
     healthcheck:
       test: [CMD, python3, -c, "import socket; socket.create_connection(('127.0.0.1', 8000))"]
       interval: 5s
-      start_period: 1m
+      start_period: 10m
     volumes: ["web-sockets:/sockets:ro"]
     ports: ["127.0.0.1:8000:8000"]
     depends_on:

@@ -24,7 +24,7 @@ import psutil
 from madkv.model.node_id import NodeId
 from tests.containers.manifests import Resource, find, secrets_of, selects, template_of
 from tests.processes import ROOT
-from tools.faults.containers import WAIT_SECONDS_MAX, Client, violation, wait_until
+from tools.faults.containers import PATIENCE, WAIT_SECONDS_MAX, Client, violation, wait_until
 from tools.harness import network
 
 NAMESPACE = "shop"
@@ -56,9 +56,9 @@ exec "$@"
 """
 
 
-def http_get(url: str, seconds: float) -> str:
+def http_get(url: str, seconds: float) -> None:
     with build_opener(ProxyHandler({})).open(url, timeout=seconds) as response:
-        return response.read().decode()
+        response.read()
 
 
 class Pod:
@@ -283,8 +283,8 @@ def play(cluster: Cluster) -> None:
         pod.start()
     for pod in *machines, web, second_web:
         pod.wait_until_ready()
-    assert first.exec("madkv", "get", "web/starts").strip() == b"2"
-    print("Both pods of the application have written")
+    assert (started := first.exec("madkv", "get", PATIENCE, "web/started"))
+    print("The application has written")
 
     client = Client("application", "web/visits", cluster.root)
     command = [sys.executable, "-m", "tools.faults.counting", f"http://{web.ip}:8000/"]
@@ -298,7 +298,7 @@ def play(cluster: Cluster) -> None:
         shutil.rmtree(first.volume("data"))
         cluster.replace(first)
         client.wait_for_progress()
-    assert violation(client.writes(), visits := int(first.exec("madkv", "get", "web/visits"))) is None
+    assert violation(client.writes(), visits := int(first.exec("madkv", "get", PATIENCE, "web/visits"))) is None
     print("A rolling update and a lost volume lost no write")
 
     backup.start()
@@ -315,7 +315,8 @@ def play(cluster: Cluster) -> None:
         pod.wait_until_ready()
     first.exec("madkv", "restore", "-", stdin=saved)
     cluster.replace(web)
-    assert http_get(f"http://{web.ip}:8000/", WAIT_SECONDS_MAX) == f"visitor {visits + 1}\n"
+    assert int(first.exec("madkv", "get", PATIENCE, "web/visits")) == visits
+    assert first.exec("madkv", "get", PATIENCE, "web/started") != started
     print("The nightly backup was restored into a new store")
 
 

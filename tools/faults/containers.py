@@ -36,6 +36,8 @@ PUBLISHED = "127.0.0.1:4770,127.0.0.1:4771,127.0.0.1:4772"
 PROGRESS = 50
 """The writes that every client completes before a fault, during it, and after it."""
 WAIT_SECONDS_MAX = 180.0
+PATIENCE = f"--timeout={WAIT_SECONDS_MAX:g}"
+"""For commands on keys, whose delay is not under test."""
 
 
 class Write(NamedTuple):
@@ -127,6 +129,10 @@ class Deployment:
         """Run a command of MadKV in a container, and return its stdout."""
         return self.compose("exec", "-T", service, "madkv", *words, stdin=stdin)
 
+    def get(self, key: str) -> bytes:
+        """Return the value of a key."""
+        return self.madkv("get", PATIENCE, key)
+
     def start(self, *words: str) -> None:
         """Start only the named services, and wait until they are healthy."""
         self.compose("up", "--wait", "--no-deps", *words)
@@ -168,7 +174,7 @@ def _start(deployment: Deployment, out: Transcript) -> None:
     began = time.monotonic()
     deployment.docker.run("contrib/containers/make-secrets", cwd=deployment.clone)
     deployment.compose("up", "--build", "--wait")
-    _expect(deployment.madkv("get", "web/starts").strip() == b"1", "the application did not write at its start")
+    _expect(bool(deployment.get("web/started")), "the application did not write at its start")
     out.say(
         f"Two commands built the images, and led to the application's first write: {time.monotonic() - began:.0f} s"
     )
@@ -176,8 +182,10 @@ def _start(deployment: Deployment, out: Transcript) -> None:
         found = deployment.compose("exec", "-T", service, "sh", "-c", "ls /run/secrets /certs /data 2>&-; true").split()
         private = {name for name in found if name.endswith(b".key")} - {b"client.key"}
         _expect(not private and b"store" not in found, f"the service {service} holds {b' '.join(found).decode()}")
-    for service, key in ("gateway", "other"), ("backup", "web/starts"):
-        said = deployment.compose("exec", "-T", service, "sh", "-c", f"madkv put {key} 0 2>&1; true").decode()
+    for service, key in ("gateway", "other"), ("backup", "web/started"):
+        said = deployment.compose(
+            "exec", "-T", service, "sh", "-c", f"madkv put {PATIENCE} {key} 0 2>&1; true"
+        ).decode()
         _expect("may not" in said, f"the service {service} was not denied a write to {key}: {said}")
 
 
@@ -223,7 +231,7 @@ def _inject_faults(deployment: Deployment, root: Path, delay: float, out: Transc
     deployment.leader()
     for client in commands:
         writes = client.writes()
-        wrong = violation(writes, int(deployment.madkv("get", client.key)))
+        wrong = violation(writes, int(deployment.get(client.key)))
         counts = f"{len(writes):,} acknowledged writes, {sum(write.failures for write in writes)} errors"
         out.say(f"The {client.name}: {counts}; {wrong or 'none lost'}")
         passed = passed and not wrong
@@ -235,17 +243,18 @@ def _restore(deployment: Deployment, out: Transcript) -> None:
     wait_until(lambda: deployment.compose("exec", "-T", "backup", "sh", "-c", "ls /backups/*.backup"), "a backup")
     nightly = deployment.compose("exec", "-T", "backup", "sh", "-c", 'set /backups/*.backup; cat "$1"')
     deployment.madkv("check", "-", stdin=nightly)
-    deployment.madkv("put", "binary", stdin=os.urandom(2**19))
-    pairs, backup = deployment.madkv("export"), deployment.madkv("backup", "-")
+    deployment.madkv("put", PATIENCE, "binary", stdin=os.urandom(2**19))
+    pairs, backup = deployment.madkv("export", PATIENCE), deployment.madkv("backup", "-")
     deployment.compose("down")
     deployment.docker.run("docker", "volume", "rm", *(f"madkv_{machine}" for machine in MACHINES))
     deployment.start(*MACHINES)
-    _expect(not deployment.madkv("list"), "the new store is not empty")
+    _expect(not deployment.madkv("list", PATIENCE), "the new store is not empty")
     deployment.madkv("restore", "-", stdin=backup)
-    _expect(deployment.madkv("export") == pairs, "the restored store has other pairs")
+    _expect(deployment.madkv("export", PATIENCE) == pairs, "the restored store has other pairs")
+    started = deployment.get("web/started")
     deployment.compose("up", "--wait")
-    _expect(deployment.madkv("get", "web/starts").strip() == b"2", "the application did not continue its count")
-    out.say(f"A streamed backup of {len(backup):,} bytes was restored, and the application continued with its data")
+    _expect(deployment.get("web/started") != started, "the application did not write to the restored store")
+    out.say(f"A streamed backup of {len(backup):,} bytes was restored, and the application wrote to the new store")
 
 
 def _expect(holds: bool, otherwise: str) -> None:

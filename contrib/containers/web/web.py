@@ -6,6 +6,8 @@ It is an ordinary Redis client, and finds the gateway in REDIS_URL.
 import os
 import signal
 import sys
+import time
+from datetime import UTC, datetime
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import redis
@@ -30,5 +32,13 @@ class Visit(BaseHTTPRequestHandler):
 
 # Process 1 of a container ignores a signal that it does not handle.
 signal.signal(signal.SIGTERM, lambda *_: sys.exit())
-print(f"start number {store.incr('starts')}", flush=True)
+# Unlike an increment, this write is safe to repeat.
+while True:
+    try:
+        store.set("started", datetime.now(UTC).isoformat())
+        break
+    except redis.RedisError as error:
+        print(f"waiting for the store: {error}", flush=True)
+        time.sleep(1)
+print("serving on port 8000", flush=True)
 ThreadingHTTPServer(("", 8000), Visit).serve_forever()
