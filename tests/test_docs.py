@@ -46,7 +46,8 @@ def messages() -> list[str]:
 
 def test_the_command_tables_list_all_fields() -> None:
     """Internal RPCs between nodes are not public, and are excluded."""
-    rows = dict(re.findall(r"^\| `([A-Z]\w+)` \|(.*)$", (ROOT / "docs/wire.md").read_text(), re.MULTILINE))
+    tables = (ROOT / "docs/wire.md").read_text().partition("\n## Rights\n")[0]
+    rows = dict(re.findall(r"^\| `([A-Z]\w+)` \|(.*)$", tables, re.MULTILINE))
     private = {"PeerHello", "KnownLevel", "Raft", "Introduce"}
     assert rows.keys() >= {command.__name__ for command in COMMANDS} - private
     for command in COMMANDS:

@@ -17,6 +17,7 @@ from madkv.client.coordination.leases import CLOCK_ERROR
 from madkv.gateway import limits as gateway
 from madkv.host import small_files
 from madkv.limits import *
+from madkv.model import rights
 from madkv.operate import backup_file, rights_file
 from madkv.pki.machine_certificates import SECRET_CHARACTERS
 from madkv.raft.bounds import STALLED_TICKS
@@ -77,6 +78,9 @@ TIED = {
     "a piped line": (LINE_CHARACTERS_MAX,),
     "the words in such a line": (WORDS_MAX,),
     "the metadata of a backup": (PARTITIONS_MAX, backup_file.RANGES_MAX, 64, backup_file.TEXT_CHARACTERS_MAX),
+    # Access rights
+    "prefixes of one": (rights.PREFIXES_MAX,),
+    "the rights table": (rights.TABLE_BYTES_MAX,),
     # Connections
     "to the client port": (CONNECTIONS_MAX,),
     "to that port with TLS": (TLS_CONNECTIONS_MAX, TLS_CONNECTION_BYTES),
@@ -88,6 +92,8 @@ TIED = {
     "with TLS, to any port": (TLS_HANDSHAKE_SECONDS_MAX, TLS_UNVERIFIED_MAX),
     "not yet identified": (UNIDENTIFIED_SECONDS_MAX, UNIDENTIFIED_MAX),
     "claiming to be one replica": (MEMBER_CONNECTIONS_MAX,),
+    "to the [HTTP port": (HTTP_CONNECTIONS_MAX,),
+    "with an unfinished HTTP request": (HTTP_REQUEST_SECONDS_MAX,),
     "A connection is *not yet identified*": (UNIDENTIFIED_BOX_BYTES_MAX,),
     "When all connections are in use": (EVICT_BATCH_MAX / EVICT_SCAN_SECONDS,),
     "When a node starts": tuple(FILES_RESERVED + n for n in (0, CONNECTIONS_MAX, TLS_CONNECTIONS_MAX, CONNECTIONS_MIN)),
@@ -175,8 +181,6 @@ QUOTED = {
         f"calls wait about {FIRST_ATTEMPT_SECONDS} s more",
     ),
     "monitoring": (
-        f"times a request out after {HTTP_REQUEST_SECONDS_MAX:g} s",
-        f"At {HTTP_CONNECTIONS_MAX} connections",
         f"lags by more than {READY_LAG_ENTRIES_MAX:,} entries",
         f"Values are cached for up to {METRICS_SECONDS} s",
     ),

@@ -10,7 +10,7 @@ from madkv.cli.options import Commands, add_command
 
 GROUPS: dict[str, dict[str, list[str]]] = {
     "Getting started": {
-        "start": ["madkv start", "madkv start 192.0.2.1:3777 --new --dir /var/lib/madkv"],
+        "start": ["madkv start", "madkv start 192.0.2.1:3777 --new --dir /var/lib/madkv/madkv-data"],
         "shell": ["madkv shell", "madkv shell --address 192.0.2.1:3777 < script.txt"],
         "status": ["madkv status", "madkv status --json --address 192.0.2.1:3777"],
         "help": ["madkv help", "madkv help put"],

@@ -234,7 +234,7 @@ def rotate_ca(machines: Machines) -> None:
     deploy(machines)
     connect(machines)
     kv0.run(f"{issue} && {as_operator}")
-    on_machine, at_program = re.findall(r"^ {4}\w+\$ .*", SECTIONS["Shut out a machine"], re.M)
+    on_machine, at_program = SECTIONS["Shut out a machine"].split("**1. ")
     newest = re.search(r"the new CA is (\w+)", play(on_machine, machines))[1]
     app.run(program("assert store.swap(b'k', b'before the refresh') == b'v'"))
     assert f"now has only the CA {newest}" in play(at_program, machines)
@@ -247,7 +247,7 @@ def rotate_ca(machines: Machines) -> None:
 
 def restrict(machines: Machines) -> None:
     """Give a program prefixes, change them, and revoke it."""
-    kv0, app = machines["kv0"], machines["app"]
+    app = machines["app"]
 
     def check(*, allowed: list[str], denied: list[str]) -> None:
         for call in allowed:
@@ -256,14 +256,14 @@ def restrict(machines: Machines) -> None:
             assert re.search("Denied|Unauthorized", app.run(program(f"store.{call}"), status=1)), call
 
     write, read_config, read_flags = "put(b'web/k', b'v')", "get(b'config/k')", "get(b'flags/k')"
-    invite, allow, access, revoke = re.findall(r"^(madkv .*?) +#", SECTIONS["Access control"], re.M)
     deploy(machines)
-    play(SECTIONS["Connect clients"].replace("madkv invite web", invite), machines)
+    play(SECTIONS["Restrict a program"], machines)
+    (refusal,) = re.findall("`(program web may not .*?)`", SECTIONS["Restrict a program"])
+    assert refusal in app.run("! madkv get flags/beta")
     check(allowed=[write, read_config], denied=[read_flags, "put(b'config/k', b'v')"])
-    kv0.run(allow)
+    assert re.search("web/.*flags/", play(SECTIONS["Change a program's rights"], machines))
     check(allowed=[write, read_flags], denied=[read_config])
-    assert re.search("web/.*flags/", kv0.run(access))
-    kv0.run(revoke)
+    play(SECTIONS["Revoke a program"], machines)
     check(allowed=[], denied=[write])
 
 

@@ -50,7 +50,7 @@ def test_every_documented_directory_is_searched() -> None:
     text = "".join(path.read_text() for path in (ROOT / "README.md", *(ROOT / "docs").glob("*.md")))
     words = text.replace("`", " ").split()
     documented = {after for word, after in pairwise(words) if word == "--dir" and after[0] == "/"}
-    assert "/var/lib/madkv" in documented and documented <= set(certificates.PLACES)
+    assert "/var/lib/madkv/madkv-data" in documented and documented <= set(certificates.PLACES)
 
 
 def test_the_guide_says_where_programs_find_the_certificate() -> None:
