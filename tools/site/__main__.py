@@ -36,8 +36,8 @@ def link_applications(manual: Manual) -> None:
     for title, (file, page) in APPLICATIONS.items():
         manual.navigation.append({title: file})
         manual.insert_below(page, "# ", buttons(page, {file: f"Open the {title.lower()}"}))
-    home = {file: f"Open the {title.lower()}" for title, (file, _) in APPLICATIONS.items()}
-    manual.insert_below("README.md", "# ", buttons("README.md", {"docs/index.html": "Read the manual"} | home))
+    home = {file: title for title, (file, _) in APPLICATIONS.items()}
+    manual.insert_below("README.md", "# ", buttons("README.md", {"docs/index.html": "Manual"} | home))
     for stop in stops():
         links = {f"tour/{name}": text for name, text in stop.pages.items()}
         manual.insert_below("docs/tour.md", f"## {stop.title}", buttons("docs/tour.md", links))

@@ -109,6 +109,8 @@ class Manual:
         listed = {INDEX, *(posixpath.normpath(f"docs/{urlsplit(link).path}") for link in links_of(index))}
         if missing := sorted({f"docs/{page.name}" for page in root.glob("docs/*.md")} - listed):
             raise BadSite(f"{INDEX} does not list {', '.join(missing)}")
+        if changelog := self._contents.get("CHANGELOG.md"):  # it mentions every topic, and would outrank the guides
+            self._contents["CHANGELOG.md"] = f"---\nsearch: {{boost: 0.1}}\n---\n\n{changelog!s}"
         self.navigation = [{"Home": [{"Overview": "README.md"}, {"All pages": INDEX}]}, *navigation(index)]
         self.licences: str | None = None
         """The file of the site that the footer links to."""

@@ -16,6 +16,9 @@ theme:
     - { media: "(prefers-color-scheme: dark)", scheme: slate, primary: black, accent: blue }
   features: [content.code.copy, navigation.footer, navigation.tabs, search.highlight]
 
+plugins:
+  - search: { separator: '[\s\-.,:=/()\[\]"]+' }  # so that `put` is found in `store.put("colour")`
+
 extra_css: [assets/manual.css]
 
 markdown_extensions:
