@@ -275,3 +275,21 @@ def test_a_session_begun_from_a_scenario_is_saved_opened_and_traced(page, tmp_pa
     page.value("element('story').target = '_self'")
     page.value(f"{named('Trace')}.click()")
     page.wait("document.title.startsWith('Laboratory session') && document.querySelectorAll('#rows li').length > 9")
+
+
+def test_a_link_opens_a_session_and_a_damaged_one_gets_a_message(page):
+    """tests/site has more cases, in the site's copy of this page."""
+    page.choose("figure-8")
+    page.click(named("Link"))
+    link, state = page.value("[location.href, page.state]")
+
+    def load(url):
+        page.open("about:blank")
+        page.wait("location.href === 'about:blank'")
+        page.open(url)
+        page.wait("!!document.querySelector('.node') && !document.querySelector('[aria-busy=true]')")
+
+    load(link)
+    assert page.value("page.state") == state
+    load(link[:-20])
+    assert "This link is damaged" in page.text("#notice") and page.now == 0

@@ -79,16 +79,21 @@ class Browser:
             os.close(each)
         self._home.cleanup()
 
-    def call(self, method: str, **arguments: Any) -> Any:
-        """Send a DevTools command and return its result."""
+    def send(self, method: str, session: str | None, **arguments: Any) -> int:
+        """Send a DevTools command to a page or a worker, without waiting for its result. Return its number."""
         self._number += 1
         message = {"id": self._number, "method": method, "params": arguments}
-        if self._session is not None:
-            message["sessionId"] = self._session
+        if session is not None:
+            message["sessionId"] = session
         os.write(self._to, json.dumps(message).encode() + b"\0")
+        return self._number
+
+    def call(self, method: str, **arguments: Any) -> Any:
+        """Send a DevTools command and return its result."""
+        number = self.send(method, self._session, **arguments)
         while True:
             answer = self._next()
-            if answer.get("id") == self._number:
+            if answer.get("id") == number:
                 if answer.get("error", {}).get("message") in LEFT:
                     raise PageLeft
                 assert "error" not in answer, f"{method}: {answer['error']}"
@@ -101,12 +106,16 @@ class Browser:
             self._rest += piece
         text, _, self._rest = self._rest.partition(b"\0")
         message: dict[str, Any] = json.loads(text)
-        found = message.get("params", {})
-        if message.get("method") == "Runtime.exceptionThrown":
-            self.errors.append(found["exceptionDetails"].get("exception", {}).get("description", "an exception"))
-        elif message.get("method") == "Log.entryAdded" and found["entry"]["level"] == "error":
-            self.errors.append(f"{found['entry']['text']} {found['entry'].get('url', '')}")
+        if "method" in message:
+            self.on_event(message["method"], message.get("params", {}))
         return message
+
+    def on_event(self, method: str, found: dict[str, Any]) -> None:
+        """Handle a DevTools event. Events are read only while a command waits for its result."""
+        if method == "Runtime.exceptionThrown":
+            self.errors.append(found["exceptionDetails"].get("exception", {}).get("description", "an exception"))
+        elif method == "Log.entryAdded" and found["entry"]["level"] == "error":
+            self.errors.append(f"{found['entry']['text']} {found['entry'].get('url', '')}")
 
     def look(self, width: int, height: int, scheme: str) -> None:
         """Set the viewport size in CSS pixels, and the colour scheme (`light` or `dark`)."""

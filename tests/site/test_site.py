@@ -1,0 +1,343 @@
+"""Builds the whole site once, and uses it in Chromium, under a path prefix of a plain file server.
+
+Every test also checks that neither a page nor its worker requested anything outside that prefix.
+"""
+
+import base64
+import json
+import re
+import subprocess
+import sys
+import time
+import zlib
+from urllib.parse import urlsplit
+
+import pytest
+
+from madkv import __version__
+from tests.exercises.answers import CORRECT
+from tests.needs import need
+from tests.processes import ROOT
+from tests.simulation.test_lab_page import FINAL_STATES, LAPTOP, PHONE, Page, css, named
+from tests.site.pages import blocks_of, blocks_of_markdown
+from tools.common.browser import POLL_SECONDS
+from tools.lab.lab import Lab
+from tools.lab.replayer import trace_page
+from tools.lab.scenarios import SCENARIOS
+from tools.lab.session import encode_session, read_session
+from tools.lab.view import view_of
+from tools.site.timing import QuietHandler, serving
+
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]  # the first test includes the build
+
+PREFIX = "~teacher/raft%20class/"
+SECONDS_MAX = 300
+SESSION = {"version": 1, "seed": 2, "replicas": 3, "steps": [{"at": 0, "do": "time out", "replica": 1}], "ends": 900}
+MARKUP = "<img src=x onerror='window.isInjected = true'></script>"
+
+
+class Handler(QuietHandler):
+    """A server that knows only the oldest media types, and that can lose a file."""
+
+    missing = None
+
+    def guess_type(self, path):
+        return "application/octet-stream" if path.endswith((".wasm", ".mjs")) else super().guess_type(path)
+
+    def send_head(self):
+        return self.send_error(404) if self.path.split("/")[-1] == self.missing else super().send_head()
+
+
+class SitePage(Page):
+    """Records the requests of the page and of its workers."""
+
+    def __init__(self, url):
+        super().__init__()
+        self.url, self.requested = url, set()
+
+    def __enter__(self):
+        super().__enter__()
+        self.call("Network.enable")
+        self.call("Target.setAutoAttach", autoAttach=True, waitForDebuggerOnStart=True, flatten=True)
+        return self
+
+    def on_event(self, method, found):
+        super().on_event(method, found)
+        if method == "Target.attachedToTarget" and found["targetInfo"]["type"] == "worker":
+            self.send("Network.enable", found["sessionId"])
+            self.send("Runtime.runIfWaitingForDebugger", found["sessionId"])
+        elif method == "Network.requestWillBeSent":
+            self.requested.add(found["request"]["url"])
+
+    def wait(self, expression):
+        self.wait_for(f"Boolean({expression})", SECONDS_MAX)
+
+    def visit(self, path):
+        """Load a page anew, and wait for its scripts."""
+        for url in ("about:blank", self.url + path):
+            self.open(url)
+            self.wait(f"location.protocol === '{urlsplit(url).scheme}:' && document.readyState === 'complete'")
+
+    def follow(self, fragment):
+        """Change the end of the laboratory's address. Return the notice."""
+        change = f"location.hash = {json.dumps(fragment)}"
+        self.value(f"new Promise((done) => {{ addEventListener('hashchange', () => done()); {change} }})")
+        self.wait_until_idle()
+        return self.value("element('notice').textContent")
+
+    def type_answer(self, text):
+        """Replace the text in the editor."""
+        self.click(css(".cm-content"))
+        self.call("Input.dispatchKeyEvent", type="keyDown", key="a", modifiers=2, windowsVirtualKeyCode=65)
+        self.call("Input.insertText", text=text)
+        self.wait(f"Object.values(localStorage).includes({json.dumps(text)})")
+
+    def check(self, body):
+        """Check an answer to the first exercise, and return the verdict."""
+        self.start_check(body)
+        self.wait(f"{css('#check')}.textContent === 'Check'")
+        return self.text("#result")
+
+    def start_check(self, body):
+        self.type_answer(f"def may_vote(voted_for, candidate):\n    {body}\n")
+        self.click(css("#check"))
+
+    def wait_until_idle(self):
+        self.wait("!document.querySelector('[aria-busy=true]')")
+
+    def text_of_new_tab(self, title):
+        """Wait for a tab with a trace, close it, and return the events that its script has listed."""
+        first, deadline = self._session, time.monotonic() + SECONDS_MAX
+        while not (tabs := [tab for tab in self.call("Target.getTargets")["targetInfos"] if title in tab["title"]]):
+            assert time.monotonic() < deadline, f"no tab shows {title}"
+            time.sleep(POLL_SECONDS)
+        self._session = self.call("Target.attachToTarget", targetId=tabs[0]["targetId"], flatten=True)["sessionId"]
+        try:
+            self.wait(css("#rows li"))
+            return self.text("#rows")
+        finally:
+            self._session = first
+            self.call("Target.closeTarget", targetId=tabs[0]["targetId"])
+            self.call("Page.bringToFront")
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    need("chromium", "node", "npm")
+    directory = tmp_path_factory.mktemp("server") / "~teacher/raft class"
+    built = subprocess.run([sys.executable, "-m", "tools.site", directory], cwd=ROOT, capture_output=True, text=True)
+    assert built.returncode == 0, built.stderr
+    return directory
+
+
+@pytest.fixture(scope="module")
+def browser(site):
+    with serving(site.parents[1], Handler) as url, SitePage(url + PREFIX) as browser:
+        yield browser
+
+
+@pytest.fixture
+def page(browser):
+    browser.errors.clear()
+    browser.look(*LAPTOP, "light")
+    yield browser
+    assert browser.errors == []
+    assert {url for url in browser.requested if not url.startswith((browser.url, "data:", "blob:"))} == set()
+
+
+@pytest.fixture
+def lab(page):
+    """The laboratory. Consecutive tests share the page, because loading Python takes seconds."""
+    if not page.value("!!document.querySelector('.node')"):
+        page.visit("lab/")
+        page.wait(css(".node"))
+    page.choose("3")
+    return page
+
+
+@pytest.fixture
+def exercise(page):
+    """The first exercise, without any stored answers."""
+    page.visit("LICENSE.html")
+    page.value("localStorage.clear()")
+    page.visit("lab/exercises.html")
+    page.wait(css(".cm-content"))
+    return page
+
+
+def link(content):
+    text = content if isinstance(content, bytes) else json.dumps(content).encode()
+    return "session=" + base64.urlsafe_b64encode(zlib.compress(text)).decode().rstrip("=")
+
+
+def link_to(session, version=__version__):
+    return link({"session": session, "at": 500, "version": version})
+
+
+# --- The manual -----------------------------------------------------------------------------------------------------
+
+
+def test_every_page_has_the_structure_that_it_has_in_the_repository(site):
+    for source in [ROOT / "README.md", ROOT / "CHANGELOG.md", *ROOT.glob("docs/*.md")]:
+        built = site / source.relative_to(ROOT).with_name("index.html" if source.stem == "README" else source.name)
+        assert blocks_of(built.with_suffix(".html").read_text()) == blocks_of_markdown(source.read_text()), source
+
+
+def test_the_site_has_the_licences_of_what_it_distributes(site):
+    titles = re.findall(r"^(\S+).*\n=+$", (site / "lab/licences.txt").read_text(), re.MULTILINE)
+    assert {"MadKV", "Pyodide", "CPython", "@codemirror/view", "Twisted", "attrs", "mkdocs-material"} <= set(titles)
+
+
+def test_search_finds_a_page(page):
+    page.visit("")
+    page.click(css(".md-search__input"))
+    page.wait(f"{css('.md-search-result__meta')}.textContent.includes('Type to start')")
+    page.call("Input.insertText", text="laboratory")
+    page.call("Input.dispatchKeyEvent", type="keyUp", key="y")
+    page.wait(css(".md-search-result__link[href*='/docs/lab.html']"))
+
+
+def test_the_tour_leads_to_its_simulations(page):
+    page.visit("docs/tour.html")
+    assert page.value("document.querySelectorAll('a[href^=\"../tour/\"]').length") == 20
+    page.value(css("a[href$='5-mistake.html']") + ".click()")
+    page.wait(f"location.pathname.endsWith('5-mistake.html') && {css('#rows li')}")
+
+
+@pytest.mark.parametrize("path", ["", "docs/limits.html", "docs/tour.html", "lab/exercises.html"])
+def test_a_page_is_no_wider_than_a_phone(page, path):
+    page.look(*PHONE, "light")
+    page.visit(path)
+    assert page.value("document.documentElement.scrollWidth") <= PHONE[0]
+
+
+# --- The laboratory -------------------------------------------------------------------------------------------------
+
+
+def test_a_failed_download_is_reported(page, monkeypatch):
+    monkeypatch.setattr(Handler, "missing", "pyodide.asm.wasm")
+    page.visit("lab/")
+    page.wait(css(".loading button"))
+    assert "pyodide.asm.wasm could not be downloaded" in page.text(".loading")
+    page.errors[:] = [error for error in page.errors if "404" not in error]
+
+
+def test_a_link_opens_figure_8_with_progress_and_it_plays_to_its_goal(page):
+    record = """window.shown = [];
+        new MutationObserver(() => shown.push(document.querySelector('.loading p')?.textContent))
+            .observe(document, { childList: true, subtree: true })"""
+    script = page.call("Page.addScriptToEvaluateOnNewDocument", source=record)
+    page.visit("lab/#figure-8")
+    page.call("Page.removeScriptToEvaluateOnNewDocument", **script)
+    page.wait(css(".node"))
+    shown = "\n".join(filter(None, page.value("shown")))
+    assert re.search(r"Downloading Python: [\d.]+ of [\d.]+ MB", shown) and shown.endswith("Starting Python…")
+    assert f"{page.url}lab/python/pyodide.asm.wasm" in page.requested, "the worker's requests are recorded"
+    for target in ("S1", "Cut power", "S5", "Restart", *["Next milestone"] * 4):
+        assert page.text("#lesson") == ""
+        page.click(named(target))
+    assert FINAL_STATES["figure-8"](page.value("page.state.replicas"))
+    assert page.text("#lesson") == SCENARIOS["figure-8"].lesson
+    page.click(named("Trace"))
+    assert "leader" in page.text_of_new_tab("Laboratory session")
+
+
+@pytest.mark.parametrize("name", SCENARIOS)
+def test_a_session_gives_the_same_view_and_trace_as_in_cpython(lab, name):
+    prepared = SCENARIOS[name].prepare()
+    assert lab.value(f"ask('scenario', {{ name: '{name}' }})") == encode_session(prepared).decode()
+    text = encode_session(prepared.until(prepared.ends_ms + 3000))
+    fields, session = json.dumps({"session": text.decode()}), read_session(text)
+    assert lab.value(f"ask('view', {fields})") == json.dumps(view_of(Lab(session)))
+    assert lab.value(f"ask('story', {fields})") == trace_page(session)
+
+
+def test_a_link_leads_back_to_its_moment_of_the_session(lab):
+    lab.choose("snapshot")
+    assert lab.value("location.hash") == "#snapshot"
+    for target in ("S3", "Restart", "Next milestone", "Next milestone"):
+        lab.click(named(target))
+    lab.go_to(lab.now - 1)
+    lab.click(named("Link"))
+    fragment, *expected = lab.value("[location.hash, page.session, page.state]")
+    lab.choose("3")
+    assert "link" not in lab.follow(fragment)
+    assert lab.value("[page.session, page.state]") == expected
+
+
+def test_a_link_from_another_version_is_replayed_with_a_warning(lab):
+    assert f"made with MadKV 0.2.9, and this is {__version__}" in lab.follow(link_to(SESSION, "0.2.9"))
+    assert (lab.now, lab.value("page.session")) == (500, SESSION)
+
+
+BAD_LINKS = {
+    "truncated": (link_to(SESSION)[:-9], "is damaged"),
+    "not base64": ("session=%%%", "is damaged"),
+    "not JSON": (link(b"{"), "is damaged"),
+    "not an object": (link(None), "is damaged"),
+    "oversized": ("session=" + "A" * 40_000, "too large"),
+    "decompression bomb": (link(b" " * 20_000_000), "too large"),
+    "no session": (link_to(None), "cannot be replayed: not a laboratory session"),
+    "endless session": (link_to(SESSION | {"ends": 10**9}), "`ends` must be an integer from 0"),
+    "code as the seed": (link_to(SESSION | {"seed": "__import__('js').close()"}), "`seed` must be an integer"),
+    "markup as the version": (link_to(SESSION, MARKUP), "is damaged"),
+    "markup as a step": (link_to(SESSION | {"steps": [{"at": 0, "do": MARKUP}]}), "`do` must be one of"),
+    "markup as the scenario": (MARKUP, "names no scenario"),
+    "property of all objects": ("constructor", "names no scenario"),
+}
+
+
+@pytest.mark.parametrize(("fragment", "message"), BAD_LINKS.values(), ids=BAD_LINKS)
+def test_a_bad_link_gets_a_message_and_changes_nothing(lab, fragment, message):
+    session = lab.value("page.session")
+    assert message in lab.follow(fragment)
+    assert lab.is_visible(css("#ring")) and lab.value("page.session") == session
+    assert not lab.value("window.isInjected || !!document.querySelector('img')")
+
+
+@pytest.mark.parametrize("scenario", [MARKUP, "constructor", "__proto__"])
+def test_a_session_of_an_unknown_scenario_is_shown_without_a_guide(lab, scenario):
+    assert lab.follow(link_to(SESSION | {"scenario": scenario})) == ""
+    assert lab.now == 500 and lab.value("element('scenario').hidden && !document.querySelector('img')")
+
+
+# --- The exercises --------------------------------------------------------------------------------------------------
+
+
+def test_an_exercise_is_failed_then_solved_and_stays_solved_until_the_answer_changes(exercise):
+    verdict = exercise.check("return True")
+    assert "Not accepted" in verdict and "Violated guarantee" in verdict and "Too lax" in verdict
+    exercise.click(css("#trace"))
+    assert "votes for" in exercise.text_of_new_tab("Exercise 1")
+    assert exercise.text("#score") == "0 of 15 solved"
+
+    correct = CORRECT["01-one-vote"][0]
+    verdict = exercise.check(f"return {correct}")
+    assert "Solved" in verdict and "madkv/raft/core.py" in verdict
+    exercise.visit("lab/exercises.html")
+    exercise.wait(css(".cm-content"))
+    assert (exercise.text("#title"), exercise.text("#score")) == ("2. Quorum", "1 of 15 solved")
+    exercise.click(css("#list .solved a"))
+    exercise.wait(f"{css('.cm-content')}.innerText.includes({json.dumps(correct)})")
+    exercise.click(named("Start over"))
+    assert exercise.text("#score") == "0 of 15 solved"
+
+
+def test_the_page_survives_endless_loops(exercise):
+    verdict = exercise.check("while True: pass\n    return True")
+    assert "line 2: may_vote(voted_for=None, candidate=r1) does not return" in verdict
+
+    in_c = "import itertools; return sum(itertools.count())"  # Python cannot interrupt this loop
+    exercise.start_check(in_c)
+    exercise.wait(f"{css('#status')}.textContent.includes('examples')")
+    exercise.click(named("Stop"))
+    assert exercise.text("#status") == "Stopped"
+
+    exercise.value("import('./constants.js').then((module) => { module.default.silenceSecondsMax = 1 })")
+    assert "no progress for 1 s" in exercise.check(in_c)
+
+
+def test_tab_indents_in_the_editor(exercise):
+    exercise.type_answer("pass")
+    exercise.press("Tab")
+    assert exercise.value("localStorage['madkv answer 01-one-vote']") == "    pass"
