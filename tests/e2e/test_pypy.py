@@ -2,6 +2,7 @@
 
 import os
 import signal
+import subprocess
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,6 +12,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from madkv import BlockingClient
+from madkv.limits import KIB, NODE_MEMORY_BYTES
 from madkv.model.node_id import NodeId
 from madkv.operate.admin_client import AdminClient
 from madkv.operate.consistent_read import read_all
@@ -18,7 +20,7 @@ from madkv.storage.data_file import READERS_MAX
 from madkv.storage.directory import DATA_FILE
 from madkv.storage.environment import LIBRARY
 from tests.needs import need
-from tests.processes import free_address
+from tests.processes import ROOT, free_address
 from tools.harness.gateway import RespClient, running_gateway
 from tools.harness.interpreters import PYPY
 from tools.harness.machines import Machines
@@ -114,3 +116,24 @@ def test_the_gateway_serves_redis_clients(store: Store, tmp_path: Path) -> None:
     ):
         assert client("SET", "visits", 41) == "OK"
         assert client("INCR", "visits") == 42
+
+
+ABANDONED_HANDSHAKES = """
+import contextlib, resource
+from OpenSSL import SSL
+from madkv.rpc.tls_records import new_connection
+
+context = SSL.Context(SSL.TLS_METHOD)
+for _ in range(15_000):
+    connection = new_connection(context)
+    connection.set_accept_state()
+    with contextlib.suppress(SSL.WantReadError):
+        connection.do_handshake()
+print(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss)
+"""
+
+
+def test_the_buffers_of_closed_tls_connections_do_not_pile_up() -> None:
+    need("pypy")
+    peak_kib = int(subprocess.check_output([PYPY, "-c", ABANDONED_HANDSHAKES], cwd=ROOT))
+    assert peak_kib * KIB < NODE_MEMORY_BYTES
