@@ -9,6 +9,9 @@ x-restricted: &restricted
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   restart: unless-stopped
+  logging: # By default, Docker never shortens a log, and keeps it on the same disk as the volumes.
+    driver: json-file
+    options: {max-size: 20m, max-file: "5"}
 
 x-madkv: &madkv
   <<: *restricted

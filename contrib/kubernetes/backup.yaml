@@ -5,7 +5,7 @@ metadata:
 spec:
   accessModes: [ReadWriteOnce]
   resources:
-    requests: {storage: 20Gi}
+    requests: {storage: 20Gi} # It must hold 15 backups: the 14 that are kept, and the next one.
 ---
 # Takes a backup every night, verifies it, and keeps the newest 14.
 apiVersion: batch/v1
@@ -75,7 +75,7 @@ spec:
             - name: backups
               persistentVolumeClaim: {claimName: madkv-backups}
 ---
-# To read the backups with `kubectl exec`, scale this to one pod. Scale it back afterwards, to release the volume.
+# To read or delete backups with `kubectl exec`, scale this to one pod. Scale it back afterwards, to release the volume.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -107,7 +107,7 @@ spec:
             allowPrivilegeEscalation: false
             capabilities: {drop: [ALL]}
           volumeMounts:
-            - {name: backups, mountPath: /backups, readOnly: true}
+            - {name: backups, mountPath: /backups}
       volumes:
         - name: backups
           persistentVolumeClaim: {claimName: madkv-backups}

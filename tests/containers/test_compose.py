@@ -22,6 +22,11 @@ def test_every_service_is_restricted_and_publishes_only_on_loopback() -> None:
         assert all(port.startswith("127.0.0.1:") for port in service.get("ports", []))
 
 
+def test_no_log_can_fill_the_disk_of_the_volumes() -> None:
+    """By default, Docker keeps all that a container prints, such as a line for each visitor of the example."""
+    assert all("max-size" in service["logging"]["options"] for service in COMPOSE["services"].values())
+
+
 def test_outside_the_store_only_the_enrolment_sees_a_secret_and_only_its_own() -> None:
     others = {name: each for name, each in COMPOSE["services"].items() if name not in containers.MACHINES}
     seen = {name: each["secrets"] for name, each in others.items() if "secrets" in each}
@@ -30,9 +35,10 @@ def test_outside_the_store_only_the_enrolment_sees_a_secret_and_only_its_own() -
     assert volumes <= COMPOSE["volumes"].keys() - set(containers.MACHINES)
 
 
-def test_git_ignores_the_secrets() -> None:
+def test_git_ignores_the_secrets_and_the_backups() -> None:
     need("git", "history")
     files = [each["file"] for each in COMPOSE["secrets"].values()]
+    files += ["web.secret", "pairs.backup", "backups/2026-12-27T104503Z.backup"]  # as the manual's commands write them
     assert subprocess.check_output(["git", "check-ignore", *files], cwd=ROOT, text=True).split() == files
 
 

@@ -90,6 +90,12 @@ def test_outside_the_store_only_the_enrolment_sees_a_secret_and_only_its_own() -
     assert "Secret" not in {each["kind"] for each in resources()}
 
 
+def test_an_operator_can_delete_backups_from_a_full_volume() -> None:
+    """The job deletes old backups only after it has written a new one, so it cannot make room by itself."""
+    [reader] = containers_of(template_of(find("Deployment", "madkv-backup-reader"))["spec"])
+    assert reader["volumeMounts"] == [{"name": "backups", "mountPath": "/backups"}]
+
+
 @pytest.mark.ci
 @pytest.mark.timeout(600)
 def test_the_pods_serve_through_an_update_a_lost_volume_and_a_restore(tmp_path: Path) -> None:
