@@ -266,6 +266,7 @@ VARIANTS = {
     r"^madkv new-ca --secret-file": Invocation(script=f"{STORE_FROM_A_SECRET}\nprintf %064d 2 >{{last}}\n{{command}}"),
     r"^madkv certificates --ca": Invocation(service="madkv start with TLS"),
     r"^madkv certificates --refresh": Invocation(script=f"{STORE_WITH_A_PROGRAM}\nMADKV_CERTIFICATES=old {{command}}"),
+    r"^madkv invite web$": Invocation(script=f"{STORE_WITH_TLS}\n{{command}}"),  # The shared store revokes it.
     r"^madkv revoke web --cert": Invocation(script=f"{STORE_WITH_A_PROGRAM}\n{{command}}"),
     r"^madkv access --prune \w": Invocation(
         script=f"{STORE_WITH_TLS}\nmadkv invite {{last}}\nmadkv revoke {{last}}\n{{command}}"

@@ -13,6 +13,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from collections.abc import Callable
 from pathlib import Path
 from shlex import quote
 from textwrap import indent
@@ -134,8 +135,14 @@ def program(code: str) -> str:
     return f"python -c {quote(text)}"
 
 
-def deploy(machines: Machines) -> None:
-    first, joining, _, status = steps("Start the machines")
+def for_old_release(section: str) -> str:
+    """Drop what 0.1.0 cannot play: today's wording of the output, and the commands `put` and `get`."""
+    return "\n".join(re.findall(r"^ {4}\w+[$#] (?!madkv put|madkv get).*", section, re.M))
+
+
+def deploy(machines: Machines, adapt: Callable[[str], str] = str) -> None:
+    *starting, _, status = steps("Start the machines")
+    first, joining = map(adapt, starting)
     play(first, machines)
     play(joining, machines)
     play(joining.replace("kv1", "kv2"), machines)
@@ -143,8 +150,8 @@ def deploy(machines: Machines) -> None:
     play(status, machines)
 
 
-def connect(machines: Machines) -> None:
-    play(SECTIONS["Connect clients"], machines)
+def connect(machines: Machines, adapt: Callable[[str], str] = str) -> None:
+    play(adapt(SECTIONS["Connect clients"]), machines)
     machines["app"].run(program("store.put(b'k', b'v')"))
 
 
@@ -208,8 +215,8 @@ def upgrade(machines: Machines) -> None:
     def reported(field: str) -> set[object]:
         return {node[field] for node in json.loads(machines["kv0"].run("madkv status --json"))["nodes"]}
 
-    deploy(machines)
-    connect(machines)
+    deploy(machines, for_old_release)
+    connect(machines, for_old_release)
     assert __version__ not in reported("version")
     backup, one_machine, finish, _ = steps("Upgrade to another version")
     play(backup, machines)
