@@ -73,6 +73,11 @@ class RightsKeeper:
         await result_of(self._replica.read, b"")
         if table.version > self.state.rights.version + 1:
             raise InvalidArgument(f"the next version of the rights table is {self.state.rights.version + 1}")
+        # Version 0.2.0 takes the record of a declaration for a program. Without it, a revoked secret could work again.
+        erased = self.state.rights.declared.keys() - table.declared.keys()
+        if erased and table.version > self.state.rights.version:
+            name = min(erased)
+            raise Rejected(f"declared:{name} is not a program, but records that {name} was declared: change {name}")
         operation = Evict(evicted, table) if evicted else SetRights(table)
         return codec.fields(done=await result_of(self._replica.propose, operation))
 

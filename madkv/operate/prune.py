@@ -44,5 +44,8 @@ def _void_invitations(address: str, names: Collection[str]) -> None:
     except UnknownCommand:
         why = "it runs an older version of MadKV. Upgrade it"
     except (OSError, MadKVError) as error:
-        why = f"it failed ({error}). Start or remove it"
+        why = (
+            f"it failed ({error}). If it is running, run this on a machine of the store, and not through a published "
+            "or forwarded port. Start or remove it if it is off"
+        )
     raise InvitationsKept(f"revoked rows must stay until {address} has deleted its invitations for them, but {why}")

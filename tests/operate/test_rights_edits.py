@@ -25,6 +25,7 @@ from madkv.state.operations import RaiseLevel, SetRights
 from madkv.storage.directory import ADDRESSES_FILE
 from madkv.wire import codec
 from madkv.wire.boxes import join_blob
+from tests.processes import free_address
 from tools.fixtures.managers import Manager
 
 ONE, TWO = b"1" * 16, b"2" * 16
@@ -271,6 +272,17 @@ def test_a_version_cannot_be_skipped(manager):
     )
 
 
+@pytest.mark.parametrize("row", [Row(revocations=1), Row(write=(b"web/",), keys=frozenset([ONE]))])
+def test_no_edit_erases_the_record_of_a_declaration(manager, row):
+    """Version 0.2.0 shows that record as a program, which an operator may revoke or allow."""
+    before = rights.commit(None, lambda table: attrs.evolve(table, programs={"web": WEB}, declared={"web": ONE}))
+    with pytest.raises(Rejected, match="declared:web is not a program"):
+        rights.commit(None, lambda table: attrs.evolve(table, programs={"web": WEB, "declared:web": row}, declared={}))
+    assert manager.fsm.rights == before
+    outdated = manager.client.call(codec.SET_RIGHTS, codec.fields(rights=Table(before.version)))
+    assert outdated[b"done"] == b"False", "an edit that lost the race with a declaration must be repeated, not refused"
+
+
 def test_a_name_with_a_space_can_be_limited_and_revoked(manager, monkeypatch):
     monkeypatch.setattr(
         access, "AdminClient", lambda _: SimpleNamespace(map=SimpleNamespace(replicas=[]), has_tls=True)
@@ -291,3 +303,9 @@ def test_only_a_store_that_issues_certificates_shows_a_newest_ca(has_own_ca, mon
     monkeypatch.setattr(rights, "read", lambda _: rights.Current(CLOSED, has_own_ca))
     assert main(["access", "--address", "127.0.0.1:1"]) == 0
     assert ("newest CA: ab12" in capsys.readouterr().out) == has_own_ca
+
+
+def test_pruning_does_not_take_a_machine_behind_a_published_port_for_off():
+    table = Table(is_closed=True, lists_keys=True, programs={"web": Row(revocations=1)})
+    with pytest.raises(Rejected, match="If it is running, run this on a machine of the store"):
+        pruned(table, ["web"], [free_address()])
