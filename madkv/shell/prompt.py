@@ -110,6 +110,7 @@ class Shell(cmd.Cmd):
         self._interactive = interactive
         self._line_number = 0
         self._warnings: set[str] = set()
+        self._never_closed: set[str] = set()  # Each kind of quote is looked for up to the end of the input only once.
         self.failed_line = 0
         """The number of the last line of piped input that has failed; 0 if none has."""
         if interactive:
@@ -132,18 +133,19 @@ class Shell(cmd.Cmd):
                 return self._fail(f"a line has at most {LINE_CHARACTERS_MAX:,} characters; the rest was not run")
             if self.onecmd(line):
                 return None
-            if source is self.stdin and self.failed_line == self._line_number and (quote := opened_quote(line)):
-                source = self._skip_quoted_lines(quote)
+            quote = opened_quote(line) if self.failed_line == self._line_number else ""
+            if quote and quote not in self._never_closed:
+                source = self._skip_quoted_lines(source, quote)
         return None
 
-    def _skip_quoted_lines(self, quote: str) -> IO[str] | None:
+    def _skip_quoted_lines(self, source: IO[str], opening: str) -> IO[str] | None:
         """Skip the rest of quoted text with line breaks. Return the input that is left to run, or None to stop.
 
         Such text is a value, perhaps from `shlex.quote`, and must not be taken for commands. If the quote is never
         closed, it was a typing error, and the lines are commands after all.
         """
-        ahead, length, last = io.StringIO(), 0, self._line_number
-        while text := self.stdin.readline(LINE_CHARACTERS_MAX + 1 - length):
+        ahead, length, last, quote = io.StringIO(), 0, self._line_number, opening
+        while text := source.readline(LINE_CHARACTERS_MAX + 1 - length):
             length += ahead.write(text)
             last += 1
             if length > LINE_CHARACTERS_MAX:
@@ -155,7 +157,8 @@ class Shell(cmd.Cmd):
                     "store text with line breaks with `madkv put` or `madkv import`"
                 )
                 self._line_number = last
-                return self.stdin
+                return source
+        self._never_closed.add(opening)
         ahead.seek(0)
         return ahead
 

@@ -267,6 +267,14 @@ def test_the_lines_after_a_stray_apostrophe_are_run(empty_store: str) -> None:
     assert re.findall(r"line (\d+)", done.stderr) == ["2", "4", "6"]
 
 
+@pytest.mark.parametrize(("stray", "quote"), ["\"'", "'\""])
+def test_a_quote_that_is_never_closed_does_not_let_a_later_value_run(empty_store: str, stray: str, quote: str) -> None:
+    done = piped(empty_store, f"put kept 1\nput a {stray}open\nput b {quote}x\ndelete kept\ny{quote}\nput after 2\n")
+    with BlockingClient(empty_store) as client:
+        assert list(client.pairs()) == [(b"after", b"2"), (b"kept", b"1")]
+    assert "line 3: its quoted text goes on to line 5" in done.stderr
+
+
 def test_nothing_is_run_after_quoted_text_that_is_too_long(empty_store: str) -> None:
     done = piped(empty_store, "put a '" + f"{'x' * (LINE_CHARACTERS_MAX // 4)}\n" * 5 + "put b 1\n'\n")
     assert (done.returncode, done.stdout) == (1, "")
