@@ -94,6 +94,7 @@ def _server_of(config: "pytest.Config") -> str:
     if config not in _servers:
         stack = ExitStack()
         config.add_cleanup(stack.close)
+        stack.callback(_during_test.close)  # Ctrl-C in a test skips `pytest_runtest_logfinish`.
         _servers[config] = stack.enter_context(_running_server())
     return _servers[config]
 

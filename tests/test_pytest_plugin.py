@@ -178,3 +178,13 @@ def test_the_server_exits_with_a_killed_test_run_whose_forked_child_survives(tmp
             wait_until(is_closed, lambda: "the server is still listening")
         finally:
             os.killpg(run.pid, signal.SIGKILL)
+
+
+@pytest.mark.ci
+def test_ctrl_c_in_a_test_restores_the_environment(tmp_path: Path) -> None:
+    python, _, _, *words = pytest_command(tmp_path, "def test_it(madkv_store): raise KeyboardInterrupt")
+    command = [python, "-c", "import os, pytest; pytest.main(); print(os.environ['MADKV_ADDRESS'])", *words]
+    environment = os.environ | {"MADKV_ADDRESS": "real:3777"}
+    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=120, check=False)
+    assert "KeyboardInterrupt" in done.stdout
+    assert (done.stdout.splitlines()[-1], done.stderr) == ("real:3777", "")
