@@ -4,6 +4,7 @@ A mistyped path may name a disk image or `/dev/zero`. Such a file raises OSError
 """
 
 import errno
+import io
 import os
 from collections.abc import Iterable
 
@@ -15,11 +16,14 @@ BYTES_MAX = 4 * MIB
 
 def read_bytes(path: str | os.PathLike[str]) -> bytes:
     """Return the content of a file. Raises OSError."""
+    data = bytearray()
     with open(path, "rb") as file:
-        data = file.read(BYTES_MAX + 1)
+        # `read` allocates all that it is asked for. On PyPy, large buffers would pile up until a major collection.
+        while len(data) <= BYTES_MAX and (chunk := file.read(io.DEFAULT_BUFFER_SIZE)):
+            data += chunk
     if len(data) > BYTES_MAX:
         raise OSError(errno.EMSGSIZE, f"it is larger than {BYTES_MAX // MIB} MiB", os.fspath(path))
-    return data
+    return bytes(data)
 
 
 def read_text(path: str | os.PathLike[str], errors: str = "strict") -> str:
