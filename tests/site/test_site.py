@@ -188,13 +188,43 @@ def test_the_site_has_the_licences_of_what_it_distributes(site):
     assert {"MadKV", "Pyodide", "CPython", "@codemirror/view", "Twisted", "attrs", "mkdocs-material"} <= set(titles)
 
 
-def test_search_finds_a_page(page):
+@pytest.mark.parametrize(("query", "found"), [("laboratory", "lab"), ("--secret-file", "commands")])
+def test_search_finds_a_page(page, query, found):
     page.visit("")
     page.click(css(".md-search__input"))
     page.wait(f"{css('.md-search-result__meta')}.textContent.includes('Type to start')")
-    page.call("Input.insertText", text="laboratory")
+    page.call("Input.insertText", text=query)
     page.call("Input.dispatchKeyEvent", type="keyUp", key="y")
-    page.wait(css(".md-search-result__link[href*='/docs/lab.html']"))
+    page.wait(f"{css('.md-search-result__meta')}.textContent.includes('matching')")
+    assert page.text(".md-search-result__meta") != "No matching documents"
+    # The list grows as the reader scrolls.
+    scroll = css(".md-search__scrollwrap") + ".scrollBy(0, 1000)"
+    page.wait(f"({scroll}, " + css(f".md-search-result__link[href*='/docs/{found}.html']") + ")")
+
+
+@pytest.mark.parametrize(
+    ("path", "first", "second"),
+    [
+        ("docs/command-line.html", "madkv export settings/ > pairs.jsonl", "madkv import pairs.jsonl"),
+        ("docs/first-application.html", 'pay("A3", "Eve")', "show()"),
+    ],
+)
+def test_the_copy_button_leaves_out_prompts_and_output(page, path, first, second):
+    page.visit(path)
+    page.value("addEventListener('copy', () => { window.copied = document.activeElement.value })")
+    block = f"[...document.querySelectorAll('pre')].find((each) => each.textContent.includes({json.dumps(first)}))"
+    button = f"{block}.querySelector('[data-clipboard-target]')"
+    page.wait(button)
+    page.click(button)
+    assert re.split("\n+", page.value("window.copied")) == [first, second]
+
+
+def test_the_colours_follow_the_system_after_the_first_visit(page):
+    for scheme, palette in [("light", "default"), ("dark", "slate"), ("light", "default")]:
+        page.look(*LAPTOP, scheme)
+        page.visit("docs/install.html")
+        page.wait(css("[data-clipboard-target]"))  # the theme's script has run
+        assert page.value("document.body.dataset.mdColorScheme") == palette
 
 
 def test_the_tour_leads_to_its_simulations(page):
@@ -335,6 +365,14 @@ def test_the_page_survives_endless_loops(exercise):
 
     exercise.value("import('./constants.js').then((module) => { module.default.silenceSecondsMax = 1 })")
     assert "no progress for 1 s" in exercise.check(in_c)
+
+
+def test_the_exercises_say_why_they_do_not_work_from_a_file(exercise, site):
+    assert "web server" not in exercise.text("main")
+    with Page() as page:
+        page.open((site / "lab/exercises.html").as_uri())
+        page.wait("location.protocol === 'file:' && document.readyState === 'complete'")
+        assert "must come from a web server" in page.text("main")
 
 
 def test_tab_indents_in_the_editor(exercise):

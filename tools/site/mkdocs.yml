@@ -12,6 +12,8 @@ theme:
   logo: assets/icon.svg
   favicon: assets/icon.svg
   palette:
+    # The theme remembers the entry of the first visit. This one follows the system, by choosing one of the other two.
+    - { media: "(prefers-color-scheme)", scheme: default, primary: white, accent: blue }
     - { media: "(prefers-color-scheme: light)", scheme: default, primary: white, accent: blue }
     - { media: "(prefers-color-scheme: dark)", scheme: slate, primary: black, accent: blue }
   features: [content.code.copy, navigation.footer, navigation.tabs, search.highlight]
@@ -20,6 +22,7 @@ plugins:
   - search: { separator: '[\s\-.,:=/()\[\]"]+' }  # so that `put` is found in `store.put("colour")`
 
 extra_css: [assets/manual.css]
+extra_javascript: [assets/manual.js]
 
 markdown_extensions:
   - md_in_html
