@@ -111,7 +111,7 @@ class Lookup:
 
 
 def _start_thread(query: _Query, getaddrinfo: Any) -> bool:
-    """Run a query in a daemon thread. Return False if there is none to be had, as when the interpreter exits."""
+    """Run a query in a daemon thread. Return False if none can be started, as when the interpreter exits."""
     if sys.is_finalizing():
         return False
     starting = _unpatched(_thread, "allocate_lock")()

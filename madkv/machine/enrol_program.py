@@ -141,7 +141,7 @@ def _redeem(staging: Path, address: Address, secret: str, installed_key: Path) -
 
 
 def _is_successor(staging: Path, directory: Path, chain: Sequence[x509.Certificate]) -> bool:
-    """Return whether the installed certificate is of the same program as the staged one, and of the same store."""
+    """Return whether the installed certificate belongs to the same program and store as the staged one."""
     if _program_in(directory) != _program_in(staging):
         return False
     installed = x509.load_pem_x509_certificate(read_bytes(directory / _CERTIFICATE))

@@ -14,11 +14,11 @@ does. Instead, each side proves that it knows the secret, on one TLS 1.3 connect
    certificate, and the proof of its own role.
 5. The program checks that proof, over the CA that it has received. Only then does it write its files.
 
-A man in the middle has to present a key of his own to each side, so neither proof is valid on his other connection. A
+A man in the middle has to present its own key to each side, so neither proof is valid on its other connection. A
 recorded proof is useless without the temporary key, and the roles keep a proof from being sent back as the response.
-Whoever poses as a machine gets one proof, and can test guesses against it offline: hence the minimum length, and
-scrypt. He can also fake a refusal, since errors carry no proof. One program's secret says nothing about another's, but
-whoever has it can pose as the store to that program while it enrols.
+An attacker who poses as a machine gets one proof, and can test guesses against it offline: hence the minimum length,
+and scrypt. It can also fake a refusal, since errors carry no proof. One program's secret says nothing about another's,
+but any holder of it can pose as the store to that program while it enrols.
 """
 
 import hmac
