@@ -174,7 +174,7 @@ def _certificates(commands: Commands) -> None:
         "--secret-file",
         type=Path,
         metavar="FILE",
-        help="with --join: the secret of a program that `madkv start --program` declares; waits for the store, and "
+        help="with --join: the secret of a program that the machines declare with --program; waits for the store, and "
         "may be run again",
     )
 

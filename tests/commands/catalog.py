@@ -102,4 +102,4 @@ def package_set_of(command: str) -> str:
         return "dev"
     if re.search(r"\.venv/|justmod/| -m tools\.", command):
         return "recipes"
-    return "http" if " --http" in command else "plain"
+    return "http" if " --http" in command or "madkv probe" in command else "plain"
