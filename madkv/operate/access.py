@@ -23,7 +23,7 @@ from madkv.operate.new_ca import machines_in
 from madkv.operate.prune import pruned
 from madkv.operate.rights import NAME_CHARACTERS_MAX, Current, check_name
 from madkv.shell.words import show
-from madkv.status.health import Statuses
+from madkv.status.health import Statuses, counted
 from madkv.status.query import PARALLEL_QUERIES_MAX
 from madkv.wire import codec
 from madkv.wire.features import RIGHTS_LEVEL
@@ -103,7 +103,8 @@ def revoke(options: argparse.Namespace) -> int:
             table = rights.change(admin, partial(rights.without_keys, name, keys))
             _warn_if_keyless(table, name)
             left = len(table.programs[name].keys)
-            return f"{name} keeps {left} of its {left + len(keys)} keys in every partition; its invitations are void"
+            had = counted(left + len(keys), "key")
+            return f"{name} keeps {left} of its {had} in every partition; its invitations are void"
         before = rights.read(admin).table
         if not before.is_closed and name not in before.programs and all(name != each for each, _ in _connected(admin)):
             tell(f"warning: no program named {name} has a row or is connected: check the name")

@@ -26,7 +26,7 @@ from madkv.operate.backup_stream import (
     temporary_file_errors,
 )
 from madkv.operate.consistent_read import read_all
-from madkv.status.health import size
+from madkv.status.health import counted, size
 from madkv.wire.features import EXPIRY_LEVEL
 
 SOUND, DAMAGED, NOT_CHECKED = 0, 1, 2
@@ -101,7 +101,7 @@ class _Copy:
         writer.page(records)
         show_progress(
             f"partition {len(self._points)} of {len(self._admin.map.replicas)}: "
-            f"{writer.pairs:,} pairs, {size(writer.data_bytes)}"
+            f"{counted(writer.pairs, 'pair')}, {size(writer.data_bytes)}"
         )
 
 
@@ -133,8 +133,8 @@ def lines(summary: Summary) -> list[str]:
     output = [f"backup  of cluster {summary.cluster}, begun at {summary.began} with MadKV {summary.version}"]
     for point, pairs, size_bytes in summary.points:
         output.append(
-            f"{point.group.ljust(6)}  {pairs:,} pairs, {size(size_bytes)}, as of entry {point.index} of term "
-            f"{point.term}, at {point.time}"
+            f"{point.group.ljust(6)}  {counted(pairs, 'pair')}, {size(size_bytes)}, as of entry {point.index} "
+            f"of term {point.term}, at {point.time}"
         )
     if len({point.time for point, _, _ in summary.points}) > 1:
         output.append("note    an earlier version took part: each partition is as of its own moment")

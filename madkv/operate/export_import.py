@@ -42,6 +42,7 @@ from madkv.shell.keys import (
     stdin_chunks,
 )
 from madkv.shell.words import show
+from madkv.status.health import counted
 from madkv.wire import codec
 from madkv.wire.boxes import Box
 from madkv.wire.changes import decode_changes
@@ -66,10 +67,6 @@ def _temporary_table(schema: str) -> Iterator[sqlite3.Connection]:
             yield table
     except sqlite3.OperationalError as error:
         raise MadKVError(f"cannot use a temporary file: {error}; set $TMPDIR to a directory with room") from None
-
-
-def _pairs(count: int) -> str:
-    return "1 pair" if count == 1 else f"{count:,} pairs"
 
 
 @command
@@ -130,7 +127,7 @@ def _read_views(address: str, keys: KeyRange, table: sqlite3.Connection) -> set[
         offsets = sorted(bisect_left(records, (each.start,)) for each in point.ranges)
         for at, end in pairwise([0, *offsets, len(records)]):
             _add_page(table, records[at:end])
-        show_progress(f"reading: {_pairs(count)}")
+        show_progress(f"reading: {counted(count, 'pair')}")
         if point.level is None:
             partial_ranges.update(point.ranges)
             table.executemany("INSERT INTO keys_of_old_servers VALUES (?)", [record[:1] for record in records])
@@ -152,7 +149,7 @@ def _check_complete(client: BlockingClient, prefix: bytes, ranges: set[KeyRange]
         is_exported = table.execute("SELECT 1 FROM keys_of_old_servers WHERE key = ?", [key]).fetchone()
         if not is_exported and any(key in each for each in ranges):
             raise MadKVError(f"the key {show(key)} would be missing, because it may have a TTL and {_TOO_OLD}")
-        show_progress(f"checking: {_pairs(done)}")
+        show_progress(f"checking: {counted(done, 'pair')}")
 
 
 class _RangeWithTTLs(RangeRead):
@@ -193,7 +190,7 @@ async def _scan(keys: KeyRange, calls: CallsInFlight, extend: Callable[[], None]
         nonlocal count
         count += more
         extend()
-        show_progress(f"reading: {_pairs(count)}")
+        show_progress(f"reading: {counted(count, 'pair')}")
 
     end = b"\xff" * KEY_BYTES_MAX if keys.end is None else keys.end
     await calls.ensure_map()
@@ -223,7 +220,7 @@ def import_pairs(options: Namespace, client: BlockingClient, output: BinaryIO) -
             return fail("import", "interrupted before it was complete; import the file again", 130)
     clear_progress()
     replaced = f", of which {count.found:,} replaced a value" if count.found else ""
-    output.write(f"imported {_pairs(count.pairs)}{replaced}\n".encode())
+    output.write(f"imported {counted(count.pairs, 'pair')}{replaced}\n".encode())
     return DONE
 
 
@@ -243,7 +240,7 @@ def _load(chunks: Iterable[bytes], table: sqlite3.Connection) -> None:
         nonlocal latest
         for done, latest in enumerate(parse(chunks)):
             if not done % ROWS_AT_ONCE:
-                show_progress(f"validating: {_pairs(done)}")
+                show_progress(f"validating: {counted(done, 'pair')}")
             yield latest
 
     try:
@@ -252,7 +249,7 @@ def _load(chunks: Iterable[bytes], table: sqlite3.Connection) -> None:
         (first,) = table.execute("SELECT line FROM pairs WHERE key = ?", [latest.key]).fetchone()
         raise InvalidLine(latest.line, f"the key {show(latest.key)} is already in line {first}") from None
     if leased := table.execute("DELETE FROM pairs WHERE ttl_ms = ?", [LEASED]).rowcount:
-        tell(f"skipping {_pairs(leased)} that a lease held")  # no client would ever release them here
+        tell(f"skipping {counted(leased, 'pair')} that a lease held")  # no client would ever release them here
 
 
 def _precheck(client: BlockingClient, table: sqlite3.Connection) -> None:
@@ -270,7 +267,7 @@ def _precheck(client: BlockingClient, table: sqlite3.Connection) -> None:
             check.add(key, value, ttl_ms)
         except (InvalidArgument, Rejected) as error:
             raise InvalidLine(line, error) from None
-        show_progress(f"checking: {_pairs(done)}")
+        show_progress(f"checking: {counted(done, 'pair')}")
     check.check_room(key for (key,) in table.execute("SELECT key FROM pairs WHERE ttl_ms"))
 
 

@@ -109,7 +109,7 @@ def _warn_if_changed(name: str, before: Table, after: Table) -> None:
         tell(
             f"warning: this has changed the rights of every program named {name}, also if it is running. Before: "
             f"{old}. Now: {describe(name, after.programs[name])}. If you meant another program, restore the rights "
-            f"with `madkv allow {name}`, and invite it under another name"
+            f"with `madkv allow {name}` and its former --read and --write, and invite the other under a new name"
         )
 
 

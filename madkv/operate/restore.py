@@ -33,7 +33,7 @@ from madkv.operate.backup import byte_progress
 from madkv.operate.backup_file import BackupReader, Record, Summary
 from madkv.operate.backup_stream import stdin_reader, temporary_file
 from madkv.operate.bulk_write import Count, Precheck, write_all
-from madkv.status.health import size
+from madkv.status.health import counted, size
 from madkv.wire.transactions import encode_number, token_at
 from madkv.wire.writes import RAISE_TOKEN
 
@@ -141,7 +141,7 @@ def _run(path: Path | None, managers: str, resume: bool, age_seconds: float | No
             _check_ttls(reread(), managers, age)
     except (MadKVError, OSError) as error:
         return fail("restore", error, NOT_STARTED)
-    tell(f"{path or 'stdin'} is sound: {summary.pairs:,} pairs of cluster {summary.cluster}")
+    tell(f"{path or 'stdin'} is sound: {counted(summary.pairs, 'pair')} of cluster {summary.cluster}")
     if summary.expiring_keys:
         tell(
             f"{summary.expiring_keys:,} of them have a TTL, which is reduced by the backup's age: {age.seconds:,.0f} s"
@@ -156,7 +156,8 @@ def _run(path: Path | None, managers: str, resume: bool, age_seconds: float | No
         return fail("restore", f"not complete: {error}; `--resume` continues it", FAILED)
     except KeyboardInterrupt:
         return fail("restore", "interrupted before it was complete; `--resume` continues it", 130)
-    say(f"restored {count.pairs:,} pairs, {size(count.data_bytes)}, into cluster {admin.cluster_status.cluster}")
+    cluster = admin.cluster_status.cluster
+    say(f"restored {counted(count.pairs, 'pair')}, {size(count.data_bytes)}, into cluster {cluster}")
     if count.found and not resume:
         say(f"{count.found:,} of them replaced other values: a client is writing to this cluster")
     if expired := summary.pairs - count.pairs:
@@ -175,7 +176,7 @@ async def _restore(
         await _remove(client, run.before)
 
         def report(pairs: int) -> None:
-            show_progress(f"restored {pairs:,} pairs", reader.position, reader.size)
+            show_progress(f"restored {counted(pairs, 'pair')}", reader.position, reader.size)
 
         count = await write_all(client, _unexpired(reader, age), report, guard=run.check)
         if reader.summary.sha256 != summary.sha256:
@@ -306,7 +307,7 @@ def _check_markers(markers: Collection[_Marker], summary: Summary, resume: bool,
     if resume and not markers and not existing:
         raise NotStarted("no restore was interrupted in this cluster: leave out --resume")
     if resume and not markers:
-        raise NotStarted("no restore into this cluster is incomplete: one that was interrupted at its end is complete")
+        raise NotStarted("there is nothing to resume: the cluster has pairs, and any restore into it has finished")
 
 
 def _check_empty(existing: str) -> None:

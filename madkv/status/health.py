@@ -119,7 +119,7 @@ def data_lines(statuses: Statuses) -> list[str]:
     """Return a line for each partition with the number and size of its pairs, and the size of the file."""
     groups = {node.group: furthest_of(statuses, node.group) for node in statuses if node.group != "m"}
     return [
-        f"{group} has {count:,} pair{'s' * (count != 1)} of {size(status['pair_bytes'])}, in a file of "
+        f"{group} has {counted(count, 'pair')} of {size(status['pair_bytes'])}, in a file of "
         f"{size(status['data_bytes'])}"
         for group, status in groups.items()
         if (count := status.get("pairs")) is not None
@@ -175,6 +175,11 @@ def lag_of(status: Status, group: Statuses) -> int | None:
     leader = leader_of(group)
     committed = ((group[leader] if leader else None) or {}).get("commit")
     return None if committed is None or "applied" not in status else max(0, committed - status["applied"])
+
+
+def counted(count: int, noun: str) -> str:
+    """Format a count with a noun whose plural ends in s, such as `1 pair` or `2,000 pairs`."""
+    return f"{count:,} {noun}{'s' * (count != 1)}"
 
 
 def size(count: int) -> str:

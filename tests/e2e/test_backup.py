@@ -225,8 +225,20 @@ def test_restore_into_a_different_topology(full: Cluster, file: Path, empty: Clu
         "a completed restore leaves no marker"
     )
     assert madkv_refusal(2, *words, "--resume") == (
-        "no restore into this cluster is incomplete: one that was interrupted at its end is complete"
+        "there is nothing to resume: the cluster has pairs, and any restore into it has finished"
     )
+
+
+def test_one_pair_is_counted_in_the_singular(empty: Cluster, tmp_path: Path) -> None:
+    file = tmp_path / "file"
+    with BlockingClient(managers=empty.address) as client:
+        client.put("k", "v")
+        backed_up = madkv("backup", file, "--managers", empty.address)
+        client.delete("k")
+    restored = madkv("restore", file, "--managers", empty.address)
+    assert " 1 pair, 2 B, " in backed_up.stdout
+    assert "is sound: 1 pair of cluster" in restored.stderr
+    assert restored.stdout.startswith("restored 1 pair, 2 B, ")
 
 
 STALLING = """

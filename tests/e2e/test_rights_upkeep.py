@@ -118,6 +118,7 @@ def test_an_invitation_warns_if_it_changes_rights(store: StoreProcess, root: Pat
     done = madkv("invite", "team", "--write", "shop/", "--dir", root)
     assert done.returncode == 0 and done.stderr.startswith("warning")
     assert "Before: team may write web/. Now: team may write shop/." in done.stderr
+    assert "`madkv allow team` and its former --read and --write" in done.stderr, "without them, it is refused"
 
 
 def test_a_programs_certificate_is_issued_alone(store: StoreProcess, root: Path, tmp_path: Path) -> None:
