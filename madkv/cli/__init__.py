@@ -53,7 +53,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     is_for_keys = bool(words) and words[0] in key_commands.NAMES
     # Scripts start the commands for keys and the line client very often, so only their own parsers are built.
     is_line_client = bool(words) and words[0] == "client"
-    top = _parser([key_commands] if is_for_keys else [client_commands] if is_line_client else _DECLARATIONS)
+    top = _parser((key_commands,) if is_for_keys else (client_commands,) if is_line_client else _DECLARATIONS)
     options, unknown = key_commands.parse(top, words) if is_for_keys else top.parse_known_args(words or ["help"])
     parser: argparse.ArgumentParser = options.parser
     if unknown:
