@@ -10,6 +10,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -98,16 +99,20 @@ def test_leadership_is_transferred(cluster: Cluster) -> None:
     assert (done.returncode, done.stderr) == (0, "")
 
 
+def is_logged(line: re.Pattern[str], logs: list[Path]) -> bool:
+    return any(line.search(log.read_text()) for log in logs)
+
+
 def test_operator_commands_refuse_a_client_certificate(cluster: Cluster, tmp_path: Path) -> None:
     """Nothing is executed, and both sides log the reason in one line."""
     leader = cluster.leader("s0")
     assert leader is not None
     other = next(node for node in cluster.shape.nodes("s0") if node != leader)
     file, down = tmp_path / "file", cluster.shape.node("s0.2")
-    for command, called, word, node in (
-        ("backup", "Backup", str(file), "s0.0"),
-        ("transfer-leader", "TransferLeader", str(other), "s0.0"),
-        ("replace-disk", "ReplaceDisk", str(down), "m.0"),
+    for command, called, word, group in (
+        ("backup", "Backup", str(file), "s0"),
+        ("transfer-leader", "TransferLeader", str(other), "s0"),
+        ("replace-disk", "ReplaceDisk", str(down), "m"),
     ):
         if command == "replace-disk":
             cluster.kill(down)
@@ -115,8 +120,10 @@ def test_operator_commands_refuse_a_client_certificate(cluster: Cluster, tmp_pat
         line = f"{called} is for operators: the certificate belongs to client client. "
         line += "Run it on a machine of the store, or with an operator's certificate from `madkv certificates`"
         assert (done.returncode, done.stdout, done.stderr) == (1, "", f"madkv {command}: {line}\n")
-        log = cluster.log(cluster.shape.node(node)).read_text()
-        assert re.findall(rf"refused a request from \S+:\d+: {re.escape(line)}$", log, re.MULTILINE), log
+        # The command may have reached any replica first.
+        logs = [cluster.log(node) for node in cluster.shape.nodes(group)]
+        refusal = re.compile(rf"refused a request from \S+:\d+: {re.escape(line)}$", re.MULTILINE)
+        cluster.wait_until(partial(is_logged, refusal, logs), f"the refusal of {command} in a log")
     assert not file.exists()
     cluster.start(down)
     cluster.wait_until_caught_up(down)
