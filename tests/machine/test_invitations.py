@@ -202,9 +202,10 @@ def test_an_uninvited_client_is_rejected(store: StoreProcess, root: Path, tmp_pa
     everything = [value for name, value in vars(codec).items() if name.isupper() and isinstance(value, bytes)]
     commands = [each for each in everything if re.fullmatch(rb"[A-Z][a-z]+\w*", each)]
     assert len(commands) > 20
+    reasons = {codec.CERTIFY: "did not issue this invitation", codec.ENROL: "declares no program with this secret"}
     for command in commands:
-        fields = codec.fields(version=1, key=b"k", value=b"x", password=b"p", machine=True, to="m")
-        why = "did not issue this invitation" if command == codec.CERTIFY else "was not issued by the store's CA"
+        fields = codec.fields(version=1, key=b"k", value=b"x", password=b"p", proof=b"p", machine=True, to="m")
+        why = reasons.get(command, "was not issued by the store's CA")
         with Dialogue(where, certificates_in(tmp_path)) as connection, pytest.raises(Rejected, match=why):
             connection.ask(command, fields, CALL_SECONDS_MAX)
     no_certificate = "this side has no certificate: run `madkv invite` on a machine of the store"
