@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any, TypeVar
 
@@ -28,7 +29,7 @@ from madkv.model.partitions import MANAGERS, PartitionMap, group_name
 from madkv.status.health import Statuses, can_vote, furthest_of, group_of, known_leader, leader_of, voters_in
 from madkv.status.machines import is_partitioned
 from madkv.status.query import ask, ask_through
-from madkv.status.survey import ClusterStatus, survey_cluster
+from madkv.status.survey import ClusterStatus, ManagersLate, survey_cluster
 from madkv.tls import TLSFiles
 from madkv.wire.boxes import Box
 from madkv.wire.pending_calls import Caller
@@ -39,6 +40,8 @@ ELECTION_SECONDS_MAX = 10.0
 """How long a command that needs the leaders' view of the cluster waits for an election to end."""
 POLL_SECONDS = 0.2
 """The poll interval while waiting for the managers to respond. They take about a second to start."""
+STALLED_POLLS_MAX = 10
+"""How many times a command polls managers that are too slow to respond, before it gives up. Each takes a second."""
 
 RESTORING_PREFIX = b"\0madkv.restore"
 """The prefix of the marker key that `madkv restore` writes first and deletes last.
@@ -87,9 +90,7 @@ class AdminClient:
         does.
         """
         self.cluster_status = (
-            _poll_majority(managers, files)
-            if require_majority
-            else survey_cluster(managers, files, require_all=require_all)
+            _poll_majority(managers, files) if require_majority else _poll_patiently(managers, files, require_all)
         )
         """The result of that poll."""
         self._managers, self._files = managers, files
@@ -211,6 +212,21 @@ def _is_electing(statuses: Statuses) -> bool:
         if len(following) <= len(voters) // 2 < len(able):
             return True
     return False
+
+
+def _poll_patiently(managers: str, files: TLSFiles | None, require_all: bool) -> ClusterStatus:
+    """Poll the cluster as `survey_cluster` does, but repeat a poll whose queries to the managers have timed out.
+
+    A busy host can stall for longer than the timeout of one query. That is no reason to fail a scheduled backup.
+    """
+    for _ in range(STALLED_POLLS_MAX - 1):
+        with suppress(ManagersLate):
+            found = survey_cluster(managers, files, require_all=require_all)
+            # A manager that reports an epoch has a partition map. If the map is missing, that query has failed.
+            has_epoch = any(status and status.get("epoch") for status in group_of(found.statuses, "m").values())
+            if found.partition_map is not None or not has_epoch:
+                return found
+    return survey_cluster(managers, files, require_all=require_all)
 
 
 def _poll_majority(managers: str, files: TLSFiles | None) -> ClusterStatus:

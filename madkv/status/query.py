@@ -53,6 +53,10 @@ class Unresolved(str):
     """Marks the failure reason of a query whose host name did not resolve."""
 
 
+class Late(str):
+    """Marks the (empty) failure reason of a query that timed out. Such a node may be running, but busy or paused."""
+
+
 def ask(
     address: str,
     command: bytes,
@@ -128,7 +132,9 @@ def failure_reason(error: Exception) -> str:
 
     The result is empty if the node simply did not respond.
     """
-    if isinstance(error, (ConnectionError, TimeoutError)):
+    if isinstance(error, TimeoutError):
+        return Late()
+    if isinstance(error, ConnectionError):
         return ""
     if isinstance(error, socket.gaierror):
         return Unresolved(error.strerror or error)

@@ -15,12 +15,16 @@ from madkv.model.partitions import PartitionMap
 from madkv.model.settings import about
 from madkv.status import health, machines, partitions
 from madkv.status.health import StatusMap, name_in, statuses_by_node
-from madkv.status.query import Status, Unresolved, ask_map, ask_statuses, ask_through, read_status
+from madkv.status.query import Late, Status, Unresolved, ask_map, ask_statuses, ask_through, read_status
 from madkv.tls import TLSFiles
 from madkv.wire import codec
 
 Responses = dict[str, Status | str]
 """The status or failure reason for each address, as `ask_statuses` returns them."""
+
+
+class ManagersLate(ClusterUnreachable):
+    """No manager has responded, and at least one query has timed out. A later poll may succeed."""
 
 
 @attrs.frozen
@@ -100,7 +104,8 @@ class Survey:
                 if isinstance(answer, dict):
                     raise InvalidArgument(f"managers: {address} is {answer.get('node')}, not a manager")
             why = next(filter(None, responses.values()), "")
-            raise ClusterUnreachable(f"no manager answers at {','.join(responses)}{why and f': {why}'}")
+            error = ManagersLate if any(isinstance(each, Late) for each in responses.values()) else ClusterUnreachable
+            raise error(f"no manager answers at {','.join(responses)}{why and f': {why}'}")
         addresses = [address for node, address in _registered(found).items() if node.partition is None]
         count = len(addresses)
         given = len({node for node, _ in found.values()}) + len(responses) - len(found)

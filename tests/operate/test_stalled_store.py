@@ -1,0 +1,42 @@
+"""Operator commands begin with a status poll, whose timeout is short. A brief stall must not fail them."""
+
+from pathlib import Path
+
+import pytest
+
+from madkv import cli
+from madkv.client.blocking import BlockingClient
+from madkv.errors import ClusterUnreachable
+from madkv.model.addresses import parse_address
+from madkv.operate import admin_client
+from madkv.operate.admin_client import AdminClient
+from madkv.wire import codec
+from madkv.wire.boxes import COMMAND
+from tests.client.proxy import Fate, LoseOnce, Proxy
+from tests.processes import ServerProcess, StoreProcess
+
+
+def test_an_export_survives_a_late_status(capfd: pytest.CaptureFixture[str]) -> None:
+    late = LoseOnce(codec.STATUS, "reply", Fate.LOSE)
+    with ServerProcess() as server, Proxy(server.host, server.port, late) as proxy:
+        with BlockingClient(server.address) as client:
+            client.put("k", "v")
+        assert cli.main(["export", "--address", proxy.address]) == 0
+    assert late.lost and capfd.readouterr().out == '{"key": "k", "value": "v"}\n'
+
+
+@pytest.mark.parametrize("query", [codec.STATUS, codec.GET_MAP])
+def test_a_backup_survives_a_late_response(durable_store: StoreProcess, tmp_path: Path, query: bytes) -> None:
+    late = LoseOnce(query, "reply", Fate.LOSE)
+    with Proxy(*parse_address(durable_store.address), late) as proxy:
+        assert cli.main(["backup", str(tmp_path / "backup"), "--managers", proxy.address]) == 0
+    assert late.lost
+
+
+def test_a_store_that_stays_silent_is_given_up(durable_store: StoreProcess, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(admin_client, "STALLED_POLLS_MAX", 2)
+    with Proxy(*parse_address(durable_store.address)) as proxy:
+        proxy.decide = lambda direction, box: Fate.LOSE if box.get(COMMAND) == codec.HELLO else Fate.PASS
+        with pytest.raises(ClusterUnreachable, match=f"^no manager answers at {proxy.address}$"):
+            AdminClient(proxy.address)
+    assert proxy.connections == 2
