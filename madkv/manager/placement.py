@@ -187,7 +187,7 @@ class ClusterFSM(ClusterState):
             elif key == _BOOTSTRAP_KEY:
                 _, founded = decode(row)
                 if not isinstance(founded, BootstrapCluster):
-                    raise ValueError("the Found row contains another operation")
+                    raise ValueError("the bootstrap row contains another operation")
                 self.epoch = max(self.epoch, 1)
                 self._set_founded(founded)
             elif key[:1] == b"s" and len(key) == _SLOT_KEY.size:
