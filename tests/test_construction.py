@@ -41,7 +41,7 @@ def faults(source: str) -> list[tuple[int, str]]:
 
 
 @pytest.mark.parametrize("package", PACKAGES)
-def test_no_part_of_a_node_is_completed_from_outside(package):
+def test_the_parts_of_a_node_are_complete_when_their_constructors_return(package):
     paths = sorted((SOURCE / package).rglob("*.py"))
     assert paths
     assert [f"{path.name}:{line}: {fault}" for path in paths for line, fault in faults(path.read_text())] == []

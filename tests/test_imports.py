@@ -154,7 +154,7 @@ def test_every_package_has_a_row_and_a_docstring() -> None:
     assert [name for name, path in packages.items() if not ast.get_docstring(ast.parse(path.read_text()))] == []
 
 
-def test_no_package_hides_twisted() -> None:
+def test_the_plugin_directory_does_not_shadow_the_twisted_package() -> None:
     assert list((ROOT / "twisted").rglob("__init__.py")) == []
 
 

@@ -108,7 +108,7 @@ def test_every_module_of_the_checkout_can_be_imported_from_the_wheel(programs: P
     assert len(names) > 200 and done.stdout.count(str(programs.parent)) == len(names)
 
 
-def test_a_local_cluster(run: Run) -> None:
+def test_the_installed_command_operates_a_local_cluster(run: Run) -> None:
     up = run("cluster", "up", "--partitions", "1", "--managers", "1")
     assert up.returncode == 0, up.stderr
     (shell,) = re.findall(r"^clients: (.*)$", up.stdout, re.MULTILINE)
@@ -122,7 +122,7 @@ def test_a_local_cluster(run: Run) -> None:
     assert not Path("madkv-cluster").exists()
 
 
-def test_a_cluster_with_certificates(run: Run) -> None:
+def test_the_installed_command_starts_a_tls_cluster(run: Run) -> None:
     up = run("cluster", "up", "--partitions", "1", "--managers", "1", "--rf", "1", "--tls")
     assert up.returncode == 0, up.stderr
     (shell,) = re.findall(r"^clients: (.*)$", up.stdout, re.MULTILINE)
@@ -130,7 +130,7 @@ def test_a_cluster_with_certificates(run: Run) -> None:
     assert calls(run, shell) == ["PUT colour not_found", "GET colour green", "STOP"]
 
 
-def test_certificates_for_a_server(run: Run, programs: Path) -> None:
+def test_the_installed_command_issues_working_server_certificates(run: Run, programs: Path) -> None:
     assert run("certificates").returncode == 0
     server = [f"--tls-{name}={Path('tls', file).absolute()}" for name, file in
               (("ca", "ca.pem"), ("cert", "s0.pem"), ("key", "s0.key"))]  # fmt: skip
@@ -141,7 +141,7 @@ def test_certificates_for_a_server(run: Run, programs: Path) -> None:
         assert calls(run, f"madkv shell {files} --server {address}")[1:] == ["GET colour green", "STOP"]
 
 
-def test_the_daemons_are_plugins(run: Run, programs: Path) -> None:
+def test_the_daemons_are_installed_as_twistd_plugins(run: Run, programs: Path) -> None:
     shown = subprocess.run([programs / "python", programs / "twistd", "--help"], capture_output=True, text=True)
     assert {"madkv-manager", "madkv-server"} <= set(shown.stdout.split())
 

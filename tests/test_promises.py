@@ -132,7 +132,7 @@ def test_a_server_allows_16_384_pending_watches():
 
 
 @pytest.mark.parametrize(("took", "others", "pause"), [(0.05, 1, 0.05), (0.05, 3, 0.15), (0.05, 9, 0.2), (1, 9, 0.5)])
-def test_the_pause_after_a_large_call(took, others, pause):
+def test_the_pause_after_a_large_call_is_proportional_and_capped(took, others, pause):
     """The pause is the large call's duration times the number of other small calls (at most 4), capped at 0.5 s."""
     clock = Clock()
     calls = LargeRequestThrottle(clock)

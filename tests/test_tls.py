@@ -57,7 +57,7 @@ def server(certificates: Certificates) -> Iterator[ServerProcess]:
 # --- Options ----------------------------------------------------------------------------------------------------------
 
 
-def test_all_three_files_or_none() -> None:
+def test_the_three_tls_files_must_be_given_together() -> None:
     assert tls_files(None, None, None, {}) is None
     assert tls_files(None, None, None, {"MADKV_TLS": "directory", "MADKV_TLS_CA": ""}) is None
     files = tls_files("a", "b", None, {"MADKV_TLS_CA": "other", "MADKV_TLS_KEY": "c"})
@@ -119,7 +119,7 @@ def test_a_partially_written_file_is_rejected(certificates: Certificates, tmp_pa
 # --- Names and error messages -----------------------------------------------------------------------------------------
 
 
-def test_names() -> None:
+def test_a_certificate_allows_only_the_names_and_roles_that_it_lists() -> None:
     names = identities_among(["madkv://server/s0.1", "https://example.com", "madkv://client/alice"])
     assert roles_of(names) == {"server", "client"}
     assert holder(names) == "client alice and server s0.1"
@@ -179,7 +179,7 @@ def names_in(path: Path) -> list[str]:
     return [str(name.value) for name in extension.value]
 
 
-def test_certificates_of_a_cluster(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_each_holder_gets_its_names_and_a_private_key(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     directory = tmp_path / "tls"
     words = ["p3", "managers=10.0.0.1:1", "manager-p2ps=10.0.0.2:1", "server-rf=1", "servers=db.example:1,[::2]:1"]
     words += ["server-p2ps=db.example:2,[::2]:2", "clients=alice,bob", f"dir={directory}"]
@@ -249,7 +249,7 @@ def test_failed_generation_leaves_no_files(words: str, tmp_path: Path, capsys: p
 LARGE = bytes(range(256)) * (VALUE_BYTES_MAX // 256)
 
 
-def test_blocking_calls(server: ServerProcess, certificates: Certificates) -> None:
+def test_the_blocking_client_transfers_large_values(server: ServerProcess, certificates: Certificates) -> None:
     with BlockingClient(server.address, tls=certificates.of("client")) as client:
         client.put(b"blocking", LARGE)
         assert client.swap(b"blocking", b"small") == LARGE
@@ -267,7 +267,7 @@ def test_files_are_taken_from_the_environment(
         assert client.get(b"environment") is None
 
 
-def test_a_connection_that_is_reset_before_the_handshake(
+def test_a_connection_reset_before_the_handshake_is_retried_until_the_timeout(
     certificates: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A proxy without a backend behaves this way. The client retries."""
@@ -294,7 +294,7 @@ def test_a_connection_that_is_reset_before_the_handshake(
 
 
 @pytest_twisted.ensureDeferred
-async def test_many_deferred_calls_in_flight(server: ServerProcess, certificates: Certificates) -> None:
+async def test_many_concurrent_deferred_calls_succeed(server: ServerProcess, certificates: Certificates) -> None:
     client = TwistedClient(network, server.address, tls=certificates.of("client"))
     try:
         puts = [client.put(b"deferred-%04d" % number, LARGE[: 100 * number]) for number in range(300)]
@@ -308,7 +308,7 @@ async def test_many_deferred_calls_in_flight(server: ServerProcess, certificates
         await client.close()
 
 
-def test_many_asyncio_calls_in_flight(server: ServerProcess, certificates: Certificates) -> None:
+def test_many_concurrent_asyncio_calls_succeed(server: ServerProcess, certificates: Certificates) -> None:
     async def work() -> None:
         async with AsyncClient(server.address, tls=certificates.of("client")) as client:
             puts = [client.put(b"asyncio-%04d" % number, LARGE[: 100 * number]) for number in range(300)]
@@ -351,7 +351,7 @@ def bad(certificates: Certificates, which: str) -> TLSFiles:
 
 
 @pytest.mark.parametrize(("which", "line"), REFUSED)
-def test_rejected_asyncio_clients(server: ServerProcess, certificates: Certificates, which: str, line: str) -> None:
+def test_asyncio_reports_a_rejection(server: ServerProcess, certificates: Certificates, which: str, line: str) -> None:
     async def work() -> str:
         told = asyncio.get_running_loop().create_future()
         async with AsyncClient(server.address, notice=told.set_result, tls=bad(certificates, which)) as client:
@@ -366,7 +366,7 @@ def test_rejected_asyncio_clients(server: ServerProcess, certificates: Certifica
 
 @pytest.mark.parametrize(("which", "line"), REFUSED)
 @pytest_twisted.ensureDeferred
-async def test_rejected_deferred_clients(
+async def test_a_rejected_twisted_client_reports_why(
     server: ServerProcess, certificates: Certificates, which: str, line: str
 ) -> None:
     told: list[str] = []
