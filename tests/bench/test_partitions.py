@@ -18,7 +18,7 @@ from tools.bench.partitions import calculated_rate
         (10, 28_571),  # one machine leads 4 and follows 6
     ],
 )
-def test_the_calculation_takes_the_lower_limit(partitions: int, rate: int) -> None:
+def test_the_calculated_rate_is_limited_by_the_leaders_cores_or_by_all_cores(partitions: int, rate: int) -> None:
     assert round(calculated_rate(partitions, 200, 100)) == rate
 
 

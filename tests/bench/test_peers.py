@@ -103,7 +103,7 @@ def test_every_store_completes_a_short_cell(system: System, tmp_path: Path) -> N
     assert list(tmp_path.iterdir()) == [], "the data directory was not removed"
 
 
-def test_the_clients_of_the_system_with_rights_are_limited(tmp_path: Path) -> None:
+def test_the_benchmark_with_rights_runs_its_clients_as_a_restricted_program(tmp_path: Path) -> None:
     with BY_NAME["madkv-rf3-rights-tls"].start(tmp_path, True) as deployment:
         done = subprocess.run([*deployment.client, "-e"], input=b"GET other\n", capture_output=True, timeout=60)
     assert b"program client may not read" in done.stderr

@@ -183,7 +183,7 @@ def test_update_swaps_one_field() -> None:
     assert set(fields) == {b"field%d=" % field for field in range(10)}
 
 
-def test_write_all_fields() -> None:
+def test_with_writeallfields_an_update_writes_a_whole_record() -> None:
     updates = run(workload("a", recordcount=50, operationcount=50, writeallfields="true", readproportion=0))
     assert {len(call.line.split(b" ")[2]) for call in updates} == {1070}
 
@@ -245,7 +245,7 @@ def test_scans_are_one_to_a_hundred_records_long() -> None:
     assert sum(lengths) / len(lengths) == pytest.approx(50.5, abs=5 * 28.9 / sqrt(len(lengths)))
 
 
-def test_same_seed_same_requests() -> None:
+def test_a_seed_reproduces_the_requests_of_each_client() -> None:
     lines = [
         [call.line for call in islice(workload("a", seed, recordcount=20, operationcount=50).calls(client), 50)]
         for seed, client in ((1, 0), (1, 0), (2, 0), (1, 1))
