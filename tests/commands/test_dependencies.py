@@ -170,7 +170,7 @@ def test_the_product_imports_only_the_plain_installation() -> None:
 
 
 @pytest.mark.parametrize(("name", "package_set"), OPTIONAL.items())
-def test_optional_modules_import_only_their_set(name: str, package_set: str) -> None:
+def test_optional_modules_import_only_their_declared_packages(name: str, package_set: str) -> None:
     modules = [module for module in SOURCES if is_within(module, name)]
     assert modules
     assert undeclared_imports(modules, package_set) == []

@@ -55,7 +55,7 @@ def test_a_course_testcase_passes(oldest: Path) -> None:
     output(oldest, "p2::test1")
 
 
-def test_the_recipes_use_nothing_that_1_35_added() -> None:
+def test_the_recipes_use_no_feature_added_in_just_1_35() -> None:
     """That is `[private]` on an assignment, and the `fallback` setting for recipes in modules."""
     for path in (ROOT / "Justfile", *ROOT.glob("justmod/*.just")):
         assert not re.search(r"^\[.*private.*\]\n.*:=|^set +fallback", path.read_text(), re.M), path
