@@ -222,7 +222,7 @@ def test_separate_nodes_know_programs_by_name(tmp_path: Path) -> None:
         cluster.stop()
 
 
-def test_going_alone_keeps_a_revocation_that_only_the_server_has(tmp_path: Path) -> None:
+def test_forcing_a_new_cluster_keeps_a_revocation_that_only_the_server_has(tmp_path: Path) -> None:
     root, manager, earlier = tmp_path / "store", tmp_path / "store" / "m.0", tmp_path / "earlier"
     with StoreProcess(root, "--secure"):
         web = enrol(root, tmp_path / "web", "web")

@@ -97,7 +97,7 @@ def test_backup_saves_the_whole_cluster(full: Cluster, file: Path) -> None:
 
 
 @pytest.mark.ci
-def test_backup_to_an_existing_file(full: Cluster, file: Path, tmp_path: Path) -> None:
+def test_a_backup_replaces_an_existing_file_only_with_force(full: Cluster, file: Path, tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_bytes(b"precious")
     words = ("backup", path, "--managers", full.address)
@@ -178,7 +178,7 @@ def test_a_backup_to_stdout_fails_unless_all_of_it_is_written(full: Cluster, tmp
 
 
 @pytest.mark.ci
-def test_a_terminal_is_no_place_for_a_backup(full: Cluster, tmp_path: Path) -> None:
+def test_backup_and_restore_refuse_to_stream_through_a_terminal(full: Cluster, tmp_path: Path) -> None:
     ours, theirs = os.openpty()
     try:
         for command, stream in ("backup", "stdout"), ("restore", "stdin"):
@@ -315,7 +315,7 @@ def group_of(key: bytes, cluster: Cluster) -> str:
     ],
 )
 @pytest.mark.ci
-def test_a_restore_that_stalls_before_writing_its_marker(
+def test_a_restore_stops_if_others_write_before_it_has_written_its_marker(
     file: Path,
     empty: Cluster,
     monkeypatch: pytest.MonkeyPatch,
@@ -342,7 +342,7 @@ def test_a_restore_that_stalls_before_writing_its_marker(
 
 
 @pytest.mark.ci
-def test_a_restore_killed_before_confirming_its_marker(
+def test_a_restore_killed_before_confirming_its_marker_cannot_resume_over_newer_writes(
     file: Path, empty: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """Clients are using the cluster by then, so resuming would overwrite their values with old ones."""
@@ -369,7 +369,7 @@ def test_a_restore_killed_before_confirming_its_marker(
 
 
 @pytest.mark.ci
-def test_ctrl_c_before_a_restore_has_written_anything(
+def test_ctrl_c_before_a_restore_has_written_any_pairs_leaves_the_cluster_empty(
     file: Path, empty: Cluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     scan, looks = AsyncClient.scan, []
@@ -391,7 +391,7 @@ def test_ctrl_c_before_a_restore_has_written_anything(
 
 
 @pytest.mark.ci
-def test_concurrent_restores(empty: Cluster, tmp_path: Path) -> None:
+def test_at_most_one_of_several_concurrent_restores_succeeds(empty: Cluster, tmp_path: Path) -> None:
     """At most one succeeds, each reports its outcome correctly, and no resumable marker is left."""
     put(empty, {b"%d" % number: b"old" for number in range(100)})
     file = tmp_path / "file"
@@ -456,7 +456,7 @@ def test_backup_survives_a_killed_leader(full: Cluster, tmp_path: Path) -> None:
 
 
 @pytest.mark.ci
-def test_missing_manager_and_missing_file(file: Path, tmp_path: Path) -> None:
+def test_backup_and_restore_report_a_missing_manager_or_an_unusable_file(file: Path, tmp_path: Path) -> None:
     nobody = free_address()
     path = tmp_path / "file"
     assert madkv_refusal(2, "backup", path, "--managers", nobody) == f"no manager answers at {nobody}"

@@ -114,7 +114,7 @@ def expiring_across_finish_upgrade(address: str) -> list[bytes]:
 
 @pytest.mark.ci
 @pytest.mark.usefixtures("git_history")
-def test_ttls_in_and_after_the_last_release(
+def test_ttls_survive_an_upgrade_and_never_become_permanent_in_the_last_release(
     source: Cluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The release never makes a key with a TTL permanent, and its own such keys survive an upgrade."""

@@ -163,7 +163,7 @@ def is_blocked(worker: Worker) -> bool:
 # --- With and without replication -------------------------------------------------------------------------------------
 
 
-def test_graceful_shutdown_and_restart_of_all_nodes(cluster: Cluster, worker: Worker) -> None:
+def test_all_nodes_shut_down_gracefully_and_serve_again_after_a_restart(cluster: Cluster, worker: Worker) -> None:
     shut_down(cluster, *cluster.shape.nodes())
     cluster.start_all()
     worker.wait_for_progress()
@@ -195,7 +195,7 @@ def test_queries_during_shutdown_leave_no_traceback(cluster: Cluster) -> None:
     cluster.wait_until_serving()
 
 
-def test_killing_all_nodes_under_load(cluster: Cluster, worker: Worker) -> None:
+def test_clients_continue_after_all_nodes_are_killed_and_restarted(cluster: Cluster, worker: Worker) -> None:
     with Worker(cluster.address) as another:
         another.wait_for_progress()
         cluster.kill(*cluster.shape.nodes())
@@ -219,7 +219,7 @@ def test_servers_serve_without_managers(cluster: Cluster, worker: Worker) -> Non
     cluster.wait_until_serving()
 
 
-def test_one_manager_comes_back(cluster: Cluster, worker: Worker) -> None:
+def test_clients_continue_while_one_manager_restarts(cluster: Cluster, worker: Worker) -> None:
     manager = cluster.shape.nodes("m")[0]
     shut_down(cluster, manager)
     worker.wait_for_progress()
@@ -229,7 +229,7 @@ def test_one_manager_comes_back(cluster: Cluster, worker: Worker) -> None:
         newcomer.wait_for_progress()
 
 
-def test_shutdown_before_bootstrap(tmp_path: Path) -> None:
+def test_nodes_shut_down_cleanly_before_bootstrap(tmp_path: Path) -> None:
     """Covers a manager waiting for other managers, and a server waiting for a manager."""
     cluster = p3(tmp_path)
     nodes = [cluster.shape.node(name) for name in ("m.0", "s0.0")]
@@ -259,7 +259,7 @@ def test_a_leader_transfers_leadership_on_shutdown(cluster: Cluster) -> None:
 
 
 @replicated
-def test_shutdown_with_dead_peers(cluster: Cluster) -> None:
+def test_a_leader_shuts_down_cleanly_although_its_followers_are_dead(cluster: Cluster) -> None:
     """The leader cannot transfer leadership, and has a request that it cannot complete."""
     leader, _ = wait_for_leader(cluster, "s0")
     followers = [node for node in cluster.shape.nodes("s0") if node != leader]
@@ -320,7 +320,7 @@ def transfer(*words: str) -> tuple[int, str, str]:
 @replicated
 @pytest.mark.parametrize("group", ["s0", "m"])
 @patient_queries()
-def test_transfer_to_each_replica(cluster: Cluster, group: str) -> None:
+def test_leadership_can_be_transferred_to_each_replica(cluster: Cluster, group: str) -> None:
     """When the command returns, the target is the leader and its peers know it."""
     with BlockingClient(managers=cluster.address) as client:
         client.put(b"key", b"value")
@@ -336,7 +336,7 @@ def test_transfer_to_each_replica(cluster: Cluster, group: str) -> None:
 
 @replicated
 @patient_queries()
-def test_transfer_to_a_replica_number_in_a_group(cluster: Cluster) -> None:
+def test_a_transfer_accepts_a_replica_number_with_a_group(cluster: Cluster) -> None:
     assert transfer("1", "--group", "s0", "--managers", cluster.address)[0] == 0
     assert cluster.leader("s0") == cluster.shape.node("s0.1")
     assert transfer("s0.0", "--group", "s0", "--managers", cluster.address)[0] == 0
@@ -435,7 +435,7 @@ class Swaps:
 
 
 @replicated
-def test_swaps_form_a_chain_through_killed_leaders(cluster: Cluster) -> None:
+def test_swaps_are_applied_exactly_once_while_leaders_are_killed(cluster: Cluster) -> None:
     async def main() -> None:
         async with AsyncClient(managers=cluster.address) as store:
             swaps = Swaps(store)
@@ -452,7 +452,7 @@ def test_swaps_form_a_chain_through_killed_leaders(cluster: Cluster) -> None:
     asyncio.run(main())
 
 
-def test_a_program_that_starts_before_its_cluster(tmp_path: Path) -> None:
+def test_a_program_that_starts_before_its_cluster_waits_and_says_why(tmp_path: Path) -> None:
     """The client logs one line about what it is waiting for."""
     cluster = Cluster.local(tmp_path, partitions=1, rf=1)
     notices: list[str] = []

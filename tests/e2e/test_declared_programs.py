@@ -188,7 +188,7 @@ def test_an_impostor_can_neither_relay_a_proof_nor_send_it_back(store: StoreProc
     assert "does not know the program's secret" in why and not (tmp_path / "web").exists()
 
 
-def test_a_connection_has_one_attempt(store: StoreProcess, base: Path, tmp_path: Path) -> None:
+def test_a_connection_allows_only_one_enrolment_attempt(store: StoreProcess, base: Path, tmp_path: Path) -> None:
     secret = ProgramSecret.derive(read_secret(secret_file(base, "web")))
     write_self_signed(tmp_path)
     with UnverifiedConnection(parse_address(store.address), files(tmp_path, "client")) as connection:

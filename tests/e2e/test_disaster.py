@@ -19,7 +19,7 @@ def steps() -> list[str]:
 
 
 @pytest.mark.ci
-def test_recovery_from_a_lost_partition(tmp_path: Path) -> None:
+def test_the_documented_steps_recover_from_a_lost_partition(tmp_path: Path) -> None:
     """The surviving partition has newer data than the backup."""
     backup = tmp_path / "pairs.backup"
     with Cluster.local(tmp_path / "madkv", 2, 1) as cluster:

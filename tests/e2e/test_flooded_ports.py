@@ -79,7 +79,7 @@ def is_closed(connection: socket.socket) -> bool:
         return True
 
 
-def test_replicas_find_each_other(tmp_path: Path) -> None:
+def test_replicas_reconnect_while_their_ports_are_flooded(tmp_path: Path) -> None:
     with SmallCluster.local(tmp_path, partitions=1, rf=3) as cluster:
         again, *others = cluster.shape.nodes("s0")
         with flooded(cluster.shape.servers):
@@ -98,7 +98,7 @@ def test_replicas_find_each_other(tmp_path: Path) -> None:
         cluster.wait_until_caught_up(again)
 
 
-def test_joined_machines_find_each_other(tmp_path: Path) -> None:
+def test_joined_machines_reconnect_while_their_ports_are_flooded(tmp_path: Path) -> None:
     """Two of three machines are killed and one restarts. The store recovers only if it can connect to the third."""
     with ExitStack() as stack:
 

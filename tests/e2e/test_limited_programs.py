@@ -57,11 +57,11 @@ def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
         yield Store(process.address, root)
 
 
-def test_the_blocking_client(store: Store) -> None:
+def test_the_blocking_client_is_limited_to_the_programs_rights(store: Store) -> None:
     limited_program.main(store.address, str(store.root / "web"), "Denied")
 
 
-def test_the_last_released_client(store: Store, tmp_path: Path) -> None:
+def test_the_last_released_client_gets_denials_as_invalid_argument(store: Store, tmp_path: Path) -> None:
     need("history")
     code = f"import runpy; runpy.run_path({limited_program.__file__!r}, run_name='__main__')"
     command = released.python(released.install(tmp_path, released.THIRD), code)
@@ -81,7 +81,7 @@ def test_a_denied_call_does_not_fail_those_that_share_its_message(store: Store) 
 
 
 @pytest_twisted.ensureDeferred
-async def test_the_twisted_client(store: Store) -> None:
+async def test_the_twisted_client_is_limited_to_the_programs_rights(store: Store) -> None:
     client = TwistedClient(reactor, store.address, tls=store.tls())
     try:
         assert await client.get("config/a") == b"c"
@@ -91,7 +91,7 @@ async def test_the_twisted_client(store: Store) -> None:
         await client.close()
 
 
-def test_the_commands_and_the_line_client(store: Store) -> None:
+def test_the_commands_and_the_line_client_are_limited_to_the_programs_rights(store: Store) -> None:
     assert madkv("get", "config/a", *store.options()).stdout.strip() == "c"
     for words in ("put", "config/a", "x"), ("list", "other/"), ("watch", "other/"):
         done = madkv(*words, *store.options())
@@ -102,7 +102,7 @@ def test_the_commands_and_the_line_client(store: Store) -> None:
     assert done.stdout == "GET config/a c\n" and "line 1: program web may not read the key 'other/a'" in done.stderr
 
 
-def test_the_backends(store: Store) -> None:
+def test_the_cache_and_rate_limit_backends_work_only_within_the_programs_prefix(store: Store) -> None:
     cache = MadKVCache(store.address, {"KEY_PREFIX": "web", "OPTIONS": {"tls": store.tls()}})
     storage = MadKVStorage(f"madkv://{store.address}", key_prefix="web", tls=store.tls())
     try:

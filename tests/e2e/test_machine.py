@@ -78,7 +78,7 @@ def test_all_responses_are_correct_and_every_node_recovers(done: subprocess.Comp
         ("sync", "syncs fail", "a commit failed: .*Input/output error", "a commit failed: .*Input/output error"),
     ],
 )
-def test_a_bad_disk(
+def test_a_node_exits_on_a_bad_disk_and_recovers_afterwards(
     done: subprocess.CompletedProcess[str],
     name: str,
     what: str,
@@ -129,7 +129,7 @@ def test_managers_tolerate_one_bad_disk(done: subprocess.CompletedProcess[str], 
     assert ["".join(words) for words in told] == [*one, *one, "registered", "exited", "registered", "recovered"]
 
 
-def test_paused_leaders(done: subprocess.CompletedProcess[str]) -> None:
+def test_paused_leaders_are_replaced_and_the_cluster_recovers(done: subprocess.CompletedProcess[str]) -> None:
     """Requests sent during the pause are either refused or checked as part of the history."""
     said = case(done, "frozen")
     found = re.search(r"\] 80 reads were sent .* (\d+) succeeded; rejected: (.*)", said)
@@ -138,7 +138,7 @@ def test_paused_leaders(done: subprocess.CompletedProcess[str]) -> None:
     assert "new leaders: " in said and "] recovered after " in said
 
 
-def test_clock_jumps(done: subprocess.CompletedProcess[str]) -> None:
+def test_clock_jumps_cause_no_election_and_do_not_prevent_failover(done: subprocess.CompletedProcess[str]) -> None:
     said = case(done, "clock")
     assert said.count("terms: none changed") >= 2
     assert re.search(
@@ -147,7 +147,7 @@ def test_clock_jumps(done: subprocess.CompletedProcess[str]) -> None:
     assert re.search(r"the clocks of the leaders m\.\d, s0\.\d, s1\.\d: an hour back", said)
 
 
-def test_reads_from_a_paused_server() -> None:
+def test_reads_sent_to_a_paused_server_are_recorded_only_if_it_resumes() -> None:
     """Each read is served or rejected if the server resumes, and otherwise gets no response."""
     with ServerProcess() as server:
         keys = [b"frozen", b"x" * (KEY_BYTES_MAX + 1)]

@@ -121,7 +121,7 @@ def test_an_invitation_warns_if_it_changes_rights(store: StoreProcess, root: Pat
     assert "`madkv allow team` and its former --read and --write" in done.stderr, "without them, it is refused"
 
 
-def test_a_programs_certificate_is_issued_alone(store: StoreProcess, root: Path, tmp_path: Path) -> None:
+def test_a_programs_certificate_comes_without_operator_keys(store: StoreProcess, root: Path, tmp_path: Path) -> None:
     succeed("allow", "job", "--write", "job/", "--dir", root)
     issue = "certificates", "--ca", root / "tls", "--dir"
     assert "also has the keys of an operator" in madkv(*issue, tmp_path / "all", "--clients", "job").stderr
@@ -182,7 +182,7 @@ def test_certificates_from_a_stopped_store_work_once_it_serves(tmp_path: Path) -
             assert "rights need TLS" in madkv_refusal(1, *words, "--address", store.address)
 
 
-def test_new_ca_and_remove_make_room(tmp_path: Path) -> None:
+def test_new_ca_and_remove_prune_revoked_programs_from_a_full_rights_table(tmp_path: Path) -> None:
     root, gone = tmp_path / "first", Row(revocations=1)
     with StoreProcess(root, "--secure"):
         fill(root, gone)  # There is no room to list the next machine either.
@@ -204,7 +204,7 @@ def test_new_ca_and_remove_make_room(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("git_history")
-def test_rows_stay_while_a_machine_cannot_void_its_invitations(tmp_path: Path) -> None:
+def test_revoked_rows_are_not_pruned_while_a_machine_cannot_void_its_invitations(tmp_path: Path) -> None:
     old, root, other = released.install(tmp_path / "released", released.FOURTH), tmp_path / "first", tmp_path / "second"
     with StoreProcess(root, "--secure"), StoreProcess(tmp_path / "third", *invitation(root)[2:]) as third:
         with Process(released.madkv(old, "start", free_address(), "--dir", str(other), *invitation(root)[2:])):

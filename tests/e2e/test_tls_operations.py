@@ -80,7 +80,7 @@ def file(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return file
 
 
-def test_a_backup_from_one_cluster_into_another(cluster: Cluster, file: Path, tmp_path: Path) -> None:
+def test_a_backup_is_restored_into_another_tls_cluster(cluster: Cluster, file: Path, tmp_path: Path) -> None:
     done = madkv(cluster, "restore", str(file))
     assert done.returncode == 2 and "the cluster is not empty" in done.stderr
     with Cluster.local(tmp_path / "other", 1, None, tls=True) as other:
@@ -156,7 +156,7 @@ def test_operators_without_certificates_are_told_why(cluster: Cluster, file: Pat
     assert PLAIN_AT_TLS in done.stderr
 
 
-def test_new_certificates_under_load(cluster: Cluster) -> None:
+def test_certificates_are_renewed_under_load_without_dropping_connections(cluster: Cluster) -> None:
     """All nodes reload their certificates without dropping any client or peer connection."""
     with BlockingClient(managers=cluster.address) as client:
         client.put(b"load", b"0")
@@ -228,7 +228,7 @@ def is_healthy(page: str) -> bool:
     return code == 200 and shown["well"] and len(nodes) == 4 and all(each["answers"] for each in nodes)
 
 
-def test_a_server_addressed_by_ipv6(tmp_path: Path) -> None:
+def test_tls_works_with_a_server_at_an_ipv6_address(tmp_path: Path) -> None:
     made = Certificates(tmp_path, ["s0"])
     with (
         ServerProcess(*made.words("s0"), listen="[::1]:0") as server,
@@ -238,7 +238,7 @@ def test_a_server_addressed_by_ipv6(tmp_path: Path) -> None:
         assert client.get(b"key") == b"value"
 
 
-def test_a_cluster_without_tls_while_the_environment_has_certificates(cluster: Cluster, tmp_path: Path) -> None:
+def test_a_plaintext_cluster_ignores_the_certificates_in_the_environment(cluster: Cluster, tmp_path: Path) -> None:
     """The variables belong to another service, and are restored afterwards."""
     before = {name: os.environ[name] for name in EVERY}
     with Cluster.local(tmp_path / "plain", 1, None) as plain, BlockingClient(managers=plain.address) as client:

@@ -47,7 +47,7 @@ def run(tool: str, directory: Path, *words: str) -> subprocess.CompletedProcess[
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=SECONDS_MAX)
 
 
-def test_a_cluster_from_up_to_down(tmp_path: Path) -> None:
+def test_the_recipes_start_operate_and_remove_a_tls_cluster(tmp_path: Path) -> None:
     root = tmp_path / "cluster"
     up = operate("up", f"root={root}", "partitions=1", "rf=1", "managers=1", "tls=yes")
     try:
@@ -90,13 +90,13 @@ def test_a_cluster_restores_the_tls_environment(tmp_path: Path) -> None:
         ("rolling", ["partitions=1", "clients=2"]),
     ],
 )
-def test_tools_that_start_their_own_cluster(tmp_path: Path, tool: str, words: list[str]) -> None:
+def test_tools_that_start_their_own_cluster_pass_with_tls(tmp_path: Path, tool: str, words: list[str]) -> None:
     done = run(tool, tmp_path, *words, "tls=yes")
     assert done.returncode == 0, done.stdout
     assert done.stdout.splitlines()[-1].endswith("PASSED")
 
 
-def test_tools_that_call_a_service(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_fuzzer_takes_certificates_from_the_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The tools use the certificate directory from the environment, and get no response without it."""
     directory = tmp_path / "tls"
     authority.make(directory, {"s0": ["127.0.0.1"]}, ["client"])
@@ -132,7 +132,7 @@ def test_a_node_without_certificates_is_a_one_line_error(words: list[str], tmp_p
     assert (done.returncode, done.stderr) == (1, f"madkv service: {line}\n")
 
 
-def test_requesting_tls_for_an_existing_plaintext_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tls_is_refused_for_an_existing_plaintext_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A user who requests TLS through `./justw` must not be left believing that it is on."""
     root = tmp_path / "cluster"
     assert operate("up", f"root={root}", "partitions=1", "rf=0").returncode == 0

@@ -85,7 +85,7 @@ def test_a_certificate_from_another_ca_is_rejected(
     refused(server, "its certificate was not issued by the CA that is trusted here")
 
 
-def test_a_client_that_trusts_another_ca(server: ServerProcess, certificates: Certificates, tmp_path: Path) -> None:
+def test_a_client_rejects_an_untrusted_ca(server: ServerProcess, certificates: Certificates, tmp_path: Path) -> None:
     with line_client(tmp_path, "--server", server.address, *options(certificates.trusting_another_ca)) as client:
         client.wait_for(
             rf"^madkv: waiting for {server.address}: its certificate was not issued by the CA that is trusted here$"
@@ -93,7 +93,7 @@ def test_a_client_that_trusts_another_ca(server: ServerProcess, certificates: Ce
     refused(server, f"{REFUSES}, which was not issued by the CA that is trusted there")
 
 
-def test_no_certificate(server: ServerProcess, certificates: Certificates) -> None:
+def test_a_client_without_a_certificate_is_rejected(server: ServerProcess, certificates: Certificates) -> None:
     context = ssl.create_default_context(cafile=certificates.of("client").ca)
     with (
         socket.create_connection((server.host, server.port)) as plain,
@@ -116,7 +116,7 @@ def test_a_certificate_without_a_madkv_name_is_rejected(server: ServerProcess, c
     )
 
 
-def test_a_client_without_tls(server: ServerProcess, tmp_path: Path) -> None:
+def test_a_tls_server_refuses_a_plaintext_client(server: ServerProcess, tmp_path: Path) -> None:
     with line_client(tmp_path, "--server", server.address) as client:
         client.wait_for(
             rf"^madkv: waiting for {server.address}: it requires TLS, "
@@ -126,7 +126,7 @@ def test_a_client_without_tls(server: ServerProcess, tmp_path: Path) -> None:
     refused(server, "it does not speak TLS, which this port requires")
 
 
-def test_a_tls_client_and_a_plaintext_server(certificates: Certificates, tmp_path: Path) -> None:
+def test_a_plaintext_server_refuses_a_tls_client(certificates: Certificates, tmp_path: Path) -> None:
     with (
         ServerProcess() as plain,
         line_client(tmp_path, "--server", plain.address, *certificates.words("client")) as client,
@@ -357,7 +357,7 @@ def test_a_manager_rejects_a_node_that_impersonates_another(cluster: Cluster) ->
         logged(cluster, "m.0", f": s0.2 presents the certificate of {shown}")
 
 
-def test_the_wrong_node_responding_at_an_address(cluster: Cluster) -> None:
+def test_a_node_rejects_a_peer_address_that_presents_another_nodes_certificate(cluster: Cluster) -> None:
     node, address = cluster.shape.node("s0.2"), cluster.shape.server_p2ps[2]
     assert cluster.terminate(node)
     try:
@@ -377,7 +377,7 @@ def test_a_node_exits_with_another_nodes_certificate(cluster: Cluster, tmp_path:
     assert not (tmp_path / "blank").exists()
 
 
-def test_a_plaintext_node_in_a_tls_cluster(cluster: Cluster, tmp_path: Path) -> None:
+def test_a_plaintext_node_cannot_connect_to_a_tls_cluster_and_logs_why(cluster: Cluster, tmp_path: Path) -> None:
     node = cluster.shape.node("s0.2")
     assert cluster.terminate(node)
     environment = {name: value for name, value in os.environ.items() if not name.startswith("MADKV_TLS")}

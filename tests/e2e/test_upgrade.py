@@ -122,7 +122,7 @@ def transfers(managers: str) -> Iterator[None]:
 
 
 @patient_queries()
-def test_a_rolling_upgrade_under_load(installed: Path, tmp_path: Path) -> None:
+def test_a_rolling_upgrade_under_load_can_be_rolled_back_until_it_is_finished(installed: Path, tmp_path: Path) -> None:
     cluster = released.MixedCluster.local(tmp_path / "cluster", 2, 3, 3)
     cluster.installed = installed
     nodes = cluster.shape.nodes()
@@ -254,7 +254,7 @@ def check_backup(backup: Path, tmp_path: Path) -> None:
 
 
 @patient_queries()
-def test_tokens_after_a_restore_into_a_cluster_of_the_released_version(installed: Path, tmp_path: Path) -> None:
+def test_fencing_tokens_rise_across_a_restore_into_a_released_cluster(installed: Path, tmp_path: Path) -> None:
     """The release has no locks, so the restore cannot raise its fencing tokens. They are still higher after an
     upgrade.
     """

@@ -112,26 +112,26 @@ def port_of(address: str) -> int:
 # --- A duplicate process beside the running cluster -------------------------------------------------------------------
 
 
-def test_a_duplicate_on_the_same_ports(cluster: Cluster, blank: Path) -> None:
+def test_a_duplicate_node_on_the_same_ports_cannot_listen(cluster: Cluster, blank: Path) -> None:
     assert refusal(command(cluster, "s0.1", blank)).startswith("cannot listen on 0.0.0.0:")
     assert refusal(command(cluster, "m.1", blank)).startswith("cannot listen on 0.0.0.0:")
 
 
-def test_a_duplicate_on_other_ports(cluster: Cluster, blank: Path) -> None:
+def test_a_duplicate_node_on_other_ports_is_refused_for_its_disk(cluster: Cluster, blank: Path) -> None:
     ports = unused_ports()
     line = refusal(command(cluster, "s0.1", blank, **ports))
     assert line.startswith("s0.1 is registered on another disk")
 
 
 @pytest.mark.parametrize("node", ["s0.1", "m.1"])
-def test_a_directory_that_is_in_use(cluster: Cluster, node: str) -> None:
+def test_a_directory_that_is_in_use_is_refused(cluster: Cluster, node: str) -> None:
     path = cluster.directory(cluster.shape.node(node))
     line = refusal(command(cluster, node, path, **unused_ports() if node == "s0.1" else {}))
     process = rf"process {cluster.process(cluster.shape.node(node)).pid} \(.+\)"
     assert re.match(f"the directory {re.escape(str(path))} is in use by {process}: this node is already running", line)
 
 
-def test_a_nonexistent_partition_or_replica(cluster: Cluster, blank: Path) -> None:
+def test_a_nonexistent_partition_or_replica_is_refused(cluster: Cluster, blank: Path) -> None:
     ports = unused_ports()
     assert refusal(command(cluster, "s0.1", blank, partition=2, **ports)) == (
         "there is no partition 2: the managers have 6 --servers with --server-rf 3, so partitions are numbered 0 to 1"
@@ -142,7 +142,7 @@ def test_a_nonexistent_partition_or_replica(cluster: Cluster, blank: Path) -> No
     assert line == "s0.1 has --peers for 5 replicas; the managers' --server-rf is 3"
 
 
-def test_manager_addresses_that_are_not_managers(cluster: Cluster, blank: Path, server: ServerProcess) -> None:
+def test_a_manager_address_of_a_non_manager_is_refused(cluster: Cluster, blank: Path, server: ServerProcess) -> None:
     shape = cluster.shape
     advice = "not a manager; --managers is for the managers' addresses"
     another = "for other replicas; clients connect to another port"
@@ -153,7 +153,7 @@ def test_manager_addresses_that_are_not_managers(cluster: Cluster, blank: Path, 
     assert line == f"{shape.manager_p2ps[0]} is the p2p port of m.0, {another}"
 
 
-def test_misconfigured_clients(cluster: Cluster, server: ServerProcess) -> None:
+def test_a_client_with_the_wrong_kind_of_address_is_told_why(cluster: Cluster, server: ServerProcess) -> None:
     shape = cluster.shape
     line = "is a server without managers: give the client its address as --server"
     assert client_refusal("--managers", server.address) == f"{server.address} {line}"
@@ -194,7 +194,7 @@ def foreign_directories(other: Cluster, tmp_path_factory: pytest.TempPathFactory
     return path
 
 
-def test_a_server_with_wrong_peers(cluster: Cluster, blank: Path) -> None:
+def test_a_server_exits_if_most_of_its_peer_addresses_are_wrong(cluster: Cluster, blank: Path) -> None:
     """The server exits if most peer addresses are wrong. A single misaddressed peer is discovered when it connects."""
     p2p, free = cluster.shape.server_p2ps, f"127.0.0.1:{free_ports(1)[0]}"
     own = cluster.directory(cluster.shape.node("s0.1"))
@@ -205,7 +205,7 @@ def test_a_server_with_wrong_peers(cluster: Cluster, blank: Path) -> None:
             cluster.wait_until(lambda: is_healthy(cluster), "s0.1 with other ports")
 
 
-def test_a_server_with_another_servers_identity(cluster: Cluster, blank: Path) -> None:
+def test_a_server_with_another_servers_identity_is_refused(cluster: Cluster, blank: Path) -> None:
     own = cluster.directory(cluster.shape.node("s0.1"))
     alone = {"replica": None, "p2p_port": None, "peers": None}
     with out_of_the_way(cluster, "s0.1"):
@@ -219,7 +219,7 @@ def test_a_server_with_another_servers_identity(cluster: Cluster, blank: Path) -
             )
 
 
-def test_a_server_on_another_directory(
+def test_a_server_with_the_wrong_directory_or_the_wrong_managers_is_refused(
     cluster: Cluster, other: Cluster, foreign_directories: Path, blank: Path
 ) -> None:
     shape = cluster.shape
@@ -250,7 +250,7 @@ def test_a_server_on_another_directory(
 
 
 @pytest.mark.parametrize("is_blank", [False, True], ids=["own directory", "blank"])
-def test_a_manager_with_wrong_options(cluster: Cluster, is_blank: bool, blank: Path) -> None:
+def test_a_manager_with_conflicting_options_is_refused(cluster: Cluster, is_blank: bool, blank: Path) -> None:
     shape = cluster.shape
     p2p, free = shape.manager_p2ps, f"127.0.0.1:{free_ports(1)[0]}"
     directory = blank if is_blank else cluster.directory(shape.node("m.1"))
@@ -281,7 +281,7 @@ def test_a_manager_with_wrong_options(cluster: Cluster, is_blank: bool, blank: P
                 assert cluster.partition_map().replicas[0][0] == parse_address(shape.servers[0])
 
 
-def test_a_manager_on_another_directory(
+def test_a_manager_with_the_wrong_directory_or_the_wrong_peers_is_refused(
     cluster: Cluster, other: Cluster, foreign_directories: Path, blank: Path
 ) -> None:
     shape, p2p = cluster.shape, other.shape.manager_p2ps
@@ -307,7 +307,7 @@ def test_a_manager_on_another_directory(
         assert line.startswith(f"{own} belongs to node m.1 of cluster ")
 
 
-def test_mismatched_managers_at_bootstrap(tmp_path: Path) -> None:
+def test_the_later_of_two_mismatched_managers_exits_at_bootstrap(tmp_path: Path) -> None:
     """If two managers on empty directories disagree, the one started last exits."""
     new = Cluster.local(tmp_path, partitions=1, rf=3, managers=3)
     first = new.shape.node("m.0")
