@@ -87,7 +87,7 @@ def test_a_schedule_continues_if_its_leader_is_killed(code: str, machine: StoreP
 
 
 @every_version_of("rate_limiter")
-def test_ten_requests_are_allowed(code: str, machine: StoreProcess, store: BlockingClient) -> None:
+def test_the_rate_limiter_allows_ten_per_period(code: str, machine: StoreProcess, store: BlockingClient) -> None:
     """The test may straddle two rate limit periods."""
     with example(code, machine, "ada") as done:
         assert done.wait() == 0, done.output
@@ -97,7 +97,7 @@ def test_ten_requests_are_allowed(code: str, machine: StoreProcess, store: Block
     assert allowed == sum(min(10, int(count)) for count in counters.values())
 
 
-def test_examples_for_a_minute_while_their_processes_and_the_leader_are_killed(tmp_path: Path) -> None:
+def test_the_examples_keep_their_guarantees_while_their_processes_and_the_leader_are_killed(tmp_path: Path) -> None:
     """No job is lost, no scheduled run starts twice, and no user exceeds the rate limit."""
     job_queue: dict[str, Any] = {}
     exec(source_of("job_queue").partition("\nwith BlockingClient")[0], job_queue)
