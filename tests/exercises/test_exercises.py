@@ -214,7 +214,7 @@ def rejected(tmp_path, name, result):
     return done.stdout
 
 
-def test_a_lax_answer_is_shown_with_the_run_that_it_breaks(tmp_path):
+def test_a_too_permissive_answer_is_shown_with_the_run_that_it_breaks(tmp_path):
     output = rejected(tmp_path, "07-figure-8", "True")
     assert "ALTHOUGH entry 2 is from term 1, and a leader may count replicas only for its current term" in output
     assert "Cause: may_commit(entry_term=1, current_term=3) returns True." in output
