@@ -46,7 +46,7 @@ def test_the_leader_with_the_higher_term_wins() -> None:
     assert leader_of({S00: None, S01: status("follower", 3, 0, 1, 1), S02: {"role": "starting"}}) is None
 
 
-def test_the_status_table() -> None:
+def test_the_status_table_shows_role_and_progress_of_each_node() -> None:
     statuses: dict[NodeId, Status | None] = {
         S00: status("leader", 3, 0, 12, 12),
         S01: status("follower", 3, 0, 9, 8),
@@ -241,7 +241,7 @@ def test_free_ports_are_not_given_to_two_tools(monkeypatch: pytest.MonkeyPatch) 
     assert free_ports(3) == theirs, "it has ended"
 
 
-def test_free_ports_when_the_ephemeral_range_is_unknown(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_an_unknown_ephemeral_range_falls_back_on_a_default(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(ports, "OUTGOING_PORTS", tmp_path / "missing")
     assert sorted(ports.candidates()) == list(range(ports.PORT_MIN, ports.FIRST_OUTGOING))
 

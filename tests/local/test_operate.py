@@ -379,7 +379,7 @@ def test_a_disk_not_needed_for_quorum_is_replaced(cluster: Cluster, capsys: pyte
         capsys.readouterr()
 
 
-def test_when_a_group_can_spare_a_node() -> None:
+def test_a_node_is_needed_unless_the_others_have_a_leader_and_a_quorum() -> None:
     node, *others = (parse_node(f"s0.{replica}") for replica in range(3))
     leads = {"role": "leader", "term": 2, "leader": 1, "voters": ["0/ab", "1/cd", "2/ef"]}
     follows = {"role": "follower", "term": 2, "leader": 1}
