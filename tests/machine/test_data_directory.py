@@ -153,7 +153,7 @@ def test_a_machine_that_the_release_left_catching_up_does_not_move_to_the_defaul
     assert plan(bare, directory.read()).queried == (SEED,)
 
 
-def test_alone_queries_the_peers_where_the_nodes_last_reached_them(directory: DataDirectory) -> None:
+def test_start_alone_queries_the_peers_where_the_nodes_last_reached_them(directory: DataDirectory) -> None:
     """The record lags a move by a few seconds, and is not updated at all while the managers have no quorum."""
     directory.save(RECORD)
     create(directory.root, "m.1", "s0.1", "s1.1")
@@ -215,7 +215,7 @@ def test_a_truncated_store_is_left_for_its_node_to_report(directory: DataDirecto
     assert len(directory.read().last_reached) == 2
 
 
-def test_only_one_process_has_the_directory(directory: DataDirectory) -> None:
+def test_only_one_process_can_lock_the_directory(directory: DataDirectory) -> None:
     second = DataDirectory(directory.root)
     with pytest.raises(Rejected, match="is in use by"):
         second.lock()

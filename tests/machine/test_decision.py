@@ -172,7 +172,7 @@ def check(table: Table, every: list[Case], outcome_of: Callable[[Case], str]) ->
     assert [table[number] for number in unused] == []
 
 
-def test_the_certificate_source_of_every_start() -> None:
+def test_every_kind_of_start_takes_its_certificates_from_the_expected_source() -> None:
     every = cases(
         directory=DIRECTORIES,
         had="off managed provided",
@@ -184,7 +184,7 @@ def test_the_certificate_source_of_every_start() -> None:
     check(PLANS, every, lambda case: plan(*inputs_of(case)).source.name)
 
 
-def test_the_action_of_every_start() -> None:
+def test_every_kind_of_start_leads_to_the_expected_action() -> None:
     def action_of(case: Case) -> str:
         request, local = inputs_of(case)
         answer = attrs.evolve(ANSWERS[case["answer"]], peers=ANSWERS[case["answer"]].peers or request.peers)
@@ -277,7 +277,7 @@ def test_a_half_joined_machine_checks_the_number_of_partitions() -> None:
         plan(Request(OWN, OWN, partitions=3), DIRECTORIES["joining"])
 
 
-def test_a_half_joined_machine_that_is_shut_out_starts_to_learn_why() -> None:
+def test_a_half_joined_machine_that_is_shut_out_resumes_so_that_it_can_learn_why() -> None:
     """With TLS, a removed machine finds its peers incompatible. Its server then gets Removed from the managers."""
     local = attrs.evolve(DIRECTORIES["joining"], record=attrs.evolve(JOINED, tls=TLSMode.MANAGED), authority=b"our CA")
     for request in (Request(OWN, OWN), Request(OWN, OWN, join=(PEER,), invitation=Secret("", "used", b"our CA"))):

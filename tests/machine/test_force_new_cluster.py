@@ -99,7 +99,7 @@ def check(root: Path, before: str) -> None:
         store.close()
 
 
-def test_a_machine_that_was_still_joining_has_no_copy(tmp_path: Path) -> None:
+def test_a_machine_that_was_still_joining_cannot_force_a_new_cluster(tmp_path: Path) -> None:
     unpack(JOINED, tmp_path)
     (tmp_path / "s0.0" / "IDENTITY").unlink()
     (tmp_path / "s0.0" / "CREATING").touch()

@@ -58,7 +58,7 @@ def test_a_new_store_owns_no_keys_until_its_peers_have_joined(tmp_path: Path, co
     assert [len(host.replica.core.configuration.voters) for host in founder.hosts] == [voters, voters]
 
 
-def test_a_copy_from_before_the_others_joined_exits_and_they_do_not(tmp_path: Path) -> None:
+def test_an_old_copy_of_the_founder_exits_and_the_machines_that_joined_later_keep_running(tmp_path: Path) -> None:
     store = Store(tmp_path, 1)
     founder = store.machines[0]
     early = founder.clone("10.0.1.1")

@@ -50,7 +50,7 @@ def test_invite_names_the_full_disk(
 
 
 @pytest.mark.parametrize(("free_bytes", "is_created"), [(spare.SPARE_BYTES, False), (spare.FREE_BYTES_MIN, True)])
-def test_the_spare_file_leaves_room_for_the_start(
+def test_the_spare_file_is_created_only_if_it_leaves_room_to_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free_bytes: int, is_created: bool
 ) -> None:
     monkeypatch.setattr(spare, "free_bytes", lambda path: free_bytes)

@@ -201,7 +201,7 @@ def test_a_machine_with_partitions_returns_after_two_changes(store: Store) -> No
     assert all(responds(f"{host}:{each}", web) for each in range(port, port + 3))
 
 
-def test_a_machine_alone_replaces_a_ca_whose_key_is_lost(store: Store) -> None:
+def test_a_machine_started_with_alone_can_replace_a_ca_whose_key_is_lost(store: Store) -> None:
     store.grow()
     web, first = store.program(0, "web"), store.machines[0]
     assert "2 machines are left" in store.run(1, "remove", first.address)

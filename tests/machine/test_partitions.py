@@ -136,7 +136,7 @@ def test_a_busy_port_is_refused_before_anything_is_written(tmp_path: Path) -> No
 
 
 @pytest.mark.ci
-def test_a_failed_child_gives_the_only_line(tmp_path: Path) -> None:
+def test_a_failed_child_process_is_reported_in_a_single_line(tmp_path: Path) -> None:
     with start(tmp_path, address_with_room(), "--partitions", "2", "--prepare") as parent:
         assert parent.wait() == 0
     for node in ("s0.0", "s1.0"):
@@ -149,7 +149,7 @@ def test_a_failed_child_gives_the_only_line(tmp_path: Path) -> None:
 
 
 @pytest.mark.ci
-def test_http_and_certificates_cover_the_children(tmp_path: Path) -> None:
+def test_the_status_page_and_certificate_reloads_cover_the_child_processes(tmp_path: Path) -> None:
     address = address_with_room()
     host, port = parse_address(address)
     with start(tmp_path, address, "--partitions", "2", "--secure", "--http", "0") as parent:

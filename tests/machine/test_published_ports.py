@@ -156,7 +156,7 @@ def test_a_reachable_advertised_address_is_preferred(published: list[str], outsi
 
 
 @pytest.mark.ci
-def test_only_a_follower_is_published(published: list[str]) -> None:
+def test_a_client_that_reaches_only_a_follower_is_told_to_publish_all_ports(published: list[str]) -> None:
     class Noticed(BaseException):
         pass
 
@@ -207,7 +207,7 @@ def test_partitions_say_at_once_that_a_published_port_is_not_enough(tmp_path: Pa
 @pytest.mark.parametrize(
     ("cluster", "node"), [(b"other", b"s0.1"), (b"", b"s0.1"), (b"ours", b"s0.2"), (b"ours", b"s0"), (b"ours", b"m.1")]
 )
-def test_a_detour_refuses_any_other_node(cluster: bytes, node: bytes) -> None:
+def test_a_detour_accepts_only_the_expected_node_of_the_expected_cluster(cluster: bytes, node: bytes) -> None:
     given = "localhost", 1
     detour = Detour(Detours([given]), "ours", "s0.1", ("kv1", 1), [("kv1", 1)])
     with pytest.raises(ProtocolError):

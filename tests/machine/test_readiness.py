@@ -108,7 +108,7 @@ def test_a_standby_is_ready_if_the_other_one_is_down_for_good(tmp_path):
     ("states", "is_waiting"),
     [("vs", False), ("vss", True), ("vcc", True), ("vvvs", False), ("vvvss", True), ("vvvvvss", False), ("vcv", False)],
 )
-def test_which_slots_wait_for_a_promotion(states, is_waiting):
+def test_a_machine_awaits_promotion_if_it_is_catching_up_or_one_of_a_promotable_pair(states, is_waiting):
     names = {"v": "registered", "s": "standby", "c": "catching up"}
     nodes = {f"s1.{number}": {"state": names[state]} for number, state in enumerate(states)}
     last = len(states) - 1

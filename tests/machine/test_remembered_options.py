@@ -28,7 +28,7 @@ def start(record: MachineRecord, request: Request, cluster: str = "ours", ca: by
     return MachineRecord.from_json(after.to_json())
 
 
-def test_every_join_that_led_to_the_store_may_stay() -> None:
+def test_every_join_option_that_led_to_the_store_may_stay_on_the_command_line() -> None:
     record, requests = JOINED, [Request(OWN, OWN, join=(seed,)) for seed in (FIRST, MOVED)]
     for request in requests:
         record = start(record, request)
@@ -53,7 +53,7 @@ def test_insecure_outlasts_a_start_on_loopback_but_not_one_with_tls(first: Reque
     assert not start(record, Request(OWN, OWN, secure=True)).is_insecure
 
 
-def test_peers_reuses_the_listen_address_and_names_unless_the_machine_has_moved() -> None:
+def test_the_peers_option_keeps_the_listen_address_and_names_unless_the_machine_has_moved() -> None:
     record = attrs.evolve(JOINED, address=LOOPBACK, listen=("127.0.0.1", 2), names=("kv.example",))
     for peers, expected in (("127.0.0.1:1", (record.listen, record.names)), ("127.0.0.1:3", (None, ()))):
         request = request_of(cli._parser().parse_args(["start", "--peers", peers]), record)

@@ -72,7 +72,7 @@ def test_usage_errors_are_one_line(store: StoreProcess, tmp_path: Path) -> None:
         assert client.put(b"still here", b"") is False
 
 
-def test_operators_use_the_same_address(store: StoreProcess, tmp_path: Path) -> None:
+def test_operator_commands_work_at_the_address_that_clients_use(store: StoreProcess, tmp_path: Path) -> None:
     with BlockingClient(store.address) as client:
         client.put(b"k", b"v")
     managers = "--managers", store.address
@@ -90,7 +90,7 @@ def test_operators_use_the_same_address(store: StoreProcess, tmp_path: Path) -> 
         assert (done.returncode, done.stderr) == (0, ""), done
 
 
-def test_tls_with_single_server_certificates(tmp_path: Path) -> None:
+def test_a_machine_serves_tls_with_the_certificates_made_for_a_single_server(tmp_path: Path) -> None:
     assert madkv("certificates", "--dir", tmp_path / "tls").returncode == 0
     with StoreProcess(tmp_path / "data", *options_of(tmp_path / "tls", "s0")) as store:
         with BlockingClient(store.address, tls=files(tmp_path / "tls", "client")) as client:
