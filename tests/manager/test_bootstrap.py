@@ -206,7 +206,7 @@ class BootstrapTest(SynchronousTestCase):
         late.start()
         self.assertEqual(late.first, group(0, 1, 2))
 
-    def test_a_response_from_every_peer_is_not_enough(self) -> None:
+    def test_a_disk_lost_during_bootstrap_does_not_lead_to_two_first_configurations(self) -> None:
         """Manager 0 has heard from all peers, but manager 1 loses its disk before manager 2 hears from it. Only one
         group may form.
         """

@@ -73,7 +73,7 @@ def test_a_former_member_exits_although_its_link_to_the_survivor_is_idle(tmp_pat
     assert all("has forced the new cluster" in each.exit_message for each in store.machines)
 
 
-def test_a_server_alone_is_stopped_too(tmp_path: Path) -> None:
+def test_a_server_of_the_former_cluster_exits_even_without_its_manager(tmp_path: Path) -> None:
     """Servers that run as separate daemons keep serving without their managers."""
     store = Store(tmp_path, 3)
     first, second, _ = store.machines

@@ -293,7 +293,7 @@ class AddressesTest(SynchronousTestCase):
         manager.register_all(0, 1)
         self.assertEqual(manager.fsm.epoch, 7)
 
-    def test_options_that_are_wrong_or_old_change_nothing(self) -> None:
+    def test_wrong_or_outdated_server_addresses_in_the_options_move_no_server(self) -> None:
         manager = self.restarted(2)
         manager.answering |= {address: place for place, address in manager.fsm.addresses.items()}
         manager.register_all(0, 1)  # the servers respond at both addresses
@@ -372,7 +372,7 @@ class OtherRequestsTest(SynchronousTestCase):
     def replace(self, manager: Manager, node: str) -> tuple[bytes, str]:
         return self.call(manager, codec.REPLACE_DISK, field(b"node", node.encode(errors="surrogateescape")))
 
-    def test_hello(self) -> None:
+    def test_hello_identifies_the_manager_and_checks_the_protocol_version(self) -> None:
         manager = Manager()
         hello = codec.integer(b"version", codec.PROTOCOL_VERSION)
         box = manager.client.call(codec.HELLO, hello)
@@ -408,7 +408,7 @@ class OtherRequestsTest(SynchronousTestCase):
         ):
             self.assertEqual(self.call(manager, command, fields), (b"BUSY", "this manager is waiting for the others"))
 
-    def test_replacing_a_disk(self) -> None:
+    def test_disks_of_a_group_are_replaced_one_at_a_time(self) -> None:
         manager = Manager().found()
         manager.register_all(0)
         self.assertEqual(self.replace(manager, "s0.1"), (b"", ""))
@@ -473,7 +473,7 @@ class OtherRequestsTest(SynchronousTestCase):
             self.call(manager, codec.REPLACE_DISK), (b"INVALID_ARGUMENT", "the argument 'node' is missing")
         )
 
-    def test_status(self) -> None:
+    def test_status_reports_the_node_and_its_term(self) -> None:
         box = Manager().client.call(codec.STATUS)
         facts = json.loads(join_blob(box, b"status") or b"")
         self.assertEqual((facts["node"], facts["term"]), ("m.0", 1))

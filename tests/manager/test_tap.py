@@ -46,7 +46,7 @@ def parsed(*arguments: str) -> Any:
     return SimpleNamespace(**options)
 
 
-def test_options_of_a_sole_manager() -> None:
+def test_the_options_of_a_sole_manager_are_parsed() -> None:
     given = parsed(*NEEDED)
     setup = given.setup
     assert (setup.node, setup.port, setup.p2p_port, setup.peers) == ("m", 3666, 3666, {})
@@ -54,7 +54,7 @@ def test_options_of_a_sole_manager() -> None:
     assert setup.backer == Path("d").absolute()
 
 
-def test_options_of_a_replicated_manager() -> None:
+def test_the_options_of_a_replicated_manager_are_parsed() -> None:
     given = parsed(*THREE, "--server-rf", "3", "--man-port", "7")
     assert (given.setup.node, given.setup.port, given.setup.p2p_port) == ("m.1", 7, 5)
     assert given.setup.peers == {0: ("a", 1), 2: ("b", 2)}
@@ -69,7 +69,7 @@ def test_all_managers_can_have_the_same_peers() -> None:
         assert setup.peers == {number: (host, 3666) for number, host in enumerate("abc") if number != replica}
 
 
-def test_splits() -> None:
+def test_splits_are_parsed_as_keys() -> None:
     assert parsed(*NEEDED, "--splits", "g,p").settings.splits == (b"g", b"p")
 
 
@@ -326,7 +326,7 @@ def test_a_port_in_use_is_reported(tmp_path: Path, stack: ExitStack) -> None:
 # --- madkv replace-disk -----------------------------------------------------------------------------------------------
 
 
-def test_replacing_needs_a_manager(tmp_path: Path, stack: ExitStack, server: Any) -> None:
+def test_replace_disk_refuses_a_wrong_manager_or_node(tmp_path: Path, stack: ExitStack, server: Any) -> None:
     done = madkv("replace-disk", "s0.1", "--managers", "nonsense")
     assert done.returncode == 1
     assert done.stderr.startswith("madkv replace-disk: managers: 'nonsense' is not an address")
