@@ -154,7 +154,7 @@ def test_alerts_use_only_metrics_exported_from_the_start(cluster: Cluster) -> No
             assert name == "up" or not label or wanted in [labels.get(label) for labels in found[name]], expression
 
 
-def test_a_server_without_managers(solo: tuple[ServerProcess, str]) -> None:
+def test_a_server_without_managers_serves_metrics_probes_and_its_status(solo: tuple[ServerProcess, str]) -> None:
     server, url = solo
     with BlockingClient(server.address) as client:
         client.put(b"k", b"v")
@@ -174,7 +174,7 @@ def test_a_server_without_managers(solo: tuple[ServerProcess, str]) -> None:
 # --- Probes -----------------------------------------------------------------------------------------------------------
 
 
-def test_probes_of_a_healthy_cluster(cluster: Cluster) -> None:
+def test_all_probes_of_a_healthy_cluster_pass(cluster: Cluster) -> None:
     for node, url in cluster.shape.pages().items():
         for path in ("/healthz", "/readyz"):
             code, body = get_json(url, path)
@@ -228,7 +228,7 @@ def test_any_node_shows_the_whole_cluster(cluster: Cluster) -> None:
             assert bool(group["owns"]) == (group["group"] != "m")
 
 
-def test_rates_and_events(cluster: Cluster) -> None:
+def test_the_status_page_reports_rates_latencies_and_events(cluster: Cluster) -> None:
     url = page(cluster, "m.1")
 
     def rates(url: str) -> list[list[float]]:
@@ -298,7 +298,7 @@ def test_without_managers_a_server_shows_the_last_known_topology(cluster: Cluste
 # --- madkv status ----------------------------------------------------------------------------------------------------
 
 
-def test_status_of_a_healthy_cluster(cluster: Cluster) -> None:
+def test_status_lists_the_nodes_and_partitions_of_a_healthy_cluster(cluster: Cluster) -> None:
     done = madkv("status", "--managers", cluster.address)
     assert (done.returncode, done.stderr) == (0, "")
     heading, *rows = done.stdout.splitlines()
@@ -311,7 +311,7 @@ def test_status_of_a_healthy_cluster(cluster: Cluster) -> None:
     assert rows[9:11] + rows[13:] == [*owners(cluster.partition_map()), f"format level {LATEST}"], "a new cluster"
 
 
-def test_status_as_json(cluster: Cluster) -> None:
+def test_status_as_json_describes_the_nodes_and_partitions(cluster: Cluster) -> None:
     done = madkv("status", "--managers", cluster.address, "--json")
     assert (done.returncode, done.stderr) == (0, "")
     found = json.loads(done.stdout)
@@ -330,7 +330,7 @@ def test_status_as_json(cluster: Cluster) -> None:
     assert [address for each in found["partitions"] for address in each["replicas"]] == list(cluster.shape.servers)
 
 
-def test_status_of_a_cluster_with_a_dead_node(cluster: Cluster) -> None:
+def test_status_names_a_dead_node_and_exits_with_1(cluster: Cluster) -> None:
     node = cluster.shape.node("s1.2")
     cluster.kill(node)
     try:
@@ -349,7 +349,7 @@ def test_status_of_a_cluster_with_a_dead_node(cluster: Cluster) -> None:
         cluster.wait_until_caught_up(node)
 
 
-def test_status_without_a_reachable_manager(cluster: Cluster) -> None:
+def test_status_exits_with_2_if_the_manager_addresses_are_unusable(cluster: Cluster) -> None:
     nobody = free_address()
     server = cluster.shape.servers[0]
     for managers, why in (

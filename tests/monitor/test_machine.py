@@ -17,7 +17,7 @@ from tests.processes import Process, StoreProcess, free_address, madkv, madkv_co
 
 
 @pytest.mark.ci
-def test_metrics_status_and_notices_of_machines(tmp_path: Path) -> None:
+def test_metrics_status_and_notices_report_standby_and_dead_machines(tmp_path: Path) -> None:
     http = free_address()
     url = f"http://{http}/"
     with ExitStack() as stack:

@@ -101,7 +101,7 @@ def test_a_killed_leader_shows_within_two_seconds(tmp_path: Path, browser: Brows
         ("down", "2 nodes unreachable", 2, 0, 6),
     ],
 )
-def test_scenes(browser: Browser, scene: str, summary: str, red: int, amber: int, links: int) -> None:
+def test_problems_are_displayed(browser: Browser, scene: str, summary: str, red: int, amber: int, links: int) -> None:
     with Process([sys.executable, "-m", "tests.monitor.crafted", scene]) as daemon:
         browser.look(*SIZES["wide"], "light")
         open_page(browser, daemon.wait_for(r"(http://\S+)")[1])
@@ -120,7 +120,7 @@ def test_scenes(browser: Browser, scene: str, summary: str, red: int, amber: int
         assert browser.errors == []
 
 
-def test_behind_a_proxy_under_a_path(browser: Browser) -> None:
+def test_the_page_works_behind_a_proxy_under_a_path(browser: Browser) -> None:
     with Process([sys.executable, "-m", "tests.monitor.crafted", "certificates", "/madkv/m.0"]) as daemon:
         open_page(browser, url := daemon.wait_for(r"(http://\S+/madkv/m\.0/)")[1])
         assert browser.value("document.querySelectorAll('tbody tr').length") == 9

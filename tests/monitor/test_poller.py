@@ -125,7 +125,7 @@ class ViewTest(SynchronousTestCase):
     def setUp(self) -> None:
         self.view = View("s0.0")
 
-    def test_groups_and_nodes(self) -> None:
+    def test_the_view_describes_each_group_and_its_nodes(self) -> None:
         told = self.view.update(
             cluster_status(0.0, status("leader", voters=["0/a", "1/b"]), None, ailments=("s0.1 is ill",))
         )
@@ -139,7 +139,7 @@ class ViewTest(SynchronousTestCase):
         self.assertEqual((there["node"], there["here"], there["answers"], there["lag"]), ("s0.1", False, False, None))
         json.dumps(told)
 
-    def test_a_group_of_one_has_two_names(self) -> None:
+    def test_a_sole_replica_is_recognised_under_both_of_its_names(self) -> None:
         """The managers call the node `s0`, while it calls itself `s0.0`."""
         told = self.view.update(ClusterStatus(0.0, {NodeId(0, None): status("leader")}, MAP, []))
         (node,) = told["groups"][0]["nodes"]
@@ -210,7 +210,7 @@ class ViewTest(SynchronousTestCase):
         told = self.view.update(cluster_status(2.0, status("leader"), status()))["events"]
         self.assertEqual([(each["what"], each["node"]) for each in told][::-1], [("lost", "s0.1"), ("back", "s0.1")])
 
-    def test_snapshots(self) -> None:
+    def test_snapshot_events_are_attributed_to_the_receiving_node(self) -> None:
         events = [{"ago": 2.0, "what": "snapshot begun", "peer": 1}, {"ago": 1.0, "what": "snapshot sent", "peer": 1}]
         installed = [{"ago": 1.5, "what": "snapshot installed", "index": 5}]
         told = self.view.update(cluster_status(0.0, status("leader", events=events), status(events=installed)))[
@@ -261,7 +261,7 @@ def test_the_page_escapes_data_and_loads_no_external_resources() -> None:
         ("10.0.0.1:9100", "", ""),
     ],
 )
-def test_page_urls_of_other_nodes(http: str | None, address: str, url: str) -> None:
+def test_a_node_gets_a_link_only_if_its_page_has_a_usable_address(http: str | None, address: str, url: str) -> None:
     assert page_at({"http": http}, address) == url
 
 

@@ -70,7 +70,7 @@ class PortTest(SynchronousTestCase):
     def get(self, path: bytes, method: bytes = b"GET") -> tuple[bytes, dict[bytes, bytes], bytes, bool]:
         return self.said(b"%b %b HTTP/1.1\r\nHost: x\r\n\r\n" % (method, path))
 
-    def test_get(self) -> None:
+    def test_get_returns_the_body_with_the_standard_headers(self) -> None:
         line, headers, body, is_over = self.get(b"/")
         self.assertEqual((line, body, is_over), (b"HTTP/1.1 200 OK", b"hello\n", False))
         self.assertEqual(headers[b"content-length"], b"6")
@@ -163,7 +163,7 @@ class PortTest(SynchronousTestCase):
                 self.assertIn(b"Connection: close\r\n", transport.value())
                 self.assertTrue(transport.disconnecting)
 
-    def test_requests_that_arrive_during_a_response(self) -> None:
+    def test_a_flood_of_requests_during_a_pending_response_closes_the_connection(self) -> None:
         protocol, transport = self.connect()
         protocol.dataReceived(b"GET /later HTTP/1.1\r\n\r\n")
         protocol.dataReceived(b"GET / HTTP/1.1\r\n\r\n" * 700)
@@ -171,14 +171,14 @@ class PortTest(SynchronousTestCase):
         self.assertEqual(transport.value().count(b"HTTP/1.1 "), 2)
         self.assertTrue(transport.disconnecting)
 
-    def test_sequential_requests(self) -> None:
+    def test_a_connection_serves_sequential_requests(self) -> None:
         protocol, transport = self.connect()
         for number in range(1, 10):
             protocol.dataReceived(b"GET / HTTP/1.1\r\n\r\n")
             self.assertEqual(transport.value().count(b"HTTP/1.1 200 OK"), number)
         self.assertFalse(transport.disconnecting)
 
-    def test_garbage(self) -> None:
+    def test_garbage_closes_the_connection(self) -> None:
         for data in (
             b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + bytes(500) + b"\r\n",
             b"\x00\x04_ask\x00\x011\x00\x08_command\x00\x06Status\x00\x00\r\n\r\n",
@@ -254,7 +254,7 @@ class PortTest(SynchronousTestCase):
         for protocol in closing:
             protocol.connectionLost()
 
-    def test_one_connection_too_many(self) -> None:
+    def test_a_connection_over_the_limit_is_refused_if_none_is_idle(self) -> None:
         connections = [self.connect() for _ in range(HTTP_CONNECTIONS_MAX)]
         for protocol, _ in connections:
             protocol.dataReceived(b"GET /later HTTP/1.1\r\n\r\n")

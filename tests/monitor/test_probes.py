@@ -40,7 +40,7 @@ class ProbesTest(ReplicaTestCase):
         for machine in group.machines:
             self.assertEqual((unhealthy(self.internals(machine)), not_ready(self.internals(machine))), ([], []))
 
-    def test_a_follower_that_knows_no_leader(self) -> None:
+    def test_a_follower_that_knows_no_leader_is_healthy_but_not_ready(self) -> None:
         group = self.make(3)
         group.elect(0)
         group.tick(2)
@@ -50,7 +50,7 @@ class ProbesTest(ReplicaTestCase):
         self.assertEqual(unhealthy(internals), [], "the process is well")
         self.assertEqual(not_ready(internals), ["it knows no leader of its group"])
 
-    def test_a_silent_leader(self) -> None:
+    def test_a_follower_of_a_silent_leader_is_not_ready(self) -> None:
         group = self.make(3)
         group.elect(0)
         group.tick(2)
@@ -59,7 +59,7 @@ class ProbesTest(ReplicaTestCase):
         (reason,) = not_ready(self.internals(group.machines[2]))
         self.assertIn("it has not heard of its leader for", reason)
 
-    def test_a_lagging_replica(self) -> None:
+    def test_a_replica_that_lags_too_far_is_not_ready(self) -> None:
         group = self.make(3)
         group.elect(0)
         group.tick(2)
@@ -71,7 +71,7 @@ class ProbesTest(ReplicaTestCase):
             not_ready(self.internals(group.machines[2])), ["it is 10,001 entries behind: it is catching up"]
         )
 
-    def test_no_owned_keys_and_pending_bootstrap(self) -> None:
+    def test_a_server_is_not_ready_while_it_owns_no_keys_and_bootstrap_is_pending(self) -> None:
         group = self.make(1)
         group.tick()
         self.ranges = []
@@ -81,7 +81,7 @@ class ProbesTest(ReplicaTestCase):
                 ["its group owns no keys", "the cluster is waiting for s0.1"],
             )
 
-    def test_a_stalled_disk(self) -> None:
+    def test_a_stalled_disk_makes_a_node_unhealthy_and_not_ready(self) -> None:
         group = self.make(3)
         leader = group.elect(0)
         group.tick(2)

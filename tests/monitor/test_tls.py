@@ -12,7 +12,7 @@ from tools.harness.cluster import Cluster
 pytestmark = pytest.mark.ci
 
 
-def test_a_cluster_with_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_tls_node_serves_its_page_and_certificate_expiry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with Cluster.local(tmp_path, 1, 3, 1, tls=True, http=True) as cluster:
         for name in ("m.0", "s0.1"):
             node = cluster.shape.node(name)
