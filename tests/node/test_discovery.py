@@ -40,7 +40,7 @@ def test_host_names_outlive_ip_addresses(tmp_path: Path, monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize("taken_from", [(0, 2, 1), (1, 2, 0), (0, 1, 2, 4, 3)], ids=str)
-def test_machines_swap_addresses(tmp_path: Path, taken_from: tuple[int, ...]) -> None:
+def test_a_store_recovers_after_machines_swap_addresses(tmp_path: Path, taken_from: tuple[int, ...]) -> None:
     store = Store(tmp_path, len(taken_from))
     stop_all(store)
     ips = [store.machines[number].ip for number in taken_from]
@@ -50,7 +50,7 @@ def test_machines_swap_addresses(tmp_path: Path, taken_from: tuple[int, ...]) ->
     store.until_healthy()
 
 
-def test_swapped_machines_outlast_a_leader_of_846bc90(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_address_swap_survives_a_leader_of_an_old_release(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """That release moves one machine at a time, so it sees an address conflict and rejects the registration."""
     refused = []
 
@@ -84,7 +84,7 @@ def test_a_machine_takes_the_address_of_one_that_is_down(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("told_of", [{1: 0, 2: 0}, {0: 1, 1: 2, 2: 3, 3: 4}], ids=["star", "chain"])
-def test_all_addresses_change_at_once(tmp_path: Path, told_of: dict[int, int]) -> None:
+def test_a_store_recovers_after_all_addresses_change_at_once(tmp_path: Path, told_of: dict[int, int]) -> None:
     """Every machine but one is given a single seed address, and does not need it on later restarts."""
     store = Store(tmp_path, len(told_of) + 1)
     machines = store.machines

@@ -145,7 +145,7 @@ def test_a_new_connection_of_an_idle_client_learns_the_machines_that_joined(tmp_
 
 
 @pytest.mark.parametrize("silent", [1, 2])
-def test_a_new_client_loses_one_stall_time_to_silent_addresses(tmp_path: Path, silent: int) -> None:
+def test_silent_addresses_delay_a_new_client_by_only_one_stall_timeout(tmp_path: Path, silent: int) -> None:
     store = Store(tmp_path, 5)
     for machine in store.machines[:silent]:
         power_off(store, machine)

@@ -101,7 +101,7 @@ class LinksTest(LogCase):
         self.connect()
         self.assertEqual(events, [("lost", 1), ("back", 1)])
 
-    def test_known_level_queries_the_peer(self) -> None:
+    def test_a_peers_format_level_is_queried_on_a_separate_connection(self) -> None:
         """The query uses its own connection, since the first release closes a connection on an unknown command."""
         pump = self.connect()
         asked = self.links.known_level(1)
@@ -123,7 +123,7 @@ class LinksTest(LogCase):
         self.assertEqual(self.links.connected, {1: True})
         self.pump = pump
 
-    def test_known_level_does_not_query_another_node_at_that_address(self) -> None:
+    def test_another_node_at_a_peers_address_is_not_asked_for_its_format_level(self) -> None:
         """The real peer may be elsewhere, and running the first release."""
         self.other.group = "s1"
         self.connect()
@@ -278,7 +278,7 @@ class LinksTest(LogCase):
         self.links.hello_response_received({b"addresses": b"2=10.0.0.2:1002"}, "10.0.0.1")
         self.assertEqual(self.links.replicas, {1})
 
-    def test_a_guest_has_a_link_while_it_is_connected(self) -> None:
+    def test_a_non_member_has_a_link_only_while_it_is_connected(self) -> None:
         """This replica is lagging, and believes that replica 1 has left the group."""
         self.restart(None, AddressCache())
         incoming = self.connect_from("10.0.0.5", "1000,1001")
@@ -336,7 +336,7 @@ class LinksTest(LogCase):
         self.assertEqual(self.received, [heartbeat(0, 1)])
         incoming.connectionLost()
 
-    def test_wrong_options_matter_only_if_the_peer_is_nowhere_else(self) -> None:
+    def test_a_wrong_peer_address_is_a_misconfiguration_only_if_no_other_is_cached(self) -> None:
         """Two peers may have swapped addresses since these options were written."""
         for address_cache, misconfigurations in ((AddressCache(), 1), (cached({"s0.1": ("10.0.0.5", 1001)}), 0)):
             self.restart("127.0.0.1", address_cache)
@@ -471,17 +471,17 @@ class LinksTest(LogCase):
         self.successResultOf(stopped)
         self.assertEqual(len(self.received), 1)
 
-    def test_stop_during_a_connection_attempt(self) -> None:
+    def test_stop_cancels_a_connection_attempt_silently(self) -> None:
         self.successResultOf(self.links.stop())
         self.assertEqual(self.lines, [])
 
-    def test_stop_between_attempts(self) -> None:
+    def test_stop_between_attempts_prevents_the_next_one(self) -> None:
         self.network.failOnce()
         self.successResultOf(self.links.stop())
         self.clock.advance(10)
         self.assertEqual(self.clock.tcpClients, [])
 
-    def test_stop_during_peer_hello(self) -> None:
+    def test_stop_completes_during_peer_hello(self) -> None:
         self.pump = self.network.succeedOnce(greet=False)
         stopped = self.links.stop()
         assert self.pump is not None
