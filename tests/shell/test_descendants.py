@@ -27,7 +27,7 @@ for _ in range(20):
 
 
 @pytest.mark.parametrize(("trap", "seconds"), [("", "60"), ("trap '' TERM;", "0")], ids=["SIGTERM", "SIGKILL"])
-def test_a_script_does_not_go_on_when_its_command_ends(trap: str, seconds: str) -> None:
+def test_a_terminated_script_does_not_start_its_next_command(trap: str, seconds: str) -> None:
     """Otherwise the script would start its next command while another client holds the lock."""
     script = f"exec 2>&1; {trap} echo ready; sleep 99; echo 'the next command'; sleep 99"
     ended = [sys.executable, "-c", END_SLOWLY, script, seconds]

@@ -117,7 +117,7 @@ def test_arguments_are_literal(
     assert madkv("delete", "--", key) == Done(0, b"1\n")
 
 
-def test_conditions_and_ttls(madkv: Script, store: BlockingClient) -> None:
+def test_put_honours_if_absent_and_a_ttl(madkv: Script, store: BlockingClient) -> None:
     assert madkv("get", "k") == Done(1, b"", "madkv get: the key k does not exist")
     assert madkv("put", "k", "1", "--if-absent", "--seconds", "900") == Done(0)
     assert madkv("put", "k", "2", "--if-absent") == Done(1, b"", "madkv put: the key k exists already")
@@ -153,7 +153,7 @@ def test_a_refused_command_changes_nothing(madkv: Script, store: BlockingClient)
     assert list(store.pairs()) == [(b"k", b"v")]
 
 
-def test_list_and_delete(madkv: Script, store: BlockingClient) -> None:
+def test_list_escapes_pairs_and_delete_counts_the_keys_it_removes(madkv: Script, store: BlockingClient) -> None:
     store.put_many({"a/x y": '{"p": "C:\\t"}', "a/\n": "", "b": b'"\xff', "c": '"'})
     assert madkv("list", "a/") == Done(0, b'"a/\\n"\na/x y\n')
     assert madkv("list", "--values").stdout.decode().splitlines() == [
@@ -240,7 +240,7 @@ def test_list_with_nuls_prints_exact_bytes_and_leaves_out_what_would_be_ambiguou
 
 @on_both_stores
 @pytest.mark.parametrize("words", [["export"], ["list", "--json", "--values"]], ids=" ".join)
-def test_pairs_and_ttls_survive_and_locks_do_not(madkv: Script, store: BlockingClient, words: list[str]) -> None:
+def test_an_export_keeps_pairs_and_ttls_but_no_locks(madkv: Script, store: BlockingClient, words: list[str]) -> None:
     pairs = {b"p" + ALL_BYTES: ALL_BYTES, b"p-large": b"\xfe" * VALUE_BYTES_MAX, b"p-text": b""}
     store.put_many({**pairs, b"o": b"", b"q": b""})
     store.put("p-ttl", "1", seconds=900)
@@ -346,14 +346,14 @@ def test_an_import_validates_everything_first(madkv: Script, store: BlockingClie
         "import",
     ],
 )
-def test_an_unreachable_store_has_its_own_status(madkv: Script, command: str) -> None:
+def test_an_unreachable_store_gives_exit_status_3(madkv: Script, command: str) -> None:
     done = madkv(*command.split(), "--address", free_address(), "--timeout", "0.05", stdin=b'{"k": "v"}')
     assert done[:2] == (3, b"") and "no answer in time" in done.stderr
     assert done.stderr.endswith("; see `madkv status`")
 
 
 @pytest.mark.parametrize("command", ["put k v", "delete j k", "import"])
-def test_a_write_without_a_response_has_its_own_status(madkv: Script, own_server: ServerProcess, command: str) -> None:
+def test_an_unanswered_write_gives_exit_status_4(madkv: Script, own_server: ServerProcess, command: str) -> None:
     with Proxy(own_server.host, own_server.port, hold_writes) as proxy:
         done = madkv(*command.split(), "--address", proxy.address, "--timeout", "2", stdin=b'{"k": "v"}')
         assert done[:2] == (4, b""), done
@@ -371,7 +371,7 @@ def test_all_commands_take_the_address_alike(
         assert madkv(*words, "--address", durable_store.address).status == 0
 
 
-def test_the_line_client_uses_the_variable(store: BlockingClient) -> None:
+def test_the_line_client_takes_its_address_from_the_environment(store: BlockingClient) -> None:
     done = subprocess.run([sys.executable, "-m", "madkv.client"], input=b"GET k\n", capture_output=True, cwd=ROOT)
     assert (done.returncode, done.stdout) == (0, b"GET k null\n")
 

@@ -81,7 +81,7 @@ def test_a_command_runs_with_the_lock_and_returns_its_status(server: ServerProce
         assert lock.token > int(token) > 0
 
 
-def test_exit_statuses_of_madkv_lock(server: ServerProcess, store: BlockingClient, tmp_path: Path) -> None:
+def test_each_failure_has_its_own_exit_status(server: ServerProcess, store: BlockingClient, tmp_path: Path) -> None:
     taken = f"madkv: the lock {NAME} is taken: me\n"
     with store.lock(NAME.encode(), value=b"me"):
         done = run(server, "--wait", "0", "--", "true")
@@ -213,7 +213,7 @@ def test_a_command_ends_if_the_store_is_lost() -> None:
             assert killed_of(family) == []
 
 
-def test_a_lock_that_is_lost_in_a_terminal(server: ServerProcess, store: BlockingClient, tmp_path: Path) -> None:
+def test_a_lost_lock_ends_a_command_in_a_terminal(server: ServerProcess, store: BlockingClient, tmp_path: Path) -> None:
     words = command(server, "--seconds", "5", "--", sys.executable, "-c", FAMILY)
     with Terminal(words, tmp_path) as terminal:
         family = [int(terminal.wait_for(r"\d+\r").split()[-1]) for _ in range(3)]
@@ -222,7 +222,7 @@ def test_a_lock_that_is_lost_in_a_terminal(server: ServerProcess, store: Blockin
         assert killed_of(family) == []
 
 
-def test_a_command_whose_lock_is_lost_ends_without_a_reader_of_its_errors(
+def test_a_command_whose_lock_is_lost_ends_even_if_stderr_is_a_closed_pipe(
     server: ServerProcess, store: BlockingClient
 ) -> None:
     words = command(server, "--seconds", "5", "--", sys.executable, "-c", FAMILY)
@@ -259,7 +259,7 @@ class Shell(Terminal):
         return int(self.wait_for(r"status=\d+\r").strip().rpartition("=")[2])
 
 
-def test_job_control(server: ServerProcess, store: BlockingClient, tmp_path: Path) -> None:
+def test_a_suspended_command_keeps_its_lock(server: ServerProcess, store: BlockingClient, tmp_path: Path) -> None:
     """A suspended command keeps its lock, and can read from the terminal once it is resumed."""
     with Shell(tmp_path) as shell:
         script = "echo process''=$$; read word; echo got=$word; exit 7"
@@ -319,7 +319,7 @@ print("got", signal.sigwait({{{number:d}}}))
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
-def test_the_wait_for_a_lock_ends(server: ServerProcess, store: BlockingClient, tmp_path: Path, number: int) -> None:
+def test_a_signal_cancels_the_wait(server: ServerProcess, store: BlockingClient, tmp_path: Path, number: int) -> None:
     """The command never runs afterwards. The `madkv lock` processes keep the output open until they exit."""
     ran = tmp_path / "ran"
     with store.lock(NAME.encode()), Process([*IN_OWN_SESSION, *command(server, "--", "touch", str(ran))]) as process:
@@ -332,7 +332,7 @@ def test_the_wait_for_a_lock_ends(server: ServerProcess, store: BlockingClient, 
         assert not ran.exists()
 
 
-def test_processes_as_other_systems_list_them() -> None:
+def test_ps_and_proc_both_list_a_process_with_its_parent_and_group() -> None:
     need("ps")
     me = {os.getpid(): (os.getppid(), os.getpgrp())}
     assert me.items() <= _listed_by_ps().items()

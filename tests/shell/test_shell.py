@@ -195,7 +195,7 @@ def test_writes_take_a_ttl_and_ttl_shows_it(empty_store: str) -> None:
             assert piped(empty_store, "ttl lock\n").stdout == "leased\n\n"
 
 
-def test_lines_of_earlier_versions_may_have_seconds_as_a_key_or_value(empty_store: str) -> None:
+def test_the_seconds_option_is_a_key_or_value_where_earlier_versions_read_it_so(empty_store: str) -> None:
     done = piped(empty_store, "increment --seconds 5\nput a --seconds\nput b\\ c\\ --seconds 5\ncas a --seconds 7\n")
     assert (done.returncode, done.stderr) == (0, "")
     with BlockingClient(empty_store) as client:
@@ -253,7 +253,7 @@ def test_the_lines_of_a_quoted_value_are_not_run_as_commands(empty_store: str, f
 
 
 @pytest.mark.parametrize(("key", "quote"), [("note", '"'), ("O'Brien", '"'), ("O'Brien", "'")])
-def test_neither_kind_of_quotes_lets_its_lines_run(empty_store: str, key: str, quote: str) -> None:
+def test_a_multiline_value_is_not_run_with_either_kind_of_quotes(empty_store: str, key: str, quote: str) -> None:
     done = piped(empty_store, f'put kept 1\nput {key} {quote}{{\n"a": 1\ndelete kept\n}}{quote}\nput after 2\n')
     with BlockingClient(empty_store) as client:
         assert list(client.pairs()) == [(b"after", b"2"), (b"kept", b"1")]
@@ -307,11 +307,11 @@ def test_the_output_for_a_value_can_be_typed_as_input(own_server: ServerProcess)
     assert again == [value if value != b"a\nb" else b"a\\nb" for value in values]
 
 
-def test_a_backslash_does_not_cause_quotes_in_a_change() -> None:
+def test_a_change_escapes_a_backslash_without_adding_quotes() -> None:
     assert format_change(Change(rb"C:\tmp", b"a b")) == r'PUT C:\\tmp "a b"'
 
 
-def test_characters_that_the_terminal_cannot_encode(own_server: ServerProcess) -> None:
+def test_non_ascii_input_works_with_a_strict_terminal_encoding(own_server: ServerProcess) -> None:
     command = [sys.executable, "-m", "madkv.cli", "shell", own_server.address]
     for encoding, value, shown in (("utf-8", b"\xff", b"\\xff"), ("latin-1", b"\xe9", b"\xe9")):
         env = {**os.environ, "PYTHONIOENCODING": f"{encoding}:strict"}
@@ -331,7 +331,7 @@ def test_a_long_scan_shows_how_many_pairs_are_hidden(own_server: ServerProcess) 
     assert lines[119:] == ["many-119  v", "(120 pairs)", ""], "--limit shows as many pairs as it says"
 
 
-def test_completion_and_history_at_a_terminal(own_server: ServerProcess, tmp_path: Path) -> None:
+def test_a_terminal_has_completion_and_a_persistent_history(own_server: ServerProcess, tmp_path: Path) -> None:
     """Tab completes commands and previously used keys, history persists across runs, and `exit` quits the shell."""
     command = shell_command(own_server.address)
     with Terminal(command, tmp_path) as terminal:
@@ -353,7 +353,7 @@ def test_completion_and_history_at_a_terminal(own_server: ServerProcess, tmp_pat
 
 
 @pytest.mark.parametrize("lacking", ["home", "readline", "write permission"])
-def test_a_terminal_without_readline_or_a_home(own_server: ServerProcess, tmp_path: Path, lacking: str) -> None:
+def test_the_shell_works_without_readline_or_a_home(own_server: ServerProcess, tmp_path: Path, lacking: str) -> None:
     """In a container, the UID may lack a passwd entry, or $HOME may be another user's. Some platforms lack readline."""
     lines = {
         "home": "import pwd\ndef getpwuid(uid): raise KeyError(uid)\npwd.getpwuid = getpwuid",
@@ -545,7 +545,7 @@ def test_ctrl_c_cancels_a_get_that_finds_no_server(tmp_path: Path) -> None:
         assert terminal.process.wait(SECONDS_MAX) == 0
 
 
-def test_the_version_and_the_list_of_subcommands(capsys: pytest.CaptureFixture[str]) -> None:
+def test_version_and_help_are_printed(capsys: pytest.CaptureFixture[str]) -> None:
     """Covers `madkv --version` and `madkv --help`."""
     for option, expected in (("--version", r"MadKV \d+\.\d+"), ("--help", r"(?s)shell.*client")):
         with pytest.raises(SystemExit) as ended:
@@ -563,7 +563,7 @@ def test_the_client_subcommand_is_the_line_interface(own_server: ServerProcess) 
     assert (done.returncode, done.stdout, done.stderr) == (0, b"GET cli null\nSTOP\n", b"")
 
 
-def test_either_a_server_or_the_managers(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_server_and_managers_cannot_both_be_given(capsys: pytest.CaptureFixture[str]) -> None:
     """`madkv client` rejects being given both, and `madkv shell` rejects invalid addresses."""
     for arguments in (
         ["client", "127.0.0.1:1", "--managers", "127.0.0.1:2"],

@@ -30,6 +30,6 @@ def test_it_prints_pairs_and_changes(server: ServerProcess) -> None:
             assert process.wait() == 1
 
 
-def test_when_it_cannot_watch(capfd: pytest.CaptureFixture[str]) -> None:
+def test_an_oversized_prefix_is_refused(capfd: pytest.CaptureFixture[str]) -> None:
     assert cli.main(["watch", "x" * 512, "--server", free_address()]) == 2
     assert capfd.readouterr() == ("", "madkv: the bounds of a range have at most 511 bytes; one has 512\n")
