@@ -109,7 +109,7 @@ def test_a_machine_that_refuses_the_connection_is_not_called_down() -> None:
 @pytest.mark.parametrize(
     "fault", [{"forgotten": 61}, {"stalled_seconds": 7}, {"role": "starting"}, {"waits_for_space": True}]
 )
-def test_a_voter_that_cannot_vote_is_no_survivor(fault: dict[str, Any]) -> None:
+def test_a_voter_that_cannot_vote_does_not_count_towards_fault_tolerance(fault: dict[str, Any]) -> None:
     store = Store(3, 3)
     store.change("s0@kv2:1", **fault)
     cluster = store.poll()
@@ -184,7 +184,7 @@ def test_a_machine_that_runs_without_a_partition_is_named() -> None:
 
 
 @pytest.mark.parametrize(("leader", "names"), [(0, ("m", "s0")), (1, ("m.1", "s0.1"))])
-def test_leaders_in_a_cluster_grown_from_unnumbered_nodes(leader: int, names: tuple[str, str]) -> None:
+def test_leaders_are_named_correctly_in_a_cluster_with_unnumbered_nodes(leader: int, names: tuple[str, str]) -> None:
     store = Store(3, 3, leader)
     for address in store.responses:
         store.change(address, events=[{"ago": 1, "what": "leader", "leader": leader, "term": 2}])

@@ -70,7 +70,7 @@ def test_the_page_shows_the_sizes_and_the_warning(monkeypatch: pytest.MonkeyPatc
     assert [group["pair_bytes"] for group in shown["groups"]] == [None, 20 * MIB, 0]
 
 
-def test_other_stores_get_no_warning() -> None:
+def test_a_store_without_partition_ports_gets_no_imbalance_warning() -> None:
     store = store_of([20 * MIB, 0])
     for number in range(3):
         store.change(f"m@kv{number}:1", partition_ports=0)
