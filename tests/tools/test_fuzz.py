@@ -277,7 +277,7 @@ def test_a_store_with_foreign_binary_data_passes(tmp_path: Path) -> None:
         assert done.returncode == 0, done.stdout
 
 
-def test_a_broken_pair_of_our_own_is_malformed() -> None:
+def test_a_broken_scan_line_is_malformed_only_if_it_has_the_fuzzers_mark() -> None:
     """A line that contains our mark must be a valid pair."""
     scan = Call("SCAN", b"a", b"z")
     assert parse(scan, b"SCAN a z BEGIN\n  b two words\nline\n  c7 v\nSCAN END", b"7") == ((b"c7", b"v"),)

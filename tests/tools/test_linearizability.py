@@ -94,19 +94,19 @@ class AgainstBruteForce(SynchronousTestCase):
         self.assertGreater(sum(verdicts), runs // 5)
         self.assertGreater(runs - sum(verdicts), runs // 10)
 
-    def test_unique_values(self) -> None:
+    def test_verdicts_agree_with_unique_values(self) -> None:
         self.agrees(1, 0, None, 3000)
 
-    def test_repeated_values(self) -> None:
+    def test_verdicts_agree_with_repeated_values(self) -> None:
         self.agrees(2, 2, None, 3000)
 
-    def test_some_repeated_values(self) -> None:
+    def test_verdicts_agree_with_some_repeated_values(self) -> None:
         self.agrees(3, 5, None, 2000)
 
-    def test_known_initial_value(self) -> None:
+    def test_verdicts_agree_with_a_known_initial_value(self) -> None:
         self.agrees(4, 4, b"1", 2000)
 
-    def test_unknown_initial_value(self) -> None:
+    def test_verdicts_agree_with_an_unknown_initial_value(self) -> None:
         self.agrees(5, 4, Mark.UNKNOWN, 1000)
 
     def test_a_read_step_must_expect_a_concrete_value(self) -> None:
@@ -245,14 +245,14 @@ class Histories(SynchronousTestCase):
                 self.assertIn(fault, found or "")
                 self.assertEqual(self.verdict(PUT_ONE, PUT_TWO, scan), Verdict.VIOLATION)
 
-    def test_foreign_keys_in_a_scan(self) -> None:
+    def test_an_unwritten_key_in_a_scan_is_a_violation_unless_it_is_foreign(self) -> None:
         scan = done("SCAN", b"k1", b"k3", ((b"k1", b"one"), (b"k3", b"theirs")), 20, 30)
         self.assertEqual(check([PUT_ONE, scan]).verdict, Verdict.VIOLATION)
         self.assertEqual(check([PUT_ONE, scan], ours=lambda key: key != b"k3").verdict, Verdict.OK)
         theirs = steps_by_key([PUT_ONE, scan])[b"k3"]
         self.assertEqual(check_key(theirs, Mark.UNKNOWN), Verdict.OK)
 
-    def test_unknown_initial_values(self) -> None:
+    def test_reads_must_agree_on_an_unknown_initial_value(self) -> None:
         first, second = (done("GET", b"k1", None, value, 20, 30) for value in (b"old", b"older"))
         for history, verdict in (([first], Verdict.OK), ([first, second], Verdict.VIOLATION)):
             self.assertEqual(check_key(steps_by_key(history)[b"k1"], Mark.UNKNOWN), verdict)
@@ -354,7 +354,7 @@ class LargeHistories(SynchronousTestCase):
         history[last] = Operation(was.client, "GET", key, None, was.called_ns, was.returned_ns, old)
         self.assertEqual(self.judged(history), Verdict.VIOLATION)
 
-    def test_torn_scans(self) -> None:
+    def test_most_torn_scans_are_detected(self) -> None:
         """Most Scans that take half of their pairs from a later moment contradict other calls."""
         found = tried = 0
         for seed in range(20):
@@ -368,10 +368,10 @@ class LargeHistories(SynchronousTestCase):
         self.assertGreater(found, tried // 2, f"{found} of {tried}")
         self.assertGreater(tried, 5)
 
-    def test_all_on_one_key(self) -> None:
+    def test_a_history_on_a_single_key_passes(self) -> None:
         self.assertEqual(self.judged(linearizable_history(100, 10_000, 1, 2)), Verdict.OK)
 
-    def test_unknown_outcomes(self) -> None:
+    def test_a_history_with_unknown_outcomes_passes(self) -> None:
         self.assertEqual(self.judged(linearizable_history(100, 10_000, 20, 3, unknown=0.01)), Verdict.OK)
 
 
@@ -379,7 +379,7 @@ class LargeHistories(SynchronousTestCase):
 class Weakening(SynchronousTestCase):
     """Shrinking never introduces a violation, and preserves an existing one."""
 
-    def test_moves_preserve_linearizability(self) -> None:
+    def test_every_weakening_step_preserves_linearizability(self) -> None:
         rng = random.Random(7)
         kept = 0
         for _ in range(600):

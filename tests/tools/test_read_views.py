@@ -48,13 +48,13 @@ def test_states_outside_the_interval_are_rejected() -> None:
     assert allowed({b"a": b"1", b"b": b"1"}, 45, 55) == [(45, 55)]
 
 
-def test_a_write_of_unknown_outcome() -> None:
+def test_a_write_of_unknown_outcome_may_or_may_not_be_visible() -> None:
     history = [*HISTORY[:1], put(b"a", b"2", 50, None)]
     assert allowed({b"a": b"1"}, history=history) == [(10, 100)]
     assert allowed({b"a": b"2"}, history=history) == [(50, 100)]
 
 
-def test_a_state_that_occurred_twice() -> None:
+def test_a_state_that_occurred_twice_is_allowed_in_both_intervals() -> None:
     history = [
         Operation(1, "SWAP", b"a", b"1", 10, 20, None),
         Operation(1, "DELETE", b"a", None, 30, 40, True),

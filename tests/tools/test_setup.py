@@ -230,7 +230,7 @@ def test_the_newest_working_interpreter_is_chosen(choose: Path) -> None:
     assert chosen() == newest
 
 
-def test_an_optimised_one_is_preferred(choose: Path) -> None:
+def test_an_optimised_interpreter_is_preferred_to_a_newer_one(choose: Path) -> None:
     make_interpreter(choose / "bin", "python3.13", "3 13 0", optimised=0)
     assert chosen().endswith("python3.13")
     older = make_interpreter(choose / "bin", "python3.11", "3 11 2")

@@ -55,7 +55,7 @@ def test_an_option_is_not_taken_for_an_address(argv: Sequence[str], read: Sequen
         (KeyboardInterrupt(), 130, "Interrupted: the clients and the cluster are stopped, nothing was checked."),
     ],
 )
-def test_a_verdict(outcome: bool | BaseException, status: int, last: str, tmp_path: Path) -> None:
+def test_an_outcome_sets_the_exit_status(outcome: bool | BaseException, status: int, last: str, tmp_path: Path) -> None:
     def run(out: Transcript) -> bool:
         if isinstance(outcome, BaseException):
             raise outcome
