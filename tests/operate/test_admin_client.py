@@ -170,7 +170,7 @@ POINT = field(b"group", b"s0") + codec.integer(b"index", 1) + codec.integer(b"te
 POINT += blob(b"ownership", EVERYTHING.encode())
 
 
-def test_a_group_read_that_restarts_repeatedly(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_read_that_restarts_too_often_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each page counts as progress and resets the timeout."""
 
     def answer(number: int, fields: bytes) -> Box:

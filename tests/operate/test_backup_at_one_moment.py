@@ -135,7 +135,9 @@ def old(backups: Backups) -> None:
 
 @pytest.mark.parametrize("leads", ["from the beginning", "when the first cut is made again"])
 @pytest_twisted.ensureDeferred
-async def test_a_server_of_an_earlier_version(leads: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_with_an_older_server_the_backup_warns_that_it_is_not_atomic(
+    leads: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     """Each partition is then saved at its own point in time."""
     async with Bank() as bank:
 
@@ -153,7 +155,7 @@ async def test_a_server_of_an_earlier_version(leads: str, tmp_path: Path, capsys
 
 
 @pytest_twisted.ensureDeferred
-async def test_a_leader_is_lost_while_partitions_are_read(
+async def test_all_read_views_are_reopened_if_one_leader_is_lost(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Later partitions' read views stay open while the first is read. If one is lost, all are reopened."""

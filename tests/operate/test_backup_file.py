@@ -57,7 +57,7 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "file.backup"
 
 
-def test_round_trip(path: Path) -> None:
+def test_a_written_file_is_private_and_reads_back_the_same(path: Path) -> None:
     written = write(path)
     assert verify(path) == written
     assert (written.cluster, written.epoch, written.version, written.pairs) == ("c0ffee", 4, "0.1.0", 5)
@@ -263,7 +263,7 @@ def test_an_existing_file_is_preserved(path: Path, tmp_path: Path) -> None:
         write(tmp_path / "not" / "there")
 
 
-def test_a_file_created_during_the_backup(path: Path) -> None:
+def test_a_file_created_during_the_backup_is_not_replaced(path: Path) -> None:
     with pytest.raises(FileExistsError), BackupWriter(path, force=False) as writer:
         path.write_bytes(b"precious")
         writer.finish()
@@ -297,7 +297,9 @@ def test_a_killed_writer_leaves_no_file(path: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [errno.EOPNOTSUPP, errno.EISDIR, errno.EINVAL])
-def test_file_systems_without_anonymous_files(path: Path, monkeypatch: pytest.MonkeyPatch, number: int) -> None:
+def test_a_backup_is_atomic_without_anonymous_files_too(
+    path: Path, monkeypatch: pytest.MonkeyPatch, number: int
+) -> None:
     real = os.open
 
     def without_anonymous_files(name: Path, flags: int, mode: int = 0o777) -> int:
@@ -327,7 +329,7 @@ def test_a_full_disk_on_close_leaves_no_file(path: Path, monkeypatch: pytest.Mon
     assert os.listdir(path.parent) == []
 
 
-def test_maximum_length_and_non_utf8_file_names(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_file_name_may_have_255_bytes_that_are_not_utf8(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = path.with_name(os.fsdecode(b"\xe9" * 255))
     written = write(path)
     assert verify(path) == written
@@ -337,7 +339,7 @@ def test_maximum_length_and_non_utf8_file_names(path: Path, monkeypatch: pytest.
         assert out.buffer.getvalue() == rb"\udce9\udce9" + b"\n"  # type: ignore[attr-defined]
 
 
-def test_ranges() -> None:
+def test_the_first_gap_or_overlap_in_ranges_is_found() -> None:
     for ranges, gap in (
         ([KeyRange()], None),
         ([KeyRange(b"k", None), KeyRange(b"", b"k")], None),
@@ -351,7 +353,9 @@ def test_ranges() -> None:
         assert gap_in(ranges) == gap, ranges
 
 
-def test_checking_a_backup_file(path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_check_summarises_a_sound_backup_and_explains_a_damaged_one(
+    path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     write(path)
     assert check_backup(path) == 0
     said = capsys.readouterr().out.splitlines()

@@ -51,7 +51,7 @@ def store(tmp_path: Path) -> Path:
 
 
 @pytest.mark.ci
-def test_real_nodes_of_both_kinds(tmp_path: Path) -> None:
+def test_the_directories_of_stopped_and_killed_nodes_are_sound(tmp_path: Path) -> None:
     """The directories are locked while the nodes run, and sound after both a clean shutdown and a kill."""
     with Cluster.local(tmp_path, 1, 3, 3) as cluster:
         cluster.wait_until_serving()
@@ -138,7 +138,7 @@ def test_a_path_that_is_not_a_directory(tmp_path: Path) -> None:
     assert refusal(tmp_path / "file") == f"{tmp_path}/file is not a backup of MadKV"
 
 
-def test_help() -> None:
+def test_the_help_names_the_arguments_and_the_exit_status() -> None:
     done = madkv("check", "--help")
     assert done.returncode == 0
     for word in ("PATH", "--json", "Exit status", "without changing it"):

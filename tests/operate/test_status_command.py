@@ -14,7 +14,7 @@ from madkv.status.survey import ClusterStatus
 from tests.processes import madkv
 
 
-def test_range_ownership() -> None:
+def test_the_ranges_of_each_partition_are_shown() -> None:
     """Covers several ranges, no ranges, and binary keys."""
     several = PartitionMap(3, "c", [b"", b"g", b"\xff"], [1, 0, 1], [[("h", 1)], [("h", 2)], [("h", 3)]])
     assert owners(several) == [
@@ -41,7 +41,7 @@ def test_range_ownership() -> None:
     }
 
 
-def test_help() -> None:
+def test_the_help_names_the_options_and_the_commands() -> None:
     for words, expected in (
         (("status", "--help"), ("--managers", "--json", "Exit status", "2 no manager responds")),
         (("client", "--help"), ("The line interface: PUT, SWAP, GET, DELETE, SCAN and STOP on stdin",)),
@@ -140,7 +140,7 @@ def test_stuck_transactions_are_a_warning() -> None:
     ]
 
 
-def test_pairs_and_disk_space() -> None:
+def test_data_sizes_are_shown_and_lack_of_space_is_reported() -> None:
     def statuses(space: str) -> Any:
         sizes = {"pairs": 1200, "pair_bytes": 2048, "data_bytes": 1 << 20, "spare_bytes": 3 << 20}
         leading = {"role": "leader", "term": 1, "applied": 9, "refuses_writes": space == "full"}
