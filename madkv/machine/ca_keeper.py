@@ -66,15 +66,17 @@ class CAKeeper(Service):
             self._fetch_soon()
 
     def _update_files(self) -> None:
-        """Save the table, and switch to its CA if the key is here.
+        """Save the table, and switch to its CA if this machine has that CA's key.
 
-        A full disk delays that only if the spare file does not help, and `madkv remove` reports it. If the machine
-        exited, it could not restart, and the disks of a store tend to fill up together.
+        If the disk is full and the spare file does not free enough room, the machine keeps running and retries later;
+        `madkv remove` reports the delay. Exiting would be worse: the machine could not restart, and the disks of a
+        store tend to fill up together.
         """
         try:
             if rotation.adopt(self._directory, self._table) or self._is_behind:
                 self._is_behind = not self._process.reload_certificates()
-        except MadKVError as error:  # It would go on trusting a removed machine.
+        except MadKVError as error:
+            # Without the new table, this machine would go on trusting a removed one.
             self._process.fail(error)
         except OSError as error:
             if not is_disk_full(error):

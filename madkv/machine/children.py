@@ -32,7 +32,10 @@ SILENT_SECONDS_MAX = 5.0
 SCRAPE_SECONDS_MAX = 1.0
 """How long a scrape waits for a child. After that, it omits the child's metrics."""
 SIGNAL_SECONDS = 0.1
-"""How long the parent waits for a signal that has stopped a child. A terminal or systemd signals all processes."""
+"""After a signal has stopped a child, how long the parent waits before it reports that and exits.
+
+A terminal or systemd signals all processes, so the parent's own signal may be about to arrive.
+"""
 
 
 def spawn(process: Process, pipe: Pipe, node: str, log_options: Sequence[str]) -> subprocess.Popen[bytes]:

@@ -105,7 +105,8 @@ class DataDirectory:
             why = "it is a file" if root.is_file() else reason(error, root)
             raise Rejected(f"cannot use the directory {root}: {why}") from None
         self._created = missing
-        # Release 846bc90 locks only the node directories. So do child processes, which exit just after their parent.
+        # The lock on the root is not enough. Release 846bc90 locks only the node directories. So do child processes,
+        # and those of the previous run may still be exiting, just after their parent.
         record = read_record(root)
         has_children = record is not None and record.port_per_partition
         wait_until_unused([root / node for node in self._nodes()], STOP_SECONDS_MAX * has_children)
@@ -146,7 +147,8 @@ class DataDirectory:
         is_unfinished = not record.cluster and (is_joining or is_bootstrapping)
         if missing and (manager in missing or not is_unfinished):
             raise lost_node(root, missing[-1])
-        # The ids differ after an --alone start that was interrupted, or that release 846bc90 ran.
+        # --alone gives the stores a new cluster id. The record still has the old one if that start was interrupted, or
+        # was run by release 846bc90. Its list of peers is then outdated too.
         if record.cluster not in ("", stores[manager].cluster):
             record = attrs.evolve(record, is_founder=False, peers=self._cached_peers(record.number))
         # Release 846bc90 may have served here at another address since the record was written.
@@ -155,7 +157,8 @@ class DataDirectory:
         if is_joining and not (saved or copied or local.is_going_alone):
             local = attrs.evolve(local, lacks_address=True, published=self._published(record.number))
         cached = self._cached_peers(record.number, "m")
-        # The caches may list a removed machine indefinitely, and the record lags a removal.
+        # A removed machine can stay in the address caches indefinitely, and in the record until its next update. So
+        # filter both by the removals in the manager's log.
         removed = removed_machines(root / manager) if cached or record.peers else set()
         peers, cached = ({n: at for n, at in each.items() if n not in removed} for each in (record.peers, cached))
         # The machine may have crashed after a node cached its first peer, but before that peer was recorded.

@@ -94,12 +94,18 @@ def _program_in(directory: Path) -> str:
 
 
 def _by_invitation(directory: Path, addresses: Sequence[Address], secret: str) -> None:
-    """Redeem an invitation. A failed attempt leaves its key, since the invitation may now be valid only for that."""
-    Secret.read(secret)  # A malformed one fails once.
+    """Redeem an invitation.
+
+    A failed attempt leaves its key in the staging directory. The machine may already have bound the invitation to that
+    key, and a retry then needs it.
+    """
+    # Reject a malformed secret here, rather than once for each address.
+    Secret.read(secret)
     if exists := os.path.lexists(directory):
         _check_entries(directory)
         (staging := directory / _STAGING).mkdir(mode=0o700, exist_ok=True)
-    else:  # A script may take the directory as proof of success.
+    else:
+        # Create the directory only at the end, because a script may take its existence as proof of success.
         staging = begin(directory)
     *others, last = addresses
     for address in others:  # Only the machine that issued the invitation knows it.
@@ -125,7 +131,11 @@ def _by_invitation(directory: Path, addresses: Sequence[Address], secret: str) -
 
 
 def _redeem(staging: Path, address: Address, secret: str, installed_key: Path) -> list[x509.Certificate]:
-    """Redeem an invitation for a new key, since the installed one may be revoked, unless the command is repeated."""
+    """Redeem an invitation for a new key, because the installed key may have been revoked.
+
+    If the invitation was already used, the operator may be repeating a command that succeeded. The invitation is then
+    bound to the installed key, so try again with that.
+    """
     try:
         return redeem(staging, address, secret, is_machine=False)
     except Rejected as refusal:
@@ -136,7 +146,8 @@ def _redeem(staging: Path, address: Address, secret: str, installed_key: Path) -
         (staging / _KEY).chmod(0o600)
         return redeem(staging, address, secret, is_machine=False)
     except BaseException:
-        (staging / _KEY).unlink(missing_ok=True)  # The next invitation must not list it again.
+        # If this copy stayed, the next invitation would reuse it, and could list a revoked key again.
+        (staging / _KEY).unlink(missing_ok=True)
         raise
 
 

@@ -125,7 +125,8 @@ class _EnrolmentProtocol(BoxProtocol):
         listing = invitation.program, invitation.revocations, key_hash(encoded), is_row_pending
         try:
             await self._in_turn(partial(admit, root, *listing, ADMIT_SECONDS_MAX))
-        except MadKVError as error:  # Clients would retry some kinds, or not know them.
+        except MadKVError as error:
+            # Send every error as Rejected. Clients would retry some error classes, and do not know others.
             raise Rejected(str(error)) from None
         return _certify(Authority(self._certificates), invitation.program, key)
 

@@ -81,7 +81,8 @@ def force_new_cluster(root: Path, number: int, address: Address, allow_partial: 
                 )
             groups = *range(len(servers)), MANAGERS
             for_manager.append(Move(tuple((each, number, fsm.settings.address_of(each, address)) for each in groups)))
-        # The manager's log may end earlier than a server's, whose group would then ignore the managers' next tables.
+        # A server's log may contain a newer rights table than the manager's log. Its group would then ignore the
+        # managers' next tables, whose versions would be too low. So the manager adopts that table, at a higher version.
         newest = max((_rights_in(stores[place]) for place in servers), key=lambda table: table.version)
         if newest.version >= fsm.rights.version and newest != fsm.rights:
             for_manager.append(SetRights(attrs.evolve(newest, version=newest.version + 1)))

@@ -1,6 +1,7 @@
-"""Lists the keys of declared programs, and those that `madkv certificates --ca` has left for this machine.
+"""Adds programs' public keys to the rights table, once the machine is serving.
 
-See `madkv.operate.declare` and `madkv.pki.unlisted_keys`.
+The keys come from `madkv start --program` (see `madkv.operate.declare`), and from the files that `madkv certificates
+--ca` leaves when it cannot reach the store (see `madkv.pki.unlisted_keys`).
 """
 
 from collections.abc import Sequence
@@ -23,11 +24,14 @@ from madkv.pki.declarations import Declaration
 from madkv.rpc.log_throttle import TransientFailureLog
 
 POLL_SECONDS = 5.0
-"""The command also leaves keys while the machine is starting, or has no quorum, and cannot notify it."""
+"""The interval between checks for new files.
+
+`madkv certificates --ca` also leaves them while the machine is starting or has no quorum, and cannot notify it.
+"""
 
 
 class KeyLister(Service):
-    """Once `list_keys` was called, it repeats until the service stops."""
+    """Polls for keys to add, from the first call of `list_keys` until the service stops."""
 
     log = Logger()
 

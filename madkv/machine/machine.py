@@ -77,9 +77,11 @@ class Machine:
         self._directory = directory
         self._disk = directory.joining_disk() or b""
         record = file.record
-        # A machine that has never served may not have cached any peer's address.
+        # A machine whose join was interrupted may not have cached any peer's address, so it also tries the addresses
+        # through which it joined.
         joined_through = (*(record.join or ()), *request.peers) if self._disk else ()
-        # Another store may have taken one of these addresses since the join was interrupted.
+        # Another store may have taken one of these addresses since then. So the servers register only with the cluster
+        # that has admitted the manager.
         self._joining_cluster = directory.cluster_of(f"m.{record.number}") if self._disk else ""
         managers = list(dict.fromkeys((request.advertised, *request.join, *joined_through)))
         self._seeds = tuple(dict.fromkeys((*managers[1:], *request.peers, *record.peers.values())))

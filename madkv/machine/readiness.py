@@ -19,7 +19,10 @@ from madkv.model.node_id import parse_node
 from madkv.rpc.client import CONNECTION_ERRORS
 
 WAIT_SECONDS_MAX = 0.5
-"""How long a probe waits for the peers. Kubernetes gives it one second by default; a later probe gets a late result."""
+"""How long a readiness probe waits for the peers' answers. Kubernetes gives a probe one second by default.
+
+An answer that arrives later still counts for the next probe.
+"""
 CONNECT_SECONDS = 10.0
 """For this long after the start, a standby that is not connected yet is assumed to be running."""
 
@@ -54,7 +57,8 @@ class Readiness:
     def _answered(self, why: str | None, replica: int) -> None:
         self._asked.remove(replica)
         self._failures[replica] = why
-        # During a rolling upgrade, the first upgraded machine has no peer that could give the proof.
+        # Older versions cannot dial back. If all connected peers run one, waive the check: otherwise the first machine
+        # of a rolling upgrade would never become ready.
         if why == "" or (why is None and all(self._failures.get(each, "") is None for each in self._connected())):
             self._was_reached = True
 

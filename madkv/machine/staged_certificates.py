@@ -75,7 +75,8 @@ class StagedCertificates:
 
     def _stage(self) -> TLSFiles:
         request = self._request
-        for directory in (self._directory, self._staging):  # Kubernetes' fsGroup opens a volume at each mount.
+        # With `fsGroup`, Kubernetes gives the group access to all files of a volume each time it mounts it.
+        for directory in (self._directory, self._staging):
             make_private(directory)
         self._hosts = hosts_of(request.advertised[0], request.bind, request.names)
         try:
@@ -94,8 +95,9 @@ class StagedCertificates:
         else:
             make_authority(staging, request.shared_secret.text if request.shared_secret else None)
         temporary = MachineCertificates(staging, self._hosts)
-        # Peers accept only node certificates, but this machine may not have a replica number yet.
-        # Replicas that still expect a member at this address check for its number before they identify themselves.
+        # Peers accept only node certificates, but this machine may not have a replica number yet, so it uses `m`. With
+        # --new, it must also notice an existing cluster that still has a member at this address. That cluster's
+        # replicas send PeerHello only if the certificate has the name that they expect, so it lists all numbers.
         former = [f"m.{number}" for number in range(REPLICAS_MAX)] if request.new else []
         temporary.certify(["m", *former])
         return temporary.files

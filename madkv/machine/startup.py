@@ -102,7 +102,11 @@ class Startup:
     # --- Decide ---------------------------------------------------------------------------------------------------
 
     def _recognise_secret(self) -> None:
-        """Let a secret match if it belongs to any CA of the store. It may stay on the command line for years."""
+        """Accept a secret that belongs to an earlier CA of this store.
+
+        An invitation or --secret-file may stay on the command line for years, while the store replaces its CA. The
+        start-up decision would then take it for the secret of another store.
+        """
         shared, local = self._request.shared_secret, self._local
         secret = self._request.invitation or shared
         if secret is not None and local.authority not in (None, secret.authority):
@@ -276,7 +280,9 @@ class Startup:
             )
         assert local.record is not None
         record = attrs.evolve(local.record, tls=mode, is_insecure=insecure)
-        # A supervisor may still pass any earlier --join. If the original is unknown, a fresh invitation is not it.
+        # Record each --join that has led to this store, because a supervisor may pass it again at any later start.
+        # Release 846bc90 recorded none (`join` is None), so any --join that names a known peer is accepted there. A
+        # newly redeemed invitation must not end that: it is not the original one, which would then be refused.
         if decision.is_join_confirmed and not (record.join is None and self._source is Source.INVITATION):
             record = attrs.evolve(
                 record,
