@@ -116,8 +116,9 @@ class MachineHandlers:
         managers = [place for place in disks if place[0] == MANAGERS]
         if managers and await self._context.probe(join.address) == SLOW:
             check(f"m.{managers[0][1]}")
-            # The disk may be running at an address that is not published yet. If it has been silent since before the
-            # read barrier, the other voters have also proved to be a quorum without it.
+            # The old disk may still be running, at an address that is not published yet. So retire it only if it has
+            # been silent for LOST_SECONDS. If it was silent throughout the read barrier, that barrier has also shown
+            # that the other voters form a quorum without it.
             core, old = self._context.replica.core, Member(managers[0][1], disks[managers[0]])
             progress = core.progress.get(old)
             if old == self._context.member or (

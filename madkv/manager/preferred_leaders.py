@@ -29,7 +29,11 @@ def preferred_leaders(state: ClusterState, partition: int) -> Machines:
 
 @lru_cache(maxsize=1)
 def rankings(voters: tuple[Machines, ...]) -> tuple[Machines, ...]:
-    """Rank each partition's voters. Each choice is the machine with the fewest leaders if the earlier ones are down."""
+    """Rank each partition's voters: first choose every partition's first choice, then every second choice, and so on.
+
+    For a partition's next choice, assume that the machines it has already chosen are down. Pick the voter that would
+    then lead the fewest partitions.
+    """
     ranked: list[list[int]] = [[] for _ in voters]
     for _ in range(max(map(len, voters))):
         for candidates, chosen in zip(voters, ranked, strict=True):

@@ -43,10 +43,11 @@ class RightsKeeper:
         return self._replica.core.leader is not None and not self._replica.core.lag_entries
 
     def initial(self) -> SetRights | None:
-        """Return the entry that closes a new store with its own CA, if it is still needed.
+        """Return the first rights table of a new store that has its own CA, or None if no such entry is needed.
 
-        It precedes `BootstrapCluster`. Otherwise a crash between the two would leave a store that looks upgraded, and
-        is open.
+        That table is closed: it refuses programs that have no row. It must be committed before `BootstrapCluster`. In
+        the other order, a crash between the two would leave a store without a table. That looks like a store upgraded
+        from an older version, which stays open to every program.
         """
         if self._has_own_ca and self.state.level >= RIGHTS_LEVEL and not self.state.rights.version:
             return SetRights(attrs.evolve(self._inherited, version=1, is_closed=True, lists_keys=True))
@@ -73,7 +74,8 @@ class RightsKeeper:
         await result_of(self._replica.read, b"")
         if table.version > self.state.rights.version + 1:
             raise InvalidArgument(f"the next version of the rights table is {self.state.rights.version + 1}")
-        # Version 0.2.0 takes the record of a declaration for a program. Without it, a revoked secret could work again.
+        # The encoded table records each declared program as an extra row, `declared:NAME`. The commands of version
+        # 0.2.0 mistake that row for a program, and may delete it. A revoked secret could then work again.
         erased = self.state.rights.declared.keys() - table.declared.keys()
         if erased and table.version > self.state.rights.version:
             name = min(erased)
@@ -91,7 +93,8 @@ class RightsKeeper:
             table, slot = state.rights, state.slots.get(place)
             present = {f"m.{number}" for group, number in state.slots if group == MANAGERS}
             others = {each: holder for each, holder in table.machines.items() if holder in present - {name}}
-            # If two machines share a key, only one is listed, which prevents a new CA.
+            # If two machines share a key, only the first is listed. The store cannot replace its CA while the other is
+            # unlisted.
             if slot is None or slot.disk != disk or key in others or table.machines == (listed := others | {key: name}):
                 return
             after = attrs.evolve(table.with_machines(listed), version=table.version + 1, lists_keys=True)

@@ -178,7 +178,8 @@ class ManagerFactory(ManagerService):
     def hello_fields(self) -> bytes:
         """Return the new addresses of moved managers, since servers and clients were configured with the old ones.
 
-        Also say if partitions have ports of their own, so that a client can explain why a published port is not enough.
+        If each partition has its own port, also return how many there are. A client that reaches only the machine's
+        port, for example through Docker's port mapping, can then explain what is missing.
         """
         moved = self.handlers.addresses.moved_managers()
         fields = field(b"managers", ",".join(map(show_address, moved)).encode()) if moved else b""

@@ -65,8 +65,10 @@ class OutgoingProtocol(RPCClientProtocol):
         """The peer's disk id."""
         self.incarnation = Incarnation()
         self.outlived: Incarnation | None = None
-        """Another process with the same disk id, if the peer has responded on this connection since that process
-        started.
+        """The newcomer of the last `challenge` that the peer has answered.
+
+        A newcomer is another process with the peer's disk id. The answer proves that both were running at the same
+        time.
         """
         self._is_challenged = False
         self.disconnected: Deferred[str] = Deferred()
@@ -88,7 +90,10 @@ class OutgoingProtocol(RPCClientProtocol):
             self.detector = DeadPeerDetector(self._clock, handle, seconds, partial(self.drop, why))
 
     def challenge(self, newcomer: Incarnation | None) -> None:
-        """Find out whether the peer is still running: either `outlived` is set, or the connection closes."""
+        """Ping the peer, to find out whether it is still running now that `newcomer` claims its disk id.
+
+        If the peer answers, `outlived` is set to `newcomer`. Otherwise the connection closes.
+        """
 
         def responded(_: Box) -> None:
             self.outlived, self._is_challenged = newcomer, False

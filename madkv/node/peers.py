@@ -190,7 +190,8 @@ class PeerLinks:
     def hello_response(self) -> bytes:
         """Encode the PeerHello response. If machines can join the group, it lists the other replicas' addresses."""
         fields = field(b"disk", self.member.disk) + self._machine_fields()
-        # After a restart, the level is unknown until the log has been replayed.
+        # The list is needed only if machines can join. After a restart, the format level is unknown until the log has
+        # been replayed, so a peer that is not on the command line also counts as evidence of that.
         if self.events.format_level() < MACHINES_LEVEL and self._links.keys() <= self._addresses.keys():
             return fields
         entries = [

@@ -81,7 +81,8 @@ class MachineCertificates:
             write_durably(self.directory / f"{CA}.pem", ca.public_bytes(Encoding.PEM).decode())
         uris = [f"{SCHEME}{OPERATOR}/{ascii_host(hosts[0])}", *map(name_of, nodes)]
         links = [link for known, link in links_in(read_table(self.directory)).items() if known != hash_of(ca)]
-        # Release 846bc90 compares an invitation with the last certificate.
+        # The current CA comes last, because release 846bc90 checks an invitation's fingerprint only against the last
+        # certificate of the chain.
         chain = authority.certify(key.public_key(), uris, hosts, since=EPOCH), *links, ca
         text = "".join(each.public_bytes(Encoding.PEM).decode() for each in chain)
         write_durably(self.directory / f"{DEFAULT_CLIENT}.pem", text)
@@ -141,7 +142,9 @@ def copy_authority(directory: Path, staging: Path) -> None:
 def has_had(directory: Path, authority: bytes, shared_secret: str | None) -> bool:
     """Return whether the CA of an invitation, given by its fingerprint, or of a shared secret is one of the store's."""
     links = links_in(read_table(directory))
-    if shared_secret is not None:  # It yields a self-signed certificate instead of the link.
+    if shared_secret is not None:
+        # Compare keys, not fingerprints. A secret yields a self-signed certificate, while the table may have one that
+        # the previous CA signed for the same key.
         return hash_of(derive_authority(shared_secret)[1]) in links
     return authority in map(fingerprint, links.values())
 

@@ -73,7 +73,8 @@ def _descends(newest: x509.Certificate, links: Sequence[x509.Certificate], trust
     """Return whether a CA is trusted, or linked to one that is."""
     current, left = newest, list(links)
     while current not in trusted:
-        # A holder of an ordinary certificate could sign one too, but never has the name of the CA.
+        # The holder of a program's or node's certificate could also sign a certificate with its key. Requiring the CA's
+        # subject name excludes such issuers.
         issuers = (each for each in (*trusted, *left) if each != current and each.subject == current.subject)
         issuer = next((each for each in issuers if has_signed(each, current)), None)
         if issuer is None:

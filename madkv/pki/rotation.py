@@ -7,8 +7,8 @@ towards the path length. A machine presents all of them, and a program that trus
     next-HASH.key    the key of a CA that this machine has created or fetched, but does not use yet
 
 Only the managers' log decides which CA is the newest. The machine first writes `machines.json`, and then replaces
-`ca.key` and `ca.pem`. `settle` completes these steps, also after a crash. So a machine that has a key also knows who
-was removed before it.
+`ca.key` and `ca.pem`. `settle` completes these steps, also after a crash. Because of that order, a machine that uses a
+CA's key also knows which machines were removed before that CA was created.
 """
 
 import time
@@ -79,7 +79,8 @@ def adopt(directory: Path, table: Table) -> bool:
     if table.version <= saved.version:  # A restarted manager replays its log.
         return False
     copy = Table(machines=table.machines, removed=table.removed)
-    # After `tls` was deleted on all machines, the table still lists the former CAs.
+    # If `tls` was deleted on all machines, they have a new, unrelated CA, while the table still lists the former ones.
+    # So copy the table's CAs only if this machine's CA is among them.
     if hash_of(Authority(directory).key) in links_in(table):
         copy = attrs.evolve(copy, authority=table.authority, certificates=table.certificates)
     if copy == attrs.evolve(saved, version=0):
@@ -103,7 +104,8 @@ def make_link(directory: Path, key: AuthorityKey | None = None) -> x509.Certific
     It has no effect until the managers commit it.
     """
     current = Authority(directory)
-    # Only derived keys are of this type. A machine that loses its disk could not derive a random successor.
+    # An Ed25519 key means that the CA is derived from --secret-file. Its successor must be derived from a secret too: a
+    # machine that loses its disk could not recreate a random key.
     if key is None and isinstance(current.key, ed25519.Ed25519PrivateKey):
         raise Rejected(SECRET_NEEDED)
     key = key or ec.generate_private_key(ec.SECP256R1())
