@@ -61,11 +61,14 @@ class Connection(Protocol):
         self._is_working = False
         self._is_reading = True
         self._slice_ends_at = 0.0
-        self._unread_bytes: int | None = None  # the replies since the transport's buffer became full, if it is
+        # The bytes of replies written since the transport's buffer became full; None while it is not full.
+        self._unread_bytes: int | None = None
         self._drained: Deferred[None] | None = None
         self._received_bytes = 0
-        self._overdue_until = 0  # `_received_bytes` at the latest timeout: the requests before it were waiting then
-        self._is_overdue = False  # whether the current batch is among them
+        # The value of `_received_bytes` at the latest timeout. Requests that had arrived by then are overdue, and fail
+        # at once: see `_reply_for`.
+        self._overdue_until = 0
+        self._is_overdue = False  # whether the current batch is overdue
 
     # --- The transport ------------------------------------------------------------------------------------------------
 
@@ -101,7 +104,10 @@ class Connection(Protocol):
         self._gateway.forget(self)
 
     def pauseProducing(self) -> None:
-        """Start to count unread replies. Many clients send a whole pipeline before they read, so do not stop yet."""
+        """Note that the transport's buffer is full, and start to count the unread replies.
+
+        Execution continues for now, because many clients send a whole pipeline before they read any reply.
+        """
         self._unread_bytes = self._unread_bytes or 0
 
     def resumeProducing(self) -> None:
@@ -133,7 +139,10 @@ class Connection(Protocol):
         self.transport.loseConnection()
 
     def _throttle(self) -> None:
-        """Pause reading while the connection holds too much. An idle one must read, to complete its next request."""
+        """Pause reading while the connection buffers too much, and resume it otherwise.
+
+        A connection that is executing nothing always reads, or it could never receive the rest of its next request.
+        """
         held_bytes = self._parser.unparsed_bytes + self._queued_bytes + (self._unread_bytes or 0)
         should_read = not self._is_working or held_bytes < BUFFER_BYTES_MAX
         if self._is_open and should_read != self._is_reading:

@@ -59,7 +59,7 @@ class Watch:
 
 
 class Timeouts:
-    """Cancels the calls that the store does not answer in time. They share one timer, because one each is slow."""
+    """Cancels the calls that the store does not answer in time. One timer serves all calls, which is faster."""
 
     def __init__(self, reactor: Any) -> None:
         self._reactor = reactor
@@ -154,7 +154,8 @@ class Executor:
         try:
             return Run(view, [_run_batch(view, *batch) for batch in batches])
         except Refusal:
-            if view.missing:  # a key that seemed absent may be the cause
+            if view.missing:
+                # The view reports unfetched keys as absent, which may have caused the refusal. So fetch them first.
                 return Run(view, [])
             raise
 
@@ -211,8 +212,8 @@ class Executor:
     ) -> Deferred[Run]:
         """Continue the `first` run in a transaction. Return the last run.
 
-        Every command after a WATCH compares the keys, not just the EXEC. Otherwise a client could read B between two
-        states A, and commit a result that is based on B.
+        Every command after a WATCH compares the watched keys, not just the EXEC. That prevents an ABA problem: a key
+        could change from A to B and back, and the client could read B in between and commit a result based on it.
         """
 
         async def attempt(txn: DeferredTransaction) -> Run:

@@ -23,7 +23,8 @@ class Glob:
 
     def __init__(self, pattern: bytes) -> None:
         self._pattern = pattern
-        # Every other token takes a byte of the key, so with more tokens than these nothing can match.
+        # Each token except a run of stars matches one byte, and two such runs are never adjacent. So a pattern with
+        # this many tokens cannot match any key, and the rest of it can be ignored.
         tokens = list(islice(_GLOB_TOKEN.finditer(pattern), 2 * KEY_BYTES_MAX + 2))
         self.start = b"".join([each[0][-1:] for each in takewhile(lambda each: each[0][:1] not in b"*?[", tokens)])
         """The bytes that every match starts with."""

@@ -136,7 +136,11 @@ class Sandbox:
         return callback
 
     def _allocate(self, reply: Reply) -> object:
-        """Convert a reply without Lua's own limit, which it enforces by a `longjmp` that must not cross Python."""
+        """Convert a reply to a Lua value, and raise Refusal if that exceeds the script's memory limit.
+
+        Lua's own limit is off meanwhile. Lua enforces it with a `longjmp`, which must not unwind through Python's
+        frames.
+        """
         self._lua.set_max_memory(0)
         value = self._to_lua(reply)
         if self._lua.get_memory_used() + KIB + (len(value) if isinstance(value, bytes) else 0) > self._memory_max:
@@ -151,7 +155,7 @@ class Sandbox:
             raise Error("ERR Lua redis lib command arguments must be strings or integers")
         words = [each if isinstance(each, bytes) else b"%.17g" % each for each in arguments]
         self._last_command = words[0][:KIB]
-        # Containers keep these, outside Lua's memory.
+        # Hashes, sets and lists keep these arguments in Python's memory, which Lua's limit does not cover.
         self._argument_bytes += sum(map(len, words)) + WORD_OVERHEAD_BYTES * len(words)
         if self._argument_bytes > SCRIPT_MEMORY_BYTES_MAX:
             raise _exceeded(b"memory")

@@ -71,7 +71,8 @@ async def _not_ready(gateway: Gateway) -> list[str]:
         except CancelledError:
             return ["the store does not answer"]
         except MadKVError as error:
-            if isinstance(error, Unauthorized) or not isinstance(error, Denied):  # rights may cover a part of a prefix
+            # A plain Denied still counts as ready: the gateway may have rights to only some keys of the prefix.
+            if isinstance(error, Unauthorized) or not isinstance(error, Denied):
                 return [str(error)]
     return []
 

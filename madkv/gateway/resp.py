@@ -119,7 +119,8 @@ class Parser:
                 if (line := self._line("inline request")) is None:
                     return False
                 self._at += len(line)
-                # Health checks send an inline PING. With other inline commands, a web page could post requests.
+                # Health checks send an inline PING. Other inline commands are refused: a web page could make a browser
+                # POST to this port, and the lines of that HTTP request would run as commands.
                 if line.strip().lower() == b"ping":
                     self._words = [b"ping"]
                     return True

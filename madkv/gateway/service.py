@@ -30,7 +30,10 @@ from madkv.wire.features import EXPIRY_LEVEL
 
 PROGRAM = "madkv gateway"
 GC_OBJECTS = 5000
-"""With the default, the collector keeps examining the objects of running transactions, for a tenth of the CPU time."""
+"""The garbage collector's threshold for its youngest generation.
+
+With Python's default, it keeps examining the objects of running transactions, which takes a tenth of the CPU time.
+"""
 
 
 class _CoalescingProtocol(RPCClientProtocol):

@@ -29,7 +29,10 @@ C = TypeVar("C", Hash, Set, SortedSet, List)
 
 TTL_MS_MAX = 1000 * EXPIRY_SECONDS_MAX
 PERMANENT, LEASED, KEEP = 0, -1, -2
-"""What stands in place of a TTL in ms: none; the key is attached to a lease; a write keeps what the key has."""
+"""Special values of a TTL in ms.
+
+PERMANENT: the key never expires. LEASED: it is attached to a lease. KEEP: a write leaves its TTL or lease as it is.
+"""
 
 
 class Item(enum.IntEnum):
@@ -166,7 +169,8 @@ class View:
         """Return a key's remaining time, PERMANENT or LEASED; or None if it does not exist."""
         exists, key = self.exists(key), self.session.prefix + key
         ttl_ms = self.written[key][1] if key in self.written else KEEP
-        if ttl_ms == KEEP and (exists or (Item.VALUE, key) in self.missing):  # the latter saves a round
+        # If the value has yet to be fetched, request the TTL with it, which saves a round of fetching.
+        if ttl_ms == KEEP and (exists or (Item.VALUE, key) in self.missing):
             ttl_ms = self._fetch(Item.TTL, key) or PERMANENT
         return ttl_ms if exists else None
 

@@ -27,12 +27,19 @@ if TYPE_CHECKING:
     from typing import Any
 
 SLOW_SECONDS = 1.0
-"""Callers share a query for this long. Later ones start another, as a restarted container resolves at once."""
+"""A lookup of the same address joins a running query that is younger than this.
+
+Otherwise it starts another query. The old one may be stuck because a container was stopped, and that container's name
+resolves at once after it has restarted.
+"""
 KEPT_SECONDS = 5.0
 """How long the answer to a slow query is reused. Its callers may have given up, and their retries would be as slow."""
 QUERIES_PER_ADDRESS_MAX = 16
 START_SECONDS_MAX = 1.0
-"""How long to wait for a new thread to run. A child that is forked meanwhile has no such thread."""
+"""How long to wait for a new thread to start running.
+
+The wait needs a limit: if the process forks meanwhile, the thread does not exist in the child.
+"""
 POLL_SECONDS_MIN, POLL_SECONDS_MAX = 0.001, 0.05
 
 

@@ -53,7 +53,10 @@ AnyProcess = subprocess.Popen[bytes] | FoundProcess
 
 
 def stop_processes(processes: Sequence[AnyProcess], number: signal.Signals, seconds: float) -> bool:
-    """Signal all processes at once, and kill those that are alive after `seconds`. Return whether there were none."""
+    """Signal all processes at once, and kill those that are alive after `seconds`.
+
+    Return True if all exited in time, so that none had to be killed.
+    """
     for with_signal in (number, signal.SIGCONT):  # a paused process exits only once it is resumed
         for process in processes:
             process.send_signal(with_signal)

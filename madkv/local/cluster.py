@@ -149,7 +149,7 @@ class Cluster:
         return twistd()
 
     def bound(self, node: NodeId) -> list[str]:
-        """Return the option that binds a node to loopback, if the whole cluster is on this machine."""
+        """Return the option that binds a node to loopback if its address is 127.0.0.1, and otherwise no option."""
         host, _ = parse_address(self.shape.address(node))
         # --bind needs an IP address, not a name such as localhost
         return [f"--bind={host}"] if host == LOOPBACK else []
