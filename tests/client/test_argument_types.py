@@ -145,7 +145,9 @@ def test_the_cases_cover_every_method() -> None:
     ("text", "seconds"), [(str.encode, float), (str, lambda seconds: timedelta(seconds=seconds))], ids=["bytes", "str"]
 )
 @pytest_twisted.ensureDeferred
-async def test_every_method(face: str, text: Text, seconds: Seconds) -> None:
+async def test_every_method_gives_the_same_results_for_bytes_and_floats_as_for_str_and_timedelta(
+    face: str, text: Text, seconds: Seconds
+) -> None:
     async def program(store: Any) -> None:
         for names, call, result, changes in CASES:
             await result_of(store.delete_range(prefix=b""))
@@ -196,7 +198,9 @@ def test_limits_apply_to_the_encoded_key(key: Any, words: str) -> None:
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_a_client_without_an_address_uses_the_variable(face: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_client_without_an_address_uses_the_environment_variable(
+    face: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with Cluster(*THREE, managers=3) as cluster:
         monkeypatch.setenv("MADKV_ADDRESS", cluster.managers_text)
         async with ClientOf(face) as store:
@@ -208,7 +212,9 @@ async def test_a_client_without_an_address_uses_the_variable(face: str, monkeypa
 
 @pytest.mark.parametrize("client", [BlockingClient, AsyncClient, lambda: TwistedClient(network)])
 @pytest.mark.parametrize(("value", "words"), [("", "or set MADKV_ADDRESS"), ("kv0", "MADKV_ADDRESS: 'kv0' is not an")])
-def test_an_unusable_variable_is_named(client: Any, value: str, words: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unusable_environment_variable_is_named_in_the_error(
+    client: Any, value: str, words: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("MADKV_ADDRESS", value)
     with pytest.raises(InvalidArgument, match=words):
         client()

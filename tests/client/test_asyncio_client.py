@@ -251,7 +251,7 @@ async def test_an_error_of_a_cancelled_call_is_not_reported() -> None:
 
 
 @in_event_loop
-async def test_a_closed_port_and_a_port_that_accepts_no_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_connect_fails_at_a_closed_port_and_times_out_at_a_silent_one(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ConnectionRefusedError):
         await connect(parse_address(free_address()), 1.0)
     monkeypatch.setattr(aio_connection, "CONNECT_SECONDS_MAX", 0.1)
@@ -292,7 +292,7 @@ def test_a_client_can_be_created_before_the_event_loop(server: ServerProcess) ->
 
 @ON_ASYNCIO
 @in_event_loop
-async def test_one_notice_for_all_calls_that_wait() -> None:
+async def test_all_waiting_calls_share_one_notice() -> None:
     """The server is unresponsive at first, and then recovers. All waiting calls share one notice."""
     notices: list[str] = []
     skip = skipper()
@@ -439,7 +439,7 @@ async def test_a_cancelled_write_frees_its_window_slot(server: ServerProcess) ->
 
 @pytest.mark.parametrize("where", ["not begun", "connecting", "greeting", "waiting"])
 @in_event_loop
-async def test_close_while_a_call_waits_anywhere(where: str) -> None:
+async def test_close_abandons_calls_at_every_stage_of_connecting(where: str) -> None:
     waits = asyncio.Event()
     async with a_port() as port:
         address = free_address() if where == "waiting" else port.text
@@ -460,7 +460,7 @@ async def test_close_while_a_call_waits_anywhere(where: str) -> None:
 
 
 @in_event_loop
-async def test_close_while_gets_are_in_flight() -> None:
+async def test_close_abandons_gets_in_flight_without_a_chained_error() -> None:
     async with a_port() as port, AsyncClient(port.text) as store:
         first = asyncio.create_task(store.get(b"k"))
         peer = await port.greeted(field(b"writes", b"3"))
@@ -489,13 +489,13 @@ async def test_closing_does_not_wait_for_an_answer_for_long(
 
 
 @in_event_loop
-async def test_several_tasks_close_the_client_at_once(server: ServerProcess) -> None:
+async def test_several_tasks_may_close_the_client_at_once(server: ServerProcess) -> None:
     client = AsyncClient(server.address)
     await client.put(b"aio.close", b"1")
     await asyncio.gather(*(client.close() for _ in range(3)))
 
 
-def test_the_event_loop_ends_before_the_client_is_closed() -> None:
+def test_an_unclosed_client_reports_no_error_when_its_event_loop_ends() -> None:
     """When a program is interrupted, asyncio cancels all tasks. The client's tasks finish without an error."""
     reported: list[dict[str, Any]] = []
 
@@ -513,7 +513,7 @@ def test_the_event_loop_ends_before_the_client_is_closed() -> None:
 
 
 @in_event_loop
-async def test_thousands_of_calls_at_once(server: ServerProcess, kind: str) -> None:
+async def test_thousands_of_concurrent_calls_get_their_own_results(server: ServerProcess, kind: str) -> None:
     async with AsyncClient(server.address) as store:
         keys = [b"aio.many.%s.%05d" % (kind.encode(), number) for number in range(3_000)]
         assert await asyncio.gather(*(store.swap(key, key) for key in keys)) == [None] * len(keys)

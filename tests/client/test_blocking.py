@@ -97,7 +97,7 @@ def test_attempts_time_out_and_cause_one_notice(monkeypatch: pytest.MonkeyPatch)
     ],
     ids=["http", "tls", "empty-box", "other-tag", "no-boot", "twice", "cut-short", "closed", "unknown-error"],
 )
-def test_garbage_instead_of_a_handshake(server: ServerProcess, garbage: bytes) -> None:
+def test_the_client_reconnects_after_garbage_in_place_of_a_handshake(server: ServerProcess, garbage: bytes) -> None:
     """The client retries until a real server is listening at the address."""
     connections = 0
 

@@ -247,7 +247,7 @@ def test_each_write_happens_once_and_none_after_a_later_one(client: BlockingClie
                 assert old[value] == answered, seed
 
 
-def test_one_connection_that_outlives_many_others(client: Any) -> None:
+def test_repeated_failovers_do_not_exhaust_the_sessions_of_a_surviving_connection(client: Any) -> None:
     """A server limits the sessions per connection, so the client must not open a new one after every failover."""
     world = World(0, has_faults=False)
     loop = connect(client, world)

@@ -281,7 +281,7 @@ def test_closing_waits_for_the_calls_of_other_threads(server: ServerProcess, pro
         assert waiting.result(20) is True
 
 
-def test_a_call_that_begins_while_another_thread_closes_the_client(
+def test_a_call_succeeds_while_another_thread_closes_the_client(
     server: ServerProcess, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The client reconnects: closing is not permanent."""
@@ -375,7 +375,7 @@ def test_the_function_of_a_transaction_may_make_other_calls(server: ServerProces
         assert client.get(b"use.result") == b"1"
 
 
-def test_threads_do_not_read_in_a_transaction_at_the_same_time(server: ServerProcess, proxy: Proxy) -> None:
+def test_concurrent_reads_by_two_threads_in_one_transaction_are_refused(server: ServerProcess, proxy: Proxy) -> None:
     with BlockingClient(proxy.address) as client, ThreadPoolExecutor(1) as pool:
         client.put(b"use.parallel", b"1")
 
@@ -489,7 +489,7 @@ def test_ctrl_c_in_the_background_thread_is_passed_on(server: ServerProcess, mon
 
 
 @pytest.mark.filterwarnings("ignore:.*fork")
-def test_a_lock_of_a_closed_client_or_of_a_parent_accepts_no_keys(server: ServerProcess) -> None:
+def test_a_lock_accepts_no_keys_in_a_forked_child_or_after_its_client_is_closed(server: ServerProcess) -> None:
     """No background thread would ever respond."""
     with BlockingClient(server.address) as client, client.lock(b"use.over", seconds=60) as lock:
         if (child := os.fork()) == 0:
@@ -554,7 +554,7 @@ def test_a_lock_is_released_while_another_thread_uses_the_client(server: ServerP
             waiting.result(20)
 
 
-def test_a_lock_is_released_after_the_timeout_of_the_client(server: ServerProcess, proxy: Proxy) -> None:
+def test_a_release_that_times_out_completes_in_the_background(server: ServerProcess, proxy: Proxy) -> None:
     """The store is unresponsive when the block exits, and then recovers."""
     with BlockingClient(proxy.address) as client, BlockingClient(server.address) as other:
         with client.lock(b"use.lock", seconds=60):
@@ -567,7 +567,7 @@ def test_a_lock_is_released_after_the_timeout_of_the_client(server: ServerProces
             pass
 
 
-def test_a_lock_is_released_after_the_timeout_although_the_client_is_in_use(
+def test_a_release_that_times_out_completes_while_another_thread_uses_the_client(
     server: ServerProcess, proxy: Proxy
 ) -> None:
     with BlockingClient(proxy.address) as client, BlockingClient(server.address) as other:
@@ -743,7 +743,9 @@ def test_a_child_forked_in_a_transaction_cannot_commit_it(server: ServerProcess)
 
 
 @pytest.mark.filterwarnings("ignore:.*fork")
-def test_resumed_images_elect_one_leader(server: ServerProcess, proxy: Proxy, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_clones_of_a_process_image_act_as_separate_clients(
+    server: ServerProcess, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A restored image can detect that it is a copy only from its idle connection being closed."""
     for module in (blocking.client, process_state):
         monkeypatch.setattr(module, "process_mark", lambda: (1, 0))

@@ -24,7 +24,7 @@ SIZES = AMP_VALUE_BYTES_MAX - 1, AMP_VALUE_BYTES_MAX, AMP_VALUE_BYTES_MAX + 1, V
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_every_operation(face: str, server: ServerProcess) -> None:
+async def test_every_basic_operation_returns_the_expected_result(face: str, server: ServerProcess) -> None:
     of = face.encode()  # a key prefix, because all tests share the server
     async with ClientOf(face, server=server.address) as client:
         assert await client.get(of + b".a") is None
@@ -88,7 +88,7 @@ async def test_swaps_continue_when_their_answers_fill_the_session(face: str, ser
 
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
-async def test_large_calls_with_large_answers_in_flight(face: str, server: ServerProcess) -> None:
+async def test_large_requests_and_responses_in_flight_do_not_deadlock(face: str, server: ServerProcess) -> None:
     """Both directions are saturated, so each side must keep reading while it cannot write."""
     of = face.encode()  # a key prefix, because all tests share the server
     async with ClientOf(face, server=server.address) as client:
@@ -101,7 +101,7 @@ async def test_large_calls_with_large_answers_in_flight(face: str, server: Serve
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_concurrent_scans_over_many_pages(face: str, server: ServerProcess) -> None:
+async def test_concurrent_scans_over_many_pages_each_return_all_pairs(face: str, server: ServerProcess) -> None:
     of = face.encode()  # a key prefix, because all tests share the server
     async with ClientOf(face, server=server.address) as client:
         value = b"v" * (SCAN_PAGE_BYTES // 8)
@@ -157,7 +157,7 @@ async def test_close_abandons_waiting_calls(face: str, server: ServerProcess) ->
 
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
-async def test_a_server_that_comes_up_later_and_is_replaced(face: str) -> None:
+async def test_calls_wait_for_a_late_server_and_for_its_replacement(face: str) -> None:
     address = free_address()
     async with ClientOf(face, server=address) as client:
         puts = [client.put(b"k%d" % number, b"1") for number in range(100)]
@@ -173,7 +173,9 @@ async def test_a_server_that_comes_up_later_and_is_replaced(face: str) -> None:
 
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
-async def test_no_open_files_left(face: str, server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_calls_fail_without_a_free_descriptor_and_succeed_once_there_is_one(
+    face: str, server: ServerProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Calls eventually fail, and succeed again as soon as a descriptor is freed."""
     monkeypatch.setattr(retry, "OUT_OF_FILES_SECONDS", 0.1)
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -192,7 +194,7 @@ async def test_no_open_files_left(face: str, server: ServerProcess, monkeypatch:
 
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
-async def test_a_port_that_speaks_something_else(face: str) -> None:
+async def test_a_call_keeps_retrying_at_a_port_that_speaks_another_protocol(face: str) -> None:
     heard: list[bytes] = []
 
     def answer(connection: socket.socket) -> None:
@@ -211,7 +213,7 @@ async def test_a_port_that_speaks_something_else(face: str) -> None:
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_another_version_is_final(face: str) -> None:
+async def test_a_protocol_version_mismatch_fails_the_call(face: str) -> None:
     def refuse(connection: socket.socket) -> None:
         connection.recv(1 << 16)
         why = "this server speaks version 9"

@@ -244,7 +244,9 @@ def test_looking_for_a_signal_handler_keeps_no_variable_alive() -> None:
     assert alive() is None
 
 
-def test_a_block_that_outlasts_the_first_one_spares_a_lock(store: BlockingClient, pool: ThreadPoolExecutor) -> None:
+def test_a_block_that_outlasts_another_threads_block_releases_no_earlier_lock(
+    store: BlockingClient, pool: ThreadPoolExecutor
+) -> None:
     pool.submit(store.__enter__).result(30)
     with store.lock(b"shared.outlasts", 600) as lock:
         with store:
@@ -252,7 +254,9 @@ def test_a_block_that_outlasts_the_first_one_spares_a_lock(store: BlockingClient
         assert lock.is_held
 
 
-def test_a_block_spares_what_a_running_thread_has_acquired(store: BlockingClient, pool: ThreadPoolExecutor) -> None:
+def test_leaving_a_block_releases_the_locks_of_exited_threads_but_not_of_running_ones(
+    store: BlockingClient, pool: ThreadPoolExecutor
+) -> None:
     running, exited = store.lock(b"shared.running", 600), store.lock(b"shared.exited", 600)
     store.get(b"shared.used")
     with store:

@@ -123,7 +123,7 @@ def test_a_free_lock_is_taken_although_its_grant_was_answered_late(steps: Played
     assert not late and group.time < 13
 
 
-def test_a_store_that_always_answers_late_does_not_outlast_the_wait(steps: Played) -> None:
+def test_waiting_for_a_lock_times_out_if_every_grant_is_answered_late(steps: Played) -> None:
     steps.after_write = lambda kind: kind == GRANT and steps.group.pass_time(20)
     with pytest.raises(LockTaken) as refusal:
         enter(lock_of(steps, wait=30))

@@ -83,7 +83,7 @@ class NumbersTests(SynchronousTestCase):
 class LostSessionTests(SynchronousTestCase):
     """The server rejects a request because it does not know the session."""
 
-    def test_refused_at_the_first_attempt_a_call_is_made_in_a_new_session(self) -> None:
+    def test_a_call_that_finds_its_session_lost_at_the_first_attempt_moves_to_a_new_one(self) -> None:
         session = opened_session(7)
         call = session.begin()
         session.sending(call)
@@ -124,7 +124,7 @@ class LostSessionTests(SynchronousTestCase):
         self.assertEqual(session.index, 8)
         session.sending(second)
 
-    def test_outcome_unknown_is_for_one_call(self) -> None:
+    def test_an_unknown_outcome_does_not_affect_the_next_call(self) -> None:
         session = opened_session(7)
         call = session.begin()
         session.sending(call)
@@ -140,7 +140,7 @@ class LostSessionTests(SynchronousTestCase):
 class BootTests(SynchronousTestCase):
     """The server restarts and loses all its state."""
 
-    def test_all_waiting_calls_are_made_again(self) -> None:
+    def test_waiting_calls_are_resent_in_a_new_session_after_a_server_restart(self) -> None:
         session = opened_session(7, b"boot 1")
         calls = [session.begin() for _ in range(3)]
         for call in calls:
@@ -154,7 +154,7 @@ class BootTests(SynchronousTestCase):
         session.lost(calls[0], 7)  # the outcome is known: no attempt was lost since this boot
         self.assertEqual([call.sequence for call in calls], [1, 2, 3])
 
-    def test_the_same_boot_keeps_the_session(self) -> None:
+    def test_reconnecting_with_the_same_boot_id_keeps_the_session(self) -> None:
         session = opened_session(7, b"boot 1")
         call = session.begin()
         session.sending(call)
@@ -163,7 +163,7 @@ class BootTests(SynchronousTestCase):
         session.sending(call)
         self.assertRaises(OutcomeUnknown, session.lost, call, 7)
 
-    def test_a_server_that_keeps_sessions_has_no_boot(self) -> None:
+    def test_reconnecting_to_a_server_without_a_boot_id_keeps_the_session(self) -> None:
         session = opened_session(7, b"")
         session.connected(b"")
         self.assertEqual(session.index, 7)
@@ -220,12 +220,12 @@ class ReservedNumberTests(SynchronousTestCase):
         self.assertEqual(self.session.reserve(self.call), 7)
         self.assertFalse(self.session.is_void(self.call))
 
-    def test_it_is_not_used_in_another_session(self) -> None:
+    def test_a_new_session_voids_the_reservation(self) -> None:
         self.session.lost(self.session.begin(), 7)
         self.session.opened(8)
         self.assertTrue(self.session.is_void(self.call))
 
-    def test_it_is_not_exchanged_for_another_number(self) -> None:
+    def test_releasing_sequence_numbers_voids_the_reservation(self) -> None:
         self.session.release_numbers()
         self.assertTrue(self.session.is_void(self.call))
 
@@ -237,7 +237,7 @@ class ReservedNumberTests(SynchronousTestCase):
         self.assertFalse(self.session.is_void(self.call))
         self.assertRaises(OutcomeUnknown, self.session.sending, self.call)
 
-    def test_a_new_connection_makes_it_void(self) -> None:
+    def test_a_new_connection_voids_the_reservation(self) -> None:
         """Otherwise a clone of the client could send another COMMIT with the same sequence number."""
         self.session.connected(b"", b"two")
         self.assertTrue(self.session.is_void(self.call))
@@ -552,7 +552,7 @@ class Exactly(RuleBasedStateMachine):
 class ModelTests(SynchronousTestCase):
     """Client and server together, in random interleavings."""
 
-    def test_exactly_once_or_outcome_unknown(self) -> None:
+    def test_every_write_executes_exactly_once_or_reports_an_unknown_outcome(self) -> None:
         options: dict[str, Any] = {"deadline": None, "suppress_health_check": list(HealthCheck)}
         run_state_machine_as_test(
             Exactly, settings=settings(max_examples=100, stateful_step_count=40, derandomize=True, **options)

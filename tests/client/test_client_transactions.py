@@ -236,7 +236,7 @@ def test_a_single_read_needs_no_validation(steps: Played) -> None:
     assert steps.writes == 3
 
 
-def test_an_old_value_is_not_returned(steps: Played) -> None:
+def test_a_stale_value_from_a_deposed_leader_is_not_returned(steps: Played) -> None:
     """The response came from a leader that does not yet know it has been deposed."""
     steps.group.pairs[b"a"] = b"new"
     values = [b"new", b"old"]
@@ -304,7 +304,7 @@ def test_a_function_that_fails_has_written_nothing_anywhere(steps: Played) -> No
     assert (steps.shares, steps.writes, steps.group.pairs) == ([], 1, {})
 
 
-def test_a_group_with_more_ranges_than_it_could_lock_coordinates() -> None:
+def test_a_group_with_too_many_scanned_ranges_to_lock_becomes_the_coordinator() -> None:
     steps = Played(Group(), split=b"m")
 
     def scan_below(txn: BlockingTransaction, *prefixes: bytes) -> None:
@@ -319,7 +319,7 @@ def test_a_group_with_more_ranges_than_it_could_lock_coordinates() -> None:
     assert len(steps.shares) == 1
 
 
-def test_a_turn_for_keys_of_several_groups(steps: Played) -> None:
+def test_turns_in_several_groups_are_always_taken_in_the_same_order(steps: Played) -> None:
     """After a conflict, the transaction takes a turn for all its keys, always visiting the groups in the same order."""
     steps.split = b"m"
     tries = 0
@@ -353,7 +353,7 @@ def test_the_recovery_timeout_grows_with_slow_attempts(steps: Played) -> None:
     assert steps.patience == [1, 2, 2, 4, 8, 16, 30, 30, 30]
 
 
-def test_a_group_of_an_older_level(steps: Played) -> None:
+def test_a_cross_partition_transaction_is_refused_at_an_older_format_level(steps: Played) -> None:
     async def refuse(shares: object, patience_seconds: int) -> Any:
         raise Rejected("first run `madkv finish-upgrade`")
 
@@ -543,7 +543,7 @@ def test_an_iterator_that_uses_the_transaction_late_fails(steps: Played) -> None
         list(run(steps, Later()))
 
 
-def test_compare_and_swap(steps: Played) -> None:
+def test_compare_and_swap_writes_only_if_the_expected_value_matches(steps: Played) -> None:
     def swap(expected: bytes | None, value: bytes | None) -> bool:
         return finished(compare_and_swap(steps, b"k", expected, value, None))
 

@@ -47,7 +47,7 @@ async def test_gets_issued_before_close_are_answered(face: str) -> None:
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_every_operation_in_every_partition(face: str) -> None:
+async def test_every_basic_operation_works_in_every_partition(face: str) -> None:
     async with (
         Cluster(*MANY, replicas=3, managers=3) as cluster,
         ClientOf(face, managers=cluster.managers_text) as store,
@@ -87,7 +87,7 @@ async def test_the_address_of_any_node_is_enough(face: str, contact: str) -> Non
 
 
 @pytest_twisted.ensureDeferred
-async def test_locks_by_the_address_of_one_node() -> None:
+async def test_locks_work_without_a_notice_given_the_address_of_one_node() -> None:
     """Locks use separate connections, by which time the client already knows the managers."""
     notices: list[str] = []
     async with (
@@ -102,7 +102,7 @@ async def test_locks_by_the_address_of_one_node() -> None:
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_a_scan_over_many_pages_of_many_groups(face: str) -> None:
+async def test_a_scan_over_many_pages_of_many_groups_returns_all_pairs_in_order(face: str) -> None:
     async with Cluster(*MANY) as cluster:
         for server in (each for group in cluster.groups for each in group.servers):
             server.factory.scan_page_pairs = 50
@@ -178,7 +178,9 @@ async def test_the_leader_is_found_wherever_it_is(face: str, hints: bool) -> Non
 @FACES
 @pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.ci)])
 @pytest_twisted.ensureDeferred
-async def test_exactly_once_while_boxes_are_lost_and_leaders_change(face: str, impatient: None, seed: int) -> None:
+async def test_writes_execute_exactly_once_while_messages_are_lost_and_leaders_change(
+    face: str, impatient: None, seed: int
+) -> None:
     """One box in five is lost along with its connection, and the leader changes at random."""
     rng = random.Random(seed)
     model = Model()
@@ -434,7 +436,7 @@ async def test_close_abandons_all_waiting_calls(face: str) -> None:
 
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
-async def test_a_cancelled_scan_and_a_cancelled_first_call(face: str) -> None:
+async def test_cancelling_a_first_call_or_a_scan_does_not_affect_other_calls(face: str) -> None:
     """Other calls that wait for the same connection or map are not affected."""
     async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         first, second = store.put(b"a", b"1"), store.put(b"a", b"1")

@@ -21,7 +21,7 @@ def run_on(managers: str, data: bytes) -> Deferred[Any]:
 
 
 @pytest_twisted.ensureDeferred
-async def test_answers_from_every_partition() -> None:
+async def test_the_line_client_reads_and_writes_keys_of_every_partition() -> None:
     asked = b"PUT a 1\nSWAP z 2\nSWAP z 3\nGET a\nDELETE b\nSCAN a z\nSCAN z a\nSTOP\n"
     answers = (
         b"PUT a not_found\nSWAP z null\nSWAP z 2\nGET a 1\nDELETE b not_found\n"

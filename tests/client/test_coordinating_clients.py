@@ -272,7 +272,7 @@ async def test_a_counter_counts_once_despite_lost_answers_and_leaders(face: str)
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_a_key_that_expires(face: str) -> None:
+async def test_a_key_with_a_ttl_expires_and_invalid_ttls_are_refused(face: str) -> None:
     async with Cluster(*ONE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         assert await store.put(b"a", b"1", 1) is False
         assert await store.put(b"b", b"1", 1.5) is False
@@ -310,7 +310,7 @@ async def test_a_server_without_counters_gets_the_other_writes(face: str, monkey
 
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
-async def test_a_lock_of_a_client_with_many_calls(face: str) -> None:
+async def test_an_async_lock_is_exclusive_renewed_and_released_after_an_exception(face: str) -> None:
     async def use(store: Any) -> None:
         with pytest.raises(ZeroDivisionError):
             async with store.lock(b"lock", seconds=1, value=b"me") as lock:
@@ -369,7 +369,7 @@ async def test_a_cancelled_wait_for_a_lock_leaves_nothing_behind() -> None:
 
 
 @pytest_twisted.ensureDeferred
-async def test_the_exception_of_a_block_is_raised_if_all_servers_have_failed(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_lock_block_raises_its_own_exception_even_if_the_release_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("madkv.client.coordination.leases.RELEASE_SECONDS_MAX", 0.1)
     async with Cluster(*ONE) as cluster, ClientOf("blocking", managers=cluster.managers_text) as store:
         server = cluster.groups[0].servers[0]
@@ -383,7 +383,7 @@ async def test_the_exception_of_a_block_is_raised_if_all_servers_have_failed(mon
 
 
 @pytest_twisted.ensureDeferred
-async def test_a_failed_partition_does_not_keep_the_keys_in_others(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_lease_is_revoked_in_healthy_partitions_while_another_is_down(monkeypatch: pytest.MonkeyPatch) -> None:
     """A lease with keys in several partitions is revoked in all of them at the same time."""
     monkeypatch.setattr("madkv.client.coordination.leases.RELEASE_SECONDS_MAX", 1000)
 
@@ -404,7 +404,7 @@ async def test_a_failed_partition_does_not_keep_the_keys_in_others(monkeypatch: 
         assert isinstance(await failure_of(leaving), CancelledError)
 
 
-def test_a_lock_of_a_blocking_client(server: Any) -> None:
+def test_a_blocking_lock_is_exclusive_renewed_and_released_after_an_exception(server: Any) -> None:
     name = b"coordination-lock"
     threads = set(threading.enumerate())  # those of earlier tests may exit at any time
     with BlockingClient(server.address) as store:

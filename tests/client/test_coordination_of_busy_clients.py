@@ -98,7 +98,7 @@ async def test_a_lock_that_is_cancelled_at_any_step_leaves_nothing(face: str, wa
 
 
 @pytest_twisted.ensureDeferred
-async def test_a_lease_whose_number_does_not_reach_a_cancelled_task_is_revoked() -> None:
+async def test_a_lease_is_revoked_if_its_task_is_cancelled_just_after_the_grant() -> None:
     """The response has arrived, but the task is cancelled before it resumes."""
 
     async def use(client: Any) -> None:

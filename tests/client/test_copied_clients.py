@@ -17,7 +17,7 @@ WAYS = [(face, way) for face in ("asyncio", "deferred") for way in ("forks", "na
 
 
 @pytest.mark.parametrize(("face", "way"), [*WAYS, ("asyncio", "calls in flight")])
-def test_one_copy_wins_the_election(face: str, way: str, server: ServerProcess) -> None:
+def test_clones_of_a_client_act_as_separate_clients(face: str, way: str, server: ServerProcess) -> None:
     if way == "namespaces":
         if not hasattr(os, "unshare"):
             pytest.skip("os.unshare needs Python 3.12 and Linux")

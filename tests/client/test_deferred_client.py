@@ -70,7 +70,7 @@ class CallerTests(SynchronousTestCase):
             self.caller.dataReceived(codec.answer(b"%d" % (number + 1), field(b"value", b"%d" % number)))
         self.assertEqual([self.successResultOf(call)[b"value"] for call in calls], [b"0", b"1", b"2"])
 
-    def test_declared_errors(self) -> None:
+    def test_an_error_response_fails_only_its_call_and_keeps_the_connection(self) -> None:
         busy, unheard = self.caller.call(codec.GET, b""), self.caller.call(codec.GET, b"")
         self.caller.dataReceived(codec.answer_error(b"1", Busy("later")))
         self.caller.dataReceived(codec.answer_error_code(b"2", b"UNHEARD_OF", "what?"))
@@ -95,7 +95,7 @@ class CallerTests(SynchronousTestCase):
             self.failureResultOf(call, ConnectionLost)
         self.failureResultOf(self.caller.call(codec.GET, b""), ConnectionLost)
 
-    def test_no_answer_in_time(self) -> None:
+    def test_the_connection_is_dropped_when_its_oldest_call_times_out(self) -> None:
         """The timeout applies to the oldest pending call, not to the connection."""
         first = self.caller.call(codec.GET, b"")
         self.clock.advance(ATTEMPT_SECONDS_MAX - 1)
@@ -170,7 +170,7 @@ class CallerTests(SynchronousTestCase):
         self.successResultOf(answered)
         self.caller.resumeProducing()
 
-    def test_abort_fires_when_all_have_failed(self) -> None:
+    def test_abort_completes_once_the_pending_calls_have_failed(self) -> None:
         waiting = self.caller.call(codec.GET, b"")
         aborted = self.caller.abort()
         self.assertNoResult(aborted)
@@ -222,7 +222,7 @@ class OnItsOwnNetwork(SynchronousTestCase):
 class TimeTests(OnItsOwnNetwork):
     """The client's retries."""
 
-    def test_a_server_that_accepts_and_never_answers(self) -> None:
+    def test_a_call_keeps_reconnecting_to_a_server_that_accepts_but_never_answers(self) -> None:
         got = self.client.get(b"k")
         for tries in range(1, 4):
             self.assertEqual(len(self.reactor.tcpClients), tries)
@@ -382,13 +382,13 @@ class TimeTests(OnItsOwnNetwork):
         self.reactor.advance(0.1)
         self.failureResultOf(lock, LockTimedOut)
 
-    def test_close_during_a_connection_attempt(self) -> None:
+    def test_close_abandons_a_call_during_a_connection_attempt(self) -> None:
         got = self.client.get(b"k")
         self.assertEqual(len(self.reactor.tcpClients), 1)
         self.close()
         self.failureResultOf(got, Abandoned)
 
-    def test_close_between_two_tries(self) -> None:
+    def test_close_abandons_calls_between_two_attempts_and_leaves_no_timer(self) -> None:
         got, put = self.client.get(b"k"), self.client.put(b"k", b"v")
         self.reactor.advance(0)
         factory: Any
@@ -475,7 +475,7 @@ class TimeTests(OnItsOwnNetwork):
         held.cancel()
         self.failureResultOf(held, CancelledError)
 
-    def test_many_writes_that_end_one_after_another(self) -> None:
+    def test_a_lost_session_fails_a_window_of_uncertain_writes_but_not_a_later_write(self) -> None:
         """The responses and the session are lost, so each write in turn becomes the oldest, and fails."""
         puts = [self.client.put(b"k", b"v") for _ in range(SESSION_CALLS_MAX - 1)]
         protocol, transport = self.greeted()
@@ -629,7 +629,7 @@ class AttemptTimeoutTests(SynchronousTestCase):
         return protocol, transport
 
 
-def test_an_event_loop_that_runs_without_the_reactor(server: ServerProcess) -> None:
+def test_the_client_works_on_an_asyncio_loop_without_a_running_reactor(server: ServerProcess) -> None:
     """Asyncio programs can use Twisted's asyncio reactor without calling `reactor.run`."""
     program = f"""
 import asyncio

@@ -66,7 +66,7 @@ def writes_of(proxy: Proxy) -> list[bytes]:
 
 
 @pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.ci)])
-def test_the_line_client(server: ServerProcess, seed: int) -> None:
+def test_the_line_client_writes_exactly_once_over_breaking_connections(server: ServerProcess, seed: int) -> None:
     prefix = b"line%d." % seed
     model = Model()
     asked = expected = b""
@@ -93,7 +93,9 @@ def test_the_line_client(server: ServerProcess, seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", [3, pytest.param(4, marks=pytest.mark.ci)])
-def test_the_blocking_client(server: ServerProcess, impatient: None, seed: int) -> None:
+def test_the_blocking_client_writes_exactly_once_despite_broken_connections_and_duplicates(
+    server: ServerProcess, impatient: None, seed: int
+) -> None:
     model = Model()
     prefix = b"blocking%d." % seed
     with Proxy(server.host, server.port, at_random(seed, SHARE)) as proxy, BlockingClient(proxy.address) as client:
@@ -130,7 +132,9 @@ def test_the_blocking_client(server: ServerProcess, impatient: None, seed: int) 
 
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
-async def test_many_workers_on_one_client(face: str, server: ServerProcess, impatient: None) -> None:
+async def test_workers_that_share_a_client_write_exactly_once_over_breaking_connections(
+    face: str, server: ServerProcess, impatient: None
+) -> None:
     """Each worker has its own keys, so it knows what responses to expect."""
     prefix = b"workers.%b." % face.encode()
     finals: dict[bytes, bytes] = {}
@@ -175,7 +179,7 @@ async def test_swaps_on_one_key_form_a_chain(face: str, server: ServerProcess, i
 @pytest.mark.parametrize("fate", [Fate.CUT, Fate.HALF])
 @pytest.mark.parametrize("direction", ["request", "reply"])
 @pytest.mark.parametrize("command", [b"Hello", b"OpenSession", b"Swap"])
-def test_each_box_of_a_first_swap_is_lost_once(
+def test_a_first_swap_executes_once_whichever_message_is_lost(
     server: ServerProcess, command: bytes, direction: str, fate: Fate
 ) -> None:
     key = b"lost.%b.%b.%b" % (command, direction.encode(), fate.name.encode())
@@ -308,7 +312,9 @@ async def test_a_refusal_of_a_wrong_node_does_not_make_an_outcome_known(
 
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
-async def test_unknown_outcomes_with_many_calls_in_flight(face: str, timed: Process, impatient: None) -> None:
+async def test_all_writes_in_flight_have_unknown_outcomes_if_responses_and_session_are_lost(
+    face: str, timed: Process, impatient: None
+) -> None:
     """Calls whose responses were lost along with the session have an unknown outcome. Later calls succeed."""
     swallowed = threading.Event()
     sent: set[int] = set()
@@ -345,7 +351,9 @@ async def test_unknown_outcomes_with_many_calls_in_flight(face: str, timed: Proc
 
 
 @pytest.mark.parametrize(("direction", "after"), [("request", b"old"), ("reply", b"new")])
-def test_a_client_killed_in_the_middle_of_a_call(server: ServerProcess, direction: str, after: bytes) -> None:
+def test_the_write_of_a_killed_client_takes_effect_only_if_its_request_arrived(
+    server: ServerProcess, direction: str, after: bytes
+) -> None:
     key = b"killed.%b" % direction.encode()
     with LineClient(server.address) as witness:
         witness.ask(b"PUT %b old" % key)

@@ -33,7 +33,7 @@ async def play(face: str, store: Any, program: Callable[[Any], Any]) -> None:
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_a_lock_without_a_block(face: str) -> None:
+async def test_a_lock_can_be_acquired_and_released_without_a_with_block(face: str) -> None:
     async def use(store: Any) -> None:
         lock = store.lock(b"lock")
         await of(lock.release())

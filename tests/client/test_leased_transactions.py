@@ -80,7 +80,7 @@ def test_a_transaction_with_an_expired_lease_changes_nothing(steps: Played, spli
     leave(lease)
 
 
-def test_a_lease_of_another_store(steps: Played) -> None:
+def test_a_lease_of_another_store_is_refused(steps: Played) -> None:
     lease = lease_of(Played(Group()))
     steps.group.grant()
     steps.group.revoke(steps.group.fsm.leases.token)
@@ -130,7 +130,7 @@ def test_a_group_below_level_4_cannot_keep_a_lease(steps: Played) -> None:
     assert steps.group.pairs == {b"a": b"1"}
 
 
-def test_wrong_arguments(steps: Played) -> None:
+def test_invalid_lease_arguments_are_refused_and_nothing_is_written(steps: Played) -> None:
     lock = enter(AsyncLock(lambda: steps, b"lock", 10, b"", None))
     unused = AsyncLock(lambda: steps, b"unused", 10, b"", None)
     wrong: list[tuple[type[Exception], str, Callable[[Any], None]]] = [

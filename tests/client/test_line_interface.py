@@ -27,7 +27,7 @@ def transcript(address: str, data: bytes, *, complaints: int = 0) -> bytes:
 # --- Every line form --------------------------------------------------------------------------------------------------
 
 
-def test_every_line_form(server: ServerProcess) -> None:
+def test_every_command_prints_the_expected_answer(server: ServerProcess) -> None:
     asked = (
         b"GET form.a\nPUT form.a 1\nPUT form.a 2\nGET form.a\n"
         b"SWAP form.b x\nSWAP form.b y\nGET form.b\n"
@@ -45,7 +45,7 @@ def test_every_line_form(server: ServerProcess) -> None:
 
 
 @pytest.mark.parametrize("word", [PRINTABLE, BEYOND_ASCII], ids=["printable", "beyond"])
-def test_keys_and_values_of_all_bytes(server: ServerProcess, word: bytes) -> None:
+def test_keys_and_values_may_contain_printable_and_non_ascii_bytes(server: ServerProcess, word: bytes) -> None:
     asked = answers = b""
     for byte in word:
         key, value = b"all.%c" % byte, word[::-1] + b"%c" % byte
@@ -81,7 +81,7 @@ def test_keys_and_values_of_all_bytes(server: ServerProcess, word: bytes) -> Non
     ],
     ids=["crlf", "spaces", "tab-in-value", "controls", "blank-lines", "cr-in-value", "null", "keywords-as-words", "cr"],
 )
-def test_white_space(server: ServerProcess, asked: bytes, answers: bytes) -> None:
+def test_only_spaces_and_line_ends_separate_words(server: ServerProcess, asked: bytes, answers: bytes) -> None:
     try:
         assert transcript(server.address, asked) == answers
     finally:
@@ -91,7 +91,7 @@ def test_white_space(server: ServerProcess, asked: bytes, answers: bytes) -> Non
 # --- Comments, extra words and encodings ------------------------------------------------------------------------------
 
 
-def test_comments_and_further_words(server: ServerProcess) -> None:
+def test_comments_and_extra_words_are_ignored(server: ServerProcess) -> None:
     asked = (
         b"# a whole line\n  #\n#PUT more x\nPUT more 1\nGET more words # than needed\nSCAN more more # one pair\n"
         b"PUT # #\nDELETE more # now\nDELETE # #it\nGET more\nGET #\nSTOP   # stop reading stdin, exit\nGET more\n"
@@ -181,7 +181,7 @@ def test_each_invalid_line_has_its_own_message(server: ServerProcess) -> None:
     assert [line.split(b":")[1] for line in result.stderr.splitlines()] == [b" line %d" % n for n in (1, 3, 5, 7, 9)]
 
 
-def test_the_longest_key_and_the_largest_value(server: ServerProcess) -> None:
+def test_the_longest_key_and_the_largest_value_are_accepted(server: ServerProcess) -> None:
     key, value = b"k" * KEY_BYTES_MAX, b"v" * VALUE_BYTES_MAX
     asked = b"PUT %b %b\nGET %b\nSWAP %b %b\nSCAN %b %b\nDELETE %b\n" % (key, value, key, key, value, key, key, key)
     assert transcript(server.address, asked) == (
@@ -193,12 +193,12 @@ def test_the_longest_key_and_the_largest_value(server: ServerProcess) -> None:
 # --- The end of input -------------------------------------------------------------------------------------------------
 
 
-def test_end_of_input_without_stop(server: ServerProcess) -> None:
+def test_end_of_input_ends_the_client_without_stop(server: ServerProcess) -> None:
     assert transcript(server.address, b"GET end.a\nGET end.b\n") == b"GET end.a null\nGET end.b null\n"
     assert transcript(server.address, b"") == b""
 
 
-def test_end_of_input_in_the_middle_of_a_line(server: ServerProcess) -> None:
+def test_a_last_line_without_a_newline_is_processed(server: ServerProcess) -> None:
     assert transcript(server.address, b"GET end.a\nGET end.b") == b"GET end.a null\nGET end.b null\n"
     assert transcript(server.address, b"GET end.a\r") == b"GET end.a null\n"
     assert transcript(server.address, b"GET end.a\nGE", complaints=1) == b"GET end.a null\n"
@@ -234,7 +234,7 @@ def test_each_answer_is_printed_before_the_next_line(server: ServerProcess) -> N
         assert client.wait() == 0
 
 
-def test_a_line_that_arrives_in_pieces(server: ServerProcess) -> None:
+def test_a_line_that_arrives_in_pieces_is_reassembled(server: ServerProcess) -> None:
     with LineClient(server.address) as client:
         assert client.process.stdin is not None
         for piece in (b"GET pie", b"ce.1\r", b"\nGET piece", b".2\n"):
@@ -250,7 +250,7 @@ def test_two_clients_see_each_other(server: ServerProcess) -> None:
         assert one.ask(b"GET both") == b"GET both 2"
 
 
-def test_a_terminal_that_does_not_block(server: ServerProcess) -> None:
+def test_no_output_is_lost_on_a_non_blocking_terminal(server: ServerProcess) -> None:
     """Another process on the same terminal may have made it non-blocking. No output is lost."""
     need("terminals")
     near, far = pty.openpty()

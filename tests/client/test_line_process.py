@@ -25,7 +25,7 @@ def python_m(*arguments: str) -> subprocess.CompletedProcess[bytes]:
 
 
 @pytest.mark.parametrize("option", ["--help", "-h"])
-def test_help(option: str) -> None:
+def test_help_lists_the_options_and_commands(option: str) -> None:
     result = python_m(option)
     assert (result.returncode, result.stderr) == (0, b"")
     for word in (b"--server HOST:PORT", b"--managers HOST:PORT,", b"PUT <key> <value>", b"SCAN <start> <end>", b"STOP"):
@@ -54,13 +54,13 @@ def test_help(option: str) -> None:
     ],
     ids=" ".join,
 )
-def test_wrong_arguments(arguments: tuple[str, ...]) -> None:
+def test_wrong_arguments_exit_with_status_2_and_one_line(arguments: tuple[str, ...]) -> None:
     result = python_m(*arguments)
     assert (result.returncode, result.stdout) == (2, b"")
     assert result.stderr.startswith(b"madkv: ") and result.stderr.count(b"\n") == 1
 
 
-def test_both_spellings_of_the_option(server: ServerProcess) -> None:
+def test_the_server_option_works_with_and_without_an_equals_sign(server: ServerProcess) -> None:
     assert python_m(f"--server={server.address}").stdout == b"STOP\n"
     assert python_m("--server", f"localhost:{server.port}").stdout == b"STOP\n"
 
@@ -81,7 +81,7 @@ def test_a_terminal_gets_a_line_of_help(server: ServerProcess) -> None:
 
 
 @pytest.mark.parametrize("module", ["madkv.client.io.fast_path", "madkv.errors"])
-def test_ctrl_c_while_it_starts(module: str) -> None:
+def test_ctrl_c_during_start_up_exits_quietly_with_status_130(module: str) -> None:
     script = f"""
 import runpy, sys
 class Interruption:
@@ -96,7 +96,7 @@ runpy.run_module("madkv.client", run_name="__main__")
     assert (result.returncode, result.stdout, result.stderr) == (130, b"", b"")
 
 
-def test_ctrl_c_while_idle_and_while_it_waits(server: ServerProcess) -> None:
+def test_ctrl_c_exits_with_status_130_while_idle_or_waiting(server: ServerProcess) -> None:
     with LineClient(server.address) as idle, LineClient(free_address()) as waiting:
         assert idle.ask(b"GET c") == b"GET c null"
         waiting.send(b"GET c")
@@ -129,7 +129,7 @@ def test_a_closed_stdin_or_stdout_is_refused(server: ServerProcess, closing: str
     assert run(server.address, b"GET lacking\n").stdout == b"GET lacking null\n"
 
 
-def test_a_stdout_that_cannot_be_written(server: ServerProcess) -> None:
+def test_an_unwritable_stdout_exits_with_status_1_and_no_traceback(server: ServerProcess) -> None:
     shell = f"{sys.executable} -m madkv.client --server {server.address} >/dev/full"
     result = subprocess.run(["sh", "-c", shell], input=b"STOP\n", capture_output=True, cwd=ROOT, timeout=20)
     assert (result.returncode, result.stdout) == (1, b"")
@@ -159,7 +159,7 @@ def test_it_imports_few_modules() -> None:
 AT_ONCE_SECONDS = 3.0
 
 
-def test_the_reader_is_gone_while_idle(server: ServerProcess) -> None:
+def test_the_client_exits_if_stdout_is_closed_while_it_is_idle(server: ServerProcess) -> None:
     with LineClient(server.address) as client:
         assert client.ask(b"GET gone") == b"GET gone null"
         client.close_stdout()
@@ -167,7 +167,7 @@ def test_the_reader_is_gone_while_idle(server: ServerProcess) -> None:
         assert b"Traceback" not in client.stderr()
 
 
-def test_the_reader_is_gone_in_the_middle_of_a_retry() -> None:
+def test_the_client_exits_if_stdout_is_closed_during_a_retry() -> None:
     with LineClient(free_address()) as client:
         client.send(b"PUT gone 1")
         client.wait_for_stderr(b"waiting for")
@@ -176,7 +176,7 @@ def test_the_reader_is_gone_in_the_middle_of_a_retry() -> None:
         assert client.stderr().count(b"\n") == 1
 
 
-def test_the_reader_is_gone_while_a_long_answer_is_written(server: ServerProcess) -> None:
+def test_the_client_exits_if_stdout_is_closed_during_a_long_answer(server: ServerProcess) -> None:
     value = b"v" * VALUE_BYTES_MAX
     with LineClient(server.address) as client:
         client.send(b"SWAP gone %b" % value, b"GET gone", b"GET gone")
@@ -195,7 +195,7 @@ def own_server() -> Iterator[ServerProcess]:
             process.signal(signal.SIGCONT)
 
 
-def test_the_reader_is_gone_while_the_server_hangs(own_server: ServerProcess) -> None:
+def test_the_client_exits_if_stdout_is_closed_while_the_server_hangs(own_server: ServerProcess) -> None:
     with LineClient(own_server.address) as client, LineClient(own_server.address) as fresh:
         assert client.ask(b"GET gone") == b"GET gone null"
         own_server.signal(signal.SIGSTOP)
@@ -211,7 +211,7 @@ def test_the_reader_is_gone_while_the_server_hangs(own_server: ServerProcess) ->
 # --- The server is down -----------------------------------------------------------------------------------------------
 
 
-def test_a_server_that_comes_up_later() -> None:
+def test_the_client_waits_for_a_server_that_starts_later() -> None:
     address = free_address()
     with LineClient(address) as client:
         client.send(b"PUT late 1", b"GET late", b"STOP")
@@ -238,7 +238,7 @@ def test_a_server_that_is_killed_and_started_again_is_empty() -> None:
             assert client.wait() == 0
 
 
-def test_a_server_that_restarts_between_two_calls() -> None:
+def test_the_client_continues_after_a_server_restart_between_two_calls() -> None:
     """The new session can have the same index as the old one. Only the server's boot id differs."""
     with ServerProcess(listen=free_address()) as first, LineClient(first.address) as client:
         for number in range(3):
@@ -262,7 +262,7 @@ def test_stop_takes_ten_seconds_at_most_if_the_server_hangs_or_is_down(own_serve
         assert time.monotonic() - begun < 10
 
 
-def test_one_line_for_each_wait(own_server: ServerProcess) -> None:
+def test_each_waiting_call_prints_one_notice(own_server: ServerProcess) -> None:
     """All retries of a call share one notice. The next call that waits prints another."""
     address = own_server.address
     with LineClient(address) as client:
@@ -278,7 +278,7 @@ def test_one_line_for_each_wait(own_server: ServerProcess) -> None:
         assert client.stderr().count(b"\n") == 2
 
 
-def test_a_port_that_speaks_something_else() -> None:
+def test_the_client_waits_at_a_port_that_speaks_another_protocol_and_says_why() -> None:
     """The client waits for a server at this address, says why, and prints nothing on stdout."""
     with (
         socket.create_server(("127.0.0.1", 0)) as listening,
@@ -294,7 +294,7 @@ def test_a_port_that_speaks_something_else() -> None:
         assert client.stderr().count(b"\n") == 1
 
 
-def test_help_in_place_of_an_address() -> None:
+def test_help_in_place_of_an_address_prints_the_usage() -> None:
     """This is how `just p1::client --help` invokes the client."""
     for words in (["--help"], ["--server", "--help"], ["--managers", "-h"]):
         done = subprocess.run([sys.executable, "-m", "madkv.client", *words], cwd=ROOT, capture_output=True, text=True)

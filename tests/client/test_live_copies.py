@@ -65,7 +65,7 @@ async def test_a_copy_follows_all_changes(face: str) -> None:
             print(copies[0].pairs)
 
 
-def test_a_copy_of_a_blocking_client(server: Any) -> None:
+def test_a_blocking_live_copy_follows_changes_and_refuses_misuse(server: Any) -> None:
     with BlockingClient(server.address) as store:
         unused = store.live_copy()
         with pytest.raises(InvalidArgument, match="was not started"):

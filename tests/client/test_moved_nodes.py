@@ -18,7 +18,9 @@ from tests.client.cluster_in_process import FACES, THREE, ClientOf, Cluster
 @FACES
 @pytest.mark.parametrize("is_told_only", [False, True])
 @pytest_twisted.ensureDeferred
-async def test_a_leader_has_moved(face: str, is_told_only: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_client_finds_a_leader_at_its_new_address(
+    face: str, is_told_only: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The other replicas redirect to the leader and report a stale map. Older clients refresh their map only then."""
     monkeypatch.setattr(retry, "FIRST_ATTEMPT_SECONDS", 60.0)  # otherwise the client might retry on a loaded host
     if is_told_only:
@@ -34,7 +36,9 @@ async def test_a_leader_has_moved(face: str, is_told_only: bool, monkeypatch: py
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_a_whole_group_has_moved(face: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_client_finds_a_group_whose_replicas_have_all_moved(
+    face: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """No replica can report a stale map, so the client asks the managers unprompted."""
     monkeypatch.setattr(retry, "MAP_REFRESH_SECONDS_MIN", 0.2)
     async with Cluster(*THREE, replicas=3) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
@@ -75,7 +79,7 @@ async def test_calls_with_short_timeouts_find_a_group_that_has_moved(
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_managers_have_moved_one_after_another(face: str) -> None:
+async def test_the_client_follows_managers_that_move_one_after_another(face: str) -> None:
     """Eventually no manager has its original address. The client learns each new one before the next manager moves."""
     async with Cluster(*THREE, managers=2) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         for number, manager in enumerate(cluster.managers):
@@ -128,7 +132,7 @@ class OldMapTest(SynchronousTestCase):
             assert answer is refusal or (isinstance(answer, WrongPartition) and answer.epoch == epoch)
         return found
 
-    def test_a_client_that_retries_is_told_for_a_moment(self) -> None:
+    def test_a_client_that_retries_is_briefly_told_that_its_map_is_stale(self) -> None:
         back = BACK_SECONDS_MIN * 1.1
         over = back + TELL_SECONDS
         self.assertEqual(self.answers(0, 0.001, back, back + 0.01, over, over + back), "llmmlm")

@@ -74,7 +74,7 @@ async def fill(cluster: Cluster, pairs: list[Pair], page_pairs: int = 3) -> None
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_ranges_of_many_groups_from_both_ends(face: str) -> None:
+async def test_iteration_across_groups_matches_a_model_in_both_directions(face: str) -> None:
     draw = Random(7)
     keys = {bytes(draw.choices(b"abcfgkrz\xff", k=draw.randint(1, 3))) for _ in range(60)}
     model = sorted((key, key * 2) for key in keys)
@@ -148,7 +148,7 @@ async def test_an_iterator_that_is_not_read_makes_no_calls(face: str) -> None:
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_a_server_that_is_too_old(face: str) -> None:
+async def test_iteration_on_an_old_server_advises_an_upgrade_and_other_calls_still_work(face: str) -> None:
     """The first release does not know the command. The client reports that immediately, and other calls still work."""
     async with Cluster(*THREE, replicas=2) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         assert await store.put(b"a", b"1") is False
@@ -243,7 +243,7 @@ def raise_level(cluster: Cluster) -> None:
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_ranges_that_are_deleted(face: str, short_steps: None) -> None:
+async def test_delete_range_deletes_and_counts_exactly_the_pairs_in_its_range(face: str, short_steps: None) -> None:
     model = [(b"%c%d" % (letter, number), b"v") for letter in b"adgmsz" for number in range(5)]
     async with Cluster(*MANY) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         raise_level(cluster)
@@ -318,7 +318,7 @@ def test_a_timeout_in_the_middle_says_that_pairs_were_deleted() -> None:
         assert steps.notes == ["2,000 pairs of the range were deleted"]
 
 
-def test_an_iterator_that_a_task_was_reading_during_a_fork() -> None:
+def test_a_forked_child_can_use_an_iterator_that_a_task_was_reading() -> None:
     """The child has fresh client state. The task never gets its pair there, and others can use the iterator."""
 
     class Calls:

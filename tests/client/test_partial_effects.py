@@ -30,7 +30,9 @@ def error_of(call: Any) -> tuple[type, str]:
         ([*map(str, range(PUT_MANY_PAIRS)), "no"], True),
     ],
 )
-def test_put_many(kind: type[MadKVError], keys: list[str], is_partial: bool) -> None:
+def test_a_refused_put_many_says_whether_other_pairs_may_have_been_written(
+    kind: type[MadKVError], keys: list[str], is_partial: bool
+) -> None:
     async def outcome(key: bytes) -> None:
         if key.startswith((b"no", b"lost")):
             raise OutcomeUnknown("lost") if key == b"lost" else kind("refused")
@@ -44,7 +46,7 @@ def test_put_many(kind: type[MadKVError], keys: list[str], is_partial: bool) -> 
 
 
 @KINDS
-def test_delete_range(kind: type[MadKVError]) -> None:
+def test_a_refused_delete_range_says_how_many_pairs_were_deleted(kind: type[MadKVError]) -> None:
     outcomes = [encode_deleted(1000, b"k5")]
 
     async def write(*_: object) -> bytes:

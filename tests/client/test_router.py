@@ -54,7 +54,7 @@ def router_of_a_cluster() -> Router:
 
 
 class MapTests(SynchronousTestCase):
-    def test_addresses_of_a_server_or_of_managers_in_any_form(self) -> None:
+    def test_addresses_are_accepted_in_several_forms_and_invalid_ones_are_refused(self) -> None:
         three = [("m0", 1), ("::1", 2)]
         for managers in ("m0:1,[::1]:2", ["m0:1", "[::1]:2"], three, iter(three)):
             router = Router(None, managers)
@@ -70,7 +70,7 @@ class MapTests(SynchronousTestCase):
         router = Router("a:1, b:2", None)
         assert (router.is_single, router.addresses(MANAGERS)) == (False, [("a", 1), ("b", 2)])
 
-    def test_a_group_with_a_newer_map_makes_it_necessary(self) -> None:
+    def test_a_newer_epoch_from_a_group_requires_a_map_at_least_as_new(self) -> None:
         router = router_of_a_cluster()
         self.assertFalse(router.needs_newer_map(4))
         self.assertFalse(router.needs_newer_map(5))
@@ -107,7 +107,7 @@ class MapTests(SynchronousTestCase):
     def test_a_single_server_needs_no_newer_map(self) -> None:
         self.assertFalse(Router("s:1", None).needs_newer_map(9))
 
-    def test_the_names_of_nodes_in_messages(self) -> None:
+    def test_messages_name_nodes_by_role_and_address(self) -> None:
         router = router_of_a_cluster()
         self.assertEqual(router.describe(1, 2), "s1.2 at s1:3")
         self.assertEqual(router.describe(MANAGERS, 1), "the managers at m0:1,m1:1,m2:1")
@@ -115,7 +115,7 @@ class MapTests(SynchronousTestCase):
         self.assertEqual(Router("[::1]:7", None).describe(0, 0), "[::1]:7")
 
     @given(st.binary(max_size=2), st.binary(max_size=2), st.binary(max_size=2))
-    def test_pieces_before_a_key_are_the_start_of_the_whole_scan(self, start: bytes, before: bytes, end: bytes) -> None:
+    def test_subranges_are_contiguous_and_each_goes_to_its_owner(self, start: bytes, before: bytes, end: bytes) -> None:
         if not start < before <= end:
             return
         router = router_of_a_cluster()
@@ -371,12 +371,12 @@ class HelloTests(SynchronousTestCase):
         hello = self.hello(b"server", b"s0.0")
         self.assertRaises(ProtocolError, router_of_a_cluster().check_hello, 0, 0, hello)
 
-    def test_another_server_of_the_same_cluster(self) -> None:
+    def test_another_server_of_the_same_cluster_is_rejected(self) -> None:
         for node in (b"s0.1", b"s1.0", b"s1"):
             hello = self.hello(b"server", node, b"c0ffee")
             self.assertRaises(Rejected, router_of_a_cluster().check_hello, 0, 0, hello)
 
-    def test_the_number_of_a_machine_that_has_left(self) -> None:
+    def test_another_replica_under_a_departed_machines_number_counts_as_not_leader(self) -> None:
         """The map lists another replica's address under that number. This is not an operator error, so there is no
         notice.
         """
@@ -394,7 +394,7 @@ class HelloTests(SynchronousTestCase):
         for other in ({b"managers": b"m0:1"}, {b"cluster": b"beef"}):
             self.assertRaises(Rejected, router_of_a_cluster().check_hello, 0, 0, hello | other)
 
-    def test_so_is_a_partitions_port_on_such_a_machine(self) -> None:
+    def test_a_partitions_port_on_another_machine_is_a_transient_error_too(self) -> None:
         router = router_of_a_cluster()
         router.addresses(0)[0] = "kv0", 3778
         hello = {**self.hello(b"server", b"s0.1", b"c0ffee"), b"managers": b"kv0:3777"}
@@ -407,11 +407,11 @@ class HelloTests(SynchronousTestCase):
         self.assertRaises(ProtocolError, router.update_map, response)
         router.update_map(response)
 
-    def test_a_server_that_names_no_role(self) -> None:
+    def test_a_server_that_names_no_role_is_accepted(self) -> None:
         fields = codec.integer(b"version", codec.PROTOCOL_VERSION) + field(b"boot", b"life")
         self.assertEqual(Router("s:1", None).check_hello(0, 0, answer(fields)), b"life")
 
-    def test_nodes_of_another_kind(self) -> None:
+    def test_a_node_of_the_wrong_role_or_cluster_is_refused_with_the_reason(self) -> None:
         cluster = router_of_a_cluster()
         to_managers = "give the client the managers' addresses (--managers)"
         line = f"m0:1 is server s0, not a manager: {to_managers}"
@@ -429,7 +429,7 @@ class HelloTests(SynchronousTestCase):
         line = "m0:1 is m of cluster beef; the managers are of c0ffee. After a recovery or restore, restart the program"
         self.assert_refused(cluster, MANAGERS, self.hello(b"manager", b"m", b"beef"), line)
 
-    def test_a_node_of_a_cluster_in_place_of_a_server_in_memory_is_asked_for_the_managers(self) -> None:
+    def test_a_cluster_node_given_as_the_server_is_asked_for_the_managers(self) -> None:
         for role, node in ((b"manager", b"m.0"), (b"server", b"s1.0")):
             router = Router("s:1", None)
             refusal = self.assertRaises(WrongPartition, router.check_hello, 0, 0, self.hello(role, node, b"c0ffee"))
@@ -457,7 +457,7 @@ class HelloTests(SynchronousTestCase):
         self.assertEqual([early.catch_up(), early.catch_up()], [True, False])
         self.assertEqual((early.map, early.is_single), (first.map, False))
 
-    def test_an_only_server_stays_where_it_was_found(self) -> None:
+    def test_a_sole_server_keeps_the_address_that_the_client_was_given(self) -> None:
         """A server in a container may not know the address that its clients use."""
         inside, outside = ("0.0.0.0", 3777), ("s", 1)
         for replicas, expected in (([inside], [outside]), ([inside, ("t", 1)], [inside, ("t", 1)])):
@@ -478,7 +478,7 @@ class PieceTests(SynchronousTestCase):
     def keys(self, piece: RangeRead) -> list[bytes]:
         return [key for key, _ in piece.pairs]
 
-    def test_pages_up_to_the_end_in_the_map(self) -> None:
+    def test_a_piece_is_read_page_by_page_up_to_its_end_in_the_map(self) -> None:
         piece = RangeRead(0, b"a", b"m", b"z")
         self.assertEqual(piece.request(), (codec.SCAN, field(b"start", b"a") + field(b"end", b"z")))
         piece.take(self.page(b"a", b"b", cursor=b"b"))
@@ -493,7 +493,7 @@ class PieceTests(SynchronousTestCase):
             piece.take(self.page(b"n", until=until))
             self.assertTrue(piece.done)
 
-    def test_the_group_owns_less_than_the_map_says(self) -> None:
+    def test_a_piece_continues_where_a_group_that_owns_less_than_expected_stops(self) -> None:
         for before in (b"m", None):
             piece = RangeRead(0, b"a", before, b"z")
             piece.take(self.page(b"a", until=b"f"))
@@ -503,7 +503,7 @@ class PieceTests(SynchronousTestCase):
             piece.restart()
             self.assertEqual((self.keys(piece), piece.begin), ([b"a"], b"f"))
 
-    def test_the_group_owns_more_than_the_map_says(self) -> None:
+    def test_pairs_beyond_the_piece_are_dropped_if_the_group_owns_more_than_expected(self) -> None:
         for answered in (
             self.page(b"a", b"m", b"n", until=b"p"),
             self.page(b"a", b"m", b"n"),
@@ -515,7 +515,7 @@ class PieceTests(SynchronousTestCase):
             piece.take(answered)
             self.assertEqual((piece.done, self.keys(piece)), (True, [b"a"]))
 
-    def test_an_answer_that_ends_before_it_begins(self) -> None:
+    def test_a_page_that_ends_before_it_begins_is_a_protocol_error(self) -> None:
         for until in (b"", b"a"):
             piece = RangeRead(0, b"a", b"m", b"z")
             self.assertRaises(ProtocolError, piece.take, self.page(b"a", until=until))

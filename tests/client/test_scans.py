@@ -167,7 +167,7 @@ async def test_a_scan_and_a_transaction_do_not_wait_for_each_other(monkeypatch: 
 @FACES
 @READS
 @pytest_twisted.ensureDeferred
-async def test_keys_move_to_other_partitions_during_a_read(face: str, method: str) -> None:
+async def test_a_read_follows_keys_that_move_to_other_partitions_meanwhile(face: str, method: str) -> None:
     async with (
         Cluster(*MANY) as cluster,
         ClientOf(face, managers=cluster.managers_text) as store,
@@ -192,7 +192,7 @@ async def test_keys_move_to_other_partitions_during_a_read(face: str, method: st
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_get_many(face: str) -> None:
+async def test_get_many_returns_every_key_in_order_and_refuses_invalid_keys(face: str) -> None:
     async with Cluster(*MANY) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         keys = [b"%c%d" % (97 + number % 26, number) for number in range(5 * READ_KEYS_MAX)]
         for key in keys[::7]:
@@ -239,7 +239,7 @@ def after(part: RangeRead | KeysRead) -> bytes | None:
     return fields.partition(b"\0\5after\0\1")[2]
 
 
-def test_a_piece_of_one_page_is_done() -> None:
+def test_a_piece_of_one_page_is_done_at_once_and_later_rounds_fetch_its_changes() -> None:
     piece = RangeRead(0, b"a", None, b"z")
     piece.take(page(b"a"))
     assert piece.done
@@ -253,7 +253,7 @@ def test_a_piece_of_one_page_is_done() -> None:
     assert (piece.done, piece.has_changes) == (True, True), "a change to the same value is news, too"
 
 
-def test_all_changes_are_needed() -> None:
+def test_a_piece_of_several_pages_is_done_only_after_all_changes_are_applied() -> None:
     piece = RangeRead(0, b"a", None, b"z")
     piece.take(page(b"a", b"b", cursor=b"b"))
     piece.take(page(b"c", position=b"9"))
@@ -289,7 +289,7 @@ def test_after_a_gap_everything_is_read_again() -> None:
     assert (piece.done, piece.pairs) == (True, [(b"b", b"old")])
 
 
-def test_servers_of_earlier_versions() -> None:
+def test_older_servers_can_serve_scans_but_not_get_many() -> None:
     """Pages from older servers are accepted without validation, but cannot provide the guarantee of `get_many`."""
     piece = RangeRead(0, b"a", None, b"z")
     piece.take(page(b"a", position=None, cursor=b"a"))
@@ -300,7 +300,7 @@ def test_servers_of_earlier_versions() -> None:
         KeysRead(0, [b"a"]).take({b"outcomes": encode_outcomes([None])})
 
 
-def test_some_keys_are_refused() -> None:
+def test_a_read_of_several_keys_starts_over_at_the_first_refused_key() -> None:
     part = KeysRead(0, [b"a", b"b", b"c"])
     with pytest.raises(WrongPartition):
         part.take({b"outcomes": encode_outcomes([b"1", WrongPartition("not here"), None]), b"position": b"1"})

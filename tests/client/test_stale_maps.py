@@ -56,7 +56,7 @@ async def test_a_client_finds_a_range_that_has_moved(face: str, impatient: None)
 
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
-async def test_a_get_that_is_refused_after_the_client_has_the_new_map(face: str) -> None:
+async def test_a_get_refused_by_the_old_owner_is_retried_at_once_if_the_map_is_already_new(face: str) -> None:
     """The rejection came from the old owner, so the client retries at the new one without waiting."""
     async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         await gatherResults([store.get(key) for key in (b"g", b"i")])
@@ -79,7 +79,7 @@ async def test_a_get_that_is_refused_after_the_client_has_the_new_map(face: str)
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_a_scan_whose_next_page_belongs_to_another_group_now(face: str, impatient: None) -> None:
+async def test_a_scan_restarts_if_its_next_page_has_moved_to_another_group(face: str, impatient: None) -> None:
     """The group still owns the start of the scan, so the client re-reads from there."""
     async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         async with ClientOf("deferred", managers=cluster.managers_text) as writer:
@@ -101,7 +101,7 @@ async def test_a_scan_whose_next_page_belongs_to_another_group_now(face: str, im
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_a_scan_by_an_old_map(face: str, impatient: None) -> None:
+async def test_a_scan_with_a_stale_map_returns_each_pair_once_and_in_order(face: str, impatient: None) -> None:
     """Some groups own less than the map says, some own more, and one owns a range that the map gives to others."""
     async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         expected = []
@@ -155,7 +155,9 @@ async def test_a_refused_write_goes_to_the_new_owner(face: str) -> None:
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_a_write_whose_answer_was_lost_with_its_range_is_unknown(face: str, impatient: None) -> None:
+async def test_a_write_has_an_unknown_outcome_if_its_answer_is_lost_and_its_range_moves(
+    face: str, impatient: None
+) -> None:
     """A retry at the new owner could apply the write twice, and the old owner no longer serves the key."""
     async with Cluster(*THREE) as cluster:
         losing = LoseOnce(b"Put", "reply", Fate.CUT_FOR_LONG)
@@ -264,7 +266,9 @@ async def test_a_write_whose_answer_was_lost_is_retried_at_the_old_owner(face: s
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_the_address_of_a_node_of_another_kind(face: str, server: ServerProcess) -> None:
+async def test_the_address_of_a_node_of_the_wrong_role_is_rejected_with_the_reason(
+    face: str, server: ServerProcess
+) -> None:
     async with Cluster(*THREE) as cluster:
         # Mimic released versions, whose servers do not report the managers' addresses.
         member = show_address(cluster.addresses[0][0])
@@ -282,7 +286,7 @@ async def test_the_address_of_a_node_of_another_kind(face: str, server: ServerPr
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_a_map_with_addresses_of_wrong_nodes(face: str, server: ServerProcess) -> None:
+async def test_calls_are_rejected_if_the_map_points_to_wrong_nodes(face: str, server: ServerProcess) -> None:
     """The addresses belong to another cluster's server, a manager, and a standalone server."""
     async with Cluster(*THREE) as cluster:
         cluster.groups[0].servers[0].factory.cluster = b"another"
@@ -420,7 +424,7 @@ async def test_the_status_does_not_show_a_wrong_node_for_a_replica() -> None:
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_managers_of_another_cluster(face: str, impatient: None) -> None:
+async def test_a_map_from_managers_of_another_cluster_is_rejected(face: str, impatient: None) -> None:
     async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         assert await store.get(b"a") is None
         cluster.cut([b"", b"a", b"p"], [0, 1, 2])

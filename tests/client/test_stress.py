@@ -15,7 +15,9 @@ from tests.processes import ROOT, ServerProcess
 
 @pytest.mark.parametrize("tls", [False, pytest.param(True, marks=pytest.mark.ci)], ids=["plain", "tls"])
 @pytest.mark.parametrize("seeds", [1, pytest.param(30, marks=pytest.mark.ci)])
-def test_threads_forks_signals_and_close(server: ServerProcess, tmp_path: Path, tls: bool, seeds: int) -> None:
+def test_a_shared_client_stays_correct_under_threads_forks_signals_and_close(
+    server: ServerProcess, tmp_path: Path, tls: bool, seeds: int
+) -> None:
     env = dict(os.environ)
     env.pop("COVERAGE_PROCESS_CONFIG", None)  # coverage's locks are not safe against exceptions from signal handlers
     with ExitStack() as stack:

@@ -225,7 +225,7 @@ async def test_a_closed_client_aborts_its_transaction(face: str) -> None:
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_a_lock_in_another_partition(face: str) -> None:
+async def test_a_transaction_can_check_a_lock_in_one_partition_and_write_to_another(face: str) -> None:
     """The transaction validates the lock in one partition, and writes to another."""
 
     def save(txn: Any) -> None:
@@ -248,7 +248,7 @@ async def test_a_lock_in_another_partition(face: str) -> None:
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_a_partition_of_an_older_level(face: str) -> None:
+async def test_a_partition_at_an_older_format_level_allows_only_single_partition_transactions(face: str) -> None:
     class OldLevel:
         level = 3
 
@@ -446,7 +446,9 @@ async def test_the_second_turn_in_one_partition_covers_all_keys(monkeypatch: pyt
 
 @pytest.mark.parametrize("is_moving", [False, True])
 @pytest_twisted.ensureDeferred
-async def test_only_conflicts_on_ever_new_keys_widen_a_turn(monkeypatch: pytest.MonkeyPatch, is_moving: bool) -> None:
+async def test_a_turn_widens_to_all_keys_only_if_each_conflict_is_on_a_new_key(
+    monkeypatch: pytest.MonkeyPatch, is_moving: bool
+) -> None:
     keys = [b"b1", b"b2", b"b3", b"b4"]
     taken = await turns_taken(monkeypatch, [[b"a", key] for key in keys], keys[:3] if is_moving else [b"a"] * 3)
     assert [ALL_KEYS in ranges for ranges in taken] == [False, False, is_moving]
@@ -484,7 +486,7 @@ async def test_no_turn_is_held_while_another_group_is_unreachable(monkeypatch: p
 
 
 @pytest_twisted.ensureDeferred
-async def test_a_group_with_many_scans_coordinates() -> None:
+async def test_a_group_with_many_scans_becomes_the_coordinator() -> None:
     """As a participant, it would need much of a limit that all transactions share."""
 
     async def scan(txn: Any) -> None:

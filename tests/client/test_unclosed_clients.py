@@ -24,7 +24,7 @@ def connections_to(server: ServerProcess) -> int:
     return sum(each.raddr == at for each in psutil.Process().net_connections("tcp"))
 
 
-def test_a_client_that_is_collected_in_its_event_loop(server: ServerProcess) -> None:
+def test_a_garbage_collected_asyncio_client_closes_its_connection(server: ServerProcess) -> None:
     async def main() -> None:
         before = connections_to(server)
         store = AsyncClient(server.address)
@@ -81,7 +81,7 @@ def test_no_task_outlives_the_event_loop(server: ServerProcess, left_open: str) 
     assert reports == []
 
 
-def test_one_event_loop_at_a_time(server: ServerProcess) -> None:
+def test_a_client_refuses_calls_from_a_second_event_loop(server: ServerProcess) -> None:
     store = AsyncClient(server.address)
     first, second = asyncio.new_event_loop(), asyncio.new_event_loop()
     assert first.run_until_complete(store.get(b"unclosed.none")) is None
@@ -93,7 +93,7 @@ def test_one_event_loop_at_a_time(server: ServerProcess) -> None:
 
 
 @pytest_twisted.ensureDeferred
-async def test_a_client_that_is_collected_while_the_reactor_runs(server: ServerProcess) -> None:
+async def test_a_garbage_collected_twisted_client_closes_its_connection(server: ServerProcess) -> None:
     before = connections_to(server)
     client: Any = TwistedClient(reactor, server.address)
     assert await client.put(b"unclosed.deferred", b"1") is False

@@ -31,7 +31,9 @@ def pair() -> Iterator[tuple[socket.socket, socket.socket]]:
         yield one, other
 
 
-def test_a_socket_is_readable_and_writable(poll: Any, pair: tuple[socket.socket, socket.socket]) -> None:
+def test_poll_reports_when_a_socket_is_readable_or_writable(
+    poll: Any, pair: tuple[socket.socket, socket.socket]
+) -> None:
     one, other = pair
     poll.register(one.fileno(), READABLE)
     assert poll.poll(0) == []
@@ -41,7 +43,7 @@ def test_a_socket_is_readable_and_writable(poll: Any, pair: tuple[socket.socket,
     assert poll.poll() == [(one.fileno(), READABLE | WRITABLE)]
 
 
-def test_a_pipe_that_has_lost_its_reader(poll: Any) -> None:
+def test_poll_reports_a_pipe_that_has_lost_its_reader(poll: Any) -> None:
     reading, writing = os.pipe()
     try:
         poll.register(writing, 0)
@@ -63,7 +65,7 @@ def test_input_does_not_mean_that_the_reader_is_gone(poll: Any, pair: tuple[sock
     assert poll.poll(0) == []
 
 
-def test_a_system_that_does_not_report_lost_readers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_system_that_cannot_report_lost_readers_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     """On macOS, `poll` returns POLLNVAL for /dev/null. This does not mean that the reader has closed it."""
 
     class PollOfMacOS(SelectPoll):
@@ -75,7 +77,7 @@ def test_a_system_that_does_not_report_lost_readers(monkeypatch: pytest.MonkeyPa
     assert not reports_reader_loss(1)
 
 
-def test_a_client_without_poll(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_blocking_client_works_without_poll(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
     """`eventlet.monkey_patch()` removes `select.poll`."""
     monkeypatch.delattr(select, "poll")
     value = b"v" * 1_000_000  # more than fits in a single send
@@ -85,7 +87,7 @@ def test_a_client_without_poll(server: ServerProcess, monkeypatch: pytest.Monkey
         assert client.delete(b"no.poll") is True
 
 
-def test_a_line_client_without_poll(server: ServerProcess) -> None:
+def test_the_line_client_works_without_poll(server: ServerProcess) -> None:
     script = "import runpy, select; del select.poll; runpy.run_module('madkv.client', run_name='__main__')"
     command = [sys.executable, "-c", script, "--server", server.address]
     done = subprocess.run(command, input=b"GET no.poll\nSTOP\n", capture_output=True, cwd=ROOT, timeout=20)
@@ -96,7 +98,7 @@ def test_a_line_client_without_poll(server: ServerProcess) -> None:
         assert client.wait() == 1
 
 
-def test_file_descriptors_above_1023(server: ServerProcess) -> None:
+def test_the_client_works_with_file_descriptors_above_1023(server: ServerProcess) -> None:
     need("open files")
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, 2000), hard))

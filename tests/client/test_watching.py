@@ -164,7 +164,7 @@ async def test_a_copy_equals_the_store(face: str) -> None:
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_ranges_that_have_other_owners(face: str) -> None:
+async def test_a_watch_restarts_when_its_range_moves_to_another_group(face: str) -> None:
     async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         watcher = Watcher(store, prefix=b"m")
         assert (await watcher.next()).is_start
@@ -232,7 +232,7 @@ async def test_a_wait_can_be_cancelled(face: str) -> None:
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_when_the_client_is_closed(face: str) -> None:
+async def test_closing_the_client_abandons_a_waiting_watch(face: str) -> None:
     """The reader gets Abandoned. A blocking client's watch reconnects if it is read again."""
     async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         watcher = Watcher(store)

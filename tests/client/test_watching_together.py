@@ -53,7 +53,7 @@ def put_all(keys: list[bytes], value: bytes) -> Callable[[Any], Any]:
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_a_copy_that_takes_them_together_is_always_a_state_of_each_partition(face: str) -> None:
+async def test_a_copy_built_from_whole_batches_is_always_consistent_within_each_partition(face: str) -> None:
     """This holds even when the watch restarts."""
     async with counting(face) as (cluster, store):
         fsm = cluster.groups[0].fsm
@@ -79,7 +79,7 @@ async def test_a_copy_that_takes_them_together_is_always_a_state_of_each_partiti
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_single_changes_lead_to_a_state_when_the_last_pair_has_come(face: str) -> None:
+async def test_a_copy_built_from_single_changes_is_consistent_after_the_last_initial_pair(face: str) -> None:
     async with counting(face) as (_, store):
         for _ in range(10):
             copy = dict(await Watcher(store, b"a", b"k").until(b"g3"))
@@ -102,7 +102,7 @@ async def test_changes_after_the_start_are_reported(face: str) -> None:
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_a_range_without_pairs_has_a_start(face: str) -> None:
+async def test_a_watch_of_an_empty_range_still_reports_its_start(face: str) -> None:
     async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         watcher = Watcher(store).together()
         assert await watcher.next() == [START]
