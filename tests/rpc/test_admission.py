@@ -89,7 +89,7 @@ class AdmissionTest(LogCase):
         self.close(self.open[3])
         self.assertTrue(self.admission.admits(HERE))
 
-    def test_idle_connections_of_the_top_host_are_evicted_for_other_hosts(self) -> None:
+    def test_idle_connections_of_the_host_with_the_most_are_evicted_for_other_hosts(self) -> None:
         """Otherwise a host that took every connection could keep them all by sending a byte an hour."""
         for _ in range(CONNECTIONS_MAX):
             self.connect()
@@ -109,7 +109,7 @@ class AdmissionTest(LogCase):
         self.assertEqual(sum(map(self.is_closing, self.open)), 4)
         self.assertEqual(self.logged("evicted at the connection limit: longest idle on the host with the most"), 1)
 
-    def test_the_top_host_can_evict_its_own_idle_connection(self) -> None:
+    def test_the_host_with_the_most_connections_can_evict_its_own_idle_one(self) -> None:
         """A client on the same host as a connection hog can reconnect after being evicted."""
         for _ in range(CONNECTIONS_MAX):
             self.connect()

@@ -86,7 +86,7 @@ def test_traffic_needs_no_timer() -> None:
     assert len(monitored.gone) == 1
 
 
-def test_other_systems_send_probes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_macos_uses_tcp_keepalive_probes_instead_of_a_timer(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "platform", "darwin")
     monkeypatch.setattr(socket, "TCP_KEEPALIVE", 0x10, raising=False)
     monitored = Monitored()

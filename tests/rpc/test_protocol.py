@@ -234,7 +234,7 @@ class BoxProtocolTest(SynchronousTestCase):
             self.assertTrue(transport.disconnecting)
             protocol.connectionLost()
 
-    def test_hold_and_release(self) -> None:
+    def test_hold_pauses_the_delivery_of_boxes_until_release(self) -> None:
         self.protocol.then = lambda number: self.protocol.hold() if number % 2 == 0 else None
         self.protocol.dataReceived(b"".join(map(box, range(5))))
         self.assertEqual(self.protocol.received_numbers, [0])

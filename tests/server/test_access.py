@@ -244,12 +244,12 @@ class OneReplicaTest(SynchronousTestCase):
         self.clock.pump([0.02] * 75)
         self.assertIsNone(self.operator.get(b"web/lock"))
 
-    def test_a_lease_that_is_not_granted_yet_is_foreign(self) -> None:
+    def test_a_lease_that_is_not_granted_yet_is_reported_as_lost_without_a_log_entry(self) -> None:
         applied, lease = self.fsm.last_applied, self.fsm.leases.token + 1
         outcome = self.web.write(TRANSACT, b"web/a", bind(b"web/a", lease))
         self.assertEqual((decode_verdict(outcome), self.fsm.last_applied), (Verdict(lost_lease=lease), applied))
 
-    def test_a_lease_from_before_owners_belongs_to_those_who_may_write_its_keys(self) -> None:
+    def test_a_lease_without_an_owner_belongs_to_those_who_may_write_its_keys(self) -> None:
         lease = self.early.grant(b"web/lock")
         self.early.write(TRANSACT, b"web/lock", bind(b"web/lock", lease))
         self.assertIs(self.web.write(RENEW, b"web/lock", encode_number(lease)), True)

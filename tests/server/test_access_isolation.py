@@ -151,7 +151,7 @@ class IsolationTest(SynchronousTestCase):
         leases.detach(b"other/a")
         self.assertIs(renew(), True)
 
-    def test_a_session_from_before_owners_is_closed_before_a_program_can_fence_its_writes(self) -> None:
+    def test_a_session_without_an_owner_is_closed_before_a_program_can_fence_its_writes(self) -> None:
         query = ((QUERY_STATUS, TransactionId(0, self.early.session, 1)),)
         self.replica.propose(Settle(query, b"client/web"), lambda _: None)
         self.assertIsInstance(self.early.write(PUT, b"a"), UnknownSession)

@@ -187,7 +187,7 @@ class BackupsTest(SynchronousTestCase):
         self.assertEqual((pairs[-2][0], pairs[-1][0]), (max(permanent), b"m2"))
         self.assertEqual(take_ttls(last, len(pairs)), [NO_TTL] * (len(pairs) - 1) + [7500])
 
-    def test_a_backup_of_a_range(self) -> None:
+    def test_a_backup_of_a_range_contains_exactly_its_keys(self) -> None:
         pairs = self.fill(120)
         self.assertLess(self.storage.applied_index, self.fsm.last_applied)
         for start, before in ((b"c00010", b"c00020"), (b"c00115", b"d"), (b"x", b"y")):

@@ -255,7 +255,7 @@ class ProgressTest(SynchronousTestCase):
         self.assertEqual([self.prepare(1, absent(b"k")), self.prepare(2, absent(b"r"))], [b"k", None])
         self.assertEqual(self.prepare(3, ReadSet(), b"r"), b"r")
 
-    def test_a_turn_for_other_keys_is_no_licence_to_bypass_one(self) -> None:
+    def test_a_turn_on_some_keys_does_not_bypass_another_clients_turn(self) -> None:
         self.one.take_turn(b"k")
         self.two.take_turn(b"j")
         self.assertEqual(self.prepare(1, ReadSet(), b"j", b"k", by=self.two), b"k")

@@ -157,7 +157,7 @@ class CommandsTest(OnServer):
 class BelowLevel5Test(OnServer):
     level = 4
 
-    def test_the_new_commands_name_the_level(self) -> None:
+    def test_ttl_commands_are_refused_with_the_level_that_they_need(self) -> None:
         for command in (codec.EXPIRE, codec.TIME_LEFT, codec.COMPARE_AND_SWAP):
             self.assert_refused(self.call(command, key=b"k", value=b"", seconds=1), b"REFUSED", "needs format level 5")
         answer = self.call(codec.PUT_FOR, key=b"k", value=b"", seconds=32 * 86_400)
@@ -248,7 +248,7 @@ class DeletionTest(WithExpiringKeys):
         self.assertEqual([self.deleted_in_a_round() for _ in range(2)], [DELETES_MAX, DELETES_MIN])
         self.assertGreater(HURRY_SECONDS, RETRY_SECONDS_MAX)
 
-    def test_a_write_at_the_limit_speeds_up_deletion(self) -> None:
+    def test_a_write_refused_at_the_limit_of_expiring_keys_speeds_up_deletion(self) -> None:
         self.hide(9000)
         changes = [Change(b"%d" % number, b"", ttl_ms=1000) for number in range(100)]
         self.assertIsInstance(self.one.write((TRANSACT, b"0", encode_transaction(ReadSet(), changes)))[0], Busy)
@@ -259,7 +259,7 @@ class DeletionTest(WithExpiringKeys):
         self.assertEqual(self.scan(b"a")[0], [])
         self.assertEqual(self.deleted_in_a_round(), DELETES_MAX)
 
-    def test_while_a_backup_pins_the_pages_of_a_full_disk_keys_are_hidden_in_few_entries_and_kept(self) -> None:
+    def test_expired_keys_are_hidden_but_not_deleted_while_a_backup_pins_a_full_disk(self) -> None:
         keys = self.fill(b"a", range(1, 1000, 10))
         self.replica.space.is_tight, index = True, self.replica.last_applied
         unpin = self.replica.space.pin(self.fail)
@@ -356,7 +356,7 @@ class ExpiryTest(WithExpiringKeys):
         self.assertTrue(self.transact(ReadSet(), Change(b"z", b""), turn=1))
         self.assertIsNone(self.get(second))
 
-    def test_a_deferred_round_spares_the_keys_of_a_later_turn(self) -> None:
+    def test_deferred_expiry_spares_the_keys_of_a_later_turn(self) -> None:
         (first,), (second,) = self.fill(b"a", [1]), self.fill(b"b", [50])
         self.take_turn(b"a")
         self.wait(0.02)

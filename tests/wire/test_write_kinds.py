@@ -48,7 +48,7 @@ VALUES = {
 
 
 @pytest.mark.parametrize("number", CLIENT_KINDS, ids=lambda number: KINDS[number].name)
-def test_each_kind_is_validated_and_executed_as_its_row_says(number):
+def test_each_kind_has_the_level_and_result_type_that_it_declares(number):
     kind, value, group = KINDS[number], VALUES[number], DrivenFSM()
     assert level_needed((number, 1, b"k", value)) == kind.level
     group.apply(entry(writes.PUT, b"k", b"1"))
@@ -95,7 +95,7 @@ def test_every_level_has_a_named_feature():
     assert {level for name, level in vars(features).items() if name.endswith("_LEVEL")} == set(range(1, LATEST + 1))
 
 
-def test_the_product_compares_format_levels_only_with_names():
+def test_format_levels_are_compared_with_named_constants_not_numbers():
     """Level 1 is exempt, because the encodings of a level itself treat it specially."""
     found = []
     for path in SOURCE.rglob("*.py"):
