@@ -104,7 +104,7 @@ class CommitTest(SynchronousTestCase):
             acknowledge(group, 2, 1, index)
         self.assertEqual((leader.core.commit_index, leader.core.progress[member(2)].match_index), (5, 5))
 
-    def test_a_majority_without_the_leader(self) -> None:
+    def test_a_majority_of_followers_commits_before_the_leaders_own_write(self) -> None:
         """Dissertation 10.2.1: followers alone can commit an entry before it is on the leader's own disk."""
         group, leader = self.leader(3)
         acknowledge(group, 2, 1, 1)

@@ -29,7 +29,7 @@ def write(log: RaftLog, on: Disk, entries: list[Entry]) -> None:
 class RaftLogTest(SynchronousTestCase):
     """One log with its disk."""
 
-    def test_an_empty_log(self) -> None:
+    def test_an_empty_log_starts_at_index_1_and_has_nothing_to_persist(self) -> None:
         log = RaftLog(disk())
         self.assertEqual((log.first_index, log.last_index, log.last_term, log.stable_index), (1, 0, 0, 0))
         self.assertEqual((log.term_of(0), log.term_of(1)), (0, None))
@@ -40,7 +40,7 @@ class RaftLogTest(SynchronousTestCase):
         self.assertEqual((log.last_index, log.last_term, log.stable_index, log.taken_index), (3, 2, 3, 3))
         self.assertEqual(log.entries(2, 3, BIG), [entry(2, 1), entry(3, 2)])
 
-    def test_up_to_date(self) -> None:
+    def test_up_to_date_compares_last_terms_and_then_lengths(self) -> None:
         """Section 5.4.1: the later last term wins, or if the terms are equal, the longer log."""
         log = RaftLog(disk(1, 1, 2))
         for last_index, last_term, is_up_to_date in ((3, 2, True), (2, 2, False), (9, 1, False), (1, 3, True)):
@@ -76,7 +76,7 @@ class RaftLogTest(SynchronousTestCase):
         log.persisted(2, 1)
         self.assertEqual(log.stable_index, 3)
 
-    def test_truncating_durable_entries(self) -> None:
+    def test_truncated_entries_are_ignored_while_still_on_disk(self) -> None:
         """The old entries stay on disk until the next write, and the log must ignore them."""
         log = RaftLog(disk(1, 1, 1, 1))
         log.truncate(3)
@@ -86,7 +86,7 @@ class RaftLogTest(SynchronousTestCase):
         self.assertEqual((log.term_of(3), log.term_of(4)), (2, None))
         self.assertEqual(log.take_unpersisted(log.last_index), [entry(3, 2)])
 
-    def test_truncating_entries_that_are_being_written(self) -> None:
+    def test_a_write_of_entries_truncated_meanwhile_does_not_count_as_durable(self) -> None:
         """A completed write is identified by index and term, and does not count if its entries were replaced."""
         log = RaftLog(disk(1))
         for index in (2, 3, 4):

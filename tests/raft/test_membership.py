@@ -68,7 +68,7 @@ class ConfigurationTest(SynchronousTestCase):
         self.assertFalse(configuration.is_quorum([member(1), member(2, disk=1), member(3, disk=1)]))
         self.assertFalse(Configuration(frozenset()).is_quorum(members(1)))
 
-    def test_one_voter_at_a_time(self) -> None:
+    def test_differs_by_one_voter_allows_at_most_one_addition_or_removal(self) -> None:
         """Section 4.1: old and new majorities are certain to overlap only if at most one voter is added or removed."""
         old = voters(1, 2, 3)
         for new, differs_by_one in (
@@ -83,7 +83,7 @@ class ConfigurationTest(SynchronousTestCase):
         ):
             self.assertEqual(old.differs_by_one_voter(new), differs_by_one)
 
-    def test_encoding(self) -> None:
+    def test_configurations_round_trip_and_damaged_ones_are_rejected(self) -> None:
         for configuration in (voters(), voters(1), Configuration(members(*range(1, 10)), {member(2, disk=7)})):
             data = configuration.encode()
             self.assertEqual(Configuration.decode(data), configuration)
@@ -160,7 +160,7 @@ class ChangesTest(SynchronousTestCase):
         self.assertEqual(group[1].core.configuration, voters(1, 2, 3))
         self.assertEqual(group.restart(1).core.configuration, voters(1, 2, 3))
 
-    def test_one_change_at_a_time(self) -> None:
+    def test_a_change_is_refused_until_the_previous_one_commits(self) -> None:
         """Section 4.1: a change must commit before the next one starts, or two majorities could be disjoint."""
         group = Group(5, absent=[4, 5])
         leader = group.elect(1)

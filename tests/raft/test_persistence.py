@@ -262,7 +262,7 @@ class EntriesTest(SynchronousTestCase):
             group.write()
             self.assertEqual(leader.payloads, [b"value"], size)
 
-    def test_one_write_at_a_time(self) -> None:
+    def test_entries_that_arrive_during_a_write_share_the_next_one(self) -> None:
         """Entries that arrive while the disk is busy share the next write (group commit)."""
         group = Group(1)
         leader = group.elect(1)

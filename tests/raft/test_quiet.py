@@ -54,7 +54,7 @@ class IdleTest(SynchronousTestCase):
             self.assertEqual(self.leader.reads[-1].request, begun)
             self.group.run(ELECTION)
 
-    def test_an_idle_leaders_failure_is_detected_as_fast(self) -> None:
+    def test_an_idle_leaders_failure_is_detected_within_the_election_timeout(self) -> None:
         self.group.run(IDLE_HEARTBEAT_TICKS)
         self.group.run(ELECTION_TICKS + 1, without(1))
         self.assertNotEqual([self.group[number].core.role for number in (2, 3)], [Role.FOLLOWER] * 2)

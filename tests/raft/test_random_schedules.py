@@ -281,7 +281,7 @@ def run(seed: int) -> Counter[str]:
 class RandomSchedulesTest(SynchronousTestCase):
     """Random schedules, with limits low enough to be reached."""
 
-    def test_safety_and_liveness(self) -> None:
+    def test_random_schedules_preserve_safety_and_liveness(self) -> None:
         small(self.patch)
         counted: Counter[str] = Counter()
         first = SEED * SEEDS
@@ -290,11 +290,11 @@ class RandomSchedulesTest(SynchronousTestCase):
         for what in ("truncations", "restarts", "partitions", "changes", "transfers", "compactions", "installed"):
             self.assertTrue(counted[what], counted)
 
-    def test_joint_consensus(self) -> None:
+    def test_random_joint_consensus_changes_are_safe(self) -> None:
         self.run_membership_seeds(SEEDS)
 
     @pytest.mark.ci
-    def test_joint_consensus_with_many_seeds(self) -> None:
+    def test_random_joint_consensus_changes_are_safe_with_many_seeds(self) -> None:
         self.run_membership_seeds(2000)
 
     def run_membership_seeds(self, count: int) -> None:

@@ -103,7 +103,7 @@ def test_a_learner_whose_disk_is_lost_is_replaced() -> None:
     assert next_step(step, wanted, lambda member: False) == Configuration(frozenset(OLD[:2]), frozenset((newer,)))
 
 
-def test_growing_from_one_voter_to_three() -> None:
+def test_growing_to_three_voters_waits_for_both_learners_and_promotes_them_one_by_one() -> None:
     """Both new replicas must catch up first. They are then promoted one by one."""
     one, two, three = OLD
     now, wanted = Configuration(frozenset((one,))), Configuration(frozenset(OLD))
@@ -125,7 +125,7 @@ def steps_to(now: Configuration, wanted: Configuration, *left: int) -> list[Conf
     return steps
 
 
-def test_shrinking_from_three_voters_to_one() -> None:
+def test_shrinking_to_one_voter_removes_the_dead_machine_first() -> None:
     """The dead machine is removed first, since the others form a quorum only while both are voters."""
     one, two, _ = OLD
     wanted = Configuration(frozenset((one,)), frozenset((two,)))

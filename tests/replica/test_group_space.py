@@ -155,7 +155,7 @@ def test_a_snapshot_starts_over_if_it_uses_up_the_leaders_reserve() -> None:
     assert leader.space.take_batch_turn() and leader.space.take_batch_turn()
 
 
-def test_below_level_5_a_snapshot_that_is_declined_in_silence_is_closed_under_load(
+def test_below_level_5_a_silently_declined_snapshot_is_aborted_once_the_log_grows(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("madkv.replica.snapshot_transfer.UNANSWERED_ENTRIES_MAX", 2)

@@ -170,7 +170,7 @@ def test_a_new_group_with_an_old_member_starts_after_a_timeout() -> None:
     assert members.clock.getDelayedCalls() == []
 
 
-def test_a_new_group_whose_leader_changes() -> None:
+def test_a_new_group_leaves_its_level_to_the_next_leader_after_a_leader_change() -> None:
     members, then = Members("gone", 2), []
     assert not members.is_initialised(lambda: then.append(1))
     members.hand_over()
@@ -178,7 +178,7 @@ def test_a_new_group_whose_leader_changes() -> None:
     assert then == [1] and not members.is_initialised(lambda: None), "the next leader decides"
 
 
-def test_a_new_group_whose_leader_is_transferring_its_leadership() -> None:
+def test_a_new_group_chooses_its_level_after_a_failed_leadership_transfer() -> None:
     """The leader rejects proposals during the transfer. `then` retries on every call, as it does in a server."""
     members, begun = Members(LATEST, LATEST), []
     members.group.lost = (TimeoutNow,)
@@ -196,7 +196,7 @@ def test_a_new_group_whose_leader_is_transferring_its_leadership() -> None:
     assert begun == [False, True] and members.group_level.level == LATEST
 
 
-def test_a_new_group_whose_first_step_fails_unexpectedly(logged_failures: list[Any]) -> None:
+def test_a_new_group_retries_choosing_its_level_after_an_unexpected_failure(logged_failures: list[Any]) -> None:
     """The leader retries after the managers' next response. Calling `then` would retry immediately."""
     members, then = Members(LATEST, LATEST), []
     members.asked = lambda: [].pop()

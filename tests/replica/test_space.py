@@ -267,7 +267,7 @@ def test_a_refusal_is_final_and_a_retry_gets_its_result() -> None:
     assert (type(late_copy), fresh) == (OutOfSpace, False)
 
 
-def test_the_error_has_the_code_at_which_released_clients_give_up() -> None:
+def test_out_of_space_uses_an_error_code_that_released_clients_do_not_retry() -> None:
     data = encode_outcomes([OutOfSpace("full")])
     assert InvalidArgument.code in data and type(decode_outcomes(data, 1)[0]) is OutOfSpace
 

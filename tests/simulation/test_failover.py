@@ -8,7 +8,7 @@ from tools.sim import elections
 
 
 @pytest.mark.parametrize("script", failover.SCRIPTS)
-def test_the_scenes_pass(script) -> None:
+def test_the_failover_scenes_pass_for_many_seeds(script) -> None:
     for seed in range(20):
         Scene(script, seed).run(seed)
 

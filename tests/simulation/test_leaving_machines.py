@@ -167,16 +167,16 @@ class DyingNewcomerTest(MachinesTestCase):
         self.remove(victim)
         self.assertEqual(self.votes(), [{0}, {0}])
 
-    def test_the_second_machine_dies_at_its_vote_among_the_managers(self) -> None:
+    def test_a_newcomer_that_dies_as_it_becomes_a_manager_voter_can_be_removed(self) -> None:
         self.check_death_at_its_vote(1, 0)
 
     @pytest.mark.ci
-    def test_a_newcomer_dies_at_its_vote_in_any_group(self) -> None:
+    def test_a_newcomer_that_dies_as_it_becomes_a_voter_in_any_group_can_be_removed(self) -> None:
         for victim, group in ((1, 1), (2, 0), (2, 1)):
             self.check_death_at_its_vote(victim, group)
 
 
-def test_the_simulator_spares_two_voters_that_a_change_below_level_5_has_left() -> None:
+def test_the_simulator_loses_no_newcomer_while_an_older_level_has_left_two_voters() -> None:
     """In this run, the third machine crashes between the two steps, and the level is raised before it votes."""
     simulation = GrowthSimulation(510365166)
     simulation.run(510365166)

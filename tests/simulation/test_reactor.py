@@ -177,7 +177,7 @@ class ReactorTest(SynchronousTestCase):
         self.run_for(1)
         self.assertEqual((ours.why, theirs.why), (ConnectionLost, ConnectionLost))
 
-    def test_delayed_calls(self) -> None:
+    def test_delayed_calls_can_be_reset_and_cancelled(self) -> None:
         done: list[str] = []
         early, late, never = (self.here.callLater(1, done.append, name) for name in ("early", "late", "never"))
         never.cancel()

@@ -36,7 +36,7 @@ def test_a_value_written_after_the_loss_of_a_right_must_not_be_sent(model: Right
 
 
 @pytest.mark.parametrize("is_closed", [False, True])
-def test_model_and_table_agree_on_the_keys_that_count(is_closed: bool) -> None:
+def test_model_and_table_agree_on_which_certificate_keys_are_valid(is_closed: bool) -> None:
     model, table = RightsModel(1, lambda key: 0), Table(is_closed=is_closed, lists_keys=True)
     model.is_closed = is_closed
     for invited, valid in (0, [0] if is_closed else [0, 1, 2]), (None, []), (1, [1]), (None, []), (2, [2]):

@@ -24,7 +24,7 @@ def simulate(seed: int) -> tuple[GroupSimulation, list[tuple[object, ...]]]:
 
 
 class SimulationTest(SynchronousTestCase):
-    def test_some_seeds(self) -> None:
+    def test_a_few_seeds_run_without_a_violation(self) -> None:
         """`./justw sim::run` does the long runs."""
         done = subprocess.run(
             [sys.executable, "-m", "tools.sim", "run", "6", "--first", str(SEED)],

@@ -42,7 +42,7 @@ class StateMachineTest(SynchronousTestCase):
         self.assertIsInstance(self.apply(entry(PUT, b"two", b"2", session, 1, 1)), InvalidArgument)
         self.assertIsNone(self.store.get(b"two"))
 
-    def test_session_limits_belong_to_the_level(self) -> None:
+    def test_session_limits_depend_on_the_format_level(self) -> None:
         """Limits must not depend on the software version, because all replicas must produce the same outcomes."""
         clients = [b"%016d" % number for number in range(4)]
         self.assertEqual([self.open(client) for client in clients[:2]], [1, 2])
@@ -51,7 +51,7 @@ class StateMachineTest(SynchronousTestCase):
         self.assertEqual(self.open(clients[2]), 5)
         self.assertIsInstance(self.apply(OpenSession(clients[3])), Busy)
 
-    def test_the_level_is_a_row_above_level_1_only(self) -> None:
+    def test_the_format_level_is_stored_only_above_level_1(self) -> None:
         """Level 1 tables are byte-identical to those of the first release."""
         self.assertEqual(self.fsm.take_changes().keys(), {TIME_KEY})
         self.apply(RaiseLevel(2))

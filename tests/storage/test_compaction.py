@@ -182,7 +182,9 @@ def test_a_crash_at_any_step_loses_nothing(step: str, tmp_path: Path, monkeypatc
     assert compact(node) == COMPACTED
 
 
-def test_a_node_uses_the_room_that_a_later_one_frees(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_node_is_compacted_in_the_space_that_compacting_a_later_one_frees(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     nodes = [tmp_path / "s0.0", emptied(tmp_path / "s1.0")]
     with closing(open_node(nodes[0])) as store:
         commit(store, Batch(HardState(1), (entry(1),), pairs={b"k": bytes(MIB), b"l": bytes(MIB)}, applied_index=1))

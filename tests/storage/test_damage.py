@@ -38,7 +38,7 @@ def in_a_namespace() -> list[str] | None:
     return None
 
 
-def test_a_full_disk(tmp_path: Path) -> None:
+def test_a_full_disk_is_named_when_a_commit_or_the_creation_of_a_store_fails(tmp_path: Path) -> None:
     """Fill a real file system, and also try to open and create stores on it."""
     unshare = in_a_namespace()
     if unshare is None:

@@ -163,7 +163,7 @@ class DamageTest(DirectoryCase):
         (self.path / DATA_FILE).write_bytes(Path(foreign, DATA_FILE).read_bytes())
         self.assertRefused(Damaged, "lacks MadKV's tables, so MadKV did not create it")
 
-    def test_a_full_disk(self) -> None:
+    def test_a_full_disk_is_reported(self) -> None:
         with mock.patch.object(directory_module.os, "fsync", side_effect=OSError(28, "No space left on device")):
             self.assertRefused(WrongDirectory, "No space left on device")
 

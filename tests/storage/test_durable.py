@@ -63,7 +63,7 @@ class StoreCase(SynchronousTestCase):
 
 
 class WritingTest(StoreCase):
-    def test_a_new_store(self) -> None:
+    def test_a_new_store_holds_only_its_initial_configuration(self) -> None:
         for _ in self.both():
             self.assertEqual(self.seen(), (HardState(), 0, 0, 0, 0, [(0, configuration(1, 2, 3))], [], [], []))
 
@@ -86,7 +86,7 @@ class WritingTest(StoreCase):
             self.assertEqual((store.get(b"a"), store.get(b"b"), store.get(b"z")), (b"", b"2", None))
             self.assertEqual(store.sessions(), [(b"s", b"row")])
 
-    def test_deletes_and_range_walks(self) -> None:
+    def test_range_walks_reflect_deletes_and_overwrites(self) -> None:
         self.commit(entries=entries(1, 1), pairs={b"%d" % n: b"v" for n in range(6)}, applied_index=1)
         self.commit(entries=entries(2, 2), pairs={b"2": None, b"3": b"new"}, applied_index=2)
         for store in self.both():
@@ -121,7 +121,7 @@ class WritingTest(StoreCase):
         self.assertEqual(len(self.store.entries(2, 9, 3 * size)), 3)
         self.assertEqual(self.store.entries(3, 5, 10**9), list(entries(3, 5)))
 
-    def test_a_replaced_suffix(self) -> None:
+    def test_overwriting_an_entry_discards_the_log_suffix_after_it(self) -> None:
         self.commit(entries=(*entries(1, 300), change(301, 1, 1, 2), *entries(302, 600)))
         self.commit(entries=entries(200, 210, 2))
         for store in self.both():
@@ -332,7 +332,7 @@ class SnapshotTest(StoreCase):
         chunks = pieces_of(self.store.open_snapshot())
         self.assertEqual([len([*records_of(chunk)]) for _, chunk in chunks], [7] * 8 + [4])
 
-    def test_installing_into_an_empty_store(self) -> None:
+    def test_a_snapshot_installs_into_an_empty_store(self) -> None:
         install(self.store, self.head, self.chunks)
         self.assertInstalled()
         self.commit(entries=entries(11, 12, 4), pairs={b"key000": None}, applied_index=12)
@@ -382,7 +382,7 @@ class SnapshotTest(StoreCase):
         self.assertEqual(reader.head, SnapshotHead(1, 1, configuration(7)))
         self.store.written(batch)
 
-    def test_lost_duplicate_and_reordered_chunks(self) -> None:
+    def test_staging_tolerates_lost_duplicate_and_reordered_chunks(self) -> None:
         (first, one), (second, two), (third, three), *rest = self.chunks
         self.assertEqual(self.store.stage(self.head, second, two), 0)
         self.assertEqual(self.store.stage(self.head, first, one), second)
@@ -410,7 +410,7 @@ class SnapshotTest(StoreCase):
         install(self.store, self.head, self.chunks)
         self.assertInstalled()
 
-    def test_one_snapshot_after_another(self) -> None:
+    def test_a_second_snapshot_replaces_the_first(self) -> None:
         install(self.store, self.head, self.chunks)
         other = SnapshotHead(20, 4, configuration(2))
         record = snapshot._RECORD.pack(snapshot.PAIRS, 3, 1) + b"zzz1"
@@ -437,7 +437,7 @@ class SnapshotTest(StoreCase):
 
 
 class ThreadTest(StoreCase):
-    def test_reading_while_another_thread_writes(self) -> None:
+    def test_a_read_sees_exactly_one_commit_while_another_thread_writes(self) -> None:
         """Every read sees exactly one commit: all keys hold the same number, which never decreases."""
         keys = [b"%d" % number for number in range(20)]
         self.commit(entries=entries(1, 1), pairs=dict.fromkeys(keys, b"%09d" % 1), applied_index=1)

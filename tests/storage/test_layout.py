@@ -59,7 +59,7 @@ class LayoutTest(SynchronousTestCase):
         self.assertEqual((self.path / IDENTITY_FILE).read_bytes(), before)
         self.assertEqual(self.store._identity(), before, "both files were written together")
 
-    def test_power_loss_between_layout_and_entry(self) -> None:
+    def test_the_store_opens_after_a_power_loss_between_layout_and_entry(self) -> None:
         """The layout is raised but the entry is lost. The group may continue without it, and the store still opens."""
         self.store._raise_layout(2)
         self.reopen()
@@ -82,7 +82,7 @@ class LayoutTest(SynchronousTestCase):
         self.reopen()
         self.assertEqual(self.store.sessions(), list(sessions.items()))
 
-    def test_a_snapshot_of_level_1(self) -> None:
+    def test_a_snapshot_of_a_level_1_store_has_level_1(self) -> None:
         commit(self.store, Batch(entries=entries(3, 3), applied_index=3))
         reader = self.store.open_snapshot()
         self.assertEqual(reader.head.level, 1)

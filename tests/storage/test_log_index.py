@@ -21,19 +21,19 @@ def index_with(sizes: list[int], term: int = 1) -> LogIndex:
 
 
 class SizesTest(SynchronousTestCase):
-    def test_compaction_by_entry_count(self) -> None:
+    def test_compaction_keeps_the_given_number_of_entries(self) -> None:
         index = index_with([10] * 1000)
         self.assertEqual(index.compaction_point(100, 1 << 30), 900)
         self.assertEqual(index.compaction_point(5000, 1 << 30), 0, "all of it fits")
 
-    def test_compaction_by_bytes(self) -> None:
+    def test_compaction_keeps_about_the_given_number_of_bytes(self) -> None:
         index = index_with([872] * 1000)
         point = index.compaction_point(5000, 100_000)
         self.assertGreaterEqual(point, 900)
         self.assertLess(point, 900 + 64)
         self.assertEqual(index.compaction_point(5000, 2_000_000), 0)
 
-    def test_large_entries_are_marked_one_by_one(self) -> None:
+    def test_the_compaction_point_is_exact_for_large_entries(self) -> None:
         index = index_with([1_000_000] * 20)
         self.assertEqual(index.compaction_point(5000, 5_500_000), 15)
 

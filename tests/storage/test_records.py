@@ -62,11 +62,11 @@ class RecordsTest(SynchronousTestCase):
         self.assertRaises(Damaged, index_of, index_key(one)[1:])
 
     @given(ENTRIES)
-    def test_entries(self, entry: Entry) -> None:
+    def test_entries_round_trip(self, entry: Entry) -> None:
         self.assertEqual(decode_entry(index_key(entry.index), encode_entry(entry)), entry)
 
     @given(HARD_STATES, st.integers(0, 40))
-    def test_hard_state(self, state: HardState, length: int) -> None:
+    def test_hard_state_round_trips_and_malformed_data_is_damage(self, state: HardState, length: int) -> None:
         data = encode_hard_state(state)
         self.assertEqual(decode_hard_state(data), state)
         if length < len(data):
@@ -77,7 +77,7 @@ class RecordsTest(SynchronousTestCase):
             self.assertRaises(Damaged, decode_hard_state, data[:-1] + b"\1")
 
     @given(METAS, st.integers(0, 200))
-    def test_meta(self, meta: Meta, length: int) -> None:
+    def test_meta_round_trips_and_a_wrong_length_is_damage(self, meta: Meta, length: int) -> None:
         data = encode_meta(meta)
         self.assertEqual(decode_meta(data), meta)
         if length < len(data):

@@ -14,7 +14,7 @@ OUTCOMES = st.none() | st.booleans() | st.binary(max_size=60)
 
 class SessionRowsTest(SynchronousTestCase):
     @given(NUMBERS, NUMBERS)
-    def test_keys(self, index: int, sequence: int) -> None:
+    def test_keys_round_trip_and_sort_by_kind(self, index: int, sequence: int) -> None:
         self.assertEqual(rows.split_key(rows.session_key(index)), (index, None))
         self.assertEqual(rows.split_key(rows.record_key(index, sequence)), (index, sequence))
         self.assertLess(rows.record_key(index, sequence), rows.session_key(0))
@@ -26,14 +26,16 @@ class SessionRowsTest(SynchronousTestCase):
             self.assertRaises(ValueError, rows.split_key, key)
 
     @given(st.binary(min_size=16, max_size=16), NUMBERS, NUMBERS, st.booleans())
-    def test_sessions(self, client_id: bytes, floor: int, last_write_ms: int, is_used: bool) -> None:
+    def test_sessions_round_trip_and_malformed_rows_are_rejected(
+        self, client_id: bytes, floor: int, last_write_ms: int, is_used: bool
+    ) -> None:
         row = rows.encode_session(client_id, floor, last_write_ms, is_used)
         self.assertEqual(rows.decode_session(row), (client_id, floor, last_write_ms, is_used))
         for wrong in (row[:-1], row + b"x", b"", row[:-1] + b"\2"):
             self.assertRaises(ValueError, rows.decode_session, wrong)
 
     @given(st.binary(max_size=511), OUTCOMES)
-    def test_records(self, key: bytes, outcome: Outcome) -> None:
+    def test_records_round_trip_and_malformed_rows_are_rejected(self, key: bytes, outcome: Outcome) -> None:
         row = rows.encode_record(key, outcome)
         found = rows.decode_record(row)
         self.assertEqual(found, (key, outcome))
@@ -43,12 +45,12 @@ class SessionRowsTest(SynchronousTestCase):
             self.assertRaises(ValueError, rows.decode_record, row + b"x")
         self.assertRaises(ValueError, rows.decode_record, b"\x07" + row[1:])
 
-    def test_records_of_errors(self) -> None:
+    def test_records_of_errors_round_trip(self) -> None:
         for error in (InvalidArgument("it is on a lease"), Rejected("it is full"), OutOfSpace("no room")):
             self.assertEqual(repr(rows.decode_record(rows.encode_record(b"k", error))), repr((b"k", error)))
 
     @given(NUMBERS)
-    def test_time(self, time_ms: int) -> None:
+    def test_time_round_trips_and_a_wrong_length_is_rejected(self, time_ms: int) -> None:
         row = rows.encode_time(time_ms)
         self.assertEqual(rows.decode_time(row), time_ms)
         for wrong in (row[:-1], row + b"x"):
