@@ -23,7 +23,7 @@ def test_a_busy_site_probes_briefly_and_a_few_times_a_second(calls_per_second: i
     assert max(seconds for _, seconds in probes) < 0.05
 
 
-def test_rare_calls_all_probe_and_are_more_patient() -> None:
+def test_infrequent_calls_all_probe_with_a_longer_timeout() -> None:
     assert [seconds for _, seconds in probes_during_an_outage(0.1)] == [0.5] * 5
 
 
@@ -35,13 +35,13 @@ def test_only_the_open_circuit_fails_calls_and_only_until_it_closes() -> None:
     assert breaker.admit(1, 100.1) is None
 
 
-def test_calls_fail_while_another_probes_and_probe_if_it_never_reports() -> None:
+def test_calls_fail_during_a_probe_and_take_over_if_it_never_reports() -> None:
     breaker = CircuitBreaker()
     breaker.open(0, 0.0)
     assert [bool(breaker.admit(0, now)) for now in (0.4, 0.41, 0.5)] == [True, False, True]
 
 
-def test_no_call_fails_on_the_evidence_of_a_second_ago() -> None:
+def test_an_open_circuit_admits_all_calls_after_a_second_without_failures() -> None:
     breaker = CircuitBreaker()
     breaker.open(0, 0.0)
     assert all(breaker.admit(0, 1.0) for _ in range(3))
@@ -58,7 +58,9 @@ def test_no_call_fails_on_the_evidence_of_a_second_ago() -> None:
         pytest.param(0.5, False, 0, True, id="nothing responds"),
     ],
 )
-def test_what_counts_as_an_outage(waited_seconds, is_answered, responding_share, expected) -> None:
+def test_only_a_lost_quorum_or_a_long_time_without_a_leader_is_an_outage(
+    waited_seconds, is_answered, responding_share, expected
+) -> None:
     assert is_outage(waited_seconds, is_answered, responding_share) is expected
 
 

@@ -26,7 +26,7 @@ def test_the_default_address_comes_from_the_environment(
     assert madkv_store.get("django//:1:key")
 
 
-def test_the_tls_option(tmp_path: Path) -> None:
+def test_backends_connect_with_the_tls_option_and_share_a_client_only_if_it_matches(tmp_path: Path) -> None:
     certificates = Certificates(tmp_path, ["s0"])
     with ServerProcess(*certificates.words("s0")) as server:
         cache = MadKVCache(server.address, {"OPTIONS": {"tls": certificates.of("client")}})
@@ -36,7 +36,7 @@ def test_the_tls_option(tmp_path: Path) -> None:
         cache.store.close()
 
 
-def test_a_backend_from_before_the_fixture_reaches_only_the_fixture(request: pytest.FixtureRequest) -> None:
+def test_a_backend_created_before_the_fixture_uses_only_the_fixtures_store(request: pytest.FixtureRequest) -> None:
     with ServerProcess() as real, BlockingClient(real.address) as real_store, pytest.MonkeyPatch.context() as patch:
         patch.setenv("MADKV_ADDRESS", real.address)
         cache, storage, async_storage = MadKVCache("", {}), MadKVStorage(), AsyncMadKVStorage()

@@ -194,7 +194,7 @@ def test_the_session_engine_does_not_ignore_outages(dead_address: str) -> None:
 
 
 @pytest.mark.parametrize("option", ["fail_fast", "ignore_outages"])
-def test_text_is_refused_for_a_flag(option: str) -> None:
+def test_a_string_is_refused_for_a_boolean_option(option: str) -> None:
     with pytest.raises(InvalidArgument, match=f"{option} must be True or False"):
         cache_at("127.0.0.1:1", **{option: "False"})
 

@@ -34,7 +34,7 @@ def output_of(*command, **options):
     return done.stdout.decode()
 
 
-def test_redis_cli(gateway, store):
+def test_redis_cli_works_with_the_gateway(gateway, store):
     need("redis-tools")
     cli = "redis-cli", "-h", "127.0.0.1", "-p", gateway.port
     assert [output_of(*cli, *"set job/7 ada nx px 3000000".split()) for _ in range(2)] == ["OK\n", "\n"]
@@ -43,7 +43,7 @@ def test_redis_cli(gateway, store):
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_redis_py_with_its_lock_and_transactions(url, protocol):
+def test_redis_py_locks_and_transactions_work_with_the_gateway(url, protocol):
     with redis.Redis.from_url(url, protocol=protocol) as client:
         with client.lock("report", timeout=3000) as lock:
             assert not client.lock("report").acquire(blocking=False)
@@ -58,7 +58,7 @@ def test_redis_py_with_its_lock_and_transactions(url, protocol):
         assert client.get("stock") == b"1"
 
 
-def test_djangos_redis_cache(url, store):
+def test_djangos_redis_cache_works_with_the_gateway(url, store):
     cache = RedisCache(url, {})
     store.put("unrelated", "kept")
     cache.set_many({"user": {"name": "Ada"}, "visits": 41}, timeout=3000)
@@ -69,7 +69,7 @@ def test_djangos_redis_cache(url, store):
 
 
 @pytest.mark.parametrize("strategy", ["fixed-window", "moving-window", "sliding-window-counter"])
-def test_flask_limiter(url, strategy):
+def test_flask_limiter_enforces_its_limit_through_the_gateway(url, strategy):
     app = Flask(__name__)
     limiter = Limiter(lambda: "ada", app=app, storage_uri=url, strategy=strategy)
     app.route("/")(limiter.limit("3 per day")(lambda: "welcome"))
@@ -84,12 +84,12 @@ def node_project(tmp_path_factory):
     return project
 
 
-def test_ioredis_with_rate_limiter_flexible(gateway, store, node_project):
+def test_ioredis_and_rate_limiter_flexible_work_with_the_gateway(gateway, store, node_project):
     seen = json.loads(output_of("node", "limit.js", gateway.port, cwd=node_project))
     assert seen == {"admitted": 150, "refused": 50, "multi": [[None, 1], [None, {"name": "Ada"}]]}
 
 
-def test_the_examples_of_the_manual(gateway, store, node_project):
+def test_the_examples_of_the_manual_run(gateway, store, node_project):
     python, node = re.findall(r"```(?:py|js)\n(.*?)```", PAGE.replace("6379", str(gateway.port)), re.DOTALL)
     assert output_of(sys.executable, "-c", python) == "b'ada'\n"
     assert output_of("node", "-e", node, cwd=node_project) == "ada\n"

@@ -93,7 +93,7 @@ def in_order(reply, step):
 
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("which", ["gateway", "partitioned_gateway"])
-def test_random_commands_alone_pipelined_in_multi_and_in_scripts(request, redis, which, protocol):
+def test_random_commands_match_redis_alone_pipelined_in_multi_and_in_scripts(request, redis, which, protocol):
     commands = RandomCommands(f"{SEED} {which} {protocol}")
     draw = commands.random
 
@@ -142,7 +142,7 @@ SEQUENCES = f"""
 
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("is_pipelined", [False, True])
-def test_commands_of_connections_and_transactions(redis, gateway, protocol, is_pipelined):
+def test_connection_and_transaction_commands_match_redis(redis, gateway, protocol, is_pipelined):
     commands = [each.split() for line in SEQUENCES.strip().splitlines() for each in line.split(";")]
     commands = [words for words in commands if words[:2] != ["hello", "2" if protocol == 3 else "3"]]
     with Both(redis, gateway, protocol) as both:
@@ -209,7 +209,7 @@ SCRIPTS = [
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_results_and_errors_of_scripts(redis, gateway, protocol):
+def test_results_and_errors_of_scripts_match_redis(redis, gateway, protocol):
     with Both(redis, gateway, protocol) as both:
         for script in SCRIPTS:
             both.compare(["eval", script, "1", "key", "argument"])
@@ -222,7 +222,7 @@ def test_results_and_errors_of_scripts(redis, gateway, protocol):
         *(b"*1\r\n$2000000000\r\n", b"*0\r\n*-5\r\n\r\n\nping\n", b"PING\r\n"),
     ],
 )
-def test_malformed_and_empty_requests(redis, gateway, data):
+def test_replies_to_malformed_and_empty_requests_match_redis(redis, gateway, data):
     with Both(redis, gateway, 2) as both:
         for client in both.clients:
             client.socket.sendall(data)

@@ -18,7 +18,7 @@ return redis.call('get', 'steps')"""
     "os io debug package require python load loadstring loadfile dofile getfenv setfenv coroutine collectgarbage "
     "newproxy print xpcall cjson cmsgpack".split(),
 )
-def test_a_script_cannot_use(call, name):
+def test_a_script_cannot_use_unsafe_or_unsupported_globals(call, name):
     assert f"nonexistent global variable '{name}'" in call("eval", f"return {name}", 0).text
 
 
@@ -102,7 +102,7 @@ def test_a_script_that_finds_its_keys_one_by_one_takes_effect_once(call, store):
     assert call("eval", FOLLOW, 0) == b"10"
 
 
-def test_a_key_from_the_time_or_a_random_number_is_the_same_in_every_round(call, store):
+def test_a_rerun_of_a_script_sees_the_same_time_and_random_numbers(call, store):
     assert call("eval", "return redis.call('incr', redis.call('time')[2] .. math.random())", 0) == 1
     assert len(store.scan()) == 1
     assert len({call("eval", "return tostring(math.random())", 0) for _ in range(5)}) > 1

@@ -142,7 +142,7 @@ def test_the_commands_that_wait_behind_a_timeout_fail_with_it(backend, store, tm
         assert store.get("web/n") is None
 
 
-def test_probes_metrics_the_connection_limit_and_a_clean_stop(backend, store):
+def test_the_gateway_serves_probes_and_metrics_limits_connections_and_stops_cleanly(backend, store):
     command = with_files(200, [*patient(), *gateway_words(backend.address, "--http", 0)])
     with serving(command) as (process, port), ExitStack() as stack:
         http = process.wait_for(r"metrics at http://127.0.0.1:(\d+)/metrics")[1]
@@ -183,7 +183,7 @@ def test_a_unix_socket_survives_a_kill_and_works_without_lupa(backend, store, tm
         assert process.stop() == 0 and not path.exists()
 
 
-def test_the_password_and_a_renewed_certificate(backend, store, password, tmp_path):
+def test_the_password_is_required_and_a_renewed_certificate_is_picked_up(backend, store, password, tmp_path):
     def new_certificate():
         Authority.make(tmp_path).issue(tmp_path, "gateway", "urn:gateway", ["127.0.0.1"])
         return ssl.create_default_context(cafile=tmp_path / "ca.pem")

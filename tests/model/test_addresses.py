@@ -14,7 +14,7 @@ LONG_LABEL = "".join(chr(0x4E00 + number % 20_000) for number in range(AMP_VALUE
 
 
 @pytest.mark.parametrize("host", ["h", "a-b.example", "10.0.0.1", "::1", "fe80::1%eth0", "b\u00fccher.example"])
-def test_valid_addresses(host: str) -> None:
+def test_valid_addresses_round_trip(host: str) -> None:
     assert parse_address(show_address((host, 3777))) == (host, 3777)
 
 
@@ -40,13 +40,13 @@ def test_valid_addresses(host: str) -> None:
         "h" * 64 + ":1",
     ],
 )
-def test_invalid_addresses(text: str) -> None:
+def test_invalid_addresses_are_refused(text: str) -> None:
     with pytest.raises(InvalidArgument, match="is not an address; write HOST:PORT"):
         parse_address(text)
 
 
 @pytest.mark.parametrize("text", ["a:1,b:2", "a:1,b:2,", " a:1, b:2 , ", "a:1 ,\tb:2,\n"])
-def test_address_lists_as_users_write_them(text: str) -> None:
+def test_address_lists_may_have_spaces_and_a_trailing_comma(text: str) -> None:
     assert parse_addresses(text) == [("a", 1), ("b", 2)]
 
 

@@ -11,7 +11,9 @@ keys = st.lists(st.sampled_from([0, 97, 98, 254, 255]), max_size=4).map(bytes)
 
 
 @given(keys, st.none() | keys, st.none() | keys)
-def test_keys_in_a_range(key: bytes, start: bytes | None, end: bytes | None) -> None:
+def test_a_range_covers_exactly_the_keys_between_its_inclusive_bounds(
+    key: bytes, start: bytes | None, end: bytes | None
+) -> None:
     first, before = range_of(start, end, None)
     is_in = first <= key and (before is None or key < before)
     assert is_in == ((start or b"") <= key and (end is None or key <= end))
@@ -20,7 +22,7 @@ def test_keys_in_a_range(key: bytes, start: bytes | None, end: bytes | None) -> 
 
 
 @given(keys, keys)
-def test_keys_under_a_prefix(key: bytes, prefix: bytes) -> None:
+def test_a_prefix_covers_exactly_the_keys_that_start_with_it(key: bytes, prefix: bytes) -> None:
     first, before = range_of(None, None, prefix)
     assert (first <= key and (before is None or key < before)) == key.startswith(prefix)
     first, last = check_scan(None, None, prefix)

@@ -7,7 +7,7 @@ from madkv.model.ranges import KeyRange, Ownership
 TWO = Ownership(7, (KeyRange(b"b", b"d"), KeyRange(b"m", None)))
 
 
-def test_round_trip() -> None:
+def test_ownership_round_trips() -> None:
     assert Ownership.decode(TWO.encode()) == TWO
 
 

@@ -47,7 +47,7 @@ def test_a_name_without_a_row_counts_only_in_an_open_store():
         assert table.rights_of(program("other")) == Rights("other", (), (), table.rights_of(program("other")).refusal)
 
 
-def test_keys_count_in_a_closed_store_and_for_revoked_names():
+def test_certificate_keys_are_checked_in_a_closed_store_and_for_revoked_names():
     other = program("web", b"k2")
     assert "is not listed" in CLOSED.rights_of(other).refusal
     assert UPGRADED.rights_of(other).write == FOREIGN.rights_of(other).write == (b"web/",)
@@ -77,7 +77,7 @@ def test_two_names_get_no_more_than_either_row(names):
     assert "was revoked" in rights(Row(), Row(revocations=1)).refusal
 
 
-def test_operators_count_if_the_newest_ca_signed_them_or_their_key_is_listed():
+def test_operators_are_admitted_if_the_newest_ca_signed_them_or_their_key_is_listed():
     table, names = attrs.evolve(CLOSED, authority=b"new", machines={b"k1": "m.0"}), frozenset({"madkv://operator/o"})
     listed, unlisted = (Identity(names, key, frozenset({b"old"})) for key in (b"k1", b"k2"))
     assert CLOSED.admits(unlisted) and table.admits(listed) and not table.admits(unlisted)
@@ -117,7 +117,7 @@ def test_a_malformed_table_is_refused(data):
         Table.decode(data)
 
 
-def test_limits():
+def test_oversized_prefixes_prefix_lists_and_tables_are_refused():
     for prefixes in ([b"x" * 512], [b"%d" % each for each in range(PREFIXES_MAX + 1)]):
         with pytest.raises(InvalidArgument):
             checked_prefixes(prefixes)

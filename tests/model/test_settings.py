@@ -65,7 +65,7 @@ def test_invalid_settings_are_rejected(
     assert str(caught.value) == line
 
 
-def test_group_sizes() -> None:
+def test_a_group_size_must_be_odd_and_at_most_nine() -> None:
     for size in (1, 3, 5, 7, 9):
         check_group_size(size)
     for size in (-1, 0, 2, 4, 10, 11):

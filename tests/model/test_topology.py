@@ -58,7 +58,7 @@ def test_a_node_of_another_cluster_is_refused(shape: Topology, text: str) -> Non
         shape.node(text)
 
 
-def test_the_nodes_of_a_cluster() -> None:
+def test_a_topology_lists_its_nodes_groups_and_addresses() -> None:
     assert [str(node) for node in P2.nodes()] == ["m", "s0", "s1"]
     assert [str(node) for node in P3.nodes()] == ["m.0", "m.1", "m.2", "s0.0", "s0.1", "s0.2", "s1.0", "s1.1", "s1.2"]
     assert [str(node) for node in P3.nodes("s1")] == ["s1.0", "s1.1", "s1.2"]
@@ -147,11 +147,11 @@ def test_a_cluster_can_be_put_on_other_hosts() -> None:
         ),
     ],
 )
-def test_the_command_line_of_a_node(shape: Topology, node: str, command: str) -> None:
+def test_each_node_gets_the_command_line_for_its_role(shape: Topology, node: str, command: str) -> None:
     assert shape.command(parse_node(node), "D") == command.split()
 
 
-def test_a_cluster_with_http() -> None:
+def test_with_http_each_node_gets_its_own_additional_port() -> None:
     """Each node gets an additional port. Recipes also accept `http=` directly after the node."""
     shape = Topology.local(range(1, 28), 2, 3, 3, p2p=True)
     for at, node in enumerate(shape.nodes()):
@@ -195,7 +195,7 @@ def test_an_invalid_node_is_a_one_line_error() -> None:
 
 
 @pytest.mark.parametrize("words", [["p2::service", "--help"], ["p3::service", "s0.1", "--help"]])
-def test_help_for_a_node(words: list[str]) -> None:
+def test_a_service_recipe_prints_its_usage_for_help(words: list[str]) -> None:
     done = subprocess.run([JUST, *words], cwd=ROOT, capture_output=True, text=True, timeout=SECONDS_MAX)
     assert done.returncode == 0
     assert done.stderr.startswith(f"usage: ./justw {words[0]} [")
