@@ -117,7 +117,9 @@ class Authoriser(CommandAuthoriser):
         permissions.check_watch(request, self.rights())
 
     def may_wait(self, request: WatchRange) -> bool:
-        """Return whether a watch may wait for a change. One that the leader is going to deny may not."""
+        """Return whether a watch may wait for a change. If the leader is going to deny the watch, it does so without
+        waiting.
+        """
         try:
             self.check_watch(request)
         except Denied:
@@ -167,8 +169,8 @@ class Authoriser(CommandAuthoriser):
     def settling_owner(self, steps: list[Step], claimed: bytes) -> bytes:
         """Return `Settle.owner` for a request's steps, or raise Denied. Needs the latest table.
 
-        A participant's leader may act for a limited program, which it names in `claimed`. A limited program can only
-        act for itself.
+        A program with limited rights acts only for itself, so it is the owner. A client with unlimited rights may act
+        on behalf of the program that it names in `claimed`, as a participant's leader does during recovery.
         """
         if not steps:
             return b""

@@ -117,12 +117,14 @@ class Backups:
         waits: bool,
         with_ttls: bool,
     ) -> bytes:
-        """Start a backup of `keys`. Return the response fields: group, log index, term, owned ranges, log position, the
-        first page, the highest fencing token, if any, and `with_ttls` the format level.
+        """Start a backup of `keys`, and return the response fields.
 
-        With `waits`, the backup replaces this client's parked ones, and no page is returned yet. Raises the same errors
-        as a read, and Busy if there are too many backups or no reader slot is free. `check` raises Denied, also before
-        each later page.
+        These are the group, log index, term, owned ranges, log position and first page. They include the highest
+        fencing token if there is one, and the format level if `with_ttls` is set.
+
+        With `waits`, the backup is parked: it replaces this client's other parked ones, and no page is returned yet.
+        `check` runs now and before each later page is sent, and may raise Denied. Raises the same errors as a read, and
+        Busy if there are too many backups or no reader slot is free.
         """
         check()  # A server makes few backups at a time, so a client without the right must not occupy a place.
         if waits:

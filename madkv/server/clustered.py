@@ -133,7 +133,8 @@ class ClusteredServer(Node[ServingServer]):
     def _has_vote(self) -> bool:
         """Return whether this disk is a voter of its group in a stable configuration.
 
-        The managers may then remove another voter, which a joint configuration could still need.
+        Once the managers hear that it is, they may remove another voter. A joint configuration could still need that
+        voter for its quorum, so this returns False during a membership change.
         """
         core = None if self.serving is None else self.serving.host.replica.core
         if core is None or not core.has_stable_configuration:

@@ -1,7 +1,8 @@
 """The leader's side of TTL expiry: proposes the entries that advance the expiry watermark and delete hidden keys.
 
-Hiding keys is urgent and takes bounded time. Deleting them costs much more, so a busy leader spreads it out,
-unless hidden keys obstruct a request.
+A key expires in two steps (`madkv.state.expiry`): it is hidden when the watermark reaches its deadline, and deleted
+later. Hiding is urgent and takes bounded time. Deleting costs much more, so a busy leader spreads it out, unless hidden
+keys obstruct a request.
 
 A turn defers the watermark like any write to the keys that it would hide. Otherwise a transaction, scan or backup could
 never finish in a range whose keys keep expiring. Deleting a hidden key conflicts with nothing.
@@ -27,23 +28,30 @@ from madkv.wire.turns import Footprint, condensed, key_range
 INTERVAL_SECONDS = 0.025
 """The minimum time between two rounds of expiry entries."""
 POLL_SECONDS = 0.25
-"""The longest wait for a deadline. A new leader's group time jumps forward once it has applied its log."""
+"""The longest sleep between two checks of the next deadline. One long sleep could miss the deadline, because a new
+leader's group time jumps forward once it has applied its log.
+"""
 DELETES_MIN, DELETES_MAX = 10, 1000
-"""The number of hidden keys that a round deletes while clients are active, and at full speed. The former is on top of
-the number of keys that got a TTL meanwhile, so that deletion keeps up with them.
+"""The number of hidden keys that a round deletes: DELETES_MIN while clients are active, and DELETES_MAX at full speed.
+On top of DELETES_MIN, it deletes one for each key that got a TTL since the last round, so that deletion keeps up with
+the writes.
 """
 ROUND_ENTRIES_MAX = 100
 """The maximum number of entries in a round. It needs several only after more than DELETES_MAX keys got a TTL."""
 QUIET_SECONDS = 0.2
-"""How long clients must have been inactive before deletion runs at full speed. That delays their requests, so one
-interval without any does not show that the leader is idle.
+"""How long clients must have been inactive before deletion runs at full speed. A round at full speed delays client
+requests, so a single interval without a request does not show that the leader is idle.
 """
 HURRY_SECONDS = 2.0
-"""How long deletion runs at full speed after hidden keys have obstructed a request. Its client retries sooner."""
+"""How long deletion runs at full speed after hidden keys have obstructed a request. The client retries within this
+time, which extends it if the request is still obstructed.
+"""
 UNWATCHED_EVENTS_MAX = 100
 """`Expire.events_max` while nobody uses the watch history. Listing every expired key would slow down other requests."""
 EXAMINED_MAX = 1000
-"""The maximum number of keys examined, by deadline and then by key, to find a turn that defers the watermark."""
+"""The maximum number of keys examined to find out whether a turn must defer the watermark. The search first lists the
+keys that are due. If there are more than this, it walks the ranges of the turns instead, with the same limit.
+"""
 
 
 class Expirer:
@@ -165,7 +173,11 @@ class Expirer:
 
     @property
     def _only_hides(self) -> bool:
-        """Whether hidden keys stay for now. While pages are pinned, deleting them takes space and frees none."""
+        """Whether rounds only advance the watermark, and delete nothing.
+
+        That is so while disk space is tight and a backup or snapshot pins LMDB's pages: a delete would then take space
+        and free none.
+        """
         return self._replica.space.is_pacing and self._clock.seconds() >= self._hurries_until
 
     def _deletions(self) -> int:

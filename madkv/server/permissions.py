@@ -20,9 +20,10 @@ from madkv.wire.validation import read_write_set
 from madkv.wire.writes import Writes
 
 NO_SESSION = 2**62
-"""The session that a refused certificate gets, without an entry in the log. Every write in it is denied.
+"""The session number that OpenSession returns, without a log entry, to a client whose certificate is refused.
 
-If OpenSession itself were denied, clients would report that error for writes whose earlier session has executed them.
+Every write in this session is denied. OpenSession itself must not be denied: the client would report that error for its
+outstanding writes, although its previous session may have executed them.
 """
 SHOWN_BYTES = 100
 
@@ -73,9 +74,11 @@ def check_range(start: bytes, before: bytes | None, rights: Rights) -> None:
 
 
 def check_watch(request: WatchRange, rights: Rights) -> None:
-    """Raise Denied unless a program may read a watch's range or, if it does not wait, its first and its last key.
+    """Raise Denied unless a program may read the whole range of a watch.
 
-    `get_many` validates its keys with one watch across them. The changes of keys in between are filtered.
+    There is one exception. `get_many` validates its keys with a single watch that spans them and does not wait. For
+    such a watch, it is enough that the program may read the first and the last key. The response omits the changes of
+    any keys in between that it may not read.
     """
     start, before = request.start, request.before
     spans_keys = before is not None and before.endswith(b"\0") and before[:-1].startswith(rights.read)
@@ -91,7 +94,9 @@ def readable_parts(ranges: Footprint, rights: Rights) -> Footprint:
             part = max(start, each.start), before if each.end is None else min(before, each.end)
             if part[0] < part[1]:
                 parts[part] = is_written or parts.get(part, False)
-    if len(ranges) > 1 and len(parts) > max(len(ranges), len(rights.readable)):  # overlapping ranges have multiplied
+    # Overlapping ranges can each yield a part for every readable prefix. If that has multiplied them, use the one range
+    # that spans them all.
+    if len(ranges) > 1 and len(parts) > max(len(ranges), len(rights.readable)):
         span = min(ranges)[0], max(before for _, before in ranges)
         return readable_parts({span: any(ranges.values())}, rights)
     return parts
@@ -110,9 +115,10 @@ def _write_range(rights: Rights, fsm: StateMachine, start: bytes, value: bytes) 
 
 
 def _is_foreign(rights: Rights, fsm: StateMachine, number: int) -> bool:
-    """Return whether a lease is not the program's, or may still be granted to another.
+    """Return whether a lease belongs to someone else, or is not granted yet and so could still go to someone else.
 
-    A lease that has ended is nobody's. Its writes go through the log, where a retry finds its recorded outcome.
+    A lease that no longer exists is not foreign, however. A write for it goes through the log, so that a retry finds
+    its recorded outcome.
     """
     leases = fsm.leases
     owner = leases.owner_of(number)
@@ -169,7 +175,9 @@ _RULES_BY_SCOPE: dict[int, Rule] = {
     kinds.GROUP: _write_all,
 }
 RULES: dict[int, Rule] = {kinds.GRANT: _write_key, kinds.RENEW: _renew}
-"""What each kind of write needs of a limited program. It follows from the kind's scope, except for LEASE."""
+"""The access check for each kind of write by a limited program. The kinds with the scope LEASE are listed here. The
+loop below adds the others, according to their scope.
+"""
 for _number, _kind in kinds.CLIENT_KINDS.items():
     if _kind.scope == kinds.TRANSACTION:
         RULES[_number] = partial(_transaction, _number)
@@ -185,7 +193,9 @@ def refusals(writes: Writes, rights: Rights, fsm: StateMachine) -> list[Refusal]
         is_known = session in (0, NO_SESSION)
     else:
         is_known = not session or fsm.owner_of_session(session) == owner_of(rights)
-    if not is_known:  # Not Denied: it may be the retry of a write that was executed under earlier rights.
+    # The error is not Denied, which would mean "not executed". This may be the retry of a write that was executed
+    # before a change of rights closed the session.
+    if not is_known:
         error = UnknownSession(f"session {session} is not open here: it has expired or was closed")
         return [error] * len(writes.writes)
     prefixes = rights.write

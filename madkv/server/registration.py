@@ -143,8 +143,9 @@ class Registration:
 
         `accepted` receives each assignment, and returns whether to register again soon, as during a membership change.
 
-        If this server is rejected, `rejected` receives the error and a flag. The flag is true if no manager of this
-        cluster has refused the server, because none of the addresses leads to one.
+        `accepted` receives each assignment, and returns whether to register again soon, as during a membership change.
+        If this server is rejected, `rejected` receives the error and a flag. The flag is false if a manager of this
+        cluster has refused the server, and true if none of the addresses leads to such a manager.
         """
         self._reactor = reactor
         self._router = Router(None, managers)
@@ -254,8 +255,8 @@ class Registration:
         else:
             self._log_failure(f"waiting for the manager at {show_address(self._address)}: {problem}")
         if is_taken:
-            # Keep trying instead of exiting. This server may have no store yet, but its machine would exit too, and
-            # the manager there may be a voter that its group needs.
+            # Keep trying instead of reporting the rejection. If this server exited, its whole machine would exit with
+            # it, including a manager that may be a voter that its group needs.
             return AGAIN_SECONDS
         if is_unverified or not is_refused:
             try:

@@ -37,7 +37,9 @@ Name = TypeVar("Name")
 MARK_BYTES = 8
 INDEX_BYTES = 8
 IN_USE_SECONDS = 30.0
-"""How long the history counts as in use after a response with a position. A watch is answered more often."""
+"""How long the watch history counts as in use after a response that carried a position. A waiting watch is answered at
+shorter intervals, so it keeps the history in use.
+"""
 JITTER_STEPS = 16
 """The number of distinct timeouts over which simultaneous watches are spread. They range from 3/4 of the requested time
 to all of it.
@@ -74,7 +76,8 @@ class Waits:
     """An interval index of the waiting watches, for fast lookup by changed key.
 
     Ranges are kept in sorted blocks, each of which records its highest range end. A lookup therefore visits only the
-    blocks that contain a watch on the key, which is then removed, and the last block that starts before the key.
+    blocks that contain a watch on the key, and the last block that starts before the key. The watches that it finds are
+    then woken and removed, so no later lookup pays for them again.
     """
 
     def __init__(self) -> None:
@@ -131,7 +134,10 @@ class Waits:
 
 
 def _validated(request: WatchRange, authoriser: ReadFilter) -> Iterable[Range]:
-    """Return the readable keys whose locks delay the response to a watch that does not wait for a change."""
+    """Return the keys and ranges that must be unlocked before a watch without `seconds` is answered.
+
+    A client uses such a watch to validate its earlier reads. Keys that it may not read are left out.
+    """
     if request.keys is not None:
         return [key_range(key) for key in authoriser.readable_keys(request.keys)]
     return authoriser.readable_parts({(request.start, request.before or NO_END): False})

@@ -113,7 +113,11 @@ class WriteHandlers:
     # --- Sessions -----------------------------------------------------------------------------------------------------
 
     def _start_with_latest_table(self, handler: Handler, times: Histogram, tag: bytes, box: Box) -> None:
-        """Start a handler once the latest rights table is known. It must ask the authoriser before it first waits."""
+        """Start a handler once the latest rights table is known.
+
+        The handler must consult the authoriser before its first `await`, because the table may be out of date after
+        that.
+        """
         self._authoriser.latest_rights()
         self._connection.start(handler, times, tag, box)
 

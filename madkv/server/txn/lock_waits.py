@@ -7,12 +7,16 @@ A waiting request *claims* its keys, and the leader refuses new PREPAREs that co
 of overlapping transactions could keep a key locked forever. PREPARE and COMMIT never wait, because they treat locks and
 claims as conflicts. Transactions therefore cannot deadlock.
 
-A read claims its keys only once it has waited for one transaction; an expired key whose deletion waits is claimed too.
-A transaction is *stalled* 3 s after the leader first saw it, which is whenever a request meets a new one, and otherwise
-within 1 s of the PREPARE or the election. Claims then lapse, and turns ignore its locks.
+A write claims its keys at once, but a read only when a second transaction blocks it. A locked key whose lease has
+expired counts as claimed too, so that it can be deleted once it is unlocked.
 
-`get_many` waits only for locks on its own keys, unless it has more than 65,535 or 1 MiB of them. If it needs a turn for
-more than 16 keys in a group, a lock between them delays it by up to 0.5 s.
+If a transaction's coordinator is down, its locks can linger. A transaction is therefore *stalled* 3 s after the
+leader first saw it: the claims of its waiters then lapse, and turns ignore its locks. The leader looks for new
+transactions when a request starts to wait for one, and otherwise within 1 s of the PREPARE or the election.
+
+`get_many` normally waits only for locks on its own keys. With more than 65,535 keys or 1 MiB of them, it waits for the
+whole range that they span. Likewise, if it needs a turn for more than 16 keys in a group, the turn covers the range
+that they span, and a lock on another key in that range delays it by up to 0.5 s.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -172,8 +176,9 @@ class LockWaits:
     def observe(self, leads: bool = True) -> None:
         """Start the stall timeouts of all new prepared transactions, and drop those of resolved ones.
 
-        They start together, or a turn would sit them out one by one. Lock waits and recovery's poll call this, so an
-        uncontended PREPARE pays nothing. A follower keeps no timeouts: as leader, it would need time for recovery.
+        The timeouts start together, because a turn would otherwise wait for each one in sequence. Only lock waits and
+        recovery's poll call this, so it costs an uncontended PREPARE nothing. A follower keeps no timeouts: if it
+        becomes the leader, its recovery must get the full time before a transaction counts as stalled.
         """
         now, seen = self._clock.seconds(), self._first_seen
         self._first_seen = {each: seen.get(each, now) for each in self.prepared.transactions} if leads else {}
@@ -205,7 +210,8 @@ class LockWaits:
         if not self.prepared.transactions:
             return None
         sees_commits = all(map(is_key, turn))  # unlike a scan, a Get sees the writes of a committed transaction
-        # A range may only span the keys that a reader needs. The reads themselves wait for the locks that matter.
+        # The range of a read-only turn may merely span the keys that its client needs, so a lock inside it may be
+        # irrelevant. Such a turn waits only briefly. Its reads then wait for the locks that matter.
         seconds = STALLED_SECONDS if sees_commits or any(turn.values()) else POLL_SECONDS
         for transaction, claim, arrived in self._claims():
             if arrived <= began and not self._is_stalled(transaction, seconds) and [*conflicts(turn, claim)]:

@@ -152,7 +152,11 @@ class Recovery:
             self._start_task(("resolve", partition), self._in_batches(self._resolve_participant, partition, commit_ids))
 
     def _limited_owner(self, transaction: TransactionId) -> bytes:
-        """Return the owner of a prepared transaction if it is a limited program, which may have named any session."""
+        """Return the owner of a prepared transaction if that is a program with limited rights; otherwise empty.
+
+        A transaction's id names the session of its COMMIT, which a status query fences. A limited program could name
+        another's session there, so the query must run on its behalf (`Settle.owner`).
+        """
         owner, fsm = self._prepared.owners.get(transaction, b""), self._replica.state_machine
         assert isinstance(fsm, StateMachine)
         return owner if is_limited(fsm.rights, owner) else b""
@@ -188,7 +192,8 @@ class Recovery:
             for has_committed, each in zip(answers, transactions, strict=True)
         ]
         for batch in self._prepared.divided(resolutions):
-            # By now, another owner's transaction may have the same id.
+            # Pass the owner again: while the query was in flight, another owner may have prepared a transaction with
+            # the same id.
             await result_of(self._replica.propose, Settle(batch, owner))
 
     async def _resolve_participant(self, partition: int, commit_ids: list[CommitId]) -> None:

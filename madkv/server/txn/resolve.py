@@ -63,7 +63,9 @@ class Resolver:
             self._timer.cancel()
         self._timer = None
         waiting, self.waiting = self.waiting, {}
-        for owner in dict.fromkeys(waiting.values()):  # By now, another owner's transaction may have the same id.
+        # Each entry names the owner: since the steps were queued, another owner may have prepared a transaction with
+        # the same id.
+        for owner in dict.fromkeys(waiting.values()):
             for steps in self.prepared.divided([(RESOLVE_COMMIT, each) for each in waiting if waiting[each] == owner]):
                 self._propose(Settle(steps, owner), _ignore)
 

@@ -13,11 +13,15 @@ A cross-partition transaction takes a turn in each group, in partition order, an
 other groups. The client releases them all after the COMMIT. Meanwhile, conflicting PREPAREs and COMMITs of other
 transactions fail: if they waited, they would keep their keys in other groups locked.
 
-Across partitions, or after a smaller turn has failed, a client's turn covers all that it accesses, if necessary as one
-range per group; from the third conflict, whole partitions if the key was new in that attempt. If taking its turns took
-a while, it renews all at once, so that they start together. If a group is unreachable, it releases them.
+The client chooses what a turn covers. It starts with the key of the conflict. If the transaction spans partitions, or
+fails again despite a turn, it asks for all that the transaction accesses, if necessary as one range per group. From the
+third conflict on, it asks for whole partitions if the conflict was on a key outside its earlier turns.
 
-Leases expire during a turn, but in steps of 0.5 s, so that an attempt fits between two.
+If the client waited long between its first and its last turn, it renews them all at once, so that their time limits
+start together. If one of the groups is unreachable, it releases its turns in the others.
+
+A turn cannot defer the expiry of a lease, which deletes its keys. But leases expire only in steps of 0.5 s, so an
+attempt can finish between two steps.
 """
 
 from collections.abc import Callable, Collection, Hashable
@@ -258,7 +262,11 @@ class TurnQueue:
             self._notify(turn, True)
 
     def _after_lock_wait(self, turn: Turn) -> None:
-        """Continue draining. A reader's turn may now be granted despite the lock, and must not defer writes twice."""
+        """Continue draining after a lock wait.
+
+        A read-only turn may be granted although the lock is still held. If it has already deferred writes for
+        TURN_SECONDS_MAX, propose them first, or they would wait as long again after the grant.
+        """
         assert turn.began is not None
         is_reader = not (turn.is_over or any(turn.ranges.values()))
         if is_reader and self._clock.seconds() - turn.began >= TURN_SECONDS_MAX:
