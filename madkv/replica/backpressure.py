@@ -4,9 +4,10 @@ Even a delete or a refusal takes a log entry, and a session record that stays un
 the spare space does not cover these, the leader appends only a prefix of each message, and responds to the rest with
 Busy. Lease renewals always pass.
 
-Every write executes eventually. Pipelined writes share only half of the budget for records, and the other half is left
-for each session's oldest write. A waiting client's floor is logged, which drops the records that it has acknowledged
-and keeps its session open. The leader closes the sessions of silent clients.
+No write starves, because pipelined writes may use only half of the budget for records. The other half is left for each
+session's oldest write. If none of a message's writes fits, the leader still logs the message's floor, which drops the
+records that the client has acknowledged and keeps its session open. The leader closes the sessions of clients that have
+gone silent.
 
 Below format level 5 there is no way to log only a floor, so messages pass unchanged.
 """
@@ -27,13 +28,17 @@ from madkv.wire.features import DISK_SPACE_LEVEL
 from madkv.wire.writes import REFUSE, RENEW, Write, Writes
 
 PIPELINED_BYTES_MAX, SESSION_SHARE = BOOKKEEPING_BYTES_MAX // 2, 8
-"""The budget for the records of pipelined writes. One session may hold this share of what the others leave."""
+"""The budget for the records of pipelined writes. One session may hold 1 / SESSION_SHARE of the part that the other
+sessions leave free.
+"""
 BATCH_BYTES_MAX = 256 * KIB
 """A batch takes no more writes once it has this size, or a share of the spare space if that is more."""
 SESSIONS_MAX = 8192
-"""On a full disk, no more sessions are opened."""
+"""On a full disk, no session is opened while there are this many."""
 IDLE_MS, IDLE_BYTES_MAX = 5000, PIPELINED_BYTES_MAX // 2
-"""Sessions that were idle for this long are closed, until the others total this size. Clients retry more often."""
+"""On a full disk, sessions that have been idle for IDLE_MS are closed, until the remaining ones total at most
+IDLE_BYTES_MAX. A waiting client retries at shorter intervals, so its session stays open.
+"""
 EVICTIONS_MAX, EVICT_EVERY_MS = 256, 250
 
 
@@ -59,7 +64,9 @@ class Backpressure:
         return sessions is not None and len(sessions) + len(self._proposals.entries) >= SESSIONS_MAX and self._is_full()
 
     def sessions_to_close(self, now_ms: int) -> list[int]:
-        """Return the idle sessions that the leader must close. An unapplied entry may end a session's idleness."""
+        """Return the idle sessions that the leader must close. A session with a write in an unapplied entry is not
+        idle.
+        """
         sessions = self._fsm.sessions
         is_due = abs(now_ms - self._evicted_ms) >= EVICT_EVERY_MS  # Group time may step back between terms.
         if sessions is None or not is_due or self._space.is_blocked or not self._is_full():
@@ -105,8 +112,8 @@ class Backpressure:
 def _fitting(message: Writes, session: Session | None, total_bytes: int, covered_bytes: int) -> list[Write]:
     """Return the writes of a message that may execute, given the size of all sessions' records.
 
-    The spare space covers `covered_bytes` of new records. These need no budget: until the disks are full, silent
-    sessions stay open and may hold all of it.
+    The first `covered_bytes` of new records fit into the spare space, and pass whatever the budget says. This is needed
+    because silent sessions are closed only once the disks are full, and may hold the whole budget until then.
     """
     records = {} if session is None else session.records
     held = sum([record.size_bytes for sequence, record in records.items() if sequence >= message.floor])
@@ -116,7 +123,9 @@ def _fitting(message: Writes, session: Session | None, total_bytes: int, covered
         kind, sequence, key, _ = write
         if kind != RENEW and sequence not in records:
             cost = RECORD_OVERHEAD_BYTES + len(key)
-            if sequence == message.floor:  # Its later records can be dropped only after this write.
+            # This is the session's oldest write. The floor cannot rise until it has executed, so the session's later
+            # records cannot be dropped before that either.
+            if sequence == message.floor:
                 is_in_budget = others + held + cost <= BOOKKEEPING_BYTES_MAX or cost <= held
             else:
                 is_in_budget = held + cost <= (PIPELINED_BYTES_MAX - others) // SESSION_SHARE

@@ -38,7 +38,9 @@ LOG_EVERY_SECONDS = 600.0
 TIGHT_LOG_SHARE = 4
 """When space is tight, the log keeps a quarter of the reserve's size for lagging peers."""
 READS_PER_WRITE_MAX, READS_BURST = 2, 16
-"""The load is mostly reads once these exceed this ratio by this many."""
+"""The load counts as mostly reads once there were READS_BURST more reads than READS_PER_WRITE_MAX for each write. See
+`DiskWork.excess_reads`.
+"""
 
 
 @attrs.define(eq=False, slots=False, kw_only=True)
@@ -273,8 +275,9 @@ class DiskWork:
     # --- Snapshots ----------------------------------------------------------------------------------------------------
 
     def _chunk_staged(self, chunk: SnapshotChunk, staged_bytes: int) -> None:
-        # A gap means that a restart lost acknowledged chunks, of which a late duplicate may have restored some. Only
-        # offset 0 makes the leader start over, since any other could be a stale reply.
+        # If fewer bytes are staged than the chunk's offset, a restart has lost chunks that were already acknowledged.
+        # The count may still be above 0, if a late duplicate of the first chunk has arrived since. Report 0 anyway: the
+        # leader starts over only on offset 0, since any other could be a stale reply.
         self._core.snapshot_staged(chunk, staged_bytes if staged_bytes >= chunk.offset else 0)
         if chunk.done and staged_bytes == chunk.offset + len(chunk.data):
             self._staged = head_of(chunk)

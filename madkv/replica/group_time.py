@@ -7,8 +7,8 @@ from madkv.replica.interfaces import FSM
 CLOCK_TICKS_MAX = 2
 """While there are leases or keys with a TTL, the leader reads its clock at least once per this many ticks."""
 STOPPED_SECONDS = 0.3
-"""A gap longer than this between two clock readings means that the process was paused. The excess does not count
-towards their TTLs.
+"""A gap longer than this between two clock readings means that the process was paused. While there are leases or keys
+with a TTL, the excess does not count as group time.
 """
 
 
@@ -36,5 +36,7 @@ class GroupTime:
         now_ms = self._base_ms + int((now - self._since) * 1000)
         if now_ms >= self._fsm.time_ms:
             return now_ms
-        self.count_from_applied()  # A new leader has applied an entry that was stamped before it last resumed.
+        # This leader is new, and has since applied an earlier leader's entry with a later timestamp than the one that
+        # it resumed from.
+        self.count_from_applied()
         return self._base_ms

@@ -31,7 +31,9 @@ NO_PROGRESS_TICKS_MAX = 10_000
 receiver's disk is then presumed hung, and the read transaction held open here is growing stale.
 """
 UNANSWERED_ENTRIES_MAX = 1000
-"""So many commits pin about 20 MiB."""
+"""Below format level 5, a stream is given up if its peer has stopped replying and the leader has appended this many
+entries since. While the stream pins the store's pages, that many commits grow the file by about 20 MiB.
+"""
 DECLINED_TICKS = 100
 """How long to wait before offering another snapshot to a peer that had no room for one, or for which no reader slot
 was free.

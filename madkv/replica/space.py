@@ -6,21 +6,24 @@ log, so that the session records it: a delayed copy of the write then fails too,
 still gets its result. Below format level 5 there are neither reports nor such records, and a leader that is out of
 space responds with Busy and transfers its leadership, in case the others have room.
 
-The writes that go on must not use up the reserve. They delete rows or rewrite a fixed set (leases, the token, the
-rights table), except for bookkeeping, whose usual limits exceed the reserve: the leader refuses cross-partition
-transactions while too many are unresolved, and `madkv.replica.backpressure` bounds the sessions and the log.
+Some writes are still admitted on a full disk, and these must not use up the reserve. Most of them delete rows, or
+rewrite a fixed set of rows (leases, the token, the rights table). The exception is *bookkeeping*: session records,
+unresolved cross-partition transactions and the log, whose usual limits exceed the reserve. So the leader refuses
+cross-partition transactions while too many are unresolved, and `madkv.replica.backpressure` bounds the sessions and the
+log.
 
-Even a flush of deletes copies a page for each scattered key, and a flush cannot be divided. When space is tight, a
-replica therefore applies nothing more until it has begun to flush its last few hundred rows. Entries are kept small,
-for that reason and because a long one needs adjacent pages. A transaction that exceeds a small entry needs spare space,
-even if it only deletes.
+LMDB is copy-on-write, so even a flush of deletes needs a new page for each scattered key, and a flush cannot be split
+over several commits. When space is tight, a replica therefore stops applying entries once a few hundred rows have
+changed, until their flush has begun. Entries are kept small for the same reason, and because a long one needs adjacent
+pages. A transaction that exceeds a small entry needs spare space, even if it only deletes.
 
 A backup or an outgoing snapshot *pins* the store's pages: while its read transaction is open, LMDB reuses none that are
 freed, so every commit takes space. When space is tight, the leader commits less often, to let such a reader finish. If
 the file still reaches the end of its reserve, the reader is aborted.
 
-The others outvote a single replica that is out of space. It uses up its reserve, and then waits with the commit that
-does not fit (`DiskWork`). To Raft that is a stalled disk, so it gives up its leadership.
+If only a minority of the replicas is out of space, the leader keeps admitting writes. Such a replica uses up its
+reserve, and then retries the commit that does not fit until it does (`DiskWork`). To Raft that is a stalled disk, so
+the replica gives up the leadership if it has it.
 
 An idle store with room has no timer: writes, heartbeats and status requests refresh a stale measurement.
 """
@@ -57,7 +60,9 @@ STALE_SECONDS = 0.75
 arrives, so it measures again within about a second.
 """
 CHECK_SECONDS, TIGHT_CHECK_SECONDS = 1.0, 0.25
-"""The delay of a check that has disk work to start, and the poll interval while space is tight."""
+"""The delay of a scheduled `check`. While space is ample, one is scheduled only if there is disk work to start, such as
+a preallocation. While space is tight, checks repeat at the shorter interval.
+"""
 CHECK_BYTES, WRITE_CHECK_BYTES = 1 * MIB, 4 * KIB
 """Space is also measured whenever CHECK_BYTES were applied. Besides its data, each write and each changed pair counts
 as WRITE_CHECK_BYTES, the size of a page.
@@ -81,15 +86,21 @@ PAGE_ENTRY_BYTES = 4000
 LONG_COST = WRITE_FACTOR * PAGE_ENTRY_BYTES
 """A write that costs more needs adjacent pages."""
 KEY_COPIES, TTL_TABLES = 8, 3
-"""Changing a key copies its leaf, and branch pages of about this many keys. With a TTL, it does so in three tables."""
+"""To change a key, LMDB copies its leaf page, and branch pages that hold about KEY_COPIES keys. If the key has a TTL,
+that happens in TTL_TABLES places: the pairs and the two expiry indexes.
+"""
 TIGHT_FLUSH_ROWS = 256
 """When space is tight, this many changed rows must be flushed before another entry is applied."""
 FREED_BYTES_MAX, FREED_SHARE = 2 * MIB, 8
 """Deletes that free this much are flushed at the next check, or at once if that is also an eighth of the data."""
 BOOKKEEPING_BYTES_MAX = RESERVE_BYTES_MIN // 4
-"""The budget on a full disk for session records, and that for unresolved cross-partition transactions."""
+"""The space that session records may take on a full disk. Unresolved cross-partition transactions may take as much
+again.
+"""
 REFUSING_SECONDS = 30.0
-"""How long a refusal shows in the status, unless space is freed. Each flush makes room for a few more writes."""
+"""How long the status reports a refusal, unless space is freed meanwhile. Even on a full disk, each flush makes room
+for a few more writes, so the status would otherwise keep changing.
+"""
 LOG_EVERY_SECONDS = 60.0
 YIELD_EVERY_SECONDS = 60.0
 """Limits leadership transfers below format level 5, where the successor may be full too."""
@@ -153,7 +164,8 @@ class Space:
         self._needed_bytes = 1  # the cost of the last write that was refused, until another one fits
         self._refusal = 0.0, 0  # until when the last refusal counts, and the spare bytes at which it no longer does
         self._yields_at = self._next_batch_at = 0.0
-        self._pins: dict[Callable[[], None], int] = {}  # each reader's abort function, and the growth it must leave
+        # Each reader's abort function, and the room after the file's last page below which that reader is aborted.
+        self._pins: dict[Callable[[], None], int] = {}
         self._logged: dict[str, float] = {}  # when each warning was last logged
 
     def check(self) -> None:
@@ -258,7 +270,7 @@ class Space:
         return partial(self._pins.pop, abort, None)
 
     def _abort_readers(self, growth: int) -> None:
-        """Abort the readers that must leave more room than `growth` after the last page."""
+        """Abort each reader whose threshold in `_pins` exceeds `growth`, the room that is left after the last page."""
         for abort in [abort for abort, growth_min in self._pins.items() if growth < growth_min]:
             self._warn("aborting a backup or snapshot: the writes since it began are using up the reserve")
             abort()
