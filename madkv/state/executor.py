@@ -324,7 +324,9 @@ class Executor:
     def _first_overdue(self, checks: ReadSet) -> bytes | None:
         """Return the first overdue key in a validated read set.
 
-        Such a key vanishes when the earlier transaction that pins it is resolved, so no later one can lock it.
+        An overdue key has expired, but stays visible because a prepared transaction pins it (`madkv.state.expiry`). It
+        vanishes when that transaction is resolved, even if a later one has locked it too. So a later one that has read
+        it must not be prepared.
         """
         lowest_ms = min(map(self.prepared.watermark_of, self.prepared.transactions), default=self.expiry.watermark_ms)
         return next((key for key in self._due_after(lowest_ms, checks, []) if not self.expiry.is_hidden(key)), None)
@@ -380,7 +382,7 @@ class Executor:
             self.expire_leases(entry)
 
     def _is_locked(self, key: bytes) -> bool:
-        """Return whether a prepared transaction locks a key, which prevents its deletion."""
+        """Return whether a prepared transaction locks a key, so that it may be neither written nor deleted."""
         return bool(self.prepared.transactions) and self.prepared.holder_of(key) is not None
 
     # --- TTLs ---------------------------------------------------------------------------------------------------------

@@ -3,10 +3,12 @@
 Leases run on group time, which only log entries advance. A lease expires with the first entry whose time is at least
 `expiry_ms`. The state machine then deletes its keys, a bounded number per entry.
 
-At format level 4, a key with a TTL is attached to an ownerless lease, marked by a `ttl_ms` of 0. All keys that expire
-in the same EXPIRY_STEP_MS share one such lease. They stay there when the level is raised, until they expire or get a
-new TTL (`madkv.state.expiry`). From level 5, other leases expire in the same steps. Turns cannot defer the expiry of a
-lease, so transactions and snapshots need the interval between two steps.
+At format level 4, a key with a TTL is attached to an *ownerless* lease: one that no client holds, marked by a `ttl_ms`
+of 0. All keys that expire in the same step of EXPIRY_STEP_MS share one such lease. When the level is raised, they stay
+attached until they expire or get a new TTL (`madkv.state.expiry`).
+
+From level 5, the leases of clients expire in the same steps. Turns cannot defer the expiry of a lease, so a transaction
+or scan over leased keys needs the quiet interval between two steps to finish.
 
 Rows. Counter: `n` -> token. Lease: `g`, number -> TTL, expiry, owner. Attached key: `b`, token, position -> lease, key.
 Token and position identify the change that attached the key, because the key itself may be too long for a row key.
@@ -31,7 +33,9 @@ _ATTACHED = struct.Struct(">Q")  # lease number, followed by the key
 EXPIRY_STEP_MS = 500
 """The granularity of TTL expiry. It affects the replicated state, so it must never change."""
 EXACT_LEASES_MAX = 2
-"""So few leases cannot expire more often than the steps, and are not delayed. This must never change either."""
+"""With at most this many leases, expiry is not rounded up to a step, since so few cannot expire more often than the
+steps anyway. This must never change either.
+"""
 
 Attachment = tuple[int, int]
 """The token of the transaction that attached a key, and the position of the change within it."""
@@ -81,7 +85,7 @@ class Leases:
         return bool(self._leases)
 
     def __len__(self) -> int:
-        """Return the number of leases that have an owner."""
+        """Return the number of leases that were granted to clients, that is, without the ownerless ones."""
         return len(self._leases) - len(self._ownerless)
 
     @property
@@ -217,7 +221,7 @@ class Leases:
         return number is not None and not self._leases[number].ttl_ms
 
     def deadline_of(self, key: bytes) -> int:
-        """Return the expiry of a key's ownerless lease, LEASED if its lease has an owner, or else NO_TTL."""
+        """Return the expiry of a key's ownerless lease, LEASED if a client holds its lease, or else NO_TTL."""
         number = self.attached.get(key)
         return NO_TTL if number is None else self._leases[number].deadline
 

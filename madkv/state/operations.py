@@ -261,7 +261,8 @@ SINCE: dict[type[Operation], int] = {
 
 Outcome = bool | int | bytes | MadKVError | None
 """The outcome of one write or operation. For Put and Delete, it is whether the key existed; for Swap, the old value or
-None; for OpenSession, the session's index; for Settle, one byte per step; and otherwise None. A rejection is *returned*
+None; for the other kinds of write, a bool or encoded bytes (`madkv.state.executor`). For OpenSession, it is the
+session's index; for Settle, one byte per step; and for a partition's other operations, None. A rejection is *returned*
 as an error rather than raised, because every replica must arrive at the same one.
 """
 Result = Outcome | list[Outcome]

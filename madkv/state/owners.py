@@ -36,8 +36,9 @@ def is_limited(table: Table, owner: bytes) -> bool:
 def loses_sessions(before: Table, after: Table, owner: bytes) -> bool:
     """Return whether a new table closes an owner's sessions. Replicas apply this rule, so it must never change.
 
-    A new right closes them too. All attempts of a write then meet the same rights, so a write that was denied cannot
-    take effect through a delayed copy, and one that has taken effect is never reported as denied.
+    Any change of the owner's rights closes them, even one that only adds a right. All attempts of a write in one
+    session then meet the same rights. So a write that was denied cannot take effect through a delayed copy, and one
+    that has taken effect is never reported as denied.
     """
     if not owner:  # It may be any program's session, and nothing would protect its writes and leases from the others.
         return (before.is_closed, before.programs) != (after.is_closed, after.programs)
@@ -47,5 +48,6 @@ def loses_sessions(before: Table, after: Table, owner: bytes) -> bool:
     if (had.readable, had.writable) != (has.readable, has.writable):
         return True
     old, new = before.programs.get(name, Row()), after.programs.get(name, Row())
-    # A group may skip versions, and so see a revocation only together with the next invitation.
+    # A group may skip versions of the table. It may thus never see the program as revoked, but only a later table in
+    # which the program was invited again. The counter and the keys still reveal the revocation.
     return new.revocations > old.revocations or not old.keys <= new.keys

@@ -139,7 +139,9 @@ class PreparedTransactions:
         return any(self.watermark_of(each) < deadline for each in holders)
 
     def unlocked(self, keys: list[bytes]) -> list[bytes]:
-        """Return those of the keys that no transaction locks, in any order. Unlike `holder_of`, this suits many."""
+        """Return those of the keys that no transaction locks, in any order. For many keys, this is faster than
+        `holder_of`.
+        """
         if not self.transactions:
             return keys
         keys = sorted(key for key in keys if key not in self._writers and key not in self._readers)
@@ -148,7 +150,11 @@ class PreparedTransactions:
         return keys
 
     def copy_before(self, watermark_ms: int) -> "PreparedTransactions":
-        """Return a copy whose `pins` stays as it is now, for deadlines up to this watermark."""
+        """Return a copy for a read view, which later entries do not affect.
+
+        It holds only the transactions that were prepared before this watermark, so its `pins` is valid only for
+        deadlines up to the watermark.
+        """
         copy = PreparedTransactions(self.limits)
         copy._watermarks = dict(self._watermarks)
         for transaction, txn in self.transactions.items():

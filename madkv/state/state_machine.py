@@ -397,9 +397,10 @@ class StateMachine:
 
 
 def _is_recorded(kind: int, error: MadKVError) -> bool:
-    """Return whether this is a final error of format level 5.
+    """Return whether the session must record this error as the outcome of a write. Only format level 5 has such errors.
 
-    The client reports the write as not executed, so a delayed copy of it must fail too.
+    The client does not retry after one of them, and reports the write as not executed. So a delayed copy of the write
+    must fail too.
     """
     return isinstance(error, Rejected) or (kind == EXPIRE and isinstance(error, InvalidArgument))
 
