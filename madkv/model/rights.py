@@ -25,7 +25,9 @@ MACHINES_FILE = "machines.json"
 """A machine's copy of the table without its programs, beside its certificate."""
 _PROGRAM = f"{SCHEME}{CLIENT}/"
 _DECLARED = "declared:"
-"""The encoded table has `Table.declared` as rows without rights, under this prefix, which every release preserves."""
+"""The encoded table stores each entry of `Table.declared` as a row without rights, whose name has this prefix. A
+release that does not know that field still preserves the rows.
+"""
 
 
 def key_hash(public_key: bytes) -> bytes:
@@ -82,9 +84,9 @@ class Rights:
     """The prefixes that it may read, including those that it may write."""
     write: tuple[bytes, ...] = ()
     refusal: str = ""
-    """Why the certificate does not count at all; empty if it does."""
+    """Why the certificate is refused altogether; empty if it is accepted."""
     is_unlimited: bool = attrs.field(init=False, eq=False)
-    """Whether it may write every key. Only some commands need more, namely an operator's certificate."""
+    """Whether it may write every key. Even then, some commands also need an operator's certificate."""
     readable: tuple[KeyRange, ...] = attrs.field(init=False, eq=False, repr=False)
     writable: tuple[KeyRange, ...] = attrs.field(init=False, eq=False, repr=False)
 
@@ -119,9 +121,9 @@ class Row:
     keys: frozenset[bytes] = frozenset()
     """The hashes of its public keys."""
     revocations: int = 0
-    """How often the name, or some of its keys, were revoked. Each time voids the earlier invitations.
+    """How often the program, or some of its keys, were revoked. Each revocation voids the earlier invitations.
 
-    After the first time, only listed keys count for the name, also in an open store.
+    After the first one, only the listed keys are accepted for this name, even in an open store (`Table.compares_keys`).
     """
 
     @property
@@ -153,7 +155,9 @@ class Table:
     is_closed: bool = False
     """Whether a program without a row is refused. In an open store it may do everything."""
     lists_keys: bool = False
-    """Whether the store issues its own certificates. Another CA renews keys, so that only names count."""
+    """Whether the store issues its own certificates, and so can list their public keys. An external CA may renew a
+    certificate with a new key, so a store that uses one knows programs only by name.
+    """
     programs: Mapping[str, Row] = attrs.field(factory=dict)
     machines: Mapping[bytes, str] = attrs.field(factory=dict)
     """The listed keys of machines, each with the name of the machine's manager."""
@@ -164,12 +168,16 @@ class Table:
     authority: bytes = b""
     """The `key_hash` of the newest CA; empty until the CA is first replaced."""
     declared: Mapping[str, bytes] = attrs.field(factory=dict)
-    """The programs that a machine has ever declared, each with the hash of the key that its secret yields."""
+    """The programs that any machine has ever declared (docs/access.md), each with the hash of the public key that is
+    derived from its secret.
+    """
 
     def admits(self, identity: Identity) -> bool:
-        """Return whether a node's or operator's certificate counts.
+        """Return whether to accept a node's or operator's certificate.
 
-        The newest CA may also have signed it indirectly: a machine that was off does not know the later ones yet.
+        Once the CA has been replaced, the key must be listed, or the newest CA must be in the certificate's chain. That
+        CA need not be the direct issuer. A machine that was off may have an outdated table, and then meets certificates
+        from later CAs, each of which was signed by its predecessor.
         """
         return not self.authority or self.authority in identity.issuers or identity.key in self.machines
 
@@ -180,7 +188,8 @@ class Table:
 
     def rights_of(self, identity: Identity | None) -> Rights:
         """Return what an identity may do; None stands for a connection without TLS. Callers cache the result."""
-        # A node or operator that does not count has no connection: see `madkv.rpc.node_trust`.
+        # Nodes and operators may do everything. One whose certificate is not accepted never gets this far, because its
+        # connection is closed (`madkv.rpc.node_trust`).
         if identity is None or not (programs := identity.programs):
             return UNLIMITED
         # A certificate with several names gets no more than any of its rows gives, and nothing if one is refused.

@@ -1,7 +1,8 @@
 """The topology of a cluster: its node ids, their addresses, and each node's command line. No I/O.
 
-Node ids are `m` and `s0`, `s1`, … in project 2, which has no replication, and `m.0`, … and `s<partition>.<replica>` in
-project 3. Server lists are ordered by partition and then by replica.
+The course (docs/course.md) has two kinds of cluster. *Project 2* is unreplicated, with the node ids `m` and
+`s<partition>`. *Project 3* is replicated, with `m.<replica>` and `s<partition>.<replica>`. Server lists are ordered by
+partition and then by replica.
 """
 
 from collections.abc import Sequence

@@ -624,8 +624,8 @@ class RaftCore(ReplicaState):
         if persist.hard_state is not None:
             self.saved_hard_state = persist.hard_state
             if persist.hard_state.voted_for is not None and self.leader is None:
-                # The vote is sent only now. Other voters may have slower disks, and may persist term and vote
-                # separately.
+                # The vote is sent only now, so the election timer restarts here, with extra time for the other voters.
+                # They may have slower disks, and may persist term and vote separately.
                 self.elapsed, self._voting_ticks = 0, 3 * min(self.stalled_ticks, SLOW_TICKS_MAX)
                 self._timeout = self._voting_ticks + self._draw_timeout()
         self.note_disk_progress()

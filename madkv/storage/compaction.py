@@ -45,7 +45,9 @@ def compact(store: DurableStorage, directory: Path, progress: Callable[[int, int
     path, temporary = directory / DATA_FILE, directory / COMPACTING_FILE
     needed, free = _trimmed_bytes(store, LOG_BYTES_KEPT), store.file.free_bytes
     if free is not None and needed > free:
-        needed = _trimmed_bytes(store, 0)  # An emptied store then fits into the space that is left for small files.
+        # Keep no log at all. If its keys were deleted, the copy of a store then fits even into the space that the
+        # reserve leaves free for small files.
+        needed = _trimmed_bytes(store, 0)
         if needed > (available := free + max(0, disk_bytes(directory) - store.file.used_bytes)):
             raise NoRoom(
                 f"the copy of {path} needs {needed / MIB:,.1f} MiB, and its disk has {available / MIB:,.1f} MiB: free "

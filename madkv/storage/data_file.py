@@ -36,7 +36,9 @@ ALLOCATION_STEP_BYTES = 512 << 10
 SMALL_FILES_BYTES = 256 << 10
 """The reserve leaves this much of the disk free, for new versions of certificates, addresses and IDENTITY."""
 RESERVE_KEPT_BYTES = 1 << 20
-"""`release_reserve` leaves this much, since another process may take whatever each restart releases."""
+"""The part of the reserve that `release_reserve` never frees. Another process may take whatever is freed, so repeated
+restarts would otherwise give away the whole reserve.
+"""
 SHORT_WRITE_BYTES = 1 << 20
 """LMDB reports a write that was cut short as an I/O error. With less than this free, a full disk is the cause."""
 READERS_MAX = 126

@@ -285,7 +285,10 @@ def parse_disk_id(text: str) -> bytes | None:
 
 
 def write_durably(path: Path, text: str) -> None:
-    """Write a file atomically and durably. A full disk is no error if the file has this text, as on most restarts."""
+    """Write a file atomically and durably.
+
+    If the disk is full but the file already contains this text, as it does on most restarts, this raises no error.
+    """
     temporary = path.with_suffix(".new")
     try:
         write_with_spare(path.parent, len(text), lambda: _write(temporary, text))

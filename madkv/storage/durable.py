@@ -352,7 +352,8 @@ class DurableStorage(StoredState):
     def allocate(self) -> None:
         """Preallocate what is wanted, and make the last commit's free pages available. Blocks, like `write`.
 
-        LMDB reuses pages only two commits after they were freed, so a commit that waits for space needs others.
+        LMDB reuses a page only two commits after it was freed. A commit that has failed for lack of space may need such
+        pages, so this then makes a small commit that changes nothing.
         """
         self.file.allocate()
         if self.file.was_full:

@@ -58,7 +58,7 @@ class MachineRecord:
     joined under release 846bc90.
     """
     invitations: tuple[str, ...] = attrs.field(default=(), validator=deep_iterable(instance_of(str)))
-    """The digests of the invitations that came with them."""
+    """The digests of the invitations that were used with the addresses in `join`."""
     is_insecure: bool = attrs.field(default=False, validator=instance_of(bool))
     """Whether TLS stays off at any address."""
     port_per_partition: bool = attrs.field(default=False, validator=instance_of(bool))

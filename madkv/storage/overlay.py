@@ -31,7 +31,7 @@ Walk = Generator[tuple[bytes, bytes | None], None, None]
 Changed = tuple[Container[bytes], Container[bytes]]
 """The keys of each of the two overlays."""
 Lookup = tuple[Callable[[bytes], bytes | None], Callable[[], None]]
-"""A function that returns the value of a key as of one moment, and a function that releases that moment."""
+"""A point-in-time view for lookups: a function that returns the value of a key, and one that closes the view."""
 
 
 class StoredTable(Protocol):
@@ -302,9 +302,9 @@ class OverlaidPairs(OverlaidTable):
     def totals(self) -> tuple[int, int]:
         """The number of pairs, including hidden ones, and their size on disk.
 
-        A write does not read the value that it replaces, so the size is an estimate until the next flush. New pairs
-        count with their size. A deleted pair is taken to have had the average size, and an overwritten one the size
-        that it has now, as far as the total allows.
+        A write does not read the value that it replaces, so the size is an estimate until the next flush. A new pair
+        adds its size, and a deleted pair subtracts the average size. An overwrite is assumed to change nothing, but the
+        total is never less than the size of the values in an overlay.
         """
         count, size_bytes = self._store.stored_pairs
         for overlay in self._frozen, self._filling:

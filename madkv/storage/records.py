@@ -23,8 +23,9 @@ _HARD_STATE = struct.Struct(">QBH")  # term, 1 if a vote was cast, the replica v
 _META = struct.Struct(">QQQBBH")
 
 EXPIRY_KEY, INDEX_START = b"~", b"~d"
-"""The keys in the sessions table of the expiry state, and of the first row of the expiry indexes, which are last in the
-table (`madkv.state.expiry`). The state starts with a count (8 bytes) that is half the number of index rows.
+"""Two keys in the sessions table (`madkv.state.expiry`). EXPIRY_KEY is the row of the expiry state. INDEX_START is
+where the two expiry indexes begin, which take up the rest of the table. The state row starts with the number of keys
+with a deadline (8 bytes), each of which has two index rows.
 """
 
 
@@ -42,7 +43,8 @@ class StoreFailed(MadKVError):
 class DiskFull(StoreFailed):
     """A commit did not fit on the disk. Unlike other failures, it may be tried again.
 
-    Its pages were not part of any commit yet. Had the meta page failed, LMDB would reject all further transactions.
+    A retry is safe because the write that failed was to pages that no commit refers to yet. If it had been the write of
+    the meta page, LMDB would reject all further transactions.
     """
 
 

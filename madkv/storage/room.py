@@ -27,7 +27,9 @@ class Room:
     data: int = 0
     """The active pairs and sessions tables."""
     inactive: int = 0
-    """The tables that the next snapshot replaces."""
+    """The inactive pairs and sessions tables. Staging the next snapshot empties them, so their space is available to
+    it.
+    """
     log: int = 0
     """The log and the metadata."""
     page: int = 4096

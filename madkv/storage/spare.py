@@ -13,7 +13,9 @@ from madkv.storage.files import free_bytes, is_disk_full, length
 
 SPARE_FILE = ".madkv-spare"
 SPARE_BYTES = 128 * 1024
-"""Twice what a change of the CA needs: its largest file is under 48 KiB with the longest chain."""
+"""Twice the space that replacing the CA needs. The largest file that it writes is under 48 KiB, even with the longest
+certificate chain.
+"""
 BLOCK_BYTES = 4096
 FREE_BYTES_MIN = 8 * SPARE_BYTES
 
