@@ -75,11 +75,13 @@ class WatchRange:
         self.seconds = seconds
         """How long the server waits for a change."""
         self.keys: list[bytes] | None = None
-        """The keys whose locks may delay the response to a request without `seconds`; None for all keys in the
-        range.
+        """The keys that the client is validating; None for all keys in the range.
+
+        If a prepared cross-partition transaction will write one of them, the server delays its response to a request
+        without `seconds` until that transaction is resolved.
         """
         self.wants_ttls = False
-        """Whether the server has received `ttls.WITH_TTLS`."""
+        """Whether the request asks for the keys' TTLs. Set only by `take_watch`; `request` does not encode it."""
 
     def __contains__(self, key: bytes) -> bool:
         return self.start <= key and (self.before is None or key < self.before)

@@ -4,8 +4,9 @@ A write may carry the arguments `session`, `sequence` and `floor`, as MadKV's ow
 exactly once, even if retried. Without them, a write executes each time it arrives: if the connection breaks before the
 response, the caller cannot know whether it took effect, and a retry may apply it twice.
 
-With TLS, `madkv.rpc.needs` declares what each command needs of its caller. A command for operators or machines fails
-with Rejected otherwise, and one that needs a right on a key with InvalidArgument and the field `denied`.
+With TLS, commands need authorisation, as declared in `madkv.rpc.needs`. If a command is reserved for operators or
+machines, any other caller gets Rejected. A caller that lacks the right to a key gets InvalidArgument with the field
+`denied`.
 
 Each command declares its arguments and, after an arrow, its response fields. A field without a type is a String. A
 field that ends with `?` is optional, and is None when absent.
@@ -34,8 +35,10 @@ class Hello(amp.Command):
     there is none or it is not known yet.
 
     `writes` is absent if the server does not support Write and Read, and at least 4 if it also supports Turn.
-    `managers` lists the new addresses of managers that have moved, separated by commas. With `news`, the server may
-    later push News. `epoch` is that of the client's map; if it is old, the leader responds once with WRONG_PARTITION.
+    `managers` has comma-separated addresses: a server lists all managers, and a manager only those that have moved.
+
+    With `news`, the server may later push News. `epoch` is the epoch of the client's partition map. If that map is
+    outdated, the leader refuses one later request with WRONG_PARTITION, so that the client fetches the new map.
     """
 
     arguments, response, errors = declare(
@@ -156,7 +159,11 @@ class Settle(amp.Command):
 
     `madkv.wire.two_phase` describes the encoding of `steps`. `answers` has one byte per step: 1 for a QUERY_STATUS
     whose transaction has committed, and otherwise 0. Steps are idempotent. An empty request succeeds if the group
-    supports two-phase commit. With `owner`, a server acts for a limited program, and touches nothing of other owners.
+    supports two-phase commit.
+
+    A participant's leader also sends this command, to recover a transaction. If the transaction belongs to a program
+    whose rights are limited to some keys, the leader names that program in `owner`. The steps then affect nothing that
+    belongs to another owner (`madkv.state.owners`).
     """
 
     arguments, response, errors = declare("steps: Blob, owner? -> answers", errors.Rejected)
@@ -193,13 +200,15 @@ class Turn(amp.Command):
     release it. `shared` lists the ranges that the transaction only reads; other transactions may still take shared
     locks on them.
 
-    With `renew`, the server executes the writes that it has deferred, and then restarts the turn ahead of those queued
-    behind it. The response has no `outcomes` if the turn was not renewed in time. As a one-way request, `renew` only
-    extends the turn to 0.25 s from now, and deferred writes still pass after 0.25 s. No turn is extended beyond 10 s.
+    A client that needs its turn for longer repeats the request with `renew`. The server executes the writes that it has
+    deferred, and then grants the turn again, ahead of the turns that are queued behind it. The response has no
+    `outcomes` if the turn was not renewed in time. If the request is one-way (it has no `_ask`), `renew` only extends
+    the turn to 0.25 s from now. That keeps other turns waiting, but does not delay the deferred writes any further. No
+    turn is extended beyond 10 s.
 
-    Otherwise, a response without `outcomes` means that the turn has not started within a second: repeat the request.
-    The values may be stale, or come from writes that later fail, so the transaction must validate them. A server
-    supports this command if `writes` in its Hello response is at least 4.
+    If the request has no `renew`, a response without `outcomes` means that the turn has not started within a second:
+    repeat the request. The values may be stale, or come from writes that later fail, so the transaction must validate
+    them. A server supports this command if `writes` in its Hello response is at least 4.
 
     While one request for a turn is outstanding, another for the same number is answered immediately, without a turn.
     """
@@ -276,7 +285,9 @@ class Watch(amp.Command):
 
 
 class CancelWatch(amp.Command):
-    """Have the server respond now to a waiting Watch, as if its `seconds` had passed, which frees its place.
+    """Have the server respond now to a waiting Watch, as if its `seconds` had passed.
+
+    A server limits the number of waiting watches, so a client should cancel those that it no longer needs.
 
     `tag` is the `_ask` of that Watch on this connection. Nothing happens if the server has already responded to it.
     Servers before version 0.3.0 lack this command, and ignore it if it asks for no response.
@@ -314,8 +325,9 @@ class Register(amp.Command):
 
     `rights` is the version of the group's rights table. The response has the managers' table if that is newer.
 
-    In a store with a port per partition, a leader gets the numbers of its `preferred` leaders, best first. If it names
-    a `successor`, the managers probe that replica, and omit it if it is unreachable.
+    In a store with a port per partition, the response to a leader has `preferred`: the numbers of the replicas that
+    should lead the group, best first. A leader that intends to transfer its leadership names the target as `successor`.
+    The managers then probe that replica, and omit it from `preferred` if it is unreachable.
     """
 
     arguments, response, errors = declare(
@@ -388,7 +400,10 @@ class Remove(amp.Command):
     """For managers: permanently remove a machine from the cluster. `disk` is the disk id of any of its nodes.
 
     The response is sent once the removal is committed. The leaders of all groups then change their membership.
-    Idempotent. With `rights`, the same entry replaces the rights table; if `done` is false, it has done neither.
+    Idempotent.
+
+    With `rights`, one log entry both removes the machine and replaces the rights table, as SetRights does. If `done` is
+    false, neither change has been made.
     """
 
     arguments, response, errors = declare("disk, rights: Blob? -> done: Boolean?", errors.Rejected)
@@ -397,15 +412,18 @@ class Remove(amp.Command):
 class MakeCA(amp.Command):
     """For any machine's manager: create a CA, with the key `pem` or a random one, and keep its key.
 
-    `link` is its certificate in DER, `signer` that of the machine's current CA, and `maker` the hash of the machine's
-    key. The CA has no effect until it is in the rights table.
+    `link` is the new CA's certificate, and `signer` is the certificate of the machine's current CA, both in DER.
+    `maker` is the hash of the machine's own key. The CA has no effect until it is in the rights table.
     """
 
     arguments, response, errors = declare("pem? -> link, signer, maker", errors.Rejected)
 
 
 class GetCAKey(amp.Command):
-    """For any machine's manager: return the key of its CA, whose hash must be `ca`, to a listed machine."""
+    """For any machine's manager: return the private key of the CA that the machine uses.
+
+    `ca` must be the hash of that CA's key. The caller must be a machine whose own key is listed in the rights table.
+    """
 
     arguments, response, errors = declare("ca -> pem", errors.Rejected)
 
@@ -471,9 +489,10 @@ class Backup(amp.Command):
     cursor is valid once. ScanExpired means that the server has closed the view: start again. Busy means that there are
     too many backups.
 
-    To read several groups as of one point in time, send the first request to each with `waits`. The response then has
-    no pairs yet, and Watch reveals whether anything has changed since its `position`. With a cursor, `waits` keeps the
-    view open for a later page. Without one, it closes the views that the server holds for this connection.
+    To read several groups as of one point in time, send the first request to each with `waits`. The server then opens
+    the view, but returns no pairs yet. Use Watch to check whether anything has changed since the response's `position`.
+    A request with both `waits` and a cursor keeps the view open for a later page. A request with `waits` and no cursor
+    also closes the views that the server already holds for this connection.
     """
 
     arguments, response, errors = declare(
@@ -515,9 +534,10 @@ class PeerHello(amp.Command):
     VERSION_MISMATCH. From level 4 on, `addresses` lists the peer's addresses for the other replicas, and a server also
     lists the `managers`.
 
-    Machines also exchange their advertised `address`, and the id and age of their `incarnation`. If the peer is
-    connected to another process with this disk id, the response contains that process's address (`rival`) and
-    `is_older`, and the connection closes.
+    Machines also exchange their advertised `address`, and the id and age of their `incarnation`. If a data directory
+    was copied, the peer may already be connected to another process with the sender's disk id. The response then
+    contains that process's address (`rival`), and whether it started before the sender (`is_older`), and the connection
+    closes.
     """
 
     arguments, response, errors = declare(

@@ -22,11 +22,11 @@ TWO_PHASE_LEVEL = 4
 COUNTER_LEVEL = 4
 """Counters."""
 TTL_LEVEL = 4
-"""Keys with a TTL. Until EXPIRY_LEVEL, they are attached to ownerless leases."""
+"""Keys with a TTL. Below EXPIRY_LEVEL, a TTL is implemented as a lease that nobody renews (`madkv.state.leases`)."""
 KEEP_LEASE_LEVEL = 4
 """A transaction may modify a key and leave it attached to its lease."""
 REATTACH_LEVEL = 4
-"""A key that is already attached may be attached again while the group is at its limit of attached keys."""
+"""A group that has reached its limit of keys with a lease still accepts a lease for a key that already has one."""
 MACHINES_LEVEL = 4
 """Machines may join and leave, and their replicas may be standbys."""
 
@@ -37,7 +37,7 @@ FORMER_ADDRESSES_LEVEL = 5
 REMOVED_ALONE_LEVEL = 5
 """A removed machine can force a new cluster. Earlier versions would not recreate its slots."""
 STEPPED_EXPIRY_LEVEL = 5
-"""Leases expire in steps, as keys with a TTL do at level 4."""
+"""Leases expire in batches, every 0.5 s, as keys with a TTL do at level 4 (`madkv.state.leases`)."""
 DISK_SPACE_LEVEL = 5
 """Replicas report their disk space, and writes are refused for lack of it."""
 EXPIRY_LEVEL = 5

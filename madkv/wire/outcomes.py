@@ -47,7 +47,9 @@ def encode_outcomes(outcomes: Sequence[bool | int | bytes | MadKVError | AskAgai
         if outcome is None:
             kinds.append(_NONE)
             continue
-        if outcome is ASK_AGAIN or type(outcome) is Locked:  # the subclass Blocked reports a lock wait that timed out
+        # A Locked write is resent at once. The subclass Blocked means that the wait for a lock has timed out, so it is
+        # encoded as an ordinary error.
+        if outcome is ASK_AGAIN or type(outcome) is Locked:
             kinds.append(_AGAIN)
             continue
         if isinstance(outcome, MadKVError):
@@ -69,8 +71,9 @@ def answer_writes(tag: bytes, outcomes: Sequence[bool | int | bytes | MadKVError
     """Encode the response to Write. It includes the field `unexecuted` if none of the writes answered with ASK_AGAIN
     was executed.
 
-    Without that field, a write would have to keep its sequence number while it waited for a lock, and the session's
-    window would fill up.
+    ASK_AGAIN alone does not say whether a write was executed: it may be blocked by a lock, or its outcome may not have
+    fitted. The client may renumber only writes that it knows were not executed. Without the field, a write that waits
+    for a lock would keep its sequence number and hold back the floor, until the session had no room for new writes.
     """
     data = encode_outcomes(outcomes)
     if (

@@ -31,7 +31,8 @@ def left_ms(deadline: int, now_ms: int) -> int:
 
 def ttls_field(deadlines: Sequence[int], now_ms: int) -> bytes:
     """Encode the field `ttls` for keys with these deadlines. All times are group times."""
-    ttls = [left_ms(each, now_ms) if each != NO_TTL else NO_TTL for each in deadlines]  # most keys need no call
+    # Most keys have no TTL, so skip the call of `left_ms` for them.
+    ttls = [left_ms(each, now_ms) if each != NO_TTL else NO_TTL for each in deadlines]
     return blob(b"ttls", struct.pack(f">{len(ttls)}Q", *ttls))
 
 
