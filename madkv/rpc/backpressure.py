@@ -25,8 +25,10 @@ from madkv.rpc.protocol import BoxProtocol
 
 
 class Throttled(Exception):
-    """A large request must wait. When it is admitted, the connection is released and the request is dispatched
-    again.
+    """A large request must wait.
+
+    The connection requeues the request and pauses itself with `hold`. The throttle later resumes the connection with
+    `release`, and the request is dispatched again.
     """
 
 

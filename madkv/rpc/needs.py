@@ -22,13 +22,15 @@ class Need(Enum):
     NOTHING = auto()
     """Any certificate will do, because the response only says which node this is."""
     ADMISSION = auto()
-    """A certificate that the rights table does not refuse: the response shows the store's layout, with split keys."""
+    """A certificate that the rights table does not refuse, because the response may reveal the store's layout,
+    including the keys at which it is partitioned.
+    """
     KEYS = auto()
     """Rights on its keys, which `madkv.server.authoriser` verifies when a write is proposed or a read is answered."""
     NODE = auto()
-    """A certificate that still counts, and whose names the handler compares with those in the request."""
+    """A certificate that is still trusted (`node_trust`). The handler compares its names with the request's."""
     OPERATOR = auto()
-    """An operator's certificate that still counts."""
+    """An operator's certificate that is still trusted (`node_trust`)."""
 
 
 NEEDS: dict[bytes, Need] = {
@@ -44,10 +46,10 @@ NEEDS: dict[bytes, Need] = {
     codec.REPLACE_DISK: Need.OPERATOR,
     codec.MOVE: Need.OPERATOR,
     codec.REMOVE: Need.OPERATOR,
-    codec.GET_CA: Need.NOTHING,  # the handshake shows the same key
+    codec.GET_CA: Need.NOTHING,  # the TLS handshake reveals the CA's public key anyway
     codec.VOID_INVITATIONS: Need.OPERATOR,
     codec.MAKE_CA: Need.OPERATOR,
-    codec.GET_CA_KEY: Need.OPERATOR,  # and a listed machine's key
+    codec.GET_CA_KEY: Need.OPERATOR,  # the handler also requires the caller to be a current machine
     **dict.fromkeys((codec.GET_RIGHTS, codec.SET_RIGHTS, codec.SYNC_RIGHTS, codec.LIST_PROGRAMS), Need.OPERATOR),
 }
 

@@ -1,7 +1,9 @@
-"""Decides whether a node's or operator's certificate counts, on every port and in both directions.
+"""Decides whether to trust a node's or operator's certificate, on incoming and outgoing connections of every port.
 
-Every machine of `madkv start` has the key of the CA, so a removed one can sign any name. Such a certificate therefore
-counts only if the newest CA signed it, or if its key is listed. Programs are checked against their rows instead.
+Every machine of `madkv start` has the CA's private key, so a removed machine could still sign a certificate for any
+name. The store therefore replaces its CA when a machine is removed. From then on, a valid chain is not enough: the
+certificate *counts* only if the newest CA signed it, or if the rights table lists its key as that of a current machine.
+A program's certificate is checked against the program's row in that table instead.
 """
 
 from pathlib import Path
@@ -16,13 +18,18 @@ from madkv.model.roles import holder
 from madkv.tls import TLSFiles
 
 GRACE_SECONDS = 15.0
-"""How long the open Raft connections of a removed machine survive. It learns of its removal up to 2 s late, and then
-keeps voting until it is replaced, for at most `HANDOVER_SECONDS_MAX`.
+"""How long the open Raft connections of a removed machine survive.
+
+The machine learns of its removal up to 2 s late. It then keeps voting until its groups have replaced it as a voter, for
+at most `HANDOVER_SECONDS_MAX`.
 """
 
 
 def machines_beside(files: TLSFiles) -> Table:
-    """Return a machine's copy of the table; OPEN if the certificate is not a machine's. Raises InvalidArgument."""
+    """Return the copy of the rights table that a machine stores beside its certificate. Raises InvalidArgument.
+
+    Return OPEN, the empty table, if there is no such file, for example because the certificate is not a machine's.
+    """
     path = Path(files.certificate).with_name(MACHINES_FILE)
     try:
         return Table.decode(read_bytes(path))
@@ -73,7 +80,8 @@ class NodeTrust:
 
     def _shut_out(self, transport: Any) -> None:
         del self._connections[transport]
-        # Until it is replaced as a voter, its groups may need its vote, and it may lead the managers.
+        # A removed machine's groups may need its vote until they have replaced it, and it may still lead the managers.
+        # So its Raft connections, and our own connections to it, get a grace period.
         is_needed = transport.factory.is_client or getattr(transport.protocol, "carries_raft", False)
         if is_needed and self.is_removed(transport.identity):
             self._outgoing[transport] = transport.factory.clock.callLater(GRACE_SECONDS, transport.abortConnection)

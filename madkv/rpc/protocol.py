@@ -90,7 +90,7 @@ class BoxProtocol(Protocol):
         self._soon = getattr(clock, "soon", None) or partial(clock.callLater, 0)
         self._admission = admission
         self.has_received = False
-        """Whether data has arrived since the last sweep reset this flag."""
+        """Whether data has arrived since Admission's periodic sweep last reset this flag."""
         self._waiting_bytes = 0  # bytes received since the box queue was last empty
         self._is_holding = False  # whether the last report to Admission was non-zero
         self._queued_bytes = 0  # the total of all bytes that the socket did not accept immediately

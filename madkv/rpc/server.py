@@ -170,7 +170,9 @@ class RPCServerProtocol(BoxProtocol):
         fields += field(b"role", service.role) + field(b"cluster", service.cluster)
         if not (refusal := self.authoriser.why_refused()):
             fields += service.hello_fields()
-        elif box.get(b"to") == b"m" and service.kind == "server":  # The client needs the managers' addresses.
+        elif box.get(b"to") == b"m" and service.kind == "server":
+            # The client is looking for a manager, but has reached a server. It cannot continue without the managers'
+            # addresses, which a refused certificate does not get, so tell it why.
             raise Unauthorized(refusal)
         if service.takes_writes:
             fields += codec.integer(b"writes", codec.TTL_VERSION)

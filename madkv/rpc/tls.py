@@ -181,12 +181,13 @@ class _Transport(TLSStream):
 
     @property
     def is_removed(self) -> bool:
-        """Whether the remote side is a former machine that is shut out."""
+        """Whether the remote side is a removed machine whose certificate is no longer trusted."""
         trust = self.factory.trust
         return trust.is_removed(self.identity) and bool(trust.fault(self.identity))
 
     def _refusal(self) -> str:
-        # The enrolment service tells a removed machine that it was removed, which a TLS alert cannot.
+        # A TLS alert cannot tell a removed machine why it is refused. So if this port has an enrolment service,
+        # complete the handshake, and let that service explain the removal.
         self._is_enrolling = self.is_removed and self.factory.enrol_factory is not None
         return "" if self._is_enrolling else self.factory.trust.fault(self.identity)
 
@@ -240,7 +241,9 @@ class _Transport(TLSStream):
             self._fault = "it presented no certificate"
             self.abortConnection()
             return
-        if fault := self.factory.trust.fault(self.identity):  # The remote side can delay the end of the handshake.
+        # Check the certificate again. The remote side can delay the end of the handshake, and may have been removed
+        # since `verify` accepted it.
+        if fault := self.factory.trust.fault(self.identity):
             self.give_up(fault)
             return
         self.factory.trust.opened(self)
@@ -329,7 +332,7 @@ class _Factory(WrappingFactory):
                 transport.abortConnection()
 
     def refused(self, peer: Any, why: str) -> None:
-        """Log a refusal, once per host and reason. A connection that merely closes, such as a probe, is none."""
+        """Log a refusal, once per host and reason. Ignore a connection that merely closes, as a probe does."""
         if not self.logs or why == NO_TLS:
             return
         host = str(getattr(peer, "host", peer))

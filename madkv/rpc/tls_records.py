@@ -25,8 +25,9 @@ _ffi: Any = getattr(SSL, "_ffi", None)
 def new_connection(context: SSL.Context) -> SSL.Connection:
     """Return a connection without a socket.
 
-    pyOpenSSL has no method that frees one, so on PyPy that takes a major collection. PyPy starts those when its own
-    heap has grown, and does not count OpenSSL's buffers, which would pile up. So new connections drive the collector.
+    pyOpenSSL has no method that frees a connection, so on PyPy only a major garbage collection frees it. PyPy starts
+    such a collection when its own heap has grown, but does not count OpenSSL's buffers, which would therefore pile up.
+    To prevent that, run one step of the collector after every CONNECTIONS_PER_COLLECTION_STEP connections.
     """
     if next(_connections) % CONNECTIONS_PER_COLLECTION_STEP == 0 and hasattr(gc, "collect_step"):
         gc.collect_step()
