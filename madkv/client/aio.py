@@ -326,7 +326,9 @@ def _started(generator: AsyncGenerator[None]) -> AsyncGenerator[None]:
 async def _delay_shutdown(is_dropped: asyncio.Event) -> AsyncGenerator[None]:
     """Make the event loop's shutdown wait for a client that is garbage-collected after all tasks were cancelled.
 
-    The task that finalises `_drop_on_shutdown` is then new, and nothing else would await it.
+    `asyncio.run` first cancels and awaits all tasks, and then closes the open asynchronous generators. If the client is
+    collected between those steps, the loop starts a new task to finalise `_drop_on_shutdown`, and nothing awaits that
+    task. The loop does await the closing of this generator, which in turn waits for `is_dropped`.
     """
     try:
         yield

@@ -6,7 +6,7 @@ Each client defines its public methods as plain functions with their own docstri
 
 from __future__ import annotations
 
-import encodings.idna  # `socket` and `ssl` would import these codecs on first use, which is unsafe next to a fork
+import encodings.idna  # `socket` and `ssl` import these lazily, and a fork during an import can hang the child
 import encodings.punycode  # noqa: F401
 import os
 from collections.abc import Callable, Iterable

@@ -15,7 +15,10 @@ from madkv.errors import MadKVError, TimedOut
 from madkv.model.partitions import MANAGERS, PartitionMap
 
 CATCH_UP_SECONDS = 0.001
-"""How long a probe handles the events since its last run, so that new reads do not join a failed connection."""
+"""How long a probe runs its event loop before it starts new reads.
+
+The loop does not run between probes, so a connection may have failed unnoticed. New reads must not wait for it.
+"""
 
 
 def partition_map(client: BlockingClient) -> PartitionMap | None:
@@ -83,7 +86,10 @@ class Probe:
             self._wait(finished, deadline)
 
     def responding_share(self, key: bytes) -> float:
-        """Return the fraction of a key's replicas, or without a map of the managers, that completed a handshake."""
+        """Return the fraction of a key's replicas that have completed a handshake.
+
+        If the client has no partition map yet, return that fraction of the managers instead.
+        """
         calls, group = self._path.calls, self._group(key)
         return len(calls.reached_addresses(group)) / len(set(calls.router.addresses(group)))
 

@@ -110,9 +110,14 @@ class Background:
         self.is_closed = False
         """Whether the thread has stopped accepting new users."""
         self.successor: dict[None, Background] = {}
-        """The thread that replaces this one once it is closed."""
+        """The thread that replaces this one once it is closed.
+
+        It is stored in a dict, so that `setdefault` can publish it atomically.
+        """
         self._waker = Waker(self._loop)
-        self._claim: dict[None, FrameType | None] = {}  # the frame that runs the loop; None once it has stopped
+        # Several threads may be started for this loop, and the first to store its frame here runs it. The value becomes
+        # None once the loop has stopped.
+        self._claim: dict[None, FrameType | None] = {}
         self._thread: threading.Thread | None = None
         self._mask: Iterable[int] | None = None  # the thread's inherited signal mask, while it blocks all signals
         self._waiting: dict[threading.Lock, bool] = {}  # the callers of `run`

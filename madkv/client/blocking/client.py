@@ -435,7 +435,8 @@ class BlockingClient(BaseClient):
         """Release all locks and leases, stop all watches and live copies, and close all sessions and connections.
 
         Running calls have one second to complete before they raise Abandoned. A blocking client reconnects on a later
-        call. The other clients raise Abandoned, the asyncio client until you enter `async with client:` again.
+        call. With the asyncio and Twisted clients, later calls raise Abandoned, but entering `async with client:`
+        reopens an asyncio client.
         """
         self.__state().close()
 

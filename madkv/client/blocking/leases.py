@@ -39,8 +39,9 @@ def call_in_thread(callback: Callable[[], object], name: str) -> None:
 class _Exit:
     """A descriptor that creates a new `__exit__` object for each `with` statement on a lock or lease.
 
-    A signal handler's exception can abort the statement after the lock was acquired, but without `__exit__` running.
-    The statement holds the only reference to this object, so a weakref callback notices that, and releases the lock.
+    A signal handler's exception can abort a `with` statement after the lock was acquired, in such a way that `__exit__`
+    never runs. The statement holds the only reference to its `__exit__` object, so that object is then
+    garbage-collected. `_open_in` registers a weakref callback on it, which releases the lock.
     """
 
     def __get__(self, lease: "BlockingLease | None", owner: type) -> Callable[..., None]:
@@ -171,7 +172,7 @@ class BlockingLease(Lease):
         lease or lock is no longer held.
         """
         self.check()
-        key = check_key(key)  # later writes look this one up by its key
+        key = check_key(key)  # convert it to bytes, because later writes to the key must find and await this one
         self._background.run_write(key, partial(self._put, key, value))
 
     async def number_for(self, key: bytes) -> int:

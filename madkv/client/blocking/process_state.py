@@ -48,7 +48,9 @@ class ProcessState:
         self.pool = Pool(self._new_path)
         self.lease_puts = BackgroundWrites()
         self._watches: dict[ref[object], WatchPool] = {}
-        self._backgrounds: dict[None, Background] = {}  # empty, or the head of a chain of `Background.successor`
+        # The first background thread, if any, under the key None, so that `setdefault` can publish it atomically. If
+        # that thread is closed, `Background.successor` leads to the current one.
+        self._backgrounds: dict[None, Background] = {}
         self._children: dict[object, ProcessState] = {}
         self._is_used = False
         # The thread id and serial number of each open `with client:` block. A block that owns the client has no number.

@@ -29,7 +29,8 @@ PUT_MANY_PAIRS = 1000
 _NOT_EXECUTED = InvalidArgument, Rejected, OutOfFiles
 """The errors which say that a call had no effect.
 
-If a call consists of several writes, the others may have had an effect, so it adds that to the message.
+If one write of a bulk call fails with such an error, its other writes may still have taken effect. The call then says
+so in the error message.
 """
 
 

@@ -120,12 +120,13 @@ class StoreOps:
 
     async def write(self, kind: int, key: bytes, value: bytes) -> Any:
         """Execute a write. Cancelling this coroutine abandons it."""
-        # On the lock connections, renewals and acquisitions that already have a lease take priority over new grants.
         turns, turn = self._turns.numbers, 0
         if turns:
             group = self.group_of(key)
             turn = turns.get(group, 0)
             self._turns.release(but=group)  # release the turns in groups that this attempt did not use
+        # On the lock connections, every write but GRANT is urgent. Renewals, and acquisitions that already have their
+        # lease, thus overtake requests for new leases.
         return await self._calls.execute_write(kind, key, value, turn, self._is_for_locks and kind != GRANT)
 
     async def execute_two_phase(self, rw_sets: dict[int, ReadWriteSet], recovery_seconds: int) -> Verdict:
@@ -268,7 +269,8 @@ class Turn:
     async def expect(self, first: Range) -> Prefetched:
         """Take a turn up front if the first range that an attempt reads was recently contended.
 
-        Concurrent reads share that turn, because separate turns would violate the group order and could deadlock.
+        The function's concurrent reads share that turn. Turns must be taken in ascending group order (`Turns.take`),
+        and reads that each took their own could violate that order and deadlock.
         """
         if self._followers is not None:
             self._followers.append(waiter := self._ops.driver.waiter())

@@ -89,7 +89,9 @@ class AsyncTransaction(Transaction):
         self._patience_seconds = recovery_seconds
         self._turn = turn
         self._prefetched = prefetched
-        self._moments: set[int | None] = set()  # the requests whose values the function has read; see Prefetched
+        # One tag for each request whose values the function has read, which shows whether all values are from one point
+        # in time. Prefetched values come with a tag (see Prefetched). Every other read adds a new negative one.
+        self._moments: set[int | None] = set()
         self._first: bytes | None = None  # the first key that the function used
         self._peeked: bytes | None = None  # the last key whose value may have been stale
         self._values: dict[bytes, bytes | None] = {}  # the read set of `get`
@@ -285,7 +287,8 @@ class AsyncTransaction(Transaction):
         self._count_read(0)  # the function may have caught the error
         written = {} if is_failed else self._written
         if not written and len(self._moments) < 2 and None not in self._moments:
-            # Values from a single request were consistent at the time of that request.
+            # Nothing is written, and all values come from a single request, so they are mutually consistent and need no
+            # commit. Only a value from `peek` may be stale: confirm it with a linearizable read.
             is_valid = self._peeked is None or await self._ops.get(self._peeked) == self._values[self._peeked]
             return None if is_valid else self._peeked
         await self._ops.ensure_routing(self._first or b"\0")

@@ -220,7 +220,8 @@ class SingleChanges(WatchedRange[Change]):
         super()._begin(subranges)
 
     def _add(self, found: list[list[Change]]) -> None:
-        # Emit the marker only with the first page, so that the reader sees every change made to that page after it.
+        # Delay the start marker until the first page has been read. Otherwise a change that is made after the reader
+        # has seen the marker could be merged into that page, instead of being reported separately.
         if not self._has_start:
             self._has_start = True
             self.changes.append(START)
@@ -253,8 +254,8 @@ class Watch(Generic[Item]):
     """An endless iterator that yields each Change to a range, for one reader at a time.
 
     It issues requests only while the reader is waiting, so the reader can stop at any time. Cancelling a wait loses no
-    changes: the next wait resumes at the same position. A cancelled wait, like `close`, frees the watch's places on
-    the servers.
+    changes: the next wait resumes at the same position. Servers limit the number of pending long polls, so a cancelled
+    wait, like `close`, cancels those of this watch.
     """
 
     def __init__(self, current_calls: Callable[[], CallsInFlight], watched: WatchedRange[Item]) -> None:
@@ -294,10 +295,10 @@ class Watch(Generic[Item]):
         return [changes.popleft() for _ in range(len(changes))]
 
     async def close(self) -> None:
-        """Free this watch's places on the servers. A waiting reader gets Abandoned; a later read resumes the watch.
+        """Cancel this watch's pending long polls. A waiting reader gets Abandoned; a later read resumes the watch.
 
-        Call it if you stop reading between two changes of a range that spans several partitions. Otherwise the idle
-        partitions keep its places for up to 10 seconds.
+        Call it if you stop reading between two changes of a range that spans several partitions. Otherwise its long
+        polls on the idle partitions stay pending for up to 10 seconds, and count towards the servers' limits.
         """
         self._cancel_polls()
         if self._reader is not None and self._calls is not None:

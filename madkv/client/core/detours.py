@@ -61,7 +61,11 @@ class Detour:
         self._detours.in_use.discard(self._address)
 
     def addresses(self) -> Iterator[Address]:
-        """Yield the addresses to try, the likeliest first. Call `check` with the response of each that has one."""
+        """Yield the addresses to try, the likeliest first. Pass each handshake response to `check`.
+
+        An address may be a load balancer, so it is yielded repeatedly, up to CONNECTIONS_MAX times. That stops once it
+        does not respond, or has led to the same single machine often enough.
+        """
         machines, responses = self._detours.machines, self._detours.responses
         for at in sorted(self._candidates, key=lambda at: self._place[1] not in machines[at]):
             for _ in range(CONNECTIONS_MAX):

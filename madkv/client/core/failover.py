@@ -44,25 +44,30 @@ class Failover:
         """Abandon a stalled link if another leader is known. Otherwise make sure to hear of the next one."""
         self._abandon_stalled()
         replica, now = self.replicas[link], self._driver.now()
-        # Only the preferred link counts, or attempts to subscribe to two silent replicas would trigger each other.
+        # Subscribe only if the stalled link is the one that calls use. A subscription to a silent replica stalls too,
+        # so two silent replicas would otherwise keep triggering subscriptions to each other.
         if self._is_over() or replica != self._router.preferred(self._group):
             return
         for other in range(len(self._router.addresses(self._group))):
             to = self._link_to(other)
             if other != replica and now >= self._subscribed_at.get(to, -RESUBSCRIBE_SECONDS) + RESUBSCRIBE_SECONDS:
                 self._subscribed_at[to] = now
-                # A vacant slot repeats another replica's address.
+                # The map fills a vacant slot with another replica's address. Do not open a second connection to it.
                 if to.is_used or not any(each.is_open and each.address == to.address for each in self.replicas):
                     self._driver.start(self._subscribe(to), lambda result, error: None)
 
     async def _subscribe(self, link: Link) -> None:
-        """Subscribe, or do so again, which reveals a half-open connection and keeps firewalls from forgetting it."""
+        """Subscribe to a replica's News about its leader.
+
+        Repeating a subscription is useful: it reveals a half-open connection, and keeps firewalls from dropping an idle
+        one.
+        """
         if self._is_over():
             return
         try:
             connection = link.connection if link.is_open else await link.connecting.wait()
         except self._errors:
-            return  # The other replicas may do, and calls still time out.
+            return  # another replica may report the leader; if none does, the stalled calls time out
         if connection is not None and connection.open and connection.takes_writes >= codec.TTL_VERSION:
             connection.send(codec.unanswered(codec.SUBSCRIBE_LEADER, b""))
 
@@ -82,7 +87,8 @@ class Failover:
         if leader >= len(self._router.addresses(self._group)):
             return
         for link, replica in list(self.replicas.items()):
-            # Only once per term: if the report is stale, slow calls must still be able to finish.
+            # Abandon each link at most once per term. The report may be stale, and the replica merely slow, in which
+            # case the retried calls must be allowed to finish.
             if replica != leader and link.is_stalled and self._abandoned_in.get(link, 0) < term:
                 self._abandoned_in[link] = term
                 self._subscribed_at.pop(link, None)

@@ -149,10 +149,11 @@ class Groups:
         raise self._abandoned()
 
     async def probe(self, group: int, connection: Caller, watch_fields: bytes) -> None:
-        """If the group had an outage, end it by sending a Watch without a position, which is answered immediately.
+        """If an outage of the group is on record, check that the group responds again, and clear the record.
 
-        Call this before a long poll. That may still be pending when the next outage begins, and `wait_timeout` would
-        then count from the earlier one.
+        Call this before a long poll. The record is normally cleared by the next response, but a long poll may still be
+        pending when another outage begins. `wait_timeout` would then count from the start of the earlier outage. The
+        probe is a Watch without a position, which a server answers immediately.
         """
         if group in self._waited_for:
             await connection.call(codec.WATCH, watch_fields)
@@ -300,7 +301,10 @@ class Groups:
             stop()
 
     async def _refresh_map(self) -> None:
-        """Query one manager for the map. If it does not respond, keep the current map and leave it to the others."""
+        """Query one manager for the map.
+
+        If that fails, keep the current map, and query the others in the background.
+        """
         manager, old = self.router.preferred(MANAGERS), self.router.map
         stop = self.driver.call_later(STALL_SECONDS, self._hedge)
         try:
@@ -321,13 +325,20 @@ class Groups:
             self.driver.start(self._map_refresh.wait(), then)
 
     def _hedge(self) -> None:
-        """Query the other managers too, if one has stalled. It keeps its request, because all of them may be slow."""
+        """Query the other managers too, because the preferred one has stalled.
+
+        The request to the stalled manager stays outstanding, because the others may be just as slow.
+        """
         manager = self.router.preferred(MANAGERS)
         if self._link(MANAGERS, manager).is_used and not self.router.doubts_first_map:
             self._query_others(manager)
 
     def _query_others(self, manager: int) -> None:
-        """Query all other managers in the background. The first map ends the wait for those that have not responded."""
+        """Query all other managers in the background.
+
+        Once one of them returns a map, abandon the request to `manager`, and make later calls avoid the hosts of the
+        managers that have not responded.
+        """
         links = [self._link(MANAGERS, each) for each in range(len(self.router.addresses(MANAGERS)))]
         pending = dict(enumerate(links))
 
@@ -396,7 +407,8 @@ class Groups:
                 on_push,
                 partial(self.router.detour, group, replica),
             )
-        # The link may date from the placeholder map.
+        # Enable failover on existing links too. A link may have been created while the client still assumed a
+        # standalone server, which has no failover.
         if link.on_stall is None and group != MANAGERS and not self.router.is_single:
             failover = self._failovers.setdefault(
                 group, Failover(self.driver, self.router, group, partial(self._link, group), self._is_closing)

@@ -126,7 +126,11 @@ class CallsInFlight(Groups):
         self._unrouted: dict[Write, None] = {}  # writes waiting for the partition map
         self._dedicated: dict[str, CallsInFlight] = {}
         self.at_close: dict[Callable[[], Callable[[float], Coroutine[Any, Any, None]] | None], None] = {}
-        """The cleanup hooks for `close`. Each acts as a weak reference to a coroutine function that releases a lock."""
+        """The hooks with which `close` releases locks and leases.
+
+        Like a weak reference, each hook is called without arguments, and returns None if there is nothing left to do.
+        Otherwise it returns a coroutine function, which takes a time limit in seconds and performs the release.
+        """
         self.revocations = TaskTracker(driver)
         """The lease revocations that are being retried in the background."""
         self.contended: dict[Range, tuple[float, Footprint]] = {}

@@ -167,7 +167,8 @@ class Link:
             except Abandoned:
                 raise
             except errors:
-                # The next timeout depends on whether this node was too slow, and not on other nodes.
+                # `_handshake` doubles the timeout if `_last` has timed out. A detour that failed for another reason,
+                # such as leading to the wrong node, must not erase that record.
                 if last is not None and not (self._last and self._last.is_overdue):
                     self._last = last
         return None

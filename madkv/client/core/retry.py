@@ -4,9 +4,11 @@ If a replica refuses a request, is unreachable, or turns out to be the wrong nod
 the leader that the replica named, or else on the next replica. Only after trying every replica does it back off,
 exponentially and with jitter. A busy leader causes an immediate backoff. `Groups.with_retries` runs the loop.
 
-A call without any response is resent on a new connection after 5 s; in a cluster initially after 1.5 s, and later if
-the call is large. If a session's oldest call gets Busy, the waiting calls are renumbered so that they do not pin the
-floor.
+If a server sends nothing for 5 s, the call is resent on a new connection. In a cluster, this timeout starts at 1.5 s,
+and doubles each time it expires (`Link`). A large call gets additional time for its transfer.
+
+A session's oldest write may keep getting Busy, and would then hold back the floor. So `Writer` takes the sequence
+numbers back from the writes that were not executed, and gives them new ones when it resends them.
 """
 
 from madkv.client.core.router import Router
@@ -53,7 +55,8 @@ persist.
 def jitter_of(client_id: bytes) -> float:
     """Return a factor from 0.5 to 1 for a client's backoff delays.
 
-    Without it, clients that lost the same servers at the same time would retry in lockstep, and up to a second late.
+    Without it, clients that lost the same servers at the same time would retry in lockstep, and could all miss the
+    servers' return by up to a second.
     """
     return 0.5 + client_id[0] / 510
 
@@ -103,7 +106,7 @@ class RetryState:
         self.is_unreachable = False
         """Whether no replica has responded since the last backoff."""
         self.try_seconds = ATTEMPT_SECONDS_MAX if router.is_single else FIRST_ATTEMPT_SECONDS
-        """The timeout of the next attempt: how long it may go without receiving a byte of the response."""
+        """How long an attempt may go without receiving a byte. `Link` reads only the initial value."""
 
     def choose(self) -> int:
         """Return the replica for this attempt: the preferred one, or else the next untried one."""

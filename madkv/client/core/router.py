@@ -59,7 +59,7 @@ class Router:
         self.jitter = 1.0
         """The factor applied to all backoff delays; see `retry.jitter_of`."""
         self.abandoned_since: dict[int, float] = {}
-        """For each group, when a call to it was first abandoned since the group or a manager last responded."""
+        """Per group: when a caller first gave up waiting for it. Cleared by a response; see `is_refresh_due`."""
         self._epoch_needed = 0
         self._managers_at_refresh = 0  # see `take_new_machines`
         self._suspects: set[str] = set()  # see `_is_suspect`
@@ -120,7 +120,10 @@ class Router:
         return True
 
     def take_new_machines(self) -> bool:
-        """Return True, once, if nodes have named managers since the map arrived: machines have joined or moved."""
+        """Return whether the client has learnt of new manager addresses since the map arrived and since the last call.
+
+        New addresses mean that machines have joined or moved, so the map should be refreshed.
+        """
         if self.map is None or not self.map.epoch:
             return False
         known, self._managers_at_refresh = self._managers_at_refresh, len(self._managers)
@@ -194,7 +197,10 @@ class Router:
             self._preferred[group] = self.routing_table.leaders[group] = to
 
     def avoid(self, silent: list[Address], in_use: Container[int]) -> None:
-        """Make each group that is not `in_use` start with a replica away from these addresses and their hosts."""
+        """Make the first call to each group avoid these unresponsive addresses and, if possible, their hosts.
+
+        Groups that are `in_use` keep their preferred replica.
+        """
         assert self.map is not None
         hosts = {host for host, _ in silent}
         for group in (MANAGERS, *range(len(self.map.replicas))):
@@ -209,11 +215,14 @@ class Router:
         if self.map is None or not self.map.epoch or len(self.map.replicas) > 1:
             return None
         machines, address = self.map.replicas[0], self.addresses(group)[replica]
-        if group == MANAGERS:  # The given addresses are tried as managers anyway, so only skip a known timeout.
+        if group == MANAGERS:
+            # The client tries the given addresses as managers anyway, so it need not search them. A detour helps only
+            # if this address is already known to be unreachable, because it avoids waiting for a timeout.
             is_possible = address in detours.in_use and machines.count(address) == 1
             replica = machines.index(address) if is_possible else replica
         else:
-            # Trying managers that run as separate daemons would be futile, and would delay the failover.
+            # If the managers run as separate daemons, the given addresses are theirs, and cannot lead to a server.
+            # Trying them would only delay the failover.
             is_machine = len(machines) == 1 or address in self._managers
             is_possible = is_machine or self._known.sole_address is not None or bool(detours.in_use)
         if not is_possible:
@@ -299,11 +308,14 @@ class Router:
             # The node could still join another cluster, and then execute requests that were not meant for it.
             raise ProtocolError(f"{node} is starting")
         elif node not in (f"s{group}.{replica}", f"s{group}") and self.addresses(group).count(at) > 1:
-            raise NotLeader(f"no machine has number {replica} now")  # the map lists another replica in its slot
+            # This replica number is vacant, and the map fills a vacant slot with another replica's address.
+            raise NotLeader(f"no machine has number {replica} now")
         elif node not in (f"s{group}.{replica}", f"s{group}"):
             machines = {at, (at[0], at[1] - 1 - group)}  # without and with a port per partition
             if self.map is not None and cluster == self.map.cluster and machines & {*codec.take_managers(hello)}:
-                # This is a machine, since it has a manager's address. It will publish its new address.
+                # Another replica of this cluster has taken over the address. A manager shares that address, so this is
+                # a machine of `madkv start`, which will publish its new address itself. The error is therefore
+                # retryable.
                 raise ProtocolError(f"{node} has moved to {where}")
             raise Rejected(f"{where} is {node}, but the managers have it as s{group}.{replica}: check their --servers")
         if self.map is not None and cluster and self.map.cluster not in ("", cluster):

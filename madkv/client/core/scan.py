@@ -81,7 +81,7 @@ class GroupRead:
 
     @property
     def _validated_keys(self) -> list[bytes] | None:
-        """The keys whose locks the next request for changes must wait for; None for the whole range."""
+        """The keys that the final request for changes validates; None for the whole range. See `WatchRange.keys`."""
         return None
 
     def start_round(self) -> None:
@@ -100,7 +100,8 @@ class GroupRead:
         from madkv.wire.changes import WatchRange
 
         watch = WatchRange(self._first, self._before, self._position)
-        watch.keys = self._validated_keys if self._is_read else []  # only the last request validates
+        # While there is more to read, this request only keeps up with the changes, and need not wait for any lock.
+        watch.keys = self._validated_keys if self._is_read else []
         return codec.WATCH, watch.request()
 
     def take(self, response: Box) -> None:

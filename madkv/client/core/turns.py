@@ -66,7 +66,10 @@ class Turns:
             self._cancel_timer()
 
     def keep_alive(self, needed: Collection[int] = ()) -> None:
-        """Extend the turns until they are released, up to a time limit, so that a failed group cannot block others.
+        """Extend the turns periodically until they are released.
+
+        The extensions stop if no group has responded for a while. Otherwise a client that waits for a failed group
+        would block writes in the healthy ones.
 
         `needed` lists the groups that the client is going to wait for. It defaults to the groups of the last `take`.
         """
@@ -87,7 +90,10 @@ class Turns:
         return True
 
     async def _ping(self, group: int) -> None:
-        """Probe a group by releasing a nonexistent turn. If the request times out, the connection is closed."""
+        """Check that a group responds, with a request that has no effect: the release of a nonexistent turn.
+
+        If the request times out, the connection is closed, and `_release_if_unreachable` then notices the failure.
+        """
         caller = self._groups.ready_connection(group)
         if caller is not None and caller.takes_writes >= codec.TURN_VERSION:
             await caller.call(codec.TURN, codec.integer(b"turn", 0))

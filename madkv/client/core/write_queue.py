@@ -51,7 +51,10 @@ class Write(Call):
         self.is_urgent = is_urgent
         """Whether the write jumps the queue."""
         self.fails_if_busy = False
-        """Whether Busy is final, as after a lock wait that timed out. An earlier attempt may have taken effect."""
+        """Whether to fail the write on Busy instead of retrying it, for example if its wait for a lock has timed out.
+
+        An earlier attempt of the write may still have taken effect.
+        """
         self.turn = 0
         """The turn in which a transaction executes; 0 for none."""
         self.waiter: Any = None
