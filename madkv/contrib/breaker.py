@@ -13,14 +13,17 @@ Partition = int | None
 PROBE_INTERVAL_SECONDS = 0.3
 """How long after a failed probe the next one is due."""
 PROBE_SHARE = 0.1
-"""A probe may take this share of the time since the last one: 30 ms on a busy site, and more where calls are rare."""
+"""A probe's time limit, as a fraction of the time since the last probe failed.
+
+A busy site probes every PROBE_INTERVAL_SECONDS, and so for 30 ms each time. Where calls are rare, a probe gets longer.
+"""
 PROBE_SECONDS_MAX = 0.5
 FIRST_PROBE_SECONDS_MIN = 0.25
 """The probe that follows a timeout is more patient, because it must not take a slow store for an unreachable one."""
 STALE_SECONDS = 0.9
-"""The age at which a failed probe no longer justifies failing a call, even while another call is probing."""
+"""While one call is probing, the others fail at once. If the last failed probe is older than this, they probe too."""
 ELECTION_SECONDS_MAX = 3.0
-"""A partition that has most of its replicas, and does not answer for less than this, may be electing a leader."""
+"""How long an election may take. If most of a partition's replicas are up, a shorter timeout is not an outage."""
 
 
 def first_probe_seconds(waited_seconds: float) -> float:

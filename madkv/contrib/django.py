@@ -77,7 +77,8 @@ class MadKVCache(BaseCache):
     def _deadline(self, timeout: Any) -> float:
         if (seconds := self.get_backend_timeout(timeout)) is None:
             return math.inf
-        return time.time() + seconds if seconds > 0 else -math.inf  # expired even where the clock is behind
+        # A timeout of 0 means expired. The current time would not do, because a reader's clock may be behind ours.
+        return time.time() + seconds if seconds > 0 else -math.inf
 
     # --- Calls to the store -------------------------------------------------------------------------------------------
 

@@ -23,7 +23,11 @@ with needs_extra("limits", "limits"):
 HIT = struct.Struct("!dQ")
 """An element of a moving window's log: the time of a hit, and its cost."""
 GRACE_SECONDS = 2 * TIMEOUT_SECONDS
-"""How long keys outlive their window. A hit that a failover has delayed must not find a full window empty."""
+"""How long keys outlive their window.
+
+A failover can delay a hit until after its window is over. If the window's keys had expired by then, the hit would find
+a count of zero, and be admitted although the limit was reached.
+"""
 
 
 class MadKVStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
@@ -68,7 +72,10 @@ class MadKVStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
         return self._namespace.key(f"{key}/{part}")
 
     def _calling(self, key: str) -> AbstractContextManager[BlockingClient]:
-        """Provide the client for calls on a limit. Its keys are neighbours, so one of them stands for all."""
+        """Provide the client for calls on one rate limit.
+
+        The limit's keys share a prefix, and so normally a partition. The circuit breaker therefore checks only one key.
+        """
         return self._connection.calling(self._key(key, ""))
 
     @property
@@ -93,7 +100,10 @@ class MadKVStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
             for part in (deadline, "fixed", "moving"):
                 store.delete(self._key(key, part))
 
-    # --- Fixed window: one key holds the deadline, which names the window's counter. Hits on it never conflict --------
+    # --- Fixed window -------------------------------------------------------------------------------------------------
+
+    # One key holds the current window's deadline, and that deadline is part of the key of the window's counter. A hit
+    # increments the counter with `add`, so concurrent hits never conflict.
 
     def incr(self, key: str, expiry: int, amount: int = 1) -> int:
         name = self._key(key, "fixed")
@@ -122,7 +132,8 @@ class MadKVStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
             hits = _recent(txn.get(name), expiry)
             if sum(cost for _, cost in hits) + amount > limit:
                 return False
-            if amount > 0:  # the limit would not bound the number of free hits in the log
+            # Do not log hits that cost nothing: they never reach the limit, so the log could grow without bound.
+            if amount > 0:
                 now = time.time()
                 txn.put(name, b"".join(HIT.pack(*hit) for hit in [*hits, (now, amount)]), seconds=_ttl(now + expiry))
             return True
