@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
-from madkv.client.core.retry import RetryState, jitter_of
+from madkv.client.core.retry import RetryState, first_try_seconds, jitter_of
 from madkv.client.core.router import Router
 from madkv.client.core.scan import RangeRead
 from madkv.errors import (
@@ -277,16 +277,9 @@ class TriesTests(SynchronousTestCase):
         self.assertIsNone(tries[1].warning(OSError("gone")))
         self.assertEqual(tries[2].warning(Rejected("s is y")), "trying other nodes: s is y")
 
-    def test_the_time_limit_grows_after_tries_without_an_answer(self) -> None:
-        tries = RetryState(self.router, 0)
-        seconds = [tries.try_seconds]
-        for why in (TimeoutError(), Busy(), TimeoutError(), TimeoutError()):
-            tries.choose()
-            tries.failed(why)
-            seconds.append(tries.try_seconds)
-        first = FIRST_ATTEMPT_SECONDS
-        self.assertEqual(seconds, [first, 2 * first, 2 * first, ATTEMPT_SECONDS_MAX, ATTEMPT_SECONDS_MAX])
-        self.assertEqual(RetryState(Router("s:1", None), 0).try_seconds, ATTEMPT_SECONDS_MAX)
+    def test_the_first_timeout_is_short_only_in_a_cluster(self) -> None:
+        self.assertEqual(first_try_seconds(self.router), FIRST_ATTEMPT_SECONDS)
+        self.assertEqual(first_try_seconds(Router("s:1", None)), ATTEMPT_SECONDS_MAX)
 
     def test_a_call_waits_for_a_busy_leader(self) -> None:
         """The other replicas could only redirect to the leader, and further requests would add to its load."""

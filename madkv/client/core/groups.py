@@ -13,7 +13,7 @@ from types import CoroutineType
 
 from madkv.client.core.failover import Failover
 from madkv.client.core.link import CLOSED, Link, SingleFlight
-from madkv.client.core.retry import RETRYABLE, RetryState
+from madkv.client.core.retry import RETRYABLE, RetryState, first_try_seconds
 from madkv.client.core.router import Router
 from madkv.client.core.tasks import TaskTracker
 from madkv.errors import Abandoned, Busy, MadKVError, ProtocolError, TimedOut, Unauthorized, WrongPartition
@@ -395,14 +395,11 @@ class Groups:
                 if link is not None and group in self._failovers:
                     self._failovers[group].pushed(link, news)
 
-            def first_try_seconds() -> float:
-                return RetryState(self.router, group).try_seconds
-
             link = self._links[group, replica, address] = Link(
                 self.driver,
                 address,
                 partial(self._hello_fields, group),
-                first_try_seconds,
+                lambda: first_try_seconds(self.router),
                 on_hello,
                 on_push,
                 partial(self.router.detour, group, replica),

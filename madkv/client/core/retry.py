@@ -74,12 +74,17 @@ class Backoff:
         return seconds
 
 
+def first_try_seconds(router: Router) -> float:
+    """Return how long a new connection may stay silent. It is longer if there is no other replica to try."""
+    return ATTEMPT_SECONDS_MAX if router.is_single else FIRST_ATTEMPT_SECONDS
+
+
 class RetryState:
     """The retry state of one call to one group: the next replica, the attempt timeout, and the backoff."""
 
     __slots__ = (
         *("_backoff", "_busy_responses", "_follower_responded", "_has_refreshed", "_refresh_after", "_router"),
-        *("_tried", "_waited_seconds", "_wrong_nodes", "group", "is_unreachable", "replica", "try_seconds"),
+        *("_tried", "_waited_seconds", "_wrong_nodes", "group", "is_unreachable", "replica"),
         *("_last_refusal", "_silent", "_waiting_since", "started_at", "_named_leader"),
     )
 
@@ -105,8 +110,6 @@ class RetryState:
         """The target of the latest attempt."""
         self.is_unreachable = False
         """Whether no replica has responded since the last backoff."""
-        self.try_seconds = ATTEMPT_SECONDS_MAX if router.is_single else FIRST_ATTEMPT_SECONDS
-        """How long an attempt may go without receiving a byte. `Link` reads only the initial value."""
 
     def choose(self) -> int:
         """Return the replica for this attempt: the preferred one, or else the next untried one."""
@@ -155,8 +158,6 @@ class RetryState:
         all_tried = len(self._tried) >= count
         if all_tried and isinstance(self._last_refusal, Unauthorized):  # do not wait for a manager that is down
             raise self._last_refusal
-        if isinstance(why, TimeoutError):
-            self.try_seconds = min(2 * self.try_seconds, ATTEMPT_SECONDS_MAX)
         next_replica = (replica + 1) % count
         self.is_unreachable = not self._follower_responded and not isinstance(why, (Refused, Interrupted))
         if isinstance(why, NotLeader):
