@@ -12,6 +12,8 @@ import lmdb
 import psutil
 import pytest
 
+pytest.importorskip("hpack", reason="needs the `peers` set, which `./justw test full=yes` installs")
+
 from madkv.host.ports import free_ports
 from tests.needs import unmet
 from tools.bench import compare, load
