@@ -267,7 +267,7 @@ def test_files_are_taken_from_the_environment(
         assert client.get(b"environment") is None
 
 
-def test_a_connection_reset_before_the_handshake_is_retried_until_the_timeout(
+def test_a_connection_reset_before_the_handshake_does_not_fail_the_call_before_its_timeout(
     certificates: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A proxy without a backend behaves this way. The client retries."""

@@ -493,6 +493,8 @@ async def test_several_tasks_may_close_the_client_at_once(server: ServerProcess)
     client = AsyncClient(server.address)
     await client.put(b"aio.close", b"1")
     await asyncio.gather(*(client.close() for _ in range(3)))
+    with pytest.raises(Abandoned, match="closed"):
+        await client.get(b"aio.close")
 
 
 def test_an_unclosed_client_reports_no_error_when_its_event_loop_ends() -> None:

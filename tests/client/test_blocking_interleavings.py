@@ -255,7 +255,7 @@ def test_repeated_failovers_do_not_exhaust_the_sessions_of_a_surviving_connectio
         world.leader = number % 2
         for port, connection in loop.made:
             connection.is_broken |= port == 2 and world.leader == 0
-        client.swap(b"key", b"%d" % number)
+        assert client.swap(b"key", b"%d" % number) == (b"%d" % (number - 1) if number else None)
 
 
 def test_a_nested_wait_may_run_the_callbacks_of_the_outer_one() -> None:

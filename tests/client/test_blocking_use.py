@@ -619,10 +619,12 @@ def test_an_error_does_not_stop_other_timers(is_from_outside: bool) -> None:
         assert loop.wait(waiter) == "done"
 
 
-def test_closing_takes_no_time_after_a_lock(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(background, "RELEASE_SECONDS_MAX", 1000.0)
+def test_closing_does_not_wait_for_a_released_lock(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(background, "RELEASE_SECONDS_MAX", 60.0)
+    began = time.monotonic()
     with BlockingClient(server.address) as client, client.lock(b"use.lock"):
         pass
+    assert time.monotonic() - began < background.RELEASE_SECONDS_MAX
 
 
 def test_threads_can_use_a_client_one_after_another(server: ServerProcess) -> None:

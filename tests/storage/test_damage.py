@@ -42,7 +42,7 @@ def test_a_full_disk_is_named_when_a_commit_or_the_creation_of_a_store_fails(tmp
     """Fill a real file system, and also try to open and create stores on it."""
     unshare = in_a_namespace()
     if unshare is None:
-        unmet("this machine allows no mount namespaces; see test_a_file_that_may_not_grow")
+        unmet("this machine allows no mount namespaces; see test_a_file_size_limit_fails_a_commit_cleanly")
     command = [*unshare, sys.executable, "-m", "tests.storage.full_disk", str(tmp_path)]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -56,7 +56,7 @@ def test_a_full_disk_is_named_when_a_commit_or_the_creation_of_a_store_fails(tmp
     assert after.endswith("and goes on")
 
 
-def test_a_file_that_may_not_grow(tmp_path: Path) -> None:
+def test_a_file_size_limit_fails_a_commit_cleanly(tmp_path: Path) -> None:
     """A file size limit stands in for a full disk where mounting is not permitted."""
 
     def limit() -> None:
