@@ -147,11 +147,9 @@ class ClusterState:
     def ownership_of(self, partition: int) -> Ownership:
         """Return the ranges that a partition owns in the current epoch."""
         assert self.founded is not None
-        cut = self.founded.ranges
-        ends = [start for start, _ in cut[1:]]
-        ranges = [
-            KeyRange(start, end) for (start, owner), end in zip(cut, [*ends, None], strict=True) if owner == partition
-        ]
+        starts = self.founded.ranges
+        ends = [*(start for start, _ in starts[1:]), None]
+        ranges = [KeyRange(start, end) for (start, owner), end in zip(starts, ends, strict=True) if owner == partition]
         return Ownership(self.epoch, tuple(ranges))
 
     def partition_map(self, addresses: Mapping[tuple[int, int], Address] | None = None) -> PartitionMap:

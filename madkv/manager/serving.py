@@ -242,7 +242,7 @@ class ServingManager(Serving):
 
     async def sync_rights(self, version: int) -> int:
         """Raise Busy: only servers fetch the rights table."""
-        raise Busy("this manager is not part of a group yet")
+        raise Busy("this is a manager: send SyncRights to the leader of a partition")
 
     def status(self) -> dict[str, Any]:
         """Return the manager's state for the Status response."""

@@ -86,7 +86,7 @@ class AsyncTransaction(Transaction):
         `recovery_seconds` is the recovery timeout, if the transaction spans partitions.
         """
         self._ops = ops
-        self._patience_seconds = recovery_seconds
+        self._recovery_seconds = recovery_seconds
         self._turn = turn
         self._prefetched = prefetched
         # One tag for each request whose values the function has read, which shows whether all values are from one point
@@ -300,7 +300,7 @@ class AsyncTransaction(Transaction):
             [rw_set] = rw_sets.values()
             verdict = await execute(self._ops, *rw_set)
         else:
-            verdict = await _execute_two_phase(self._ops, rw_sets, self._patience_seconds)
+            verdict = await _execute_two_phase(self._ops, rw_sets, self._recovery_seconds)
         if verdict.lost_lease:
             await self._raise_loss(verdict.lost_lease)
         self.is_executed = verdict.is_done

@@ -161,6 +161,7 @@ class Connection(Caller):
         return waiter
 
     def drop(self, why: str) -> None:
+        """Close the connection. Only a silent node is dropped, so its requests always fail with a timeout."""
         self.close(TimeoutError("no answer in time"))
 
     def lost(self, why: str | OSError | ProtocolError) -> Unreachable:
