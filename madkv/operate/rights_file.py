@@ -91,13 +91,16 @@ def read(path: Path) -> tuple[Table, list[str]]:
 
 
 def merged(saved: Table, table: Table) -> Table:
-    """Replace rows by the saved ones, except those that were revoked since. Other rows stay.
+    """Replace rows by the saved ones, except those that are revoked or have lost keys since. Other rows stay.
 
     A store without rows also takes over whether the saved one was closed. Otherwise that is left to `--close`.
     """
     programs, declared = dict(table.programs), {**saved.declared, **table.declared}
     for name, row in saved.programs.items():
-        current = programs.get(name, row)
+        current = programs.get(name, Row())
+        if current.is_revoked:
+            # After a recovery, the counts come from two stores, so the later revocation may have the lower count.
+            continue
         if row.revocations >= current.revocations:
             programs[name] = row
             if name in saved.declared:

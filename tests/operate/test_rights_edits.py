@@ -189,6 +189,13 @@ def test_an_old_file_undoes_no_revocation_and_opens_no_store_in_use(tmp_path):
     assert rights_file.merged(saved(UPGRADED, tmp_path), gone) == gone
 
 
+@pytest.mark.parametrize("count", [1, 2])
+def test_a_program_stays_revoked_even_if_the_saved_store_counted_as_many_revocations(count, tmp_path):
+    """The lost store had revoked some of the program's certificates, and the new store has revoked the program."""
+    gone = revoked("web", CLOSED)
+    assert rights_file.merged(saved(CLOSED, tmp_path, revocations=count), gone) == gone
+
+
 @pytest.mark.parametrize("change", [{"read": "web/"}, {"write": [1]}, {"keys": ["00"]}, {"read": ["x" * 512]}])
 def test_a_malformed_file_is_refused(change, tmp_path):
     with pytest.raises(InvalidArgument, match="is not the output of"):
