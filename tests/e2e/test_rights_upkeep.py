@@ -207,7 +207,9 @@ def test_new_ca_and_remove_prune_revoked_programs_from_a_full_rights_table(tmp_p
 def test_revoked_rows_are_not_pruned_while_a_machine_cannot_void_its_invitations(tmp_path: Path) -> None:
     old, root, other = released.install(tmp_path / "released", released.FOURTH), tmp_path / "first", tmp_path / "second"
     with StoreProcess(root, "--secure"), StoreProcess(tmp_path / "third", *invitation(root)[2:]) as third:
-        with Process(released.madkv(old, "start", free_address(), "--dir", str(other), *invitation(root)[2:])):
+        start = released.madkv(old, "start", free_address(), "--dir", str(other), *invitation(root)[2:])
+        with Process(start) as second:
+            second.wait_for("serving on")  # The table lists a machine before it has set up its data directory.
             await_machines(root, 3)
             succeed("new-ca", "--dir", root)
             done = madkv(*invitation(other, "late"), "--dir", tmp_path / "late")
