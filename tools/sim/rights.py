@@ -174,7 +174,7 @@ class RightsSimulation(ClusterSimulation):
         self._until(
             lambda: all(program.is_done for program in self._programs),
             HEALED_SECONDS_MAX,
-            lambda: f"after healing, programs wait for {[program.waits_for for program in self._programs]}",
+            lambda: f"after healing, programs make no progress: {[program.waits_for for program in self._programs]}",
         )
         super()._end_calls()
 
