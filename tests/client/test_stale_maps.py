@@ -1,6 +1,7 @@
 """All clients with a stale partition map, or one whose addresses now belong to other nodes."""
 
 import asyncio
+import socket
 from types import SimpleNamespace
 from typing import Any
 
@@ -9,7 +10,7 @@ import pytest_twisted  # type: ignore[import-untyped]
 from twisted.internet.defer import gatherResults
 from twisted.internet.threads import deferToThread
 
-from madkv.errors import Busy, Denied, NotLeader, OutcomeUnknown, Rejected, Unauthorized
+from madkv.errors import Busy, Denied, NotLeader, OutcomeUnknown, Rejected, Unauthorized, WrongPartition
 from madkv.model.addresses import parse_address, show_address
 from madkv.model.node_id import parse_node
 from madkv.model.partitions import MANAGERS, PartitionMap
@@ -196,6 +197,29 @@ async def test_a_revoked_client_that_needs_a_new_map_gives_up(
                 assert isinstance(await failure_of(store.get(b"g")), Denied)
                 proxy.refuse.clear()
                 proxy.decide = always_pass
+
+
+@FACES
+@pytest_twisted.ensureDeferred
+async def test_a_revoked_client_is_denied_a_new_map_while_a_manager_is_silent(
+    face: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A call waits for a new map no longer than the client waits for the silent manager.
+
+    If the other manager's refusal were held back until then, the call would miss it, and so could all its retries.
+    """
+
+    def refuse() -> PartitionMap:
+        raise Unauthorized("program web was revoked")
+
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        async with Cluster(*THREE) as cluster:
+            managers = f"{cluster.managers_text},{show_address(silent.getsockname())}"
+            async with ClientOf(face, managers=managers) as store:
+                assert await store.get(b"g") is None
+                monkeypatch.setattr(cluster.managers[0], "partition_map", refuse)
+                cluster.groups[0].refusals = [WrongPartition("the map has changed", cluster.epoch + 1)]
+                assert isinstance(await failure_of(store.get(b"g")), Denied)
 
 
 @pytest.mark.parametrize("down", [0, 2], ids=["coordinator", "participant"])

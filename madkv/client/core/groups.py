@@ -282,8 +282,10 @@ class Groups:
         already has a real map therefore waits only briefly, and then retries with that map while the fetch continues in
         the background.
         """
-        has_map = self.router.map is not None and self.router.map.epoch
-        await self._map_fetch.wait(seconds_max=FIRST_ATTEMPT_SECONDS if has_map else None)
+        await self._map_fetch.wait(seconds_max=FIRST_ATTEMPT_SECONDS if self._has_real_map() else None)
+
+    def _has_real_map(self) -> bool:
+        return self.router.map is not None and self.router.map.epoch > 0
 
     async def _fetch_map(self) -> None:
         """Query the managers until one returns a current map, or another of the client's routers has a newer one."""
@@ -362,6 +364,12 @@ class Groups:
     async def _request_map(self, connection: Caller) -> None:
         try:
             self.router.update_map(await connection.call(codec.GET_MAP, b""))
+        except Unauthorized as refusal:
+            # The fetch may go on to a manager that is silent, and calls that have a map do not wait that long. They
+            # would miss the refusal at each retry, so pass it to them now.
+            if self._has_real_map():
+                self._map_fetch.release(None, refusal)
+            raise
         finally:
             await connection.abort()  # the client rarely needs another map
 
