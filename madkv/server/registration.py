@@ -70,7 +70,7 @@ class Claim:
         """Encode the arguments of Register.
 
         `has_vote` is true if this disk is a voter of its group. A leader sets `leads` to request a reachability probe.
-        `members` is the result of `ClusteredServer._report`.
+        `members` is the result of `ServingServer.report`.
         """
         return codec.fields(cluster=cluster, **attrs.asdict(self), has_vote=has_vote, leads=leads, **members)
 
@@ -140,8 +140,6 @@ class Registration:
         members: Callable[[], Mapping[str, Configuration | int]] = dict,
     ) -> None:
         """Set up the registration of `claim`. Each attempt calls `has_vote`, `leads` and `members` for `Claim.fields`.
-
-        `accepted` receives each assignment, and returns whether to register again soon, as during a membership change.
 
         `accepted` receives each assignment, and returns whether to register again soon, as during a membership change.
         If this server is rejected, `rejected` receives the error and a flag. The flag is false if a manager of this
@@ -221,6 +219,9 @@ class Registration:
             # A machine that is shut out gets Removed as the response to Hello, before it can verify the manager. That
             # refusal is final all the same.
             return self._failed(problem, is_unverified and not isinstance(problem, Removed))
+        # The search skips managers that it has tried, so it can end at another one than the router prefers. Stay with
+        # this one. Otherwise each registration would repeat the search, and wait for any manager that is silent.
+        self._router.fail_over(MANAGERS, self._router.preferred(MANAGERS), self._tries.replica)
         self._tries = RetryState(self._router, MANAGERS, self._tries.replica)
         # A manager on a newly joined machine may be the next leader.
         self._add_managers(address for name, address in assignment.addresses.items() if name.partition(".")[0] == "m")

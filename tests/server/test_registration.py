@@ -3,6 +3,7 @@
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from functools import partial
+from itertools import permutations
 from typing import Any
 
 import pytest
@@ -28,9 +29,9 @@ CLAIM = Claim(0, 0, bytes(16), 1, 0, "", 1)
 
 
 class Manager(BoxProtocol):
-    """Responds as manager `number` of a group whose leader is manager 0."""
+    """Responds as manager `number` of a group whose leader is manager `leader`."""
 
-    number = 0
+    number = leader = 0
     refusal: MadKVError | None = None
 
     def box_received(self, box: Box) -> None:
@@ -40,20 +41,21 @@ class Manager(BoxProtocol):
             self.send(codec.answer(tag, fields + field(b"boot", b"") + field(b"node", b"m.%d" % self.number)))
         elif self.refusal is not None:
             self.send(codec.answer_error(tag, self.refusal))
-        elif self.number:
-            self.send(codec.answer_error(tag, NotLeader("this replica does not lead its group; leader: 0", 0)))
+        elif self.number != self.leader:
+            why = f"this replica does not lead its group; leader: {self.leader}"
+            self.send(codec.answer_error(tag, NotLeader(why, self.leader)))
         else:
             fields = field(b"cluster", b"c") + codec.integer(b"epoch", 0) + blob(b"ownership", NOTHING.encode())
             fields += field(b"addresses", b"m.0=192.0.2.1:3666,m.1=192.0.2.2:3666")
             self.send(codec.answer(tag, fields + field(b"first", NOBODY.encode()) + field(b"wanted", NOBODY.encode())))
 
 
-def manager(number: int) -> Callable[[], Manager]:
+def manager(number: int, leader: int = 0) -> Callable[[], Manager]:
     """Return a protocol factory function for this manager."""
 
     def make() -> Manager:
         protocol = Manager(network)
-        protocol.number = number
+        protocol.number, protocol.leader = number, leader
         return protocol
 
     return make
@@ -242,15 +244,19 @@ async def test_stopping_during_the_handshake_closes_the_connection() -> None:
         await Silent.ended.addTimeout(20, network)
 
 
+@pytest.mark.parametrize("leader", range(3))
+@pytest.mark.parametrize("order", list(permutations(range(3))), ids=str)
 @pytest_twisted.ensureDeferred
-async def test_registration_sticks_to_the_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_registration_sticks_to_the_leader(
+    order: tuple[int, ...], leader: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The connection is reused too, since a server registers every few seconds for as long as it runs."""
     monkeypatch.setattr(module, "AGAIN_SECONDS", 0.01)
     made: list[int] = []
 
     def make(number: int) -> Manager:
         made.append(number)
-        return manager(number)()
+        return manager(number, leader)()
 
     often: Deferred[None] = Deferred()
     accepted: list[Assignment] = []
@@ -261,11 +267,11 @@ async def test_registration_sticks_to_the_leader(monkeypatch: pytest.MonkeyPatch
             often.callback(None)
 
     async with (
-        listening(*[partial(make, number) for number in (1, 2, 0)]) as addresses,
+        listening(*[partial(make, number) for number in order]) as addresses,
         registering(addresses, accept),
     ):
         await often.addTimeout(20, network)
-    assert made[-1] == 0 and made.count(0) == 1
+    assert made[-1] == leader and made.count(leader) == 1
 
 
 @pytest_twisted.ensureDeferred
