@@ -66,7 +66,7 @@ class Steps:
 
     def run_pytest(self, step: str, *options: str, coverage: bool = False) -> None:
         """Run tests. If `options` select none, the step is left out of the summary."""
-        command = ["pytest", "tests", f"--hypothesis-seed={self._seed}", *options]
+        command = ["pytest", f"--hypothesis-seed={self._seed}", *options]
         self.run(step, *(["coverage", "run", "-m"] if coverage else []), *command, coverage=coverage)
         if self.outcomes[-1].status == NOTHING_SELECTED and len(self.outcomes) > 1:
             self.outcomes.pop()
