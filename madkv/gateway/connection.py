@@ -16,7 +16,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from madkv.errors import Denied, MadKVError, OutOfSpace
-from madkv.gateway import containers, keyspace, sorted_sets  # noqa: F401  (importing them registers their commands)
+from madkv.gateway import hashes, keyspace, lists, sets, sorted_set_operations  # noqa: F401  (they register commands)
 from madkv.gateway.commands import Call, Command, Kind, command, look_up
 from madkv.gateway.execute import NOT_EXECUTED, Executor, Job, Watch, calls_in
 from madkv.gateway.limits import BATCH_COMMANDS_MAX, BUFFER_BYTES_MAX, CONNECTIONS_MAX, TIMEOUT_SECONDS

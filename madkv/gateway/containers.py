@@ -1,21 +1,33 @@
-"""The commands for hashes, sets and lists. No I/O."""
+"""What the commands for hashes, sets, sorted sets and lists have in common. No I/O."""
 
-from madkv.gateway.commands import SYNTAX_ERROR, Kind, command, wrong_arity
-from madkv.gateway.numbers import (
-    add_integers,
-    add_long_doubles,
-    index_range,
-    integer,
-    is_integer,
-    long_double,
-    non_negative,
-)
-from madkv.gateway.resp import NULL_ARRAY, Error, Members, Reply
-from madkv.gateway.values import Hash, List, Set, SortedSet
+import re
+from collections.abc import Callable, Iterable, Sequence
+from typing import TypeVar
+
+from madkv.gateway.commands import SYNTAX_ERROR
+from madkv.gateway.keys import Glob
+from madkv.gateway.limits import PATTERN_BYTES_MAX
+from madkv.gateway.numbers import INTEGER_MAX, at_least, integer, symmetric_integer
+from madkv.gateway.resp import NULL_ARRAY, WORD_OVERHEAD_BYTES, Error, Pairs, Refusal, Reply, check_reply_size
+from madkv.gateway.values import Container, Hash, Set, SortedSet
 from madkv.gateway.view import View
 
+T = TypeVar("T")
 
-def remove(view: View, key: bytes, container: Hash | Set | SortedSet, names: tuple[bytes, ...] | list[bytes]) -> int:
+NO_KEYS = "ERR numkeys should be greater than 0"
+NEGATIVE_LIMIT = "ERR LIMIT can't be negative"
+_CURSOR = re.compile(rb"(?:[-+]?0*([0-9]{1,20}))?")
+"""What C's `strtoul` accepts."""
+
+
+def choose(word: bytes, *choices: bytes) -> bytes:
+    """Return a keyword in lower case. Raises Error unless it is one of the choices."""
+    if word.lower() not in choices:
+        raise Error(SYNTAX_ERROR)
+    return word.lower()
+
+
+def remove(view: View, key: bytes, container: Hash | Set | SortedSet, names: Iterable[bytes]) -> int:
     """Remove fields or members from a key's container, and return how many of them it had."""
     length = len(container)
     for name in names:
@@ -25,211 +37,78 @@ def remove(view: View, key: bytes, container: Hash | Set | SortedSet, names: tup
     return length - len(container)
 
 
-# --- Hashes -----------------------------------------------------------------------------------------------------------
+def store(view: View, key: bytes, container: Container) -> int:
+    """Replace a key's value and TTL with a new container, and return its length. An empty one deletes the key."""
+    if container or view.exists(key):
+        view.put(key, container or None)
+    return len(container)
 
 
-@command("hset", -4, Kind.WRITE)
-def hset(view: View, key: bytes, *words: bytes) -> Reply:
-    if len(words) % 2:
-        raise wrong_arity("hset")
-    fields = view.container(key, Hash)
-    length = len(fields)
-    fields.update(zip(words[::2], words[1::2], strict=True))
-    view.update(key, fields)
-    return len(fields) - length
+def sample(view: View, items: Iterable[T], count: int) -> list[T]:
+    """Return up to `count` distinct items at random. For a negative count, return that many, with repetitions."""
+    if not (left := list(items)):
+        return []
+    if count < 0:
+        check_reply_size(-count * WORD_OVERHEAD_BYTES)
+        return [left[view.random.next() * len(left) >> 31] for _ in range(-count)]
+    for at in range(min(count, len(left))):
+        other = at + (view.random.next() * (len(left) - at) >> 31)
+        left[at], left[other] = left[other], left[at]
+    return left[:count]
 
 
-@command("hmset", -4, Kind.WRITE)
-def hmset(view: View, key: bytes, *words: bytes) -> Reply:
-    if len(words) % 2:
-        raise wrong_arity("hmset")
-    hset(view, key, *words)
-    return "OK"
-
-
-@command("hsetnx", 4, Kind.WRITE)
-def hsetnx(view: View, key: bytes, field: bytes, value: bytes) -> Reply:
-    return 0 if field in view.container(key, Hash) else hset(view, key, field, value)
-
-
-@command("hget", 3, Kind.READ)
-def hget(view: View, key: bytes, field: bytes) -> Reply:
-    return view.container(key, Hash).get(field)
-
-
-@command("hmget", -3, Kind.READ)
-def hmget(view: View, key: bytes, *fields: bytes) -> Reply:
-    return list(map(view.container(key, Hash).get, fields))
-
-
-@command("hgetall", 2, Kind.READ)
-def hgetall(view: View, key: bytes) -> Reply:
-    return dict(view.container(key, Hash))
-
-
-@command("hdel", -3, Kind.WRITE)
-def hdel(view: View, key: bytes, *fields: bytes) -> Reply:
-    return remove(view, key, view.container(key, Hash), fields)
-
-
-@command("hexists", 3, Kind.READ)
-def hexists(view: View, key: bytes, field: bytes) -> Reply:
-    return field in view.container(key, Hash)
-
-
-@command("hlen", 2, Kind.READ)
-def hlen(view: View, key: bytes) -> Reply:
-    return len(view.container(key, Hash))
-
-
-@command("hstrlen", 3, Kind.READ)
-def hstrlen(view: View, key: bytes, field: bytes) -> Reply:
-    return len(view.container(key, Hash).get(field, b""))
-
-
-@command("hkeys", 2, Kind.READ)
-def hkeys(view: View, key: bytes) -> Reply:
-    return list(view.container(key, Hash))
-
-
-@command("hvals", 2, Kind.READ)
-def hvals(view: View, key: bytes) -> Reply:
-    return list(view.container(key, Hash).values())
-
-
-@command("hincrby", 4, Kind.WRITE)
-def hincrby(view: View, key: bytes, field: bytes, increment: bytes) -> Reply:
-    number, old = integer(increment), view.container(key, Hash).get(field, b"0")
-    total = add_integers(integer(old, "ERR hash value is not an integer"), number)
-    hset(view, key, field, b"%d" % total)
-    return total
-
-
-@command("hincrbyfloat", 4, Kind.WRITE)
-def hincrbyfloat(view: View, key: bytes, field: bytes, increment: bytes) -> Reply:
-    if isinstance(number := long_double(increment), float):
-        raise Error("ERR value is NaN or Infinity")
-    old = view.container(key, Hash).get(field, b"0")
-    total = add_long_doubles(long_double(old, "ERR hash value is not a float"), number)
-    hset(view, key, field, total)
-    return total
-
-
-# --- Sets -------------------------------------------------------------------------------------------------------------
-
-
-@command("sadd", -3, Kind.WRITE)
-def sadd(view: View, key: bytes, *new: bytes) -> Reply:
-    members = view.container(key, Set)
-    length = len(members)
-    members.update(dict.fromkeys(new))
-    if len(members) > length:
-        view.update(key, members)
-    return len(members) - length
-
-
-@command("srem", -3, Kind.WRITE)
-def srem(view: View, key: bytes, *members: bytes) -> Reply:
-    return remove(view, key, view.container(key, Set), members)
-
-
-@command("smembers", 2, Kind.READ)
-def smembers(view: View, key: bytes) -> Reply:
-    members = view.container(key, Set)
-    # Redis promises no order, but it returns small sets of integers sorted, and programs come to rely on that.
-    return Members(sorted(members, key=int) if all(map(is_integer, members)) else members)
-
-
-@command("sismember", 3, Kind.READ)
-def sismember(view: View, key: bytes, member: bytes) -> Reply:
-    return member in view.container(key, Set)
-
-
-@command("smismember", -3, Kind.READ)
-def smismember(view: View, key: bytes, *candidates: bytes) -> Reply:
-    members = view.container(key, Set)
-    return [each in members for each in candidates]
-
-
-@command("scard", 2, Kind.READ)
-def scard(view: View, key: bytes) -> Reply:
-    return len(view.container(key, Set))
-
-
-@command("spop", -2, Kind.WRITE)
-def spop(view: View, key: bytes, *words: bytes) -> Reply:
-    if len(words) > 1:
+def random_names(view: View, key: bytes, kind: type[Hash | SortedSet], words: Sequence[bytes], option: bytes) -> Reply:
+    """Implement HRANDFIELD or ZRANDMEMBER. Its `option` adds the values or scores to the reply."""
+    count = symmetric_integer(words[0]) if words else 1
+    if len(words) > 1 and [word.lower() for word in words[1:]] != [option]:
         raise Error(SYNTAX_ERROR)
-    count = non_negative(words[0]) if words else 1
-    members = view.container(key, Set)
-    left = list(members)
-    popped = Members(left.pop(view.random.next() * len(left) >> 31) for _ in range(min(count, len(left))))
-    remove(view, key, members, popped)
-    return popped if words else next(iter(popped), None)
-
-
-# --- Lists ------------------------------------------------------------------------------------------------------------
-
-
-@command("lpush", -3, Kind.WRITE)
-def lpush(view: View, key: bytes, *new: bytes) -> Reply:
-    elements = view.container(key, List)
-    elements[:0] = reversed(new)
-    view.update(key, elements)
-    return len(elements)
-
-
-@command("rpush", -3, Kind.WRITE)
-def rpush(view: View, key: bytes, *new: bytes) -> Reply:
-    elements = view.container(key, List)
-    elements += new
-    view.update(key, elements)
-    return len(elements)
-
-
-@command("lpop", -2, Kind.WRITE)
-def lpop(view: View, key: bytes, *words: bytes) -> Reply:
-    return _pop("lpop", view, key, words)
-
-
-@command("rpop", -2, Kind.WRITE)
-def rpop(view: View, key: bytes, *words: bytes) -> Reply:
-    return _pop("rpop", view, key, words)
-
-
-def _pop(name: str, view: View, key: bytes, words: tuple[bytes, ...]) -> Reply:
+    if len(words) > 1 and abs(count) > INTEGER_MAX // 2:
+        raise Error("ERR value is out of range")
+    container = view.container(key, Hash) if kind is Hash else view.container(key, SortedSet)
+    names = sample(view, container, count)
     if len(words) > 1:
-        raise wrong_arity(name)
-    count = non_negative(words[0]) if words else 1
-    if not (elements := view.container(key, List)):
-        return NULL_ARRAY if words else None
-    part = slice(count) if name == "lpop" else slice(-1, -count - 1, -1)
-    if popped := elements[part]:
-        del elements[part]
-        view.update(key, elements)
-    return popped if words else popped[0]
+        return Pairs((name, container[name]) for name in names)
+    return names if words else next(iter(names), None)
 
 
-@command("llen", 2, Kind.READ)
-def llen(view: View, key: bytes) -> Reply:
-    return len(view.container(key, List))
+def scan(cursor: bytes, options: Sequence[bytes], rows: Callable[[], Sequence[Sequence[bytes]]]) -> Reply:
+    """Implement HSCAN, SSCAN or ZSCAN. Each of the `rows` is a name, followed by its value or score if it has one.
+
+    A container is read as a whole anyway, so the first page has all of it. Redis does the same for small containers.
+    """
+    if not (digits := _CURSOR.fullmatch(cursor.partition(b"\0")[0])) or int(digits[1] or 0) >= 2**64:
+        raise Error("ERR invalid cursor")
+    if not (found := rows()):
+        return [b"0", []]
+    pattern = b"*"
+    for at in range(0, len(options), 2):
+        if at + 1 == len(options):
+            raise Error(SYNTAX_ERROR)
+        if choose(options[at], b"match", b"count") == b"match":
+            pattern = options[at + 1]
+        elif integer(options[at + 1]) < 1:
+            raise Error(SYNTAX_ERROR)
+    if len(pattern) > PATTERN_BYTES_MAX:
+        raise Refusal(f"a pattern for members has at most {PATTERN_BYTES_MAX:,} bytes; this has {len(pattern):,}")
+    glob = Glob(pattern)
+    return [b"0", [word for row in found if glob.matches(row[0]) for word in row]]
 
 
-@command("lindex", 3, Kind.READ)
-def lindex(view: View, key: bytes, index: bytes) -> Reply:
-    elements = view.container(key, List)
-    return elements[int(index)] if elements and -len(elements) <= integer(index) < len(elements) else None
-
-
-@command("lrange", 4, Kind.READ)
-def lrange(view: View, key: bytes, start: bytes, stop: bytes) -> Reply:
-    first, last, elements = integer(start), integer(stop), view.container(key, List)
-    return elements[index_range(first, last, len(elements))]
-
-
-@command("ltrim", 4, Kind.WRITE)
-def ltrim(view: View, key: bytes, start: bytes, stop: bytes) -> Reply:
-    kept = lrange(view, key, start, stop)
-    if view.exists(key):
-        view.update(key, List(kept))
-    return "OK"
+def pop_from_first(
+    view: View,
+    words: Sequence[bytes],
+    ends: tuple[bytes, bytes],
+    pop: Callable[[View, bytes, bytes, int], Reply],
+) -> Reply:
+    """Implement LMPOP or ZMPOP. Call `pop` with the first key that exists, one of the `ends`, and the count."""
+    key_count = at_least(1, words[0], NO_KEYS)
+    if key_count > len(words) - 2:
+        raise Error(SYNTAX_ERROR)
+    keys, (end, *options) = words[1 : key_count + 1], words[key_count + 1 :]
+    end, count = choose(end, *ends), 1
+    if len(options) >= 2 and choose(options[0], b"count"):
+        count = at_least(1, options[1], "ERR count should be greater than 0")
+    if len(options) not in (0, 2):
+        raise Error(SYNTAX_ERROR)
+    key = next(filter(view.exists, keys), None)
+    return NULL_ARRAY if key is None else [key, pop(view, key, end, count)]

@@ -24,7 +24,8 @@ class Glob:
     def __init__(self, pattern: bytes) -> None:
         self._pattern = pattern
         # Each token except a run of stars matches one byte, and two such runs are never adjacent. So a pattern with
-        # this many tokens cannot match any key, and the rest of it can be ignored.
+        # this many tokens cannot match any key, and the rest of it can be ignored. A member can be longer than a key,
+        # but its pattern is limited to PATTERN_BYTES_MAX, so nothing of that is ignored.
         tokens = list(islice(_GLOB_TOKEN.finditer(pattern), 2 * KEY_BYTES_MAX + 2))
         self.start = b"".join([each[0][-1:] for each in takewhile(lambda each: each[0][:1] not in b"*?[", tokens)])
         """The bytes that every match starts with."""

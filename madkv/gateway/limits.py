@@ -9,6 +9,8 @@ BATCH_COMMANDS_MAX = 128
 TIMEOUT_SECONDS = 2.5
 """How long the store has to answer. The error must precede a client's own timeout, after which it would resend."""
 CURSORS_MAX = 1024
+PATTERN_BYTES_MAX = 1024
+"""The length of the pattern of HSCAN, SSCAN or ZSCAN."""
 
 SCRIPT_SECONDS_MAX = 0.1
 """The CPU time of one run of a script."""

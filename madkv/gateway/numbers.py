@@ -39,11 +39,18 @@ def integer(word: bytes, error: str = NOT_AN_INTEGER) -> int:
     return number
 
 
-def non_negative(word: bytes) -> int:
+def at_least(minimum: int, word: bytes, error: str = "ERR value is out of range, must be positive") -> int:
     """Parse a count. Raises Error."""
-    if not is_integer(word) or int(word) < 0:
-        raise Error("ERR value is out of range, must be positive")
-    return int(word)
+    if (number := integer(word, error)) < minimum:
+        raise Error(error)
+    return number
+
+
+def symmetric_integer(word: bytes) -> int:
+    """Parse an integer whose negation is one too. Raises Error."""
+    if (number := integer(word)) == INTEGER_MIN:
+        raise Error(f"ERR value is out of range, value must between {-INTEGER_MAX} and {INTEGER_MAX}")
+    return number
 
 
 def add_integers(first: int, second: int) -> int:
@@ -68,11 +75,11 @@ def nearest_double(word: bytes) -> float | None:
         return -math.inf if parts["sign"] == b"-" else math.inf
 
 
-def double(word: bytes) -> float:
+def double(word: bytes, error: str = NOT_A_FLOAT) -> float:
     """Parse a double. Raises Error if the word is not a number, or out of range."""
     number = nearest_double(word)
     if number is None or (number in (0, math.inf, -math.inf) and _is_finite_and_not_zero(word)):
-        raise Error(NOT_A_FLOAT)
+        raise Error(error)
     return number
 
 

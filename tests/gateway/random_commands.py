@@ -40,6 +40,22 @@ WORDS = {
     "GETTING": ["persist", "ex SECONDS", "PX MS", "exat AT", "pxat AT_MS"],
     "IF": "nx xx GT lt".split(),
     "ADDING": "nx xx gt LT ch incr".split(),
+    "N": [*"1 2 2 2 2 2".split(), "0", "3", "-1", "x"],
+    "SMALL": [*"0 1 2 -1 -3 x".split(), str(2**62), str(-(2**63))],
+    "PAGE": ["100", "100", "0", "x"],  # with fewer, Redis may need several pages
+    "RANK": "0 1 1 2 3 -1 -1 -2 100 x".split(),
+    "CURSOR": [*"0 0 0 0 0 0".split(), "", "+0", "-0", " 0", "x", str(2**64)],
+    "MEMBERS": "* ? [p-r] 1* *0 [^1] nothing".split(),
+    "X": ["-", "+", "-", "+", "[p", "(p", "[r", "(r", "[", "(", "[1", "(10", "[z", "p", "", "+p"],
+    "END": ["left", "RIGHT", "left", "RIGHT", "min"],
+    "EXTREME": ["min", "MAX", "min", "MAX", "left"],
+    "SIDE": ["before", "AFTER", "left"],
+    "SCANNING": ["match MEMBERS", "MATCH MEMBERS", "count PAGE", "type hash"],
+    "FINDING": ["rank RANK", "COUNT I", "maxlen I"],
+    "COUNTING": ["count I"],
+    "LIMITING": ["limit I"],
+    "WEIGHING": ["weights F F", "WEIGHTS I I", "aggregate min", "AGGREGATE MAX", "aggregate sum", "withscores"],
+    "PAGING": ["rev", "limit I I", "limit I I", "withscores", "bylex", "byscore"],
     "RANGING": ["withscores", "WITHSCORES", "rev", "byscore", "limit I I"],
 }
 """What each placeholder may stand for. The keys overlap, so commands also meet values of the wrong type."""
@@ -58,7 +74,19 @@ TEMPLATES = """
     zrank Z M, zrange Z I I RANGING?, zrange Z B B byscore RANGING? RANGING?, zrevrange Z I I RANGING?,
     zrangebyscore Z B B RANGING? RANGING?, zrevrangebyscore Z B B RANGING? RANGING?, zremrangebyscore Z B B,
     zremrangebyrank Z I I, zrange Z 0 -1 withscores, lpush L V V, rpush L V V V, lpop L I?, rpop L I?, llen L,
-    lindex L I, lrange L I I, lrange L 0 -1, ltrim L I I, ping, echo V, nonsense V V
+    lindex L I, lrange L I I, lrange L 0 -1, ltrim L I I, lpushx L M, rpushx L M M, rpush L M M M M, lset L I M,
+    linsert L SIDE M V, lrem L I M, lpos L M FINDING? FINDING? FINDING?, lmove L L END END, rpoplpush L L,
+    lmpop N L L END COUNTING?, hscan H CURSOR count 100 SCANNING?, sscan T CURSOR SCANNING? SCANNING?,
+    zscan Z CURSOR SCANNING? SCANNING?, smove T T M, sinter T T, sunion T T T, sdiff T T, sinterstore T T T,
+    sunionstore T T T, sdiffstore T T T, sintercard N T T LIMITING?, zrevrank Z M, zmscore Z M M, zpopmin Z I?,
+    zpopmax Z I?, zmpop N Z Z EXTREME COUNTING?, zunion N Z Z WEIGHING? WEIGHING? withscores,
+    zinter N Z Z WEIGHING? WEIGHING? withscores, zinter 2 Z T WEIGHING?, zdiff N Z Z WEIGHING?,
+    zunionstore Z N Z T WEIGHING? WEIGHING?, zinterstore Z N Z Z WEIGHING? WEIGHING?, zdiffstore Z N Z T,
+    zintercard N Z Z LIMITING?, zrangestore Z Z I I RANGING?, zrangestore Z Z B B byscore RANGING?,
+    zadd lex 0 M 0 M 0 M, zrange lex X X bylex PAGING? PAGING?, zrangebylex lex X X PAGING?,
+    zrevrangebylex lex X X PAGING?, zlexcount lex X X, zremrangebylex lex X X, zrangestore Z lex X X bylex PAGING?,
+    srandmember one, srandmember one SMALL, hset one-field p V, hrandfield one-field SMALL? withvalues?,
+    zadd one-score F p, zrandmember one-score SMALL? withscores?, ping, echo V, nonsense V V
 """.split(",")
 if platform.machine() == "x86_64":  # elsewhere, Redis computes these with another precision
     TEMPLATES += ["incrbyfloat S F", "incrbyfloat n F", "hincrbyfloat H M F"]

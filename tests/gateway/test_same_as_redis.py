@@ -1,13 +1,16 @@
 """The gateway gives the same replies as a real `redis-server` of version 7.0."""
 
 import os
+import re
 from contextlib import ExitStack
 
 import pytest
 
+from madkv.gateway import connection  # noqa: F401  (importing it registers all commands)
+from madkv.gateway.commands import COMMANDS, Kind
 from tests import SEED
 from tests.gateway.programs import patient
-from tests.gateway.random_commands import CONNECTION_TEMPLATES, TTL_STEP_SECONDS, RandomCommands
+from tests.gateway.random_commands import CONNECTION_TEMPLATES, TEMPLATES, TTL_STEP_SECONDS, RandomCommands
 from tests.needs import need
 from tests.processes import StoreProcess
 from tools.harness.gateway import RespClient, running_gateway, running_redis
@@ -16,7 +19,9 @@ pytestmark = pytest.mark.ci
 
 ROUNDS = int(os.environ.get("MADKV_GATEWAY_ROUNDS", "100"))
 UNORDERED = {b"keys": 1, b"smembers": 1, b"hkeys": 1, b"hvals": 1, b"hgetall": 2}
+UNORDERED |= {b"sinter": 1, b"sunion": 1, b"sdiff": 1}
 """The commands whose order is unspecified, with the number of elements that belong together."""
+UNORDERED_PAGES = {b"sscan": b"smembers", b"hscan": b"hgetall"}
 TIMES = {b"ttl": 1, b"pttl": 1000, b"expiretime": 1, b"pexpiretime": 1000}
 FORWARD = b"local reply = redis.%b(unpack(ARGV)) return reply"
 
@@ -80,6 +85,8 @@ def is_same(words, theirs, ours):
     name = words[3] if words[0] == b"eval" and len(words) > 3 else words[0]
     if name in TIMES and type(theirs) is type(ours) is int and min(theirs, ours) > 0:
         return abs(theirs - ours) < TIMES[name] * TTL_STEP_SECONDS / 2
+    if name in UNORDERED_PAGES and type(theirs) is type(ours) is list:
+        return theirs[0] == ours[0] and is_same([UNORDERED_PAGES[name]], theirs[1], ours[1])
     if name in UNORDERED:
         return in_order(theirs, UNORDERED[name]) == in_order(ours, UNORDERED[name])
     return theirs == ours
@@ -115,6 +122,37 @@ def test_random_commands_match_redis_alone_pipelined_in_multi_and_in_scripts(req
                     both.compare(words)
             if draw.random() < 0.03:
                 both.compare(["flushdb"])
+
+
+FILLING = {
+    "h": ["hset H M V M I M V"],
+    "s": ["sadd T M M M M"],
+    "z": ["zadd Z I M F M I M", "zadd Z I M F M I M", "zadd lex 0 M 0 M 0 M", "sadd T M M M"],
+    "l": ["rpush L M M M M M"],
+}
+"""The first letter of each type's commands, and the commands that fill its containers."""
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+@pytest.mark.parametrize("letter", FILLING)
+def test_commands_on_filled_containers_match_redis(redis, gateway, letter, protocol):
+    """Among all commands, most of those for a container meet a missing key or another type."""
+    commands = RandomCommands(f"{SEED} {letter} {protocol}")
+    of_type = [each for each in TEMPLATES if re.match(r"\s*" + ("(l|rp)" if letter == "l" else letter), each)]
+    templates = [each for each in of_type if not {"S", "K"} & set(each.split())]
+    with Both(redis, gateway, protocol) as both:
+        for _ in range(ROUNDS):
+            filling = [commands.command(FILLING[letter]) for _ in range(4)]
+            expiring = commands.command([f"expire {FILLING[letter][0].split()[1]} SECONDS"])
+            both.compare(*filling, expiring, *(commands.command(templates) for _ in range(12)))
+            both.compare(commands.command(templates))
+            both.compare(*(["ttl", key] for key in "a b c e h l t w x* y z zz".split()))
+
+
+def test_every_command_on_keys_is_compared():
+    kinds = Kind.READ, Kind.INSPECT, Kind.WRITE
+    names = {each.name for each in COMMANDS.values() if each.kind in kinds and each.arity not in (1, -1)}
+    assert names - {each.split()[0] for each in TEMPLATES} == set()
 
 
 DIGEST = "63143b6f8007b98c53ca2149822777b3566f9241"
