@@ -16,6 +16,7 @@ from twisted.internet.abstract import FileDescriptor
 from twisted.logger import LogEvent, globalLogPublisher
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests import hangs
 from tests.needs import REQUIREMENTS, missing, need
 
 if TYPE_CHECKING:
@@ -52,6 +53,7 @@ def pytest_configure(config: pytest.Config) -> None:
     """Limit memory (memory-mapped files, such as LMDB's, do not count), and restore signal delivery for children.
 
     A shell's background jobs ignore some signals, and the tests' child processes would inherit that."""
+    config.pluginmanager.register(hangs)
     for each in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):
         if signal.getsignal(each) is signal.SIG_IGN:
             signal.signal(each, lambda *_: None)

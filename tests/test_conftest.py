@@ -1,9 +1,12 @@
-"""The suite's own rules: leftovers fail a test, and CI runs every test of the product."""
+"""The suite's own rules: leftovers fail a test, a hung test is stopped, and CI runs every test of the product."""
 
 import re
 from pathlib import Path
 
+import psutil
 import pytest
+
+from tools.check.__main__ import ON_TWO_CORES
 
 CULPRITS = """
 import socket
@@ -50,6 +53,49 @@ def test_leftovers_fail_a_test(pytester: pytest.Pytester) -> None:
     result = pytester.runpytest_subprocess("-p", "no:cacheprovider")
     result.assert_outcomes(passed=7, errors=4)
     result.stdout.fnmatch_lines(["*left scheduled*", "*nobody looked*", "*in a cycle*"])
+
+
+HANGS = """
+import subprocess, sys
+from pathlib import Path
+
+import pytest, pytest_twisted
+from twisted.internet.defer import Deferred
+
+@pytest.fixture
+def processes():
+    child = subprocess.Popen(["sleep", "600"], env={})
+    daemon = subprocess.check_output("sleep 600 >/dev/null 2>&1 & echo $!", shell=True, start_new_session=True)
+    with Path("pids").open("a") as pids:
+        print(child.pid, int(daemon), file=pids)
+
+@pytest.mark.timeout(0.5, func_only=True)
+@pytest_twisted.ensureDeferred
+async def test_waits_for_the_reactor(processes):
+    await Deferred()
+"""
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("options", [(), (*ON_TWO_CORES, "-n", "1")], ids=["alone", "in a worker"])
+def test_a_hung_test_is_stopped_once_and_its_processes_with_it(pytester: pytest.Pytester, options) -> None:
+    pytester.makeconftest((Path(__file__).parent / "conftest.py").read_text())
+    pytester.makepyfile(HANGS)
+    result = pytester.runpytest_subprocess("-p", "no:cacheprovider", *options, timeout=120)
+    pids = list(map(int, (pytester.path / "pids").read_text().split()))
+    survivors = list(filter(is_sleeping, pids))
+    for pid in survivors:
+        psutil.Process(pid).kill()
+    assert (result.ret, len(pids), survivors) == (1, 2, [])
+    result.stderr.fnmatch_lines(["FAILED *::test_waits_for_the_reactor - still running after 0.5 s"])
+
+
+def is_sleeping(pid: int) -> bool:
+    """A killed process may still be runnable for a moment, or be a zombie."""
+    try:
+        return psutil.Process(pid).status() in (psutil.STATUS_SLEEPING, psutil.STATUS_STOPPED)
+    except psutil.NoSuchProcess:
+        return False
 
 
 def test_only_tests_of_tools_are_left_out_of_ci() -> None:
