@@ -4,13 +4,13 @@ import os
 import sys
 
 SEED = int(os.environ.get("MADKV_SEED", "0"))
-"""Seed for random schedules and simulations. `./justw test` picks and prints a new one for each run."""
+"""Seed for random schedules and simulations. `./justw test seed=N` sets it, and CI passes a random one."""
 
 # Skip this in the many subprocesses that tests start from this package: the import takes a quarter of a second.
 if {"pytest", "twisted.trial"} & sys.modules.keys():
     from hypothesis import settings
 
-    # No deadline, because examples run on loaded hosts and under coverage. Examples vary between runs, even on CI:
-    # `./justw test` passes the seed to pytest.
+    # No deadline, because examples run on loaded hosts and under coverage. Examples follow the seed, even on CI:
+    # `./justw test` passes it to pytest.
     settings.register_profile("madkv", deadline=None, derandomize=False)
     settings.load_profile("madkv")

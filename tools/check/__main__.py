@@ -3,8 +3,8 @@
 To keep two cores busy, mypy and a sample of the tests under trial run in the background while pytest runs. A failed
 step does not stop the others; the summary lists the failures.
 
-Simulations, random schedules and Hypothesis examples differ in each run. All derive from one seed, which is printed;
-`seed=N` reproduces them.
+Simulations, random schedules and Hypothesis examples all derive from one seed. It is fixed, so that a run is
+repeatable; `seed=N` explores other cases. Name files or directories to run only their tests.
 """
 
 import glob
@@ -22,15 +22,16 @@ from typing import NamedTuple
 from madkv.local.interrupts import interrupt_on_terminate
 from tools.common.checkout import checkout
 from tools.common.entry_point import run_tool
-from tools.common.options import Parser, add_seed
+from tools.common.options import Parser, whole
 
 NOT_PRODUCTION = "tools/*"
 COVERAGE_PERCENT_MIN = 90
 TRIAL_SAMPLE = ("tests.raft.test_elections", "tests.server.test_service", "tests.server.test_registration")
 """A smoke test that trial can run the suite; pytest runs every test."""
-ON_TWO_CORES = ("-n", "3", "--dist", "loadfile", "--no-loadscope-reorder")
+ON_TWO_CORES = ("-n", "3", "--dist", "loadfile", "--no-loadscope-reorder", "--max-worker-restart=0")
 """Three workers keep two cores busy, because tests spend half their time waiting for processes. A file's tests may
 share a server, so they run in one worker. File name order starts the slow cluster tests first and the short ones last.
+A test that hangs or crashes takes its worker down. The run then stops, because a new worker would repeat that test.
 """
 SHORT = ("-m", "not ci and not full and not alone", *ON_TWO_CORES)
 FULL = ("-m", "not alone", *ON_TWO_CORES)
@@ -65,11 +66,15 @@ class Steps:
         self._run(step, command, signal.SIGINT, coverage=coverage)
 
     def run_pytest(self, step: str, *options: str, coverage: bool = False) -> None:
-        """Run tests. If `options` select none, the step is left out of the summary."""
+        """Run tests. The step fails if `options` select none."""
         command = ["pytest", f"--hypothesis-seed={self._seed}", *options]
         self.run(step, *(["coverage", "run", "-m"] if coverage else []), *command, coverage=coverage)
-        if self.outcomes[-1].status == NOTHING_SELECTED and len(self.outcomes) > 1:
-            self.outcomes.pop()
+
+    def forget_empty_selections(self) -> None:
+        """Leave out the pytest steps that selected no test, provided that another one did."""
+        empty = [each for each in self.outcomes if each.step.startswith("pytest") and each.status == NOTHING_SELECTED]
+        if len(empty) < sum(each.step.startswith("pytest") for each in self.outcomes):
+            self.outcomes = [each for each in self.outcomes if each not in empty]
 
     def run_in_background(self, step: str, *command: str) -> None:
         """Run a step concurrently with others, and print its output when it exits. It must not spawn processes."""
@@ -170,6 +175,7 @@ def check(steps: Steps, mode: str, pytest_options: Sequence[str]) -> None:
             steps.run_pytest("pytest", *FULL, *pytest_options, coverage=True)
             background.result()
             steps.run_pytest("pytest alone", *ALONE, *pytest_options, coverage=True)
+            steps.forget_empty_selections()
             steps.run("coverage data", "coverage", "combine", "--quiet", coverage=True)
             steps.run(
                 f"coverage of production code >= {COVERAGE_PERCENT_MIN} %",
@@ -190,13 +196,13 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser = Parser(prog="./justw test", description=__doc__)
     parser.add_argument("--full", choices=("yes", "no"), default="no", help="all tests, with coverage (up to an hour)")
     parser.add_argument("--fast", choices=("yes", "no"), default="no", help="run only pytest (default: %(default)s)")
-    add_seed(parser, "reproduce the simulations and examples of an earlier run (default: random)")
+    parser.add_argument("--seed", type=whole, default=0, help="seed of simulations and examples (default: %(default)s)")
     options, pytest_options = parser.parse_known_args(argv)
     mode = "full" if options.full == "yes" else "fast" if options.fast == "yes" else "short"
     checkout()  # exits outside a checkout
     interrupt_on_terminate()
     steps = Steps(options.seed)
-    print(f"seed={options.seed} reproduces this run's simulations and examples")
+    print(f"seed={options.seed} determines this run's simulations and examples")
     check(steps, mode, pytest_options)
     print(f"\n== summary, Python {sys.version.split()[0]}, seed={options.seed}")
     for outcome in steps.outcomes:
