@@ -31,7 +31,7 @@ TEST = [
     "pyright>=1.1.400,<2",
     "pytest>=8.3,<10",
     "pytest-timeout>=2.3,<3",
-    "pytest-twisted>=1.14.2,<2",
+    "pytest-twisted>=1.14.3,<2",
     "pytest-xdist>=3.7,<4",
     "PyYAML>=6.0.1,<7",
     "redis>=8.2,<9",
@@ -68,7 +68,23 @@ setup(
     long_description=(HERE / "README.md").read_text() if (HERE / "README.md").exists() else "",
     long_description_content_type="text/markdown",
     license="MIT",
+    classifiers=[
+        "Development Status :: 4 - Beta",
+        "Framework :: AsyncIO",
+        "Framework :: Pytest",
+        "Framework :: Twisted",
+        "Intended Audience :: Developers",
+        "Intended Audience :: Education",
+        "Operating System :: POSIX :: Linux",
+        *(f"Programming Language :: Python :: 3.{minor}" for minor in (11, 12, 13, 14)),
+        "Topic :: Database :: Database Engines/Servers",
+        "Topic :: System :: Distributed Computing",
+        "Typing :: Typed",
+    ],
     python_requires=">=3.11",
+    # twistd finds plugins only in directories on sys.path. With this, an editable installation adds the checkout to
+    # sys.path, instead of installing an import hook.
+    package_dir={"": "."},
     packages=[
         *find_packages(include=["madkv", "madkv.*"], exclude=["madkv.bench", "madkv.testing"]),
         "twisted.plugins",
@@ -79,14 +95,15 @@ setup(
         "madkv.monitor": ["page/*"],
     },
     install_requires=[
-        "attrs>=23.2,<27",
+        "attrs>=23.2",
         "cryptography>=45.0.7,<52; implementation_name != 'pypy' or implementation_version > '7.3.19'",
         # Later wheels need a function that this PyPy lacks.
         "cryptography>=45.0.7,<47; implementation_name == 'pypy' and implementation_version <= '7.3.19'",
         "lmdb>=3,<4",
         "sortedcontainers>=2.4,<3",
+        "service-identity>=24.2",
+        # MadKV uses private parts of these two, so test each new year's versions before allowing them.
         "pyOpenSSL>=25.3,<27",
-        "service-identity>=24.2,<27",
         "Twisted>=24.7,<27",
     ],
     extras_require={

@@ -60,12 +60,6 @@ MISSING = re.compile(
 """A missing header or program, as reported by compilers, Python and setuptools."""
 UNREACHABLE = re.compile(r"connection broken by|Could not fetch URL|Connection ?Error|Read timed out")
 NOT_OFFERED = re.compile(r"No matching distribution found for ([^;\n]+)")
-# twistd finds plugins only in directories on sys.path, which some kinds of editable installation bypass.
-CHECK = f"""
-import sys, madkv, twisted.plugins
-root = {str(ROOT)!r}
-sys.exit(not madkv.__file__.startswith(root + "/") or root + "/twisted/plugins" not in twisted.plugins.__path__)
-"""
 
 
 class Interpreter(NamedTuple):
@@ -189,10 +183,6 @@ def doing() -> str:
     return begun if len(begun) <= SAY_CHARACTERS_MAX else begun[:SAY_CHARACTERS_MAX] + "…"
 
 
-def checkout_is_seen() -> bool:
-    return subprocess.run([PYTHON, "-I", "-c", CHECK], cwd="/", capture_output=True).returncode == 0
-
-
 def refuse_a_link() -> None:
     """Refuse a symlinked .venv that was not created for this checkout; it probably belongs to another one."""
     made_for = stamp()[:1]
@@ -244,13 +234,7 @@ def install(needed: str, lock: int) -> None:
         empty_venv()
         run([interpreter.path, "-I", "-m", "venv", str(VENV)], lock)
     say(f"installing {SETS[needed]} …")
-    editable = ["--config-settings", "editable_mode=compat", "-e", f".[{','.join(sets)}]"]
-    run([PYTHON, "-I", "-m", "pip", "install", *editable], lock)
-    if not checkout_is_seen():
-        (site,) = VENV.glob("lib/python3*/site-packages")
-        (site / "madkv-checkout.pth").write_text(f"{ROOT}\n")
-        if not checkout_is_seen():
-            give_up(f"the installation succeeded, but {PYTHON} does not import MadKV from {ROOT}")
+    run([PYTHON, "-I", "-m", "pip", "install", "-e", f".[{','.join(sets)}]"], lock)
     run([PYTHON, "-I", "-c", COMPILE], lock)
     fresh = VENV / "ready.new"
     fresh.write_text("\n".join([*made_for, " ".join(sets)]) + "\n")

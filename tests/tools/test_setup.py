@@ -303,7 +303,6 @@ class Installer:
         monkeypatch.setattr(bootstrap.fcntl, "flock", lambda *_: None)  # normally released at process exit
         monkeypatch.setattr(bootstrap, "PYTHON", python)
         monkeypatch.setattr(bootstrap, "empty_venv", lambda: None)
-        monkeypatch.setattr(bootstrap, "checkout_is_seen", lambda: True)
         monkeypatch.setattr(bootstrap, "run", self._run)
         make_interpreter(root / "bin", "python3", "3 12 1")
 
