@@ -10,7 +10,9 @@ RUN if python3 -c 'import __pypy__' 2>/dev/null && ! command -v cc; then \
 RUN python3 -m venv /opt/madkv
 # PyPy crashes when it compiles a file of lmdb's build tools. Unlike --no-compile, PIP_COMPILE also applies to those.
 ENV PATH=/opt/madkv/bin:$PATH PIP_COMPILE=0 PIP_NO_CACHE_DIR=1 PIP_PREFER_BINARY=1
-COPY setup.py pyproject.toml README.md LICENSE /source/
+# The image gets the versions that CI has tested.
+ENV PIP_CONSTRAINT=/source/constraints.txt
+COPY constraints.txt setup.py pyproject.toml README.md LICENSE /source/
 COPY twisted /source/twisted
 COPY madkv /source/madkv
 # Lua's package, lupa, may not build on PyPy. The gateway then works without scripts.

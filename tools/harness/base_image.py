@@ -19,6 +19,7 @@ from tools.harness.service import ServiceError
 
 PROGRAMS = {"mmdebstrap": "mmdebstrap"}
 """The programs that make the image, each with its Debian package."""
+CONSTRAINTS = ROOT / "constraints.txt"
 
 
 def _requirements() -> list[str]:
@@ -34,7 +35,8 @@ def _release() -> str:
 
 def cached_path() -> Path:
     """Return where the image's tar file is kept. Its name changes with the requirements and with this module."""
-    key = hashlib.sha256(repr((_release(), _requirements(), Path(__file__).read_text())).encode()).hexdigest()
+    inputs = _release(), _requirements(), CONSTRAINTS.read_text(), Path(__file__).read_text()
+    key = hashlib.sha256(repr(inputs).encode()).hexdigest()
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "madkv" / f"base-{key[:12]}.tar"
 
 
@@ -50,6 +52,7 @@ def make(path: Path) -> None:
         _run("unshare", "--mount", "mmdebstrap", "--quiet", *options, _release(), root)
         version = (root / "usr/bin/python3").readlink().name.removeprefix("python")
         download = ["download", "--quiet", "--only-binary=:all:", f"--python-version={version}"]
+        download += [f"--constraint={CONSTRAINTS}"]
         _run(sys.executable, "-m", "pip", *download, "--dest", root / "wheels", *_requirements())
         (root / "etc/pip.conf").write_text("[global]\nno-index = true\nfind-links = /wheels\n")
         _run("tar", "--create", "--file", archive, "--directory", root, ".")
