@@ -37,9 +37,9 @@ COMMAND = "./justw bench::ratios"
 CELLS = {name: cell for name, cell in CELLS_BY_NAME.items() if cell.workload}
 HEADINGS = ["cell", "store", "calls/s", "ratio", "quartiles", "CPU us: servers", "client", "driver"]
 HEADINGS += ["longest call, ms", "memory, MiB"]
-PUBLISHED = "etcd-thin", "madkv-rf3", "madkv-rf3-pypy"
+PUBLISHED = "etcd-thin", "madkv-rf3"
 """The stores in the table of docs/performance.md. Each is measured with and without TLS."""
-PUBLISHED_HEADINGS = ["calls/s", "etcd", "MadKV on CPython", "over etcd", "MadKV on PyPy", "over etcd"]
+PUBLISHED_HEADINGS = ["calls/s", "etcd", "MadKV", "over etcd"]
 LOAD_SECONDS = 60.0
 
 Rounds = list[dict[str, Any]]
@@ -107,9 +107,8 @@ def published_rows(results: dict[str, list[Rounds]]) -> Iterator[list[str]]:
     count = len(PUBLISHED)
     for first, label in (0, ""), (count, ", TLS"):
         for cell, rounds in results.items():
-            etcd, *others = (round(median(each["throughput"] for each in own)) for own in rounds[first : first + count])
-            cells = [text for rate in others for text in (f"{rate:,}", f"{rate / etcd:.2f}")]
-            yield [CELLS[cell].title + label, f"{etcd:,}", *cells]
+            etcd, ours = (round(median(each["throughput"] for each in own)) for own in rounds[first : first + count])
+            yield [CELLS[cell].title + label, f"{etcd:,}", f"{ours:,}", f"{ours / etcd:.2f}"]
 
 
 def conditions(systems: Sequence[System], options: argparse.Namespace) -> str:
