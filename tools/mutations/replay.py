@@ -47,7 +47,7 @@ def choose(words: str) -> str:
     exact = [name for name in found if words in (name, name.partition(": ")[2])]
     if len(exact or found) != 1:
         names = "".join(f"\n  {name}" for name in found)
-        raise LookupError(f"{words!r} matches {len(found)} names of mutations; `./justw sim::suite` lists them{names}")
+        raise LookupError(f"{words!r} matches {len(found)} mutations; `./justw sim::mistakes` lists them{names}")
     return (exact or found)[0]
 
 
@@ -137,7 +137,7 @@ def main(argv: Sequence[str], copy: Path | None = None) -> int:
     parser.add_argument(
         "seed", type=whole, nargs="?", help="a seed reported by `sim::run`; optional for a mutation or scene"
     )
-    parser.add_argument("--mistake", help="apply this mutation; `./justw sim::suite` lists them")
+    parser.add_argument("--mistake", help="apply this mutation; `./justw sim::mistakes` lists them")
     parser.add_argument("--scene", help="run this scene on the unmodified code")
     add_options(parser)
     options = parser.parse_args(argv)
