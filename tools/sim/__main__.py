@@ -5,6 +5,7 @@ import multiprocessing
 import random
 import signal
 import statistics
+import sys
 import time
 from collections import Counter
 from collections.abc import Sequence
@@ -20,7 +21,7 @@ from tools.sim.group_simulation import Outcome
 from tools.sim.logs import silence_logs
 from tools.sim.machine_simulation import MUST_HAPPEN as MUST_HAPPEN_TO_MACHINES
 from tools.sim.rights import MUST_HAPPEN as MUST_HAPPEN_TO_RIGHTS
-from tools.sim.seeds import CLUSTER_EVERY, MACHINES_FIRST, RIGHTS_FIRST, attempt, checks_liveness, replay_seed
+from tools.sim.seeds import CLUSTER_EVERY, KINDS, MACHINES_FIRST, RIGHTS_FIRST, attempt, checks_liveness, replay_seed
 from tools.sim.trace.output import add_options
 
 SEEDS_PER_TASK = 5
@@ -159,7 +160,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     commands = parser.add_subparsers(dest="command", required=True)
     running = commands.add_parser("run", prog="./justw sim::run", help="run this many seeds on all cores")
     running.add_argument("count", type=whole, help="number of seeds")
-    running.add_argument(
+    start = running.add_mutually_exclusive_group()
+    start.add_argument("--kind", choices=KINDS, default="mixed", help="what random seeds simulate (default: mixed)")
+    start.add_argument(
         "--first",
         type=whole,
         help=f"the first seed (default: random); from {RIGHTS_FIRST} on: only clusters with changing rights; "
@@ -174,7 +177,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         return replay_seed(options.seed, options)
     if options.count < 1:
         running.error(f"at least one seed, not {options.count}")
-    first = random.SystemRandom().randrange(RIGHTS_FIRST) if options.first is None else options.first
+    first = random.SystemRandom().choice(KINDS[options.kind]) if options.first is None else options.first
+    print(f"seeds {first} to {first + options.count - 1}", file=sys.stderr)  # at once, in case the run hangs
     return run(first, options.count)
 
 

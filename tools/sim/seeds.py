@@ -21,6 +21,12 @@ RIGHTS_FIRST = 9 * 10**8
 """The seeds from this one up to the next range all simulate clusters with changing rights."""
 MACHINES_FIRST = 10**9
 """The seeds from this one on simulate machines of `madkv start`."""
+KINDS = {
+    "mixed": range(RIGHTS_FIRST),
+    "rights": range(RIGHTS_FIRST, MACHINES_FIRST),
+    "machines": range(MACHINES_FIRST, 2 * MACHINES_FIRST),
+}
+"""The ranges from which a run draws its first seed. `mixed` includes the simulations of `rights`."""
 
 
 def checks_liveness(seed: int) -> bool:
