@@ -14,12 +14,14 @@ from tools.model.model import CHECK_INVARIANTS, MUTATIONS
 from tools.model.search import KNOWN, RANDOM_SCENE, SCENES, explore, initial_state, random_schedules, scan_under_load
 
 
-def main() -> None:
-    """Run the searches selected on the command line."""
+def main() -> int:
+    """Run the searches selected on the command line. Return 1 if a scene is unsound or a mutation is not caught."""
+    passed = True
     words = sys.argv[1:]
     count = int(words[1]) if len(words) > 1 and words[0].startswith("--") else 300
     if words[:1] == ["--random"]:
-        print(random_schedules(RANDOM_SCENE, count))
+        print(summary := random_schedules(RANDOM_SCENE, count))
+        passed = summary.endswith("are sound")
     elif words[:1] == ["--load"]:
         print("steps until a scan under load finishes:", sorted(map(scan_under_load, range(count))))
     elif words[:1] == ["--mistakes"]:
@@ -30,6 +32,7 @@ def main() -> None:
             outside = random_schedules(SCENES[name], count)
             CHECK_INVARIANTS[0] = True
             MUTATIONS.clear()
+            passed &= bool(why)
             why = f"{why} ({len(path) + 1} steps, {states:,} states)" if why else "NOT CAUGHT"
             print(f"{mistake}: {why}. From outside: {outside}", flush=True)
     else:
@@ -39,7 +42,9 @@ def main() -> None:
             print(f"{name:32} {states:9,} states {time.process_time() - began:5.0f} s  {why or 'sound'}", flush=True)
             for line in path:
                 print("   ", line)
+            passed &= not why
+    return 0 if passed else 1
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())
