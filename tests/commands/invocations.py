@@ -89,72 +89,74 @@ class Invocation(NamedTuple):
 
 
 def until(pattern: str, before: str = "", **fields: str) -> Invocation:
-    """Run a server or a long job, which succeeds once it prints a matching line."""
+    """Run a server, which succeeds once it prints a matching line. A command that ends by itself must not use this."""
     return Invocation(script=f"{before}\nserve '{pattern}' {{command}}", **fields)
 
 
-def completes(pattern: str, options: str = "", arguments: str = "") -> Invocation:
-    """Run a tool whose time bounds a short run on a loaded host may miss. It only has to print its result."""
-    return Invocation(options, arguments, script=f"completes '{pattern}' {{command}}")
+def timed(options: str = "") -> Invocation:
+    """Run a tool to its verdict. A short run on a busy host may miss its time bounds, but must pass all else."""
+    return Invocation(f"{options} time-bounds=report".strip())
 
 
-HISTORY_CHECKED = "[0-9] calls in "
 SMALL_CLUSTER = "partitions=1 managers=1 clients=2"
 LINE_CLIENT = "printf 'PUT k v\\nSTOP\\n' | {command} | grep 'PUT k '"
-ONE_RUN = "2 of [0-9]*]"
+FIRST_RUN_PASSES = """serve '2 of [0-9]*]' {command}
+if grep FAILED "$output"; then exit 1; fi"""
+WITH_HISTORY = f"GIT_DIR={quote(str(ROOT / '.git'))}"
+"""Lets a command extract a released version, although the clone has no history."""
 STOPPED_STORE = "madkv start kv0:3777 --new --prepare"
 COUNT_PY = python_examples(ROOT / "docs/tutorial.md")[0]
 NODE = "serves on port"
 
 INVOCATIONS = {
-    "demo": completes(HISTORY_CHECKED),
+    "demo": timed(),
     "start": until("serving on"),
-    "bench::across": completes("bound", "calls=10 seconds=0.2"),
+    "bench::across": timed("calls=10 seconds=0.2"),
     "bench::backup": Invocation("pairs=100"),
     "bench::compare": Invocation("systems=madkv-rf3,pysyncobj cells=put-1 repeats=1 seconds=0.5 records=10"),
     "bench::ratios": Invocation(
         "systems=madkv-start,madkv-rf1 cells=a rounds=2 seconds=0.1 warm-up=0.1 records=10 clients=1"
     ),
-    "bench::contention": completes("bound", "clients=2 seconds=0.2 threads=2 repeats=1 rf=1"),
-    "bench::counting": completes("bound", "clients=2 rf=1 seconds=0.5"),
-    "bench::cpu": completes("bound", "calls=1000 runs=1 starts=1"),
-    "bench::expiry": completes("bound", "keys=300 against=100 expiring=100 puts=64 seconds=0.2 rounds=1 clients=1"),
-    "bench::gateway": Invocation("--help"),  # It needs Redis; tests/gateway/test_tools.py runs it.
+    "bench::contention": timed("clients=2 seconds=0.2 threads=2 repeats=1 rf=1"),
+    "bench::counting": timed("clients=2 rf=1 seconds=0.5"),
+    "bench::cpu": timed("calls=1000 runs=1 starts=1"),
+    "bench::expiry": timed("keys=300 against=100 expiring=100 puts=64 seconds=0.2 rounds=1 clients=1"),
+    "bench::gateway": timed("calls=200 runs=1 connections=20"),
     "bench::growth": Invocation("records=20 against=10 repeats=1 seconds=0.2 clients=1"),
     "bench::idle": Invocation("seconds=0.5 settle=0.1"),
     "bench::load": Invocation("system=madkv-rf1 kind=write size=100 in-flight=4 rate=100 seconds=0.5"),
-    "bench::partitions": until("cores: servers", options="seconds=0.2 clients=1"),
+    "bench::partitions": Invocation("seconds=0.2 clients=1 partitions=1"),
     "bench::profile": Invocation("rf=1 clients=1 seconds=0.5"),
-    "bench::threads": completes("bound", "threads=2 calls=100 runs=1 rf=1"),
-    "bench::semaphores": completes("bound", "waiters=11 rf=1 runs=1 seconds=0.2"),
-    "bench::watchers": completes("bound", "count=2 rf=1 runs=1 seconds=0.2"),
-    "chaos::access": until("madkv revoke took ", options="partitions=1"),
-    "chaos::catchup": completes(HISTORY_CHECKED, "writes=300 value-bytes=250000 clients=2"),
+    "bench::threads": timed("threads=2 calls=100 runs=1 rf=1"),
+    "bench::semaphores": timed("waiters=11 rf=1 runs=1 seconds=0.2"),
+    "bench::watchers": timed("count=2 rf=1 runs=1 seconds=0.2"),
+    "chaos::access": timed()._replace(script=f"{WITH_HISTORY} {{command}}"),
+    "chaos::catchup": timed("writes=300 value-bytes=250000 clients=2"),
     "chaos::containers": Invocation("--help"),  # It is a stage of .ci/run.
-    "chaos::coordinate": completes("Locks: ", f"seconds=3 {SMALL_CLUSTER}"),
+    "chaos::coordinate": timed("seconds=1 partitions=2 managers=1 clients=1"),
     "chaos::disk": Invocation("--help"),  # It needs loop mounts; tests/e2e/test_machine.py runs it.
-    "chaos::flood": completes(HISTORY_CHECKED, "seconds=1 idle=10 half=2"),
+    "chaos::flood": timed("seconds=1 idle=10 half=2"),
     "chaos::gateway": Invocation("--help"),  # tests/gateway/test_tools.py runs it.
-    "chaos::grow": until("meanwhile: ", options="seconds=1 clients=1"),
-    "chaos::killall": completes(HISTORY_CHECKED, f"rounds=1 {SMALL_CLUSTER}"),
-    "chaos::machine": completes(HISTORY_CHECKED, "cases=frozen seconds=3 clients=2"),
-    "chaos::partitions": until("recovered after ", options="seconds=0 partitions=2 clients=1"),
-    "chaos::pods": until("recovered after ", options="seconds=0 clients=1"),
-    "chaos::rolling": completes(HISTORY_CHECKED, "partitions=1 clients=2"),
-    "chaos::run": completes(HISTORY_CHECKED, f"seconds=3 {SMALL_CLUSTER}"),
+    "chaos::grow": timed("seconds=0 clients=2"),
+    "chaos::killall": timed(f"rounds=1 {SMALL_CLUSTER}"),
+    "chaos::machine": timed("cases=frozen seconds=3 clients=2"),
+    "chaos::partitions": timed("seconds=0 partitions=2 clients=1"),
+    "chaos::pods": timed("seconds=0 clients=2 rate=500"),
+    "chaos::rolling": timed("partitions=1 clients=2"),
+    "chaos::run": timed(f"seconds=3 {SMALL_CLUSTER}"),
     "chaos::watch": Invocation("changes=1000"),
     "cluster::down": Invocation(script="./justw cluster::up partitions=1 rf=1 managers=1\n{command}"),
     "cluster::kill-node": Invocation(script="{command}\n./justw cluster::start-node {last}", service="cluster::up"),
-    "cluster::leaderkills": completes(HISTORY_CHECKED, "count=1"),
+    "cluster::leaderkills": timed("count=1"),
     "cluster::replace-disk": Invocation(arguments="s0.1", service="cluster::up"),
     "cluster::rolling-restart": Invocation(service="cluster::up"),
     "cluster::start-node": Invocation(script="./justw cluster::kill-node {last}\n{command}", service="cluster::up"),
     "cluster::status": Invocation(service="cluster::up"),
-    "fuzz::all": until("[0-9] inputs, ", options="seconds=1"),
+    "fuzz::all": Invocation("seconds=1 target=lines target=boxes"),
     "fuzz::run": Invocation("seconds=1"),
     "fuzz::minimise": Invocation(arguments="target=lines"),
-    "fuzz::processes": completes(HISTORY_CHECKED, "seconds=1"),
-    **{f"p{n}::all": until(ONE_RUN, options="quick=yes") for n in (1, 2, 3)},
+    "fuzz::processes": timed("seconds=1"),
+    **{f"p{n}::all": Invocation("quick=yes", script=FIRST_RUN_PASSES) for n in (1, 2, 3)},
     **{f"p{n}::bench": Invocation("ops=20 records=20", "1 a", service=f"p{n}") for n in (1, 2, 3)},
     **{f"p{n}::client": Invocation(script=LINE_CLIENT, service=f"p{n}") for n in (1, 2, 3)},
     **{f"p{n}::fuzz": Invocation("ops=50", "3 no", service=f"p{n}") for n in (1, 2, 3)},
@@ -174,7 +176,7 @@ INVOCATIONS = {
     "sim::run": Invocation(arguments="2"),
     "storage::crash": Invocation(arguments="2"),
     "storage::kill": Invocation(arguments="2"),
-    "storage::measure": completes("at most", "keys=1000"),
+    "storage::measure": timed("keys=1000"),
     "madkv access": Invocation(script="madkv access --json >rights.json\n{command}", service="madkv start with TLS"),
     "madkv allow": Invocation(arguments="web --read a", service="madkv start with TLS"),
     "madkv backup": Invocation("--force", "pairs.backup", service="madkv start"),
@@ -235,14 +237,14 @@ INVOCATIONS = {
     "python count.py": Invocation(
         script=f"echo {quote(COUNT_PY)} >count.py\nMADKV_ADDRESS=$managers {{command}}", service="madkv start"
     ),
-    "python -m tools.model": until("sound|From outside"),
+    "python -m tools.model": Invocation(arguments="'a lock checked elsewhere'"),
     "python examples/fencing.py": Invocation(arguments="report.db Ada", service="madkv start"),
     "python examples/job_queue.py": Invocation(arguments="add true", service="madkv start"),
     "python examples/rate_limiter.py": Invocation(arguments="ada", service="madkv start"),
     "python examples/counter.py": Invocation(service="madkv start"),
     "python examples/scheduler.py": until("^[a-z]+ [0-9]+$", service="madkv start"),
     "python examples/web_service.py": until("leads", arguments="8001", service="madkv start"),
-    "twistd": until(f"serving clients|{NODE}|Usage"),
+    "twistd": until(f"serving clients|{NODE}"),
 }
 """Invocations, keyed by command name."""
 
@@ -274,12 +276,15 @@ VARIANTS = {
     r"^madkv start --prepare$": Invocation(),
     r"^madkv cluster down": Invocation(script="madkv cluster up --partitions 1 --rf 1 --managers 1\n{command}"),
     r"^madkv cluster up": Invocation("--partitions 1 --rf 1 --managers 1"),
-    r"scene=x$": Invocation(script="({command} || true) 2>&1 | grep figure-8"),
+    r"tools\.model --mistakes$": Invocation("1"),  # the number of random schedules for each mutation
+    r"scene=x$": Invocation(script="fails 2 figure-8 {command}"),
     r"sim::exercise \d": Invocation(
-        script="./justw sim::exercise 1\necho '    return True' >>exercises/01-one-vote.py\ncompletes . {command}"
+        script="./justw sim::exercise 1\necho '    return True' >>exercises/01-one-vote.py\nfails 1 . {command}"
     ),
 }
 """Invocations for specific uses of a command, keyed by pattern."""
+
+FAULT_RECIPES = r"\./justw (chaos::(?!default)|demo|fuzz::processes|cluster::leaderkills)"
 
 
 class Case(NamedTuple):
@@ -289,11 +294,16 @@ class Case(NamedTuple):
     package_set: str
     script: str
 
+    @property
+    def is_fault_run(self) -> bool:
+        """Whether the script injects faults into a cluster, and ends with a verdict."""
+        return re.match(FAULT_RECIPES, self.name) is not None and not self.name.endswith("--help")
+
 
 def all_commands() -> list[str]:
     """Return the documented commands, and one for each recipe and example program that they do not cover."""
     commands = documented_commands()
-    covered = set(map(name_of, commands))
+    covered = {name_of(command) for command in commands if is_run(command)}
     # Recipes such as `_test` run as dependencies of others.
     others = [f"./justw {name}" for name in recipes() if "::_" not in name]
     others += [f"python examples/{path.name}" for path in sorted(ROOT.glob("examples/*.py"))]

@@ -1,17 +1,15 @@
 # Usage: unshare --net --mount --pid --fork --mount-proc bash sandbox.sh CLONE SANDBOX SCRIPT
-# Runs SCRIPT in a private copy of CLONE, at CLONE's own path, to which its .venv is tied. The network has only loopback,
+# Runs SCRIPT in a private overlay of CLONE, at CLONE's own path, to which its .venv is tied. The network has only loopback,
 # so commands keep their default ports and can neither install packages nor reach other hosts. This shell is PID 1:
 # when it exits, the kernel kills all remaining processes.
 set -euo pipefail
 clone=$1 sandbox=$2
 
-mkdir "$sandbox/clone" "$sandbox/tmp" "$sandbox/output"
-tar -C "$clone" --exclude=./.venv --format=posix -c . | tar -C "$sandbox/clone" -x
-if [ -d "$clone/.venv" ]; then
-    mkdir "$sandbox/clone/.venv"
-    mount --bind "$clone/.venv" "$sandbox/clone/.venv"
-fi
-mount --rbind "$sandbox/clone" "$clone"
+mkdir "$sandbox"/{overlay,tmp,output}
+# In a container, SANDBOX is itself on an overlay, which cannot hold the changes of another.
+mount -t tmpfs none "$sandbox/overlay"
+mkdir "$sandbox"/overlay/{changes,work}
+mount -t overlay none -o "lowerdir=$clone,upperdir=$sandbox/overlay/changes,workdir=$sandbox/overlay/work" "$clone"
 cd "$clone"
 for logs in /tmp/madkv-p{1,2,3}; do
     mkdir -p "$logs" && mount -t tmpfs none "$logs"
@@ -42,11 +40,13 @@ cluster() {
     managers=$("$@" | sed -n 's/^clients: .*--managers \([^ ]*\).*/\1/p')
 }
 
-# completes PATTERN COMMAND...: run it; it must print a line that matches, but may exit with status 1.
-completes() {
-    spawn "${@:2}"
-    wait $! || [ $? = 1 ]
-    grep -qE "$1" "$output"
+# fails STATUS PATTERN COMMAND...: run it; it must exit with this status, and print a line that matches.
+fails() {
+    local status=0
+    spawn "${@:3}"
+    wait $! || status=$?
+    [ "$status" = "$1" ]
+    grep -qE "$2" "$output"
 }
 
 set -x

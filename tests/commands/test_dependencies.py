@@ -26,7 +26,7 @@ from tests.commands.catalog import (
     python_examples,
     recipes,
 )
-from tests.commands.invocations import INVOCATIONS, NOT_RUN, all_commands, is_ours, is_run
+from tests.commands.invocations import INVOCATIONS, NOT_RUN, all_commands, cases, is_ours, is_run
 from tests.processes import ROOT
 
 OPTIONAL = {
@@ -208,6 +208,29 @@ def test_every_command_is_run_on_ci_or_has_a_reason_not_to() -> None:
     commands = list(filter(is_run, all_commands()))
     assert [command for command in commands if not is_ours(command)] == [], "add these to NOT_RUN"
     assert [each for each in commands if each.startswith("./justw") and name_of(each) not in recipes()] == []
+
+
+def test_a_recipe_is_run_unless_it_has_its_own_reason_not_to() -> None:
+    """A reason that applies to one documented form, such as a variable in front of it, must not exclude the recipe."""
+    run = {name_of(command) for command in all_commands() if is_run(command)}
+    assert [name for name in recipes() if "::_" not in name and name not in run and is_run(f"./justw {name}")] == []
+
+
+def test_each_fault_recipe_runs_once_and_its_status_is_that_of_the_script() -> None:
+    runs = [case for case in cases() if case.is_fault_run]
+    assert len({name_of(case.name) for case in runs}) == len(runs) >= 15
+    assert [case.script for case in runs if not re.fullmatch(rf"(\w+=.* )?{re.escape(case.name)}", case.script)] == []
+
+
+def test_every_recipe_that_a_message_or_a_page_names_exists() -> None:
+    modules = "|".join({name.partition("::")[0] for name in recipes() if "::" in name})
+    # A name that continues with a placeholder, as in `p1::test{number}`, is not checked.
+    pattern = re.compile(rf"\b(?:{modules})::[a-z][a-z0-9-]*\b(?![{{<])|(?<=\./justw )[a-z][a-z0-9-]*\b(?!:)")
+    files = [path for module, path in SOURCES.items() if not module.startswith("tests")]
+    files += [*PAGES, ROOT / "Justfile", *ROOT.glob("justmod/*.just"), *ROOT.glob("tools/bench/prose/*")]
+    named = {(name, path) for path in files for name in pattern.findall(path.read_text())}
+    assert len(named) > 100
+    assert {(name, path) for name, path in named if not {name, f"{name}::default"} & recipes().keys()} == set()
 
 
 def test_the_tables_of_invocations_have_no_stale_entries() -> None:

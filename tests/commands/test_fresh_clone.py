@@ -1,5 +1,9 @@
-"""Runs every recipe and documented command in a fresh clone that has only the declared package set installed."""
+"""Runs every recipe and documented command in a fresh clone that has only the declared package set installed.
 
+`-k fault_run` selects the recipes that inject faults, and `-k "not fault_run"` all other commands.
+"""
+
+import re
 import shutil
 import subprocess
 import tempfile
@@ -91,9 +95,24 @@ def runner(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
         shutil.rmtree(root)
 
 
-@pytest.mark.parametrize("case", cases(), ids=lambda case: f"{case.package_set}: {case.name}")
-def test_the_command_works_with_its_declared_packages(case: Case, runner: Runner) -> None:
-    done = runner.result(case)
+def check(done: subprocess.CompletedProcess[str]) -> None:
     assert done.returncode == 0, done.stdout
     # A child process may crash without changing the exit status.
     assert "Traceback (most recent call last)" not in done.stdout and "No module named" not in done.stdout, done.stdout
+
+
+@pytest.mark.parametrize(
+    "case", [case for case in cases() if not case.is_fault_run], ids=lambda case: f"{case.package_set}: {case.name}"
+)
+def test_the_command_works_with_its_declared_packages(case: Case, runner: Runner) -> None:
+    if "bench::gateway" in case.name:
+        need("redis-server", "redis-tools")
+    check(runner.result(case))
+
+
+@pytest.mark.parametrize("case", [case for case in cases() if case.is_fault_run], ids=lambda case: case.name)
+def test_the_fault_run_passes(case: Case, runner: Runner) -> None:
+    need("history")
+    done = runner.result(case)
+    check(done)
+    assert re.search(r" result: PASSED$", done.stdout, re.M) and "Skipped: " not in done.stdout, done.stdout

@@ -19,7 +19,8 @@ from madkv.client.blocking import BlockingClient
 from madkv.client.blocking.transactions import BlockingTransaction
 from madkv.client.coordination.transactions import AsyncTransaction
 from tools.common.entry_point import run_tool
-from tools.common.options import Parser, whole
+from tools.common.options import Parser, add_shared, whole
+from tools.common.verdict import judge_time
 from tools.harness.cluster import Cluster, measure_on_cluster
 
 COMMAND = "./justw bench::across"
@@ -102,8 +103,9 @@ def work(managers: str, workers: int, accounts: int, moves: bool, seconds: float
     return durations
 
 
-def measure_scans(cluster: Cluster, workers: int, accounts: int, moves: bool, seconds: float) -> bool:
+def measure_scans(cluster: Cluster, workers: int, accounts: int, moves: bool, options: argparse.Namespace) -> bool:
     """Scan all accounts under load and print the results. Return whether the bounds are met."""
+    seconds = options.seconds
     with (
         ProcessPoolExecutor(1, get_context("spawn")) as processes,
         BlockingClient(managers=cluster.address) as store,
@@ -122,20 +124,20 @@ def measure_scans(cluster: Cluster, workers: int, accounts: int, moves: bool, se
                     durations.append(time.perf_counter() - started)
                     totals.add(sum(int(value) for key, value in pairs if not key.endswith(b" name")))
             each += working.result()
-    is_met = totals == {INITIAL_BALANCE * accounts} and (moves or max(busy) <= max(quiet) + WRITE_SECONDS_MAX)
+    is_correct = totals == {INITIAL_BALANCE * accounts}
     print(
         f"{workers} {'workers move money' if moves else 'clients put'}: {len(durations)} scans of {accounts:,} "
         f"accounts take {median(durations):.2f} s in the median and {max(durations):.2f} s at most; "
         f"{len(busy) / seconds:.0f} calls/s and {max(busy):.2f} s at most; "
         f"without scans {len(quiet) / seconds:.0f} calls/s and {max(quiet):.2f} s; "
-        f"{'all money found' if totals == {INITIAL_BALANCE * accounts} else f'WRONG TOTALS: {totals}'}"
+        f"{'all money found' if is_correct else f'WRONG TOTALS: {totals}'}"
     )
-    return is_met
+    return judge_time(options, moves or max(busy) <= max(quiet) + WRITE_SECONDS_MAX) and is_correct
 
 
 def measure(cluster: Cluster, options: argparse.Namespace) -> bool:
     """Print all results. Return whether the bounds are met."""
-    are_met = [measure_single_client(cluster, options.calls)]
+    are_met = [judge_time(options, measure_single_client(cluster, options.calls))]
     for accounts, workers, moves in ((BUSY_ACCOUNTS, 40, True), (10_000, 10, False)):
 
         async def fill(accounts: int = accounts) -> None:
@@ -145,7 +147,7 @@ def measure(cluster: Cluster, options: argparse.Namespace) -> bool:
                 )
 
         asyncio.run(fill())
-        are_met.append(measure_scans(cluster, workers, accounts, moves, options.seconds))
+        are_met.append(measure_scans(cluster, workers, accounts, moves, options))
     return all(are_met)
 
 
@@ -154,6 +156,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser = Parser(prog=COMMAND, description=__doc__)
     parser.add_argument("--calls", type=whole, default=500, help="single-client calls per kind (default: %(default)s)")
     parser.add_argument("--seconds", type=float, default=5.0, help="duration of the load (default: %(default)s)")
+    add_shared(parser, "time-bounds")
     options = parser.parse_args(argv)
     if options.calls < 10 or not options.seconds > 0:
         parser.error("calls must be at least 10, and seconds must be positive")

@@ -29,7 +29,8 @@ from madkv.operate.backup import backup
 from tools.bench.across import timed
 from tools.bench.distant import delay_connections
 from tools.common.entry_point import run_tool
-from tools.common.options import Parser, check_cluster, whole
+from tools.common.options import Parser, add_shared, check_cluster, whole
+from tools.common.verdict import judge_time
 from tools.harness.cluster import Cluster, measure_on_cluster
 
 COMMAND = "./justw bench::contention"
@@ -148,7 +149,7 @@ def measure(cluster: Cluster, options: argparse.Namespace) -> bool:
             f"{name}: {median(seconds):.2f} s in the median and {max(seconds):.2f} s at most; "
             f"bound: {SECONDS_MAX[name]:g} s: {verdict}"
         )
-    return all(max(seconds) <= SECONDS_MAX[name] for name, seconds in durations.items())
+    return judge_time(options, all(max(seconds) <= SECONDS_MAX[name] for name, seconds in durations.items()))
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -159,6 +160,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--threads", type=whole, default=48, help="0 measures only the rates (default: %(default)s)")
     parser.add_argument("--repeats", type=whole, default=3, help="calls of each kind (default: %(default)s)")
     parser.add_argument("--rf", type=whole, default=3, help="replicas of each partition (default: %(default)s)")
+    add_shared(parser, "time-bounds")
     options = parser.parse_args(argv)
     if not (options.clients and options.repeats and options.seconds > 0):
         parser.error("clients, repeats and seconds must be more than 0")

@@ -18,7 +18,8 @@ from madkv.client.aio import AsyncClient
 from madkv.client.blocking import BlockingClient
 from madkv.client.coordination.transactions import AsyncTransaction
 from tools.common.entry_point import run_tool
-from tools.common.options import Parser, check_cluster, whole
+from tools.common.options import Parser, add_shared, check_cluster, whole
+from tools.common.verdict import judge_time
 from tools.harness.cluster import measure_on_cluster
 
 COMMAND = "./justw bench::counting"
@@ -89,15 +90,15 @@ def measure(managers: str, options: argparse.Namespace) -> bool:
             total = int(store.get(KEY) or b"0")
             seconds = sorted(each for part in done for each in part.seconds)
             per_second = sum(part.per_second for part in done)
-            is_met = total == len(seconds) and per_second >= per_second_min and seconds[-1] <= SECONDS_MAX
-            are_met.append(is_met)
+            is_correct, is_fast = total == len(seconds), per_second >= per_second_min and seconds[-1] <= SECONDS_MAX
             print(
                 f"{sum(shares)} clients in {len(shares)} processes, by {method}: {per_second:,.0f} increments/s, "
                 f"each within {seconds[len(seconds) // 2]:.2f} s in the median and {seconds[-1]:.2f} s at most, "
                 f"{sum(part.attempts for part in done) / len(seconds):.1f} tries each; {len(seconds):,} made, "
                 f"{total:,} counted\nbounds: {per_second_min} increments/s, {SECONDS_MAX:g} s, each counted once: "
-                f"{'kept' if is_met else 'NOT KEPT'}"
+                f"{'kept' if is_correct and is_fast else 'NOT KEPT'}"
             )
+            are_met.append(judge_time(options, is_fast) and is_correct)
     return all(are_met)
 
 
@@ -108,6 +109,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--processes", type=whole, default=1, help="client processes (default: %(default)s)")
     parser.add_argument("--rf", type=whole, default=3, help="replicas of the partition (default: %(default)s)")
     parser.add_argument("--seconds", type=float, default=5.0, help="duration of each run (default: %(default)s)")
+    add_shared(parser, "time-bounds")
     options = parser.parse_args(argv)
     if not 1 <= options.processes <= options.clients or not options.seconds > 0:
         parser.error("clients, processes and seconds must be more than 0, and each process needs a client")

@@ -18,7 +18,8 @@ import psutil
 from madkv.errors import MadKVError
 from madkv.local.interrupts import interrupt_on_terminate
 from tools.common.entry_point import complain, run_tool
-from tools.common.options import Parser, whole
+from tools.common.options import Parser, add_shared, whole
+from tools.common.verdict import judge_time
 from tools.harness.fleet import Fleet
 from tools.harness.service import Service
 
@@ -138,12 +139,13 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument(
         "--just", default=shutil.which("just") or "just", help="the just program (default: %(default)s)"
     )
+    add_shared(parser, "time-bounds")
     options = parser.parse_args(argv)
     if min(options.calls, options.runs, options.starts) < 1:
         parser.error("calls, runs and starts must be at least 1")
     interrupt_on_terminate()
     try:
-        return 0 if measure_all(options) else 1
+        return 0 if judge_time(options, measure_all(options)) else 1
     except (CallFailed, MadKVError, subprocess.CalledProcessError) as error:
         complain(f"madkv cpu: {error}")
         return 1

@@ -29,8 +29,9 @@ from tools.bench.disk import add_data
 from tools.bench.peers.launch import Deployment
 from tools.bench.run import BenchError
 from tools.common.entry_point import complain, run_tool
-from tools.common.options import Parser, whole
+from tools.common.options import Parser, add_shared, whole
 from tools.common.transcript import Progress
+from tools.common.verdict import judge_time
 from tools.harness.cluster import Cluster
 from tools.harness.fleet import Fleet
 
@@ -209,7 +210,7 @@ def measure(ycsb: WorkloadA, baseline: WorkloadA, client: BlockingClient, option
     print(
         f"memory: at most {store.peak_mib:.0f} MiB; bound: {MEMORY_MIB_MAX}: {'kept' if keeps_memory else 'NOT KEPT'}"
     )
-    return keeps_rate and keeps_memory
+    return judge_time(options, keeps_rate) and keeps_memory
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -223,6 +224,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--rounds", type=whole, default=10, help="YCSB runs on each server (default: %(default)s)")
     parser.add_argument("--clients", type=whole, default=10, help="number of YCSB clients (default: %(default)s)")
     add_data(parser)
+    add_shared(parser, "time-bounds")
     options = parser.parse_args(argv)
     if not min(options.against, options.expiring, options.puts, options.clients, options.rounds, options.seconds) > 0:
         parser.error("against, expiring, puts, clients, rounds and seconds must be more than 0")

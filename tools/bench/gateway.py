@@ -29,7 +29,8 @@ from madkv.local.interrupts import interrupt_on_terminate
 from madkv.node.process import raise_file_limit
 from madkv.node.reactor import installed_reactor
 from tools.common.entry_point import complain, run_tool
-from tools.common.options import Parser, whole
+from tools.common.options import Parser, add_shared, whole
+from tools.common.verdict import judge_time
 from tools.harness.gateway import RespClient, Server, request, running_gateway, running_redis
 from tools.harness.machines import Machines
 
@@ -145,6 +146,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--calls", type=whole, default=20_000, help="calls per measurement (default: %(default)s)")
     parser.add_argument("--runs", type=whole, default=3, help="runs to take the median of (default: %(default)s)")
     parser.add_argument("--connections", type=whole, default=1000, help="for the memory (default: %(default)s)")
+    add_shared(parser, "time-bounds")
     options = parser.parse_args(argv)
     if min(options.calls, options.runs, options.connections) < 1:
         parser.error("calls, runs and connections must be at least 1")
@@ -159,13 +161,13 @@ def main(argv: Sequence[str] | None = None) -> int:
             redis = stack.enter_context(running_redis(root, "--appendonly", "yes", "--appendfsync", "always"))
             print_throughput(gateway, redis, options.calls)
             reactor = installed_reactor()
-            is_kept = _wait_for(reactor, Deferred.fromCoroutine(compare_cpu(reactor, store.address, gateway, options)))
-            is_kept &= measure_memory(gateway, options.connections)
+            is_fast = _wait_for(reactor, Deferred.fromCoroutine(compare_cpu(reactor, store.address, gateway, options)))
+            fits_memory = measure_memory(gateway, options.connections)
     except MadKVError as error:
         complain(f"{COMMAND}: {error}")
         return 1
-    print(f"bounds: {'kept' if is_kept else 'NOT KEPT'}")
-    return 0 if is_kept else 1
+    print(f"bounds: {'kept' if is_fast and fits_memory else 'NOT KEPT'}")
+    return 0 if judge_time(options, is_fast) and fits_memory else 1
 
 
 if __name__ == "__main__":

@@ -14,7 +14,8 @@ from collections.abc import Sequence
 from madkv.client.aio import AsyncClient
 from madkv.node.process import raise_file_limit
 from tools.common.entry_point import run_tool
-from tools.common.options import Parser, check_cluster, whole
+from tools.common.options import Parser, add_shared, check_cluster, whole
+from tools.common.verdict import judge_time
 from tools.harness.cluster import Cluster, measure_on_cluster
 
 COMMAND = "./justw bench::semaphores"
@@ -61,7 +62,7 @@ def measure(cluster: Cluster, options: argparse.Namespace) -> bool:
         f"{statistics.median(few):,.0f} acquisitions/s with {FEW} waiters, {statistics.median(many):,.0f} with "
         f"{options.waiters:,}; ratio {ratio:.2f}, bound {RATIO_MIN}: {'kept' if ratio >= RATIO_MIN else 'NOT KEPT'}"
     )
-    return ratio >= RATIO_MIN
+    return judge_time(options, ratio >= RATIO_MIN)
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -72,6 +73,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--rf", type=whole, default=3, help="replicas of the partition (default: %(default)s)")
     parser.add_argument("--runs", type=whole, default=5, help="runs to take the median of (default: %(default)s)")
     parser.add_argument("--seconds", type=float, default=3.0, help="duration of each run (default: %(default)s)")
+    add_shared(parser, "time-bounds")
     options = parser.parse_args(argv)
     if min(options.waiters, options.count, options.runs) < 1 or not options.seconds > 0:
         parser.error("waiters, count, runs and seconds must be more than 0")

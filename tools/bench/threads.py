@@ -13,7 +13,8 @@ from contextlib import ExitStack
 
 from madkv.client.blocking import BlockingClient
 from tools.common.entry_point import run_tool
-from tools.common.options import Parser, check_cluster, whole
+from tools.common.options import Parser, add_shared, check_cluster, whole
+from tools.common.verdict import judge_time
 from tools.harness.cluster import measure_on_cluster
 
 COMMAND = "./justw bench::threads"
@@ -71,12 +72,13 @@ def measure(managers: str, options: argparse.Namespace) -> bool:
             wrong += more
         ratios.append(speeds[1] / speeds[options.threads])
         print(f"one client {speeds[1]:,.0f} calls/s, {options.threads} clients {speeds[options.threads]:,.0f} calls/s")
-    is_met = not wrong and statistics.median(ratios) >= RATIO_MIN
+    is_fast = statistics.median(ratios) >= RATIO_MIN
     print(
         f"{options.threads} threads that share a client make {statistics.median(ratios):.2f} as many calls as with one "
-        f"each; {wrong} wrong answers\nbounds: {RATIO_MIN:g}, no wrong answer: {'kept' if is_met else 'NOT KEPT'}"
+        f"each; {wrong} wrong answers\nbounds: {RATIO_MIN:g}, no wrong answer: "
+        f"{'kept' if is_fast and not wrong else 'NOT KEPT'}"
     )
-    return is_met
+    return judge_time(options, is_fast) and not wrong
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -86,6 +88,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--calls", type=whole, default=100_000, help="total calls per run (default: %(default)s)")
     parser.add_argument("--runs", type=whole, default=3, help="runs to take the median of (default: %(default)s)")
     parser.add_argument("--rf", type=whole, default=3, help="replicas of the partition (default: %(default)s)")
+    add_shared(parser, "time-bounds")
     options = parser.parse_args(argv)
     if options.threads < 2 or options.runs < 1 or options.calls < 2 * KEYS * options.threads:
         parser.error(f"at least 1 run, 2 threads and {2 * KEYS} calls per thread are required")

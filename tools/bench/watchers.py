@@ -20,7 +20,8 @@ from madkv.client.coordination.watches import Change
 from madkv.node.process import raise_file_limit
 from tools.common.checkout import ROOT
 from tools.common.entry_point import run_tool
-from tools.common.options import Parser, check_cluster, whole
+from tools.common.options import Parser, add_shared, check_cluster, whole
+from tools.common.verdict import judge_time
 from tools.harness.cluster import Cluster, measure_on_cluster
 
 COMMAND = "./justw bench::watchers"
@@ -104,7 +105,7 @@ def measure(cluster: Cluster, options: argparse.Namespace) -> bool:
             f"{cost:.1%}, bound {COST_MAX:.0%}: {'kept' if cost <= COST_MAX else 'NOT KEPT'}",
             flush=True,
         )
-    return is_met
+    return judge_time(options, is_met)
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -115,6 +116,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--runs", type=whole, default=5, help="runs to take the median of (default: %(default)s)")
     parser.add_argument("--seconds", type=float, default=5.0, help="duration of each run (default: %(default)s)")
     parser.add_argument("--hold", help=argparse.SUPPRESS)
+    add_shared(parser, "time-bounds")
     options = parser.parse_args(argv)
     if min(options.count, options.runs) < 1 or not options.seconds > 0:
         parser.error("count, runs and seconds must be more than 0")

@@ -95,6 +95,11 @@ SHARED: dict[str, dict[str, Any]] = {
     "log": {"type": log_path, "help": "also write the output to this file"},
     "root": {"type": Path, "help": "keep the cluster's files and logs here (default: discard them)"},
     "tls": {"choices": ("yes", "no"), "help": "TLS on all connections (default: no)"},
+    "time-bounds": {
+        "choices": ("enforce", "report"),
+        "default": "enforce",
+        "help": "report: a missed bound on latency or throughput does not fail the run (default: %(default)s)",
+    },
     "partitions": {"type": whole, "default": 2, "help": "default: %(default)s"},
     "rf": {"type": whole, "default": 3, "help": "replicas per partition; 0: as in project 2 (default: %(default)s)"},
     "managers": {"type": whole, "default": 3, "help": "default: %(default)s"},

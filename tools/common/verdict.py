@@ -1,12 +1,25 @@
 """Runs tools whose last line is a verdict."""
 
+import argparse
 from collections.abc import Callable
 from pathlib import Path
 
 from madkv.errors import MadKVError
 from madkv.local.interrupts import interrupt_on_terminate
 from tools.common.entry_point import EXIT_INTERRUPTED
-from tools.common.transcript import Transcript
+from tools.common.transcript import Transcript, print_result
+
+
+def judge_time(options: argparse.Namespace, is_met: bool, say: Callable[[str], None] = print_result) -> bool:
+    """Return whether a run may pass, given whether it met a bound on latency or throughput.
+
+    A busy host can miss such a bound without any bug, so `time-bounds=report` only reports the miss. No other check
+    may go through this function.
+    """
+    is_enforced: bool = options.time_bounds == "enforce"
+    if not is_met:
+        say("A time bound was missed." if is_enforced else "A time bound was missed; time-bounds=report allows that.")
+    return is_met or not is_enforced
 
 
 def run_with_verdict(

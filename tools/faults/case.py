@@ -17,7 +17,7 @@ from madkv.local.cluster import STATE, ClusterError
 from tools.common.entry_point import run_tool
 from tools.common.options import Parser, add_shared, check_cluster, whole
 from tools.common.transcript import Transcript
-from tools.common.verdict import run_with_verdict
+from tools.common.verdict import judge_time, run_with_verdict
 from tools.course import fuzz
 from tools.faults.figures import table
 from tools.faults.nemesis import Nemesis
@@ -76,8 +76,12 @@ class Case:
         raise NotImplementedError
 
     def judge(self, nemesis: Nemesis, out: Transcript) -> bool:
-        """Report case-specific measurements, and return whether they are within bounds."""
+        """Report case-specific measurements, and return whether the case's own checks passed."""
         return True
+
+    def judge_time(self, is_met: bool, out: Transcript) -> bool:
+        """Return whether the case may pass, given whether it met a bound on latency or throughput."""
+        return judge_time(self.options, is_met, out.say)
 
 
 def at_least_one(text: str) -> int:
@@ -98,7 +102,7 @@ def parse_options(case: type[Case], argv: Sequence[str] | None) -> argparse.Name
     for name in case.sizes:
         more = "; 0: as in project 2" if name == "rf" and not case.replicas_min else ""
         parser.add_argument(f"--{name}", type=whole, help=f"{SIZES[name]}{more} (default: %(default)s)")
-    add_shared(parser, "just", "log", "root", "tls")
+    add_shared(parser, "just", "log", "root", "tls", "time-bounds")
     fuzz.add_options(parser)
     options = parser.parse_args(argv)
     for name in ("rf", "managers"):

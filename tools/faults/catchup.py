@@ -3,13 +3,19 @@
 import argparse
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any
 
+from madkv.client.blocking import BlockingClient
+from madkv.errors import MadKVError
 from madkv.limits import LOG_BYTES_KEPT, LOG_ENTRIES_KEPT, MIB
 from madkv.local.cluster import ClusterError
 from madkv.model.node_id import NodeId
+from madkv.operate.admin_client import AdminClient
+from madkv.wire import codec
 from tools.common.options import whole
 from tools.common.transcript import Transcript
+from tools.faults import filling
 from tools.faults.case import Case, run_case
 from tools.faults.figures import Calls
 from tools.faults.nemesis import Nemesis
@@ -18,7 +24,9 @@ WRITES = LOG_ENTRIES_KEPT + 50_000
 """More than the log retains; otherwise the leader would send entries instead of a snapshot."""
 PASSES_MAX = 3
 BASELINE_SECONDS = 10.0
-"""Duration of the latency baseline, taken before the follower restarts."""
+"""Duration of the latency baseline, taken before the follower restarts. Fewer writes than WRITES shorten it."""
+SAMPLES = 100
+"""How many of the written keys are read back from the follower."""
 CATCH_UP_SECONDS_MAX = 600.0
 PAUSE_SECONDS_MAX, SLOWDOWN_MAX = 0.2, 2.0
 """The latency bound during catch-up is the larger of this time and this multiple of the baseline's maximum. The
@@ -28,7 +36,7 @@ multiple matters on a busy machine.
 
 class CatchUp(Case):
     """Kill a follower, write more than the log retains, and restart the follower. Latency must stay bounded while it
-    catches up from a snapshot.
+    catches up from a snapshot. It then becomes the leader, and must have the written values.
     """
 
     command = "./justw chaos::catchup"
@@ -59,8 +67,9 @@ class CatchUp(Case):
         cluster = nemesis.cluster
         leader = nemesis.leader("s0")
         follower = next(node for node in cluster.shape.nodes("s0") if node != leader)
-        last = _status(nemesis, follower)["last"]
+        others = [node for node in cluster.shape.nodes("s0") if node != follower]
         cluster.kill(follower)
+        last = max(_status(nemesis, node)["last"] for node in others)
         writes, size = self.options.writes, self.options.value_bytes
         nemesis.report(f"killed {follower}; sending {writes:,} writes of {size} bytes")
         # The leader retains the log for a silent follower while it is smaller than the data. After one pass they are
@@ -69,15 +78,32 @@ class CatchUp(Case):
             started = time.monotonic()
             nemesis.run_program("tools.faults.filling", cluster.address, str(writes), str(size))
             nemesis.report(f"written, {writes / (time.monotonic() - started):,.0f} per second")
-            if nemesis.leader("s0") != leader:
-                raise ClusterError("the leader changed, so the run would not measure snapshot catch-up")
-            if _status(nemesis, leader)["first"] > last + 1:
+            if all(_status(nemesis, node)["first"] > last + 1 for node in others):  # any of them may become leader
                 break
         else:
             raise ClusterError("the follower can still catch up from the log; increase writes or value-bytes")
         self._baseline_ns = time.monotonic_ns()
-        nemesis.wait(BASELINE_SECONDS)
+        nemesis.wait(BASELINE_SECONDS * min(1, max(0.1, writes / WRITES)))
         nemesis.fault("far behind", [follower], lambda: cluster.start(follower), lambda: None, CATCH_UP_SECONDS_MAX)
+        self._read_back(nemesis, follower)
+
+    def _read_back(self, nemesis: Nemesis, follower: NodeId) -> None:
+        """Check the data that came with the snapshot. Only a leader serves reads, so the follower must lead first."""
+        cluster, writes = nemesis.cluster, self.options.writes
+        admin = AdminClient(cluster.address, cluster.operator)
+
+        def leads() -> bool:
+            with suppress(MadKVError):  # refused during an election
+                admin.call(0, codec.TRANSFER_LEADER, codec.fields(replica=follower.replica or 0))
+            return cluster.leader("s0") == follower
+
+        nemesis.wait_until(leads, f"{follower} to lead")
+        nemesis.run.read_back()
+        with BlockingClient(managers=cluster.address) as store:
+            for number in range(0, writes, max(1, writes // SAMPLES)):
+                if store.get(filling.key(number)) != filling.value(number, self.options.value_bytes):
+                    raise ClusterError(f"{follower} has lost write {number:,} after catching up from a snapshot")
+        nemesis.report(f"{follower} leads, and has the written values")
 
     def judge(self, nemesis: Nemesis, out: Transcript) -> bool:
         """Check the maximum latency during catch-up."""
@@ -87,7 +113,7 @@ class CatchUp(Case):
         allowed = max(PAUSE_SECONDS_MAX, SLOWDOWN_MAX * before.longest)
         out.say(f"Before: {before}")
         out.say(f"During catch-up: {during}; allowed: {1000 * allowed:.0f}")
-        return during.longest <= allowed
+        return self.judge_time(during.longest <= allowed, out)
 
 
 def _status(nemesis: Nemesis, node: NodeId) -> dict[str, Any]:

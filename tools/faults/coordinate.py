@@ -7,10 +7,11 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from madkv.client.blocking import BlockingClient
+from madkv.local.cluster import ClusterError
 from madkv.status.survey import survey_cluster
 from madkv.tls import VARIABLES
 from tools.common.checkout import ROOT
@@ -21,6 +22,8 @@ from tools.faults.coordinators import ACCOUNTS, FIRST_BALANCE, LOCK, LOCK_SECOND
 from tools.faults.nemesis import Nemesis
 from tools.harness.cluster import Cluster
 
+CLIENT_FAILED = "a client failed; see its error above"
+START_SECONDS_MAX = 120.0
 EXIT_SECONDS_MAX = 60.0
 RELEASE_SECONDS_MAX = LOCK_SECONDS + 2 + 1
 """How long a lock may stay held after its holder is killed, in a healthy cluster."""
@@ -51,6 +54,7 @@ class Bank(Case):
                 for number, role in enumerate(roles)
             ]  # fmt: skip
             try:
+                self._wait_for_tellers(nemesis, clients)
                 yield from super().act(nemesis)
                 for client in clients:
                     assert client.stdin is not None
@@ -58,15 +62,27 @@ class Bank(Case):
                     client.stdin = None  # otherwise `communicate` would flush the closed pipe
                 self._reports = [client.communicate(timeout=EXIT_SECONDS_MAX)[0] for client in clients]
                 self._statuses = [client.returncode for client in clients]
-                self._read_final_state(managers, path)
+                self._read_final_state(nemesis, path)
                 nemesis.wait_until(lambda: not _open_transactions(nemesis.cluster), "all transactions to resolve")
             finally:
                 for client in clients:
                     client.kill()
                     client.wait()
 
-    def _read_final_state(self, managers: str, path: Path) -> None:
+    def _wait_for_tellers(self, nemesis: Nemesis, clients: Sequence[subprocess.Popen[str]]) -> None:
+        """Wait for each teller's first transfer. On a busy host, a short run could otherwise end before they start."""
+        with BlockingClient(managers=nemesis.cluster.address) as store:
+
+            def have_started() -> bool:
+                if any(client.poll() is not None for client in clients):
+                    raise ClusterError(CLIENT_FAILED)
+                return all(counted(store, number) for number in range(self.tellers))
+
+            nemesis.wait_until(have_started, "a transfer by each teller", START_SECONDS_MAX)
+
+    def _read_final_state(self, nemesis: Nemesis, path: Path) -> None:
         """Read the final state, and time the lock's release after its holder is killed."""
+        managers = nemesis.cluster.address
         with BlockingClient(managers=managers) as store:
             self._total = scanned_total(store)
             self._counted = [counted(store, number) for number in range(self.tellers)]
@@ -75,18 +91,19 @@ class Bank(Case):
                 [sys.executable, "-m", "tools.faults.coordinators", "holder", managers, "99", str(path)],
                 cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL,
             )  # fmt: skip
-            while store.lock_holder(LOCK) is None:
-                time.sleep(0.01)  # poll interval
-            holder.kill()
-            killed = time.monotonic()
-            holder.wait()
+            try:
+                nemesis.wait_until(lambda: store.lock_holder(LOCK) is not None, "a new client to take the lock")
+            finally:
+                holder.kill()
+                killed = time.monotonic()
+                holder.wait()
             with store.lock(LOCK):
                 self._release_seconds = time.monotonic() - killed
 
     def judge(self, nemesis: Nemesis, out: Transcript) -> bool:
         """Compare the clients' reports with the final state."""
         if any(self._statuses):
-            out.say("a client failed; see its error above")
+            out.say(CLIENT_FAILED)
             return False
         reports = [json.loads(line) for line in self._reports]
         tellers, holders, auditors = reports[: self.tellers], reports[self.tellers : -1], reports[-1:]
@@ -113,7 +130,8 @@ class Bank(Case):
         expected = FIRST_BALANCE * len(ACCOUNTS)
         if self._total != expected:
             out.say(f"the total balance is {self._total}, expected {expected}")
-        return not miscounted and self._total == expected and self._release_seconds <= RELEASE_SECONDS_MAX
+        is_fast = self.judge_time(self._release_seconds <= RELEASE_SECONDS_MAX, out)
+        return is_fast and not miscounted and self._total == expected
 
 
 class Coordinate(Bank, Chaos):

@@ -129,8 +129,11 @@ def run_auditor(managers: str, path: Path, is_running: Callable[[], bool]) -> di
     """Take backups, and check that each preserves the total balance and the order of the clients' writes."""
     made = failed = 0
     command = [sys.executable, "-m", "madkv.cli", "backup", str(path), "--force", "--managers", managers]
-    while is_running():
+    is_last = False
+    while not is_last:
+        is_last = not is_running()  # In a short run, the faults may make all earlier backups fail.
         done = subprocess.run(command, capture_output=True, text=True, check=False)
+        assert done.returncode >= 0 and "Traceback" not in done.stderr, f"`madkv backup` crashed: {done.stderr}"
         if done.returncode:  # a backup fails if a partition is unavailable for too long
             failed += 1
             print(done.stderr, end="", file=sys.stderr)

@@ -15,6 +15,11 @@ def key(number: int) -> bytes:
     return b"%s%010d" % (ALPHANUMERIC[place % len(ALPHANUMERIC)].encode(), number)
 
 
+def value(number: int, value_bytes: int) -> bytes:
+    """Return the value for a write number."""
+    return b"%0*d" % (value_bytes, number)
+
+
 async def fill(managers: str, writes: int, value_bytes: int, keys: int | None = None) -> None:
     """Send all writes, each to a distinct key or round-robin over `keys` keys."""
     numbers = iter(range(writes))
@@ -22,7 +27,7 @@ async def fill(managers: str, writes: int, value_bytes: int, keys: int | None = 
 
         async def write() -> None:
             for number in numbers:
-                await store.put(key(number if keys is None else number % keys), b"%0*d" % (value_bytes, number))
+                await store.put(key(number if keys is None else number % keys), value(number, value_bytes))
 
         for _ in range(IN_FLIGHT):
             group.create_task(write())

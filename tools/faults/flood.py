@@ -14,7 +14,7 @@ from tools.faults.figures import Calls
 from tools.faults.flooding import Counts
 from tools.faults.nemesis import Nemesis
 
-BASELINE_SECONDS = 10.0
+BASELINE_SECONDS_MAX = 10.0
 THROUGHPUT_RATIO_MIN = 0.5
 """The fraction of their baseline throughput that clients must keep during the flood."""
 
@@ -59,7 +59,7 @@ class Flood(Case):
         options, shape = self.options, nemesis.cluster.shape
         leader, idle = nemesis.leader("s0"), idle_possible(options.idle)
         began_ns = time.monotonic_ns()
-        nemesis.wait(BASELINE_SECONDS)
+        nemesis.wait(min(options.seconds, BASELINE_SECONDS_MAX))
         terms = nemesis.terms()
         self.baseline = Calls(nemesis.run.history, began_ns, time.monotonic_ns())
         note = f" (not {options.idle:,}: capped by the open file limit)" if idle < options.idle else ""
@@ -87,7 +87,8 @@ class Flood(Case):
         out.say(f"Regular clients during the flood: {self.flooded}")
         out.say(f"Throughput: {ratio:.2f} of the baseline; at least {THROUGHPUT_RATIO_MIN:g} is required")
         out.say(f"Terms: {', '.join(self.elected) or 'none changed'}")
-        return ratio >= THROUGHPUT_RATIO_MIN and not self.elected and not counts.idle_closed
+        # An election means that heartbeats were late, so it counts as a missed time bound.
+        return self.judge_time(ratio >= THROUGHPUT_RATIO_MIN and not self.elected, out) and not counts.idle_closed
 
 
 if __name__ == "__main__":

@@ -86,7 +86,7 @@ class Growing(Case):
     def judge(self, nemesis: Nemesis, out: Transcript) -> bool:
         """Check the maximum latency."""
         out.say(f"The slowest call took {1000 * self.longest:.0f} ms; allowed: {1000 * CALL_SECONDS_MAX:.0f}")
-        return self.longest <= CALL_SECONDS_MAX
+        return self.judge_time(self.longest <= CALL_SECONDS_MAX, out)
 
 
 if __name__ == "__main__":

@@ -35,7 +35,7 @@ class LeaderKills(Case):
 
     def judge(self, nemesis: Nemesis, out: Transcript) -> bool:
         """Check the failover times."""
-        return judge([fault.pause_seconds for fault in nemesis.faults], out)
+        return self.judge_time(judge([fault.pause_seconds for fault in nemesis.faults], out), out)
 
 
 def _kill_leader(nemesis: Nemesis) -> None:

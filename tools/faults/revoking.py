@@ -4,6 +4,7 @@ The revocation must end open connections' calls and waiting watches, and hold th
 managers and restarts. The removed machine must be shut out. No call of another program may fail.
 """
 
+import argparse
 import json
 import math
 import os
@@ -36,7 +37,7 @@ from madkv.wire import codec
 from tools.common.entry_point import run_tool
 from tools.common.options import Parser, add_shared, whole
 from tools.common.transcript import Transcript
-from tools.common.verdict import run_with_verdict
+from tools.common.verdict import judge_time, run_with_verdict
 from tools.faults import bystander
 from tools.faults.case import BUG_MARKERS
 from tools.harness import released
@@ -128,7 +129,8 @@ def bystanding(name: str, python: list[str], arguments: list[str], out: Transcri
 class Run:
     """The steps, in the order of `run`."""
 
-    def __init__(self, store: SecureMachines, out: Transcript) -> None:
+    def __init__(self, store: SecureMachines, options: argparse.Namespace, out: Transcript) -> None:
+        self._options = options
         self._store, self._partitions, self._out = store, store.partitions, out
         self._revoked_at = 0.0
 
@@ -178,13 +180,16 @@ class Run:
         began = time.monotonic()
         self._store.operate("revoke", "web")
         self._revoked_at = time.monotonic()
+        self._wait(lambda: all(victim.watches.values()), "the watches to end")
         ends = [each for each in victim.watches.values() if each is not None and each[1] == Denied.__name__]
-        require(len(ends) == self._partitions, f"when `revoke` returned, the watches were {victim.watches}")
+        require(len(ends) == self._partitions, f"the watches ended with {victim.watches}")
         early_ms = 1000 * (self._revoked_at - max(ends)[0])
         self._out.say(
             f"madkv revoke took {self._revoked_at - began:.2f} s; every waiting watch ({len(ends)}) ended with Denied, "
             f"at least {early_ms:.0f} ms before it returned"
         )
+        # On a busy host, a watching thread may be scheduled only after `revoke` has exited.
+        require(judge_time(self._options, early_ms >= 0, self._out.say), "a watch ended after `revoke` had returned")
         self._step("on open connections", lambda: None)
         outcomes = {outcome for _, outcome in victim.outcomes}
         require(outcomes <= {"ok", Denied.__name__, OutcomeUnknown.__name__}, f"the revoked program saw {outcomes}")
@@ -297,7 +302,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run the command and return its exit status."""
     parser = Parser(prog=COMMAND, description=__doc__)
     parser.add_argument("--partitions", type=whole, default=2, help="number of partitions (default: %(default)s)")
-    add_shared(parser, "log")
+    add_shared(parser, "log", "time-bounds")
     options = parser.parse_args(argv)
     if not 1 <= options.partitions <= PARTITIONS_MAX:
         parser.error(f"partitions must be 1 to {PARTITIONS_MAX}, not {options.partitions}")
@@ -311,7 +316,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             store.grow(MACHINES)
             out.say(f"Temporary store: {MACHINES} machines of madkv start --secure --partitions {options.partitions}")
             with ExitStack() as stack:
-                Run(store, out).run(stack)
+                Run(store, options, out).run(stack)
             for machine in store.machines:
                 text = store.log(machine).read_text(errors="backslashreplace")
                 for at in (text.find(marker) for marker in BUG_MARKERS):

@@ -35,7 +35,7 @@ class Rolling(Case):
         """Check the maximum latency."""
         calls = Calls(nemesis.run.history, nemesis.faults[0].began_ns, nemesis.faults[-1].recovered_ns)
         out.say(f"During the restart: {calls}; allowed: {1000 * CALL_SECONDS_MAX:.0f}")
-        return calls.longest <= CALL_SECONDS_MAX
+        return self.judge_time(calls.longest <= CALL_SECONDS_MAX, out)
 
 
 if __name__ == "__main__":

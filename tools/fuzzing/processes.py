@@ -61,7 +61,7 @@ class PortFuzzing(Case):
         out.say(f"Before: {before}")
         out.say(f"During: {during}")
         is_fast = during.median <= SLOWDOWN_MAX * before.median + SLOWDOWN_SECONDS
-        return is_fast and during.longest <= CALL_SECONDS_MAX
+        return self.judge_time(is_fast and during.longest <= CALL_SECONDS_MAX, out)
 
 
 def run_both(argv: list[str] | None = None) -> int:

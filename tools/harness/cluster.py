@@ -89,6 +89,11 @@ class Cluster(cluster.Cluster):
         assert isinstance(process, subprocess.Popen)
         return process
 
+    def terminate(self, *nodes: NodeId) -> bool:
+        """Stop nodes with SIGTERM. Return whether all exited in time, and none crashed while shutting down."""
+        running = [self._processes[node] for node in nodes if self.is_running(node)]
+        return super().terminate(*nodes) and all(process.poll() in (0, -signal.SIGTERM) for process in running)
+
     def pause(self, node: NodeId) -> None:
         """Pause a node with SIGSTOP. Its connections stay open."""
         self._processes[node].send_signal(signal.SIGSTOP)

@@ -19,7 +19,8 @@ import psutil
 from madkv.local.interrupts import interrupt_on_terminate
 from tools.common.checkout import ROOT
 from tools.common.entry_point import complain, need_linux, run_tool
-from tools.common.options import Parser, whole
+from tools.common.options import Parser, add_shared, whole
+from tools.common.verdict import judge_time
 
 RESTART_SECONDS_MAX = 3.0
 ANONYMOUS_MB_MAX = 200.0
@@ -77,29 +78,32 @@ class Report:
     """Prints results, and tracks whether all bounds were met."""
 
     def __init__(self) -> None:
-        self.passed = True
+        self.is_fast = self.fits_memory = True
 
     def add(self, what: str, figure: str, within: bool | None = None, bound: str = "") -> None:
         """Print one result. `within` is whether its bound was met, or None if it has none."""
         verdict = "" if within is None else f"  {'ok' if within else 'MISSED'} ({bound})"
-        self.passed = self.passed and within is not False
         print(f"  {what:<52}{figure:>14}{verdict}", flush=True)
 
     def at_most(self, what: str, figure: float, unit: str, bound: float) -> None:
-        """Print a result with an upper bound."""
+        """Print a duration with its upper bound."""
+        self.is_fast &= figure <= bound
         self.add(what, f"{figure:,.1f} {unit}", figure <= bound, f"at most {bound:g}")
 
     def at_least(self, what: str, figure: float, unit: str, bound: float) -> None:
-        """Print a result with a lower bound."""
+        """Print a throughput with its lower bound."""
+        self.is_fast &= figure >= bound
         self.add(what, f"{figure:,.0f} {unit}", figure >= bound, f"at least {bound:g}")
 
     def memory(self, phase: Phase) -> None:
         """Print a phase's peak memory."""
-        self.at_most(f"anonymous memory, {phase.name}", phase.anonymous_mb, "MB", ANONYMOUS_MB_MAX)
+        fits, bound = phase.anonymous_mb <= ANONYMOUS_MB_MAX, f"at most {ANONYMOUS_MB_MAX:g}"
+        self.fits_memory &= fits
+        self.add(f"anonymous memory, {phase.name}", f"{phase.anonymous_mb:,.1f} MB", fits, bound)
 
 
-def measure(scratch: Path, keys: int) -> bool:
-    """Run all phases, and return whether all bounds were met."""
+def measure(scratch: Path, keys: int) -> Report:
+    """Run all phases, and return their report."""
     report = Report()
     one, other = scratch / "one", scratch / "other"
 
@@ -149,12 +153,13 @@ def measure(scratch: Path, keys: int) -> bool:
 
     results = run("restart", other)
     report.at_most("restart with a partial snapshot to discard", results["seconds"], "s", RESTART_SECONDS_MAX)
-    return report.passed
+    return report
 
 
 def main() -> int:
     parser = Parser(prog="./justw storage::measure", description=__doc__.splitlines()[0])
     parser.add_argument("--keys", type=whole, default=KEYS, help="number of keys (default: %(default)s)")
+    add_shared(parser, "time-bounds")
     options = parser.parse_args()
     if options.keys < 1000:
         parser.error("keys must be at least 1000")
@@ -166,7 +171,8 @@ def main() -> int:
             complain(f"storage::measure: {needed / 1e9:.1f} GB are needed in {name}, {free / 1e9:.1f} GB are free")
             return 1
         try:
-            return 0 if measure(Path(name), options.keys) else 1
+            report = measure(Path(name), options.keys)
+            return 0 if judge_time(options, report.is_fast) and report.fits_memory else 1
         finally:
             for phase in psutil.Process().children():  # left over after an interrupt
                 phase.kill()

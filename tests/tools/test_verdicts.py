@@ -1,0 +1,101 @@
+"""A tool's exit status follows its verdict, and `time-bounds=report` forgives nothing but a missed time bound."""
+
+import subprocess
+import sys
+from argparse import Namespace
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from madkv.model.node_id import NodeId
+from madkv.model.topology import Topology
+from tests.processes import ROOT
+from tests.wrong_clients import just_script
+from tools.bench import threads
+from tools.common.transcript import Transcript
+from tools.faults.case import parse_options
+from tools.faults.flood import Flood
+from tools.faults.flooding import Counts
+from tools.harness.cluster import Cluster
+from tools.model import __main__ as model
+from tools.sim import __main__ as simulations
+from tools.sim.machine_simulation import MachineSimulation
+from tools.sim.seeds import simulation_for
+
+
+@pytest.mark.parametrize(
+    ("words", "rate", "idle_closed", "passes"),
+    [
+        ([], 100, 0, True),
+        ([], 1, 0, False),
+        (["time-bounds=report"], 1, 0, True),
+        (["time-bounds=report"], 1, 1, False),
+    ],
+)
+def test_a_fault_run_may_miss_only_time_bounds_and_only_on_request(words, rate, idle_closed, passes, capsys):
+    flood = Flood(parse_options(Flood, words))
+    flood.baseline, flood.flooded = SimpleNamespace(rate=100), SimpleNamespace(rate=rate)
+    flood.counts, flood.elected = Counts(idle_closed=idle_closed), []
+    assert flood.judge(None, Transcript(None)) is passes
+    assert ("A time bound was missed" in capsys.readouterr().out) is (rate == 1)
+
+
+@pytest.mark.parametrize("wrong", [0, 1])
+def test_a_slow_benchmark_is_forgiven_unless_an_answer_is_wrong(wrong, monkeypatch):
+    monkeypatch.setattr(threads, "run", lambda managers, clients, options, seed: (100.0**clients, wrong))
+    assert threads.measure("", Namespace(runs=1, threads=2, time_bounds="report")) is (not wrong)
+
+
+@pytest.mark.ci
+def test_a_lost_write_is_not_forgiven(tmp_path):
+    words = "rf=0", "partitions=1", "rounds=3", "clients=2", "time-bounds=report"
+    command = [sys.executable, "-m", "tools.faults.killall", *words, "--just", just_script(tmp_path, "own")]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+    assert done.returncode == 1 and "no order explains" in done.stdout, done.stdout + done.stderr
+
+
+@pytest.mark.parametrize("status", [0, 3])
+def test_a_node_that_fails_while_it_shuts_down_has_not_stopped_cleanly(status, tmp_path, monkeypatch):
+    cluster, node = Cluster(Topology.local(range(100, 103), 2, None), tmp_path), NodeId(0, None)
+    script = f"trap 'exit {status}' TERM; echo ready; while :; do sleep 0.01; done"
+    monkeypatch.setattr(cluster, "command", lambda node: ["sh", "-c", script])
+    monkeypatch.setattr(cluster, "prepare", lambda: None)
+    cluster.start(node)
+    try:
+        cluster.wait_until(lambda: "ready" in Path(cluster.log(node)).read_text(), "the handler")
+    finally:
+        is_clean = cluster.stop()
+    assert is_clean is (status == 0)
+
+
+@pytest.mark.parametrize(
+    ("words", "violation", "status"),
+    [
+        ([], "", 0),
+        ([], "lost", 1),
+        (["--random"], "", 0),
+        (["--random"], "lost", 1),
+        (["--mistakes"], "", 1),
+        (["--mistakes"], "lost", 0),
+    ],
+)
+def test_the_model_checker_fails_on_a_violation_or_a_surviving_mutation(words, violation, status, monkeypatch):
+    monkeypatch.setattr(sys, "argv", ["model", *words])
+    monkeypatch.setattr(model, "explore", lambda state: (1, violation, []))
+    monkeypatch.setattr("tools.model.search.random_schedule", lambda scene, seed: (violation, 1, 1))
+    assert model.main() == status
+
+
+def test_random_seeds_reach_every_kind_of_simulation(monkeypatch, signals_as_before):
+    def kinds(*words):
+        found = set()
+        monkeypatch.setattr(
+            simulations, "run", lambda first, count: found.update(type(simulation_for(first + n)) for n in range(count))
+        )
+        simulations.main(["run", "30", *words])
+        return found
+
+    assert kinds("kind=machines") == {MachineSimulation}
+    mixed = kinds()
+    assert len(mixed) == 8 and MachineSimulation not in mixed and kinds("kind=rights") < mixed
