@@ -47,6 +47,7 @@ def test_clean():
 pytest_plugins = ["pytester"]
 
 
+@pytest.mark.ci
 def test_leftovers_fail_a_test(pytester: pytest.Pytester) -> None:
     pytester.makeconftest((Path(__file__).parent / "conftest.py").read_text())
     pytester.makepyfile(CULPRITS)

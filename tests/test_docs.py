@@ -57,6 +57,7 @@ def test_the_command_tables_list_all_fields() -> None:
             assert not missing, command.__name__
 
 
+@pytest.mark.ci
 def test_documented_messages_exist_in_the_product() -> None:
     """All words of each message fragment must occur in a single string."""
     pages = "".join((ROOT / "docs" / name).read_text() for name in ("messages.md", "separate-nodes.md"))

@@ -124,6 +124,7 @@ def is_allowed(module: str, imported: str) -> bool:
     return ("attrs" if top == "attr" else top) in allowed
 
 
+@pytest.mark.ci
 def test_only_dial_builds_endpoints() -> None:
     users = [name for name, found in graph().items() if name.startswith("madkv") and "madkv.rpc.endpoint" in found]
     assert users == ["madkv.rpc.client"]
@@ -139,6 +140,7 @@ def test_no_import_cycles_between_files() -> None:
     TopologicalSorter(graph()).prepare()  # raises CycleError
 
 
+@pytest.mark.ci
 def test_modules_that_promise_no_io_are_pure() -> None:
     """A module in an impure package can declare itself pure in its docstring."""
     docstrings = {module: ast.get_docstring(ast.parse(modules()[module].read_text())) or "" for module in graph()}

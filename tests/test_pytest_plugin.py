@@ -139,6 +139,7 @@ def pytest_command(directory: Path, program: str, *options: str) -> list[str | P
     return [sys.executable, "-c", main, *words]
 
 
+@pytest.mark.ci
 def test_the_fixtures_work_with_exported_certificates_a_forked_pool_and_warnings_as_errors(tmp_path: Path) -> None:
     environment = os.environ | dict.fromkeys((DIRECTORY_VARIABLE, *VARIABLES), "missing")
     command = pytest_command(tmp_path, PROGRAM)
@@ -148,6 +149,7 @@ def test_the_fixtures_work_with_exported_certificates_a_forked_pool_and_warnings
     assert "A client of an empty MadKV store." in shown.stdout
 
 
+@pytest.mark.ci
 def test_the_other_fixtures_of_a_test_do_not_see_the_real_store(tmp_path: Path) -> None:
     """They run before `madkv_store` and finish after it, and often call `cache.clear()`."""
     command, environment = pytest_command(tmp_path, AUTOUSE), os.environ | {"MADKV_ADDRESS": "real:3777"}

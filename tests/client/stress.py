@@ -332,6 +332,8 @@ def main() -> None:
             faulthandler.dump_traceback()
             fail(f"seed {seed}: {traceback.format_exc()}")
         print(f"seed {seed}: ok in {time.monotonic() - began:.1f} s", flush=True)
+    # Python restores the default handler as it exits, so an alarm that is still pending would kill the process.
+    signal.setitimer(signal.ITIMER_REAL, 0)
 
 
 if __name__ == "__main__":

@@ -135,6 +135,7 @@ CASES: list[tuple[str, Callable[[Any, Text, Seconds], Any], Any, dict[bytes, byt
 ]
 
 
+@pytest.mark.ci
 def test_the_cases_cover_every_method() -> None:
     covered = {name for names, *_ in CASES for name in names.split()}
     assert {name for name in dir(BlockingClient) if name[0] != "_"} - covered == {"close"}

@@ -75,6 +75,7 @@ def test_an_invalid_timeout_is_refused(timeout: Any) -> None:
         BlockingClient("127.0.0.1:1", timeout=timeout)
 
 
+@pytest.mark.ci
 def test_a_call_that_was_not_sent_has_no_effect(server: ServerProcess, proxy: Proxy) -> None:
     """First the client cannot connect, and then the server does not complete the handshake."""
     with BlockingClient(proxy.address, timeout=SECONDS) as client:
@@ -93,6 +94,7 @@ def test_a_call_that_was_not_sent_has_no_effect(server: ServerProcess, proxy: Pr
         assert client.get(b"use.a") is None
 
 
+@pytest.mark.ci
 def test_an_abandoned_write_has_no_effect_after_a_later_one(server: ServerProcess, proxy: Proxy) -> None:
     """The abandoned write reaches the server after the same client's next write."""
     with BlockingClient(proxy.address, timeout=SECONDS) as client:
@@ -554,6 +556,7 @@ def test_a_lock_is_released_while_another_thread_uses_the_client(server: ServerP
             waiting.result(20)
 
 
+@pytest.mark.ci
 def test_a_release_that_times_out_completes_in_the_background(server: ServerProcess, proxy: Proxy) -> None:
     """The store is unresponsive when the block exits, and then recovers."""
     with BlockingClient(proxy.address) as client, BlockingClient(server.address) as other:
@@ -567,6 +570,7 @@ def test_a_release_that_times_out_completes_in_the_background(server: ServerProc
             pass
 
 
+@pytest.mark.ci
 def test_a_release_that_times_out_completes_while_another_thread_uses_the_client(
     server: ServerProcess, proxy: Proxy
 ) -> None:
@@ -832,6 +836,7 @@ def test_waits_are_logged_without_a_notice(caplog: pytest.LogCaptureFixture) -> 
 # --- Clients that are not closed --------------------------------------------------------------------------------------
 
 
+@pytest.mark.ci
 @pytest.mark.filterwarnings("ignore:unclosed:ResourceWarning")
 def test_a_client_that_is_not_closed_leaves_no_socket(server: ServerProcess, proxy: Proxy) -> None:
     """The client's sockets are closed immediately, without waiting for garbage collection, even after retries or

@@ -155,6 +155,7 @@ async def test_close_abandons_waiting_calls(face: str, server: ServerProcess) ->
             assert {type(outcome) for outcome in await gatherResults(outcomes)} == {Abandoned}
 
 
+@pytest.mark.ci
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
 async def test_calls_wait_for_a_late_server_and_for_its_replacement(face: str) -> None:

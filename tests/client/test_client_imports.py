@@ -60,6 +60,7 @@ def test_no_method_imports_a_module(server: ServerProcess, tmp_path: Path, clien
         run_bare(secure, EVERY_METHOD.format(client=client, is_async=client == "AsyncClient", tls=tls))
 
 
+@pytest.mark.ci
 def test_the_imports_inside_functions_are_loaded_with_the_client() -> None:
     """This covers the paths that only contention or failures reach."""
     late = {

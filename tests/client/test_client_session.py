@@ -6,6 +6,7 @@ from itertools import pairwise
 from typing import Any
 
 import attrs
+import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
@@ -552,6 +553,7 @@ class Exactly(RuleBasedStateMachine):
 class ModelTests(SynchronousTestCase):
     """Client and server together, in random interleavings."""
 
+    @pytest.mark.ci
     def test_every_write_executes_exactly_once_or_reports_an_unknown_outcome(self) -> None:
         options: dict[str, Any] = {"deadline": None, "suppress_health_check": list(HealthCheck)}
         run_state_machine_as_test(

@@ -175,6 +175,7 @@ async def test_the_leader_is_found_wherever_it_is(face: str, hints: bool) -> Non
             assert store.notices == [], "the client never has to try all replicas and wait"
 
 
+@pytest.mark.ci
 @FACES
 @pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.ci)])
 @pytest_twisted.ensureDeferred

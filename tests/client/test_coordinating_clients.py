@@ -120,6 +120,7 @@ async def test_a_transaction_gets_its_turn(face: str, monkeypatch: pytest.Monkey
         assert await store.get(b"n") == b"1", "it came after the transaction"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("clients", [1, 20])
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
@@ -270,6 +271,7 @@ async def test_a_counter_counts_once_despite_lost_answers_and_leaders(face: str)
         assert str(error) == "cannot add 1 to the key n: 'x' is not an integer from -2**63 to 2**63-1"
 
 
+@pytest.mark.ci
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_a_key_with_a_ttl_expires_and_invalid_ttls_are_refused(face: str) -> None:
@@ -308,6 +310,7 @@ async def test_a_server_without_counters_gets_the_other_writes(face: str, monkey
 # --- Locks ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.ci
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
 async def test_an_async_lock_is_exclusive_renewed_and_released_after_an_exception(face: str) -> None:

@@ -5,6 +5,7 @@ from subprocess import run
 from time import process_time
 from typing import Any
 
+import pytest
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.error import ConnectionDone, ConnectionLost, ConnectionRefusedError
 from twisted.internet.task import Clock
@@ -629,6 +630,7 @@ class AttemptTimeoutTests(SynchronousTestCase):
         return protocol, transport
 
 
+@pytest.mark.ci
 def test_the_client_works_on_an_asyncio_loop_without_a_running_reactor(server: ServerProcess) -> None:
     """Asyncio programs can use Twisted's asyncio reactor without calling `reactor.run`."""
     program = f"""

@@ -195,6 +195,7 @@ def own_server() -> Iterator[ServerProcess]:
             process.signal(signal.SIGCONT)
 
 
+@pytest.mark.ci
 def test_the_client_exits_if_stdout_is_closed_while_the_server_hangs(own_server: ServerProcess) -> None:
     with LineClient(own_server.address) as client, LineClient(own_server.address) as fresh:
         assert client.ask(b"GET gone") == b"GET gone null"
@@ -211,6 +212,7 @@ def test_the_client_exits_if_stdout_is_closed_while_the_server_hangs(own_server:
 # --- The server is down -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.ci
 def test_the_client_waits_for_a_server_that_starts_later() -> None:
     address = free_address()
     with LineClient(address) as client:
@@ -222,6 +224,7 @@ def test_the_client_waits_for_a_server_that_starts_later() -> None:
         assert client.stderr().count(b"\n") == 1
 
 
+@pytest.mark.ci
 def test_a_server_that_is_killed_and_started_again_is_empty() -> None:
     with ServerProcess(listen=free_address()) as first, LineClient(first.address) as client:
         address = first.address
@@ -251,6 +254,7 @@ def test_the_client_continues_after_a_server_restart_between_two_calls() -> None
             assert [client.read_line(), client.read_line()] == [b"  idle x", b"SCAN END"]
 
 
+@pytest.mark.ci
 def test_stop_takes_ten_seconds_at_most_if_the_server_hangs_or_is_down(own_server: ServerProcess) -> None:
     with LineClient(own_server.address) as hanging, LineClient(free_address()) as alone:
         assert hanging.ask(b"PUT stop 1") == b"PUT stop not_found"
@@ -262,6 +266,7 @@ def test_stop_takes_ten_seconds_at_most_if_the_server_hangs_or_is_down(own_serve
         assert time.monotonic() - begun < 10
 
 
+@pytest.mark.ci
 def test_each_waiting_call_prints_one_notice(own_server: ServerProcess) -> None:
     """All retries of a call share one notice. The next call that waits prints another."""
     address = own_server.address

@@ -13,6 +13,7 @@ from tests.certified import Certificates
 from tests.processes import ROOT, ServerProcess
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("tls", [False, pytest.param(True, marks=pytest.mark.ci)], ids=["plain", "tls"])
 @pytest.mark.parametrize("seeds", [1, pytest.param(30, marks=pytest.mark.ci)])
 def test_a_shared_client_stays_correct_under_threads_forks_signals_and_close(

@@ -83,6 +83,7 @@ def test_fail_fast_can_be_turned_off_and_spares_the_client(dead_address: str) ->
             get("key")
 
 
+@pytest.mark.ci
 def test_without_a_timeout_calls_wait_for_the_store() -> None:
     address = free_address()
     with pytest.raises(TimedOut):
@@ -95,6 +96,7 @@ def test_without_a_timeout_calls_wait_for_the_store() -> None:
     assert added == [True]
 
 
+@pytest.mark.ci
 def test_the_first_call_a_second_after_the_store_is_back_gets_through(monkeypatch: pytest.MonkeyPatch) -> None:
     cache = cache_at(address := free_address(), timeout=1)
     for message in (WAITS, FAILS_FAST, FAILS_FAST):

@@ -83,6 +83,7 @@ def empty(tmp_path: Path) -> Iterator[Cluster]:
         yield cluster
 
 
+@pytest.mark.ci
 def test_backup_saves_the_whole_cluster(full: Cluster, file: Path) -> None:
     done = madkv("check", file, "--json")
     found = json.loads(done.stdout)
@@ -209,6 +210,7 @@ def test_a_failed_stdout_does_not_affect_the_result(full: Cluster, tmp_path: Pat
     assert verify(path).pairs == len(PAIRS)
 
 
+@pytest.mark.ci
 def test_restore_into_a_different_topology(full: Cluster, file: Path, empty: Cluster) -> None:
     words = ("restore", file, "--managers", empty.address)
     assert madkv_refusal(2, *words, "--resume") == "no restore was interrupted in this cluster: leave out --resume"
@@ -229,6 +231,7 @@ def test_restore_into_a_different_topology(full: Cluster, file: Path, empty: Clu
     )
 
 
+@pytest.mark.ci
 def test_one_pair_is_counted_in_the_singular(empty: Cluster, tmp_path: Path) -> None:
     file = tmp_path / "file"
     with BlockingClient(managers=empty.address) as client:

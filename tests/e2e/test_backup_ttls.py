@@ -53,6 +53,7 @@ def has_left(store: BlockingClient, key: bytes, seconds: float) -> bool:
     return seconds - SLACK_SECONDS < (store.seconds_left(key) or 0) <= seconds + 0.5
 
 
+@pytest.mark.ci
 def test_a_restore_subtracts_the_age_from_each_ttl(source: Cluster, tmp_path: Path) -> None:
     assert backup(tmp_path / "file", source.address) == 0
     with StoreProcess(tmp_path / "new") as machine, BlockingClient(machine.address) as store:
@@ -75,6 +76,7 @@ def test_a_read_of_a_range_returns_only_its_keys(source: Cluster) -> None:
     assert day[:2] == (b"y day", b"3") and DAY - SLACK_SECONDS < day[2] / 1000 <= DAY
 
 
+@pytest.mark.ci
 def test_progress_is_shown_on_a_terminal_and_erased(source: Cluster, tmp_path: Path) -> None:
     """Throttling is disabled, so that a small store is enough."""
     need("terminals")

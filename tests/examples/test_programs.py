@@ -7,6 +7,7 @@ from pathlib import Path
 from urllib.request import urlopen
 
 import psutil
+import pytest
 
 from madkv.client.blocking import BlockingClient
 from madkv.host.ports import free_ports
@@ -14,6 +15,7 @@ from tests.examples.running import every_version_of, example
 from tests.processes import StoreProcess
 
 
+@pytest.mark.ci
 @every_version_of("counter")
 def test_no_visit_is_lost(code: str, machine: StoreProcess) -> None:
     with example(code, machine) as one, example(code, machine) as other:
@@ -21,6 +23,7 @@ def test_no_visit_is_lost(code: str, machine: StoreProcess) -> None:
         assert max(int(one.output), int(other.output)) == 200
 
 
+@pytest.mark.ci
 @every_version_of("fencing")
 def test_a_worker_that_was_stopped_does_not_overwrite_a_newer_report(
     code: str, machine: StoreProcess, tmp_path: Path
@@ -41,6 +44,7 @@ def test_a_worker_that_was_stopped_does_not_overwrite_a_newer_report(
     assert report == ("written by Bob",)
 
 
+@pytest.mark.ci
 @every_version_of("web_service")
 def test_a_web_service_counts_elects_a_leader_and_follows_its_configuration(code: str, machine: StoreProcess) -> None:
     ports = [str(port) for port in free_ports(2)]

@@ -98,6 +98,7 @@ def test_each_remedy_for_a_machines_directory_restores_the_store(tmp_path: Path,
         assert client.get(b"k") == b"v"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("module", "program", "needs", "package", "extra"),
     [

@@ -81,6 +81,7 @@ def read(address: str) -> dict[bytes, bytes | None]:
         return {key: client.get(key) for key in PAIRS}
 
 
+@pytest.mark.ci
 def test_all_processes_exit_together(tmp_path: Path) -> None:
     address = address_with_room()
     port = int(address.rpartition(":")[2])
@@ -127,6 +128,7 @@ def test_invalid_partitions_are_refused(words: list[str], message: str) -> None:
         request_of(cli._parser().parse_args(["start", *words]), None)
 
 
+@pytest.mark.ci
 def test_a_busy_port_is_refused_before_anything_is_written(tmp_path: Path) -> None:
     port = free_port_range(3)
     with socket.create_server(("127.0.0.1", port + 2)):

@@ -426,6 +426,7 @@ def fill_disk(monkeypatch: pytest.MonkeyPatch, tls: Path) -> None:
     monkeypatch.setattr(spare, "os", SimpleNamespace(**vars(os) | {"urandom": as_much_as_fits}))
 
 
+@pytest.mark.ci
 def test_a_machine_whose_disk_fills_follows_new_cas_and_renews(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     spare.fill_spare(tls := store.tls[1])
     fill_disk(monkeypatch, tls)

@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from typing import Any
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from twisted.internet.defer import Deferred, fail, succeed
@@ -411,6 +412,7 @@ class SettingsTest(SynchronousTestCase):
 class AgreementTest(SynchronousTestCase):
     """Safety: no two managers decide on different groups. Liveness: once faults stop, all of them decide."""
 
+    @pytest.mark.ci
     @settings(max_examples=40)
     @given(st.randoms(use_true_random=False), st.sampled_from([2, 3, 5]))
     def test_agreement_under_crashes_restarts_and_lost_disks(self, random: object, count: int) -> None:

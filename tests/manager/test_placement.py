@@ -4,6 +4,7 @@ from itertools import permutations
 from typing import Any
 
 import attrs
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
@@ -340,6 +341,7 @@ class RowsTest(SynchronousTestCase):
 # --- The map ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.ci
 @given(st.integers(1, PARTITIONS_MAX), st.data())
 @settings(max_examples=50)
 def test_ownership_matches_the_partition_map(partitions: int, data: st.DataObject) -> None:

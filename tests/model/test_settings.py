@@ -22,6 +22,7 @@ def any_settings(draw: st.DrawFn) -> Settings:
     return Settings(rf, servers(rf * partitions), draw(st.sampled_from([(), tuple(sorted(splits))])))
 
 
+@pytest.mark.ci
 @given(any_settings())
 def test_encoding_round_trip(settings: Settings) -> None:
     assert Settings.decode(settings.encode()) == settings
@@ -31,6 +32,7 @@ def test_encoding_round_trip(settings: Settings) -> None:
 any_json = st.recursive(st.none() | st.integers() | st.text(), st.lists, max_leaves=9)
 
 
+@pytest.mark.ci
 @given(
     st.binary(max_size=60)
     | any_json.map(lambda value: json.dumps({"rf": value, "servers": value, "splits": value}).encode())

@@ -36,6 +36,7 @@ class CatalogueTest(SynchronousTestCase):
             for name, file, changes in each.mutations:
                 self.assertIsNotNone(mutated((ROOT / each.package / file).read_text(), changes), name)
 
+    @pytest.mark.ci
     def test_no_mutation_uses_a_removed_attribute(self) -> None:
         """Such a mutation would fail on the missing name, and prove nothing about the checks."""
         for each in LISTS:

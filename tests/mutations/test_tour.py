@@ -112,6 +112,7 @@ def test_a_file_is_rejected_as_the_output_directory(tmp_path, capsys):
     assert "tour is a file, not a directory" in capsys.readouterr().err
 
 
+@pytest.mark.ci
 def test_the_scenes_show_what_the_text_claims(tmp_path):
     write_tour(tmp_path, [attrs.evolve(stop, runs=stop.runs[:1]) for stop in stops()])
     check_claims(tmp_path, "scene")

@@ -59,6 +59,7 @@ def test_an_old_copy_does_not_replace_a_machine_that_is_down(store: Store) -> No
     store.until_healthy()
 
 
+@pytest.mark.ci
 def test_the_younger_process_exits_even_if_one_peer_has_accepted_it(store: Store) -> None:
     _, peer, original = store.machines
     clone = original.clone("10.0.1.1")

@@ -224,6 +224,7 @@ class DaemonReactorTest(SynchronousTestCase):
         self.assertIs(self.reactor.seconds, time.monotonic)
 
 
+@pytest.mark.ci
 def test_a_daemon_without_tls_loads_no_openssl() -> None:
     """Twisted would import OpenSSL if it is installed, which costs a fifth of a daemon's start-up time."""
     script = (
@@ -264,6 +265,7 @@ run()
 """
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("module", "name", "years"),
     [("base", "_newTimedCalls", 0), ("epollreactor", "_selectables", 0), ("base", "_topHandler", 1)],

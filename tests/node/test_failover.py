@@ -62,6 +62,7 @@ def test_servers_and_managers_replace_a_killed_leader_at_once(store: Store) -> N
     assert leader_of(store, 1) not in (None, leader)
 
 
+@pytest.mark.ci
 def test_resetting_the_links_one_by_one_changes_no_leader(store: Store) -> None:
     hosts = [host for machine in store.machines for host in machine.hosts]
     changes = [host.replica.leader_changes for host in hosts]
@@ -144,6 +145,7 @@ def test_a_new_connection_of_an_idle_client_learns_the_machines_that_joined(tmp_
     assert set(client._calls.for_locks.router.addresses(0)) == {machine.address for machine in store.machines}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("silent", [1, 2])
 def test_silent_addresses_delay_a_new_client_by_only_one_stall_timeout(tmp_path: Path, silent: int) -> None:
     store = Store(tmp_path, 5)
@@ -154,6 +156,7 @@ def test_silent_addresses_delay_a_new_client_by_only_one_stall_timeout(tmp_path:
     assert result_of(store, client.add("n", 1), STALL_SECONDS + 0.25) == 1
 
 
+@pytest.mark.ci
 def test_alternating_resets_of_the_leaders_links_change_no_leader(tmp_path: Path) -> None:
     store = Store(tmp_path, 3)
     store.run(2)

@@ -15,6 +15,7 @@ from tests.processes import Process
 TWISTD = (sys.executable, "-m", "tests.node.portable", "-n", "--pidfile=")
 
 
+@pytest.mark.ci
 def test_an_in_memory_server_runs_without_linux_apis() -> None:
     with Process([*TWISTD, "madkv-server", "--listen", "127.0.0.1:0"]) as server:
         server.wait_for("PollReactor")

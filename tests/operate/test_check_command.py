@@ -84,6 +84,7 @@ def test_the_directories_of_stopped_and_killed_nodes_are_sound(tmp_path: Path) -
         assert told[-1] == f"{directories['s0.0']}: sound"
 
 
+@pytest.mark.ci
 def test_each_kind_of_corruption_gets_one_line(store: Path) -> None:
     with open(store / DATA_FILE, "r+b") as file:
         data = file.read(MIB)
@@ -101,6 +102,7 @@ def test_each_kind_of_corruption_gets_one_line(store: Path) -> None:
     assert facts["sound"] is False
 
 
+@pytest.mark.ci
 def test_a_truncated_file_is_reported(store: Path) -> None:
     for size in (100, 4096, 8192, 20_000):
         os.truncate(store / DATA_FILE, size)
@@ -109,6 +111,7 @@ def test_a_truncated_file_is_reported(store: Path) -> None:
         assert "is truncated" in done.stdout or "cannot be opened" in done.stdout
 
 
+@pytest.mark.ci
 def test_a_page_that_crashes_the_reader_is_reported(store: Path) -> None:
     """An LMDB record claims to be longer than the file. Earlier findings are still reported."""
     data = bytearray((store / DATA_FILE).read_bytes()[:1_000_000])
@@ -131,6 +134,7 @@ def test_a_page_that_crashes_the_reader_is_reported(store: Path) -> None:
     assert "SIGBUS ended the process that read log.0, after 1 of 3 or a little later" in second
 
 
+@pytest.mark.ci
 def test_a_path_that_is_not_a_directory(tmp_path: Path) -> None:
     assert refusal(tmp_path) == f"{tmp_path} is empty: it is not a node's directory"
     assert refusal(tmp_path / "none") == f"there is no {tmp_path}/none"
@@ -145,6 +149,7 @@ def test_the_help_names_the_arguments_and_the_exit_status() -> None:
         assert word in " ".join(done.stdout.split())
 
 
+@pytest.mark.ci
 def test_progress_is_shown_on_a_terminal(store: Path) -> None:
     """Progress throttling is disabled, so that a small store is enough."""
     script = "from madkv.host import console; from madkv.operate import check; from pathlib import Path; import sys\n"
@@ -181,6 +186,7 @@ def test_an_interrupt_during_start_up_leaves_nothing_behind(store: Path) -> None
         psutil.Process(looker).wait(COMMAND_SECONDS_MAX)
 
 
+@pytest.mark.ci
 def test_an_interrupt_exits_promptly(store: Path) -> None:
     """The reader process is paused. Both processes must exit immediately."""
     script = "import os, signal, sys; from madkv import cli; from madkv.operate import check\n"
@@ -195,6 +201,7 @@ def test_an_interrupt_exits_promptly(store: Path) -> None:
     assert not looker.is_running()
 
 
+@pytest.mark.ci
 def test_a_machine_has_one_result_that_covers_all_its_nodes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     root = unpack(archive_of(THIRD, "three"), tmp_path) / "kv1"
 

@@ -290,6 +290,7 @@ class RandomSchedulesTest(SynchronousTestCase):
         for what in ("truncations", "restarts", "partitions", "changes", "transfers", "compactions", "installed"):
             self.assertTrue(counted[what], counted)
 
+    @pytest.mark.ci
     def test_random_joint_consensus_changes_are_safe(self) -> None:
         self.run_membership_seeds(SEEDS)
 

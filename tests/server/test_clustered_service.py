@@ -3,6 +3,7 @@
 import json
 from typing import Any
 
+import pytest
 from twisted.internet.defer import Deferred, fail
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
@@ -171,6 +172,7 @@ class ClusteredServiceTest(SynchronousTestCase):
         self.assertEqual((keys, box.get(b"until")), ([b"m", b"z"], None))
         self.assertEqual(self.scan(b"c", b"b")[1][b"pairs"], b"")
 
+    @pytest.mark.ci
     def test_each_page_of_a_long_scan_is_a_separate_read(self) -> None:
         self.own()
         count = SCAN_PAGE_PAIRS + 10

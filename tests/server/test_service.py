@@ -4,6 +4,7 @@ from collections import deque
 from collections.abc import Callable, Hashable, Iterator
 from typing import Any
 
+import pytest
 from twisted.internet.task import Clock
 from twisted.protocols import amp
 from twisted.trial.unittest import SynchronousTestCase
@@ -486,6 +487,7 @@ class InFlightTest(SynchronousTestCase):
         client.protocol.dataReceived(b"".join(codec.request(n, command, fields) for n in range(1, count + 1)))
         return client
 
+    @pytest.mark.ci
     def test_flooding_clients_leave_capacity_for_others(self) -> None:
         """Each client may use only a fraction of the remaining capacity, so some is always left for the next."""
         count = CALLS_PER_CONNECTION_MAX + 1

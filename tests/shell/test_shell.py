@@ -183,6 +183,7 @@ def test_every_command_answers(empty_store: str) -> None:
     assert done.returncode == 1
 
 
+@pytest.mark.ci
 def test_writes_take_a_ttl_and_ttl_shows_it(empty_store: str) -> None:
     script = ["put a 1", "add b 1", "put c 0\ncas c 0 1", "increment d", "increment e 1", "put f dark\\ green"]
     done = piped(empty_store, "".join(f"{line} --seconds 900\n" for line in script) + "ttl a\n")
@@ -203,6 +204,7 @@ def test_the_seconds_option_is_a_key_or_value_where_earlier_versions_read_it_so(
         assert not any(client.seconds_left(key) for key, _ in client.pairs())
 
 
+@pytest.mark.ci
 def test_help_lists_every_command_and_each_has_an_example_that_runs(empty_store: str) -> None:
     names = re.findall(r"(?m)^\w+", piped(empty_store, "help\n").stdout)
     assert {f"do_{name}" for name in names} == {name for name in dir(Shell) if name.startswith("do_")} - {"do_EOF"}
@@ -228,6 +230,7 @@ def test_a_pasted_value_is_stored_unchanged_or_refused(own_server: ServerProcess
         assert [value.decode() for _, value in client.pairs(prefix=b"pasted-")] == [*stored.values()]
 
 
+@pytest.mark.ci
 def test_scripts_for_the_posix_quoting_of_the_first_version_work_or_get_one_warning(own_server: ServerProcess) -> None:
     apostrophe = shlex.quote("O'Brien")
     posix = f"put quoted-a {apostrophe}\n" + "put quoted-b dark\\ green\nincrement quoted-c\\ d\n"
@@ -275,6 +278,7 @@ def test_a_quote_that_is_never_closed_does_not_let_a_later_value_run(empty_store
     assert "line 3: its quoted text goes on to line 5" in done.stderr
 
 
+@pytest.mark.ci
 def test_nothing_is_run_after_quoted_text_that_is_too_long(empty_store: str) -> None:
     done = piped(empty_store, "put a '" + f"{'x' * (LINE_CHARACTERS_MAX // 4)}\n" * 5 + "put b 1\n'\n")
     assert (done.returncode, done.stdout) == (1, "")
@@ -293,6 +297,7 @@ def test_bytes_that_are_not_text_are_escaped(own_server: ServerProcess) -> None:
     assert done.stdout.splitlines()[1] == r'"\x1b[31m\x07 red"'
 
 
+@pytest.mark.ci
 def test_the_output_for_a_value_can_be_typed_as_input(own_server: ServerProcess) -> None:
     """Output round-trips, so distinct values never print identically."""
     values = [b"a\\nb", b"a\nb", b"it's", b'"', b"a \\b", b'a "b', b"\\", b"#"]
@@ -311,6 +316,7 @@ def test_a_change_escapes_a_backslash_without_adding_quotes() -> None:
     assert format_change(Change(rb"C:\tmp", b"a b")) == r'PUT C:\\tmp "a b"'
 
 
+@pytest.mark.ci
 def test_non_ascii_input_works_with_a_strict_terminal_encoding(own_server: ServerProcess) -> None:
     command = [sys.executable, "-m", "madkv.cli", "shell", own_server.address]
     for encoding, value, shown in (("utf-8", b"\xff", b"\\xff"), ("latin-1", b"\xe9", b"\xe9")):
@@ -321,6 +327,7 @@ def test_non_ascii_input_works_with_a_strict_terminal_encoding(own_server: Serve
         assert done.stdout.splitlines()[1] == shown
 
 
+@pytest.mark.ci
 def test_a_long_scan_shows_how_many_pairs_are_hidden(own_server: ServerProcess) -> None:
     """The shell prints the first hundred pairs and a count of the rest."""
     puts = "".join(f"put many-{n:03} v\n" for n in range(150))
@@ -331,6 +338,7 @@ def test_a_long_scan_shows_how_many_pairs_are_hidden(own_server: ServerProcess) 
     assert lines[119:] == ["many-119  v", "(120 pairs)", ""], "--limit shows as many pairs as it says"
 
 
+@pytest.mark.ci
 def test_a_terminal_has_completion_and_a_persistent_history(own_server: ServerProcess, tmp_path: Path) -> None:
     """Tab completes commands and previously used keys, history persists across runs, and `exit` quits the shell."""
     command = shell_command(own_server.address)
@@ -373,6 +381,7 @@ def test_the_shell_works_without_readline_or_a_home(own_server: ServerProcess, t
         assert terminal.process.wait(SECONDS_MAX) == 0
 
 
+@pytest.mark.ci
 def test_ctrl_c_cancels_a_waiting_call_and_keeps_the_prompt(tmp_path: Path) -> None:
     """The server is unresponsive. Ctrl-C returns to the prompt, and the next call succeeds."""
     held: list[bytes] = []
@@ -449,6 +458,7 @@ def test_long_lines_stay_whole_after_a_suspension(own_server: ServerProcess, tmp
         assert not termios.tcgetattr(terminal._master)[3] & termios.ICANON
 
 
+@pytest.mark.ci
 def test_the_terminal_edits_lines_if_the_output_is_piped(own_server: ServerProcess, tmp_path: Path) -> None:
     with Terminal(["sh", "-c", f"{shlex.join(shell_command(own_server.address))} | cat"], tmp_path) as terminal:
         terminal.wait_for("madkv> ")

@@ -34,6 +34,7 @@ def test_the_output_of_printf_is_read_as_in_bash_or_literally_with_a_warning() -
             assert words[1].decode() == quoted and "backslashes" in warning
 
 
+@pytest.mark.ci
 def test_every_line_that_shlex_accepts_keeps_its_meaning_or_gets_a_warning() -> None:
     for line in texts("ab'\"\\  ", 20_000):
         try:

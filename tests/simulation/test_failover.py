@@ -7,6 +7,7 @@ from tools.scenes.scene import Scene
 from tools.sim import elections
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("script", failover.SCRIPTS)
 def test_the_failover_scenes_pass_for_many_seeds(script) -> None:
     for seed in range(20):

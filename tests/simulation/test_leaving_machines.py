@@ -176,6 +176,7 @@ class DyingNewcomerTest(MachinesTestCase):
             self.check_death_at_its_vote(victim, group)
 
 
+@pytest.mark.ci
 def test_the_simulator_loses_no_newcomer_while_an_older_level_has_left_two_voters() -> None:
     """In this run, the third machine crashes between the two steps, and the level is raised before it votes."""
     simulation = GrowthSimulation(510365166)

@@ -113,6 +113,7 @@ def test_the_ranking_is_even_with_any_minority_down(voters: tuple[int, ...]) -> 
             assert max(shares) - min(shares) <= max(1, len(down)), (partitions, down, shares)
 
 
+@pytest.mark.ci
 def test_leaders_spread_within_two_minutes_of_a_rolling_restart_and_stay(create: Create) -> None:
     store = create(3, 3)
     for host in store.hosts:
@@ -123,6 +124,7 @@ def test_leaders_spread_within_two_minutes_of_a_rolling_restart_and_stay(create:
     store.stay()
 
 
+@pytest.mark.ci
 def test_a_replica_in_a_crash_loop_does_not_take_over(create: Create) -> None:
     store = create(3, 2)
     for _ in range(4):
@@ -131,6 +133,7 @@ def test_a_replica_in_a_crash_loop_does_not_take_over(create: Create) -> None:
     assert store.hosts[1] not in store.leaders()
 
 
+@pytest.mark.ci
 def test_a_transfer_waits_for_a_backup(create: Create) -> None:
     store = create(3, 2)
     store.run(STEADY_SECONDS - 15)
@@ -141,6 +144,7 @@ def test_a_transfer_waits_for_a_backup(create: Create) -> None:
     assert store.leaders() == store.hosts[:2]
 
 
+@pytest.mark.ci
 def test_a_replica_that_clients_cannot_reach_does_not_take_over(create: Create) -> None:
     """It would step down again. Its peers' connections are open already."""
     store = create(3, 2)

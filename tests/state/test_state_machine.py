@@ -3,6 +3,7 @@
 from typing import Any
 
 import attrs
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
@@ -233,6 +234,7 @@ def run(steps: list[tuple[int, Operation]], restored_every: int = 1000) -> tuple
     return outcomes, state, sessions.record_bytes
 
 
+@pytest.mark.ci
 @settings(deadline=None)
 @given(history)
 def test_replicas_converge(steps: list[tuple[int, Operation]]) -> None:

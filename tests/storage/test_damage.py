@@ -38,6 +38,7 @@ def in_a_namespace() -> list[str] | None:
     return None
 
 
+@pytest.mark.ci
 def test_a_full_disk_is_named_when_a_commit_or_the_creation_of_a_store_fails(tmp_path: Path) -> None:
     """Fill a real file system, and also try to open and create stores on it."""
     unshare = in_a_namespace()
@@ -56,6 +57,7 @@ def test_a_full_disk_is_named_when_a_commit_or_the_creation_of_a_store_fails(tmp
     assert after.endswith("and goes on")
 
 
+@pytest.mark.ci
 def test_a_file_size_limit_fails_a_commit_cleanly(tmp_path: Path) -> None:
     """A file size limit stands in for a full disk where mounting is not permitted."""
 
@@ -71,6 +73,7 @@ def test_a_file_size_limit_fails_a_commit_cleanly(tmp_path: Path) -> None:
     check_writable(store)
 
 
+@pytest.mark.ci
 def test_flipped_bits_are_never_returned_as_data() -> None:
     """Wherever the bit is, a read returns correct data, fails, or kills the process."""
     command = [sys.executable, "-m", "tools.storage.flips", str(FLIPS)]

@@ -9,6 +9,7 @@ from pathlib import Path
 from shutil import copytree
 from unittest import mock
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.levels import LATEST
@@ -118,6 +119,7 @@ class ClusterTest(DirectoryCase):
 
 
 class DamageTest(DirectoryCase):
+    @pytest.mark.ci
     def test_missing_empty_or_truncated_files_are_rejected(self) -> None:
         self.make()
         data = self.path / DATA_FILE
@@ -146,6 +148,7 @@ class DamageTest(DirectoryCase):
             WrongDirectory, "holds data.mdb but no IDENTITY: it is not a MadKV directory, or files are missing"
         )
 
+    @pytest.mark.ci
     def test_another_replicas_data_is_rejected(self) -> None:
         self.make()
         other = Path(fresh_path(self))
@@ -270,6 +273,7 @@ class TwoProcessesTest(DirectoryCase):
         self.assertRefused(WrongDirectory, f"is in use by process {os.getpid()} (")
         store.close()
 
+    @pytest.mark.ci
     def test_a_copy_has_its_own_lock(self) -> None:
         self.make()
         copy = Path(fresh_path(self))

@@ -6,6 +6,7 @@ from threading import Thread
 from unittest import mock
 
 import lmdb
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.errors import ProtocolError
@@ -437,6 +438,7 @@ class SnapshotTest(StoreCase):
 
 
 class ThreadTest(StoreCase):
+    @pytest.mark.ci
     def test_a_read_sees_exactly_one_commit_while_another_thread_writes(self) -> None:
         """Every read sees exactly one commit: all keys hold the same number, which never decreases."""
         keys = [b"%d" % number for number in range(20)]

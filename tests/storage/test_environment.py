@@ -75,6 +75,7 @@ def test_a_store_written_under_one_limit_opens_under_another(path: Path) -> None
     store.close()
 
 
+@pytest.mark.ci
 def test_too_little_address_space_is_reported(path: Path) -> None:
     done = with_addresses(3 * GIB // 2, [sys.executable, "-c", WRITE, str(path)])
     assert done.stderr.endswith("cannot be opened: this process has too little address space, see ulimit -v\n")
@@ -82,6 +83,7 @@ def test_too_little_address_space_is_reported(path: Path) -> None:
     assert (done.returncode, done.stdout.splitlines()[-1]) == (0, f"{path}: sound")
 
 
+@pytest.mark.ci
 def test_data_that_does_not_fit_into_the_address_space_is_not_damaged(path: Path) -> None:
     """The same page count does indicate damage if the file is too short to hold it."""
     claim_pages(path, 8 * GIB // PAGE_BYTES)
@@ -145,6 +147,7 @@ def test_too_little_memory_is_not_damage(monkeypatch: pytest.MonkeyPatch) -> Non
         check._raise_if_system_error(MemoryError())
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("by", "status"), [("SIGKILL", 2), ("SIGTERM", 2), ("SIGBUS", 1)])
 def test_a_check_that_is_killed_from_outside_does_not_blame_the_data(path: Path, by: str, status: int) -> None:
     """The OOM killer may do this, for example."""

@@ -2,6 +2,7 @@
 
 from random import Random
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.raft.configuration import Configuration
@@ -46,6 +47,7 @@ class SizesTest(SynchronousTestCase):
         self.assertEqual(index.compaction_point(5000, 520_000), 0)
         self.assertGreater(index.compaction_point(5000, 480_000), 0)
 
+    @pytest.mark.ci
     def test_estimates_track_the_exact_size(self) -> None:
         """A random mix of appends, truncations and compactions."""
         for seed in range(60):

@@ -1,5 +1,6 @@
 """Records either round-trip or are reported as damaged."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
@@ -76,6 +77,7 @@ class RecordsTest(SynchronousTestCase):
         if state.voted_for is None:
             self.assertRaises(Damaged, decode_hard_state, data[:-1] + b"\1")
 
+    @pytest.mark.ci
     @given(METAS, st.integers(0, 200))
     def test_meta_round_trips_and_a_wrong_length_is_damage(self, meta: Meta, length: int) -> None:
         data = encode_meta(meta)

@@ -21,7 +21,9 @@ def project(tmp_path, monkeypatch, signals_as_before):
         (tmp_path / name).mkdir()
     for name in "ruff.py", "mypy.py", "twisted/__init__.py", "twisted/trial.py":
         (tmp_path / name).touch()
-    (tmp_path / "pytest.ini").write_text("[pytest]\ntestpaths = tests\naddopts = -p xdist -p hypothesis.extra.pytestplugin")
+    (tmp_path / "pytest.ini").write_text(
+        "[pytest]\ntestpaths = tests\naddopts = -p xdist -p hypothesis.extra.pytestplugin"
+    )
     for seed in 0, 7:
         (tmp_path / f"tests/test_{seed}.py").write_text(TEST.format(seed=seed))
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")

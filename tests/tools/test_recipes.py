@@ -1,4 +1,4 @@
-"""The recipes as a user sees them in a terminal: listings and Ctrl-C handling."""
+"""The recipes as a user sees them in a terminal: listings, a testcase of each project, and Ctrl-C handling."""
 
 import json
 import re
@@ -48,6 +48,12 @@ def test_only_the_listing_recipes_and_helpers_are_hidden():
 @pytest.mark.parametrize(("module", "names"), [("", {"sim"}), ("sim", {"lab", "tour", "exercise"})])
 def test_the_teaching_recipes_are_listed_under_learning(module, names):
     assert listed(just(*module.split()).partition("[learning]\n")[2].partition("\n\n")[0]) >= names
+
+
+@pytest.mark.parametrize("recipe", ["p1::test1 {address}", "p2::test1", "p3::test1"])
+def test_a_course_testcase_passes_on_real_processes(recipe, server):
+    done = subprocess.run([*JUST, *recipe.format(address=server.address).split()], capture_output=True, text=True)
+    assert (done.returncode, done.stdout.splitlines()[-1:]) == (0, ["Testcase 1: PASSED"]), done.stdout + done.stderr
 
 
 @pytest.mark.parametrize(

@@ -32,6 +32,7 @@ def test_every_member_has_a_description() -> None:
     assert re.findall(r"^### (\S+)\n\n(?:```py\n[^`]*```\n\n)?#", api.page(), re.M) == []
 
 
+@pytest.mark.ci
 def test_every_option_in_the_help_is_described(capsys: pytest.CaptureFixture[str]) -> None:
     page = commands.page()
     sections = re.findall(r"^#+ madkv (.+)\n((?:(?!#).*\n)*)", page, re.M)

@@ -64,11 +64,13 @@ def content(size: int) -> bytes:
 # --- Boxes ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.ci
 @given(boxes)
 def test_writes_what_stock_amp_writes(box: Box) -> None:
     assert ours(box) == stock(box)
 
 
+@pytest.mark.ci
 @given(st.lists(boxes, max_size=4))
 def test_stock_amp_and_we_parse_alike(sent: list[Box]) -> None:
     data = b"".join(map(stock, sent))
@@ -76,6 +78,7 @@ def test_stock_amp_and_we_parse_alike(sent: list[Box]) -> None:
     assert [dict(box) for box in amp.parseString(b"".join(map(ours, sent)))] == sent
 
 
+@pytest.mark.ci
 @given(st.lists(boxes, min_size=1, max_size=4), st.lists(st.integers(0, 4096), max_size=12))
 def test_any_chunking_gives_the_same_boxes(sent: list[Box], sizes: list[int]) -> None:
     data = b"".join(map(stock, sent))
@@ -114,6 +117,7 @@ def test_random_bytes_are_incomplete_or_rejected(data: bytes) -> None:
         assert [dict(box) for box in amp.parseString(data[:consumed])] == found
 
 
+@pytest.mark.ci
 @given(boxes, st.data())
 def test_a_corrupted_byte_raises_only_protocol_error(box: Box, data: st.DataObject) -> None:
     raw = bytearray(stock(box))
@@ -225,6 +229,7 @@ def test_pairs_of_any_size_round_trip() -> None:
     assert codec.decode_pairs(codec.encode_pairs(pairs)) == pairs
 
 
+@pytest.mark.ci
 @given(pair_lists.filter(bool), st.data())
 def test_truncated_pairs_are_rejected(pairs: list[tuple[bytes, bytes]], data: st.DataObject) -> None:
     encoded = codec.encode_pairs(pairs)

@@ -61,6 +61,7 @@ CHANGES = st.lists(
 )
 
 
+@pytest.mark.ci
 @settings(max_examples=30)
 @given(st.lists(st.tuples(KEYS, st.none() | VALUES)), st.lists(st.tuples(KEYS, st.none() | KEYS, PAIRS)), CHANGES)
 def test_a_transaction_round_trips(
