@@ -36,7 +36,7 @@ _ADDED = {
     "allow": f"cert read write {_STORE}",
     "access": f"close json load {_STORE}",
 }
-"""The further long options of each command in release b46a8936. `put` and its kind accept no abbreviations."""
+"""The further long options of each command in version 0.2.0. `put` and its kind accept no abbreviations."""
 
 
 class Parser(argparse.ArgumentParser):
