@@ -14,20 +14,26 @@ from tools.harness import released
 SECONDS_MAX = 200
 
 
-def play(runbook: str, root: Path) -> None:
+def play(runbook: str, root: Path, installation: Path) -> None:
     # `timeout` kills the whole process group, and so also a machine whose shell still waits for a healthy store.
     limit = ["timeout", "--signal=KILL", str(SECONDS_MAX)]
-    command = [*limit, sys.executable, "-m", "tests.e2e.played", runbook, str(root), str(root / "venv")]
+    command = [*limit, sys.executable, "-m", "tests.e2e.played", runbook, str(root), str(installation)]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.fixture(scope="module")
+def installation(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A plain installation. Each machine gets a copy of it."""
+    need("git", "network namespaces")
+    pip_install(prefix := tmp_path_factory.mktemp("installation") / "venv")
+    return prefix
+
+
 @pytest.mark.ci
 @pytest.mark.parametrize("runbook", ["recover", "restore", "rotate_ca", "restrict", "run_out_of_disk"])
-def test_the_documented_commands_work(runbook: str, tmp_path: Path) -> None:
-    need("git", "network namespaces")
-    pip_install(tmp_path / "venv")
-    play(runbook, tmp_path)
+def test_the_documented_commands_work(runbook: str, tmp_path: Path, installation: Path) -> None:
+    play(runbook, tmp_path, installation)
 
 
 @pytest.mark.ci
@@ -38,4 +44,4 @@ def test_the_documented_upgrade_works(tmp_path: Path) -> None:
     run("tar", "-xf", f"{old}.tar", "--one-top-level", cwd=tmp_path)
     for requirement in ("pip", "setuptools>=70.1", str(old)):  # The machines build the new version themselves.
         pip_install(tmp_path / "venv", requirement)
-    play("upgrade", tmp_path)
+    play("upgrade", tmp_path, tmp_path / "venv")

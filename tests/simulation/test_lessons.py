@@ -80,11 +80,17 @@ def test_a_power_loss_trace_names_the_lost_entry():
     assert "Violated guarantee: Acknowledged writes survive a power loss" in done.stdout.splitlines()[-1]
 
 
+@pytest.fixture(scope="module")
+def copy(tmp_path_factory):
+    """The directory for one copy of the project, to which each mutation is applied in turn."""
+    return tmp_path_factory.mktemp("mutated")
+
+
 @pytest.mark.parametrize("name", LESSONS)
-def test_a_scene_exposes_its_mutation(name):
-    done = replay(f"mistake={name}")
-    assert done.returncode == 0, done.stdout
-    assert done.stdout.splitlines()[-1].startswith("Violated guarantee: ")
+def test_a_scene_exposes_its_mutation(name, copy, capsys):
+    status, trace = main([f"mistake={name}"], copy), capsys.readouterr().out
+    assert status == 0, trace
+    assert trace.splitlines()[-1].startswith("Violated guarantee: ")
 
 
 def test_a_scene_is_traced_on_correct_code():
