@@ -24,7 +24,8 @@ CURRENT = Path(sys.executable).with_name("just")
 @pytest.fixture(scope="module")
 def oldest(tmp_path_factory: pytest.TempPathFactory) -> Path:
     target = tmp_path_factory.mktemp("just")
-    run(sys.executable, "-m", "pip", "install", "--target", target, f"rust-just=={VERSION}", cwd=target)
+    pip = "env", "-u", "PIP_CONSTRAINT", sys.executable, "-m", "pip"  # CI's constraints name a newer `just`.
+    run(*pip, "install", "--target", target, f"rust-just=={VERSION}", cwd=target)
     assert output(target / "bin/just", "--version") == f"just {VERSION}\n"
     return target / "bin/just"
 

@@ -1,0 +1,35 @@
+# Runs the stages of .ci/run as three parallel jobs; see docs/testing.md.
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+jobs:
+  ci:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        stages:
+          - test slow
+          - commands image-python lowest
+          - faults simulations pypy containers
+    container:
+      image: debian:12
+      # The tests create namespaces and mounts, and need process 1 to reap the daemons that they stop.
+      options: --privileged --init
+    steps:
+      - run: apt-get update && apt-get install --yes --no-install-recommends bzip2 ca-certificates curl git
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+      - run: git config --global --add safe.directory '*'
+      - run: .ci/run ${{ matrix.stages }}

@@ -1,0 +1,61 @@
+"""`.ci/run` runs the stages that it is asked for, and fails if any command in them does."""
+
+import os
+import re
+import shutil
+import subprocess
+
+import pytest
+import yaml
+
+from tests.processes import ROOT
+
+SCRIPT = (ROOT / ".ci/run").read_text()
+STAGES = re.search(r"^all_stages=\((.*)\)", SCRIPT, re.M)[1].split()
+FAKE = '#!/bin/sh\nexec 9>>"$CALLS"; flock 9; echo "$*" >&9\n[ "$(grep -c "" "$CALLS")" != "$FAILING" ]\n'
+"""Records its arguments, and fails if this is call number $FAILING."""
+
+
+@pytest.fixture
+def ci(tmp_path):
+    """Runs the script in a directory whose recipes do nothing. It installs nothing either."""
+    root = tmp_path / "checkout"
+    shutil.copytree(ROOT / ".ci", root / ".ci")
+    for name in "justw", ".ci/install-pypy":
+        (root / name).write_text(FAKE)
+        (root / name).chmod(0o755)
+    overrides = "prepare() { :; }\ninstall_engine() { :; }\nrun prepare\n"
+    (root / ".ci/run").write_text(SCRIPT.replace("\nrun prepare\n", f"\n{overrides}"))
+    assert overrides in (root / ".ci/run").read_text()
+
+    def run(*stages, failing=0):
+        (calls := tmp_path / "calls").write_text("")
+        environment = {"PATH": os.environ["PATH"], "HOME": str(tmp_path), "CALLS": str(calls), "FAILING": str(failing)}
+        done = subprocess.run([root / ".ci/run", *stages], env=environment, capture_output=True, text=True, check=False)
+        return done, calls.read_text().splitlines()
+
+    return run
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("stage", sorted({*STAGES} - {"image-python", "lowest"}))  # those two install a Python
+def test_each_command_of_a_stage_can_fail_the_run_and_later_stages_still_run(ci, stage):
+    done, calls = ci(stage)
+    assert done.returncode == 0 and calls, done.stdout + done.stderr
+    for failing in range(1, len(calls) + 1):
+        done, later = ci(stage, "test", failing=failing)
+        assert done.returncode == 1 and re.search(rf"^  FAILED  {stage} ", done.stdout, re.M), calls[failing - 1]
+        assert re.fullmatch(r"test seed=\d+", later[-1])
+
+
+def test_an_unknown_stage_is_refused_before_any_runs(ci):
+    done, calls = ci("test", "tests")
+    assert (done.returncode, calls) == (2, []) and "'tests' is not one of: test " in done.stderr
+
+
+def test_the_workflow_and_the_manual_have_every_stage():
+    workflow = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())
+    assert sorted(" ".join(workflow["jobs"]["ci"]["strategy"]["matrix"]["stages"]).split()) == sorted(STAGES)
+    assert re.findall(r"^stage_([\w-]+)\(\)", SCRIPT, re.M) == STAGES
+    section = (ROOT / "docs/testing.md").read_text().partition("## Continuous integration")[2]
+    assert re.findall(r"^\| `([\w-]+)` \|", section, re.M) == STAGES
