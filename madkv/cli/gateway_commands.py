@@ -3,6 +3,7 @@
 from pathlib import Path
 
 from madkv.cli.options import Commands, add_command, add_store
+from madkv.gateway.limits import TIMEOUT_SECONDS
 
 
 def add_commands(commands: Commands) -> None:
@@ -41,6 +42,13 @@ def add_commands(commands: Commands) -> None:
         "--insecure", action="store_true", help="accept Redis clients at a non-loopback address without TLS"
     )
     add_store(command)
+    command.add_argument(
+        "--timeout",
+        type=float,
+        default=TIMEOUT_SECONDS,
+        metavar="SECONDS",
+        help="how long a command waits for the store; keep it below your Redis clients' timeout; default: %(default)s",
+    )
     command.add_argument(
         "--log-level",
         choices=("debug", "info", "warn", "error", "critical"),

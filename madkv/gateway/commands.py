@@ -7,6 +7,7 @@ from typing import Any, TypeVar
 import attrs
 
 from madkv.gateway.resp import Error, Reply, Words, as_text
+from madkv.gateway.unsupported import DATA_COMMANDS
 from madkv.gateway.view import View
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -96,7 +97,8 @@ def _unknown(words: Words) -> Error:
             break
         quoted += b"'%b' " % word[: QUOTED_BYTES_MAX - len(quoted)].partition(b"\0")[0]
     name = as_text(words[0][:QUOTED_BYTES_MAX])
-    return Error(f"ERR unknown command '{name}', with args beginning with: {as_text(quoted)}")
+    code = "UNSUPPORTED" if name.lower() in DATA_COMMANDS else "ERR"
+    return Error(f"{code} unknown command '{name}', with args beginning with: {as_text(quoted)}")
 
 
 def run_call(view: View, call: Call) -> Reply:

@@ -19,9 +19,20 @@ from madkv.errors import Denied, MadKVError, OutOfSpace
 from madkv.gateway import hashes, keyspace, lists, sets, sorted_set_operations  # noqa: F401  (they register commands)
 from madkv.gateway.commands import Call, Command, Kind, command, look_up
 from madkv.gateway.execute import NOT_EXECUTED, Executor, Job, Watch, calls_in
-from madkv.gateway.limits import BATCH_COMMANDS_MAX, BUFFER_BYTES_MAX, CONNECTIONS_MAX, TIMEOUT_SECONDS
-from madkv.gateway.resp import NULL_ARRAY, WORD_OVERHEAD_BYTES, Error, MalformedRequest, Parser, Refusal, Words, encode
+from madkv.gateway.limits import BATCH_COMMANDS_MAX, BUFFER_BYTES_MAX, CONNECTIONS_MAX
+from madkv.gateway.resp import (
+    NULL_ARRAY,
+    WORD_OVERHEAD_BYTES,
+    Error,
+    MalformedRequest,
+    Parser,
+    Refusal,
+    Words,
+    as_text,
+    encode,
+)
 from madkv.gateway.session import no_such_database
+from madkv.gateway.unsupported import DATA_COMMANDS, UnsupportedInScript
 from madkv.gateway.view import Session, full_key
 from madkv.histogram import Histogram
 from madkv.limits import TRANSACTION_BYTES_MAX
@@ -32,7 +43,6 @@ Step = Callable[[], Coroutine[Any, Any, None]]
 """A command that cannot share a batch, because it changes how later commands run."""
 
 OK, QUEUED = encode("OK", 2), encode("QUEUED", 2)
-TIMED_OUT = f"ERR no answer from MadKV in {TIMEOUT_SECONDS} s: a write may or may not take effect, even later"
 BATCH_BYTES = TRANSACTION_BYTES_MAX // 4
 """A batch ends once its requests have this size, so that it will probably fit into a transaction."""
 SLICE_SECONDS = 0.01
@@ -69,6 +79,8 @@ class Connection(Protocol):
         # at once: see `_reply_for`.
         self._overdue_until = 0
         self._is_overdue = False  # whether the current batch is overdue
+        # The error of a watched EXEC whose outcome is unknown, and until when a WATCH repeats it: see `_exec_watched`.
+        self._exec_error: tuple[Error, float] | None = None
 
     # --- The transport ------------------------------------------------------------------------------------------------
 
@@ -217,8 +229,10 @@ class Connection(Protocol):
                 raise Error("NOAUTH Authentication required.")
             # Some clients, such as ioredis, carry on after a failed SELECT. They must not use another database's keys.
             if (missing := self._session.missing_database) is not None and _needs_database(known):
-                raise no_such_database(missing)
+                raise no_such_database("REFUSED", missing)
         except Error as error:
+            if (name := as_text(words[0].lower())) in DATA_COMMANDS:
+                self._executor.unsupported.report("a client", [name])
             if words[0].lower() == b"exec":
                 reason = str(error).removeprefix("ERR ")
                 return self._discard_with(Error(f"EXECABORT Transaction discarded because of: {reason}"))
@@ -300,9 +314,10 @@ class Connection(Protocol):
 
     def _queue(self, queued: list[Call], call: Call, size_bytes: int) -> Job:
         if call[0].kind is Kind.KEYSPACE:
-            return self._refuse(Error(f"ERR Command not allowed inside a transaction: {call[0].name.upper()}"))
+            self._executor.unsupported.report("a MULTI", [call[0].name])
+            return self._refuse(Error(f"UNSUPPORTED Command not allowed inside a transaction: {call[0].name.upper()}"))
         if self._queued_bytes + size_bytes > BUFFER_BYTES_MAX:
-            return self._refuse(Error(f"ERR the commands of a MULTI have at most {BUFFER_BYTES_MAX:,} bytes"))
+            return self._refuse(Error(f"REFUSED the commands of a MULTI have at most {BUFFER_BYTES_MAX:,} bytes"))
         if call[0].name == "unwatch":  # the EXEC ends the watch before it would run
             call = _QUEUED_UNWATCH
         queued.append(call)
@@ -343,7 +358,15 @@ class Connection(Protocol):
     async def _exec_watched(self, calls: list[Call]) -> None:
         watch, self._watch = self._watch, Watch()
         self._check_not_overdue()
-        self._session, replies = await self._executor.run_unless_changed(self._session, calls, watch)
+        try:
+            self._session, replies = await self._executor.run_unless_changed(self._session, calls, watch)
+        except _ERRORS as error:
+            # phpredis reports any error of an EXEC like a changed key. The program then starts again with WATCH, and
+            # could apply its change twice. So that WATCH gets the error too, and phpredis raises it there.
+            replies = self._reply_for(error)
+            if not isinstance(error, NOT_EXECUTED):
+                until = self._gateway.reactor.seconds() + self._executor.timeout_seconds
+                self._exec_error = Error(as_text(replies[1:-2])), until
         self._write(replies or encode(NULL_ARRAY, self._session.protocol))
 
     @command("watch", -2, Kind.CONTROL)
@@ -352,7 +375,10 @@ class Connection(Protocol):
             return encode(Error("ERR WATCH inside MULTI is not allowed"), 2)
 
         async def watch() -> None:
+            earlier, self._exec_error = self._exec_error, None
             try:
+                if earlier is not None and self._gateway.reactor.seconds() < earlier[1]:
+                    raise earlier[0]
                 self._check_not_overdue()
                 await self._executor.watch(self._watch, [full_key(self._session.prefix, key) for key in keys])
             except _ERRORS:
@@ -376,6 +402,11 @@ class Connection(Protocol):
 
 
 _QUEUED_UNWATCH: Call = Command("unwatch", 1, Kind.READ, lambda view: "OK"), []
+
+
+def timed_out(seconds: float) -> str:
+    """Return the error for a command that the store did not answer within this timeout."""
+    return f"TIMEOUT no answer from MadKV in {seconds:g} s: a write may or may not take effect, even later"
 
 
 def _needs_database(known: Command) -> bool:
@@ -413,15 +444,20 @@ class Gateway(Factory):
         """Return the reply for a command that raised an error, and count failures."""
         if isinstance(error, Error):
             return encode(error, 2)
-        if isinstance(error, CancelledError):
+        if isinstance(error, UnsupportedInScript):
+            self.executor.unsupported.report("a script", error.names)
+            reason, text = "refused", str(error)
+        elif isinstance(error, CancelledError):
             # The connection stays open: if it closed, the client would send the command again.
-            reason, text = "timeout", TIMED_OUT
+            reason, text = "timeout", timed_out(self.executor.timeout_seconds)
         elif isinstance(error, Denied):
             reason, text = "denied", f"NOPERM {error}"
         elif isinstance(error, OutOfSpace):
             reason, text = "out_of_space", f"OOM {error}"
+        elif isinstance(error, NOT_EXECUTED):
+            reason, text = "refused", f"REFUSED {error}"
         else:
-            reason, text = "refused" if isinstance(error, NOT_EXECUTED) else "other", f"ERR {error}"
+            reason, text = "other", f"STOREFAILED {error}"
         self.failures[reason] += 1
         return encode(Error(text), 2)
 
@@ -437,4 +473,4 @@ class Gateway(Factory):
             self._all_closed = Deferred()
             for connection in list(self.connections):
                 connection.finish()
-            await self._all_closed.addTimeout(TIMEOUT_SECONDS + 0.25, self.reactor, lambda *_: None)
+            await self._all_closed.addTimeout(self.executor.timeout_seconds + 0.25, self.reactor, lambda *_: None)

@@ -4,7 +4,6 @@ Such a call takes one round trip, and a busy counter causes no conflicts. Anythi
 or a value of the wrong type, is left to the general path, which knows the error that clients expect.
 """
 
-import time
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -18,6 +17,7 @@ from madkv.errors import InvalidArgument
 from madkv.gateway.commands import Call
 from madkv.gateway.keys import MILLISECONDS, SECONDS, ttl_reply
 from madkv.gateway.numbers import integer
+from madkv.gateway.replay import now_ms
 from madkv.gateway.resp import Error, Reply
 from madkv.gateway.strings import SET_FLAGS, parse_options, ttl_in
 from madkv.gateway.values import decode_string, encode_string
@@ -60,7 +60,7 @@ def _set(store: TwistedClient, key: bytes, string: bytes, *words: bytes) -> Dire
     options = parse_options(words, SET_FLAGS)
     if b"nx" not in options or not options.keys() <= {b"nx", b"ex", b"px"}:
         return None  # a SET that reads nothing is a single call on the general path too
-    ttl_ms = ttl_in(options, "set", time.time_ns() // 10**6)
+    ttl_ms = ttl_in(options, "set", now_ms())
     created = store.compare_and_swap(key, None, encode_string(string), ttl_ms and min(ttl_ms, TTL_MS_MAX) / 1000)
     return created.addCallback(lambda is_created: "OK" if is_created else None)
 
@@ -83,7 +83,7 @@ def _expire(unit_ms: int, store: TwistedClient, key: bytes, duration: bytes, *op
 
 
 def _ttl(name: str, store: TwistedClient, key: bytes) -> DirectCall:
-    return store.key_info(key).addCallback(lambda info: ttl_reply(name, ttl_ms_of(info), time.time_ns() // 10**6))
+    return store.key_info(key).addCallback(lambda info: ttl_reply(name, ttl_ms_of(info), now_ms()))
 
 
 _FUNCTIONS: dict[str, Callable[..., DirectCall]] = {

@@ -1,25 +1,29 @@
 """Runs a batch of a connection's commands against the store, atomically and with a timeout."""
 
 import time
-from collections import deque
-from collections.abc import Hashable, Iterable, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
 from hashlib import sha256
 from typing import Any, TypeVar
 
 import attrs
-from twisted.internet.defer import Deferred, DeferredList
+from twisted.internet.defer import CancelledError, Deferred, DeferredList
 from twisted.logger import Logger, LogLevel
 from twisted.python.failure import Failure
 
 from madkv.client.api import DeferredTransaction, TwistedClient
+from madkv.client.coordination.key_info import KeyInfo
 from madkv.errors import InvalidArgument, Rejected
 from madkv.gateway.commands import Call, Kind, run_call
 from madkv.gateway.direct import direct_call, ttl_ms_of
-from madkv.gateway.limits import BATCH_COMMANDS_MAX, ROUNDS_MAX, TIMEOUT_SECONDS
+from madkv.gateway.key_queue import KeyQueue
+from madkv.gateway.limits import BATCH_COMMANDS_MAX, BATCH_SECONDS_MAX, ROUNDS_MAX
+from madkv.gateway.replay import Clock, Recording, now_ms
 from madkv.gateway.resp import Refusal, check_reply_size, encode
 from madkv.gateway.scripts import ScriptCache
+from madkv.gateway.unsupported import UnsupportedLog
 from madkv.gateway.values import encode_value
-from madkv.gateway.view import KEEP, Item, Need, Session, View, check_length
+from madkv.gateway.view import KEEP, Item, Need, Session, View, check_length, deadline_after
 from madkv.limits import TRANSACTION_BYTES_MAX
 
 T = TypeVar("T")
@@ -35,6 +39,8 @@ NOT_EXECUTED = Refusal, InvalidArgument, Rejected
 READS_IN_FLIGHT_MAX = 256
 READ_OVERHEAD_BYTES = 29
 """What a read adds to the size of a transaction, apart from its key."""
+CLOCK_ROUNDS_MAX = 8
+"""In how many rounds of fetching TIME may advance. A script may derive new keys from each new time."""
 _LOG_LEVELS = LogLevel.debug, LogLevel.debug, LogLevel.info, LogLevel.warn
 
 
@@ -49,6 +55,24 @@ class Run:
     """Whether a watched key differed."""
 
 
+@attrs.define(eq=False)
+class Queued:
+    """A batch that waits for its keys, or for the transaction that it shares with others."""
+
+    batch: Batch
+    needs: list[Need]
+    """What its first run lacked."""
+    keys: frozenset[bytes]
+    size: int
+    """The number of its commands."""
+    replies: Deferred[bytes] = attrs.field(factory=Deferred)
+
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether it has timed out, and so should not run any more."""
+        return self.replies.called
+
+
 @attrs.define
 class Watch:
     """The keys that a connection watches."""
@@ -61,16 +85,17 @@ class Watch:
 class Timeouts:
     """Cancels the calls that the store does not answer in time. One timer serves all calls, which is faster."""
 
-    def __init__(self, reactor: Any) -> None:
+    def __init__(self, reactor: Any, seconds: float) -> None:
         self._reactor = reactor
+        self._seconds = seconds
         self._deadlines: dict[Deferred[Any], float] = {}  # earliest first
         self._timer: Any = None
 
     def limit(self, call: Deferred[T]) -> Deferred[T]:
-        """Return the call, which now fails with CancelledError after TIMEOUT_SECONDS."""
-        self._deadlines[call] = self._reactor.seconds() + TIMEOUT_SECONDS
+        """Return the call, which now fails with CancelledError if it takes too long."""
+        self._deadlines[call] = self._reactor.seconds() + self._seconds
         if self._timer is None:
-            self._timer = self._reactor.callLater(TIMEOUT_SECONDS, self._cancel_overdue)
+            self._timer = self._reactor.callLater(self._seconds, self._cancel_overdue)
         return call.addBoth(self._forget, call)
 
     def _forget(self, result: Any, call: Deferred[Any]) -> Any:
@@ -96,11 +121,14 @@ class Executor:
 
     log = Logger()
 
-    def __init__(self, reactor: Any, store: TwistedClient) -> None:
+    def __init__(self, reactor: Any, store: TwistedClient, timeout_seconds: float) -> None:
         self.store = store
-        self.limit = Timeouts(reactor).limit
+        self.timeout_seconds = timeout_seconds
+        self.limit = Timeouts(reactor, timeout_seconds).limit
+        self.unsupported = UnsupportedLog(reactor)
         self._scripts = ScriptCache()
-        self._waiting: dict[Hashable, deque[tuple[Batch, Deferred[bytes | None]]]] = {}  # see `_transact_in_turn`
+        self._clock = Clock()
+        self._queue = KeyQueue[Queued](lambda group: Deferred.fromCoroutine(self._run_group(group)), BATCH_COMMANDS_MAX)
 
     async def run(self, session: Session, jobs: Sequence[Job], watch: Watch) -> tuple[Session, bytes]:
         """Execute jobs as one atomic step, and return the new session and the encoded replies."""
@@ -110,23 +138,28 @@ class Executor:
             if call is not None and (reply := await self.limit(call)) is not NotImplemented:
                 return session, encode(reply, session.protocol)
         batches = [(session, jobs)]
-        run = self._run_once(batches, {}, _now_us())
+        run = self._run_once(batches, {})
         view = run.view
         if not view.missing and not view.written:
             pass
         elif is_watching:
-            run = await self._transact(batches, run, watch.states)
+            run = await self._transact(lambda: batches, list(view.missing), watch.states)
             watch.is_dirty = run.has_seen_change or not run.view.written.keys().isdisjoint(watch.states)
         elif not view.missing and len(view.written) == 1:
             [(key, value, ttl_ms)] = _writes(view)
             await self.limit(self.store.delete(key) if value is None else self.store.put(key, value, _seconds(ttl_ms)))
+        elif not view.missing:
+            await self.limit(self.store.transact(lambda txn: _write(txn, view)))
         elif (kinds := {command.kind for command, _ in calls_in(jobs)}) == {Kind.READ}:
-            run = self._run_once(batches, await self._get([key for _, key in view.missing]), view.now_us)
+            run = self._run_once(batches, await self._get([key for _, key in view.missing]))
             assert not run.view.missing
-        elif view.missing and Kind.SESSION not in kinds:
-            return session, await self._transact_in_turn((session, jobs), run)
+        elif Kind.SESSION not in kinds:
+            keys = frozenset([*view.written, *[key for _, key in view.missing]])
+            queued = Queued((session, jobs), list(view.missing), keys, len(calls_in(jobs)))
+            self._queue.add(queued)
+            return session, await self.limit(queued.replies)
         else:
-            run = await self._transact(batches, run, {})
+            run = await self._transact(lambda: batches, list(view.missing), {})
         return self._finish(run).view.session, run.replies[0]
 
     async def run_unless_changed(
@@ -135,8 +168,8 @@ class Executor:
         """Execute the commands of an EXEC. There is no reply, and no effect, if a watched key has changed."""
         if not watch.is_dirty:
             batches: list[Batch] = [(session, [calls])]
-            first = self._run_once(batches, {}, _now_us())
-            run = await self._transact(batches, first, watch.states, is_conditional=True)
+            needs = list(self._run_once(batches, {}).view.missing)
+            run = await self._transact(lambda: batches, needs, watch.states, is_conditional=True)
             if not run.has_seen_change:
                 return self._finish(run).view.session, run.replies[0]
         return session, None
@@ -148,11 +181,12 @@ class Executor:
             watch.is_dirty = not watch.states.items() <= states.items()
             watch.states = states
 
-    def _run_once(self, batches: list[Batch], fetched: dict[Need, Any], now_us: int) -> Run:
+    def _run_once(self, batches: list[Batch], fetched: dict[Need, Any], recording: Recording | None = None) -> Run:
         """Run batches on a new view."""
-        view = View(batches[0][0], self._scripts, fetched, now_us)
+        view = View(batches[0][0], self._scripts, fetched, recording or Recording(self._clock))
+        cpu_deadline = time.process_time() + BATCH_SECONDS_MAX
         try:
-            return Run(view, [_run_batch(view, *batch) for batch in batches])
+            return Run(view, [_run_batch(view, *batch, cpu_deadline) for batch in batches])
         except Refusal:
             if view.missing:
                 # The view reports unfetched keys as absent, which may have caused the refusal. So fetch them first.
@@ -165,52 +199,42 @@ class Executor:
         values = await self.limit(self.store.get_many(keys))
         return {(Item.VALUE, key): value for key, value in values.items()}
 
-    async def _transact_in_turn(self, batch: Batch, first: Run) -> bytes:
-        """Run a batch, after any running transaction that began with the same keys.
+    async def _run_group(self, group: list[Queued]) -> None:
+        """Run the batches of several connections in one transaction, and pass on their replies or the error.
 
-        Concurrent transactions on a busy key, such as a shared rate limit, would conflict and commit one by one. Here
-        they wait instead, and then all commit as one.
+        If the transaction is refused, its halves run one after the other, until the batch that causes it is alone.
         """
-        footprint = (*first.view.missing, *first.view.written)
-        if footprint not in self._waiting:
-            self._waiting[footprint] = deque()
-            try:
-                return self._finish(await self._transact([batch], first, {})).replies[0]
-            finally:
-                self._start_waiting(footprint, first)
-        waiter: Deferred[bytes | None] = Deferred()
-        self._waiting[footprint].append((batch, waiter))
-        return await self.limit(waiter) or self._finish(await self._transact([batch], first, {})).replies[0]
 
-    def _start_waiting(self, footprint: Hashable, first: Run) -> None:
-        """Start one transaction for the next waiting batches. If it is refused, each gets None, and runs alone."""
-        waiting, batches, waiters, jobs = self._waiting[footprint], [], [], 0
-        while waiting and jobs < BATCH_COMMANDS_MAX:
-            batch, waiter = waiting.popleft()
-            if not waiter.called:  # otherwise it has timed out
-                batches.append(batch)
-                waiters.append(waiter)
-                jobs += len(batch[1])
+        def batches() -> list[Batch]:
+            group[:] = [each for each in group if not each.is_abandoned]
+            if not group:
+                raise CancelledError
+            return [each.batch for each in group]
 
-        def finished(outcome: Run | Failure) -> None:
-            if isinstance(outcome, Failure):
-                results: Sequence[Any] = [None if outcome.check(*NOT_EXECUTED) else outcome] * len(waiters)
-            else:
-                results = self._finish(outcome).replies
-            for waiter, result in zip(waiters, results, strict=True):
-                if not waiter.called:
-                    (waiter.errback if isinstance(result, Failure) else waiter.callback)(result)
-            self._start_waiting(footprint, first)
-
-        if batches:
-            self._transact(batches, first, {}).addBoth(finished)
-        else:
-            del self._waiting[footprint]
+        # The client takes a turn in advance if a transaction's first key was recently contended. That is most likely
+        # for the key that most of the batches share.
+        needs = Counter([need for each in group for need in each.needs]).most_common()
+        results: Sequence[bytes | Failure]
+        try:
+            results = self._finish(await self._transact(batches, [need for need, _ in needs], {})).replies
+        except Exception as error:
+            if len(group) > 1 and isinstance(error, NOT_EXECUTED):
+                for half in group[: len(group) // 2], group[len(group) // 2 :]:
+                    await self._run_group(half)
+                return
+            results = [Failure()] * len(group)
+        for each, result in zip(group, results, strict=True):
+            if not each.is_abandoned:
+                each.replies.errback(result) if isinstance(result, Failure) else each.replies.callback(result)
 
     def _transact(
-        self, batches: list[Batch], first: Run, watched: dict[bytes, KeyState], is_conditional: bool = False
+        self,
+        batches: Callable[[], list[Batch]],
+        first_needs: list[Need],
+        watched: dict[bytes, KeyState],
+        is_conditional: bool = False,
     ) -> Deferred[Run]:
-        """Continue the `first` run in a transaction. Return the last run.
+        """Fetch `first_needs` in a transaction, and run the batches until they lack nothing. Return the last run.
 
         Every command after a WATCH compares the watched keys, not just the EXEC. That prevents an ABA problem: a key
         could change from A to B and back, and the client could read B in between and commit a result based on it.
@@ -218,44 +242,48 @@ class Executor:
 
         async def attempt(txn: DeferredTransaction) -> Run:
             fetched: dict[Need, Any] = {}
-            run, now_us = first, _now_us()
+            needs, recording = first_needs, Recording(self._clock)
             is_changed = bool(watched) and await _states(txn, list(watched)) != watched
             if is_changed and is_conditional:
-                return Run(run.view, [], has_seen_change=True)
-            rounds = 0
-            while run.view.missing:
-                if (rounds := rounds + 1) > ROUNDS_MAX:
-                    raise Refusal(f"the script needs more than {ROUNDS_MAX} rounds to find its keys")
-                needs = list(run.view.missing)
-                fetched.update(zip(needs, await _read_all(txn, needs), strict=True))
-                run = self._run_once(batches, fetched, now_us)
-            for key, value, ttl_ms in _writes(run.view):
-                if value is None:
-                    txn.delete(key)
-                else:
-                    txn.put(key, value, keep_lease=ttl_ms == KEEP, seconds=_seconds(ttl_ms))
-            run.has_seen_change = is_changed
-            return run
+                return Run(View(batches()[0][0], self._scripts, fetched, recording), [], has_seen_change=True)
+            for round_number in range(ROUNDS_MAX):
+                results = await _read_all(txn, needs)
+                fetched.update(zip(needs, results, strict=True))
+                # Another gateway may have written these values after the previous run. A script must not find a time
+                # in them that is later than its own.
+                if round_number < CLOCK_ROUNDS_MAX and any(each is not None for each in results):
+                    recording.forget_times()
+                run = self._run_once(batches(), fetched, recording)
+                if not (needs := list(run.view.missing)):
+                    await _write(txn, run.view)
+                    run.has_seen_change = is_changed
+                    return run
+            raise Refusal(f"the script needs more than {ROUNDS_MAX} rounds to find its keys")
 
         return self.limit(self.store.transact(attempt))
 
     def _finish(self, run: Run) -> Run:
         """Apply the effects of a committed run that lie outside the store, and return the run."""
         self._scripts.update(run.view)
+        self.unsupported.report("a script", run.view.unsupported)
         for level, message in run.view.log:
             self.log.emit(_LOG_LEVELS[level], "a script logged {text!r}", text=message.decode(errors="replace"))
         return run
 
 
-def _run_batch(view: View, session: Session, jobs: Sequence[Job]) -> bytes:
+def _run_batch(view: View, session: Session, jobs: Sequence[Job], cpu_deadline: float) -> bytes:
     view.session, replies = session, bytearray()
     for job in jobs:
         if isinstance(job, bytes):
             replies += job
             continue
+        # Slow scripts that each end in time could together exceed the timeout. The refusal makes them run apart.
+        if view.used_scripts and time.process_time() > cpu_deadline:
+            raise Refusal("the batch takes too long")
         if isinstance(job, list):
             replies += b"*%d\r\n" % len(job)
         for call in job if isinstance(job, list) else [job]:
+            view.begin_command()
             reply = run_call(view, call)
             if not view.missing:
                 replies += encode(reply, view.session.protocol)
@@ -268,26 +296,34 @@ def calls_in(jobs: Sequence[Job]) -> list[Call]:
     return [call for job in jobs if not isinstance(job, bytes) for call in (job if isinstance(job, list) else [job])]
 
 
-def _now_us() -> int:
-    return time.time_ns() // 1000
-
-
 def _seconds(ttl_ms: int) -> float | None:
     return ttl_ms / 1000 if ttl_ms > 0 else None
 
 
 def _writes(view: View) -> Iterable[tuple[bytes, bytes | None, int]]:
-    for key, (value, ttl_ms) in view.written.items():
+    for key, (value, deadline) in view.written.items():
         stored = None if value is None else encode_value(value)
         check_length(len(stored or b""))
-        yield key, stored, ttl_ms
+        yield key, stored, view.ttl_until(deadline)
+
+
+async def _write(txn: DeferredTransaction, view: View) -> None:
+    for key, value, ttl_ms in _writes(view):
+        if value is None:
+            txn.delete(key)
+        else:
+            txn.put(key, value, keep_lease=ttl_ms == KEEP, seconds=_seconds(ttl_ms))
+
+
+def _deadline_of(info: KeyInfo) -> int | None:
+    return None if (ttl_ms := ttl_ms_of(info)) is None else deadline_after(ttl_ms, now_ms())
 
 
 def _read(txn: DeferredTransaction, item: Item, key: bytes) -> Deferred[Any]:
     if item is Item.VALUE:
         return txn.get(key)
-    if item is Item.TTL:
-        return txn.key_info(key).addCallback(ttl_ms_of)
+    if item is Item.DEADLINE:
+        return txn.key_info(key).addCallback(_deadline_of)
     return txn.scan(prefix=key).addCallback(lambda pairs: [key for key, _ in pairs])
 
 
@@ -309,7 +345,7 @@ async def _read_all(txn: DeferredTransaction, needs: list[Need]) -> list[Any]:
 
 
 async def _states(txn: DeferredTransaction, keys: list[bytes]) -> dict[bytes, KeyState]:
-    await _read_all(txn, [(item, key) for key in keys for item in (Item.VALUE, Item.TTL)])
+    await _read_all(txn, [(item, key) for key in keys for item in (Item.VALUE, Item.DEADLINE)])
     states = {}
     for key in keys:  # the transaction now answers these itself
         value, info = await txn.get(key), await txn.key_info(key)

@@ -103,7 +103,7 @@ def renamenx(view: View, source: bytes, target: bytes) -> Reply:
 def changeable_ttl_ms(view: View, key: bytes) -> int | None:
     """Return `view.ttl_ms` for a command that changes it. Raises Error if the key belongs to a lock or lease."""
     if (ttl_ms := view.ttl_ms(key)) == LEASED:
-        raise Error("ERR the key is attached to a lease or lock, which decides when it expires")
+        raise Error("LEASED the key is attached to a lease or lock, which decides when it expires")
     return ttl_ms
 
 

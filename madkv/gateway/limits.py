@@ -7,7 +7,8 @@ BUFFER_BYTES_MAX = 16 * MIB
 """The size of a request or a reply, and of what a connection may hold before the gateway stops reading from it."""
 BATCH_COMMANDS_MAX = 128
 TIMEOUT_SECONDS = 2.5
-"""How long the store has to answer. The error must precede a client's own timeout, after which it would resend."""
+"""The default of --timeout. The error must precede a client's own timeout, after which it would resend."""
+TIMEOUT_SECONDS_MIN, TIMEOUT_SECONDS_MAX = 0.1, 3600
 CURSORS_MAX = 1024
 PATTERN_BYTES_MAX = 1024
 """The length of the pattern of HSCAN, SSCAN or ZSCAN."""
@@ -15,6 +16,8 @@ PATTERN_BYTES_MAX = 1024
 SCRIPT_SECONDS_MAX = 0.1
 """The CPU time of one run of a script."""
 SCRIPT_MEMORY_BYTES_MAX = 64 * MIB
+BATCH_SECONDS_MAX = 0.25
+"""The CPU time after which the run of a batch starts no further script. The batch is then split."""
 ROUNDS_MAX = 100
 """How often commands may run again after a fetch. Only a script that derives keys from values needs more than a few."""
 SCRIPTS_MAX = 1000

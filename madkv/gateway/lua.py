@@ -16,6 +16,7 @@ from lupa import lua51
 from madkv.gateway.commands import WRONG_ARITY, Kind, look_up, run_call
 from madkv.gateway.limits import SCRIPT_MEMORY_BYTES_MAX, SCRIPT_SECONDS_MAX
 from madkv.gateway.numbers import INTEGER_MAX, INTEGER_MIN
+from madkv.gateway.replay import Random
 from madkv.gateway.resp import (
     NULL_ARRAY,
     WORD_OVERHEAD_BYTES,
@@ -32,15 +33,19 @@ from madkv.gateway.resp import (
     check_reply_size,
     flattened,
 )
-from madkv.gateway.view import Random, Script, View
+from madkv.gateway.unsupported import COMMAND_NAMES, LUA_NAMES, NOT_IN_SCRIPTS, UnsupportedInScript
+from madkv.gateway.view import Script, View
 from madkv.host.small_files import read_bytes
 from madkv.limits import KIB, MIB
 
 DEPTH_MAX = 100
 """How deep the tables of a result may be nested. A table can contain itself."""
 LOG_LINES_MAX, LOG_LINE_BYTES_MAX = 100, KIB
+UNSUPPORTED_NAMES_MAX, NAME_BYTES_MAX = 16, 64
 GARBAGE_BYTES = 4 * MIB
 """How much a run may add to Lua's memory before it is collected at once."""
+UNKNOWN_COMMAND = "Unknown Redis command called from script"
+FORBIDDEN_COMMAND = "This Redis command is not allowed from script"
 _LIMITS = {b"time": f"{SCRIPT_SECONDS_MAX} s of CPU time", b"memory": f"{SCRIPT_MEMORY_BYTES_MAX // MIB} MiB of memory"}
 
 
@@ -65,7 +70,11 @@ class Sandbox:
         self._memory_max = 0
         self._argument_bytes = 0
         self._result_bytes = 0
-        self._last_command = b""
+        self._log_lines = 0
+        self._seeded: Random | None = None  # the generator of `math.random`, once the script has seeded it
+        # What the script has asked for in vain, each with a text that the resulting error contains.
+        self._unsupported: dict[str, str] = {}
+        self._last_command: bytes | None = b""  # None if a call of cjson has failed since
         self._failure: Exception | None = None
         functions: list[Callable[..., object]] = [
             self._command,
@@ -73,6 +82,8 @@ class Sandbox:
             self._log,
             self._next_random,
             self._seed_random,
+            self._note_undefined,
+            self._line_of_cjson_call,
         ]
         source = read_bytes(Path(__file__).with_name("sandbox.lua"))
         self._compile, self._run = self._lua.execute(source, *map(self._callback, functions), SCRIPT_SECONDS_MAX)
@@ -85,10 +96,11 @@ class Sandbox:
         return function
 
     def run(self, view: View, script: Script, keys: tuple[bytes, ...], arguments: tuple[bytes, ...]) -> Reply:
-        """Run a script on a view, and return its reply. Raises Error if it fails, and Refusal beyond a limit."""
+        """Run a script on a view, and return its reply or Error. Raises Refusal if its writes must not take effect."""
         lua = self._lua
-        self._view, self._script, self._failure = view, script, None
-        self._argument_bytes = self._result_bytes = 0
+        self._view, self._script, self._failure, self._seeded = view, script, None, None
+        self._argument_bytes = self._result_bytes = self._log_lines = 0
+        self._unsupported = {}
         tables = lua.table(*keys), lua.table(*arguments)
         used_bytes = lua.get_memory_used()
         self._memory_max = used_bytes + SCRIPT_MEMORY_BYTES_MAX
@@ -104,16 +116,32 @@ class Sandbox:
             lua.gccollect()
         if stop_reason is not None:
             raise self._failure or _exceeded(stop_reason)
-        if line is not None:
+        if line is None:
+            reply = self._from_lua(result, 0)
+        else:
             where = f"script: {script.digest.decode()}, on @user_script:{line or self._line_of_tail_call()}."
-            raise Error(f"{as_text(result)} {where}")
-        return self._from_lua(result, 0)
+            reply = Error(f"{as_text(result)} {where}")
+        if isinstance(reply, Error):
+            self._refuse_if_unsupported(str(reply))
+        view.unsupported += self._unsupported
+        return reply
+
+    def _refuse_if_unsupported(self, error: str) -> None:
+        """Raise UnsupportedInScript if the script's error stems from something that the gateway lacks.
+
+        After other errors, the script's earlier writes stay, as in Redis. But its author could not expect this one.
+        """
+        if names := [name for name, symptom in self._unsupported.items() if symptom in error]:
+            # A name with a dot is the command of a module. For a misspelt command, Redis's own error says it all.
+            if any(name in COMMAND_NAMES or name in LUA_NAMES or "." in name for name in names):
+                error = f"UNSUPPORTED scripts cannot use {', '.join(names)} in MadKV; nothing was written: {error}"
+            raise UnsupportedInScript(error, names)
 
     def _line_of_tail_call(self) -> int:
-        """Find the failed `return redis.call(...)` in the source, preferring one that names the last command."""
-        source = self._script.source
-        for command in (rb"\.call\W+" + re.escape(self._last_command) + rb"\b", b""):
-            if found := re.search(rb"\breturn\s+redis" + command, source, re.IGNORECASE):
+        """Find the failed `return redis.call(...)` or `return cjson...` in the source, by the last call."""
+        source, command = self._script.source, self._last_command
+        for call in (b"cjson" if command is None else rb"redis\.call\W+%b\b" % re.escape(command), b"redis"):
+            if found := re.search(rb"\breturn\s+" + call, source, re.IGNORECASE):
                 return source.count(b"\n", 0, found.start()) + 1
         return 1
 
@@ -164,23 +192,41 @@ class Sandbox:
         except Error as error:
             if str(error).startswith(WRONG_ARITY):
                 raise Error("ERR Wrong number of args calling Redis command from script") from None
-            raise Error("ERR Unknown Redis command called from script") from None
+            self._note_unsupported(words[0].lower(), UNKNOWN_COMMAND)
+            raise Error(f"ERR {UNKNOWN_COMMAND}") from None
         if call[0].kind not in (Kind.READ, Kind.INSPECT, Kind.WRITE):
-            raise Error("ERR This Redis command is not allowed from script")
+            if call[0].name in NOT_IN_SCRIPTS:
+                self._note_unsupported(words[0].lower(), FORBIDDEN_COMMAND)
+            raise Error(f"ERR {FORBIDDEN_COMMAND}")
         if call[0].kind is Kind.WRITE and not self._script.may_write:
             raise Error("ERR Write commands are not allowed from read-only scripts.")
         return run_call(self._view, call)
 
+    def _note_unsupported(self, name: bytes, symptom: str) -> None:
+        self._unsupported[as_text(name[:NAME_BYTES_MAX])] = symptom
+        if len(self._unsupported) > UNSUPPORTED_NAMES_MAX:
+            del self._unsupported[next(iter(self._unsupported))]
+
+    def _note_undefined(self, name: bytes, symptom: bytes) -> bool:
+        if as_text(name) in LUA_NAMES:
+            self._note_unsupported(name, as_text(symptom))
+        return True
+
+    def _line_of_cjson_call(self) -> int:
+        self._last_command = None
+        return self._line_of_tail_call()
+
     def _log(self, level: int, message: bytes) -> bool:
-        if len(self._view.log) < LOG_LINES_MAX:
+        self._log_lines += 1
+        if self._log_lines <= LOG_LINES_MAX:
             self._view.log.append((level, message[:LOG_LINE_BYTES_MAX]))
         return True
 
     def _next_random(self) -> int:
-        return self._view.random.next()
+        return (self._seeded or self._view.random).next()
 
     def _seed_random(self, seed: float) -> bool:
-        self._view.random = Random(seed if isinstance(seed, int) else 0)
+        self._seeded = Random.from_seed(seed if isinstance(seed, int) else 0)
         return True
 
     # --- Conversions --------------------------------------------------------------------------------------------------

@@ -93,6 +93,7 @@ class _Metrics(Collector):
         for name, label, counts, description in (
             ("commands", "command", gateway.commands, "Commands received."),
             ("failures", "reason", gateway.failures, "Batches that the store refused or did not answer."),
+            ("unsupported", "name", gateway.executor.unsupported.counts, "Requests for what the gateway lacks."),
         ):
             family = CounterMetricFamily(f"madkv_gateway_{name}", description, labels=[label])
             for value, count in sorted(counts.items()):

@@ -10,6 +10,7 @@ from pathlib import Path
 import attrs
 
 from madkv.errors import InvalidArgument, shown
+from madkv.gateway.limits import TIMEOUT_SECONDS_MAX, TIMEOUT_SECONDS_MIN
 from madkv.gateway.resp import UNAUTHENTICATED_WORD_BYTES_MAX
 from madkv.host.local_addresses import resolve
 from madkv.limits import KEY_BYTES_MAX
@@ -28,6 +29,7 @@ class Options:
     password: bytes | None = attrs.field(repr=False)
     certificate_and_key: tuple[Path, Path] | None
     http: Address | None
+    timeout_seconds: float
 
 
 def options_of(given: argparse.Namespace) -> Options:
@@ -40,6 +42,10 @@ def options_of(given: argparse.Namespace) -> Options:
         http = None if given.http is None else _resolved(parse_http(given.http))
     with about("--password-file"):
         password = None if given.password_file is None else _password(given.password_file)
+    if not TIMEOUT_SECONDS_MIN <= given.timeout <= TIMEOUT_SECONDS_MAX:
+        raise InvalidArgument(
+            f"--timeout must be {TIMEOUT_SECONDS_MIN} to {TIMEOUT_SECONDS_MAX:,} seconds, not {given.timeout:g}"
+        )
     if (given.listen_cert is None) != (given.listen_key is None):
         raise InvalidArgument("give both --listen-cert and --listen-key, or neither")
     if given.insecure and given.listen_cert is not None:
@@ -53,7 +59,7 @@ def options_of(given: argparse.Namespace) -> Options:
                 "to send the password and all data in the clear"
             )
     files = None if given.listen_cert is None else (given.listen_cert, given.listen_key)
-    return Options(prefixes, listen, password, files, http)
+    return Options(prefixes, listen, password, files, http, given.timeout)
 
 
 def _prefixes(texts: list[str]) -> tuple[bytes, ...]:

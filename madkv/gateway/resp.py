@@ -26,7 +26,11 @@ _HEADER = re.compile(rb".(0|-?[1-9][0-9]{0,17})\r\n")
 
 
 class Error(Exception):
-    """An error reply. Its text starts with a code, such as ERR or WRONGTYPE."""
+    """An error reply. Its text starts with a code, such as ERR or WRONGTYPE.
+
+    An error that Redis would not give needs a code of its own. For ERR, phpredis returns `false`, as it does for a
+    missing key. And clients resend a command after codes such as LOADING, TRYAGAIN, READONLY or CLUSTERDOWN.
+    """
 
 
 class Refusal(Exception):
@@ -100,7 +104,7 @@ class Parser:
                 words, self._words = self._words, []
                 if self.request_bytes <= self._request_bytes_max:
                     return words
-                return Error(f"ERR a request has at most {self._request_bytes_max:,} bytes")
+                return Error(f"REFUSED a request has at most {self._request_bytes_max:,} bytes")
             if len(self._received) < (self._wanted_bytes or 1):
                 if self._at:
                     self._data, self._at = self._data[self._at :], 0

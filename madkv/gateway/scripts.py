@@ -33,7 +33,7 @@ class ScriptCache:
             try:
                 from madkv.gateway.lua import Sandbox
             except ModuleNotFoundError:
-                raise Error(f"ERR Lua scripts: {missing_package('lupa', 'gateway')}") from None
+                raise Error(f"UNSUPPORTED Lua scripts: {missing_package('lupa', 'gateway')}") from None
             self._sandbox = Sandbox()
         return self._sandbox
 
@@ -57,7 +57,7 @@ def _load(view: View, source: bytes) -> Script:
     script: Script | None = view.scripts.find(view, digest)
     if script is None:
         if len(source) > SCRIPT_BYTES_MAX:
-            raise Error(f"ERR a script has at most {SCRIPT_BYTES_MAX:,} bytes; this one has {len(source):,}")
+            raise Error(f"REFUSED a script has at most {SCRIPT_BYTES_MAX:,} bytes; this one has {len(source):,}")
         flags, body = _split_shebang(source)
         script = Script(digest, body, view.scripts.sandbox.compile(body), b"no-writes" not in flags)
     view.used_scripts[digest] = script

@@ -57,7 +57,8 @@ class GatewayService(Service):
         self._reactor = reactor
         self._store = store
         self._options = options
-        self._gateway = Gateway(reactor, Executor(reactor, store), options.prefixes, options.password)
+        executor = Executor(reactor, store, options.timeout_seconds)
+        self._gateway = Gateway(reactor, executor, options.prefixes, options.password)
         self._ports: list[Any] = []
         self._serving_lines = ""
 

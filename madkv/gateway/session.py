@@ -36,7 +36,7 @@ def echo(view: View, message: bytes) -> Reply:
 
 @command("time", 1, Kind.READ)
 def time(view: View) -> Reply:
-    return [b"%d" % part for part in divmod(view.now_us, 1_000_000)]
+    return [b"%d" % part for part in divmod(view.read_clock_us(), 1_000_000)]
 
 
 @command("info", -1, Kind.READ)
@@ -55,15 +55,15 @@ def select(view: View, database: bytes) -> Reply:
         raise Error("ERR DB index is out of range")
     if number >= len(view.session.prefixes):
         view.session = attrs.evolve(view.session, missing_database=number)
-        raise no_such_database(number)
+        raise no_such_database("ERR", number)
     view.session = attrs.evolve(view.session, prefix=view.session.prefixes[number], missing_database=None)
     return "OK"
 
 
-def no_such_database(number: int) -> Error:
+def no_such_database(code: str, number: int) -> Error:
     """Return the error for the SELECT of a database that has no prefix, and for the commands that follow it."""
     return Error(
-        f"ERR DB index is out of range: the gateway has no database {number}; "
+        f"{code} DB index is out of range: the gateway has no database {number}; "
         "use database 0, or give it one --prefix for each database from 0 on"
     )
 

@@ -11,7 +11,7 @@ from madkv.gateway.resp import Error, flattened
 
 MARKER = b"\xffmadkv:"
 WRONG_TYPE = "WRONGTYPE Operation against a key holding the wrong kind of value"
-MALFORMED = "ERR the stored value is malformed: it starts like a container, but is not one"
+MALFORMED = "MALFORMED the stored value is malformed: it starts like a container, but is not one"
 
 
 class Hash(dict[bytes, bytes]):

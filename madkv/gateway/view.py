@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 
 import attrs
 
+from madkv.gateway.replay import Random, Recording, now_ms
 from madkv.gateway.resp import Error, Refusal
 from madkv.gateway.values import (
     WRONG_TYPE,
@@ -29,7 +30,7 @@ C = TypeVar("C", Hash, Set, SortedSet, List)
 
 TTL_MS_MAX = 1000 * EXPIRY_SECONDS_MAX
 PERMANENT, LEASED, KEEP = 0, -1, -2
-"""Special values of a TTL in ms.
+"""Special values of a TTL, and of a deadline, which is the Unix time at which a TTL ends. Both are in ms.
 
 PERMANENT: the key never expires. LEASED: it is attached to a lease. KEEP: a write leaves its TTL or lease as it is.
 """
@@ -39,7 +40,7 @@ class Item(enum.IntEnum):
     """What can be fetched for a key."""
 
     VALUE = enum.auto()
-    TTL = enum.auto()
+    DEADLINE = enum.auto()
     KEYS = enum.auto()
     """All keys that start with it."""
 
@@ -74,18 +75,6 @@ class Script:
     may_write: bool
 
 
-class Random:
-    """The generator `drand48` of POSIX, so a script that calls `math.randomseed` gets the same numbers as in Redis."""
-
-    def __init__(self, seed: int) -> None:
-        self._state = (seed & 0xFFFF_FFFF) << 16 | 0x330E
-
-    def next(self) -> int:
-        """Return an integer from 0 to 2**31 - 1."""
-        self._state = (self._state * 0x5DEECE66D + 0xB) % 2**48
-        return self._state >> 17
-
-
 def full_key(prefix: bytes, key: bytes) -> bytes:
     """Return the store's key for a Redis key. Raises Refusal if it is too long."""
     if len(prefix) + len(key) > KEY_BYTES_MAX:
@@ -99,26 +88,57 @@ def check_length(length: int) -> None:
         raise Refusal(f"a value or container has at most {VALUE_BYTES_MAX:,} bytes; this one would have {length:,}")
 
 
+def deadline_after(ttl_ms: int, start_ms: int) -> int:
+    """Convert a TTL to a deadline, and keep special values."""
+    return start_ms + ttl_ms if ttl_ms > 0 else ttl_ms
+
+
 class View:
     """One run of some commands. Its methods take Redis keys, while its attributes have the keys of the store."""
 
-    def __init__(self, session: Session, scripts: Any, fetched: dict[Need, Any], now_us: int) -> None:
-        """`scripts` is the gateway's `ScriptCache`. `now_us` is the Unix time, and also seeds the random numbers."""
+    def __init__(self, session: Session, scripts: Any, fetched: dict[Need, Any], recording: Recording) -> None:
+        """`scripts` is the gateway's `ScriptCache`."""
         self.session = session
         self.scripts = scripts
-        self.now_us, self.now_ms = now_us, now_us // 1000
-        self.random = Random(now_us)
+        self.now_ms = 0
+        """The Unix time at which the current command or script began. Its TTLs count from then."""
         self.missing: dict[Need, None] = {}
         self.written: dict[bytes, tuple[Value | None, int]] = {}
-        """The new value and TTL of each key; the value is None for a deleted key."""
+        """The new value and deadline of each key; the value is None for a deleted key."""
         self.used_scripts: dict[bytes, Script] = {}
         """The scripts to cache, by digest."""
         self.flushes_scripts = False
         self.log: list[tuple[int, bytes]] = []
         """The levels and messages of `redis.log`."""
+        self.unsupported: list[str] = []
+        """What scripts asked for in vain, and then did without."""
         self._fetched = fetched
+        self._recording = recording
+        self._commands = self._clock_readings = 0
+        self._random: Random | None = None
         self._decoded: dict[bytes, Value] = {}
         self._written_bytes = 0  # of strings; containers are measured when they are encoded
+
+    def begin_command(self) -> None:
+        """Give the next command or script its own time and random numbers, as if it ran alone."""
+        self.now_ms, self._random = now_ms(), None
+        self._commands += 1
+
+    def read_clock_us(self) -> int:
+        """Return the Unix time for TIME, which advances with every reading."""
+        self._clock_readings += 1
+        return self._recording.time_us(self._clock_readings - 1)
+
+    @property
+    def random(self) -> Random:
+        """The random numbers of the current command or script."""
+        if self._random is None:
+            self._random = self._recording.random(self._commands)
+        return self._random
+
+    def ttl_until(self, deadline: int) -> int:
+        """Convert a deadline to a TTL, and keep special values. A key whose time is up gets the shortest TTL."""
+        return min(max(deadline - self.now_ms, 1), TTL_MS_MAX) if deadline > 0 else deadline
 
     def _fetch(self, item: Item, key: bytes) -> Any:
         try:
@@ -168,11 +188,11 @@ class View:
     def ttl_ms(self, key: bytes) -> int | None:
         """Return a key's remaining time, PERMANENT or LEASED; or None if it does not exist."""
         exists, key = self.exists(key), self.session.prefix + key
-        ttl_ms = self.written[key][1] if key in self.written else KEEP
-        # If the value has yet to be fetched, request the TTL with it, which saves a round of fetching.
-        if ttl_ms == KEEP and (exists or (Item.VALUE, key) in self.missing):
-            ttl_ms = self._fetch(Item.TTL, key) or PERMANENT
-        return ttl_ms if exists else None
+        deadline = self.written[key][1] if key in self.written else KEEP
+        # If the value has yet to be fetched, request the deadline with it, which saves a round of fetching.
+        if deadline == KEEP and (exists or (Item.VALUE, key) in self.missing):
+            deadline = self._fetch(Item.DEADLINE, key) or PERMANENT
+        return self.ttl_until(deadline) if exists else None
 
     def keys(self, start: bytes) -> list[bytes]:
         """Return the keys that start with these bytes, in order."""
@@ -185,15 +205,16 @@ class View:
     def put(self, key: bytes, value: Value | None, ttl_ms: int = PERMANENT) -> None:
         """Replace a key's value and TTL. None deletes the key."""
         key = full_key(self.session.prefix, key)
-        self._write(key, value, PERMANENT if value is None else min(ttl_ms, TTL_MS_MAX))
+        self._write(key, value, PERMANENT if value is None else deadline_after(min(ttl_ms, TTL_MS_MAX), self.now_ms))
 
     def update(self, key: bytes, value: Value) -> None:
         """Set a key's string or container, and keep its TTL or lease. An empty container deletes the key."""
         written = self.written.get(self.session.prefix + key)
-        ttl_ms = PERMANENT if not self.exists(key) else KEEP if written is None else written[1]
-        self.put(key, encode_string(value) if isinstance(value, bytes) else value or None, ttl_ms)
+        deadline = PERMANENT if not self.exists(key) else KEEP if written is None else written[1]
+        new = encode_string(value) if isinstance(value, bytes) else value or None
+        self._write(self.session.prefix + key, new, PERMANENT if new is None else deadline)
 
-    def _write(self, key: bytes, value: Value | None, ttl_ms: int) -> None:
+    def _write(self, key: bytes, value: Value | None, deadline: int) -> None:
         if key in self.written and isinstance(old := self.written[key][0], bytes):
             self._written_bytes -= len(old)
         if isinstance(value, bytes):
@@ -201,4 +222,4 @@ class View:
             self._written_bytes += len(value)
             if self._written_bytes > TRANSACTION_BYTES_MAX:
                 raise Refusal(f"a command, MULTI or script writes at most {TRANSACTION_BYTES_MAX:,} bytes")
-        self.written[key] = value, ttl_ms
+        self.written[key] = value, deadline

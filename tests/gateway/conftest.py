@@ -4,8 +4,9 @@ import pytest
 
 from madkv import BlockingClient
 from tests.gateway.programs import patient
+from tests.needs import need
 from tests.processes import ServerProcess
-from tools.harness.gateway import RespClient, running_gateway
+from tools.harness.gateway import RespClient, running_gateway, running_redis
 
 
 @pytest.fixture(scope="package")
@@ -35,4 +36,23 @@ def store(backend):
 def call(gateway, store):
     """A connection to the gateway."""
     with RespClient(gateway.port) as client:
+        yield client
+
+
+@pytest.fixture(scope="package")
+def redis(tmp_path_factory):
+    """A real Redis to compare with."""
+    need("redis-server")
+    with running_redis(tmp_path_factory.mktemp("redis"), "--databases", "2") as server:
+        with RespClient(server.port) as call:
+            if b"redis_version:7.0." not in call("info", "server"):
+                pytest.skip("this system's Redis is not version 7.0, as Debian 12's is, so it has other replies")
+        yield server
+
+
+@pytest.fixture
+def redis_call(redis):
+    """A connection to the emptied Redis."""
+    with RespClient(redis.port) as client:
+        client("flushall")
         yield client

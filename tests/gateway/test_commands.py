@@ -198,7 +198,7 @@ def test_multi_and_scripts_refuse_commands_that_page(call, name):
     assert "not allowed from script" in call("eval", "return redis.call(unpack(ARGV))", 0, *name.split()).text
 
 
-@pytest.mark.parametrize("words", ["blpop l 0", "publish c m", "client id", "zrange z - + bylex", "expire k 1 soon"])
+@pytest.mark.parametrize("words", ["blpop l 0", "publish c m", "client id", "script kill", "expire k 1 soon"])
 def test_an_unsupported_command_or_option_is_refused_by_name(call, words):
     name = {"blpop": "blpop", "publish": "publish"}.get(words.split()[0], words.split()[-1])
     refusal, pong = call.pipeline([words.split(), ["ping"]])
@@ -219,7 +219,7 @@ def test_a_refused_command_does_not_affect_its_neighbours_in_a_pipeline(call):
     ]
     replies = call.pipeline([*commands, ["set", "v", large], ["append", "v", "x"], ["sadd", "t", large], ["get", "v"]])
     assert [reply for reply in replies if not isinstance(reply, ErrorReply)] == [1, 2, "OK", large]
-    assert replies[1].text == "ERR a key has at most 507 bytes after the prefix; this has 508"
+    assert replies[1].text == "REFUSED a key has at most 507 bytes after the prefix; this has 508"
     assert all("at most 1,048,576 bytes" in replies[at].text for at in (2, 4, 6, 7))
 
 

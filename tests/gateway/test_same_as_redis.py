@@ -11,9 +11,8 @@ from madkv.gateway.commands import COMMANDS, Kind
 from tests import SEED
 from tests.gateway.programs import patient
 from tests.gateway.random_commands import CONNECTION_TEMPLATES, TEMPLATES, TTL_STEP_SECONDS, RandomCommands
-from tests.needs import need
 from tests.processes import StoreProcess
-from tools.harness.gateway import RespClient, running_gateway, running_redis
+from tools.harness.gateway import RespClient, running_gateway
 
 pytestmark = pytest.mark.ci
 
@@ -24,16 +23,6 @@ UNORDERED |= {b"sinter": 1, b"sunion": 1, b"sdiff": 1}
 UNORDERED_PAGES = {b"sscan": b"smembers", b"hscan": b"hgetall"}
 TIMES = {b"ttl": 1, b"pttl": 1000, b"expiretime": 1, b"pexpiretime": 1000}
 FORWARD = b"local reply = redis.%b(unpack(ARGV)) return reply"
-
-
-@pytest.fixture(scope="module")
-def redis(tmp_path_factory):
-    need("redis-server")
-    with running_redis(tmp_path_factory.mktemp("redis"), "--databases", "2") as server:
-        with RespClient(server.port) as call:
-            if b"redis_version:7.0." not in call("info", "server"):
-                pytest.skip("this system's Redis is not version 7.0, as Debian 12's is, so it has other replies")
-        yield server
 
 
 @pytest.fixture(scope="module")

@@ -16,7 +16,7 @@ return redis.call('get', 'steps')"""
 @pytest.mark.parametrize(
     "name",
     "os io debug package require python load loadstring loadfile dofile getfenv setfenv coroutine collectgarbage "
-    "newproxy print xpcall cjson cmsgpack".split(),
+    "newproxy print xpcall cmsgpack".split(),
 )
 def test_a_script_cannot_use_unsafe_or_unsupported_globals(call, name):
     assert f"nonexistent global variable '{name}'" in call("eval", f"return {name}", 0).text
@@ -59,6 +59,9 @@ def test_a_script_leaves_no_state_behind(call, attempt):
         ("local s = ('x'):rep(2^19) for i = 1, 1000 do redis.call('rpush', 'l', s) end", "the script needs more"),
         ("local t = {} for i = 1, 1000 do t[i] = redis.call('echo', ('x'):rep(2^10):rep(2^9) .. i) end", "needs more"),
         ("local t = {('x'):rep(4096)} for i = 1, 60 do t = {t, t} end return t", "a reply has at most"),
+        ("local t = {1} for i = 1, 60 do t = {t, t} end pcall(cjson.encode, t)", "the script needs more"),
+        ("pcall(cjson.decode, '[' .. ('1,'):rep(2^10):rep(2^12) .. '1]')", "the script needs more"),
+        ("local t = {('x'):rep(2^19)} for i = 2, 200 do t[i] = t[1] end cjson.encode(t)", "needs more"),
         ("redis.pcall('get', ('k'):rep(600))", "a key has at most"),
     ],
 )

@@ -15,8 +15,8 @@ import pytest
 
 from madkv.cli import _parser
 from madkv.errors import InvalidArgument
-from madkv.gateway.connection import TIMED_OUT
-from madkv.gateway.limits import BATCH_COMMANDS_MAX
+from madkv.gateway.connection import timed_out
+from madkv.gateway.limits import BATCH_COMMANDS_MAX, TIMEOUT_SECONDS
 from madkv.gateway.options import options_of
 from madkv.host.ports import free_ports
 from madkv.limits import CONNECTIONS_MIN
@@ -26,6 +26,8 @@ from tests.processes import ROOT, Process, ServerProcess, StoreProcess, free_add
 from tests.released.machines import wait_until
 from tools.harness import released
 from tools.harness.gateway import RespClient, request, running_gateway
+
+TIMED_OUT = timed_out(TIMEOUT_SECONDS)
 
 
 def options(*given):
@@ -69,6 +71,7 @@ def password(tmp_path):
         ("--prefix=a --listen=redis://localhost:1", "--listen: .* is not an address"),
         ("--prefix=a --listen=0.0.0.0:1 --insecure", "needs --password-file"),
         ("--prefix=a --listen=[::]:1 --password-file=PASSWORD", "needs --listen-cert and --listen-key, or --insecure"),
+        *((f"--prefix=a --timeout={bad}", "--timeout must be 0.1 to") for bad in ("0", "-1", "nan", "inf")),
         ("--prefix=a --listen-cert=c", "give both"),
         ("--prefix=a --listen-cert=c --listen-key=k --insecure", "--insecure turns TLS off"),
         ("--prefix=a --password-file=/dev/null", "must have one line"),

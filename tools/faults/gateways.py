@@ -20,7 +20,8 @@ from tempfile import TemporaryDirectory
 from threading import Event, Lock
 from typing import Any
 
-from madkv.gateway.connection import TIMED_OUT
+from madkv.gateway.connection import timed_out
+from madkv.gateway.limits import TIMEOUT_SECONDS
 from madkv.local.cluster import LOOPBACK, ClusterError
 from madkv.pki import authority
 from tools.common.entry_point import run_tool
@@ -47,7 +48,7 @@ INCREMENT = "return redis.call('set', KEYS[1], (redis.call('get', KEYS[1]) or 0)
 ADMIT = f"""if redis.call('zcard', KEYS[1]) >= {LIMIT} then return 0 end
 redis.call('zadd', KEYS[1], 0, ARGV[1]) return redis.call('expire', KEYS[1], 86400)"""
 RELEASE = "return redis.call('get', KEYS[1]) == ARGV[1] and redis.call('del', KEYS[1])"
-UNKNOWN = ErrorReply(TIMED_OUT)
+UNKNOWN = ErrorReply(timed_out(TIMEOUT_SECONDS))
 
 
 class Workload:

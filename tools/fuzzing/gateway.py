@@ -2,6 +2,7 @@
 
 from madkv.gateway import connection  # noqa: F401  (importing it registers all commands)
 from madkv.gateway.commands import COMMANDS, Kind, look_up, run_call
+from madkv.gateway.replay import Clock, Random, Recording
 from madkv.gateway.resp import Error, MalformedRequest, Parser, Refusal, Words, encode
 from madkv.gateway.values import MARKER, decode_container, encode_value
 from madkv.gateway.view import Item, Need, Session, View
@@ -14,6 +15,17 @@ WORDS = (
     b"a b 0 1 -1 2.5 (1 inf -inf 9223372036854775807 nx xx gt ch incr ex pxat get rev byscore limit withscores".split()
 )
 HEADS = b"", *(MARKER + name + b"\n" for name in (b"string", b"hash", b"set", b"zset", b"list", b"other"))
+NOW_US = 10**15
+
+
+class _FixedRecording(Recording):
+    """Gives the same time and random numbers in every process, so that an input can be replayed."""
+
+    def time_us(self, number: int) -> int:
+        return NOW_US + number
+
+    def random(self, command_number: int) -> Random:
+        return Random.from_seed(command_number)
 
 
 def _parse(chunks: list[bytes], is_authenticated: bool) -> list[Words | str]:
@@ -47,7 +59,8 @@ def redis_commands(data: bytes) -> None:
     """Commands with any arguments, on a key with any stored value. One that fails must have changed nothing."""
     draw = Draw(data)
     fetched: dict[Need, object] = {(Item.VALUE, b"web/a"): draw.choice(HEADS) + draw.text()}
-    view = View(Session(1, (b"web/",), b"web/"), None, fetched, 10**15)
+    view = View(Session(1, (b"web/",), b"web/"), None, fetched, _FixedRecording(Clock()))
+    view.now_ms = NOW_US // 1000
     while draw.more:
         words = [
             draw.choice(NAMES),
@@ -69,4 +82,4 @@ def redis_commands(data: bytes) -> None:
 
 
 def _contents(view: View) -> object:
-    return {key: (value and encode_value(value), ttl_ms) for key, (value, ttl_ms) in view.written.items()}
+    return {key: (value and encode_value(value), deadline) for key, (value, deadline) in view.written.items()}
