@@ -49,7 +49,7 @@ LAYERS = {
     "madkv.operate": "attrs",
     "madkv.machine": "attrs cryptography twisted",
     "madkv.local": "attrs",
-    "madkv.gateway": "attrs lupa OpenSSL prometheus_client twisted zope",
+    "madkv.gateway": "attrs lupa OpenSSL prometheus_client redis twisted zope",
     "madkv.cli": "",
     "madkv.bench": "",
     "madkv.testing": "",

@@ -33,6 +33,7 @@ OPTIONAL = {
     "madkv.contrib.django": "django",
     "madkv.contrib.limits": "limits",
     "madkv.gateway.lua": "gateway",
+    "madkv.gateway.migration": "dev",  # The user installs `redis`.
     "madkv.gateway.monitor": "http",
     "madkv.monitor.metrics": "http",
     "madkv.monitor.service": "http",
