@@ -15,6 +15,7 @@ import pytest
 from madkv import levels
 from madkv.client.coordination.leases import CLOCK_ERROR
 from madkv.gateway import limits as gateway
+from madkv.gateway.resp import WORD_OVERHEAD_BYTES
 from madkv.host import small_files
 from madkv.limits import *
 from madkv.model import rights
@@ -129,6 +130,8 @@ TIED = {
     "a script's run": (gateway.SCRIPT_SECONDS_MAX, gateway.SCRIPT_MEMORY_BYTES_MAX, gateway.ROUNDS_MAX),
     "cached scripts": (gateway.SCRIPTS_MAX, gateway.SCRIPT_BYTES_MAX),
     "SCAN cursors": (gateway.CURSORS_MAX,),
+    "the pattern of HSCAN": (gateway.PATTERN_BYTES_MAX,),
+    "repeated members": (gateway.BUFFER_BYTES_MAX // WORD_OVERHEAD_BYTES,),
     # Disk
     "The data file": (environment.MAP_BYTES, FULL_FRACTION),
     "LMDB maps the file": (math.log2(sys.maxsize + 1) + 1, math.log2(512 * GIB)),

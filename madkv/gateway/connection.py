@@ -1,6 +1,5 @@
 """A Redis client's connection: the order of its commands, batching, MULTI and WATCH, and backpressure."""
 
-from collections import Counter
 from collections.abc import Callable, Coroutine
 from functools import partial
 from itertools import count
@@ -19,10 +18,10 @@ from madkv.errors import Denied, MadKVError, OutOfSpace
 from madkv.gateway import hashes, keyspace, lists, sets, sorted_set_operations  # noqa: F401  (they register commands)
 from madkv.gateway.commands import Call, Command, Kind, command, look_up
 from madkv.gateway.execute import NOT_EXECUTED, Executor, Job, Watch, calls_in
-from madkv.gateway.limits import BATCH_COMMANDS_MAX, BUFFER_BYTES_MAX, CONNECTIONS_MAX
+from madkv.gateway.info import Statistics
+from madkv.gateway.limits import BATCH_COMMANDS_MAX, BUFFER_BYTES_MAX
 from madkv.gateway.resp import (
     NULL_ARRAY,
-    WORD_OVERHEAD_BYTES,
     Error,
     MalformedRequest,
     Parser,
@@ -61,6 +60,7 @@ class Connection(Protocol):
     def __init__(self, gateway: "Gateway", session: Session) -> None:
         self._gateway = gateway
         self._executor = gateway.executor
+        self._statistics = gateway.statistics
         self._session = session
         self._parser = Parser()
         self._watch = Watch()
@@ -88,12 +88,15 @@ class Connection(Protocol):
         """Admit the client, unless there are too many."""
         gateway = self._gateway
         self.transport.registerProducer(self, True)
-        if len(gateway.connections) >= gateway.connections_max:
-            gateway.closings.emit(f"refused a connection: there are {gateway.connections_max:,} already")
+        if len(gateway.connections) >= self._statistics.connections_max:
+            self._statistics.refused_connections += 1
+            gateway.closings.emit(f"refused a connection: there are {len(gateway.connections):,} already")
             self._write(encode(Error("ERR max number of clients reached"), 2))
             self._close()
             return
         gateway.connections.add(self)
+        self._statistics.accepted_connections += 1
+        self._statistics.connections = len(gateway.connections)
         if hasattr(self.transport.getHost(), "port"):  # not a Unix socket
             self.transport.setTcpNoDelay(True)
             self.transport.setTcpKeepAlive(True)
@@ -103,6 +106,7 @@ class Connection(Protocol):
         if self._is_open:
             self._parser.feed(data)
             self._received_bytes += len(data)
+            self._statistics.received_bytes += len(data)
             if self._is_working:
                 self._throttle()
             else:
@@ -138,6 +142,7 @@ class Connection(Protocol):
             self._close()
 
     def _write(self, data: bytes) -> None:
+        self._statistics.sent_bytes += len(data)
         if isinstance(self.transport, FileDescriptor):  # otherwise it is TLS, which must not be bypassed
             data = send_now(self.transport, data)
         if data:
@@ -212,7 +217,7 @@ class Connection(Protocol):
                 return [*jobs, encode(Error(f"ERR Protocol error: {error}"), 2)], self._end
             if request is None:
                 break
-            request_bytes = self._parser.request_bytes or WORD_OVERHEAD_BYTES  # an inline PING has no size
+            request_bytes = self._parser.request_bytes
             job = self._refuse(request) if isinstance(request, Error) else self._plan(request, request_bytes)
             if callable(job):
                 return jobs, job
@@ -237,7 +242,7 @@ class Connection(Protocol):
                 reason = str(error).removeprefix("ERR ")
                 return self._discard_with(Error(f"EXECABORT Transaction discarded because of: {reason}"))
             return self._refuse(error)
-        self._gateway.commands[known.name] += 1
+        self._statistics.commands[known.name] += 1
         if self._queued is not None and (known.kind is not Kind.CONTROL or known.name == "unwatch"):
             return self._queue(self._queued, call, size_bytes)
         if known.kind is Kind.CONTROL:
@@ -426,9 +431,8 @@ class Gateway(Factory):
         self.keyspace = keyspace.Keyspace(executor)
         self.prefixes = prefixes
         self.connections: set[Connection] = set()
-        self.connections_max = CONNECTIONS_MAX
+        self.statistics = Statistics()
         self.closings = ThrottledLog(reactor, self.log)
-        self.commands: Counter[str] = Counter()
         self.failures = dict.fromkeys(FAILURES, 0)
         self.batch_seconds = Histogram()
         self._password = password
@@ -437,8 +441,9 @@ class Gateway(Factory):
 
     def buildProtocol(self, addr: object) -> Connection:
         """Return a connection to database 0."""
-        prefixes, password = self.prefixes, self._password
-        return Connection(self, Session(next(self._numbers), prefixes, prefixes[0], password, password is None))
+        number, prefixes, password = next(self._numbers), self.prefixes, self._password
+        session = Session(number, prefixes, prefixes[0], password, password is None, statistics=self.statistics)
+        return Connection(self, session)
 
     def reply_for(self, error: Exception) -> bytes:
         """Return the reply for a command that raised an error, and count failures."""
@@ -464,6 +469,7 @@ class Gateway(Factory):
     def forget(self, connection: Connection) -> None:
         """Note that a connection has closed."""
         self.connections.discard(connection)
+        self.statistics.connections = len(self.connections)
         if self._all_closed is not None and not self.connections and not self._all_closed.called:
             self._all_closed.callback(None)
 

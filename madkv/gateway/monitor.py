@@ -22,6 +22,7 @@ from madkv import __version__
 from madkv.errors import Denied, InvalidArgument, MadKVError, Unauthorized
 from madkv.gateway.connection import Gateway
 from madkv.gateway.ports import ListenCertificate
+from madkv.gateway.rebuilt import RebuiltStoreCheck
 from madkv.model.addresses import Address, is_loopback
 from madkv.monitor.metrics import CONTENT_TYPE
 from madkv.monitor.port import JSON, Response, Site
@@ -29,7 +30,9 @@ from madkv.rpc.tls import Credentials
 from madkv.tls import tls_files
 
 
-def site_for(gateway: Gateway, address: Address, certificate: ListenCertificate | None) -> Site:
+def site_for(
+    gateway: Gateway, address: Address, certificate: ListenCertificate | None, rebuilt: RebuiltStoreCheck
+) -> Site:
     """Return the factory for the HTTP port at this address. `certificate` is that of --listen-cert."""
     registry = CollectorRegistry()
     for collector in (ProcessCollector, PlatformCollector, GCCollector):
@@ -40,7 +43,8 @@ def site_for(gateway: Gateway, address: Address, certificate: ListenCertificate 
         return Response(CONTENT_TYPE, generate_latest(registry))
 
     async def healthz() -> Response:
-        return _probe([])  # any response proves that the reactor runs, and a restart would not bring the store back
+        # Any response proves that the reactor runs. An outage is no reason to fail: a restart would not end it.
+        return _probe([rebuilt.reason] if rebuilt.reason else [])
 
     async def readyz() -> Response:
         return _probe(_expired(certificate) or await _not_ready(gateway))
@@ -91,7 +95,7 @@ class _Metrics(Collector):
         yield InfoMetricFamily("madkv_gateway", "The gateway's version.", {"version": __version__})
         yield GaugeMetricFamily("madkv_gateway_connections", "Open Redis connections.", len(gateway.connections))
         for name, label, counts, description in (
-            ("commands", "command", gateway.commands, "Commands received."),
+            ("commands", "command", gateway.statistics.commands, "Commands received."),
             ("failures", "reason", gateway.failures, "Batches that the store refused or did not answer."),
             ("unsupported", "name", gateway.executor.unsupported.counts, "Requests for what the gateway lacks."),
         ):

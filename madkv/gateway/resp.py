@@ -23,6 +23,7 @@ WORD_OVERHEAD_BYTES = 48
 """The memory that a word takes in addition to its length."""
 NULL_ARRAY = object()
 _HEADER = re.compile(rb".(0|-?[1-9][0-9]{0,17})\r\n")
+_INLINE_WORD = re.compile(rb'"((?:\\.|[^"\\])*+)"|' rb"'([^']*+)'|(\S+)")
 
 
 class Error(Exception):
@@ -69,6 +70,21 @@ def as_text(word: bytes) -> str:
 def as_bytes(text: object) -> bytes:
     """Return a status or an error as one line."""
     return str(text).replace("\r", " ").replace("\n", " ").encode(errors="surrogateescape")
+
+
+def _inline_words(line: bytes) -> Words:
+    """Split a command that is a plain line. Raises MalformedRequest unless it is one that health checks send.
+
+    A web page could make a browser POST to this port, and the lines of that HTTP request would run as commands. Its
+    first line ends the connection instead.
+    """
+    words = [
+        re.sub(rb'\\([\\"])', rb"\1", double_quoted) or single_quoted or plain
+        for double_quoted, single_quoted, plain in _INLINE_WORD.findall(line)
+    ]
+    if words and words[0].lower() not in (b"auth", b"info", b"ping", b"quit"):
+        raise MalformedRequest("the only inline commands are AUTH, INFO, PING and QUIT")
+    return words
 
 
 class Parser:
@@ -123,13 +139,9 @@ class Parser:
                 if (line := self._line("inline request")) is None:
                     return False
                 self._at += len(line)
-                # Health checks send an inline PING. Other inline commands are refused: a web page could make a browser
-                # POST to this port, and the lines of that HTTP request would run as commands.
-                if line.strip().lower() == b"ping":
-                    self._words = [b"ping"]
+                if words := _inline_words(line):
+                    self._words, self.request_bytes = words, sum([len(word) + WORD_OVERHEAD_BYTES for word in words])
                     return True
-                if line.strip():
-                    raise MalformedRequest("the only inline command is PING")
                 continue
             if (header := _HEADER.match(data, self._at)) is None and self._line("mbulk count string") is None:
                 return False

@@ -3,11 +3,14 @@
 import argparse
 import gc
 import signal
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from twisted.application.service import Service
 from twisted.internet.defer import Deferred
+from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
@@ -18,6 +21,7 @@ from madkv.gateway.execute import Executor
 from madkv.gateway.limits import CONNECTIONS_MAX
 from madkv.gateway.options import Options, options_of
 from madkv.gateway.ports import ListenCertificate, listen
+from madkv.gateway.rebuilt import CHECK_SECONDS, RebuiltStoreCheck
 from madkv.host.console import say, tell
 from madkv.host.os_errors import explain
 from madkv.limits import CONNECTIONS_MIN, FILES_RESERVED
@@ -53,12 +57,15 @@ class GatewayService(Service):
 
     log = Logger()
 
-    def __init__(self, reactor: Any, store: TwistedClient, options: Options) -> None:
+    def __init__(self, reactor: Any, new_client: Callable[..., TwistedClient], options: Options) -> None:
         self._reactor = reactor
-        self._store = store
+        self._store = store = new_client()
         self._options = options
         executor = Executor(reactor, store, options.timeout_seconds)
         self._gateway = Gateway(reactor, executor, options.prefixes, options.password)
+        self._rebuilt = RebuiltStoreCheck(executor, options.prefixes[0], partial(new_client, notice=lambda _: None))
+        self._checks = LoopingCall(lambda: Deferred.fromCoroutine(self._rebuilt.check()))
+        self._checks.clock = reactor
         self._ports: list[Any] = []
         self._serving_lines = ""
 
@@ -81,14 +88,15 @@ class GatewayService(Service):
         if options.http is not None:
             from madkv.gateway.monitor import site_for
 
-            site = site_for(self._gateway, options.http, certificate)
+            site = site_for(self._gateway, options.http, certificate, self._rebuilt)
+            self._checks.start(CHECK_SECONDS, now=False)
             self._ports.append(port := listen(self._reactor, options.http, site))
             self._serving_lines += f"\nmetrics at http://{_address_of(port)}/metrics"
 
     def _fit_into_file_limit(self) -> None:
         files = raise_file_limit(CONNECTIONS_MAX + FILES_RESERVED)
         if 0 <= files < CONNECTIONS_MAX + FILES_RESERVED:
-            self._gateway.connections_max = allowed = max(files - FILES_RESERVED, CONNECTIONS_MIN)
+            self._gateway.statistics.connections_max = allowed = max(files - FILES_RESERVED, CONNECTIONS_MIN)
             self.log.warn(
                 "{files:,} open files allow {these:,} connections: see ulimit -Hn", files=files, these=allowed
             )
@@ -110,6 +118,8 @@ class GatewayService(Service):
         return Deferred.fromCoroutine(self._stop())
 
     async def _stop(self) -> None:
+        if self._checks.running:
+            self._checks.stop()
         for port in self._ports:
             await port.stopListening()
         await self._gateway.close_connections()
@@ -127,7 +137,7 @@ def run(given: argparse.Namespace) -> int:
 
     async def serve() -> None:
         options = options_of(given)
-        service = GatewayService(reactor, _Store(reactor, given.server, managers=given.managers), options)
+        service = GatewayService(reactor, partial(_Store, reactor, given.server, managers=given.managers), options)
         service.setServiceParent(process)
         await service.announce()
 

@@ -4,21 +4,13 @@ from hmac import compare_digest
 
 import attrs
 
-from madkv import __version__
 from madkv.gateway.commands import SYNTAX_ERROR, Kind, command, wrong_arity
 from madkv.gateway.numbers import integer
-from madkv.gateway.resp import Error, Reply, Verbatim, as_text
+from madkv.gateway.resp import Error, Reply, as_text
 from madkv.gateway.view import View
 
 REDIS_VERSION = "7.0.0"
 """The version whose options and replies the commands have. Clients choose their commands by it."""
-INFO = {
-    "Server": f"redis_version:{REDIS_VERSION} madkv_version:{__version__} redis_mode:standalone arch_bits:64",
-    "Memory": "maxmemory_policy:noeviction",
-    "Persistence": "loading:0",
-    "Replication": "role:master",
-    "Cluster": "cluster_enabled:0",
-}
 _SPECIAL_CHARACTERS = "cannot contain spaces, newlines or special characters."
 
 
@@ -37,14 +29,6 @@ def echo(view: View, message: bytes) -> Reply:
 @command("time", 1, Kind.READ)
 def time(view: View) -> Reply:
     return [b"%d" % part for part in divmod(view.read_clock_us(), 1_000_000)]
-
-
-@command("info", -1, Kind.READ)
-def info(view: View, *sections: bytes) -> Reply:
-    wanted = {as_text(each).capitalize() for each in sections}
-    is_all = not wanted or wanted & {"All", "Default", "Everything"}
-    texts = ["\r\n".join([f"# {name}", *lines.split(), ""]) for name, lines in INFO.items() if is_all or name in wanted]
-    return Verbatim(b"txt:" + "\r\n".join(texts).encode())
 
 
 @command("select", 2, Kind.SESSION)

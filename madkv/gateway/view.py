@@ -63,6 +63,8 @@ class Session:
     name: bytes | None = None
     missing_database: int | None = None
     """The number that the latest SELECT asked for, if the gateway has no such database."""
+    statistics: Any = attrs.field(default=None, eq=False, repr=False)
+    """The gateway's `Statistics`."""
 
 
 @attrs.frozen

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from madkv.errors import Rejected
 from madkv.host.console import clear_progress
-from madkv.operate.admin_client import RESTORING_PREFIX
+from madkv.model.ranges import RESTORING_PREFIX
 from madkv.operate.backup import byte_progress
 from madkv.operate.backup_file import BackupReader
 

@@ -5,6 +5,11 @@ from bisect import bisect_right
 
 import attrs
 
+RESTORING_PREFIX = b"\0madkv.restore"
+"""The prefix of the marker key that `madkv restore` writes first and deletes last.
+
+The presence of such a key means that a restore is incomplete.
+"""
 _HEAD = struct.Struct(">QH")  # epoch, number of ranges
 _RANGE = struct.Struct(">HBH")  # length of the start, whether there is an end, its length
 

@@ -26,6 +26,7 @@ from madkv.host.console import tell
 from madkv.limits import ATTEMPT_SECONDS_MAX, KEY_BYTES_MAX
 from madkv.model.addresses import Address, show_address
 from madkv.model.partitions import MANAGERS, PartitionMap, group_name
+from madkv.model.ranges import RESTORING_PREFIX
 from madkv.status.health import Statuses, can_vote, furthest_of, group_of, known_leader, leader_of, voters_in
 from madkv.status.machines import is_partitioned
 from madkv.status.query import ask, ask_through
@@ -43,11 +44,6 @@ POLL_SECONDS = 0.2
 STALLED_POLLS_MAX = 10
 """How many times a command polls managers that are too slow to respond, before it gives up. Each takes a second."""
 
-RESTORING_PREFIX = b"\0madkv.restore"
-"""The prefix of the marker key that `madkv restore` writes first and deletes last.
-
-The presence of such a key means that a restore is incomplete.
-"""
 _LAST_KEY = b"\xff" * KEY_BYTES_MAX
 
 T = TypeVar("T")

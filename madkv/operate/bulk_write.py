@@ -13,7 +13,7 @@ from madkv.client.blocking import BlockingClient
 from madkv.client.coordination.store_ops import StoreOps
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.io.fast_path import FastPath
-from madkv.errors import InvalidArgument, MadKVError, OutcomeUnknown, ProtocolError, Rejected, WriteTimedOut
+from madkv.errors import InvalidArgument, MadKVError, OutcomeUnknown, Rejected, WriteTimedOut
 from madkv.levels import LEASE_LIMITS
 from madkv.limits import (
     EXPIRY_SECONDS_MAX,
@@ -26,9 +26,8 @@ from madkv.model.arguments import check_key, check_value
 from madkv.model.partitions import PartitionMap, group_name
 from madkv.operate.backup_file import Record
 from madkv.shell.keys import read_page
-from madkv.status.query import Status, read_status
+from madkv.status.query import Status, status_in
 from madkv.wire import codec
-from madkv.wire.boxes import Box
 from madkv.wire.features import BASIC_LEVEL, EXPIRY_LEVEL, TTL_LEVEL
 from madkv.wire.pages import PageRange
 from madkv.wire.transactions import ReadSet, decode_verdict, encode_expiring, encode_transaction
@@ -70,7 +69,7 @@ class Precheck:
 
     async def _query(self, calls: CallsInFlight, key: bytes) -> int:
         await calls.get(key)  # followers would answer Status too, so find the leader first
-        status = await calls.read(codec.STATUS, key, b"", _status_in)
+        status = await calls.read(codec.STATUS, key, b"", status_in)
         self._map, partition = calls.router.map, calls.router.group_of(key)
         # Released nodes omit some fields: in-memory servers the level, and all of them the keys with a TTL.
         level = TTL_LEVEL if calls.router.is_single else BASIC_LEVEL
@@ -124,12 +123,6 @@ class Precheck:
             f"too many keys with a TTL: {group_name(partition)} takes {status['expiring_keys_max']:,} at format level "
             f"{status['level']}"
         )
-
-
-def _status_in(answer: Box) -> Status:
-    if (status := read_status(codec.take_answer_blob(answer, b"status"))) is None:
-        raise ProtocolError("its answer is not the status of a node")
-    return status
 
 
 def _keys_with_ttl(path: FastPath, keys: list[bytes]) -> list[bytes]:

@@ -23,8 +23,8 @@ from madkv.client.io.event_loop import Unreachable
 from madkv.errors import MadKVError, ProtocolError
 from madkv.host.console import tell
 from madkv.limits import BACKUP_IDLE_SECONDS_MAX, KEY_BYTES_MAX
-from madkv.model.ranges import KeyRange, Ownership
-from madkv.operate.admin_client import RESTORING_PREFIX, AdminClient, at_leader, now
+from madkv.model.ranges import RESTORING_PREFIX, KeyRange, Ownership
+from madkv.operate.admin_client import AdminClient, at_leader, now
 from madkv.operate.backup_file import BackupPoint, Record, gap_in, records_of
 from madkv.wire import codec
 from madkv.wire.boxes import Box, field

@@ -28,7 +28,8 @@ from madkv.client.io.system import monotonic_seconds
 from madkv.errors import Denied, MadKVError, OutcomeUnknown, Rejected
 from madkv.host.console import fail, say, show_progress, tell
 from madkv.model.arguments import check_seconds
-from madkv.operate.admin_client import LEADERLESS_SECONDS_MAX, RESTORING_PREFIX, AdminClient, now
+from madkv.model.ranges import RESTORING_PREFIX
+from madkv.operate.admin_client import LEADERLESS_SECONDS_MAX, AdminClient, now
 from madkv.operate.backup import byte_progress
 from madkv.operate.backup_file import BackupReader, Record, Summary
 from madkv.operate.backup_stream import stdin_reader, temporary_file

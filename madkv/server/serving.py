@@ -5,7 +5,7 @@ that should be its members, and the rights table. The group's leader reconciles 
 """
 
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Any, Protocol
 
 from twisted.internet.threads import deferToThread
@@ -14,7 +14,7 @@ from madkv.client.api import ReactorDriver
 from madkv.errors import Busy, Interrupted, NotLeader, ProtocolError
 from madkv.model.addresses import Address, show_address
 from madkv.model.partitions import group_name
-from madkv.model.ranges import Ownership
+from madkv.model.ranges import RESTORING_PREFIX, Ownership
 from madkv.node.membership import NO_MEMBERS
 from madkv.node.replica_host import Dependencies, Owner
 from madkv.node.serving import Serving
@@ -260,6 +260,14 @@ class ServingServer(Serving):
         facts = {"cluster": service.cluster.decode(), "managers": managers, **host.status()}
         if self._assignment is not None and host.member in self._assignment.wanted.learners:
             facts["standby"] = True
+
+        # A gateway waits for the end of a restore, but may have no right to read its marker.
+        def note_restore(pairs: Any) -> None:
+            if not isinstance(pairs, Exception):  # This replica leads the partition of the marker.
+                with closing(pairs.pairs(RESTORING_PREFIX, RESTORING_PREFIX + b"\xff")) as markers:
+                    facts["restoring"] = next(markers, None) is not None
+
+        host.replica.peek(RESTORING_PREFIX, note_restore)
         return facts | {
             "leases": len(fsm.leases),
             "expiring_keys": fsm.expiring_keys,

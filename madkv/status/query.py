@@ -143,6 +143,13 @@ def failure_reason(error: Exception) -> str:
     return str(error)
 
 
+def status_in(answer: Box) -> Status:
+    """Return the status in a response to Status. Raises ProtocolError."""
+    if (status := read_status(codec.take_answer_blob(answer, b"status"))) is None:
+        raise ProtocolError("its answer is not the status of a node")
+    return status
+
+
 def read_status(text: bytes) -> Status | None:
     """Decode a node's status. Return None if a field has the wrong type or contains unprintable characters."""
     try:

@@ -17,7 +17,7 @@ import pytest
 from madkv.client.aio import AsyncClient
 from madkv.client.blocking import BlockingClient
 from madkv.errors import OutcomeUnknown
-from madkv.operate.admin_client import RESTORING_PREFIX
+from madkv.model.ranges import RESTORING_PREFIX
 from madkv.operate.backup_file import verify
 from madkv.operate.restore import restore
 from madkv.wire.transactions import Change, ReadSet, decode_number, encode_number, encode_transaction

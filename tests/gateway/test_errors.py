@@ -116,7 +116,7 @@ def test_the_operator_learns_once_per_request_what_was_missing(backend, store):
 def test_all_that_redis_has_is_either_supported_or_known_to_be_missing(call, redis_call):
     supported = {name.partition(b"|")[0].decode() for name in COMMANDS}
     assert {name.partition(b"|")[0].decode() for name in redis_call("command", "list")} <= supported | COMMAND_NAMES
-    assert supported & COMMAND_NAMES == NOT_IN_SCRIPTS
+    assert supported & COMMAND_NAMES == NOT_IN_SCRIPTS | {"config", "memory"}  # These lack most subcommands.
     listing = "local all = {} for name in pairs(%s) do all[#all + 1] = '%s' .. name end return all"
     names = [name for each in [("_G", ""), ("redis", "redis.")] for name in redis_call("eval", listing % each, 0)]
     missing = {name.decode() for name in names if call("eval", b"return %b ~= nil" % name, 0) != 1}

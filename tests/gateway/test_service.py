@@ -156,6 +156,7 @@ def test_the_gateway_serves_probes_and_metrics_limits_connections_and_stops_clea
         metrics = fetch(http, "/metrics")[1].splitlines()
         for name in ("connections", 'commands_total{command="incr"}', "batch_seconds_count"):
             assert f"madkv_gateway_{name} {CONNECTIONS_MIN}.0" in metrics
+        assert b"rejected_connections:1\r\n" in clients[0]("info", "stats")
         documented = re.findall(r"`(madkv_gateway_\w+)", (ROOT / "docs/monitoring.md").read_text())
         assert {line.split()[2] for line in metrics if line.startswith("# TYPE madkv_")} == set(documented)
 

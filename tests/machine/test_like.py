@@ -15,9 +15,8 @@ from madkv.errors import InvalidArgument, Rejected
 from madkv.host.ports import free_port_range
 from madkv.machine import backup_splits
 from madkv.machine.command_line import request_of
-from madkv.model.ranges import KeyRange
+from madkv.model.ranges import RESTORING_PREFIX, KeyRange
 from madkv.model.settings import Settings
-from madkv.operate.admin_client import RESTORING_PREFIX
 from madkv.operate.backup_file import BackupPoint, BackupWriter
 from tests.processes import Process, madkv, madkv_command, madkv_refusal
 
