@@ -21,12 +21,12 @@ def run(*command: str | Path, cwd: Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def pip_install(prefix: Path, requirement: str = ".") -> None:
+def pip_install(prefix: Path, requirement: str = ".", *options: str) -> None:
     """Run `pip install` in a copy of the checkout, for the virtual environment `prefix`, created if missing."""
     source = prefix.with_name(f"{prefix.name}-source")
     if not prefix.exists():
         copy_checkout(source)
         run(sys.executable, "-m", "venv", "--without-pip", prefix, cwd=source)
     pip = [sys.executable, "-m", "pip", "--python", prefix / "bin/python"]
-    run(*pip, "install", "--disable-pip-version-check", requirement, cwd=source)
+    run(*pip, "install", "--disable-pip-version-check", *options, requirement, cwd=source)
     assert not (source / "build").exists(), "the next installation from this checkout would include these modules"

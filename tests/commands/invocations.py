@@ -68,6 +68,8 @@ SUBSTITUTIONS = {
 
 SERVICES = {
     "madkv start": "serve 'serving on' madkv start",
+    "madkv start with HTTP": "serve 'serving on' madkv start --http 9100",
+    "a stopped store": "serve 'serving on' madkv start\nmadkv backup pairs.backup\nkill $!\nwait $!",
     "madkv start with TLS": "serve 'serving on' madkv start kv0:3777 --new\nmadkv invite web",
     "madkv cluster": "cluster madkv cluster up --partitions 1 --managers 1",
     "cluster::up": "cluster ./justw cluster::up",
@@ -131,7 +133,7 @@ INVOCATIONS = {
     "bench::semaphores": timed("waiters=11 rf=1 runs=1 seconds=0.2"),
     "bench::watchers": timed("count=2 rf=1 runs=1 seconds=0.2"),
     "chaos::access": timed()._replace(script=f"{WITH_HISTORY} {{command}}"),
-    "chaos::catchup": timed("writes=300 value-bytes=250000 clients=2"),
+    "chaos::catchup": timed("writes=70 value-bytes=1000000 clients=1"),
     "chaos::containers": Invocation("--help"),  # It is a stage of .ci/run.
     "chaos::coordinate": timed("seconds=1 partitions=2 managers=1 clients=1"),
     "chaos::disk": Invocation("--help"),  # It needs loop mounts; tests/e2e/test_machine.py runs it.
@@ -152,6 +154,7 @@ INVOCATIONS = {
     "cluster::rolling-restart": Invocation(service="cluster::up"),
     "cluster::start-node": Invocation(script="./justw cluster::kill-node {last}\n{command}", service="cluster::up"),
     "cluster::status": Invocation(service="cluster::up"),
+    "cluster::up": Invocation(script="cluster {command}"),
     "fuzz::all": Invocation("seconds=1 target=lines target=boxes"),
     "fuzz::run": Invocation("seconds=1"),
     "fuzz::minimise": Invocation(arguments="target=lines"),
@@ -180,15 +183,10 @@ INVOCATIONS = {
     "madkv access": Invocation(script="madkv access --json >rights.json\n{command}", service="madkv start with TLS"),
     "madkv allow": Invocation(arguments="web --read a", service="madkv start with TLS"),
     "madkv backup": Invocation("--force", "pairs.backup", service="madkv start"),
-    "madkv check": Invocation(
-        arguments="madkv-data",
-        script="serve 'serving on' madkv start\nmadkv backup pairs.backup\nkill $!\nwait $!\n{command}",
-    ),
+    "madkv check": Invocation(arguments="madkv-data", service="a stopped store"),
     "madkv client": Invocation(script="{command} <<<STOP", service="madkv start"),
     "madkv cluster": Invocation(arguments="--help"),
-    "madkv compact": Invocation(
-        arguments="madkv-data", script="serve 'serving on' madkv start\nkill $!\nwait $!\n{command}"
-    ),
+    "madkv compact": Invocation(arguments="madkv-data", service="a stopped store"),
     "madkv delete": Invocation(arguments="colour", service="madkv start"),
     "madkv expire": Invocation(
         arguments="session/ada 600", script="madkv put session/ada 42\n{command}", service="madkv start"
@@ -213,7 +211,7 @@ INVOCATIONS = {
         service="madkv cluster",
     ),
     "madkv new-ca": Invocation(script=f"{SERVICES['madkv start with TLS']}\n{{command}}"),
-    "madkv probe": Invocation(script="serve 'serving on' madkv start --http 9100\n{command}"),
+    "madkv probe": Invocation(service="madkv start with HTTP"),
     "madkv put": Invocation(arguments="colour green", service="madkv start"),
     "madkv replace-disk": Invocation(
         arguments="s0.1 --managers $managers",
@@ -331,6 +329,10 @@ def _shorten(command: str) -> tuple[str, Invocation]:
     return " ".join(filter(None, words)), invocation
 
 
+def _begins_with(longer: Case, case: Case) -> bool:
+    return longer.package_set == case.package_set and longer.script.strip().startswith(f"{case.script.strip()}\n")
+
+
 def cases() -> list[Case]:
     """Return the scripts that together run all commands and Python examples, in the order of the package sets."""
     found = []
@@ -348,4 +350,6 @@ def cases() -> list[Case]:
     for page in PAGES:
         if runs := [f"MADKV_ADDRESS=$managers python -c {quote(code)}" for code in python_examples(page)]:
             found.append(Case(f"examples of {page.name}", "plain", "\n".join([SERVICES["madkv start"], *runs])))
+    # Many scripts begin with a documented command, for example to start their service. It need not run alone as well.
+    found = [case for case in found if not any(_begins_with(other, case) for other in found)]
     return sorted(found, key=lambda case: PACKAGE_SETS.index(case.package_set))

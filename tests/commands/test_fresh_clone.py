@@ -54,7 +54,8 @@ class Runner:
 
     def _install(self, package_set: str) -> Path:
         if package_set not in SETS:
-            pip_install(self._root / "venv", "." if package_set == "plain" else f".[{package_set}]")
+            requirement = "." if package_set == "plain" else f".[{package_set}]"
+            pip_install(self._root / "venv", requirement, "--no-compile")  # `_run` keeps the bytecode elsewhere
             return self._root / "venv"
         run("justmod/python", f"--with={package_set}", "-c", "", cwd=self._clone)
         installed = (self._clone / ".venv/ready").read_text().split()[-1]
