@@ -25,7 +25,7 @@ from tools.harness import released
 
 pytestmark = pytest.mark.ci
 
-LEVELS = {released.THIRD: 4, released.FOURTH: 5}
+LEVELS = {released.THIRD: 4, released.FOURTH: 5, released.FIFTH: 5}
 ROUNDS_PER_STEP = 3
 
 
@@ -141,7 +141,7 @@ def test_machines_of_both_versions_join_a_store_of_the_release(old: Path, tmp_pa
             wait_for_progress()
 
 
-@pytest.mark.parametrize("old", [released.FOURTH], indirect=True)
+@pytest.mark.parametrize("old", [released.FOURTH, released.FIFTH], indirect=True)
 def test_partitions_rights_and_ttls_survive_an_upgrade_and_a_downgrade_at_level_5(old: Path, tmp_path: Path) -> None:
     """The machine is killed before each change of version, so each version replays the other's log."""
     address = f"127.0.0.1:{free_port_range(3)}"
@@ -163,7 +163,7 @@ def test_partitions_rights_and_ttls_survive_an_upgrade_and_a_downgrade_at_level_
             former.transact(lambda txn, step=step: [txn.put(key, b"%d" % step, seconds=3600) for key in keys])
             run(installed, "revoke", f"former{step}", "--managers", address)
             run(installed, "new-ca", "--managers", address)
-            if installed == old:  # The release refuses a request with such a TTL, but has to apply its log entry.
+            if installed == old:  # Version 0.2.0 refuses a request with such a TTL, but has to apply its log entry.
                 web.put(b"a/short", b"", seconds=0.001)
             machines.kill(0)
             run(installed, "check", machines.directory(0))

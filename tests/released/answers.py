@@ -20,7 +20,7 @@ import objects
 from madkv.cli import main
 
 try:
-    from madkv.ports import free_ports  # release b46a8936
+    from madkv.ports import free_ports  # version 0.2.0
 except ImportError:
     try:
         from madkv.local.ports import free_ports  # earlier releases
@@ -95,7 +95,20 @@ KEY_COMMANDS = (
     "compact {root}/cluster/s0.0",
 )
 """The commands that 0.2.0 added, apart from those for access control."""
-OWN_PROCESS = ("start", "put", "get", "delete", "list", "export", "import")
+LATER_COMMANDS = (
+    "increment counter --address {managers}",
+    "increment shell/text --address {managers}",
+    "ttl shell/ttl --address {managers}",
+    "ttl shell/nothing --address {managers}",
+    "expire counter 3600 --address {managers}",
+    "expire shell/nothing 3600 --address {managers}",
+    "delete counter shell/nothing --address {managers}",
+    "list shell/ -0 --address {managers}",
+    "help",
+    "help put",
+)
+"""The commands that 0.3.0 added, apart from the gateway and those for access control."""
+OWN_PROCESS = ("start", "put", "get", "delete", "list", "export", "import", "increment", "ttl", "expire")
 """`start` runs a reactor, which cannot run twice in one process. The others write directly to file descriptor 1."""
 VARIABLES = ("MADKV_TLS_CA", "MADKV_TLS_CERT", "MADKV_TLS_KEY")
 TLS_COMMANDS = (
@@ -111,9 +124,12 @@ TLS_COMMANDS = (
     "revoke nobody --dir {root}/machine",
     "access --dir {root}/machine",
     "access --close --dir {root}/machine",
+    "certificates --ca {tls} --program job --dir {root}/job",
     "access --load {root}/nothing --dir {root}/machine",
 )
 """Commands to run against a `madkv start --secure` machine."""
+PRUNE = "access --prune --dir {root}/machine"
+"""It deletes a row whose JSON fields must be recorded first."""
 NEW_CA = "new-ca --dir {root}/machine"
 """The last command for that machine, which goes on to replace its certificates."""
 PROGRAMS = (
@@ -239,19 +255,21 @@ def daemons(root: Path, ports: list[int], http: list[int]) -> dict[str, list[str
 
 
 def record(checkout: Path) -> dict[str, dict[str, Any]]:
-    """Start a cluster of separate daemons and a `madkv start` machine with TLS, and record their behaviour."""
+    """Start a cluster of separate daemons with a gateway, and a machine with TLS, and record their behaviour."""
     with tempfile.TemporaryDirectory(prefix="madkv-answers-") as scratch, ExitStack() as stack:
         root = Path(scratch)
         (root / "damaged").write_bytes(b"MadKV backup 1\n" + bytes(100))
         (root / "test_fixtures.py").write_text(FIXTURES_TEST)
         (root / "pairs.jsonl").write_text('{"key": "imported", "value_base64": "/w==", "seconds": 3600}\n')
-        ports = free_ports(10)
-        ports, http = ports[:5], ports[5:]
+        ports = free_ports(12)
+        ports, http = ports[:6], ports[6:]
         places = {"root": scratch, "python": sys.executable, "tls": f"{scratch}/machine/tls"}
         places |= {name: f"127.0.0.1:{ports[at]}" for name, at in (("managers", 0), ("server", 1), ("machine", 4))}
         lines = daemons(root, ports[:4], http[:4])
         lines["machine"] = [sys.executable, "-m", "madkv.cli", "start", places["machine"], "--secure"]
         lines["machine"] += ["--dir", f"{scratch}/machine", "--http", str(http[4])]
+        lines["gateway"] = [sys.executable, "-m", "madkv.cli", "gateway", "--address", places["managers"]]
+        lines["gateway"] += ["--prefix", "redis/", "--listen", str(ports[5]), "--http", str(http[5])]
         nodes = {node: stack.enter_context(running(line, root / f"{node}.log")) for node, line in lines.items()}
         pages = {node: f"http://127.0.0.1:{port}/" for node, port in zip(lines, http, strict=True)}
         wait_until(lambda: all(get(page + "readyz")[0] == 200 for page in pages.values()), "ready nodes")
@@ -259,17 +277,19 @@ def record(checkout: Path) -> dict[str, dict[str, Any]]:
 
         found = objects.record(places["managers"])
         missing_files = [f"{variable}=/nothing {COMMANDS[0]}" for variable in VARIABLES]
-        commands = (*COMMANDS, *KEY_COMMANDS, *missing_files, *TLS_COMMANDS)
+        commands = (*COMMANDS, *KEY_COMMANDS, *LATER_COMMANDS, *missing_files, *TLS_COMMANDS)
         statuses = {command: run(command, places)[0] for command in commands}
         told = {name: re.split(r"\n(?=\{)", run(each, places)[1]) for name, each in AS_JSON_WHILE_RUNNING.items()}
-        statuses[NEW_CA] = run(NEW_CA, places)[0]
+        statuses |= {command: run(command, places)[0] for command in (PRUNE, NEW_CA)}
         for program in PROGRAMS:
             statuses[f"python -m {program}"] = run_module(program.format(**places).split(), checkout)[0]
         texts = {path: get(pages["s0.0"] + path) for path in PATHS}
         found["paths"] = {f"/{path}": status for path, (status, _) in texts.items()}
+        found["paths"] |= {f"/{path} of the gateway": get(pages["gateway"] + path)[0] for path in PATHS}
+        told["/readyz of the gateway"] = [get(pages["gateway"] + "readyz")[1]]
         found["metrics"] = dict(each for page in pages.values() for each in metrics(get(page + "metrics")[1]))
 
-        for node in ("s0.2", "machine"):
+        for node in ("gateway", "s0.2", "machine"):
             nodes[node].terminate()
             statuses[f"SIGTERM to {node}"] = nodes[node].wait()
         statuses[f"{COMMANDS[0]}, without s0.2"] = run(COMMANDS[0], places)[0]

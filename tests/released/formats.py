@@ -33,7 +33,7 @@ try:
     from madkv.model.rights import Row, Table
     from madkv.model.settings import Settings
     from madkv.state.operations import AssignRanges, BootstrapCluster, ForceNewCluster, RetireDisk
-except ImportError:  # up to release b46a8936
+except ImportError:  # up to version 0.2.0
     from madkv.rights import Row, Table
     from madkv.settings import Settings
 

@@ -155,6 +155,14 @@ def amp_commands() -> dict[str, dict[str, list[str]]]:
     }
 
 
+def redis_commands() -> dict[str, list[int]]:
+    """Return each command of the gateway with its arity, which is the number of words, or their negative minimum."""
+    import madkv.gateway.service  # noqa: F401  (its imports register the commands)
+    from madkv.gateway.commands import COMMANDS
+
+    return {command.name: [command.arity] for _, command in sorted(COMMANDS.items())}
+
+
 def signatures() -> dict[str, list[str]]:
     """Return the public classes of the Python clients, with their method signatures."""
     return {
@@ -202,6 +210,7 @@ def interface() -> dict[str, dict[str, object]]:
         "variables": variables(),
         "daemons": {module: options_of_daemon(module) for module in DAEMONS},
         "amp": amp_commands(),
+        "redis": redis_commands(),
         "python": signatures(),
         "exports": {"madkv": getattr(madkv, "__all__", [])},
         "errors": errors(),

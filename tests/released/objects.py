@@ -72,7 +72,7 @@ def record(managers: str) -> dict[str, dict[str, Any]]:
             note("blocking", live_copy=copy)
         store.transact(lambda txn: note("blocking", txn=txn))
         note("blocking", pairs=store.pairs(), watch=store.watch(), together=store.watch().together())
-        note("", change=next(store.watch()))
+        note("", change=next(store.watch()), key_info=store.key_info(b"key"))
 
     async def use(kind: str, client: Any) -> None:
         async def function(txn: object) -> None:

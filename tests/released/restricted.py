@@ -33,8 +33,8 @@ from tests.released.stores import BACKUP, FLUSHED, LOGGED, MANIFEST, archive_of,
 from tools.common import namespace
 from tools.harness import released
 
-ARCHIVES = {writer: archive_of(writer, "restricted") for writer in ("level5", released.FOURTH)}
-"""The first was written by the version that completed format level 5, and the second by release 0.2.0."""
+ARCHIVES = {writer: archive_of(writer, "restricted") for writer in ("level5", released.FOURTH, released.FIFTH)}
+"""The first was written by the version that completed format level 5, and the others by 0.2.0 and 0.3.0."""
 FIRST, PARTITION_0, SECOND = "127.0.0.1:3777", "127.0.0.1:3778", "127.0.0.1:3787"
 NODES = ("m.0", "s0.0", "s1.0")
 PROGRAMS = {"flushed": FLUSHED, "logged": LOGGED}
@@ -164,9 +164,9 @@ def main() -> None:
     namespace.enter("MADKV_STORES_NAMESPACE", ["--net"], "ip link set lo up")
     if sys.argv[1:]:
         verify(Path(sys.argv[1]))
-    elif not ARCHIVES[released.FOURTH].exists():
+    elif not ARCHIVES[released.FIFTH].exists():
         with tempfile.TemporaryDirectory(prefix="madkv-stores-") as scratch:
-            make(released.FOURTH, Path(scratch))
+            make(released.FIFTH, Path(scratch))
 
 
 if __name__ == "__main__":

@@ -29,10 +29,12 @@ from tools.common import namespace
 from tools.harness import released
 
 HERE = Path(__file__).parent
-RELEASES = {released.THIRD: "0.1.0", released.FOURTH: "0.2.0"}
+RELEASES = {released.THIRD: "0.1.0", released.FOURTH: "0.2.0", released.FIFTH: "0.3.0"}
 """The releases that have `madkv start`, with the version that each reports."""
 STORES = {"one": (1, False), "one-tls": (1, True), "three": (3, False), "three-tls": (3, True)}
 """Each store's machine count, and whether it uses TLS."""
+ARCHIVED = [*product((released.THIRD, released.FOURTH), STORES), (released.FIFTH, "one"), (released.FIFTH, "three-tls")]
+"""Each archive's commit and store. For 0.3.0, declared.py has the single machine with TLS."""
 ADDRESSES = ("127.0.0.1:3777", "127.0.0.1:3778", "127.0.0.1:3779")
 FLUSHED, LOGGED = "flushed/", "logged/"
 """The same content is written twice: one copy is flushed to the tables, the other is only in the log."""
@@ -58,6 +60,7 @@ plausible clock: certificates are backdated, and those of programs last for 100 
 A machine reissues its own certificate on every start. TTLs, leases and sessions run on group time, which stands still
 in an archive.
 """
+TIMELESS[released.FIFTH] = TIMELESS[released.FOURTH]
 
 
 def archive_of(commit: str, name: str) -> Path:
@@ -169,7 +172,7 @@ def main() -> None:
     if sys.argv[1:]:
         verify(Path(sys.argv[1]))
         return
-    for commit, name in product(RELEASES, STORES):
+    for commit, name in ARCHIVED:
         if not archive_of(commit, name).exists():
             with tempfile.TemporaryDirectory(prefix="madkv-stores-") as scratch:
                 make(commit, name, Path(scratch))

@@ -17,11 +17,11 @@ def parser_of(command: str):
     return parser
 
 
-@pytest.mark.parametrize("commit", ["846bc90", "b46a8936"])
+@pytest.mark.parametrize("commit", ["846bc90", "b46a8936", "ce8c69e9"])
 def test_released_abbreviations_keep_their_meaning(commit):
     commands = json.loads((HERE / f"{commit}.json").read_text())["commands"]
     for command, flags in commands.items():
-        if command in ("put", "get", "delete", "list", "export", "import"):
+        if command in ("put", "get", "delete", "list", "export", "import", "ttl", "expire", "increment"):
             continue  # they have never accepted abbreviations
         parser, names = parser_of(command), [each for each in flags if len(each) > 1 and "=" not in each]
         for flag in names:

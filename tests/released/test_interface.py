@@ -7,10 +7,12 @@ from pathlib import Path
 
 import pytest
 
+from tools.harness import released
+
 pytestmark = pytest.mark.ci
 
 HERE = Path(__file__).resolve().parent
-RECORDS = {commit: json.loads((HERE / f"{commit}.json").read_text()) for commit in ("0e996ea", "846bc90", "b46a8936")}
+RECORDS = {commit: json.loads((HERE / f"{commit}.json").read_text()) for commit in released.COMMITS[1:]}
 CHANGED_STATUSES = {"python -m madkv.cli shell --managers {managers}": 1}
 """Deliberate changes: an invalid line of piped input used to count as success."""
 
@@ -48,8 +50,8 @@ def as_template(parameter):
 @recorded("recipes", "python", "objects")
 def test_released_signatures_remain_compatible(today, commit, kind):
     """Existing parameters keep their positions and defaults. New ones come last and are optional."""
-    for name, released in RECORDS[commit][kind].items():
-        parameters = list(map(as_template, released))
+    for name, listed in RECORDS[commit][kind].items():
+        parameters = list(map(as_template, listed))
         # A required parameter may become optional.
         now = [bare if (bare := each.partition("=")[0]) in parameters else each for each in today[kind][name]]
         in_order = [each for each in parameters if not is_by_name(each)]
@@ -87,3 +89,11 @@ def test_released_amp_commands_remain_compatible(today, commit, kind):
         assert set(command["response"]) <= set(now["response"]), name
         assert set(command["arguments"]) <= set(now["arguments"]), name
         assert all(each.endswith("?") for each in set(now["arguments"]) - set(command["arguments"])), name
+
+
+@recorded("redis")
+def test_released_redis_commands_accept_the_same_numbers_of_arguments(today, commit, kind):
+    """A negative arity is a minimum, so a command may gain optional arguments."""
+    for name, [arity] in RECORDS[commit][kind].items():
+        [now] = today[kind][name]
+        assert now == arity or 0 < -now <= abs(arity), name

@@ -16,7 +16,7 @@ DUMP = (
 )
 
 
-@pytest.mark.parametrize("commit", [released.SECOND, released.THIRD, released.FOURTH])
+@pytest.mark.parametrize("commit", released.COMMITS[1:])
 def test_a_pickled_blocking_client_can_be_used(commit: str, tmp_path, server) -> None:
     pickled = subprocess.check_output([*released.python(released.install(tmp_path, commit), DUMP), server.address])
     with pickle.loads(pickled) as store:

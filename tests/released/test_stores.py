@@ -10,8 +10,18 @@ import pytest
 from madkv.client.blocking import BlockingClient
 from tests.needs import need
 from tests.processes import ROOT, StoreProcess, madkv
-from tests.released import content, restricted
-from tests.released.stores import BACKUP, MANIFEST, RELEASES, STORES, archive_of, with_prefixes
+from tests.released import content, declared, restricted
+from tests.released.stores import (
+    ARCHIVED,
+    BACKUP,
+    FLUSHED,
+    LOGGED,
+    MANIFEST,
+    RELEASES,
+    STORES,
+    archive_of,
+    with_prefixes,
+)
 from tests.released.test_directories import unpack
 from tools.harness import released
 
@@ -20,8 +30,7 @@ pytestmark = pytest.mark.ci
 EXPIRING = {b"expiring": b"1", b"expiring-counter": b"3"}
 
 
-@pytest.mark.parametrize("name", STORES)
-@pytest.mark.parametrize("commit", RELEASES)
+@pytest.mark.parametrize(("commit", "name"), ARCHIVED)
 def test_madkv_check_finds_no_damage(commit: str, name: str, tmp_path: Path) -> None:
     unpack(archive_of(commit, name), tmp_path)
     for number in range(STORES[name][0]):
@@ -30,8 +39,7 @@ def test_madkv_check_finds_no_damage(commit: str, name: str, tmp_path: Path) -> 
         assert [node["node"] for node in json.loads(done.stdout)["nodes"]] == [f"m.{number}", f"s0.{number}"]
 
 
-@pytest.mark.parametrize("name", STORES)
-@pytest.mark.parametrize("commit", RELEASES)
+@pytest.mark.parametrize(("commit", "name"), ARCHIVED)
 def test_every_machine_serves_all_pairs_sessions_locks_and_leases(commit: str, name: str, tmp_path: Path) -> None:
     need("network namespaces")
     command = [sys.executable, "-m", "tests.released.stores", unpack(archive_of(commit, name), tmp_path)]
@@ -70,3 +78,17 @@ def test_a_backup_of_level_5_is_restored_with_its_ttls(writer: str, tmp_path: Pa
         assert dict(store.pairs()) == with_prefixes(content.PAIRS | content.DERIVED) | expiring
         days = [round(store.seconds_left(key) / content.DAY_SECONDS) for key in expiring]
         assert days == [31, 1, 31, 1, 1, 1, 1, 1]
+
+
+def test_a_store_keeps_its_declared_programs_and_the_values_of_its_gateway(tmp_path: Path) -> None:
+    need("network namespaces")
+    subprocess.run([sys.executable, "-m", declared.__name__, unpack(declared.ARCHIVE, tmp_path)], cwd=ROOT, check=True)
+
+
+def test_the_gateway_serves_the_values_of_a_restored_backup(tmp_path: Path) -> None:
+    file = unpack(declared.ARCHIVE, tmp_path) / BACKUP
+    with StoreProcess(tmp_path / "new") as machine:
+        done = madkv("restore", file, "--age", "0", "--managers", machine.address)  # whatever the clock says
+        assert done.returncode == 0, done.stderr
+        with declared.gateway(None, machine.address, tmp_path / "gateway.log") as call:
+            declared.verify_values(call, FLUSHED, LOGGED)

@@ -20,7 +20,9 @@ THIRD = "846bc90"
 """The third release, which added `madkv start` and supports levels up to 4. All three report version 0.1.0."""
 FOURTH = "b46a8936"
 """Version 0.2.0, which added access control and supports levels up to 5."""
-COMMITS = (RELEASED, SECOND, THIRD, FOURTH)
+FIFTH = "ce8c69e9"
+"""Version 0.3.0, which added the gateway and declared programs. It also supports levels up to 5."""
+COMMITS = (RELEASED, SECOND, THIRD, FOURTH, FIFTH)
 
 
 def is_available() -> bool:
