@@ -23,6 +23,7 @@ LAYERS = {
     "madkv.model": "pure attrs",
     "madkv.host": "",
     "madkv.tls": "",
+    "madkv.arguments": "",  # only forwards a released import path
     "madkv.ranges": "",  # only forwards a released import path
     "madkv.raft": "pure attrs",
     "madkv.storage": "attrs lmdb sortedcontainers",

@@ -1,25 +1,44 @@
-"""A client that a release has pickled, for example into a task queue, works in this version."""
+"""The results, errors and clients that a release has pickled, for example into a cache, work in this version."""
 
+import asyncio
+import json
 import pickle
 import subprocess
+from pathlib import Path
 
 import pytest
 
-from madkv import BlockingClient
+from madkv import AsyncClient, BlockingClient
+from tests.released.pickles import describe
 from tools.harness import released
 
-pytestmark = pytest.mark.usefixtures("git_history")
-
 DUMP = (
-    "import pickle; from madkv.client.blocking import BlockingClient; "
-    "sys.stdout.buffer.write(pickle.dumps(BlockingClient(sys.argv[1])))"
+    "import pickle; from madkv.client.blocking import BlockingClient; from madkv.client.aio import AsyncClient; "
+    "sys.stdout.buffer.write(pickle.dumps([BlockingClient(sys.argv[1]), AsyncClient(sys.argv[1])]))"
 )
 
 
+@pytest.mark.parametrize("commit", released.COMMITS)
+def test_pickled_results_and_errors_have_the_same_contents(commit: str) -> None:
+    record = json.loads(Path(__file__).with_name(f"pickles-{commit}.json").read_text())
+    assert {"scan", "InvalidArgument"} <= record.keys()
+    for name, (pickled, description) in record.items():
+        assert describe(pickle.loads(bytes.fromhex(pickled))) == description, name
+
+
+@pytest.mark.ci
+@pytest.mark.usefixtures("git_history")
 @pytest.mark.parametrize("commit", released.COMMITS[1:])
-def test_a_pickled_blocking_client_can_be_used(commit: str, tmp_path, server) -> None:
+def test_pickled_clients_can_be_used(commit: str, tmp_path, server) -> None:
     pickled = subprocess.check_output([*released.python(released.install(tmp_path, commit), DUMP), server.address])
-    with pickle.loads(pickled) as store:
-        assert isinstance(store, BlockingClient)
+    store, async_store = pickle.loads(pickled)
+    assert isinstance(store, BlockingClient) and isinstance(async_store, AsyncClient)
+    with store:
         store.put(b"key", commit.encode())
         assert store.get(b"key") == commit.encode()
+
+    async def get() -> bytes | None:
+        async with async_store:
+            return await async_store.get(b"key")
+
+    assert asyncio.run(get()) == commit.encode()
