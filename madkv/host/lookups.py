@@ -81,8 +81,12 @@ class Lookup:
         getaddrinfo, query = _unpatched(socket, "getaddrinfo"), _Query(host, port)
         self._queries = [query]
         if ":" in self._name or self._name.replace(".", "").isdigit():
-            query.found = getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
-            return
+            try:
+                query.found = getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+                return
+            except socket.gaierror:  # A host name can consist of digits, as a container's id sometimes does.
+                if ":" in self._name:
+                    raise
         if isinstance(host, str):
             codecs.lookup("idna")  # Otherwise the thread would import it, and a fork during that import could hang.
         earlier = []
