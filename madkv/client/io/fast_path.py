@@ -12,7 +12,7 @@ from madkv.client.core.write_queue import Write
 from madkv.errors import MadKVError, TimedOut, WriteTimedOut, WrongPartition
 from madkv.wire import codec
 from madkv.wire.boxes import blob
-from madkv.wire.writes import ADD, DELETE, SWAP, encode_write
+from madkv.wire.writes import DELETE, KINDS, SWAP, encode_write
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
 _FOUND = {b"\0": False, b"\1": True}
 """The encoded outcomes of a single write that only says whether its key existed."""
+_RETURN_BYTES = frozenset(number for number, kind in KINDS.items() if kind.returns_bytes)
 
 
 class FastPath:
@@ -83,7 +84,7 @@ class FastPath:
                 sequence = session.next_fast_sequence()
                 data = blob(b"writes", encode_write(index, kind, sequence, key, value))
                 outcome = caller.call_fast(codec.WRITE, data, b"outcomes")
-                if kind != SWAP and kind != ADD:
+                if kind not in _RETURN_BYTES:
                     if outcome in _FOUND:
                         return _FOUND[outcome]
                 elif outcome == b"\2" and kind == SWAP:
