@@ -20,7 +20,7 @@ from typing import Any, Literal, Self, TypeVar
 from madkv.client.base import InFlightClient
 from madkv.client.certificates import default_tls_files
 from madkv.client.connector import connector
-from madkv.client.coordination.aio import AsyncioLease, AsyncioLock, AsyncioSemaphore, SuspendedLeases
+from madkv.client.coordination.aio import AsyncioLease, AsyncioLock, AsyncioSemaphore, SuspendedLeases, release_at_exit
 from madkv.client.coordination.key_info import KeyInfo
 from madkv.client.coordination.locks import lock_holder
 from madkv.client.coordination.operations import (
@@ -40,6 +40,7 @@ from madkv.client.core.inflight import CallsInFlight
 from madkv.client.core.topology import RoutingTable
 from madkv.client.io.aio_connection import AsyncConnection, connect, fail, succeed
 from madkv.client.io.event_loop import Loop
+from madkv.client.io.process_exit import at_child_exit
 from madkv.client.io.system import check_files, is_quiet, monotonic_seconds, new_client_id, process_mark
 from madkv.client.io.tls import ssl_context
 from madkv.errors import InUse
@@ -125,6 +126,7 @@ class AsyncClient(InFlightClient):
             suspended = self._suspended
             self._begin()
         self._loop = loop
+        at_child_exit(release_at_exit)
         self._dropping = _started(_drop_on_shutdown(self._calls, self._driver, self._suspended))
         if suspended is not None:
             suspended.resume(self._lock_ops())
@@ -440,3 +442,7 @@ class AsyncioDriver(Driver):
 
     def soon(self, do: Callable[[], None]) -> None:
         asyncio.get_running_loop().call_soon(do)
+
+
+LoopDriver = AsyncioDriver
+"""A compatibility alias, needed to unpickle clients that were pickled by version 0.1.0."""

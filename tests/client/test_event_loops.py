@@ -189,6 +189,40 @@ with madkv.BlockingClient(address) as store:
     assert not is_taken(other)
 
 
+@pytest.mark.ci
+@pytest.mark.parametrize("runner", ["target", "thread"])
+def test_a_multiprocessing_child_releases_what_it_holds_at_its_exit(
+    server: ServerProcess, other: BlockingClient, runner: str
+) -> None:
+    """The parent's lock stays. A thread of the child still holds its locks after the target has returned."""
+    program = f"""
+import asyncio, madkv, multiprocessing
+store, is_used = madkv.AsyncClient(address), threading.Event()
+async def take():
+    await store.get("loops/lock")
+    is_used.set()
+    if {runner == "thread"}:
+        threading.main_thread().join()
+    await store.lock("loops/lock", 600).acquire()
+    await store.semaphore("loops/permits", 1, 600).acquire()
+    await (await store.lease(600).acquire()).put("loops/key", "1")
+    await store.put("loops-held", str(len(await store.scan(prefix="loops/"))))
+def target():
+    asyncio.run(take())
+def thread():
+    threading.Thread(target=target).start()
+    is_used.wait()
+asyncio.run(store.lock("loops/parent", 600).acquire())
+child = multiprocessing.get_context("fork").Process(target={runner})
+child.start(), child.join()
+with madkv.BlockingClient(address) as observer:
+    assert observer.swap("loops-held", "") == b"4"
+    assert [key for key, _ in observer.scan(prefix="loops/")] == [b"loops/parent"]
+"""
+    run_bare(server, program)
+    assert not is_taken(other)
+
+
 def test_async_with_reopens_a_closed_client(store: AsyncClient, other: BlockingClient) -> None:
     lock = store.lock("loops/lock", 600)
 

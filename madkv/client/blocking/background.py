@@ -24,7 +24,8 @@ from madkv.client.core.writer import MAY_STILL_APPLY
 from madkv.client.io.event_loop import ABANDON_POLL_SECONDS, READ_BYTES, Loop, Waiter
 from madkv.client.io.fast_path import FastPath
 from madkv.client.io.interrupts import is_caller, is_from_signal_handler
-from madkv.client.io.system import READABLE, process_mark, raise_if_out_of_files
+from madkv.client.io.process_exit import at_child_exit, other_threads
+from madkv.client.io.system import READABLE, raise_if_out_of_files
 from madkv.errors import Abandoned, InUse, TimedOut, WriteTimedOut
 from madkv.limits import RELEASE_SECONDS_MAX
 
@@ -41,8 +42,6 @@ The write itself times out at about the same moment. Its error is the better one
 
 _running: "set[Background]" = set()
 """The threads that have not stopped yet, including those of garbage-collected clients."""
-_exit_hooks: set[object] = set()
-"""The processes in which `close_all` is registered with multiprocessing."""
 
 
 class User(Protocol):
@@ -126,7 +125,7 @@ class Background:
 
     def start_thread(self) -> None:
         """Start the thread. If this is called twice, the second thread exits immediately."""
-        _register_with_multiprocessing()
+        at_child_exit(close_all)
         start_daemon(partial(self._serve, threading.get_native_id()), "madkv")
 
     def _is_current(self) -> bool:
@@ -387,54 +386,11 @@ def close_all() -> None:
 
     A lock whose block is still running in a daemon thread is left to expire, so that the block stays exclusive.
     """
-    others = _other_threads()
+    others = other_threads()
     for background in list(_running):
         # A client without locks or leases has nothing to release, so the exit does not wait for its store.
         if background.calls.at_close:
             background.close(lambda _, user: user._is_block and user._opener.thread in others)
-
-
-def _other_threads() -> list[threading.Thread]:
-    while True:
-        listed = threading.enumerate()
-        alive = [each for each in listed if each is not threading.current_thread() and _may_be_alive(each)]
-        # A listed thread may have started another one and then exited. If a new thread has appeared, list them again.
-        if set(threading.enumerate()) <= set(listed):
-            return alive
-
-
-def _may_be_alive(thread: threading.Thread) -> bool:
-    try:
-        return thread.is_alive()
-    except RuntimeError:  # since Python 3.12, for a greenlet or another thread that `threading` did not start
-        return True
-
-
-def _register_with_multiprocessing() -> None:
-    """Run `close_all` at the exit of a `multiprocessing` child, which does not run inherited `atexit` handlers."""
-    util = sys.modules.get("multiprocessing.util")  # every child has imported it
-    if util and sys.modules["multiprocessing"].parent_process() is not None and process_mark() not in _exit_hooks:
-        _exit_hooks.add(process_mark())
-        util.Finalize(None, _close_all_after_threads, exitpriority=0)  # runs before the child joins its own children
-
-
-def _close_all_after_threads() -> None:
-    if all(each.daemon for each in _other_threads()):
-        close_all()
-    else:  # Python 3.11 runs the finalisers before it joins the threads, which may still need their locks
-        _LastThread(name="madkv exit", daemon=False).start()
-
-
-class _LastThread(threading.Thread):
-    """A thread that delays the exit until it has joined all non-daemon threads and run `close_all`."""
-
-    # Once started, it reports itself as a daemon. Otherwise a thread that joins all non-daemon threads would deadlock.
-    daemon = property(threading.Thread.is_alive)
-
-    def run(self) -> None:
-        while running := [each for each in _other_threads() if not each.daemon]:
-            running[0].join()
-        close_all()
 
 
 def block_signals() -> Iterable[int] | None:

@@ -177,7 +177,8 @@ class SuspendedLeases:
 
 
 @atexit.register  # at import time, so that it runs after the program's own exit handlers
-def _release_at_exit() -> None:
+def release_at_exit() -> None:
+    """Release the locks and leases that have outlasted their event loop, because the process is exiting."""
     deadline = time.monotonic() + RELEASE_SECONDS_MAX
     for leases in list(_to_release):
         with suppress(MadKVError):  # the leases will expire

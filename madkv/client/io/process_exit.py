@@ -1,0 +1,57 @@
+"""Runs the clients' exit handlers in a `multiprocessing` child, which does not run inherited `atexit` handlers."""
+
+import sys
+import threading
+from collections.abc import Callable
+
+from madkv.client.io.system import process_mark
+
+Handler = Callable[[], None]
+
+_registered: set[tuple[object, Handler]] = set()
+"""The handlers that are registered with multiprocessing, each with its process."""
+
+
+def at_child_exit(handler: Handler) -> None:
+    """If this process is a `multiprocessing` child, call `handler` at its exit. Registering it again does nothing."""
+    util = sys.modules.get("multiprocessing.util")  # every child has imported it
+    entry = process_mark(), handler
+    if util and sys.modules["multiprocessing"].parent_process() is not None and entry not in _registered:
+        _registered.add(entry)
+        util.Finalize(None, _after_threads, (handler,), exitpriority=0)  # runs before the child joins its own children
+
+
+def other_threads() -> list[threading.Thread]:
+    """Return all running threads but the current one."""
+    while True:
+        listed = threading.enumerate()
+        alive = [each for each in listed if each is not threading.current_thread() and _may_be_alive(each)]
+        # A listed thread may have started another one and then exited. If a new thread has appeared, list them again.
+        if set(threading.enumerate()) <= set(listed):
+            return alive
+
+
+def _may_be_alive(thread: threading.Thread) -> bool:
+    try:
+        return thread.is_alive()
+    except RuntimeError:  # since Python 3.12, for a greenlet or another thread that `threading` did not start
+        return True
+
+
+def _after_threads(handler: Handler) -> None:
+    if all(each.daemon for each in other_threads()):
+        handler()
+    else:  # Python 3.11 runs the finalisers before it joins the threads, which may still need their locks
+        _LastThread(target=handler, name="madkv exit", daemon=False).start()
+
+
+class _LastThread(threading.Thread):
+    """A thread that delays the exit until it has joined all non-daemon threads and run its target."""
+
+    # Once started, it reports itself as a daemon. Otherwise a thread that joins all non-daemon threads would deadlock.
+    daemon = property(threading.Thread.is_alive)
+
+    def run(self) -> None:
+        while running := [each for each in other_threads() if not each.daemon]:
+            running[0].join()
+        super().run()
