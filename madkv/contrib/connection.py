@@ -81,38 +81,53 @@ class Guard:
 _guards: dict[BlockingClient, Guard] = {}
 
 
-class Connection:
-    """A backend's settings, and its way to the store.
+class Backend:
+    """The base class of the backends: their client, and the circuit breaker around its calls.
 
     A backend without an address reads MADKV_ADDRESS for every call. Frameworks create their backends early, and one
     that kept the address of that moment would bypass a pytest fixture and reach the real store.
+
+    Applications treat `store` as a plain attribute: they assign, patch, delete and override it. So its value is kept in
+    the instance's dict, and every call reads it. Private names are mangled, because subclasses may use the same ones.
     """
 
-    def __init__(
+    def _connect_backend(
         self, address: str, timeout: float | None = TIMEOUT_SECONDS, tls: TLSFiles | None = None, fail_fast: bool = True
     ) -> None:
-        """Raises InvalidArgument for an invalid address or option."""
-        self._settings = timeout, tls
-        self._fails_fast = as_flag("fail_fast", fail_fast, default=True) and timeout is not None
-        self._fixed_client = shared_client(address, timeout, tls) if address else None
-        self._initial_address = os.environ.get(ADDRESS_VARIABLE, "")  # for programs that unset the variable later
+        """Take the settings. Raises InvalidArgument for an invalid address or option."""
+        self.__address, self.__settings = address, (timeout, tls)
+        self.__fails_fast = as_flag("fail_fast", fail_fast, default=True) and timeout is not None
+        self.__initial_address = os.environ.get(ADDRESS_VARIABLE, "")  # for programs that unset the variable later
+        self.__own_client = client = shared_client(address, timeout, tls) if address else None
+        if client is not None and getattr(type(self).store, "fset", None):  # a subclass may have made it read-only
+            self.store = client
 
     @property
-    def client(self) -> BlockingClient:
-        """The client for the next call. Raises InvalidArgument if there is no address."""
-        if self._fixed_client is not None:
-            return self._fixed_client
-        return shared_client(os.environ.get(ADDRESS_VARIABLE) or self._initial_address, *self._settings)
+    def store(self) -> BlockingClient:
+        """The process's client, for locks and transactions. Do not close it. Its calls wait during an outage.
 
-    def assign(self, client: BlockingClient) -> None:
-        """Use the application's own client from now on, without a circuit breaker."""
-        self._fixed_client, self._fails_fast = client, False
+        If you assign another client, the backend uses that one, without a circuit breaker, until you delete it.
+        """
+        if "store" in vars(self):
+            assigned: BlockingClient = vars(self)["store"]
+            return assigned
+        address = self.__address or os.environ.get(ADDRESS_VARIABLE) or self.__initial_address
+        client = self.__own_client = shared_client(address, *self.__settings)
+        return client
+
+    @store.setter
+    def store(self, client: BlockingClient) -> None:
+        vars(self)["store"] = client
+
+    @store.deleter
+    def store(self) -> None:
+        vars(self).pop("store", None)
 
     @contextmanager
-    def calling(self, *keys: bytes) -> Iterator[BlockingClient]:
+    def _guarded_store(self, *keys: bytes) -> Iterator[BlockingClient]:
         """Provide the client for calls on these keys. Raises TimedOut at once if they are known to be unreachable."""
-        client = self.client
-        if not self._fails_fast:
+        client = self.store
+        if not self.__fails_fast or client is not self.__own_client:
             yield client
             return
         guard = _guards.get(client) or _guards.setdefault(client, Guard(client))
@@ -124,11 +139,14 @@ class Connection:
             guard.timed_out(keys, time.monotonic() - began, error)
             raise
 
-    def delete_prefix(self, prefix: bytes) -> int:
+    def _delete_prefix_in_batches(self, prefix: bytes) -> int:
         """Delete all keys with a prefix, and return their number. The timeout applies to each batch."""
-        partitions = partition_map(self.client)
+        client = self.store
+        if not issubclass(type(client), BlockingClient):  # an application's wrapper or mock has only the public methods
+            return client.delete_range(prefix=prefix)
+        partitions = partition_map(client)
         starts = [] if partitions is None else [start for start in partitions.starts if start.startswith(prefix)]
-        with self.calling(prefix, *starts) as client:
+        with self._guarded_store(prefix, *starts) as client:
             return delete_prefix(client, prefix)
 
 

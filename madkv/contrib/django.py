@@ -19,7 +19,7 @@ from typing import Any, TypeGuard, TypeVar
 
 from madkv import BlockingClient, BlockingTransaction, Denied, InvalidArgument, MadKVError, Rejected, TimedOut
 from madkv.contrib.common import Namespace, needs_extra, ttl_until
-from madkv.contrib.connection import Connection, as_flag, by_partition, log
+from madkv.contrib.connection import Backend, as_flag, by_partition, log
 from madkv.limits import VALUE_BYTES_MAX
 from madkv.model.arguments import check_value
 
@@ -37,7 +37,7 @@ OPTIONS = "timeout", "tls", "fail_fast", "ignore_outages"
 T = TypeVar("T")
 
 
-class MadKVCache(BaseCache):
+class MadKVCache(Backend, BaseCache):
     """Django's cache API on a store. `add`, `touch`, `incr`, `decr` and the changes of version are atomic.
 
     `LOCATION` is the store's address, or a list of addresses. `OPTIONS` may contain the client's `timeout` and `tls`,
@@ -54,17 +54,8 @@ class MadKVCache(BaseCache):
             )
         self._ignores_outages = as_flag("ignore_outages", options.pop("ignore_outages", None), default=False)
         addresses = location.replace(";", ",") if isinstance(location, str) else ",".join(location or ())
-        self._connection = Connection(addresses, **options)
+        self._connect_backend(addresses, **options)
         self._namespace = Namespace("django", self.key_prefix)
-
-    @property
-    def store(self) -> BlockingClient:
-        """The process's client, for locks and transactions. Do not close it. Its calls wait during an outage."""
-        return self._connection.client
-
-    @store.setter
-    def store(self, client: BlockingClient) -> None:
-        self._connection.assign(client)
 
     def get_backend_timeout(self, timeout: Any = DEFAULT_TIMEOUT) -> float | None:
         """Return the seconds for which an entry with this timeout is kept, or None for no limit."""
@@ -85,7 +76,7 @@ class MadKVCache(BaseCache):
     def _call(self, names: Collection[bytes], call: Callable[[BlockingClient], T]) -> T | None:
         """Return the result of a call on these keys, or None if it met an outage that this cache ignores."""
         try:
-            with self._connection.calling(*names) as store:
+            with self._guarded_store(*names) as store:
                 return call(store)
         except TimedOut as error:
             self._on_outage(error)
@@ -255,7 +246,7 @@ class MadKVCache(BaseCache):
     def clear(self) -> None:
         """Delete the entries with this cache's KEY_PREFIX, in all versions."""
         try:
-            self._connection.delete_prefix(self._namespace.prefix)
+            self._delete_prefix_in_batches(self._namespace.prefix)
         except TimedOut as error:
             self._on_outage(error)
 

@@ -14,7 +14,7 @@ from contextlib import AbstractContextManager
 
 from madkv import BlockingClient, BlockingTransaction, MadKVError, TLSFiles
 from madkv.contrib.common import TIMEOUT_SECONDS, Namespace, needs_extra, ttl_until
-from madkv.contrib.connection import Connection
+from madkv.contrib.connection import Backend
 
 with needs_extra("limits", "limits"):
     from limits.aio import storage as aio
@@ -30,7 +30,7 @@ a count of zero, and be admitted although the limit was reached.
 """
 
 
-class MadKVStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
+class MadKVStorage(Backend, Storage, MovingWindowSupport, SlidingWindowCounterSupport):
     """The storage for `madkv://ADDRESS`, with all three strategies.
 
     `key_prefix` separates applications that share a store. `timeout` and `tls` are those of the client. With
@@ -51,17 +51,8 @@ class MadKVStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
     ) -> None:
         super().__init__(uri, wrap_exceptions)
         self.key_prefix = key_prefix
-        self._connection = Connection((uri or "").split("://")[-1].removesuffix("/"), timeout, tls, fail_fast)
+        self._connect_backend((uri or "").split("://")[-1].removesuffix("/"), timeout, tls, fail_fast)
         self._namespace = Namespace("limits", key_prefix)
-
-    @property
-    def store(self) -> BlockingClient:
-        """The process's client. Do not close it. Its calls wait during an outage."""
-        return self._connection.client
-
-    @store.setter
-    def store(self, client: BlockingClient) -> None:
-        self._connection.assign(client)
 
     @property
     def storage(self) -> BlockingClient:
@@ -76,7 +67,7 @@ class MadKVStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
 
         The limit's keys share a prefix, and so normally a partition. The circuit breaker therefore checks only one key.
         """
-        return self._connection.calling(self._key(key, ""))
+        return self._guarded_store(self._key(key, ""))
 
     @property
     def base_exceptions(self) -> type[Exception]:
@@ -84,7 +75,7 @@ class MadKVStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
 
     def check(self) -> bool:
         try:
-            with self._connection.calling(self._namespace.prefix) as store:
+            with self._guarded_store(self._namespace.prefix) as store:
                 store.get(self._namespace.prefix)
         except MadKVError:
             return False
@@ -92,7 +83,7 @@ class MadKVStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
 
     def reset(self) -> int:
         """Delete all keys with this storage's `key_prefix`, and return their number."""
-        return self._connection.delete_prefix(self._namespace.prefix)
+        return self._delete_prefix_in_batches(self._namespace.prefix)
 
     def clear(self, key: str) -> None:
         deadline = self.get_expiry(key)

@@ -1,8 +1,10 @@
 """How both backends find the store."""
 
 import asyncio
+import copy
 import time
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -68,6 +70,43 @@ def test_an_application_can_assign_its_own_client(madkv_store: BlockingClient, s
     cache.store = storage.store = madkv_store
     assert cache.add("key", 1) and storage.incr("key", 60) == 1
     assert len(madkv_store.scan()) == 3
+
+
+BACKENDS = pytest.mark.parametrize(
+    ("kind", "arguments", "clear"), [(MadKVCache, [{}], "clear"), (MadKVStorage, [], "reset")], ids=["django", "limits"]
+)
+
+
+@BACKENDS
+def test_the_store_can_be_patched_and_deleted_like_a_plain_attribute(
+    madkv_address: str, kind, arguments, clear
+) -> None:
+    backend = kind(madkv_address, *arguments)
+    own = vars(backend)["store"]
+    with mock.patch.object(backend, "store", mock.Mock(["get", "delete_range"], wraps=own)) as patched:
+        backend.get("key")
+        getattr(backend, clear)()
+        assert patched.get.called and patched.delete_range.called
+    assert backend.store is own
+    copy.copy(backend).store = patched
+    assert backend.store is own
+    del backend.store
+    assert "store" not in vars(backend)
+
+
+@BACKENDS
+def test_a_subclass_can_override_the_store(madkv_address: str, kind, arguments, clear) -> None:
+    class Wrapping(kind):
+        store = property(lambda self: self.spy, lambda self, client: setattr(self, "spy", mock.Mock(wraps=client)))
+
+    class ReadOnly(kind):
+        store = property(lambda self: wrapping.store)
+
+    wrapping = Wrapping(madkv_address, *arguments)
+    for backend in (wrapping, ReadOnly(madkv_address, *arguments)):
+        wrapping.spy.reset_mock()
+        backend.get("key")
+        assert wrapping.spy.get.called
 
 
 def test_clearing_outlasts_the_timeout_while_it_makes_progress(

@@ -107,7 +107,7 @@ def test_the_first_call_a_second_after_the_store_is_back_gets_through(monkeypatc
     monkeypatch.setattr(breaker, "PROBE_SECONDS_MAX", 30.0)
     with ServerProcess(listen=address):
         time.sleep(breaker.STALE_SECONDS)
-        with cache._connection.calling(b"key"):
+        with cache._guarded_store(b"key"):
             pass
         assert eventually(lambda: cache.get("key", "missing")) == "missing"
 
@@ -216,7 +216,7 @@ def test_a_dead_partition_fails_only_its_own_keys(tmp_path: Path) -> None:
         for message in (WAITS, FAILS_FAST):
             with pytest.raises(TimedOut, match=message):
                 cache.get_many([live, dead])
-        with cache._connection.calling(live):
+        with cache._guarded_store(live):
             pass
         assert eventually(lambda: ignoring.get_many([live, dead])) == {live: 1}
         assert ignoring.set_many({live: 3, dead: 4}) == [dead]
