@@ -1,7 +1,6 @@
 """The blocking client, against a real server and against misbehaving ones."""
 
 import os
-import random
 import socket
 import sys
 import threading
@@ -22,6 +21,7 @@ from madkv.limits import RETRY_SECONDS_MIN
 from madkv.wire import codec, pending_calls
 from madkv.wire.boxes import Box, field, parse_boxes
 from madkv.wire.writes import PUT, single
+from tests import SEED
 from tests.client.proxy import SlowLink
 from tests.hosts import port_that
 from tests.processes import ServerProcess
@@ -353,7 +353,7 @@ def test_a_call_can_be_interrupted_at_any_line(
     pool = ThreadPoolExecutor(1)
     key = b"bk.struck.%d" % is_first
     stride = 9 if is_first else 1  # the first call executes more than a thousand lines
-    found, step, is_struck = None, -random.randrange(stride), True
+    found, step, is_struck = None, -(SEED % stride), True
     while is_struck:
         step += stride
         with BlockingClient(server.address) as client:

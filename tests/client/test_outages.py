@@ -1,5 +1,6 @@
 """Every kind of waiting call in every kind of outage, with and without `timeout` and `wait`."""
 
+import math
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -10,7 +11,7 @@ from typing import Any
 import pytest
 import pytest_twisted  # type: ignore[import-untyped]
 from twisted.internet.defer import Deferred
-from twisted.internet.task import Clock, deferLater
+from twisted.internet.task import Clock
 from twisted.internet.threads import deferToThread
 
 from madkv.client.blocking import BlockingClient
@@ -31,40 +32,72 @@ from tests.client.cluster_in_process import (
 )
 
 TIMEOUT_SECONDS = 1.0
-PATIENCE_SECONDS = 15.0
+PATIENCE_SECONDS = 60.0
+BACKOFF_SECONDS = 0.05
 CLOCK_STEP_SECONDS_MAX = 0.02
 Steps = Iterator[None]
 
 
+class ProcessClock:
+    """A clock that takes only a small step per reading, so that a stalled host uses up no timeout or lease."""
+
+    def __init__(self) -> None:
+        self._real, self._lock = time.monotonic, threading.RLock()
+        self._now = self._last_read = self._real()
+        self._stops_at = math.inf
+        self.retries = 0
+
+    def monotonic(self) -> float:
+        with self._lock:
+            before, self._last_read = self._last_read, self._real()
+            self._now = min(self._now + min(self._last_read - before, CLOCK_STEP_SECONDS_MAX), self._stops_at)
+            return self._now
+
+    def stop(self) -> None:
+        """From now on, let time pass only in `advance`."""
+        with self._lock:
+            self._stops_at = self._now
+
+    def resume(self) -> None:
+        self._stops_at = math.inf
+
+    async def advance(self, seconds: float) -> None:
+        """Run the stopped clock for this long."""
+        self._stops_at += seconds
+        await until(lambda: self.monotonic() == self._stops_at)
+
+    def backoff_seconds(self) -> float:
+        """Return the delay of a retry. A stopped clock fires no timer, so then the calling thread pauses instead."""
+        if self._stops_at == math.inf:
+            return BACKOFF_SECONDS
+        self.retries += 1
+        time.sleep(BACKOFF_SECONDS)
+        return 1e-100  # too small to change a deadline, but a delay of 0 would skip the check of the timeout
+
+
 @pytest.fixture(autouse=True)
 def short_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(retry.Backoff, "next_seconds", lambda *_: 0.05)
+    monkeypatch.setattr(retry.Backoff, "next_seconds", lambda *_: BACKOFF_SECONDS)
 
 
 @pytest.fixture
-def clock_without_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Limit this process's clocks to a small step per reading, so that a stalled host uses up no timeout or lease."""
-    real, lock = time.monotonic, threading.RLock()
-    now = last_read = real()
-    epoch = network.seconds() - now
-
-    def monotonic() -> float:
-        nonlocal now, last_read
-        with lock:
-            before, last_read = last_read, real()
-            now += min(last_read - before, CLOCK_STEP_SECONDS_MAX)
-            return now
-
-    monkeypatch.setattr(time, "monotonic", monotonic)
+def clock_without_stalls(monkeypatch: pytest.MonkeyPatch, short_backoff: None) -> ProcessClock:
+    """Replace this process's clocks."""
+    clock = ProcessClock()
+    epoch = network.seconds() - clock.monotonic()
+    monkeypatch.setattr(time, "monotonic", clock.monotonic)
     monkeypatch.setattr(system, "_CLOCK", None)  # leases then use `time.monotonic` too
-    monkeypatch.setattr(network, "seconds", lambda: epoch + monotonic())
+    monkeypatch.setattr(network, "seconds", lambda: epoch + clock.monotonic())
+    monkeypatch.setattr(retry.Backoff, "next_seconds", lambda *_: clock.backoff_seconds())
+    monkeypatch.setattr("tests.client.cluster_in_process.turn", partial(deferToThread, time.sleep, 0.001))  # no timer
+    return clock
 
 
 async def until(condition: Callable[[], object]) -> None:
-    """Wait for a condition, or for PATIENCE_SECONDS. The caller's assertion then shows what is wrong."""
-    deadline = time.monotonic() + PATIENCE_SECONDS
-    while not condition() and time.monotonic() < deadline:
-        await deferLater(network, 0.01)
+    """Wait for a condition, or for PATIENCE_SECONDS of real time. The caller's assertion then shows what is wrong."""
+    deadline = time.perf_counter() + PATIENCE_SECONDS
+    while not condition() and time.perf_counter() < deadline:
+        await deferToThread(time.sleep, 0.01)
 
 
 class Cell:
@@ -168,13 +201,15 @@ POLLING = "lock", "semaphore", "lock_wait", "semaphore_wait", "watch", "live_cop
 """These calls are already waiting when the outage begins. The others begin during it."""
 
 
-@pytest.mark.usefixtures("clock_without_stalls")
 @pytest.mark.parametrize("outage", ["managers", "other partition", "brief", "twice", "long"])
 @pytest_twisted.ensureDeferred
-async def test_each_call_behaves_as_documented(outage: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_each_call_behaves_as_documented(
+    outage: str, clock_without_stalls: ProcessClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Only an outage of a call's own partition that outlasts `timeout` or `wait` makes it fail."""
     monkeypatch.setattr("madkv.client.blocking.leases.RELEASE_SECONDS_MAX", 0.1)
     monkeypatch.setattr("madkv.client.coordination.leases.RELEASE_SECONDS_MAX", 1000)  # no failed call may wait for it
+    clock = clock_without_stalls
     async with Cluster(*THREE) as cluster:
         own = cluster.groups[2]
         node = {"managers": cluster.managers[0], "other partition": cluster.groups[0].servers[0]}.get(outage)
@@ -207,6 +242,18 @@ async def test_each_call_behaves_as_documented(outage: str, monkeypatch: pytest.
                 elif cell.operation in POLLING:
                     other.put(cell.key, b"")
 
+        async def recover_after_a_moment() -> None:
+            """End the outage, and wait until every call has either returned or resumed its long poll."""
+            for seconds in (0, 0.1):  # The calls retry both at the start of the outage and at its end.
+                await clock.advance(seconds)
+                enough = clock.retries + len(cells)
+                await until(lambda enough=enough: clock.retries >= enough)
+            own.servers[0].up()
+            await expect(lambda cell: "waits" if cell.operation in (*POLLING, "renewal") else "returns")
+            await until(lambda: own.watches.waiting == 2 * len(POLLING))
+
+        if outage != "long":  # No call may time out, however slow the host is.
+            clock.stop()
         try:
             await deferToThread(other.get, b"z")
             await deferToThread(lambda: [cell.prepare(other) for cell in cells])
@@ -214,15 +261,19 @@ async def test_each_call_behaves_as_documented(outage: str, monkeypatch: pytest.
             await until(lambda: own.watches.waiting == 2 * len(POLLING))
             await (node or own.servers[0]).down()
             start(is_polling=False)
-            if node is None:
-                await (expect(in_long_outage) if outage == "long" else deferLater(network, 0.1))
+            if outage == "long":
+                await expect(in_long_outage)
                 own.servers[0].up()
+            elif node is None:
+                await recover_after_a_moment()
             if outage == "twice":
-                past_timeout = time.monotonic() + TIMEOUT_SECONDS + 0.2
-                await until(lambda: time.monotonic() > past_timeout)
+                for _ in range(4):  # Together, these steps outlast the timeout. None outlasts a renewed lease.
+                    await clock.advance(0.3 * TIMEOUT_SECONDS)
+                    await until(
+                        lambda: all(cell.held.seconds_left > 1 for cell in cells if cell.operation == "renewal")
+                    )
                 await own.servers[0].down()
-                await deferLater(network, 0.1)
-                own.servers[0].up()
+                await recover_after_a_moment()
             await deferToThread(unblock)
             await expect(in_the_end)
             for cell in cells:  # releases, and the cleanup of failed acquisitions, are completed in the background
@@ -230,6 +281,7 @@ async def test_each_call_behaves_as_documented(outage: str, monkeypatch: pytest.
                     prefix = cell.key + (b"/held" if cell.operation == "release" else b"/0")
                     assert await is_emptied(other, prefix)
         finally:
+            clock.resume()
             for client in other, *(cell.client for cell in cells):
                 await deferToThread(client.close)
             await deferToThread(threads.shutdown)
@@ -237,9 +289,9 @@ async def test_each_call_behaves_as_documented(outage: str, monkeypatch: pytest.
 
 async def is_emptied(client: BlockingClient, prefix: bytes) -> bool:
     """Return whether all keys under `prefix` are deleted within PATIENCE_SECONDS."""
-    deadline = time.monotonic() + PATIENCE_SECONDS
-    while (pairs := await deferToThread(partial(client.scan, prefix=prefix))) and time.monotonic() < deadline:
-        await deferLater(network, 0.01)
+    deadline = time.perf_counter() + PATIENCE_SECONDS
+    while (pairs := await deferToThread(partial(client.scan, prefix=prefix))) and time.perf_counter() < deadline:
+        await deferToThread(time.sleep, 0.01)
     return not pairs
 
 

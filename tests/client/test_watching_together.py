@@ -51,12 +51,26 @@ def put_all(keys: list[bytes], value: bytes) -> Callable[[Any], Any]:
     return function
 
 
+async def force_restart(group: Any) -> None:
+    """Let a watch that nobody is reading fall behind, and discard the history that it has missed.
+
+    The watch may still have one request in flight, which can catch up just before the history is discarded. So this is
+    done twice: a request that arrives later than the first time is already too old.
+    """
+    for _ in range(2):
+        while group.watches.waiting:
+            await turn()
+        later = group.fsm.last_applied + 5
+        while group.fsm.last_applied < later:
+            await turn()
+        group.fsm.history.clear(group.fsm.last_applied)
+
+
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_a_copy_built_from_whole_batches_is_always_consistent_within_each_partition(face: str) -> None:
     """This holds even when the watch restarts."""
     async with counting(face) as (cluster, store):
-        fsm = cluster.groups[0].fsm
         for _ in range(5):
             watcher, copy, starts, lists = Watcher(store).together(), {}, 0, 0
             while starts < 2:
@@ -69,11 +83,8 @@ async def test_a_copy_built_from_whole_batches_is_always_consistent_within_each_
                 else:
                     assert sorted(key for key, _ in changes) in OWNED
                     copy.update(changes)
-                if lists > 5:  # let the watch fall behind, and discard the history that it missed
-                    later = fsm.last_applied + 5
-                    while fsm.last_applied < later:
-                        await turn()
-                    fsm.history.clear(fsm.last_applied)
+                if lists == 6:
+                    await force_restart(cluster.groups[0])
                 assert [len({copy[key] for key in keys}) for keys in OWNED] == [1, 1, 1]
 
 
