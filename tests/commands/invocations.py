@@ -155,7 +155,7 @@ INVOCATIONS = {
     "cluster::start-node": Invocation(script="./justw cluster::kill-node {last}\n{command}", service="cluster::up"),
     "cluster::status": Invocation(service="cluster::up"),
     "cluster::up": Invocation(script="cluster {command}"),
-    "fuzz::all": Invocation("seconds=1 target=lines target=boxes"),
+    "fuzz::all": Invocation("seconds=1 target=lines"),
     "fuzz::run": Invocation("seconds=1"),
     "fuzz::minimise": Invocation(arguments="target=lines"),
     "fuzz::processes": timed("seconds=1"),

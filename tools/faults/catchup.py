@@ -4,6 +4,7 @@ import argparse
 import time
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from madkv.client.blocking import BlockingClient
@@ -84,7 +85,10 @@ class CatchUp(Case):
             raise ClusterError("the follower can still catch up from the log; increase writes or value-bytes")
         self._baseline_ns = time.monotonic_ns()
         nemesis.wait(BASELINE_SECONDS * min(1, max(0.1, writes / WRITES)))
-        nemesis.fault("far behind", [follower], lambda: cluster.start(follower), lambda: None, CATCH_UP_SECONDS_MAX)
+        # On a busy host, a short period may pass without any call. `judge` needs at least one in each period.
+        wait_for_calls = partial(nemesis.wait_for_each_client, self.options.clients)
+        wait_for_calls()
+        nemesis.fault("far behind", [follower], lambda: cluster.start(follower), wait_for_calls, CATCH_UP_SECONDS_MAX)
         self._read_back(nemesis, follower)
 
     def _read_back(self, nemesis: Nemesis, follower: NodeId) -> None:

@@ -60,6 +60,7 @@ class Flood(Case):
         leader, idle = nemesis.leader("s0"), idle_possible(options.idle)
         began_ns = time.monotonic_ns()
         nemesis.wait(min(options.seconds, BASELINE_SECONDS_MAX))
+        nemesis.wait_for_each_client(options.clients)  # On a busy host, a short baseline may have no call yet.
         terms = nemesis.terms()
         self.baseline = Calls(nemesis.run.history, began_ns, time.monotonic_ns())
         note = f" (not {options.idle:,}: capped by the open file limit)" if idle < options.idle else ""

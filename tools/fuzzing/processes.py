@@ -45,9 +45,11 @@ class PortFuzzing(Case):
         }
         self.began_ns = time.monotonic_ns()
         nemesis.wait(min(seconds, BASELINE_SECONDS_MAX))
+        nemesis.wait_for_each_client(self.options.clients)  # On a busy host, a short period may have no call yet.
         self.injected_ns = time.monotonic_ns()
         words = [f"{kind}={address}" for kind, addresses in ports.items() for address in addresses]
         output = nemesis.run_program("tools.fuzzing.garbage", str(self.options.seed), str(seconds), *words)
+        nemesis.wait_for_each_client(self.options.clients)
         self.ended_ns = time.monotonic_ns()
         connections, closed = map(int, output.split())
         nemesis.report(f"{connections:,} connections with garbage; the nodes closed {closed:,} of them")
