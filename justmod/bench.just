@@ -107,3 +107,9 @@ profile *options:
 [positional-arguments]
 gateway *options:
     @exec {{ python }} --with=dev -m tools.bench.gateway "$@"
+
+# measure a rate limiter with a key per user and one for the site, through gateways; options: connections=200 gateways=2
+[no-exit-message]
+[positional-arguments]
+gateway-limiter *options:
+    @exec {{ python }} --with=dev -m tools.bench.gateway_limiter "$@"
