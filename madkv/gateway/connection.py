@@ -366,8 +366,8 @@ class Connection(Protocol):
         try:
             self._session, replies = await self._executor.run_unless_changed(self._session, calls, watch)
         except _ERRORS as error:
-            # phpredis reports any error of an EXEC like a changed key. The program then starts again with WATCH, and
-            # could apply its change twice. So that WATCH gets the error too, and phpredis raises it there.
+            # Recent versions of phpredis report any error of an EXEC like a changed key. The program then starts again
+            # with WATCH, and could apply its change twice. So that WATCH gets the error too, which phpredis raises.
             replies = self._reply_for(error)
             if not isinstance(error, NOT_EXECUTED):
                 until = self._gateway.reactor.seconds() + self._executor.timeout_seconds
