@@ -9,7 +9,6 @@ import secrets
 import time
 from collections import Counter
 from contextlib import suppress
-from pathlib import Path
 
 import attrs
 
@@ -22,6 +21,7 @@ from madkv.gateway.resp import Error, Reply, Verbatim, as_text
 from madkv.gateway.session import REDIS_VERSION
 from madkv.gateway.values import encode_value
 from madkv.gateway.view import View
+from madkv.host.small_files import read_bytes
 from madkv.limits import MIB
 
 Fields = dict[str, object]
@@ -81,7 +81,7 @@ def _sections(served: Statistics) -> dict[str, Fields]:
 def _memory() -> Fields:
     """Return the resident size of this process, if the system has /proc."""
     with suppress(OSError):
-        size = int(Path("/proc/self/statm").read_bytes().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+        size = int(read_bytes("/proc/self/statm").split()[1]) * os.sysconf("SC_PAGE_SIZE")
         return {"used_memory": size, "used_memory_human": f"{size / MIB:.2f}M", "used_memory_rss": size}
     return {}
 

@@ -21,6 +21,7 @@ from madkv.model.ranges import KeyRange
 from madkv.operate import bulk_write, export_import
 from madkv.shell.jsonl import format_line
 from madkv.shell.keys import run_long
+from madkv.status.query import status_in
 from madkv.wire.boxes import COMMAND, Box
 from tests.certified import Certificates
 from tests.client.proxy import Fate, Proxy
@@ -276,7 +277,7 @@ def test_an_import_can_be_repeated_at_the_limit_of_ttls(
     def imported(keys: Iterable[str]) -> Done:
         return madkv("import", stdin=b"".join(format_line(key.encode(), b"v", 900_000) for key in keys))
 
-    monkeypatch.setattr(bulk_write, "read_status", lambda text: json.loads(text) | {"expiring_keys_max": 3})
+    monkeypatch.setattr(bulk_write, "status_in", lambda answer: status_in(answer) | {"expiring_keys_max": 3})
     monkeypatch.setattr(bulk_write, "BATCH_RECORDS_MAX", 2)
     store.put("d", "permanent")
     assert [imported(keys).status for keys in ("bc", "abc", "abc")] == [0, 0, 0]

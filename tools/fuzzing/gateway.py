@@ -2,6 +2,7 @@
 
 from madkv.gateway import connection  # noqa: F401  (importing it registers all commands)
 from madkv.gateway.commands import COMMANDS, Kind, look_up, run_call
+from madkv.gateway.info import Statistics
 from madkv.gateway.replay import Clock, Random, Recording
 from madkv.gateway.resp import Error, MalformedRequest, Parser, Refusal, Words, encode
 from madkv.gateway.values import MARKER, decode_container, encode_value
@@ -59,7 +60,7 @@ def redis_commands(data: bytes) -> None:
     """Commands with any arguments, on a key with any stored value. One that fails must have changed nothing."""
     draw = Draw(data)
     fetched: dict[Need, object] = {(Item.VALUE, b"web/a"): draw.choice(HEADS) + draw.text()}
-    view = View(Session(1, (b"web/",), b"web/"), None, fetched, _FixedRecording(Clock()))
+    view = View(Session(1, (b"web/",), b"web/", statistics=Statistics()), None, fetched, _FixedRecording(Clock()))
     view.now_ms = NOW_US // 1000
     while draw.more:
         words = [
