@@ -49,7 +49,7 @@ PEERS = [
 
 # Sets that recipes install on first use, in the order of SETS in justmod/bootstrap.py. Every recipe needs `just`; some
 # inspect processes, and `http=yes` serves metrics.
-RECIPES = [*HTTP, "psutil>=5.9,<8", "rust-just>=1.34,<2"]
+RECIPES = [*HTTP, "psutil>=6,<8", "rust-just>=1.34,<2"]
 BENCH = ["hdrhistogram>=0.10.3,<0.11"]
 REPORT = [*BENCH, "matplotlib>=3.8,<4"]
 SITE = ["markdown-it-py>=3,<5", "mkdocs>=1.6,<2", "mkdocs-material>=9.6,<10"]

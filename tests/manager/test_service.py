@@ -13,7 +13,6 @@ from twisted.internet.error import ConnectionDone, ConnectionRefusedError, Timeo
 from twisted.internet.task import Clock
 from twisted.internet.testing import MemoryReactorClock, StringTransport
 from twisted.python.failure import Failure
-from twisted.test.iosim import ConnectionCompleter
 from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.errors import MadKVError, NotLeader, Rejected
@@ -34,6 +33,7 @@ from madkv.replica.proposals import Callback
 from madkv.state.operations import FillManager, Operation, RaiseLevel
 from madkv.wire import codec, commands
 from madkv.wire.boxes import Box, field, join_blob
+from tests.memory_network import MemoryNetwork
 from tools.fixtures.connections import Client
 from tools.fixtures.managers import MANAGERS_OF_THREE, ME, PORTS, SETTINGS, Manager, register_fields
 from tools.fixtures.servers import FakeProcess, starting_manager
@@ -350,14 +350,14 @@ class ProbeTest(SynchronousTestCase):
 
 class SendIntroduceTest(SynchronousTestCase):
     def test_a_client_port_in_peers_is_diagnosed(self) -> None:
-        reactor = MemoryReactorClock()
+        reactor = MemoryNetwork()
         peers = {1: ("127.0.0.1", 3667), 2: ("127.0.0.1", 3668)}
         manager = ManagerNode(
             Setup(MANAGERS, 0, 3666, 3606, peers), FakeProcess(reactor), SETTINGS, joins=None, observer=None, ca=None
         )
         reactor.listenTCP(3667, starting_manager(reactor, b"m.1"))
         asked = manager._send_introduce(1, IntroduceRequest(ME, PORTS, 0, SETTINGS))
-        pump = ConnectionCompleter(reactor).succeedOnce(greet=False)
+        pump = reactor.connect_once()
         assert pump is not None
         pump.flush()
         error = self.failureResultOf(asked, MadKVError).value

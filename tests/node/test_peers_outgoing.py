@@ -6,7 +6,7 @@ from typing import Any
 import attrs
 from twisted.internet.address import IPv4Address
 from twisted.internet.error import ConnectionRefusedError
-from twisted.internet.testing import MemoryReactorClock, StringTransport
+from twisted.internet.testing import StringTransport
 from twisted.python.failure import Failure
 from twisted.test.iosim import ConnectionCompleter, IOPump
 
@@ -20,6 +20,7 @@ from madkv.node.peer_port import PeerFactory, PeerProtocol
 from madkv.raft.messages import Message
 from madkv.wire import codec
 from madkv.wire.boxes import COMMAND, Box, field
+from tests.memory_network import MemoryNetwork
 from tools.fixtures.links import RecordedEvents, peer_links
 from tools.fixtures.peers import CLUSTER, LogCase, heartbeat, hello_fields, member
 from tools.fixtures.servers import starting_server
@@ -36,7 +37,7 @@ class LinksTest(LogCase):
 
     def setUp(self) -> None:
         super().setUp()
-        self.clock = MemoryReactorClock()
+        self.clock = MemoryNetwork()
         self.network = ConnectionCompleter(self.clock)
         self.received: list[Message] = []
         self.factory = PeerFactory(self.clock, "a node", lambda: self.other, introduce=None)
@@ -75,7 +76,7 @@ class LinksTest(LogCase):
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
     def connect(self) -> IOPump:
-        self.pump = self.network.succeedOnce(greet=False)
+        self.pump = self.clock.connect_once()
         assert self.pump is not None, "no attempt to connect"
         self.pump.flush()
         return self.pump
@@ -376,11 +377,11 @@ class LinksTest(LogCase):
     def test_hanging_name_resolution_times_out(self) -> None:
         self.network.failOnce()
         self.successResultOf(self.links.stop())
-        resolver = self.clock.installNameResolver(NeverResolves())  # type: ignore[arg-type]
+        resolver, self.clock.nameResolver = self.clock.nameResolver, NeverResolves()
         self.start("peer.example")
         self.clock.advance(RETRY_SECONDS_MIN)
         self.assertEqual(self.clock.tcpClients, [])
-        self.clock.installNameResolver(resolver)
+        self.clock.nameResolver = resolver
         self.clock.advance(2 * PEER_CONNECT_SECONDS_MAX)
         self.clock.advance(0)
         self.assertEqual(len(self.clock.tcpClients), 1)
@@ -432,7 +433,7 @@ class LinksTest(LogCase):
         self.assertEqual(len(self.received), 1)
 
     def test_an_unanswered_peer_hello_times_out(self) -> None:
-        self.pump = self.network.succeedOnce(greet=False)
+        self.pump = self.clock.connect_once()
         self.clock.advance(0)
         self.clock.advance(PEER_HELLO_SECONDS_MAX)
         assert self.pump is not None
@@ -446,7 +447,7 @@ class LinksTest(LogCase):
     def test_a_peer_with_another_protocol_is_logged_once(self) -> None:
         """Every peer rejects the connection if this node alone was started without TLS."""
         for _ in range(5):
-            pump = self.pump = self.network.succeedOnce(greet=False)
+            pump = self.pump = self.clock.connect_once()
             assert pump is not None
             pump.client.dataReceived(b"\x15\x03\x03\x00\x02\x02\x46")
             pump.flush()
@@ -482,7 +483,7 @@ class LinksTest(LogCase):
         self.assertEqual(self.clock.tcpClients, [])
 
     def test_stop_completes_during_peer_hello(self) -> None:
-        self.pump = self.network.succeedOnce(greet=False)
+        self.pump = self.clock.connect_once()
         stopped = self.links.stop()
         assert self.pump is not None
         self.pump.flush()

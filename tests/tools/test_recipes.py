@@ -42,7 +42,9 @@ def test_a_listing_shows_the_recipes_of_the_course(module):
 def test_only_the_listing_recipes_and_helpers_are_hidden():
     top = json.loads(just("--dump", "--dump-format", "json"))
     recipes = [recipe for module in (top, *top["modules"].values()) for recipe in module["recipes"].values()]
-    assert {recipe["name"] for recipe in recipes if recipe["private"]} == {"default", "_test"}
+    # Old versions of `just` report only the attribute.
+    hidden = [each for each in recipes if each["private"] or "private" in each["attributes"]]
+    assert {recipe["name"] for recipe in hidden} == {"default", "_test"}
 
 
 @pytest.mark.parametrize(("module", "names"), [("", {"sim"}), ("sim", {"lab", "tour", "exercise"})])
