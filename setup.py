@@ -91,7 +91,7 @@ setup(
     ],
     package_data={
         "madkv": ["py.typed"],
-        "madkv.gateway": ["sandbox.lua"],
+        "madkv.gateway": ["*.lua"],
         "madkv.monitor": ["page/*"],
     },
     install_requires=[

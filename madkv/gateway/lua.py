@@ -46,6 +46,7 @@ GARBAGE_BYTES = 4 * MIB
 """How much a run may add to Lua's memory before it is collected at once."""
 UNKNOWN_COMMAND = "Unknown Redis command called from script"
 FORBIDDEN_COMMAND = "This Redis command is not allowed from script"
+_LUA_FILES = "sandbox.lua", "cjson.lua"
 _LIMITS = {b"time": f"{SCRIPT_SECONDS_MAX} s of CPU time", b"memory": f"{SCRIPT_MEMORY_BYTES_MAX // MIB} MiB of memory"}
 
 
@@ -85,8 +86,8 @@ class Sandbox:
             self._note_undefined,
             self._line_of_cjson_call,
         ]
-        source = read_bytes(Path(__file__).with_name("sandbox.lua"))
-        self._compile, self._run = self._lua.execute(source, *map(self._callback, functions), SCRIPT_SECONDS_MAX)
+        sandbox, cjson = (self._lua.compile(read_bytes(Path(__file__).with_name(name))) for name in _LUA_FILES)
+        self._compile, self._run = sandbox(cjson, SCRIPT_SECONDS_MAX, *map(self._callback, functions))
 
     def compile(self, source: bytes) -> object:
         """Return a script's function. Raises Error."""
