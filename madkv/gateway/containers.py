@@ -1,6 +1,7 @@
 """What the commands for hashes, sets, sorted sets and lists have in common. No I/O."""
 
 import re
+import zlib
 from collections.abc import Callable, Iterable, Sequence
 from typing import TypeVar
 
@@ -14,6 +15,8 @@ from madkv.gateway.view import View
 
 T = TypeVar("T")
 
+PAGE_MEMBERS_MIN = 1000
+"""Each page of a scan reads the whole container, so a smaller COUNT is raised to this."""
 NO_KEYS = "ERR numkeys should be greater than 0"
 NEGATIVE_LIMIT = "ERR LIMIT can't be negative"
 _CURSOR = re.compile(rb"(?:[-+]?0*([0-9]{1,20}))?")
@@ -74,24 +77,38 @@ def random_names(view: View, key: bytes, kind: type[Hash | SortedSet], words: Se
 def scan(cursor: bytes, options: Sequence[bytes], rows: Callable[[], Sequence[Sequence[bytes]]]) -> Reply:
     """Implement HSCAN, SSCAN or ZSCAN. Each of the `rows` is a name, followed by its value or score if it has one.
 
-    A container is read as a whole anyway, so the first page has all of it. Redis does the same for small containers.
+    A container that fits one page is returned whole, whatever the cursor, as Redis does for small ones.
     """
     if not (digits := _CURSOR.fullmatch(cursor.partition(b"\0")[0])) or int(digits[1] or 0) >= 2**64:
         raise Error("ERR invalid cursor")
     if not (found := rows()):
         return [b"0", []]
-    pattern = b"*"
+    pattern, count = b"*", 0
     for at in range(0, len(options), 2):
         if at + 1 == len(options):
             raise Error(SYNTAX_ERROR)
         if choose(options[at], b"match", b"count") == b"match":
             pattern = options[at + 1]
-        elif integer(options[at + 1]) < 1:
+        elif (count := integer(options[at + 1])) < 1:
             raise Error(SYNTAX_ERROR)
     if len(pattern) > PATTERN_BYTES_MAX:
         raise Refusal(f"a pattern for members has at most {PATTERN_BYTES_MAX:,} bytes; this has {len(pattern):,}")
-    glob = Glob(pattern)
-    return [b"0", [word for row in found if glob.matches(row[0]) for word in row]]
+    glob, next_cursor = Glob(pattern), 0
+    if len(found) > (count := max(count, PAGE_MEMBERS_MIN)):
+        next_cursor, found = _page(found, int(digits[1] or 0), count)
+    return [b"%d" % next_cursor, [word for row in found if glob.matches(row[0]) for word in row]]
+
+
+def _page(rows: Sequence[Sequence[bytes]], cursor: int, count: int) -> tuple[int, list[Sequence[bytes]]]:
+    """Return the next cursor, and about `count` rows from this cursor on.
+
+    A cursor is a bound on the checksums of the names. So it needs no state, and stays valid while members come and go.
+    """
+    remaining = [(checksum, row) for row in rows if (checksum := zlib.crc32(row[0])) >= cursor]
+    if len(remaining) <= count:
+        return 0, [row for _, row in remaining]
+    last = sorted([checksum for checksum, _ in remaining])[count - 1]
+    return last + 1, [row for checksum, row in remaining if checksum <= last]
 
 
 def pop_from_first(

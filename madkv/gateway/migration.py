@@ -10,7 +10,8 @@ from typing import Any
 import redis
 
 from madkv.client.aio import AsyncClient
-from madkv.errors import MadKVError, shown
+from madkv.errors import InvalidArgument, MadKVError, shown
+from madkv.gateway.options import check_disjoint
 from madkv.gateway.resp import Refusal
 from madkv.gateway.values import Hash, List, Set, SortedSet, encode_string, encode_value
 from madkv.gateway.view import TTL_MS_MAX, check_length, full_key
@@ -36,6 +37,11 @@ def copy_from_redis(url: str, address: str, prefixes: Mapping[int, str | None]) 
     Print progress on a terminal, and each key or database that is left out on stderr. Return an exit status: 0 if
     everything was copied, and otherwise 1.
     """
+    try:
+        check_disjoint([prefix.encode() for prefix in prefixes.values() if prefix is not None])
+    except InvalidArgument as error:
+        tell(f"nothing was copied: {error}")
+        return 1
     source = _Source(url)
     try:
         copied = asyncio.run(_copy(source, address, prefixes))
@@ -71,7 +77,8 @@ class _Source:
         tell(f"left out {what}: {why}")
 
     def _connect(self, database: int) -> Any:
-        options = {"socket_timeout": TIMEOUT_SECONDS, **redis.connection.parse_url(self._url), "db": database}
+        options = {"socket_timeout": TIMEOUT_SECONDS, **redis.connection.parse_url(self._url)}
+        options |= {"db": database, "decode_responses": False}
         return redis.Redis.from_pool(redis.ConnectionPool(**options))
 
     def databases(self, prefixes: Mapping[int, str | None]) -> list[tuple[int, bytes, int]]:

@@ -3,6 +3,7 @@
 import argparse
 import codecs
 import os
+from collections.abc import Sequence
 from ipaddress import ip_address
 from itertools import permutations
 from pathlib import Path
@@ -69,10 +70,15 @@ def _prefixes(texts: list[str]) -> tuple[bytes, ...]:
             raise InvalidArgument("it must not be empty, because FLUSHDB would then delete all keys of the store")
         if len(prefix) >= KEY_BYTES_MAX:
             raise InvalidArgument(f"{len(prefix):,} bytes leave no room in a key, which has at most {KEY_BYTES_MAX}")
+    check_disjoint(prefixes)
+    return prefixes
+
+
+def check_disjoint(prefixes: Sequence[bytes]) -> None:
+    """Raise InvalidArgument if two databases with these prefixes could have a key in common."""
     for inner, outer in permutations(prefixes, 2):
         if inner.startswith(outer):
             raise InvalidArgument(f"{shown(outer)} contains {shown(inner)}, but databases must not share keys")
-    return prefixes
 
 
 def _endpoint(text: str) -> Address | Path:

@@ -33,11 +33,29 @@ def test_random_members_are_distinct_unless_the_count_is_negative(call, fill, dr
     assert "a reply has at most" in call(draw, "k", -(2**40)).text
 
 
-def test_one_page_lists_a_large_container(call):
-    members = [b"%05d" % number for number in range(5000)]
+@pytest.mark.parametrize(("count", "sizes"), [(10, [1000, 1000, 1000, 500]), (2000, [2000, 1500]), (3500, [3500])])
+def test_a_large_container_is_scanned_in_pages(call, count, sizes):
+    """Laravel sends one DEL for each page, and a DEL of all members could exceed the limit of a transaction."""
+    members = [b"%05d" % number for number in range(3500)]
     call("zadd", "k", *(word for member in members for word in (1, member)))
-    cursor, words = call("zscan", "k", 0, "count", 10)
-    assert (cursor, words[::2], set(words[1::2])) == (b"0", members, {b"1"})
+    cursor, pages = 0, []
+    while cursor != b"0":
+        cursor, words = call("zscan", "k", cursor, "count", count)
+        assert set(words[1::2]) == {b"1"}
+        pages.append(words[::2])
+    assert (list(map(len, pages)), sorted(each for page in pages for each in page)) == (sizes, members)
+
+
+def test_a_scan_misses_no_member_while_others_come_and_go(call):
+    members = {b"%05d" % number for number in range(3500)}
+    call("sadd", "k", *members)
+    cursor, seen = 0, set()
+    while cursor != b"0":
+        cursor, page = call("sscan", "k", cursor)
+        seen |= set(page)
+        call("srem", "k", *page)
+        call("sadd", "k", *(b"new %d %d" % (len(seen), number) for number in range(100)))
+    assert seen >= members
 
 
 def test_the_longest_pattern_applies_whole_to_a_member_that_is_longer_than_a_key(call):

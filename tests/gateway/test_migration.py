@@ -84,3 +84,16 @@ def test_a_redis_that_cannot_be_read_gives_one_line(redis, backend, capsys, url,
     assert copy_from_redis(url, backend.address, {0: "web/"}) == 1
     [line] = capsys.readouterr().err.splitlines()
     assert line.startswith("the copy is not complete: Redis: ") and reason in line and "wrong" not in line
+
+
+@pytest.mark.parametrize("second", ["web/", "web/cache/"])
+def test_prefixes_whose_keys_could_replace_each_other_are_refused(redis, backend, store, capsys, second):
+    redis("set", "k", "v")
+    assert copy_from_redis(redis.url, backend.address, {0: "web/", 1: second}) == 1
+    assert capsys.readouterr().err.startswith("nothing was copied: ") and store.get(b"web/k") is None
+
+
+def test_an_applications_url_may_ask_for_decoded_responses(redis, backend, store):
+    redis("set", "k", b"\xff")
+    assert copy_from_redis(f"{redis.url}/0?decode_responses=True", backend.address, {0: "web/"}) == 0
+    assert store.get(b"web/k") == b"\xff"
