@@ -16,6 +16,10 @@ DUMP = (
     "import pickle; from madkv.client.blocking import BlockingClient; from madkv.client.aio import AsyncClient; "
     "sys.stdout.buffer.write(pickle.dumps([BlockingClient(sys.argv[1]), AsyncClient(sys.argv[1])]))"
 )
+DUMP_BACKENDS = (
+    "import pickle; from madkv.contrib.django import MadKVCache; from madkv.contrib.limits import MadKVStorage; "
+    "sys.stdout.buffer.write(pickle.dumps([MadKVCache(sys.argv[1], {}), MadKVStorage('madkv://' + sys.argv[1])]))"
+)
 
 
 @pytest.mark.parametrize("commit", released.COMMITS)
@@ -42,3 +46,14 @@ def test_pickled_clients_can_be_used(commit: str, tmp_path, server) -> None:
             return await async_store.get(b"key")
 
     assert asyncio.run(get()) == commit.encode()
+
+
+@pytest.mark.ci
+@pytest.mark.usefixtures("git_history")
+@pytest.mark.parametrize("commit", [released.FOURTH, released.FIFTH])
+def test_pickled_backends_can_be_used(commit: str, tmp_path, server) -> None:
+    command = released.python(released.install(tmp_path, commit), DUMP_BACKENDS)
+    cache, storage = pickle.loads(subprocess.check_output([*command, server.address]))
+    with cache.store, storage.store:
+        cache.set(commit, [1])
+        assert (cache.get(commit), storage.incr(commit, 60)) == ([1], 1)
