@@ -53,6 +53,8 @@ class Run:
     """The encoded replies of each batch. They count only if nothing is missing from the view."""
     has_seen_change: bool = False
     """Whether a watched key differed."""
+    refusals: dict[int, Failure] = attrs.field(factory=dict)
+    """The batches that were refused, by position. They have an empty reply, and no effect on the view."""
 
 
 @attrs.define(eq=False)
@@ -183,11 +185,14 @@ class Executor:
 
     def _run_once(self, batches: list[Batch], fetched: dict[Need, Any], recording: Recording | None = None) -> Run:
         """Run batches on a new view."""
-        view = View(batches[0][0], self._scripts, fetched, recording or Recording(self._clock))
+        recording = recording or Recording(self._clock)
+        view = View(batches[0][0], self._scripts, fetched, recording)
         cpu_deadline = time.process_time() + BATCH_SECONDS_MAX
         try:
             return Run(view, [_run_batch(view, *batch, cpu_deadline) for batch in batches])
         except Refusal:
+            if len(batches) > 1:
+                return _run_apart(View(batches[0][0], self._scripts, fetched, recording), batches, cpu_deadline)
             if view.missing:
                 # The view reports unfetched keys as absent, which may have caused the refusal. So fetch them first.
                 return Run(view, [])
@@ -202,7 +207,7 @@ class Executor:
     async def _run_group(self, group: list[Queued]) -> None:
         """Run the batches of several connections in one transaction, and pass on their replies or the error.
 
-        If the transaction is refused, its halves run one after the other, until the batch that causes it is alone.
+        If the whole transaction is refused, its halves run one after the other, until the cause is alone.
         """
 
         def batches() -> list[Batch]:
@@ -216,7 +221,8 @@ class Executor:
         needs = Counter([need for each in group for need in each.needs]).most_common()
         results: Sequence[bytes | Failure]
         try:
-            results = self._finish(await self._transact(batches, [need for need, _ in needs], {})).replies
+            run = self._finish(await self._transact(batches, [need for need, _ in needs], {}))
+            results = [run.refusals.get(position, replies) for position, replies in enumerate(run.replies)]
         except Exception as error:
             if len(group) > 1 and isinstance(error, NOT_EXECUTED):
                 for half in group[: len(group) // 2], group[len(group) // 2 :]:
@@ -269,6 +275,24 @@ class Executor:
         for level, message in run.view.log:
             self.log.emit(_LOG_LEVELS[level], "a script logged {text!r}", text=message.decode(errors="replace"))
         return run
+
+
+def _run_apart(view: View, batches: list[Batch], cpu_deadline: float) -> Run:
+    """Run each batch on a branch of the view, so that a refusal costs the other connections no further transaction."""
+    run = Run(view, [])
+    for position, batch in enumerate(batches):
+        branch = run.view.branch()
+        try:
+            run.replies.append(_run_batch(branch, *batch, cpu_deadline))
+            run.view = branch
+        except Refusal:
+            if branch.is_overfull or time.process_time() > cpu_deadline:  # This batch may succeed in a smaller group.
+                if branch.missing:
+                    return run
+                raise
+            run.replies.append(b"")
+            run.refusals[position] = Failure()
+    return run
 
 
 def _run_batch(view: View, session: Session, jobs: Sequence[Job], cpu_deadline: float) -> bytes:

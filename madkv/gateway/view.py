@@ -5,6 +5,7 @@ executor then fetches all missing items, and runs the commands again on a new vi
 except on its view, and must raise any Error before it changes the view.
 """
 
+import copy
 import enum
 from typing import Any, TypeVar
 
@@ -95,6 +96,10 @@ def deadline_after(ttl_ms: int, start_ms: int) -> int:
     return start_ms + ttl_ms if ttl_ms > 0 else ttl_ms
 
 
+def _copied(value: Any) -> Any:
+    return value if value is None else type(value)(value)
+
+
 class View:
     """One run of some commands. Its methods take Redis keys, while its attributes have the keys of the store."""
 
@@ -120,6 +125,19 @@ class View:
         self._random: Random | None = None
         self._decoded: dict[bytes, Value] = {}
         self._written_bytes = 0  # of strings; containers are measured when they are encoded
+
+    def branch(self) -> "View":
+        """Return a view that continues this one, and can be discarded. The two share only what is missing."""
+        view = copy.copy(self)
+        view.written = {key: (_copied(value), deadline) for key, (value, deadline) in self.written.items()}
+        view.used_scripts, view.log, view.unsupported = {**self.used_scripts}, [*self.log], [*self.unsupported]
+        view._decoded = {}
+        return view
+
+    @property
+    def is_overfull(self) -> bool:
+        """Whether the strings that were written exceed the size of a transaction."""
+        return self._written_bytes > TRANSACTION_BYTES_MAX
 
     def begin_command(self) -> None:
         """Give the next command or script its own time and random numbers, as if it ran alone."""
@@ -222,6 +240,6 @@ class View:
         if isinstance(value, bytes):
             check_length(len(value))
             self._written_bytes += len(value)
-            if self._written_bytes > TRANSACTION_BYTES_MAX:
+            if self.is_overfull:
                 raise Refusal(f"a command, MULTI or script writes at most {TRANSACTION_BYTES_MAX:,} bytes")
         self.written[key] = value, deadline

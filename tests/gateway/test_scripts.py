@@ -4,8 +4,14 @@ from contextlib import ExitStack
 from hashlib import sha1
 
 import pytest
+from twisted.internet.task import Clock
 
+from madkv.gateway import connection  # noqa: F401 (registers the commands)
+from madkv.gateway.commands import look_up
+from madkv.gateway.execute import Executor
 from madkv.gateway.limits import ROUNDS_MAX, SCRIPTS_MAX
+from madkv.gateway.resp import Refusal
+from madkv.gateway.view import Item, Session
 from tools.harness.gateway import RespClient, request
 
 FOLLOW = """local key, steps = 'link0', 0
@@ -137,3 +143,23 @@ def test_scripts_of_many_connections_on_one_key_each_get_their_own_result(gatewa
     assert sorted(count for count, _, _ in replies) == list(range(1, 150)) and call("get", "n") == b"149"
     assert [int(number) for _, number, _ in replies] == [*range(20), *range(21, 150)]
     assert [null for _, _, null in replies] == [None] * 148 + [("_", "")]
+
+
+def run_together(*scripts):
+    session = Session(1, (b"web/",), b"web/")
+    batches = [(session, [look_up([b"eval", script.encode(), b"0"])]) for script in scripts]
+    return Executor(Clock(), None, 1)._run_once(batches, {(Item.VALUE, b"web/l"): None})
+
+
+def test_a_refused_script_is_left_out_of_its_group_without_a_trace():
+    """Splitting the group instead would take several transactions for each such script, and time out the others."""
+    push = "local n = redis.call('rpush', 'l', {0}) if {0} % 2 == 1 then redis.call('publish', 'c', 1) end return n"
+    run = run_together(*map(push.format, range(5)))
+    assert run.replies == [b":1\r\n", b"", b":2\r\n", b"", b":3\r\n"]
+    assert {position: each.value.names for position, each in run.refusals.items()} == {1: ["publish"], 3: ["publish"]}
+    assert run.view.written[b"web/l"][0] == [b"0", b"2", b"4"]
+
+
+def test_a_script_is_not_blamed_for_the_size_of_its_group():
+    with pytest.raises(Refusal, match="writes at most"):
+        run_together(*(f"redis.call('set', {number}, ('x'):rep(2^10):rep(2^9))" for number in range(20)))
