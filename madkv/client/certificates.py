@@ -83,7 +83,7 @@ def _addresses_in(data_directory: str) -> set[str]:
         known |= {_format_address((name, record.address[1])) for name in record.names}
     for address in own:
         host, _, port = address.rpartition(":")
-        is_ip = ":" in host or host.replace(".", "").isdigit()
+        is_ip = ":" in host or (host.count(".") == 3 and host.replace(".", "").isdigit())
         if host in _WILDCARDS or not is_ip:  # a machine with a host name also listens on all interfaces
             known |= {f"{each}:{port}" for each in _LOOPBACK}
     return known.union(own, *map(_words_in, root.glob("[ms]*/ADDRESSES")))

@@ -96,6 +96,9 @@ class Backend:
     the instance's dict, and every call reads it. Private names are mangled, because subclasses may use the same ones.
     """
 
+    __address = ""
+    __own_client: BlockingClient | None = None
+
     def _connect_backend(
         self, address: str, timeout: float | None = TIMEOUT_SECONDS, tls: TLSFiles | None = None, fail_fast: bool = True
     ) -> None:
@@ -109,8 +112,8 @@ class Backend:
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Restore a pickled backend. Versions 0.2.0 and 0.3.0 kept its settings under other names."""
-        self.__address, self.__settings, self.__initial_address = "", (TIMEOUT_SECONDS, None), ""
-        self.__fails_fast, self.__own_client, self._ignores_outages = False, None, False
+        self.__settings, self.__initial_address = (TIMEOUT_SECONDS, None), ""
+        self.__fails_fast = self._ignores_outages = False
         vars(self).update(state)
         if type(vars(self).get("_connection")) is Connection:
             old = vars(vars(self).pop("_connection"))
@@ -133,7 +136,11 @@ class Backend:
 
     @store.setter
     def store(self, client: BlockingClient) -> None:
-        vars(self)["store"] = client
+        if not self.__address and client is self.__own_client is not None:
+            # This is how pytest's monkeypatch undoes a patch. The backend must then follow MADKV_ADDRESS again.
+            vars(self).pop("store", None)
+        else:
+            vars(self)["store"] = client
 
     @store.deleter
     def store(self) -> None:

@@ -56,6 +56,18 @@ def test_a_backend_created_before_the_fixture_uses_only_the_fixtures_store(reque
         assert cache.store.scan() == storage.store.scan() == store.scan() != []
 
 
+def test_a_backend_follows_the_address_again_after_a_monkeypatch(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("MADKV_ADDRESS", "127.0.0.1:1")
+    monkeypatch.setattr(common, "_clients", {})
+    storage = MadKVStorage()
+    real = storage.store
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(storage, "store", "a mock")
+        assert storage.store == "a mock"
+    monkeypatch.setenv("MADKV_ADDRESS", "127.0.0.1:2")
+    assert isinstance(storage.store, BlockingClient) and storage.store is not real
+
+
 def test_the_address_is_needed_only_by_the_first_call(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("MADKV_ADDRESS", raising=False)
     monkeypatch.setattr(common, "_clients", {})

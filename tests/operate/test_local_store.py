@@ -71,6 +71,12 @@ def test_the_address_and_certificate_come_from_a_documented_directory(root: Path
     assert located(None) == located(root) == (moved, None)
 
 
+@pytest.mark.parametrize(("host", "is_found"), [("kv0", True), ("123456789012", True), ("192.0.2.1", False)])
+def test_a_store_with_a_host_name_is_also_found_on_loopback(root: Path, host: str, is_found: bool) -> None:
+    record(root, f"{host}:4000")
+    assert located(None, "127.0.0.1:4000") == ("127.0.0.1:4000", root if is_found else None)
+
+
 def test_a_store_at_the_default_address_takes_precedence(
     root: Path, listening: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
