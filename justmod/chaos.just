@@ -2,7 +2,7 @@ python := quote(justfile_directory() / "justmod/python")
 just := quote(just_executable())
 
 # Each recipe starts a temporary cluster, runs clients against it, and checks every response.
-# With time-bounds=report, a missed bound on latency or throughput does not fail the run.
+# Those with a bound on latency or throughput take time-bounds=report, with which missing it does not fail the run.
 
 # list this module's recipes
 [private]

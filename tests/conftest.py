@@ -60,7 +60,7 @@ def pytest_configure(config: pytest.Config) -> None:
     _, hard = resource.getrlimit(resource.RLIMIT_DATA)
     soft = MEMORY_BYTES_MAX if hard == resource.RLIM_INFINITY else min(MEMORY_BYTES_MAX, hard)
     resource.setrlimit(resource.RLIMIT_DATA, (soft, hard))
-    if hasattr(config, "workerinput"):
+    if hasattr(config, "workerinput") and not config.option.file_or_dir:
         _import_tests(config, int(config.workerinput["workerid"].removeprefix("gw")), config.workerinput["workercount"])
 
 

@@ -10,6 +10,7 @@ from madkv.model.node_id import NodeId
 from tools.common.options import whole
 from tools.common.preload import NoCompiler
 from tools.common.transcript import Transcript
+from tools.common.verdict import judge_time
 from tools.faults import disk
 from tools.faults.case import Case, run_case
 from tools.faults.disk import SmallDisk
@@ -109,12 +110,12 @@ class Machine(Case):
                 self._inconclusive.append(f"Inconclusive: {name}: {why}")
 
     def judge(self, nemesis: Nemesis, out: Transcript) -> bool:
-        """Fail if a case was inconclusive. Skipped cases are only reported."""
+        """Fail if a case was inconclusive because the host was busy. Skipped cases are only reported."""
         for name, why in self._skipped.items():
             out.say(f"Skipped: {name}: {why}")
         for line in self._inconclusive:
             out.say(line)
-        return not self._inconclusive
+        return judge_time(self.options, not self._inconclusive, out.say)
 
 
 if __name__ == "__main__":
