@@ -121,7 +121,7 @@ def _has_caught_up(store: DurableStorage, place: Path, number: int) -> bool:
 
 def _rights_in(store: DurableStorage) -> Table:
     """Return a server's rights table as of the end of its log."""
-    row, index = store.row(RIGHTS_KEY), store.applied_index
+    row, index = dict(store.sessions()).get(RIGHTS_KEY), store.applied_index
     table = OPEN if row is None else Table.decode(row)
     while index < store.last_index:
         for entry in store.entries(index + 1, store.last_index, READ_BYTES):

@@ -318,7 +318,10 @@ def _of_raft(core: RaftCore, leader_changes: int) -> Iterator[Metric]:
     yield silent
 
 
-def _of_replica(counted: Mapping[str, int]) -> Iterator[Metric]:
+def _of_replica(counted: Mapping[str, float]) -> Iterator[Metric]:
+    yield _counter(
+        "disk_delay_seconds", "The time by which commits have exceeded 20 ms.", counted["disk_delay_seconds"]
+    )
     for name, text in WAITING.items():
         yield _gauge(name, text, counted[name])
     for name, text in SNAPSHOTS.items():

@@ -4,6 +4,10 @@ The disk runs one job at a time. A commit contains what Raft must persist. Once 
 on-disk tables were last updated, the commit updates them too; this is a *flush*. It writes the pairs and sessions as of
 the moment that the commit is prepared, together with their applied index.
 
+A flush of scattered keys writes only a journal (`madkv.storage.journal`), and the following commits each merge a part
+of it. That part is proportional to the writes that were applied since, so the journal is merged just before the next
+flush is due. If the disk cannot keep up, all commits take somewhat longer, instead of one taking seconds.
+
 A leader commits on the disk thread, so that it can keep working. A follower has nothing else to do meanwhile, so its
 log-only commits run on the reactor thread while the disk is fast (see `DiskThread`). So do those of a sole voter,
 unless its load is mostly reads, which would wait for each commit.
@@ -22,19 +26,27 @@ from madkv.raft.bounds import ELECTION_TICKS, SLOW_TICKS_MAX, STALLED_TICKS
 from madkv.raft.core import Persist, RaftCore
 from madkv.raft.messages import Entry, SnapshotChunk
 from madkv.replica.disk import Disk
+from madkv.replica.disk_delay import LOG_EVERY_SECONDS, PROMPT_SECONDS, DiskDelay
 from madkv.replica.events import Events
 from madkv.replica.interfaces import FSM, AppliedPairs, Storage, Tuning
 from madkv.replica.snapshot_transfer import ChunkReceiver, SnapshotStreams, head_of
 from madkv.replica.space import Space
 from madkv.storage.batch import Batch
+from madkv.storage.journal import Journal
 from madkv.storage.records import DiskFull
 from madkv.storage.snapshot import SnapshotHead
+from madkv.wire.features import JOURNAL_LEVEL
 
 FLUSH_TICKS_MAX = 3 * STALLED_TICKS
 """How long a flush may take before the disk counts as stalled. Other commits are much smaller."""
-SLOW_SECONDS = 1.0
-"""Slower commits are logged, at most once per LOG_EVERY_SECONDS."""
-LOG_EVERY_SECONDS = 600.0
+MERGED_AT = 0.8
+"""A journal should be merged when the writes since its flush have reached this share of the next flush."""
+MERGE_COMMITS = 8
+"""A commit merges this fraction of the rows that are due, so that a burst of writes is spread over several commits."""
+MERGE_HURRY = 4
+"""When the replica is idle, or the next flush is due, a commit merges at least this many of the smallest parts."""
+IDLE_TICKS = 2
+"""If no commit was needed for the log during this many ticks, the journal is merged without waiting for one."""
 TIGHT_LOG_SHARE = 4
 """When space is tight, the log keeps a quarter of the reserve's size for lagging peers."""
 READS_PER_WRITE_MAX, READS_BURST = 2, 16
@@ -73,13 +85,16 @@ class DiskWork:
         self.unwritten_bytes = 0
         """Bytes of proposals that are not on the local disk yet. The other replicas may have committed them already."""
         self.is_flush_due = False
+        """Whether a flush should begin or continue, even if there is nothing to write to the log."""
+        self._idle_ticks = 0
         self.excess_reads = 0
         """A leaky bucket: the replica adds each read, and applied writes drain it."""
         # The bytes and writes applied since the last flush. Their entries cannot be compacted yet.
         self._applied_bytes = self._applied_writes = 0
         self._flush_ticks_left = 0  # the current flush's remaining allowance over an ordinary commit
         self._started = 0.0  # when the current job started
-        self._logged_slow = self._logged_hanging = -LOG_EVERY_SECONDS  # when each warning was last logged
+        self._logged_hanging = -LOG_EVERY_SECONDS
+        self.delay = DiskDelay(self._clock)
         self.receiver = ChunkReceiver()
         self._staged: SnapshotHead | None = None
         self.snapshots_installed = 0
@@ -114,6 +129,8 @@ class DiskWork:
             or pairs.waiting_bytes >= tuning.flush_bytes
             or self._fsm.has_changed(tuning.flush_rows, tuning.flush_bytes)
         ) and self._fsm.last_applied > self._storage.applied_index
+        if self._idle_ticks >= IDLE_TICKS and self._storage.journal is not None:
+            self.is_flush_due = True
 
     @property
     def holds_applies(self) -> bool:
@@ -121,7 +138,10 @@ class DiskWork:
         return self.is_flush_due and self._space.is_flush_urgent
 
     def tick(self) -> None:
-        """Hide a flush's extra latency from the core's stall detection, and log a hung disk."""
+        """Hide a flush's extra latency from the core's stall detection, notice idleness, and log a hung disk."""
+        if not self.is_busy and self._storage.journal is not None:
+            self._idle_ticks += 1
+            self.applied()
         if self._flush_ticks_left:
             self._flush_ticks_left -= 1
             self._core.excuse_stall()
@@ -139,12 +159,16 @@ class DiskWork:
             return False
         if persist is not None or self.is_flush_due:
             is_flush = self.is_flush_due
-            if is_flush:
+            if self._storage.journal is not None:
+                batch = self._merge(persist, self._storage.journal)
+                is_flush = persist is None or batch.merged_rows > self._tuning.short_flush_rows
+            elif is_flush:
                 batch = self._flush(persist)
-                self._flush_ticks_left = FLUSH_TICKS_MAX - STALLED_TICKS
             else:
                 assert persist is not None
                 batch = Batch(persist.hard_state, persist.entries)
+            if is_flush:
+                self._flush_ticks_left = FLUSH_TICKS_MAX - STALLED_TICKS
             leading = self._core.leading
             # A leader that waits for its disk on the reactor thread reads no responses or requests meanwhile.
             may_block = leading is None or (not leading.voting and self.excess_reads < READS_BURST)
@@ -210,7 +234,11 @@ class DiskWork:
     def _flush(self, persist: Persist | None) -> Batch:
         """Build a commit that also flushes the tables."""
         self._space.flush_started()
-        self._applied_bytes = self._applied_writes = 0
+        self._applied_bytes = self._applied_writes = self._idle_ticks = 0
+        rows = self._tuning.short_flush_rows
+        is_large = self._pairs.waiting_pairs > rows or self._fsm.has_changed(rows, self._tuning.flush_bytes)
+        may_journal = is_large and self._fsm.level >= JOURNAL_LEVEL and not self._space.is_tight
+        totals = self._pairs.totals if may_journal else None
         # Compact only up to the applied index that is already durable, since this commit may fail.
         return Batch(
             None if persist is None else persist.hard_state,
@@ -219,7 +247,28 @@ class DiskWork:
             sessions=self._fsm.take_changes(),
             applied_index=self._fsm.last_applied,
             compact_to=self._compaction_target(),
+            totals=totals,
         )
+
+    def _merge(self, persist: Persist | None, journal: Journal) -> Batch:
+        """Build a commit that also merges the rows of the journal that are due, if those are worth it."""
+        tuning, pairs = self._tuning, self._pairs
+        progress = max(
+            self._applied_writes / tuning.flush_writes,
+            self._applied_bytes / tuning.replay_bytes,
+            max(pairs.waiting_pairs, pairs.index.waiting_pairs) / tuning.flush_rows,
+            pairs.waiting_bytes / tuning.flush_bytes,
+        )
+        rows = int(len(journal.rows) * progress / MERGED_AT - journal.merged) // MERGE_COMMITS
+        if persist is not None:
+            self._idle_ticks = 0
+            self.applied()
+        if persist is None or self.is_flush_due:
+            rows = max(rows, MERGE_HURRY * tuning.merge_rows)
+        rows = min(rows, journal.rows_left) if rows >= tuning.merge_rows else 0
+        if persist is None:
+            return Batch(merged_rows=rows)
+        return Batch(persist.hard_state, persist.entries, merged_rows=rows)
 
     def _compaction_target(self) -> int | None:
         """Return the index up to which to compact the log.
@@ -248,20 +297,16 @@ class DiskWork:
             self._streams.abort_before(target)
         return storage.compaction_target(target)
 
-    def _log_slow(self, seconds: float) -> None:
-        now = self._clock.seconds()
-        if now - self._logged_slow >= LOG_EVERY_SECONDS:
-            self._logged_slow = now
-            self.log.warn("the disk is slow: a commit took {seconds:.1f} s, and writes wait for it", seconds=seconds)
-
     def _written(self, batch: Batch, persist: Persist | None, _: None) -> None:
         seconds = self._clock.seconds() - self._started
-        if seconds >= SLOW_SECONDS and batch.applied_index is None:
-            self._log_slow(seconds)
+        if seconds > PROMPT_SECONDS and (persist is not None or self._idle_ticks < IDLE_TICKS):
+            self.delay.add(seconds, is_flush=batch.applied_index is not None, is_merge=batch.merged_rows > 0)
         self._storage.written(batch)
-        if batch.applied_index is not None:
-            self._pairs.thaw()
-            self._space.measure()
+        if batch.is_part_of_flush:
+            if self._storage.journal is None:
+                self._pairs.thaw()
+            if self._storage.journal is None or batch.applied_index is not None:
+                self._space.measure()
             self.applied()
         if persist is not None:
             for entry in persist.entries:

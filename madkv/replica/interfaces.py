@@ -24,6 +24,7 @@ from madkv.state.operations import Operation, Outcome, Result
 from madkv.state.pairs import Pairs
 from madkv.state.sessions import Sessions
 from madkv.storage.batch import Batch
+from madkv.storage.journal import Journal
 from madkv.storage.room import Room
 from madkv.storage.snapshot import CHUNK_BYTES, SnapshotHead, SnapshotReader
 from madkv.wire.writes import Writes
@@ -34,6 +35,10 @@ RESTART_TICKS = 10_000
 """How long a leader retains the log for a silent peer: ten minutes, enough to reboot or upgrade a machine."""
 BROADCAST_AFTER_SECONDS = 0.02
 """How long the fastest quorum may take to acknowledge a batch before it is broadcast to all peers."""
+SHORT_FLUSH_ROWS = 256
+"""A commit that changes up to this many rows of the tables is short, however scattered they are."""
+MERGE_ROWS = 16
+"""The smallest part of a journal that a commit merges. Each part also rewrites the branch pages above its rows."""
 APPLIED_PER_SLICE = 256
 APPLIED_SLICE_SECONDS = 0.005
 """The write budget and the time budget of one apply slice, after which other work runs. A single entry may exceed
@@ -51,6 +56,8 @@ class Storage(LogReader, Protocol):
     hard_state: HardState
     has_long_values: bool
 
+    @property
+    def journal(self) -> Journal | None: ...
     @property
     def applied_index(self) -> int: ...
     @property
@@ -80,6 +87,8 @@ class AppliedPairs(Pairs, Protocol):
 
     @property
     def freed_bytes(self) -> int: ...
+    @property
+    def totals(self) -> tuple[int, int]: ...
     def thaw(self) -> None: ...
     def forget(self) -> None: ...
 
@@ -120,6 +129,8 @@ class Tuning:
     flush_bytes: int = FLUSH_BYTES
     flush_writes: int = FLUSH_WRITES
     flush_rows: int = FLUSH_ROWS
+    short_flush_rows: int = SHORT_FLUSH_ROWS
+    merge_rows: int = MERGE_ROWS
     replay_bytes: int = REPLAY_BYTES
     log_bytes_kept: int = LOG_BYTES_KEPT
     log_entries_kept: int = LOG_ENTRIES_KEPT

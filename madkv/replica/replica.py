@@ -277,12 +277,13 @@ class Replica:
         return self.state_machine.last_applied
 
     @property
-    def counted(self) -> dict[str, int]:
-        """Counters and gauges for pending proposals and snapshot transfer."""
+    def counted(self) -> dict[str, float]:
+        """Counters and gauges for pending proposals, the disk and snapshot transfer."""
         return {
             "proposals_waiting": len(self._proposals),
             "proposal_bytes_waiting": self._proposals.waiting_bytes,
             "applied_bytes_waiting": self._pairs.waiting_bytes,
+            "disk_delay_seconds": self._disk_work.delay.total_seconds,
             **self._streams.counted,
             "snapshot_bytes_received": self._disk_work.receiver.received_bytes,
             "snapshots_installed": self._disk_work.snapshots_installed,
@@ -355,7 +356,7 @@ class Replica:
 
     def _ticks_to_next(self) -> int | None:
         """Return the number of ticks until the next deadline, or None if there is none."""
-        if self._disk_work.is_busy or self._has_work or len(self._streams):
+        if self._disk_work.is_busy or self._has_work or len(self._streams) or self._storage.journal is not None:
             return 1
         return self._proposer.ticks_to_next(self.core.ticks_to_next)
 

@@ -12,10 +12,10 @@ unresolved cross-partition transactions and the log, whose usual limits exceed t
 cross-partition transactions while too many are unresolved, and `madkv.replica.backpressure` bounds the sessions and the
 log.
 
-LMDB is copy-on-write, so even a flush of deletes needs a new page for each scattered key, and a flush cannot be split
-over several commits. When space is tight, a replica therefore stops applying entries once a few hundred rows have
-changed, until their flush has begun. Entries are kept small for the same reason, and because a long one needs adjacent
-pages. A transaction that exceeds a small entry needs spare space, even if it only deletes.
+LMDB is copy-on-write, so even a flush of deletes needs a new page for each scattered key, and splitting a flush over
+several commits needs room for its journal. When space is tight, a replica therefore stops applying entries once a few
+hundred rows have changed, until their flush has begun. Entries are kept small for the same reason, and because a long
+one needs adjacent pages. A transaction that exceeds a small entry needs spare space, even if it only deletes.
 
 A backup or an outgoing snapshot *pins* the store's pages: while its read transaction is open, LMDB reuses none that are
 freed, so every commit takes space. When space is tight, the leader commits less often, to let such a reader finish. If
@@ -295,6 +295,8 @@ class Space:
             rows *= 2
         while self._fsm.has_changed(AMPLE_BYTES, size_bytes):
             size_bytes *= 2
+        if (journal := self._storage.journal) is not None:
+            rows, size_bytes = rows + journal.rows_left, size_bytes + journal.size_bytes
         return rows + self._pairs.waiting_pairs, size_bytes + self._pairs.waiting_bytes
 
     def has_room_for(self, chunk: SnapshotChunk) -> bool:

@@ -4,13 +4,13 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 from madkv.client.core.detours import FROM_HERE
-from madkv.levels import LATEST
 from madkv.limits import CERTIFICATE_DAYS_MIN, TRANSFER_LAG_ENTRIES_MAX
 from madkv.model.advice import after_retirement
 from madkv.model.node_id import NodeId, is_node, parse_node
 from madkv.model.partitions import PartitionMap
 from madkv.status.query import Status, known_level
 from madkv.tls import DAY_SECONDS, span
+from madkv.wire.features import EXPIRY_LEVEL
 
 LEADERLESS_SECONDS = 3
 """How long a node may be without a leader before that is reported. A normal election takes less time."""
@@ -299,7 +299,7 @@ def warnings(statuses: Statuses) -> list[str]:
             )
     for group, (count, limit) in expiring_keys(statuses).items():
         if count >= EXPIRING_SHARE_WARNED * limit:
-            is_old = furthest_of(statuses, group).get("level", LATEST) < LATEST
+            is_old = furthest_of(statuses, group).get("level", EXPIRY_LEVEL) < EXPIRY_LEVEL
             found.append(
                 f"{group} is at {100 * count // limit}% of its limit of {limit:,} keys with a TTL, beyond which "
                 + (

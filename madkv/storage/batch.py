@@ -19,6 +19,9 @@ class Batch:
     `entries` replace the log's suffix, starting at the first entry's index. `pairs` and `sessions` advance the tables
     from the previous `applied_index` to this one. The log is compacted up to `compact_to`, which never exceeds
     `applied_index`.
+
+    A flush that has `totals` may be written as a journal (`madkv.storage.journal`). There can then be no other flush
+    until later batches have merged all of it, each `merged_rows` more rows.
     """
 
     hard_state: HardState | None = None
@@ -27,3 +30,10 @@ class Batch:
     sessions: Table = NO_CHANGES
     applied_index: int | None = None
     compact_to: int | None = None
+    totals: tuple[int, int] | None = None
+    merged_rows: int = 0
+
+    @property
+    def is_part_of_flush(self) -> bool:
+        """Whether this begins or continues a flush."""
+        return self.applied_index is not None or self.merged_rows > 0

@@ -24,6 +24,7 @@ from madkv.host.os_errors import reason
 from madkv.host.small_files import read_text
 from madkv.raft.configuration import Configuration
 from madkv.raft.messages import EntryKind, HardState
+from madkv.storage.batch import NO_CHANGES, Table
 from madkv.storage.directory import (
     ADDRESSES_FILE,
     CREATING_FILE,
@@ -37,6 +38,8 @@ from madkv.storage.directory import (
 from madkv.storage.durable import HARD_STATE_KEY, IDENTITY_KEY, META_KEY, TABLES
 from madkv.storage.environment import Unavailable, is_system_error, largest_map, open_environment
 from madkv.storage.files import length
+from madkv.storage.journal import JOURNAL_PREFIX, decode_journal
+from madkv.storage.overlay import with_changes
 from madkv.storage.pages import commits
 from madkv.storage.records import Damaged, Meta, decode_entry, decode_hard_state, decode_meta, index_of, unseal
 
@@ -210,6 +213,8 @@ class _TableChecker:
     _rows: Callable[[str], RowChecker | None]
     _progress: OnProgress
     _tables: dict[str, Any] = attrs.Factory(dict)
+    _changed_pairs: Table = NO_CHANGES
+    """The journal's changes, which the table may still lack."""
 
     def run(self) -> None:
         """Check all tables."""
@@ -219,6 +224,8 @@ class _TableChecker:
         report = self._report
         report.hard_state = self._decoded(HARD_STATE_KEY, records.pop(HARD_STATE_KEY, None), decode_hard_state)
         report.meta = meta = self._decoded(META_KEY, records.pop(META_KEY, None), decode_meta)
+        journal = {key: records.pop(key) for key in list(records) if key.startswith(JOURNAL_PREFIX)}
+        self._changed_pairs, changed_rows = self._check_journal(journal)
         for key in records:
             report.damaged("meta: unknown record", key_text(key))
         if meta is None:
@@ -229,10 +236,20 @@ class _TableChecker:
             return
         names = f"log.{meta.log_generation}", f"sessions.{meta.generation}", f"pairs.{meta.generation}"
         self._check_log(names[0], meta)
-        self._check_sessions(names[1], meta)
-        report.pairs = sum(1 for _ in self._records(names[2]))
+        self._check_sessions(names[1], meta, changed_rows)
+        report.pairs = sum(1 for key, _ in self._records(names[2]) if key not in self._changed_pairs)
+        report.pairs += sum(value is not None for value in self._changed_pairs.values())
         for name in [name for name in self._tables if name not in ("meta", *names)]:
             self._check_inactive(name)
+
+    def _check_journal(self, records: dict[bytes, bytes | None]) -> tuple[Table, Table]:
+        """Return the journal's changes to the pairs and to the sessions table."""
+        try:
+            journal = decode_journal((key, unseal(key, record)) for key, record in records.items() if record)
+        except Damaged as error:
+            self._report.damaged(f"meta: {error}")
+            journal = None
+        return (NO_CHANGES, NO_CHANGES) if journal is None else journal.tables
 
     def _check_inactive(self, name: str) -> None:
         """Read an inactive table. Its records are obsolete, but the next start reads its pages in order to empty it."""
@@ -402,16 +419,23 @@ class _TableChecker:
         if hard_state is not None and self._report.log_last is not None and hard_state.term < term:
             damaged(f"meta: term {hard_state.term} is behind {name}, which goes up to term {term}")
 
-    def _check_sessions(self, name: str, meta: Meta) -> None:
+    def _check_sessions(self, name: str, meta: Meta, changes: Table) -> None:
         report = self._report
         rows = None if report.identity is None else self._rows(report.identity.node)
         is_complete = True
-        for key, record in self._records(name):
-            if record is None:
-                is_complete = False
-            elif rows is not None:
+
+        def intact_rows() -> Iterator[tuple[bytes, bytes]]:
+            nonlocal is_complete
+            for key, record in self._records(name):
+                if record is None:
+                    is_complete = False
+                else:
+                    yield key, unseal(key, record)
+
+        for key, row in with_changes(intact_rows(), changes):
+            if rows is not None:
                 try:
-                    if (named := rows.add(key, unseal(key, record))) is not None:
+                    if (named := rows.add(key, row)) is not None:
                         self._check_pair(f"pairs.{meta.generation}", named)
                 except ValueError as error:
                     report.damaged(f"{name}: a row cannot be read", f"{key_text(key)}: {error}")
@@ -430,7 +454,8 @@ class _TableChecker:
             return
         try:
             with self._env.begin() as txn:
-                if not txn.cursor(db=self._tables[name]).set_key(key):
+                is_stored = txn.cursor(db=self._tables[name]).set_key(key)
+                if not (self._changed_pairs[key] is not None if key in self._changed_pairs else is_stored):
                     self._report.damaged(f"{name}: a key with a TTL is missing", key_text(key))
         except lmdb.Error as error:  # Reading the table itself reports the damage.
             _raise_if_system_error(error)

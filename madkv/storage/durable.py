@@ -13,9 +13,10 @@ Reader slots: applying an entry cannot fail for lack of one, so the replica's ow
 reader is closed, py-lmdb keeps the slot as a spare transaction. Backups and snapshots need further slots, and get Busy
 if there is none. The methods that run on other threads read within a write transaction, which needs no slot.
 
-Tables: `meta` holds the hard state, `Meta` and the directory's identity; `log.N` the entries by index; `pairs.N` and
-`sessions.N` generation N of the replicated state. A snapshot is staged in the inactive generation and activated by
-flipping the number in `Meta`. The log has a separate generation, since it may outlive a snapshot installation.
+Tables: `meta` holds the hard state, `Meta`, the directory's identity and any flush journal; `log.N` the entries by
+index; `pairs.N` and `sessions.N` generation N of the replicated state. A snapshot is staged in the inactive generation
+and activated by flipping the number in `Meta`. The log has a separate generation, since it may outlive a snapshot
+installation.
 """
 
 from collections.abc import Callable, Generator, Iterator
@@ -32,13 +33,14 @@ from madkv.histogram import ENTRIES, Histogram
 from madkv.levels import LEVEL_KEY, decode_level
 from madkv.raft.configuration import Configuration
 from madkv.raft.messages import Entry, HardState
-from madkv.storage.batch import Batch, Table
+from madkv.storage.batch import NO_CHANGES, Batch, Table
 from madkv.storage.data_file import SIZE_CHECK_BYTES, DataFile, room, table_bytes
 from madkv.storage.directory import DATA_FILE, IDENTITY_FILE, Directory, Identity, write_durably
 from madkv.storage.environment import MANAGER_MAP_BYTES, Unavailable, is_system_error
 from madkv.storage.files import is_disk_full, length
+from madkv.storage.journal import JOURNAL_PREFIX, Journal, decode_journal, encode_journal
 from madkv.storage.log_scan import scan_log
-from madkv.storage.overlay import Changed, Lookup, Walk
+from madkv.storage.overlay import Changed, Lookup, Walk, with_changes
 from madkv.storage.reader import Reader
 from madkv.storage.records import (
     EXPIRY_KEY,
@@ -58,6 +60,7 @@ from madkv.storage.records import (
     unseal,
 )
 from madkv.storage.room import MANAGER_RESERVE_BYTES_MIN, RESERVE_BYTES_MIN, Room
+from madkv.storage.scatter import rewritten_pages
 from madkv.storage.snapshot import PAIRS, SESSIONS, SnapshotHead, SnapshotReader, records_of
 from madkv.storage.state import StoredState
 
@@ -68,6 +71,10 @@ per record, which exceeds the depth of any tree of this size. A page is 4 KiB on
 REMOVED_ENTRIES_MAX = 512
 """The maximum number of compacted entries that one commit deletes, or twice the number of its new entries if that is
 more. Deleting a long log is thus spread over several short commits, and the table still does not grow.
+"""
+DIRECT_PAGES = 256
+"""A flush that would rewrite at least this many pages is written as a journal, if its batch allows that. At 3,000 IOPS,
+these pages take less than a tenth of a second.
 """
 TABLES = (b"meta", b"log.0", b"log.1", b"pairs.0", b"sessions.0", b"pairs.1", b"sessions.1")
 HARD_STATE_KEY, META_KEY, IDENTITY_KEY = b"hard_state", b"meta", b"identity"
@@ -80,15 +87,23 @@ class DurableStorage(StoredState):
     """One replica's store, in a locked directory. It also serves as the Raft log's LogReader."""
 
     def __init__(
-        self, directory: Directory, configuration: Configuration, *, sync: bool = True, shares: int = 1
+        self,
+        directory: Directory,
+        configuration: Configuration,
+        *,
+        sync: bool = True,
+        shares: int = 1,
+        direct_pages: int = DIRECT_PAGES,
     ) -> None:
         """Open the store, or create it with `configuration` as the group's initial configuration.
 
         `shares` is the number of servers' stores that this process has yet to open, which share its address space.
 
         Raises Damaged if files are missing, truncated or corrupt, StoreFailed if the disk is full, and Unavailable if
-        the system denies a resource. `sync=False` is for tests that measure the cost of syncing.
+        the system denies a resource. `sync=False` is for tests that measure the cost of syncing, and
+        `direct_pages=0` for those that want every flush that may be a journal to be one.
         """
+        self._direct_pages = direct_pages
         self._directory = directory
         self._path = directory.path / DATA_FILE
         if not directory.is_new and not length(self._path):
@@ -123,9 +138,9 @@ class DurableStorage(StoredState):
                         f"{self._path} does not belong to this directory: it was created with a different IDENTITY"
                     )
                 self._meta = decode_meta(self._sealed(txn, META_KEY))
-                self._choose_tables()
                 hard_state = decode_hard_state(self._sealed(txn, HARD_STATE_KEY))
-                super().__init__(hard_state, self._meta)
+                super().__init__(hard_state, self._meta, self._journal_in(txn))
+                self._choose_tables()
                 self._first_stored = self._decoded(scan_log, txn, self._log_table, self._meta, self)
             with suppress(DiskFull):
                 self._drop_other_generation()
@@ -237,14 +252,21 @@ class DurableStorage(StoredState):
     def sessions(self) -> list[tuple[bytes, bytes]]:
         """Return the sessions table without the expiry indexes, for start-up. Raises Damaged."""
         with self._latest() as txn:
-            return self._sessions_in(txn, self._sessions_table)
+            return self._sessions_in(txn, self._sessions_table, self.journal)
 
-    def _sessions_in(self, txn: Any, table: Any) -> list[tuple[bytes, bytes]]:
+    def _sessions_in(self, txn: Any, table: Any, journal: Journal | None = None) -> list[tuple[bytes, bytes]]:
         with closing(self._records(txn, table)) as records:
-            rows = list(takewhile(lambda row: row[0] < INDEX_START, records))
-            index_rows = 2 * int.from_bytes(rows[-1][1][:8]) if rows and rows[-1][0] == EXPIRY_KEY else 0
-            self._check_count(txn, table, len(rows) + index_rows)
+            changed = with_changes(records, _changes_in(journal)[SESSIONS])
+            rows = list(takewhile(lambda row: row[0] < INDEX_START, changed))
+            if journal is None:  # Otherwise it is unknown how many rows of the indexes the table has.
+                index_rows = 2 * int.from_bytes(rows[-1][1][:8]) if rows and rows[-1][0] == EXPIRY_KEY else 0
+                self._check_count(txn, table, len(rows) + index_rows)
         return rows
+
+    def _journal_in(self, txn: Any) -> Journal | None:
+        with closing(self._records(txn, self._meta_table, JOURNAL_PREFIX)) as records:
+            found = list(takewhile(lambda record: record[0].startswith(JOURNAL_PREFIX), records))
+        return self._decoded(decode_journal, found)
 
     def row(self, key: bytes) -> bytes | None:
         """Return a row of the sessions table, or None. Raises Damaged."""
@@ -371,6 +393,15 @@ class DurableStorage(StoredState):
         if batch.applied_index is not None and self._staged_head is None:
             with suppress(DiskFull):
                 self._drop_other_generation()
+        try:
+            self._write(batch)
+        except DiskFull:
+            if batch.totals is None:
+                raise
+            # A journal needs adjacent pages. The reserve is sure to hold only a flush that goes straight to the tables.
+            self._write(attrs.evolve(batch, totals=None))
+
+    def _write(self, batch: Batch) -> None:
         meta = self._prepare(batch)
         removed_max = max(REMOVED_ENTRIES_MAX, 2 * len(batch.entries))
         first_kept = min(self.snapshot_index + 1, self._first_stored + removed_max)
@@ -384,8 +415,9 @@ class DurableStorage(StoredState):
             if batch.entries:
                 self._replace_entries(txn, batch.entries)
             if batch.applied_index is not None:
-                self._change(txn, self._pairs_table, batch.pairs)
-                self._change(txn, self._sessions_table, batch.sessions)
+                self._flush(txn, batch)
+            elif batch.merged_rows:
+                self._merge(txn, batch.merged_rows)
             if meta is not self._meta:
                 self._put_meta(txn, meta)
         self._first_stored = first_kept
@@ -395,11 +427,17 @@ class DurableStorage(StoredState):
     def written(self, batch: Batch) -> None:
         """Update the in-memory state for a batch. Call this on the reactor thread after `write`."""
         super().written(batch)
-        if batch.applied_index is not None:
+        if batch.is_part_of_flush and self.journal is None:
             self._measure_pairs()
 
     def trim_log(self, bytes_kept: int) -> None:
-        """Delete the flushed entries except for about `bytes_kept`, while no replica runs. Raises like `write`."""
+        """Complete the last flush, and delete the flushed entries except for about `bytes_kept`.
+
+        No replica may be running. Raises like `write`.
+        """
+        while self.journal is not None:
+            self.write(batch := Batch(merged_rows=DIRECT_PAGES))
+            self.written(batch)
         batch = Batch(compact_to=self.compaction_target(self.compaction_point(self.last_index, bytes_kept)))
         while batch.compact_to is not None or self._first_stored <= self.snapshot_index:
             self.write(batch)
@@ -434,13 +472,30 @@ class DurableStorage(StoredState):
                 removed = removed and cursor.delete()
             assert removed, "the log has no gaps"
 
-    def _change(self, txn: Any, table: Any, changes: Table) -> None:
-        for key in sorted(changes):
-            value = changes[key]
-            if value is None:
-                txn.delete(key, db=table)
-            else:
-                txn.put(key, seal(key, value), db=table)
+    def _flush(self, txn: Any, batch: Batch) -> None:
+        """Write a flush to the tables, or as a journal if it is scattered over many of their pages."""
+        changed = (self._pairs_table, batch.pairs), (self._sessions_table, batch.sessions)
+        if batch.totals is not None and sum([rewritten_pages(txn, *each) for each in changed]) >= self._direct_pages:
+            self._prepared_journal = Journal.of(batch.pairs, batch.sessions, batch.totals)
+            for key, data in encode_journal(self._prepared_journal):
+                txn.put(key, seal(key, data), db=self._meta_table)
+            return
+        for table, changes in changed:
+            for key in sorted(changes):
+                _change(txn, table, key, changes[key])
+
+    def _merge(self, txn: Any, count: int) -> None:
+        assert self.journal is not None
+        tables = self._state_tables[self._meta.generation]
+        for table, key, value in self.journal.next_rows(count):
+            _change(txn, tables[table], key, value)
+        if self._prepared_journal is None:
+            self._delete_journal(txn)
+
+    def _delete_journal(self, txn: Any) -> None:
+        with txn.cursor(db=self._meta_table) as cursor:
+            while cursor.set_range(JOURNAL_PREFIX) and cursor.key().startswith(JOURNAL_PREFIX):
+                cursor.delete()
 
     # --- Snapshots ----------------------------------------------------------------------------------------------------
 
@@ -468,13 +523,14 @@ class DurableStorage(StoredState):
             key = index_key(meta.applied_index)
             record = txn.get(key, db=self._log_tables[meta.log_generation]) or b""
             term = self._decoded(decode_entry, key, record).term
-        row = txn.get(LEVEL_KEY, db=tables[SESSIONS])
+        changes = _changes_in(self._journal_in(txn))
         try:
-            level = decode_level(None if row is None else unseal(LEVEL_KEY, row))
+            level = decode_level(changes[SESSIONS].get(LEVEL_KEY) or self._row(txn, tables[SESSIONS], LEVEL_KEY))
         except ValueError as error:
             raise Damaged(f"{self._path}: {error}") from None
         head = SnapshotHead(meta.applied_index, term, meta.applied_configuration, level=level)
-        return SnapshotReader(head, [self._records(txn, table) for table in tables], chunk_bytes, txn.close)
+        records = [with_changes(self._records(txn, tables[each]), changes[each]) for each in (PAIRS, SESSIONS)]
+        return SnapshotReader(head, records, chunk_bytes, txn.close)
 
     def stage(self, head: SnapshotHead, offset: int, chunk: bytes) -> int:
         """Write one chunk into the inactive generation. Return the number of bytes of this snapshot staged so far.
@@ -507,6 +563,7 @@ class DurableStorage(StoredState):
         self._raise_layout(head.level)
         with self.file.commit() as txn:
             self._put_meta(txn, self._meta_with(head))
+            self._delete_journal(txn)
             return self._sessions_in(txn, self._state_tables[1 - self._meta.generation][SESSIONS])
 
     def installed(self, head: SnapshotHead) -> None:
@@ -545,6 +602,8 @@ class DurableStorage(StoredState):
     def _measure_pairs(self) -> None:
         stat = self._read().stat(self._pairs_table)
         self.has_long_values, self.stored_pairs = bool(stat["overflow_pages"]), (stat["entries"], table_bytes(stat))
+        if self.journal is not None:  # After a restart, it is unknown how much of it the table has.
+            self.stored_pairs = self.journal.totals
         self.release_reader()
 
     def _decoded(self, decode: Callable[..., T], *arguments: Any) -> T:
@@ -574,13 +633,24 @@ class DurableStorage(StoredState):
                     txn.drop(table, delete=False)
 
 
+def _change(txn: Any, table: Any, key: bytes, value: bytes | None) -> None:
+    if value is None:
+        txn.delete(key, db=table)
+    else:
+        txn.put(key, seal(key, value), db=table)
+
+
+def _changes_in(journal: Journal | None) -> tuple[Table, Table]:
+    return (NO_CHANGES, NO_CHANGES) if journal is None else journal.tables
+
+
 def _growth_max(batch: Batch, removed: int, page_bytes: int) -> int:
     """Return an upper bound on the bytes that a commit adds to the file. For a flush, return a value that forces a size
     check instead.
 
     A commit copies every page on the path to each added or deleted record, and adds overflow pages for long values.
     """
-    if batch.applied_index is not None:
+    if batch.is_part_of_flush:
         return SIZE_CHECK_BYTES
     payload_bytes = 0
     for entry in batch.entries:

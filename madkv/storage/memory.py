@@ -90,6 +90,8 @@ class MemoryStore:
 
     waiting_bytes = waiting_pairs = freed_bytes = 0
     """Unflushed changes: always 0, since there is no disk."""
+    totals = 0, 0
+    """The number and size of the pairs on disk."""
 
     def __init__(self, undo_bytes_max: int = SCAN_UNDO_BYTES_MAX) -> None:
         self._live: dict[bytes, bytes] = {}

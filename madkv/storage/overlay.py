@@ -1,10 +1,10 @@
 """The overlay: a memtable of applied writes that are not yet flushed to LMDB, merged with the store on reads.
 
 An operation is applied to the in-memory overlay as soon as it is committed; after a crash it is replayed from the log.
-Periodically, one LMDB commit flushes the whole overlay. `freeze` sets the overlay aside for that commit and starts a
-new one, and `thaw` drops it once the commit has finished. A read therefore consults three layers, newest first: the
-active overlay, the frozen overlay and the store. It must not skip the frozen one, since a reader cannot tell whether
-its LMDB transaction already includes the flush.
+Periodically, the whole overlay is flushed. `freeze` sets the overlay aside for that flush and starts a new one, and
+`thaw` drops it once the tables have all of it. A read therefore consults three layers, newest first: the active
+overlay, the frozen overlay and the store. It must not skip the frozen one, since a reader cannot tell how much of the
+flush its LMDB transaction already includes.
 
 The rows of the expiry indexes have an overlay of their own, which is flushed in the same commits.
 """
@@ -17,6 +17,8 @@ from typing import Protocol
 
 from madkv.storage.batch import Table
 from madkv.storage.empty import EmptyRanges
+from madkv.storage.journal import Journal
+from madkv.storage.records import INDEX_START
 
 PAIR_OVERHEAD_BYTES = 200
 """Approximate memory overhead per pair in an overlay, on top of its key and value."""
@@ -54,8 +56,12 @@ class PairStore(StoredTable, Protocol):
     """The store beneath the overlays: its pairs, and the rows of its expiry indexes."""
 
     @property
+    def journal(self) -> Journal | None:
+        """The last flush, while the tables lack some of it."""
+
+    @property
     def stored_pairs(self) -> tuple[int, int]:
-        """The number and the size on disk of the pairs, as of the last flush that `thaw` has followed."""
+        """The number and the size on disk of the pairs, as of the last flush that `thaw` or a restart has followed."""
 
     def row(self, key: bytes) -> bytes | None:
         """Return a row of the sessions table, or None."""
@@ -275,6 +281,11 @@ class OverlaidTable:
         self.waiting_bytes = 0
         return self._frozen.values
 
+    def resume(self, changes: Table) -> None:
+        """Freeze the changes of a flush that a restart has interrupted."""
+        self._frozen.values = dict(changes)
+        self._frozen.has_removed = None in changes.values()
+
     def thaw(self) -> None:
         """Drop the frozen changes, now that their flush has finished."""
         self._frozen, self._empty = _Overlay(), EmptyRanges()
@@ -297,6 +308,10 @@ class OverlaidPairs(OverlaidTable):
         super().__init__(store)
         self.index = OverlaidTable(_StoredIndex(store))
         """The rows of the expiry indexes. The state machine freezes them together with its other rows."""
+        if store.journal is not None:
+            pairs, sessions = store.journal.tables
+            self.resume(pairs)
+            self.index.resume({key: row for key, row in sessions.items() if key >= INDEX_START})
 
     @property
     def totals(self) -> tuple[int, int]:
@@ -352,9 +367,14 @@ class OverlayReadView:
 
     def __iter__(self) -> Iterator[tuple[bytes, bytes]]:
         """Return the pairs in key order."""
-        keys = iter(sorted(self._changes))
-        walk = _overlaid(self._stored, next(keys, None), keys, self._changes, reverse=False)
-        return ((key, value) for key, value in walk if value is not None)
+        return with_changes(self._stored, self._changes)
+
+
+def with_changes(stored: Iterable[tuple[bytes, bytes]], changes: Table) -> Iterator[tuple[bytes, bytes]]:
+    """Return a table's records in key order, as they are after these changes."""
+    keys = iter(sorted(changes))
+    walk = _overlaid(iter(stored), next(keys, None), keys, changes, reverse=False)
+    return ((key, value) for key, value in walk if value is not None)
 
 
 def _closing_with(walk: Walk, stored: Walk) -> Walk:

@@ -10,8 +10,11 @@ from madkv.storage.directory import DATA_FILE
 from madkv.storage.durable import META_KEY
 from madkv.storage.environment import MANAGER_MAP_BYTES, open_environment
 from madkv.storage.files import length
+from madkv.storage.journal import JOURNAL_PREFIX, decode_journal
+from madkv.storage.overlay import with_changes
 from madkv.storage.pages import used_bytes
 from madkv.storage.records import Damaged, Meta, decode_entry, decode_meta, index_key, unseal
+from madkv.storage.snapshot import SESSIONS
 
 
 def read_stopped_manager(directory: Path) -> tuple[Meta, list[tuple[bytes, bytes]], list[Entry]]:
@@ -29,6 +32,11 @@ def read_stopped_manager(directory: Path) -> tuple[Meta, list[tuple[bytes, bytes
         try:
             meta = decode_meta(unseal(META_KEY, dict(records("meta")).get(META_KEY, b"")))
             sessions = [(key, unseal(key, record)) for key, record in records(f"sessions.{meta.generation}")]
+            journal = decode_journal(
+                (key, unseal(key, record)) for key, record in records("meta") if key.startswith(JOURNAL_PREFIX)
+            )
+            if journal is not None:
+                sessions = list(with_changes(sessions, journal.tables[SESSIONS]))
             log = records(f"log.{meta.log_generation}", index_key(meta.applied_index + 1))
         except lmdb.Error as error:
             raise Damaged(f"{path} cannot be read: {error}") from None

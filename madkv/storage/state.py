@@ -7,6 +7,7 @@ from madkv.raft.configuration import Configuration
 from madkv.raft.messages import EntryKind, HardState
 from madkv.storage.batch import Batch
 from madkv.storage.index import LogIndex
+from madkv.storage.journal import Journal
 from madkv.storage.records import Meta
 from madkv.storage.snapshot import SnapshotHead
 
@@ -14,17 +15,19 @@ from madkv.storage.snapshot import SnapshotHead
 class StoredState(LogIndex):
     """The state as of the last commit for which `written` or `installed` was called."""
 
-    def __init__(self, hard_state: HardState, meta: Meta) -> None:
+    def __init__(self, hard_state: HardState, meta: Meta, journal: Journal | None) -> None:
         """Start with an empty log. The subclass then appends the entries on disk."""
         super().__init__(meta.snapshot_index, meta.snapshot_term, meta.configuration)
         self.hard_state = hard_state
         self._meta = self._prepared = meta
+        self.journal = self._prepared_journal = journal
+        """The last flush, while it is not completely merged into the tables."""
         self._staged_head: SnapshotHead | None = None
         self._staged_bytes = 0
 
     @property
     def applied_index(self) -> int:
-        """The last entry that the pairs and sessions tables reflect."""
+        """The last entry that the pairs and sessions tables reflect, together with the journal."""
         return self._meta.applied_index
 
     def written(self, batch: Batch) -> None:
@@ -32,7 +35,7 @@ class StoredState(LogIndex):
         self.release_reader()
         if batch.hard_state is not None:
             self.hard_state = batch.hard_state
-        self._meta = self._prepared
+        self._meta, self.journal = self._prepared, self._prepared_journal
         if batch.entries:
             self.extend(batch.entries)
         if batch.compact_to is not None:
@@ -72,7 +75,12 @@ class StoredState(LogIndex):
                 assert entry.index == index, "entries are written in index order"
                 assert entry.term >= term, "terms never decrease in a log"
                 index, term = index + 1, entry.term
+        self._prepared_journal = self.journal
+        if batch.merged_rows:
+            assert self.journal is not None
+            self._prepared_journal = self.journal.after(batch.merged_rows)
         if batch.applied_index is not None:
+            assert self.journal is None, "the previous flush is complete"
             assert meta.applied_index <= batch.applied_index <= last_index, "the log covers what was applied"
             meta = attrs.evolve(meta, applied_index=batch.applied_index)
             meta = attrs.evolve(meta, applied_configuration=self._configuration_after(batch, batch.applied_index))
@@ -100,7 +108,7 @@ class StoredState(LogIndex):
     def installed(self, head: SnapshotHead) -> None:
         """Update the in-memory state after `install`, on the reactor thread. The old generation is deleted later."""
         keeps_log = self._keeps_log(head)
-        self._meta = self._meta_with(head)
+        self._meta, self.journal = self._meta_with(head), None
         if keeps_log:
             self.compact(head.last_index)
             self.configurations[0] = head.last_index, head.configuration

@@ -20,6 +20,7 @@ class VolatileStorage:
     snapshot_term = 0
     data_bytes = 0
     has_long_values = lacks_allocation = False
+    journal = None
 
     def __init__(self, member: Member) -> None:
         """Start a new group with an empty log."""

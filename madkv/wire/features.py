@@ -44,3 +44,6 @@ EXPIRY_LEVEL = 5
 """Keys have exact deadlines, which are indexed on disk (`madkv.state.expiry`)."""
 RIGHTS_LEVEL = 5
 """A log may contain the rights table (`madkv.model.rights`)."""
+
+JOURNAL_LEVEL = 6
+"""A replica may spread a flush over several commits (`madkv.storage.journal`)."""

@@ -100,7 +100,7 @@ class IncomingTest(LogCase):
             ({"ports": "1000,1001,x"}, b"INVALID_ARGUMENT", "the argument 'ports' is not a list of ports"),
             ({"ports": "1000,1001,65536"}, b"INVALID_ARGUMENT", "the argument 'ports' is not a list of ports"),
             ({"ports": None}, b"INVALID_ARGUMENT", "'ports' is missing"),
-            ({"version": 6}, b"VERSION_MISMATCH", "knows format levels up to 5, the other one is at level 6"),
+            ({"version": 7}, b"VERSION_MISMATCH", "knows format levels up to 6, the other one is at level 7"),
             ({"disk": b"short"}, b"INVALID_ARGUMENT", "a disk id has 16 bytes"),
             ({"disk": None}, b"INVALID_ARGUMENT", "'disk' is missing"),
             ({"group": b"\xff" * 1000}, Rejected.code, "\\xff"),

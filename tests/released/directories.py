@@ -50,6 +50,7 @@ from madkv.wire.two_phase import PreparedTransaction, TransactionId, encode_comm
 from madkv.wire.writes import COMMIT, GRANT, PREPARE, TRANSACT
 from tests.processes import StoreProcess, madkv, wait_until_it_survives
 from tests.released.machines import wait_until
+from tools.fixtures.stores import commit
 from tools.harness import released
 from tools.harness.cluster import Cluster
 
@@ -87,7 +88,8 @@ def archive_of(level: int, version: str = "") -> Path:
 
 def opened(directory: Path) -> tuple[DurableStorage, FSM, OverlaidPairs]:
     """Recover as a node does: load the tables, then replay the log, all of which is committed in a group of one."""
-    store = DurableStorage(Directory(directory, None, directory.name, bytes(16)), Configuration(frozenset()))
+    place = Directory(directory, None, directory.name, bytes(16))
+    store = DurableStorage(place, Configuration(frozenset()), direct_pages=0)
     pairs = OverlaidPairs(store)
     fsm: FSM = ClusterFSM() if directory.name.startswith("m") else StateMachine(pairs, first_ownership=NOTHING)
     fsm.restore(fsm.decode_rows(store.sessions()), store.applied_index)
@@ -102,10 +104,19 @@ def opened(directory: Path) -> tuple[DurableStorage, FSM, OverlaidPairs]:
 
 def flushed(store: DurableStorage, fsm: FSM, pairs: OverlaidPairs) -> None:
     """Flush the applied state to the tables, and close the store."""
-    batch = Batch(pairs=pairs.freeze(), sessions=fsm.take_changes(), applied_index=fsm.last_applied)
-    store.write(batch)
-    store.written(batch)
+    if store.journal is not None:
+        commit(store, Batch(merged_rows=store.journal.rows_left))
+        pairs.thaw()
+    commit(store, Batch(pairs=pairs.freeze(), sessions=fsm.take_changes(), applied_index=fsm.last_applied))
     pairs.thaw()
+    store.close()
+
+
+def half_flushed(store: DurableStorage, fsm: FSM, pairs: OverlaidPairs) -> None:
+    """Flush the applied state as a journal, merge half of it, and close the store."""
+    totals, index = pairs.totals, fsm.last_applied
+    commit(store, Batch(pairs=pairs.freeze(), sessions=fsm.take_changes(), applied_index=index, totals=totals))
+    commit(store, Batch(merged_rows=store.journal.rows_left // 2))
     store.close()
 
 
@@ -133,6 +144,8 @@ def make(level: int, scratch: Path) -> None:
         if level > 2:
             asyncio.run(_lock(cluster.address))
         cluster.kill(*cluster.shape.nodes())  # before the client can close its session
+    if level > 5:
+        half_flushed(*opened(cluster.root / "s0"))
     with tarfile.open(archive_of(level), "w:xz") as archive:
         for name in NODES:
             for file in (IDENTITY_FILE, DATA_FILE):

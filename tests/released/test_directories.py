@@ -75,6 +75,13 @@ def test_a_server(directories: Path, level: int) -> None:
     assert json.loads((directory / IDENTITY_FILE).read_text())["layout"] == level, "no more than it needs"
 
 
+def test_a_directory_of_level_6_is_in_the_middle_of_a_flush(tmp_path: Path) -> None:
+    store, _, pairs = opened(unpack(archive_of(6), tmp_path) / "s0")
+    assert len(dict(store.walk())) > 0 and pairs.totals[0] == len(list(pairs.pairs()))
+    assert store.journal is not None and store.applied_index == store.last_index
+    store.close()
+
+
 def test_keys_with_a_ttl_keep_their_deadlines_and_expire(tmp_path: Path) -> None:
     directory = unpack(archive_of(5), tmp_path) / "s0"
     keys = [copy + key for copy in (FLUSHED, LOGGED) for key in EXPIRING]

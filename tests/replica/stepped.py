@@ -111,7 +111,7 @@ class Machine:
     @property
     def stored(self) -> dict[bytes, bytes]:
         """The flushed pairs."""
-        return dict(self.disk_image.tables[0])
+        return dict(self.disk_image.state()[0])
 
 
 class Group:

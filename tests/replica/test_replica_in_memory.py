@@ -55,6 +55,13 @@ class ReplicaInMemoryTest(SynchronousTestCase):
         self.assertEqual(self.propose(single(SWAP, b"k", b"2")), b"1")
         self.assertEqual(self.read(b"k"), b"2")
 
+    def test_a_flush_of_many_session_rows_needs_no_journal(self) -> None:
+        session = self.propose(OpenSession(bytes(16)))
+        for seq in range(1, 2 * FLUSH_WRITES):
+            self.propose(OpenSession(seq.to_bytes(16)))
+            self.put(b"k", session=session, sequence=seq, floor=seq)
+        self.assertEqual((self.failures, self.read(b"k")), ([], b"v"))
+
     def test_requests_issued_by_callbacks_do_not_recurse(self) -> None:
         """A throttled connection does this, since it resumes on each response. Recursion would overflow the stack."""
         count = 5000

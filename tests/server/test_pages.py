@@ -150,6 +150,8 @@ def test_invalid_arguments_are_rejected(fields: bytes, words: str) -> None:
 class CountingStore:
     """A very large virtual store that counts its reads."""
 
+    journal = None
+
     def __init__(self, count: int, value: bytes = b"v") -> None:
         self.count, self.value = count, value
         self.keys_read = self.values_read = 0

@@ -79,6 +79,7 @@ class CountingStore:
     """A store that contains every key, and counts value reads."""
 
     values_read = 0
+    journal = None
 
     def get(self, key: bytes) -> bytes:
         self.values_read += 1

@@ -23,6 +23,7 @@ class DictStore:
         self.held: dict[bytes, bytes] = {}
         self.walked = 0
         self.stored_pairs = 0, 0
+        self.journal = None
 
     def get(self, key: bytes) -> bytes | None:
         return self.held.get(key)

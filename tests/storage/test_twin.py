@@ -80,9 +80,12 @@ class Twins(RuleBasedStateMachine):
         applied = data.draw(st.none() | st.integers(twin.applied_index, last), label="applied")
         compact_to = data.draw(st.none() | st.integers(twin.snapshot_index, twin.applied_index), label="compact")
         voted = data.draw(st.none() | st.just(HardState(self.term, Member(1, b"m" * 16))), label="voted")
+        totals, merged_rows = data.draw(st.sampled_from([None, (len(pairs), 0)]), label="totals"), 0
+        if twin.journal is not None:
+            applied, merged_rows = None, data.draw(st.integers(0, 5), label="merged")
         if applied is None:
-            pairs, sessions = {}, {}
-        self.pending = Batch(voted, entries, pairs, sessions, applied, compact_to)
+            pairs, sessions, totals = {}, {}, None
+        self.pending = Batch(voted, entries, pairs, sessions, applied, compact_to, totals, merged_rows)
         self.both("write", self.pending)
         if adopted:
             self.adopt()
@@ -171,6 +174,7 @@ class Twins(RuleBasedStateMachine):
         real, twin = self.real, self.twin
         for name in ("hard_state", "snapshot_index", "snapshot_term", "last_index", "applied_index", "configurations"):
             assert getattr(real, name) == getattr(twin, name), name
+        assert real.journal == twin.journal
         for index in range(real.snapshot_index - 1, real.last_index + 2):
             self.both("term_of", index)
         self.both("compaction_target", real.last_index)

@@ -9,6 +9,7 @@ from tools.mutations.lists.disk_space import MUTATIONS as DISK_SPACE
 from tools.mutations.lists.expiry import MUTATIONS as EXPIRY
 from tools.mutations.lists.failover import MUTATIONS as FAILOVER
 from tools.mutations.lists.invitations import MUTATIONS as INVITATIONS
+from tools.mutations.lists.journal import MUTATIONS as JOURNAL
 from tools.mutations.lists.machines import CHILDREN
 from tools.mutations.lists.machines import MUTATIONS as MACHINES
 from tools.mutations.lists.membership import MUTATIONS as MEMBERSHIP
@@ -69,6 +70,12 @@ LISTS = (
             tests("tests/storage", *(f"--ignore={file}" for file in (*CRASHES, FAKE_PARITY))),
             tests(FAKE_PARITY),
         ),
+    ),
+    MutationSuite(
+        "journal",
+        "madkv",
+        JOURNAL,
+        (tests("tests/storage/test_journal.py"), tests("tests/simulation/test_cloud_disks.py")),
     ),
     MutationSuite(
         "resources",
@@ -605,6 +612,7 @@ REQUIRED: dict[str, tuple[str, ...]] = {
         "resources: a backup may take the replica's reader slot",
         "resources: a cancelled watch keeps its place",
     ),
+    "a flush that stalls the log, or whose journal is overlooked": tuple(f"journal: {name}" for name, _, _ in JOURNAL),
     "LMDB opened with sync=False": ("storage: LMDB with sync off",),
     "LMDB opened with metasync=False": ("storage: LMDB with metasync off",),
 }

@@ -4,7 +4,7 @@ A `FakeDisk` holds the data that survives a crash, and `FakeStorage(disk, ...)` 
 and `install` are durable immediately. A partially received snapshot is discarded on opening, as in the real store.
 """
 
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from types import SimpleNamespace
 
 from sortedcontainers import SortedDict
@@ -13,13 +13,16 @@ from madkv.errors import ProtocolError
 from madkv.levels import LEVEL_KEY, decode_level
 from madkv.raft.configuration import Configuration
 from madkv.raft.messages import Entry, HardState
-from madkv.storage.batch import Batch, Table
-from madkv.storage.overlay import Changed, Lookup, Walk
+from madkv.storage.batch import Batch
+from madkv.storage.journal import Journal, Row
+from madkv.storage.overlay import Changed, Lookup, Walk, with_changes
 from madkv.storage.records import INDEX_START, Damaged, DiskFull, Meta
 from madkv.storage.room import Room
 from madkv.storage.snapshot import PAIRS, SESSIONS, SnapshotHead, SnapshotReader, records_of
 from madkv.storage.state import StoredState
 
+RUN_BYTES = 40_000
+"""Adjacent pages are written together. On a cloud volume, this many bytes take as long as one scattered page."""
 Tables = tuple[SortedDict, SortedDict]
 """The pairs table and the sessions table."""
 
@@ -32,12 +35,21 @@ class FakeDisk:
         self.meta: Meta | None = None
         self.log: list[Entry] = []  # starts at meta.snapshot_index + 1
         self.tables: Tables = SortedDict(), SortedDict()
+        self.journal: Journal | None = None
+        """As it was written. Like the real store, this one does not record how much of it is merged."""
+        self.pages_written = 0
+        """An estimate for all commits so far, in which each row of a table has a page of its own."""
         self.layout = 1
         """Highest format level ever written to this disk."""
         self.free_bytes: int | None = None
         """The free space, including the reserve, which writes do not change. At 0 commits fail. None means that space
         is not simulated, and can be changed only while no replica runs.
         """
+
+    def state(self) -> list[list[tuple[bytes, bytes]]]:
+        """Return the pairs and the sessions table as of the applied index."""
+        changes = ({}, {}) if self.journal is None else self.journal.tables
+        return [list(with_changes(self.tables[each].items(), changes[each])) for each in (PAIRS, SESSIONS)]
 
 
 class FakeStorage(StoredState):
@@ -49,7 +61,7 @@ class FakeStorage(StoredState):
         if disk.meta is None:
             disk.meta = Meta(configuration=configuration, applied_configuration=configuration)
         self._disk = disk
-        super().__init__(disk.hard_state, disk.meta)
+        super().__init__(disk.hard_state, disk.meta, disk.journal)
         for entry in disk.log:
             self.append(entry)
         self._staged: Tables = SortedDict(), SortedDict()
@@ -60,6 +72,8 @@ class FakeStorage(StoredState):
     def _measure_pairs(self) -> None:
         pairs = self._tables[PAIRS]
         self.stored_pairs = len(pairs), sum(map(len, pairs)) + sum(map(len, dict.values(pairs)))
+        if self.journal is not None:
+            self.stored_pairs = self.journal.totals
 
     def close(self) -> None:
         """Do nothing: there are no files."""
@@ -119,7 +133,8 @@ class FakeStorage(StoredState):
 
     def sessions(self) -> list[tuple[bytes, bytes]]:
         """Return the sessions table without the expiry indexes, which a replica loads at start-up."""
-        return _loaded(self._tables[SESSIONS])
+        changes = {} if self.journal is None else self.journal.tables[SESSIONS]
+        return _loaded(with_changes(self._tables[SESSIONS].items(), changes))
 
     def row(self, key: bytes) -> bytes | None:
         """Return a row of the sessions table, or None."""
@@ -161,15 +176,29 @@ class FakeStorage(StoredState):
         disk.hard_state = batch.hard_state or disk.hard_state
         log = disk.log[: batch.entries[0].index - self.snapshot_index - 1] if batch.entries else disk.log
         disk.log = [*log, *batch.entries][meta.snapshot_index - self.snapshot_index :]
-        _change(disk.tables[PAIRS], batch.pairs)
-        _change(disk.tables[SESSIONS], batch.sessions)
         disk.meta = meta
+        sequential_bytes = sum(entry.size_bytes for entry in batch.entries)
+        rows: Sequence[Row] = ()
+        if batch.merged_rows:
+            assert self.journal is not None
+            rows, disk.journal = self.journal.next_rows(batch.merged_rows), self._prepared_journal and disk.journal
+        elif batch.totals is not None:
+            self._prepared_journal = disk.journal = Journal.of(batch.pairs, batch.sessions, batch.totals)
+            sequential_bytes += disk.journal.size_bytes
+        else:
+            rows = Journal.of(batch.pairs, batch.sessions, (0, 0)).rows
+        for table, key, value in rows:
+            if value is None:
+                disk.tables[table].pop(key, None)
+            else:
+                disk.tables[table][key] = value
+        disk.pages_written += len(rows) + sequential_bytes // RUN_BYTES
 
     def written(self, batch: Batch) -> None:
         """Make a written batch visible."""
         super().written(batch)
         self._log = self._disk.log
-        if batch.pairs:
+        if batch.is_part_of_flush and self.journal is None:
             self._measure_pairs()
 
     def open_snapshot(self, chunk_bytes: int | None = None) -> SnapshotReader:
@@ -178,9 +207,10 @@ class FakeStorage(StoredState):
         assert meta is not None
         position = meta.applied_index - meta.snapshot_index
         term = disk.log[position - 1].term if position else meta.snapshot_term
-        level = decode_level(disk.tables[SESSIONS].get(LEVEL_KEY))
+        state = disk.state()
+        level = decode_level(dict(state[SESSIONS]).get(LEVEL_KEY))
         head = SnapshotHead(meta.applied_index, term, meta.applied_configuration, level=level)
-        return SnapshotReader(head, [list(table.items()) for table in disk.tables], chunk_bytes)
+        return SnapshotReader(head, state, chunk_bytes)
 
     def stage(self, head: SnapshotHead, offset: int, chunk: bytes) -> int:
         """Stage a snapshot chunk. Return the number of bytes staged for this snapshot."""
@@ -209,8 +239,8 @@ class FakeStorage(StoredState):
         self._disk.layout = max(self._disk.layout, head.level)
         self._disk.meta = self._meta_with(head)
         kept = self._disk.log[head.last_index - self.snapshot_index :] if self._keeps_log(head) else []
-        self._disk.log, self._disk.tables = kept, self._staged
-        return _loaded(self._staged[SESSIONS])
+        self._disk.log, self._disk.tables, self._disk.journal = kept, self._staged, None
+        return _loaded(self._staged[SESSIONS].items())
 
     def installed(self, head: SnapshotHead) -> None:
         """Make the installed snapshot visible."""
@@ -219,13 +249,5 @@ class FakeStorage(StoredState):
         self._measure_pairs()
 
 
-def _loaded(sessions: SortedDict) -> list[tuple[bytes, bytes]]:
-    return [(key, row) for key, row in sessions.items() if key < INDEX_START]
-
-
-def _change(table: SortedDict, changes: Table) -> None:
-    for key, value in changes.items():
-        if value is None:
-            table.pop(key, None)
-        else:
-            table[key] = value
+def _loaded(sessions: Iterable[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
+    return [(key, row) for key, row in sessions if key < INDEX_START]

@@ -47,7 +47,7 @@ class Machine:
         self.number = number
         self.member = Member(number, bytes([number, 0]) * 8)
         self.disk_image = FakeDisk()
-        self.disk = SimulatedDisk(group.world, self.touch)
+        self.disk = SimulatedDisk(group.world, self.touch, lambda: self.disk_image.pages_written)
         self.clock = LocalClock(group.world, self.touch)
         self.known_level = LATEST
         """Highest format level that this machine's MadKV version supports."""

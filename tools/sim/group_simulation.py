@@ -509,6 +509,8 @@ def draw_tuning(rng: Random) -> Tuning:
     return Tuning(
         flush_bytes=rng.choice((1, 2000, 1 << 20)),
         flush_writes=rng.choice((1, 5, 20, 100)),
+        short_flush_rows=2,
+        merge_rows=1,
         replay_bytes=rng.choice((2000, 1 << 20)),
         log_entries_kept=rng.choice((0, 5, 30, 1000)),
         log_bytes_kept=rng.choice((1000, 1 << 30)),

@@ -47,7 +47,9 @@ SYNCS_MAX = 24
 TUNINGS = (
     Tuning(reads_slice_seconds=1.0),
     # A short log forces joining machines to catch up from snapshots.
-    Tuning(reads_slice_seconds=1.0, flush_writes=5, log_entries_kept=5, restart_ticks=0),
+    Tuning(
+        reads_slice_seconds=1.0, flush_writes=5, short_flush_rows=2, merge_rows=1, log_entries_kept=5, restart_ticks=0
+    ),
 )
 MUST_HAPPEN = tuple(
     f"machines: {each}"

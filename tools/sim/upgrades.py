@@ -9,14 +9,14 @@ from madkv.errors import MadKVError
 from madkv.levels import LATEST
 from madkv.replica.group_level import GroupLevel
 from madkv.state.state_machine import StateMachine
-from madkv.wire.features import LEASE_LEVEL
+from madkv.wire.features import LEASE_LEVEL, TTL_LEVEL
 from madkv.wire.transactions import encode_number
 from madkv.wire.writes import RAISE_TOKEN, Writes, single
 from tools.sim.group import Group, Machine
 
 ANSWER_SECONDS_MAX = 2.0
 UPGRADE_CHANCE = 0.7
-OLD_LEVELS = 1, 2, 3, 4
+OLD_LEVELS = 1, 2, 3, 4, 5
 """The highest format level of each older version."""
 
 
@@ -70,8 +70,8 @@ class Upgrades:
         self._insist(LATEST)
 
     def raise_in_steps(self) -> None:
-        """Raise the level soon to the last but one, and later to the latest, which then inherits keys with TTLs."""
-        self._world.later(self._world.rng.uniform(0.2, 1), self._insist, LATEST - 1)
+        """Raise the level soon to the first with TTLs, and later to the next ones, which then inherit such keys."""
+        self._world.later(self._world.rng.uniform(0.2, 1), self._insist, TTL_LEVEL)
 
     def _insist(self, level: int) -> None:
         leader = self._group.leader

@@ -13,13 +13,14 @@ from madkv.state.leases import is_row
 from madkv.state.operations import WriteBatch, decode
 from madkv.state.prepared import PreparedTransactions
 from madkv.storage.snapshot import SESSIONS, records_of
-from madkv.wire.features import JOINT_CONSENSUS_LEVEL
+from madkv.wire.features import JOINT_CONSENSUS_LEVEL, JOURNAL_LEVEL
 from madkv.wire.validation import level_needed
 from tools.sim.fake_storage import FakeDisk
 
 KINDS_KNOWN = {1: {1, 2, 3, *range(16, 23)}, 2: {1, 2, 3, *range(16, 23), 24, 25}}
 KINDS_KNOWN[3] = KINDS_KNOWN[2] | {26}
 KINDS_KNOWN[4] = KINDS_KNOWN[3] | {27, 28, 29, 30, 31, 32}
+KINDS_KNOWN[5] = KINDS_KNOWN[4] | {33, 40, 41, 42, 43}
 """The operation codes (second byte of an entry) that each level supports."""
 
 
@@ -47,6 +48,7 @@ def check_disk(disk_image: FakeDisk, known_level: int) -> None:
     for operation in [decode(payload)[1] for payload in payloads]:
         for writes in operation if isinstance(operation, WriteBatch) else ():
             assert max(map(level_needed, writes.writes)) <= known_level, "an older version finds a newer kind of write"
+    assert disk_image.journal is None or known_level >= JOURNAL_LEVEL, "an older version finds a flush journal"
     _check_rows(disk_image.tables[SESSIONS], known_level)
 
 

@@ -191,9 +191,13 @@ class SimulatedDisk:
 
     is_immediate = False
 
-    def __init__(self, world: World, touched: Callable[[], None]) -> None:
+    def __init__(self, world: World, touched: Callable[[], None], pages_written: Callable[[], int] = int) -> None:
+        """`pages_written` returns the number of pages that all jobs have written so far."""
         self._world = world
         self._touched = touched
+        self._pages_written = pages_written
+        self.page_seconds = 0.0
+        """What each page that a job writes adds to its latency."""
         self._job: tuple[Work, Done, ScheduledCall] | None = None
         self._hangs_until = 0.0
         self.delay_min = 0.0002
@@ -212,7 +216,7 @@ class SimulatedDisk:
 
     @property
     def _is_fast(self) -> bool:
-        return not self.hangs and self.delay_min < INLINE_SECONDS_MAX
+        return not self.hangs and not self.page_seconds and self.delay_min < INLINE_SECONDS_MAX
 
     @property
     def hangs(self) -> bool:
@@ -260,4 +264,9 @@ class SimulatedDisk:
             return
         self._job = None
         self._touched()
-        done(outcome_of(work))
+        before, outcome = self._pages_written(), outcome_of(work)
+        if seconds := self.page_seconds * (self._pages_written() - before):
+            # The job has reached the disk, but is reported only when its pages would have been written.
+            self._job = (lambda: outcome), done, self._world.later(seconds, self._finish)
+        else:
+            done(outcome)

@@ -1,8 +1,9 @@
 """The seeded workload of the crash tests, and the expected state after each step.
 
 The steps mimic a replica: appending and applying entries, updating the term and vote, replacing a conflicting suffix,
-compacting the log, and staging and installing snapshots. They derive from the seed and from a `FakeStorage` that
-executes them too, so any process that knows the seed can compute what the writer's store must contain.
+merging a flush journal, compacting the log, and staging and installing snapshots. They derive from the seed and from a
+`FakeStorage` that executes them too, so any process that knows the seed can compute what the writer's store must
+contain.
 """
 
 import hashlib
@@ -17,7 +18,9 @@ from madkv.raft.configuration import Configuration, Member
 from madkv.raft.messages import Entry, EntryKind, HardState
 from madkv.storage import snapshot
 from madkv.storage.batch import Batch, Table
-from madkv.storage.snapshot import SnapshotHead, SnapshotReader
+from madkv.storage.journal import Journal
+from madkv.storage.overlay import with_changes
+from madkv.storage.snapshot import PAIRS, SnapshotHead, SnapshotReader
 from tools.sim.fake_storage import FakeDisk, FakeStorage
 
 CHUNK_BYTES = 4096
@@ -33,6 +36,7 @@ class Store(Protocol):
     """The common interface of DurableStorage and FakeStorage."""
 
     hard_state: HardState
+    journal: Journal | None
 
     @property
     def snapshot_index(self) -> int: ...
@@ -93,6 +97,9 @@ def facts(store: Store) -> Facts:
     log: list[Entry] = []
     if store.last_index > store.snapshot_index:
         log = store.entries(store.snapshot_index + 1, store.last_index, 1 << 62)
+    pairs = with_changes(
+        cast(Iterator[tuple[bytes, bytes]], store.walk()), store.journal.tables[PAIRS] if store.journal else {}
+    )
     return {
         "hard state": store.hard_state,
         "snapshot index and term": (store.snapshot_index, store.snapshot_term),
@@ -100,7 +107,8 @@ def facts(store: Store) -> Facts:
         "applied index": store.applied_index,
         "configurations": [*store.configurations],
         "log": _digest(repr((entry.index, entry.term, entry.kind)).encode() + entry.payload for entry in log),
-        "pairs": _digest(key + b"=" + cast(bytes, value) for key, value in store.walk()),
+        "journal": store.journal and _digest(repr(row).encode() for row in store.journal.rows),
+        "pairs": _digest(key + b"=" + value for key, value in pairs),
         "sessions": _digest(key + b"=" + row for key, row in store.sessions()),
     }
 
@@ -170,13 +178,15 @@ class Workload:
         applied: int | None = None
         pairs: Table = {}
         sessions: Table = {}
-        if random.random() < 0.7:
+        if model.journal is None and random.random() < 0.7:
             applied = random.randint(model.applied_index, last)
             pairs, sessions = self._pairs(applied - model.applied_index), self._sessions(applied)
         compact_to = None
         if random.random() < 0.15:
             compact_to = random.randint(model.snapshot_index, model.applied_index)
-        return Batch(hard_state, entries, pairs, sessions, applied, compact_to)
+        totals = (len(pairs), 0) if applied is not None and random.random() < 0.3 else None
+        merged_rows = 0 if model.journal is None else random.choice((0, 3, 20))
+        return Batch(hard_state, entries, pairs, sessions, applied, compact_to, totals, merged_rows)
 
     def _entry(self, index: int) -> Entry:
         if self._random.random() < 0.05:

@@ -36,7 +36,7 @@ def open_store(path: Path, *, sync: bool = True) -> DurableStorage:
     """Open the store in `path` with the writer's settings."""
     directory = Directory(path, CLUSTER, NODE, DISK)
     try:
-        return DurableStorage(directory, FIRST_CONFIGURATION, sync=sync)
+        return DurableStorage(directory, FIRST_CONFIGURATION, sync=sync, direct_pages=0)
     except BaseException:
         directory.close()
         raise

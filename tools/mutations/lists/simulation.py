@@ -47,8 +47,8 @@ MUTATIONS: list[tuple[str, str, list[tuple[str, str]]]] = [
         "tools/sim/fake_storage.py",
         [
             (
-                "[list(table.items()) for table in disk.tables]",
-                "[list(table.items()) for table in disk.tables[:1]]",
+                "head, state, chunk_bytes",
+                "head, state[:1], chunk_bytes",
             )
         ],
     ),

@@ -4,9 +4,6 @@ from tools.mutations.mutation import Mutation
 
 COMMITTED = """            if first_kept > self._first_stored:
 """
-TABLES = """                self._change(txn, self._pairs_table, batch.pairs)
-                self._change(txn, self._sessions_table, batch.sessions)
-"""
 INSTALLED = """        with self.file.commit() as txn:
             self._put_meta(txn, self._meta_with(head))
 """
@@ -17,7 +14,7 @@ MUTATIONS: list[Mutation] = [
     (
         "applied index written without its pairs",
         "durable.py",
-        [("                self._change(txn, self._pairs_table, batch.pairs)\n", "")],
+        [("(self._pairs_table, batch.pairs)", "(self._pairs_table, {})")],
     ),
     (
         "applied index written a commit before its pairs",

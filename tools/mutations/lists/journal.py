@@ -1,0 +1,30 @@
+"""Mutations of the flush journal."""
+
+from tools.mutations.mutation import Mutation
+
+DURABLE, DISK_WORK = "storage/durable.py", "replica/disk_work.py"
+
+MUTATIONS: list[Mutation] = [
+    ("a restart ignores the journal's pairs", "storage/overlay.py", [("            self.resume(pairs)\n", "")]),
+    ("a restart ignores the journal's deadlines", "storage/overlay.py", [("if key >= INDEX_START})", "if False})")]),
+    (
+        "a restart ignores the journal's sessions",
+        DURABLE,
+        [("self._sessions_table, self.journal)", "self._sessions_table)")],
+    ),
+    ("a snapshot lacks the journal", DURABLE, [("_changes_in(self._journal_in(txn))", "_changes_in(None)")]),
+    ("the journal outlives a snapshot", DURABLE, [("(head))\n            self._delete_journal(txn)\n", "(head))\n")]),
+    (
+        "the journal is deleted before its last rows are merged",
+        DURABLE,
+        [("if self._prepared_journal is None:", "if True:")],
+    ),
+    (
+        "the overlay is dropped before the merge",
+        DISK_WORK,
+        [("is None:\n                self._pairs.thaw()", "is None or True:\n                self._pairs.thaw()")],
+    ),
+    ("a journal below its format level", DISK_WORK, [(" and self._fsm.level >= JOURNAL_LEVEL", "")]),
+    ("no journal at all", DISK_WORK, [("totals=totals,", "totals=None,")]),
+    ("the journal is merged in one commit", DISK_WORK, [("min(rows, journal.rows_left) if", "journal.rows_left if")]),
+]
