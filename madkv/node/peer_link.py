@@ -134,6 +134,9 @@ class PeerEvents(Protocol):
     def incoming_changed(self, member: Member, is_open: bool) -> None:
         """Handle the opening or closing of a peer's incoming connection."""
 
+    def peer_is_sending(self, member: Member) -> None:
+        """Handle the arrival of a part of a long message from a peer."""
+
     def unreachable(self) -> None:
         """Handle a link that is left without a connection."""
 

@@ -46,6 +46,9 @@ from madkv.wire.boxes import ASK, COMMAND, Box, join_blob
 from madkv.wire.codec import take_bytes, take_integer, take_ports
 from madkv.wire.peer import decode
 
+SENDING_SECONDS = 0.1
+"""While a message takes longer than this to arrive, the replica is told of its progress at this interval."""
+
 Introduce = Callable[[Box], Awaitable[bytes]]
 """The handler for Introduce. It returns the response's encoded fields, or raises a MadKVError, which becomes the error
 response.
@@ -67,6 +70,7 @@ class PeerProtocol(BoxProtocol):
         self._hello_timeout: IDelayedCall | None = None
         self._advertised: Address | None = None  # the sender's, if it is a machine
         self._incarnation = b""
+        self._reports_at: float | None = None  # when to tell the replica next, if a message is incomplete
         self._dialling_back: Deferred[None] = succeed(None)
 
     def connectionMade(self) -> None:
@@ -88,8 +92,21 @@ class PeerProtocol(BoxProtocol):
         """Log why the connection was closed, subject to throttling."""
         self._factory.close_log.emit(line)
 
+    def dataReceived(self, data: bytes) -> None:
+        """Handle the complete messages, and report the progress of one that takes long."""
+        super().dataReceived(data)
+        if not self._rest or self._links is None or self._sender is None or self._links.is_stopped:
+            return
+        now = self._clock.seconds()
+        if self._reports_at is None:
+            self._reports_at = now + SENDING_SECONDS
+        elif now >= self._reports_at:
+            self._reports_at = now + SENDING_SECONDS
+            self._links.events.peer_is_sending(self._sender)
+
     def box_received(self, box: Box) -> None:
         """Handle a Raft message or a request."""
+        self._reports_at = None
         command = box.get(COMMAND)
         if command != codec.RAFT:
             self._handle_request(command, box)

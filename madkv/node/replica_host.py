@@ -186,6 +186,10 @@ class ReplicaHost:
         """Tell the replica, which starts an election early if its leader's connection has closed."""
         self.replica.connection_changed(member, is_open)
 
+    def peer_is_sending(self, member: Member) -> None:
+        """Tell the replica, whose leader's heartbeats may be waiting behind that message."""
+        self.replica.peer_is_sending(member)
+
     def unreachable(self) -> None:
         """On a machine, search for the peer at other addresses."""
         if self._discovery is not None:

@@ -520,6 +520,17 @@ class RaftCore(ReplicaState):
 
     # --- Replication: the follower's side, see following.py -----------------------------------------------------------
 
+    def peer_is_sending(self, peer: Member) -> None:
+        """Note that a part of a long message has just arrived from a peer.
+
+        If that is the leader, its heartbeats wait behind the message, which can take seconds over a long link. The
+        part counts as contact instead. The leader is told so with a reply for no round, which satisfies its
+        check-quorum, but can confirm no read.
+        """
+        if self.role is Role.FOLLOWER and peer == self.leader:
+            self.elapsed = 0
+            self.send_now(HeartbeatReply, peer, round=0)
+
     def _follow(self, leader: Member) -> None:
         """Record contact with the leader of the current term."""
         assert self.role is not Role.LEADER, "two leaders in one term"

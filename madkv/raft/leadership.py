@@ -69,8 +69,9 @@ class Leadership:
         self._bytes_left = 0
         self._served_next: Member | None = None
         self.batch_end = 0
-        """Last index that may be sent and persisted: the end of the log when the previous batch committed."""
-        self._batch_tick = state.ticks  # when the current batch was first sent
+        """Last index that may be sent and persisted: the end of the log when the latest batch started."""
+        self._batch_tick = state.ticks  # when the batch that ends at `_timed_end` was first sent
+        self._timed_end = 0  # `batch_end`, unless batches overlap
         self._commit_ticks = 0  # recent commit latency
         self._deferred_end = 0  # `batch_end` for peers outside the fastest quorum; see `send_appends`
         self._broadcast_end = 0  # `batch_end` at the last tick, when that batch was broadcast
@@ -151,6 +152,19 @@ class Leadership:
     def batch_in_flight(self) -> int | None:
         """Last index of the batch that awaits acknowledgement by peers, or None."""
         return self.batch_end if self._state.commit_index < self.batch_end and self.progress else None
+
+    @property
+    def may_extend_batch(self) -> bool:
+        """Whether a batch is in flight, and not for so long that a failure is likelier than a long link."""
+        state = self._state
+        is_overdue = state.commit_index < self._timed_end and state.ticks - self._batch_tick > ELECTION_TICKS
+        return state.commit_index < self.batch_end and not is_overdue
+
+    def extend_batch(self) -> None:
+        """Release the rest of the log to all peers, without waiting for the batch in flight to commit."""
+        self.batch_end = self._deferred_end = self._state.log.last_index
+        if self._state.commit_index >= self._timed_end:
+            self._batch_tick, self._timed_end = self._state.ticks, self.batch_end
 
     def broadcast_batch(self) -> None:
         """Send the current batch to all peers, because a replica that it depends on is busy or has failed."""
@@ -379,7 +393,8 @@ class Leadership:
         """Send pending entries to the peers. If the Ready's budget runs out, the next Ready resumes at the next peer.
 
         One batch is in flight at a time, and the next accumulates until it commits. A batch therefore costs each member
-        one message and one disk commit, however many requests it holds. Lagging peers catch up meanwhile.
+        one message and one disk commit, however many requests it holds. Lagging peers catch up meanwhile. Over a long
+        link, the driver calls `extend_batch` instead of waiting.
 
         A batch is sent only to the fastest quorum. The other peers receive new entries once per tick, at a fraction of
         the cost, or on `broadcast_batch`. Two kinds of batch are broadcast immediately:
@@ -392,7 +407,7 @@ class Leadership:
         self._entries_left, self._bytes_left = bounds.ready_entries, bounds.ready_bytes
         # During a leadership transfer there are no new proposals, and the target needs the whole log.
         if self._state.commit_index >= self.batch_end:
-            self._batch_tick = self._state.ticks
+            self._batch_tick, self._timed_end = self._state.ticks, self._state.log.last_index
         if self._state.commit_index >= self.batch_end or self.successor is not None:
             self.batch_end = self._state.log.last_index
             is_large = self.batch_end - self._state.commit_index >= LARGE_BATCH

@@ -59,8 +59,8 @@ class ReadIndex:
         commit_index = self._state.commit_index
         return None if self._has_other_voters or commit_index < self._term_start_index else commit_index
 
-    def start_round(self) -> None:
-        """Start one heartbeat round for all waiting reads, unless an earlier round is still unconfirmed.
+    def start_round(self, *, overlaps: bool = False) -> None:
+        """Start one heartbeat round for all waiting reads. If an earlier one is unconfirmed, that needs `overlaps`.
 
         The round goes only to the peers that responded fastest to the last periodic heartbeat. If one of them has
         failed, the reads wait a few ticks for the next one. Under write load, the selected peers are probably not the
@@ -70,7 +70,7 @@ class ReadIndex:
         then a read arrives and joins round 7. The replies predate the write, and would release a stale read.
         """
         commit_index = self._state.commit_index
-        if not self.waiting or self.rounds or commit_index < self._term_start_index:
+        if not self.waiting or (self.rounds and not overlaps) or commit_index < self._term_start_index:
             return
         self.round += 1
         self.rounds.append((self.round, commit_index, self.waiting))
@@ -87,16 +87,22 @@ class ReadIndex:
         self.quorum.start_measuring()
         self._send_heartbeats(peers)
 
-    def release_rounds(self) -> None:
-        """Release the reads of every round that a quorum has acknowledged."""
-        if not self.rounds:
-            return
+    @property
+    def confirmed_round(self) -> int:
+        """The latest round that a quorum has acknowledged."""
         confirmed = self.round
         for peers, has_leader in self._voter_sets:
             acked = [progress.acked_round for progress in peers]
             if has_leader:
                 acked.append(self.round)
             confirmed = min(confirmed, quorum_value(acked))
+        return confirmed
+
+    def release_rounds(self) -> None:
+        """Release the reads of every round that a quorum has acknowledged."""
+        if not self.rounds:
+            return
+        confirmed = self.confirmed_round
         while self.rounds and self.rounds[0][0] <= confirmed:
             _, index, reads = self.rounds.popleft()
             self._release(reads, index)

@@ -39,6 +39,8 @@ SHORT_FLUSH_ROWS = 256
 """A commit that changes up to this many rows of the tables is short, however scattered they are."""
 MERGE_ROWS = 16
 """The smallest part of a journal that a commit merges. Each part also rewrites the branch pages above its rows."""
+LONG_ROUND_TRIP_SECONDS = 0.01
+"""If a quorum is at least this far away, batches and read rounds overlap."""
 APPLIED_PER_SLICE = 256
 APPLIED_SLICE_SECONDS = 0.005
 """The write budget and the time budget of one apply slice, after which other work runs. A single entry may exceed
@@ -126,6 +128,7 @@ class Tuning:
 
     tick_seconds: float = TICK_SECONDS
     broadcast_after_seconds: float = BROADCAST_AFTER_SECONDS
+    long_round_trip_seconds: float = LONG_ROUND_TRIP_SECONDS
     flush_bytes: int = FLUSH_BYTES
     flush_writes: int = FLUSH_WRITES
     flush_rows: int = FLUSH_ROWS

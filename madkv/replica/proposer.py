@@ -1,7 +1,7 @@
 """The leader's write path: turns queued proposals into timestamped log entries.
 
-Writes are queued until all earlier entries are committed. They are then appended as one entry for all clients, or as
-one entry per write at format level 1.
+Writes are queued until all earlier entries are committed, or over a long link until `madkv.replica.overlap` starts a
+batch. They are then appended as one entry for all clients, or as one entry per write at format level 1.
 """
 
 from collections.abc import Callable

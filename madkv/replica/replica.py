@@ -20,7 +20,7 @@ from madkv.errors import Busy, Interrupted, NotLeader
 from madkv.raft.bounds import IDLE_HEARTBEAT_TICKS
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.core import RaftCore
-from madkv.raft.messages import Entry, Heartbeat, Message, SnapshotReply, SpaceReport
+from madkv.raft.messages import Entry, Heartbeat, HeartbeatReply, Message, SnapshotReply, SpaceReport
 from madkv.replica.applier import Applier
 from madkv.replica.broadcast_timer import BroadcastTimer
 from madkv.replica.disk import Disk
@@ -28,6 +28,7 @@ from madkv.replica.disk_work import DiskWork
 from madkv.replica.events import Events
 from madkv.replica.group_time import GroupTime
 from madkv.replica.interfaces import FSM, AppliedPairs, Storage, Tuning
+from madkv.replica.overlap import Overlap
 from madkv.replica.proposals import Callback, Proposals
 from madkv.replica.proposer import Proposer, not_leader
 from madkv.replica.reads import Read, Reads
@@ -151,6 +152,14 @@ class Replica:
             time=GroupTime(clock, self.state_machine),
             schedule_cycle=self._schedule_cycle,
         )
+        self._overlap = Overlap(
+            core=self.core,
+            proposer=self._proposer,
+            space=self.space,
+            clock=clock,
+            long_seconds=self._tuning.long_round_trip_seconds,
+            wake=self._wake,
+        )
         self._applier = Applier(
             core=self.core,
             fsm=self.state_machine,
@@ -192,6 +201,7 @@ class Replica:
         self._applier.stop()
         self._ticks.stop()
         self._broadcast_timer.stop()
+        self._overlap.stop()
         self._streams.close()
         self.space.stop()
 
@@ -334,6 +344,8 @@ class Replica:
             wakes = core.step(message)
             if isinstance(message, SnapshotReply):
                 self._streams.replied(message)
+            elif self._overlap.timed_round and type(message) is HeartbeatReply:
+                self._overlap.heartbeat_answered()
             if core.leader is not self._leader_seen[1] or core.term != self._leader_seen[0]:
                 self._note_leadership()
             if isinstance(message, Heartbeat) and core.outbox and self._is_running and not self._is_in_cycle:
@@ -354,6 +366,13 @@ class Replica:
             (self.core.peer_connected if is_open else self.core.peer_disconnected)(peer)
             self._wake()
 
+    def peer_is_sending(self, peer: Member) -> None:
+        """Process the arrival of a part of a long message."""
+        if self._is_running:
+            self._ticks.catch_up()
+            self.core.peer_is_sending(peer)
+            self._wake()
+
     def _ticks_to_next(self) -> int | None:
         """Return the number of ticks until the next deadline, or None if there is none."""
         if self._disk_work.is_busy or self._has_work or len(self._streams) or self._storage.journal is not None:
@@ -369,6 +388,7 @@ class Replica:
         try:
             self._advance(ticks)
             self._streams.tick()
+            self._overlap.tick()
             self._note_leadership()
             if self._proposer.term is not None:
                 self._proposer.tick()
@@ -419,6 +439,8 @@ class Replica:
         core, disk_work = self.core, self._disk_work
         if self._proposals.queued and core.commit_index == core.log.last_index:
             self._proposer.propose_next_batch()  # All earlier entries are committed.
+        if self._overlap.interval_seconds:
+            self._overlap.start_due()
         ready = core.ready(takes_entries=not self._to_apply, takes_persist=not disk_work.is_busy)
 
         # Send first: other replicas are waiting.

@@ -19,7 +19,7 @@ from madkv.limits import (
     UNIDENTIFIED_SECONDS_MAX,
 )
 from madkv.model.addresses import Address
-from madkv.node.peer_port import PeerFactory, PeerProtocol
+from madkv.node.peer_port import SENDING_SECONDS, PeerFactory, PeerProtocol
 from madkv.raft.messages import Message
 from madkv.wire import codec
 from madkv.wire.boxes import COMMAND, ERROR_CODE, ERROR_DESCRIPTION, Box, field, parse_boxes
@@ -39,8 +39,8 @@ class IncomingTest(LogCase):
         self.factory = PeerFactory(self.clock, "a node", lambda: self.links, introduce=self._introduce)
         addresses: dict[int, Address] = {1: ("127.0.0.1", 1001), 2: ("127.0.0.1", 1002)}
         self.misconfigurations: list[str] = []
-        events = RecordedEvents(self.received.append, self.misconfigurations.append)
-        self.links = peer_links(self.clock, CLUSTER, member(0), 1000, addresses, events)
+        self.events = RecordedEvents(self.received.append, self.misconfigurations.append)
+        self.links = peer_links(self.clock, CLUSTER, member(0), 1000, addresses, self.events)
 
     def tearDown(self) -> None:
         for protocol in list(self.factory.connections):
@@ -88,6 +88,17 @@ class IncomingTest(LogCase):
         self.assertEqual(transport.value(), b"")
         self.clock.advance(UNIDENTIFIED_SECONDS_MAX * 10)
         self.assertFalse(transport.disconnecting, "an idle peer is not an error")
+
+    def test_the_progress_of_a_slow_message_is_reported_while_bytes_arrive(self) -> None:
+        protocol, _ = self.peer()
+        data = raft_box(heartbeat(1, 0, 1))
+        for at in range(4):
+            protocol.dataReceived(data[at : at + 1])
+            self.clock.advance(SENDING_SECONDS)
+        self.clock.advance(10 * SENDING_SECONDS)
+        self.assertEqual(self.events.sending, [member(1)] * 3)
+        protocol.dataReceived(data[4:] + data[:1])  # The next message has only just begun.
+        self.assertEqual((len(self.events.sending), len(self.received)), (3, 1))
 
     def test_an_invalid_peer_hello_is_refused_with_a_reason(self) -> None:
         for changed, code, line in (

@@ -63,6 +63,8 @@ class Schedule:
             self.transfer: random.choice([0, 0.5]),
             self.compact: random.choice([0, 1, 3]),
             self.deliver: 40,
+            self.overlap: random.choice([0, 6]),
+            self.send_slowly: random.choice([0, 2]),
         }
         self.weights: dict[Callable[[], None], float] = weights
 
@@ -121,6 +123,22 @@ class Schedule:
         node = self.node()
         self.counted["reads"] += 1
         self.group.read(node.core.member.replica, self.counted["reads"])
+        self.after(node)
+
+    def overlap(self) -> None:
+        """Start a read round and a batch without waiting for those in flight, as over a long link."""
+        node = self.node()
+        if (leading := node.core.leading) is not None:
+            leading.reads.start_round(overlaps=True)
+            if leading.may_extend_batch:
+                leading.extend_batch()
+                self.counted["overlaps"] += 1
+        self.after(node)
+
+    def send_slowly(self) -> None:
+        """Tell a replica that a part of a message has arrived, however long ago that was sent."""
+        node = self.random.choice([*self.group.nodes.values()])
+        node.core.peer_is_sending(self.node().core.member)
         self.after(node)
 
     def restart(self) -> None:
@@ -289,6 +307,7 @@ class RandomSchedulesTest(SynchronousTestCase):
             counted += run(seed)
         for what in ("truncations", "restarts", "partitions", "changes", "transfers", "compactions", "installed"):
             self.assertTrue(counted[what], counted)
+        self.assertTrue(counted["overlaps"], counted)
 
     @pytest.mark.ci
     def test_random_joint_consensus_changes_are_safe(self) -> None:

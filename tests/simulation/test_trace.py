@@ -32,7 +32,7 @@ from tools.sim.trace.page import page_of
 from tools.sim.trace.recorder import Recorder
 from tools.sim.trace.text import lines_of
 
-SEED = 9
+SEED = 11
 
 
 @pytest.fixture(scope="module")

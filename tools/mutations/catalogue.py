@@ -354,6 +354,7 @@ REQUIRED: dict[str, tuple[str, ...]] = {
         "raft: persist completion by index without term or taken index",
     ),
     "a read that joins a round already sent": ("raft: read joined to a round already sent",),
+    "a read confirmed by a part of a long message": ("raft: part of a long message confirms a read",),
     "the log cut past the applied index on disk": (
         "simulation: log cut as far as it is applied, not as far as the tables go",
         "storage: log cut beyond the durable applied index",

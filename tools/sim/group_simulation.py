@@ -511,6 +511,7 @@ def draw_tuning(rng: Random) -> Tuning:
         flush_writes=rng.choice((1, 5, 20, 100)),
         short_flush_rows=2,
         merge_rows=1,
+        long_round_trip_seconds=rng.choice((0.0, 1.0)),
         replay_bytes=rng.choice((2000, 1 << 20)),
         log_entries_kept=rng.choice((0, 5, 30, 1000)),
         log_bytes_kept=rng.choice((1000, 1 << 30)),

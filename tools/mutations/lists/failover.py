@@ -5,7 +5,11 @@ from tools.mutations.mutation import Mutation
 _CORE, _SUSPICION, _CLIENT = "raft/core.py", "raft/suspicion.py", "client/core/failover.py"
 
 MUTATIONS: list[Mutation] = [
-    ("any closed connection raises suspicion", _CORE, [("Role.FOLLOWER and peer == self.leader:", "Role.FOLLOWER:")]),
+    (
+        "any closed connection raises suspicion",
+        _CORE,
+        [(" and peer == self.leader:\n            self.suspicion", ":\n            self.suspicion")],
+    ),
     ("the suspect is asked for its PreVote", _CORE, [("{self.member, suspicion.leader}", "{self.member}")]),
     ("a reconnected leader stays a suspect", _CORE, [("and peer == self.suspicion.leader:", "and False:")]),
     (

@@ -252,8 +252,8 @@ MUTATIONS: list[Mutation] = [
         "read_index.py",
         [
             (
-                "if not self.waiting or self.rounds or commit_index < self._term_start_index:",
-                "if not self.waiting or self.rounds:",
+                " or (self.rounds and not overlaps) or commit_index < self._term_start_index:",
+                " or (self.rounds and not overlaps):",
             ),
         ],
     ),
@@ -283,7 +283,7 @@ MUTATIONS: list[Mutation] = [
         "read_index.py",
         [
             (
-                "        if not self.waiting or self.rounds or",
+                "        if not self.waiting or (self.rounds and not overlaps) or",
                 (
                     "        if self.rounds:\n"
                     "            self.rounds[-1][2].extend(self.waiting)\n"
@@ -293,6 +293,11 @@ MUTATIONS: list[Mutation] = [
                 ),
             ),
         ],
+    ),
+    (
+        "part of a long message confirms a read",
+        "core.py",
+        [("self.send_now(HeartbeatReply, peer, round=0)", "self.send_now(HeartbeatReply, peer, round=1 << 40)")],
     ),
     (
         "leader cut off never steps down",
