@@ -25,7 +25,7 @@ from madkv.model.addresses import Address, is_loopback, parse_address, show_addr
 from madkv.node.address_cache import AddressCache
 from madkv.node.clones import Incarnation
 from madkv.raft.configuration import Member
-from madkv.raft.messages import Message
+from madkv.raft.messages import Message, SnapshotChunk
 from madkv.rpc.client import CONNECTION_ERRORS, RPCClientProtocol, dial
 from madkv.rpc.keepalive import DeadPeerDetector
 from madkv.rpc.log_throttle import TransientFailureLog
@@ -74,6 +74,13 @@ class OutgoingProtocol(RPCClientProtocol):
         self.disconnected: Deferred[str] = Deferred()
         """Fires with the reason when the connection closes."""
         self.detector: DeadPeerDetector | None = None
+        self._furthest_chunk = 0, 0, 0
+
+    def note_chunk(self, chunk: SnapshotChunk) -> bool:
+        """Return whether a snapshot chunk is new to this connection, rather than a retransmission."""
+        earlier = self._furthest_chunk
+        self._furthest_chunk = max(earlier, (chunk.term, chunk.stream, chunk.offset))
+        return self._furthest_chunk > earlier
 
     def identify(self, response: Box, now: float) -> None:
         """Record who the peer is, from its PeerHello response. Raises ProtocolError."""

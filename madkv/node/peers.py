@@ -232,8 +232,8 @@ class PeerLinks:
             if protocol not in boxes:
                 boxes[protocol], waiting[protocol] = [], protocol.unsent_bytes
             # A snapshot chunk is retransmitted until acknowledged, so copies would only pile up on a slow link.
-            is_chunk = isinstance(message, SnapshotChunk)
-            if not protocol.unsent_bytes if is_chunk else waiting[protocol] <= PEER_BUFFER_BYTES_MAX:
+            is_copy = isinstance(message, SnapshotChunk) and not protocol.note_chunk(message)
+            if not protocol.unsent_bytes if is_copy else waiting[protocol] <= PEER_BUFFER_BYTES_MAX:
                 box = b"".join((_RAFT, blob(b"message", self._encoder.encode(message)), _END))
                 boxes[protocol].append(box)
                 waiting[protocol] += len(box)

@@ -35,7 +35,7 @@ from madkv.storage.batch import Batch
 from madkv.storage.journal import Journal
 from madkv.storage.records import DiskFull
 from madkv.storage.snapshot import SnapshotHead
-from madkv.wire.features import JOURNAL_LEVEL
+from madkv.wire.features import JOURNAL_LEVEL, SNAPSHOT_WINDOW_LEVEL
 
 FLUSH_TICKS_MAX = 3 * STALLED_TICKS
 """How long a flush may take before the disk counts as stalled. Other commits are much smaller."""
@@ -178,7 +178,7 @@ class DiskWork:
                 is_short=may_block and not is_flush,
             )
             return is_flush
-        if self.receiver.waiting is not None:
+        if self.receiver.waiting:
             chunk = self.receiver.take()
             self._run(
                 lambda: self._storage.stage(head_of(chunk), chunk.offset, chunk.data),
@@ -320,10 +320,10 @@ class DiskWork:
     # --- Snapshots ----------------------------------------------------------------------------------------------------
 
     def _chunk_staged(self, chunk: SnapshotChunk, staged_bytes: int) -> None:
-        # If fewer bytes are staged than the chunk's offset, a restart has lost chunks that were already acknowledged.
-        # The count may still be above 0, if a late duplicate of the first chunk has arrived since. Report 0 anyway: the
-        # leader starts over only on offset 0, since any other could be a stale reply.
-        self._core.snapshot_staged(chunk, staged_bytes if staged_bytes >= chunk.offset else 0)
+        # If fewer bytes are staged than the chunk's offset, an earlier chunk of the window was lost, or a restart has
+        # lost acknowledged chunks. Without windows it is the latter, and older leaders start over only on offset 0.
+        has_lost_chunks = staged_bytes < chunk.offset and chunk.level < SNAPSHOT_WINDOW_LEVEL
+        self._core.snapshot_staged(chunk, 0 if has_lost_chunks else staged_bytes)
         if chunk.done and staged_bytes == chunk.offset + len(chunk.data):
             self._staged = head_of(chunk)
         if self._staged is not None:

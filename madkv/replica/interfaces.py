@@ -40,7 +40,7 @@ SHORT_FLUSH_ROWS = 256
 MERGE_ROWS = 16
 """The smallest part of a journal that a commit merges. Each part also rewrites the branch pages above its rows."""
 LONG_ROUND_TRIP_SECONDS = 0.01
-"""If a quorum is at least this far away, batches and read rounds overlap."""
+"""From this round trip on, a link counts as long: batches, read rounds and snapshot chunks overlap."""
 APPLIED_PER_SLICE = 256
 APPLIED_SLICE_SECONDS = 0.005
 """The write budget and the time budget of one apply slice, after which other work runs. A single entry may exceed

@@ -104,6 +104,7 @@ class Replica:
             storage=storage,
             space=self.space,
             chunk_bytes=self._tuning.chunk_bytes,
+            long_ticks=self._tuning.long_round_trip_seconds / self._tuning.tick_seconds,
             send=send,
             events=self.events,
         )
@@ -462,7 +463,7 @@ class Replica:
         self._to_apply += ready.committed
         self._reads.released += ready.reads
         has_used_disk = False
-        if ready.persist is not None or disk_work.is_flush_due or disk_work.receiver.waiting is not None:
+        if ready.persist is not None or disk_work.is_flush_due or disk_work.receiver.waiting:
             takes_long = disk_work.begin(ready.persist)
             if self._has_failed:
                 return  # No caller may be notified.
@@ -517,7 +518,7 @@ class Replica:
             core.has_ready
             or self._to_apply
             or disk_work.is_flush_due
-            or disk_work.receiver.waiting is not None
+            or bool(disk_work.receiver.waiting)
             or (self._proposals.queued and core.commit_index == core.log.last_index)
         )
 

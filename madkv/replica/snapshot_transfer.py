@@ -1,10 +1,11 @@
 """Snapshot transfer (InstallSnapshot, section 7): the leader's outgoing streams, and the follower's receive buffer.
 
-Each stream has one chunk in flight. The leader retransmits it with exponential back-off until the peer requests the
-next one. If the peer stays silent, the leader aborts the stream, and starts over with a newer snapshot when the peer
-returns. disk_work.py stages and installs the received chunks.
+Each stream has one chunk in flight, or several over a long link. The leader retransmits the oldest with exponential
+back-off until the peer acknowledges it. If the peer stays silent, the leader aborts the stream, and starts over with a
+newer snapshot when the peer returns. disk_work.py stages and installs the received chunks.
 """
 
+from collections import deque
 from collections.abc import Callable, Sequence
 
 import attrs
@@ -18,8 +19,14 @@ from madkv.replica.events import Events
 from madkv.replica.interfaces import Storage
 from madkv.replica.space import Space
 from madkv.storage.snapshot import SnapshotHead, SnapshotReader
-from madkv.wire.features import DISK_SPACE_LEVEL
+from madkv.wire.features import DISK_SPACE_LEVEL, SNAPSHOT_WINDOW_LEVEL
 
+WINDOW_CHUNKS = 4
+"""The chunks in flight over a long link. On a local network, one is enough and leaves the leader time for calls."""
+NARROW_CHUNKS = 16
+"""After a timeout with several chunks in flight, this many are sent one at a time. Otherwise a link that loses or
+reorders chunks would cost a timeout for every window.
+"""
 RESEND_TICKS, FIRST_RESEND_TICKS_MAX = 4, 50
 """A chunk is retransmitted after twice the time that its predecessor took, within these bounds, and then at doubling
 intervals. On a slow link, a fixed timeout would send every chunk several times.
@@ -48,10 +55,20 @@ class _Stream:
     unpin: Callable[[], object]
     answered_index: int
     """The leader's last index at the peer's last reply to this stream, even to a retransmission."""
+    chunks: deque[tuple[SnapshotChunk, int]] = attrs.field(factory=deque)
+    """The unacknowledged chunks, each with the tick at which it was first sent."""
+    in_flight: int = 0
+    """How many of them count as sent. After a retransmission that is one, since the peer drops chunks after a gap."""
+    was_resent: bool = False
+    """Whether the oldest of them has been retransmitted."""
+    narrow_chunks: int = 0
+    """How many of the next chunks are sent one at a time."""
+    fastest_ticks: int | None = None
+    """The least time that the peer has taken to acknowledge a chunk."""
     no_progress_ticks: int = 0
-    """Ticks since the current chunk was first sent."""
+    """Ticks since the start, or since the last chunk was acknowledged."""
     unanswered_ticks: int = 0
-    """Ticks since that reply."""
+    """Ticks since the peer's last reply."""
     resend_at: int = RESEND_TICKS
 
 
@@ -63,6 +80,8 @@ class SnapshotStreams:
     _storage: Storage
     _space: Space
     _chunk_bytes: int
+    _long_ticks: float
+    """If every chunk takes at least this long, the link counts as long."""
     _send: Callable[[Sequence[Message]], None]
     _events: Events
 
@@ -109,23 +128,40 @@ class SnapshotStreams:
         self._events.add("snapshot begun", peer=to.replica, index=stream.reader.head.last_index)
         if self._core.leading is not None:
             self._core.leading.snapshot_started(to, stream.reader.head.last_index)
-        self._send_chunk(to, stream)
+        self._queue_chunk(to, stream)
+        self._send_next(stream)
 
     def replied(self, message: SnapshotReply) -> None:
-        """Send the next chunk if the peer has staged the current one."""
+        """Send further chunks if the peer has staged some."""
         stream = self._streams.get(message.sender)
         if stream is None or not self._is_wanted(message.sender, stream) or message.term != self._core.term:
             return
         if message.stream != stream.number:
             return
-        reader, stream.unanswered_ticks, stream.answered_index = stream.reader, 0, self._core.log.last_index
-        if message.offset == reader.offset + len(reader.chunk) and not reader.done:
-            reader.next()
-            stream.resend_at = max(RESEND_TICKS, min(2 * stream.no_progress_ticks, FIRST_RESEND_TICKS_MAX))
-            stream.no_progress_ticks = 0
-            self._send_chunk(message.sender, stream)
-        elif message.offset == 0 and reader.offset:
-            self._abort(message.sender)  # The peer has lost its staged chunks, and the reader cannot rewind.
+        stream.unanswered_ticks, stream.answered_index = 0, self._core.log.last_index
+        oldest, sent_tick = stream.chunks[0]
+        if _is_acknowledged(oldest, message.offset):
+            ticks = self._core.ticks - sent_tick
+            stream.fastest_ticks = ticks if stream.fastest_ticks is None else min(ticks, stream.fastest_ticks)
+            stream.resend_at = max(RESEND_TICKS, min(2 * ticks, FIRST_RESEND_TICKS_MAX))
+            stream.no_progress_ticks, stream.was_resent = 0, False
+            while stream.chunks and _is_acknowledged(stream.chunks[0][0], message.offset):
+                stream.chunks.popleft()
+                stream.in_flight = max(0, stream.in_flight - 1)
+            is_wide = oldest.level >= SNAPSHOT_WINDOW_LEVEL and stream.fastest_ticks >= self._long_ticks
+            self._fill_window(message.sender, stream, WINDOW_CHUNKS if is_wide and not stream.narrow_chunks else 1)
+            stream.narrow_chunks = max(0, stream.narrow_chunks - 1)
+        elif message.offset < oldest.offset and (message.offset == 0 or stream.was_resent):
+            # The peer has lost staged chunks, and the reader cannot rewind. Before a retransmission, a low offset other
+            # than 0 is more likely a stale reply.
+            self._abort(message.sender)
+
+    def _fill_window(self, to: Member, stream: _Stream, size: int) -> None:
+        while stream.in_flight < size and (stream.in_flight < len(stream.chunks) or not stream.reader.done):
+            if stream.in_flight == len(stream.chunks):
+                stream.reader.next()
+                self._queue_chunk(to, stream)
+            self._send_next(stream)
 
     def declined(self, by: Member) -> None:
         """Close the stream to a peer that has no room for it, so that it pins no pages here."""
@@ -158,7 +194,9 @@ class SnapshotStreams:
                 self.declined(to)
             elif stream.no_progress_ticks >= stream.resend_at:
                 stream.resend_at *= 2
-                self._send_chunk(to, stream)
+                stream.narrow_chunks = NARROW_CHUNKS if stream.in_flight > 1 else max(1, stream.narrow_chunks)
+                stream.in_flight, stream.was_resent = 0, True
+                self._send_next(stream)
 
     def abort_before(self, index: int) -> None:
         """Abort streams whose snapshot precedes `index`: the entries that would follow it are being compacted."""
@@ -187,9 +225,9 @@ class SnapshotStreams:
         """
         reader, entries = stream.reader, self._core.log.last_index - stream.answered_index
         may_have_declined = reader.head.level < DISK_SPACE_LEVEL and entries >= UNANSWERED_ENTRIES_MAX
-        return (may_have_declined or self._space.is_pacing) and not reader.done
+        return (may_have_declined or self._space.is_pacing) and not stream.chunks[0][0].done
 
-    def _send_chunk(self, to: Member, stream: _Stream) -> None:
+    def _queue_chunk(self, to: Member, stream: _Stream) -> None:
         core, reader, head = self._core, stream.reader, stream.reader.head
         chunk = SnapshotChunk(
             sender=core.member,
@@ -205,6 +243,11 @@ class SnapshotStreams:
             level=head.level,
             size_bytes=stream.size_bytes,
         )
+        stream.chunks.append((chunk, core.ticks))
+
+    def _send_next(self, stream: _Stream) -> None:
+        chunk, _ = stream.chunks[stream.in_flight]
+        stream.in_flight += 1
         self._send([chunk])
         self.sent_bytes += len(chunk.data)
 
@@ -234,6 +277,11 @@ class SnapshotStreams:
             stream.unpin()
 
 
+def _is_acknowledged(chunk: SnapshotChunk, staged_bytes: int) -> bool:
+    """The last chunk is never acknowledged. It is retransmitted until the peer has installed the snapshot."""
+    return not chunk.done and chunk.offset + len(chunk.data) <= staged_bytes
+
+
 def head_of(chunk: SnapshotChunk) -> SnapshotHead:
     """Return the header of the snapshot that a chunk belongs to."""
     stream = chunk.term, chunk.stream
@@ -241,31 +289,28 @@ def head_of(chunk: SnapshotChunk) -> SnapshotHead:
 
 
 class ChunkReceiver:
-    """Buffers the chunk that is waiting to be written to a follower's disk. One slot suffices, since the leader sends
-    one chunk at a time.
-    """
+    """Buffers the chunks that are waiting to be written to a follower's disk: at most those of one window."""
 
     def __init__(self) -> None:
-        self.waiting: SnapshotChunk | None = None
+        self.waiting: list[SnapshotChunk] = []
+        """Chunks of one stream, by offset."""
         self.received_bytes = 0
         self._newest = 0, 0  # (term, number) of the newest stream seen
 
     def add(self, chunk: SnapshotChunk) -> None:
-        """Buffer a chunk, unless a newer stream or a later chunk has superseded it."""
+        """Buffer a chunk, unless a newer stream or later chunks have superseded it."""
         self.received_bytes += len(chunk.data)
         stream = chunk.term, chunk.stream
-        waiting = self.waiting
-        if stream < self._newest or (waiting is not None and stream == self._newest and chunk.offset < waiting.offset):
+        if stream < self._newest:
             return
-        self._newest, self.waiting = stream, chunk
+        kept = [each for each in self.waiting if stream == self._newest and each.offset != chunk.offset]
+        size = WINDOW_CHUNKS if chunk.level >= SNAPSHOT_WINDOW_LEVEL else 1
+        self._newest, self.waiting = stream, sorted([*kept, chunk], key=lambda each: each.offset)[-size:]
 
     def take(self) -> SnapshotChunk:
-        """Remove and return the buffered chunk."""
-        chunk, self.waiting = self.waiting, None
-        assert chunk is not None
-        return chunk
+        """Remove and return the first buffered chunk."""
+        return self.waiting.pop(0)
 
     def forget(self, last_index: int) -> None:
-        """Discard the buffered chunk if an installed snapshot up to `last_index` makes it obsolete."""
-        if self.waiting is not None and self.waiting.last_index <= last_index:
-            self.waiting = None
+        """Discard the buffered chunks if an installed snapshot up to `last_index` makes them obsolete."""
+        self.waiting = [each for each in self.waiting if each.last_index > last_index]

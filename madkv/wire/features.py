@@ -47,3 +47,5 @@ RIGHTS_LEVEL = 5
 
 JOURNAL_LEVEL = 6
 """A replica may spread a flush over several commits (`madkv.storage.journal`)."""
+SNAPSHOT_WINDOW_LEVEL = 6
+"""Several chunks of a snapshot may be in flight (`madkv.replica.snapshot_transfer`)."""

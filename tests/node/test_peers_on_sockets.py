@@ -24,6 +24,7 @@ from madkv.node.peer_port import PeerFactory
 from madkv.node.peers import PeerLinks
 from madkv.raft.bounds import DEFAULT_BOUNDS
 from madkv.raft.messages import ENTRY_OVERHEAD_BYTES, Append, Entry, EntryKind, Heartbeat, Message
+from madkv.replica.snapshot_transfer import WINDOW_CHUNKS
 from madkv.rpc.tls import Credentials
 from tests.certified import Certificates
 from tools.fixtures.links import RecordedEvents, peer_links
@@ -220,6 +221,16 @@ async def test_the_buffer_limit_also_holds_within_one_batch() -> None:
         links, outgoing = replicas.links[0], replicas.outgoing(0, 1)
         links.send([append(0, 1, [b"x" * MIB])] * (3 * PEER_BUFFER_BYTES_MAX // MIB))
         assert outgoing.unsent_bytes < PEER_BUFFER_BYTES_MAX + 2 * MIB
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_window_of_snapshot_chunks_arrives_whole() -> None:
+    async with Replicas(0, 1) as replicas:
+        links, piece = replicas.links[0], snapshot_piece(0, 1, b"x" * MIB)
+        for number in range(WINDOW_CHUNKS):
+            links.send([attrs.evolve(piece, offset=number * MIB)])
+        assert links.dropped == 0
+        await until(lambda: len(replicas.received[1]) == WINDOW_CHUNKS)
 
 
 @pytest_twisted.ensureDeferred

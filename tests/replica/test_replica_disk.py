@@ -414,17 +414,17 @@ class SnapshotTest(ReplicaTestCase):
         group.until(lambda: behind.storage._staged_bytes > 0, behind.disk)
         chunks = [each for each in group.delivered if isinstance(each, SnapshotChunk)]
         replica = behind.replica
-        replica._disk_work.receiver.waiting = None
+        replica._disk_work.receiver.waiting = []
         newer = attrs.evolve(chunks[0], stream=chunks[0].stream + 1)
         replica._disk_work.receiver.add(newer)
         replica._disk_work.receiver.add(chunks[0])
-        self.assertIs(replica._disk_work.receiver.waiting, newer, "a chunk of an older stream is ignored")
+        self.assertEqual(replica._disk_work.receiver.waiting, [newer], "a chunk of an older stream is ignored")
         second = attrs.evolve(newer, offset=200)
         replica._disk_work.receiver.add(second)
         replica._disk_work.receiver.add(newer)
-        self.assertIs(replica._disk_work.receiver.waiting, second, "an earlier chunk is ignored")
+        self.assertEqual(replica._disk_work.receiver.waiting, [second], "an earlier chunk is ignored")
         replica._disk_work.receiver.forget(second.last_index)
-        self.assertIsNone(replica._disk_work.receiver.waiting, "a chunk of an installed snapshot is dropped")
+        self.assertFalse(replica._disk_work.receiver.waiting, "a chunk of an installed snapshot is dropped")
 
     def test_a_duplicate_chunk_during_installation_does_not_restart_the_transfer(self) -> None:
         """A reply saying that nothing is staged would make the leader start over."""
