@@ -24,6 +24,12 @@ compare *options:
 ratios *options:
     @exec {{ python }} --with=peers -m tools.bench.ratios "$@"
 
+# compare MadKV with etcd on modelled cloud disks and long links (25 minutes, as root); options: rows=puts seconds=30
+[no-exit-message]
+[positional-arguments]
+conditions *options:
+    @exec {{ python }} --with=peers -m tools.bench.conditions "$@"
+
 # compare performance with a million records and with ten thousand
 [no-exit-message]
 [positional-arguments]

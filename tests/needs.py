@@ -52,6 +52,10 @@ def _allows_many_open_files() -> bool:
 REQUIREMENTS = {
     "compiler": Requirement(compiler, "no C compiler (on Debian, install gcc and libc6-dev)"),
     "chromium": Requirement(find_chromium, "no chromium (on Debian, install chromium)"),
+    "FUSE": Requirement(
+        lambda: all(map(os.path.exists, ("/usr/include/fuse3", "/dev/fuse", "/dev/net/tun"))),
+        "no FUSE or tun devices, or no headers for FUSE (on Debian, install libfuse3-dev)",
+    ),
     "gevent": Requirement(lambda: find_spec("gevent") and find_spec("gunicorn"), "no gevent and gunicorn modules"),
     "git": _program("git", package="git"),
     "kubectl": _program("kubectl", package="kubernetes-client"),

@@ -108,6 +108,8 @@ def check(done: subprocess.CompletedProcess[str]) -> None:
 def test_the_command_works_with_its_declared_packages(case: Case, runner: Runner) -> None:
     if "bench::gateway" in case.name:
         need("redis-server", "redis-tools")
+    if "bench::conditions" in case.name:
+        need("FUSE")
     check(runner.result(case))
 
 

@@ -20,7 +20,18 @@ _MESSAGES: dict[str, dict[str, tuple[int, str]]] = {
     "DeleteRangeRequest": {"key": (1, "bytes"), "range_end": (2, "bytes")},
     "DeleteRangeResponse": {"header": (1, "Header"), "deleted": (2, "int64")},
     "StatusRequest": {},
-    "StatusResponse": {"header": (1, "Header"), "version": (2, "string"), "leader": (4, "uint64")},
+    "StatusResponse": {
+        "header": (1, "Header"),
+        "version": (2, "string"),
+        "leader": (4, "uint64"),
+        "term": (6, "uint64"),
+        "applied": (7, "uint64"),
+        "is_learner": (10, "bool"),
+    },
+    "RequestOp": {"put": (2, "PutRequest")},
+    "TxnRequest": {"success": (2, "repeated RequestOp")},
+    "MemberAddRequest": {"peer_urls": (1, "repeated string"), "is_learner": (2, "bool")},
+    "Ignored": {},
 }
 
 
@@ -50,10 +61,15 @@ DeleteRangeRequest = MESSAGES["DeleteRangeRequest"]
 DeleteRangeResponse = MESSAGES["DeleteRangeResponse"]
 StatusRequest = MESSAGES["StatusRequest"]
 StatusResponse = MESSAGES["StatusResponse"]
+TxnRequest = MESSAGES["TxnRequest"]
+MemberAddRequest = MESSAGES["MemberAddRequest"]
+Ignored = MESSAGES["Ignored"]
 
 RANGE = "/etcdserverpb.KV/Range"
 PUT = "/etcdserverpb.KV/Put"
 DELETE = "/etcdserverpb.KV/DeleteRange"
+TXN = "/etcdserverpb.KV/Txn"
+MEMBER_ADD = "/etcdserverpb.Cluster/MemberAdd"
 STATUS = "/etcdserverpb.Maintenance/Status"
 
 

@@ -1,0 +1,1 @@
+"""MadKV and etcd on a modelled cloud disk, and over a modelled long link."""

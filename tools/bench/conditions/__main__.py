@@ -1,0 +1,173 @@
+"""Measure MadKV and etcd on modelled cloud disks, and over modelled long links. Needs root, and libfuse3-dev.
+
+Each machine's disk has 3,000 IOPS and syncs of 2 ms. The links have a round trip of 150 ms, under real TCP. Rows with a
+rate have an open loop, in which a call's latency counts from when it was due. Rows about links use the real disk.
+"""
+
+import argparse
+import os
+import tempfile
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import attrs
+from twisted.internet import selectreactor, task, threads
+from twisted.internet.defer import Deferred
+
+from madkv.errors import MadKVError
+from tools.bench.comparison import table
+from tools.bench.conditions.load import VALUE_BYTES, Calls, Load, batches_of
+from tools.bench.conditions.models import MACHINES, Wire, cloud_disk
+from tools.bench.conditions.stores import Etcd, MadKV, Store, System
+from tools.bench.disk import add_data
+from tools.bench.peers.launch import missing_program
+from tools.bench.pipelined import IncorrectResponse
+from tools.common.entry_point import complain, need_linux, run_tool
+from tools.common.options import Parser, whole
+from tools.harness import network, released
+
+COMMAND = "./justw bench::conditions"
+ROUND_TRIP_SECONDS = 0.15
+HEADINGS = ["condition", "store", "calls/s", "median ms", "p99 ms", "longest ms", "elections", "notes"]
+
+
+@attrs.frozen
+class Row:
+    """A condition, and the calls that are made under it."""
+
+    title: str
+    calls: Calls
+    seconds: float
+    link: tuple[float, ...] = ()
+    """The arguments of `Wire.set`. Without them, the row has modelled disks instead."""
+    share_of_pairs: float = 1
+    founders: int = MACHINES
+    """If there are fewer than three, another machine joins during the calls."""
+
+
+ROWS = {
+    "puts": Row("cloud disk, 750 Puts/s", Calls(750), 180),
+    "ttls": Row("the same with TTLs", Calls(750, has_ttl=True), 180),
+    "saturated": Row("cloud disk, 64 Puts in flight", Calls(in_flight=64), 60),
+    "far-puts": Row("150 ms, 50 Puts/s", Calls(50), 15, (ROUND_TRIP_SECONDS,), 0.01),
+    "far-gets": Row("150 ms, 50 Gets/s", Calls(50, reads=True), 15, (ROUND_TRIP_SECONDS,), 0.01),
+    "join": Row("150 ms, 100 Mbit/s, a join", Calls(50), 60, (ROUND_TRIP_SECONDS, 0, 12.5e6), 0.5, founders=1),
+    "loss": Row(
+        "150 ms, 1 % loss, up to 1 MB", Calls(in_flight=1, value_bytes_max=10**6), 60, (ROUND_TRIP_SECONDS, 0.01), 0.01
+    ),
+}
+
+
+def join(store: Store) -> float:
+    """Add a machine, and return the seconds until it has what the leader had at the start."""
+    applied, began = store.leader()[1].applied, time.monotonic()
+    store.add_machine()
+    store.wait(lambda found: store.founders in found and found[store.founders].applied >= applied, "the join")
+    return time.monotonic() - began
+
+
+async def measure(reactor: Any, row: Row, system: System, options: argparse.Namespace, scratch: Path) -> list[str]:
+    """Run a row on a new store, and return its cells. Setting up blocks the reactor, which has no other work then."""
+    pairs, seconds = max(1, int(options.pairs * row.share_of_pairs)), options.seconds or row.seconds
+    with ExitStack() as stack:
+        root = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=scratch)))
+        wire, disks = Wire(stack, scratch) if row.link else None, stack.enter_context(ExitStack())
+        store = Store(system, root, wire, row.founders)
+        stack.callback(store.stop)
+        store.start()
+        system.fill(store.addresses[store.leader()[0]], batches_of(pairs))
+        if wire is None:
+            store.stop()
+            for directory in store.directories:
+                disks.enter_context(cloud_disk(directory, scratch))
+            store.start()
+        else:
+            wire.set(*row.link)
+        # MadKV treats a link as long once all its recent heartbeats were slow.
+        time.sleep(seconds if row.link and row.calls.rate and row.founders > 1 else 0)
+        machine, before = store.leader()
+        is_etcd = isinstance(system, Etcd)
+        address = store.addresses[machine] if is_etcd else ",".join(store.addresses[: row.founders])
+        joining = threads.deferToThread(join, store) if row.founders < MACHINES else None
+        figures = await Load(reactor, is_etcd, address, row.calls, pairs).run(seconds)
+        notes = [f"{figures[name]:,} {name}" for name in ("failed", "unfinished") if figures[name]]
+        if joining is not None:
+            notes.append(f"{pairs * VALUE_BYTES / await joining / 1e6:.1f} MB/s")
+        latencies = [f"{figures['latency_us'][name] / 1000:,.0f}" for name in ("p50", "p99", "max")]
+        return [
+            f"{figures['throughput']:,.0f}",
+            *latencies,
+            str(store.leader()[1].term - before.term),
+            ", ".join(notes),
+        ]
+
+
+def system_of(name: str, scratch: Path) -> System:
+    """Return etcd, this checkout's MadKV, or that of a commit."""
+    if name == "etcd":
+        return Etcd()
+    return MadKV(None if name == "madkv" else released.install(scratch / name, name))
+
+
+async def measure_all(reactor: Any, options: argparse.Namespace) -> None:
+    """Print each result as it arrives, and then the table."""
+    lines = []
+    with tempfile.TemporaryDirectory(prefix="madkv-conditions-", dir=options.data) as scratch:
+        systems = {name: system_of(name, Path(scratch)) for name in options.systems}
+        for row in map(ROWS.__getitem__, options.rows):
+            for name, system in systems.items():
+                if name != "etcd" or not row.calls.has_ttl:  # etcd has leases instead
+                    lines.append([row.title, name, *await measure(reactor, row, system, options, Path(scratch))])
+                    print(", ".join(f"{a} {b}" for a, b in zip(HEADINGS, lines[-1], strict=True) if b), flush=True)
+    print(f"\n{table(HEADINGS, lines)}")
+
+
+def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
+    """Parse the command line."""
+
+    def names(text: str) -> list[str]:
+        return text.split(",")
+
+    parser = Parser(prog=COMMAND, description=__doc__)
+    parser.add_argument("--rows", type=names, default=[*ROWS], help=f"(default: {','.join(ROWS)})")
+    systems_help = f"etcd, madkv, or a released commit such as {released.FIFTH} (default: madkv,etcd)"
+    parser.add_argument("--systems", type=names, default=["madkv", "etcd"], help=systems_help)
+    parser.add_argument("--pairs", type=whole, default=300_000, help="of 800 bytes each (default: %(default)s)")
+    parser.add_argument("--seconds", type=float, help="of calls in each row (default: 15 to 180)")
+    add_data(parser)
+    options = parser.parse_args(argv)
+    if unknown := [name for name in options.rows if name not in ROWS]:
+        parser.error(f"rows: {unknown[0]!r} is not one of {', '.join(ROWS)}")
+    if unknown := [name for name in options.systems if name not in ("madkv", "etcd", *released.COMMITS[-2:])]:
+        parser.error(f"systems: {unknown[0]!r} is not one of etcd, madkv, {', '.join(released.COMMITS[-2:])}")
+    if options.pairs < 1 or (options.seconds is not None and options.seconds <= 0):
+        parser.error("pairs and seconds must be more than 0")
+    if "etcd" in options.systems and (lack := missing_program("etcd", "etcd-server")):
+        parser.error(lack)
+    return options
+
+
+def main(argv: Sequence[str] | None = None) -> None:
+    """Run the benchmark, and exit."""
+    options = parse_arguments(argv)
+    need_linux(COMMAND, "FUSE and network namespaces")
+    if os.geteuid():
+        raise SystemExit(f"{COMMAND}: this needs root, to mount disks and to create network namespaces")
+    network.enter()
+    selectreactor.install()  # Its timers are precise enough for an open loop.
+
+    async def run(reactor: Any) -> None:
+        try:
+            await measure_all(reactor, options)
+        except (MadKVError, IncorrectResponse, OSError) as error:
+            complain(f"{COMMAND}: {error}")
+            raise SystemExit(1) from None
+
+    task.react(lambda reactor: Deferred.fromCoroutine(run(reactor)))
+
+
+if __name__ == "__main__":
+    run_tool(COMMAND, main)

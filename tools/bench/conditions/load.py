@@ -1,0 +1,81 @@
+"""The calls of a row, made in the same way on MadKV and on etcd."""
+
+import hashlib
+import random
+from collections.abc import Iterator
+from typing import Any
+
+import attrs
+from twisted.internet.defer import Deferred
+
+from tools.bench.conditions.stores import Pairs
+from tools.bench.peers.etcd_pipelined import PipelinedEtcd
+from tools.bench.peers.http2 import RpcError
+from tools.bench.pipeline import Figures, Pipeline
+from tools.bench.pipelined import IncorrectResponse, MadKV
+
+VALUE_BYTES = 800
+FILL_PAIRS = 500
+TTL_SECONDS = 3600
+
+
+def key_of(number: int) -> bytes:
+    """Return a key. Consecutive numbers give keys that are far apart, as random ones are."""
+    return b"k/" + hashlib.sha256(b"%d" % number).hexdigest()[:16].encode()
+
+
+def batches_of(pairs: int) -> Iterator[Pairs]:
+    """Yield the pairs that a store is filled with."""
+    for first in range(0, pairs, FILL_PAIRS):
+        yield {key_of(number): bytes(VALUE_BYTES) for number in range(first, min(pairs, first + FILL_PAIRS))}
+
+
+@attrs.frozen
+class Calls:
+    """Calls on random keys of the filled store."""
+
+    rate: float = 0
+    """Calls per second, in an open loop. 0 means a closed loop."""
+    in_flight: int = 1024
+    reads: bool = False
+    has_ttl: bool = False
+    value_bytes_max: int = VALUE_BYTES
+    """The sizes of the values are spread evenly on a logarithmic scale, from VALUE_BYTES up to this."""
+
+
+class Load:
+    """One connection to a store. etcd gives up on a slow call, which then counts as failed; MadKV's client does not."""
+
+    def __init__(self, reactor: Any, is_etcd: bool, address: str, calls: Calls, pairs: int) -> None:
+        self._reactor, self._address, self._calls, self._pairs = reactor, address, calls, pairs
+        self._client: Any = None if is_etcd else MadKV(reactor, address)
+        self._random = random.Random(1)
+        self._failed = 0
+
+    async def run(self, seconds: float) -> Figures:
+        """Make calls for this long, and return the figures of `Pipeline`, with the number of `failed` calls."""
+        await self._call()  # This connects, and opens a session.
+        pipeline = Pipeline(self._reactor, lambda: Deferred.fromCoroutine(self._call()), self._calls.in_flight)
+        figures = await (pipeline.open(self._calls.rate, seconds) if self._calls.rate else pipeline.closed(seconds))
+        if self._client is not None:
+            await self._client.close()
+        return figures | {"failed": self._failed}
+
+    async def _call(self) -> None:
+        calls, key = self._calls, key_of(self._random.randrange(self._pairs))
+        if (client := self._client) is None:
+            client = PipelinedEtcd(self._reactor, self._address)
+            await client.connect()
+            self._client = client
+        try:
+            if calls.reads:
+                exists = await client.get(key) is not None
+            else:
+                size = VALUE_BYTES * (calls.value_bytes_max / VALUE_BYTES) ** self._random.random()
+                exists = await client.put(key, bytes(int(size)), *[TTL_SECONDS] * calls.has_ttl)
+        except RpcError:
+            self._failed += 1
+            self._client = None if self._client is client else self._client
+            return
+        if not exists:
+            raise IncorrectResponse(f"the stored key {key!r} was reported missing")

@@ -1,0 +1,170 @@
+"""A store of up to three machines, which are started and observed alike for MadKV and for etcd."""
+
+import sys
+import time
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+from typing import Any, NamedTuple, Protocol
+
+from madkv import BlockingClient, MadKVError
+from madkv.host.ports import free_ports
+from madkv.status.health import group_of
+from madkv.status.survey import survey_cluster
+from tools.bench.conditions.models import MACHINES, Wire, running
+from tools.bench.peers import etcd_messages
+from tools.bench.peers.etcd_thin import Caller
+from tools.bench.peers.http2 import RpcError
+from tools.harness import released
+from tools.harness.service import ServiceError
+
+START_SECONDS_MAX = 120
+POLL_SECONDS = 0.5
+Pairs = dict[bytes, bytes]
+
+
+class Replica(NamedTuple):
+    """What a replica reports about itself."""
+
+    term: int
+    applied: int
+    is_leader: bool
+    is_voter: bool
+
+
+class System(Protocol):
+    """What differs between MadKV and etcd. Each machine has a client address and a peer address."""
+
+    def command(self, store: "Store", machine: int) -> list[str]:
+        """Prepare the start of a machine, and return its command."""
+
+    def replicas(self, addresses: list[str]) -> dict[int, Replica]:
+        """Return the state of the machines that respond."""
+
+    def fill(self, address: str, batches: Iterable[Pairs]) -> None:
+        """Write these pairs."""
+
+
+class MadKV:
+    """`madkv start` of this checkout, or of the version in the directory `installed`."""
+
+    def __init__(self, installed: Path | None) -> None:
+        self._program = released.madkv(installed) if installed else [sys.executable, "-m", "madkv.cli"]
+
+    def command(self, store: "Store", machine: int) -> list[str]:
+        directory = store.directories[machine] / "data"
+        role = [] if directory.exists() else ["--join", store.addresses[0]] if machine else ["--new"]
+        return [*self._program, "start", store.addresses[machine], "--dir", str(directory), "--insecure", *role]
+
+    def replicas(self, addresses: list[str]) -> dict[int, Replica]:
+        with suppress(MadKVError):
+            statuses = group_of(survey_cluster(",".join(addresses), require_all=False).statuses, "s0")
+            return {
+                node.replica or 0: Replica(
+                    each["term"], each["applied"], each["role"] == "leader", each["role"] != "learner"
+                )
+                for node, each in statuses.items()
+                if each and "term" in each
+            }
+        return {}
+
+    def fill(self, address: str, batches: Iterable[Pairs]) -> None:
+        with BlockingClient(address, timeout=START_SECONDS_MAX) as client:
+            for batch in batches:
+                client.put_many(batch)
+
+
+class Etcd:
+    """etcd with its default timeouts, and with a quota that is out of the way. Its history is not compacted."""
+
+    def command(self, store: "Store", machine: int) -> list[str]:
+        url, peers = f"http://{store.addresses[machine]}", [f"http://{each}" for each in store.peer_addresses]
+        if is_joining := machine >= store.founders:
+            request = etcd_messages.MemberAddRequest(peer_urls=[peers[machine]], is_learner=True)
+            self._call(store.addresses[0], etcd_messages.MEMBER_ADD, request)
+        members = ",".join(f"n{each}={peers[each]}" for each in range(max(store.founders, machine + 1)))
+        return [
+            *("etcd", f"--name=n{machine}", f"--data-dir={store.directories[machine] / 'data'}", "--log-level=error"),
+            *(f"--listen-client-urls={url}", f"--advertise-client-urls={url}", f"--initial-cluster={members}"),
+            *(f"--listen-peer-urls={peers[machine]}", f"--initial-advertise-peer-urls={peers[machine]}"),
+            *(f"--quota-backend-bytes={8 << 30}", "--max-txn-ops=1000"),
+            f"--initial-cluster-state={'existing' if is_joining else 'new'}",
+        ]
+
+    def replicas(self, addresses: list[str]) -> dict[int, Replica]:
+        found = {}
+        for machine, address in enumerate(addresses):
+            with suppress(OSError, RpcError):
+                each = self._call(address, etcd_messages.STATUS, etcd_messages.StatusRequest(), seconds=3)
+                found[machine] = Replica(
+                    each.term, each.applied, each.leader == each.header.member_id, not each.is_learner
+                )
+        return found
+
+    def fill(self, address: str, batches: Iterable[Pairs]) -> None:
+        for batch in batches:
+            puts = [{"put": {"key": key, "value": value}} for key, value in batch.items()]
+            self._call(address, etcd_messages.TXN, etcd_messages.TxnRequest(success=puts))
+
+    @staticmethod
+    def _call(address: str, path: str, request: Any, seconds: float = START_SECONDS_MAX) -> Any:
+        """Make a call. Only the response to a Status has fields of interest."""
+        response = etcd_messages.StatusResponse if path == etcd_messages.STATUS else etcd_messages.Ignored
+        with closing(Caller(address, seconds)) as caller:
+            return caller.call(path, request, response)
+
+
+class Store:
+    """The machines of one store, on loopback or on a `Wire`. `founders` of them exist from the start."""
+
+    def __init__(self, system: System, root: Path, wire: Wire | None, founders: int) -> None:
+        self.system, self.founders, self._root, self._wire = system, founders, root, wire
+        hosts, ports = wire.hosts if wire else ["127.0.0.1"] * MACHINES, free_ports(2 * MACHINES)
+        self.addresses = [f"{hosts[each]}:{ports[each]}" for each in range(MACHINES)]
+        self.peer_addresses = [f"{hosts[each]}:{ports[MACHINES + each]}" for each in range(MACHINES)]
+        self.directories = [root / f"machine{each}" for each in range(MACHINES)]
+        for directory in self.directories:
+            directory.mkdir()
+        self._processes = ExitStack()
+        self._size = 0
+
+    def replicas(self) -> dict[int, Replica]:
+        """Return the state of the machines that respond."""
+        return self.system.replicas(self.addresses[: self._size])
+
+    def leader(self) -> tuple[int, Replica]:
+        """Wait for a leader, and return its machine and its state."""
+        found = self.wait(lambda found: any(each.is_leader for each in found.values()), "a leader")
+        return max(((at, each) for at, each in found.items() if each.is_leader), key=lambda pair: pair[1].term)
+
+    def start(self) -> None:
+        """Start the founders, and wait until they all vote."""
+        while self._size < self.founders:
+            is_new = not (self.directories[self._size] / "data").exists()
+            self.add_machine()
+            if is_new and isinstance(self.system, MadKV):  # A machine's number follows the order of joining.
+                self.wait(lambda found: len(found) == self._size, "a new machine")
+        self.wait(lambda found: sum(each.is_voter for each in found.values()) == self._size, "all machines")
+        self.leader()
+
+    def add_machine(self) -> None:
+        """Start the next machine."""
+        command = [*(self._wire.command(self._size) if self._wire else ()), *self.system.command(self, self._size)]
+        with (self._root / "log").open("ab") as log:
+            self._processes.enter_context(running(command, stdout=log, stderr=log))
+        self._size += 1
+
+    def stop(self) -> None:
+        """Kill all machines."""
+        self._processes.close()
+        self._size = 0
+
+    def wait(self, condition: Callable[[dict[int, Replica]], bool], what: str) -> dict[int, Replica]:
+        """Return the state of the machines once it meets a condition. Raises ServiceError."""
+        deadline = time.monotonic() + START_SECONDS_MAX
+        while not condition(found := self.replicas()):
+            if time.monotonic() > deadline:
+                log = "\n".join((self._root / "log").read_text(errors="replace").splitlines()[-15:])
+                raise ServiceError(f"waited {START_SECONDS_MAX} s for {what}; the machines' last lines:\n{log}")
+            time.sleep(POLL_SECONDS)
+        return found
