@@ -128,7 +128,7 @@ class ServingManager(Serving):
         """Return whether the cluster has not been bootstrapped yet."""
         return self._fsm.founded is None
 
-    def must_be_latest(self) -> bool:
+    def needs_rights_level(self) -> bool:
         """Return False: new managers may start at a lower level if one of them runs an older version."""
         return False
 

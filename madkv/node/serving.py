@@ -46,7 +46,7 @@ class Serving(ABC):
         """See `LevelPolicy`."""
 
     @abstractmethod
-    def must_be_latest(self) -> bool:
+    def needs_rights_level(self) -> bool:
         """See `LevelPolicy`."""
 
     @abstractmethod

@@ -21,6 +21,7 @@ from madkv.levels import LATEST
 from madkv.replica.proposals import result_of
 from madkv.replica.replica import Replica
 from madkv.state.operations import RaiseLevel
+from madkv.wire.features import RIGHTS_LEVEL
 from madkv.wire.writes import Writes
 
 COMMAND = "`madkv finish-upgrade --managers …`"
@@ -43,8 +44,8 @@ class LevelPolicy(Protocol):
     def is_new(self) -> bool:
         """Return whether the group is still empty, so that its initial level may be undecided."""
 
-    def must_be_latest(self) -> bool:
-        """Return whether a new group must start at the latest level.
+    def needs_rights_level(self) -> bool:
+        """Return whether a new group must start at RIGHTS_LEVEL or above.
 
         It then waits for unreachable or older members however long they take, instead of starting at a lower level.
         """
@@ -82,8 +83,10 @@ class GroupLevel:
         """The group's level as of this replica's applied index."""
         return self._replica.state_machine.level
 
-    async def raise_to(self, level: int) -> int:
+    async def raise_to(self, level: int, or_at_least: int | None = None) -> int:
         """Raise the group to `level` as its leader. Return the resulting level.
+
+        If all members support `or_at_least`, settle for the highest level that they have in common.
 
         Raises Rejected, naming the members that are unreachable or do not support the level; or NotLeader, Busy or
         Interrupted.
@@ -95,8 +98,10 @@ class GroupLevel:
             if not replica.leads:
                 raise replica.not_leader()
             members = replica.core.configuration.members
-            if blockers := await self._blockers(level):
+            answers = await self._ask_members()
+            if blockers := self._blocking(answers, or_at_least or level):
                 raise Rejected("; ".join(blockers))
+            level = min([level, *[known for _, known in answers.values()]])
             if members == replica.core.configuration.members:
                 await result_of(partial(replica.propose, following=self._policy.following(level)), RaiseLevel(level))
                 self.log.info("group {group} has format level {number}", group=self._group, number=self.level)
@@ -139,7 +144,7 @@ class GroupLevel:
         raise Busy("the group's format level has just been raised: retry the call")
 
     async def _cached_blockers(self, level: int, seconds_max: float) -> list[str]:
-        """Return `_blockers`, sharing one query among all callers, since each query opens new connections.
+        """Return `_blocking`, sharing one query among all callers, since each query opens new connections.
 
         If the query takes longer than `seconds_max`, return the previous result.
         """
@@ -157,7 +162,7 @@ class GroupLevel:
 
     async def _query(self, level: int) -> None:
         try:
-            self._cached = await self._blockers(level)
+            self._cached = self._blocking(await self._ask_members(), level)
             self._cached_until = self._clock.seconds() + CACHE_SECONDS
         finally:
             self._is_querying = False
@@ -166,13 +171,17 @@ class GroupLevel:
                 if not waiter.called:
                     waiter.callback(None)
 
-    async def _blockers(self, level: int) -> list[str]:
-        """Query all other members for their highest supported level. Describe each member that blocks `level`."""
+    async def _ask_members(self) -> dict[int, tuple[bool, Any]]:
+        """Return for each other member whether it has answered, and its highest supported level or the failure."""
         core = self._replica.core
         others = sorted({member.replica for member in core.configuration.members} - {core.member.replica})
         answers: Any = await DeferredList([self._known(number) for number in others], consumeErrors=True)
+        return dict(zip(others, answers, strict=True))
+
+    def _blocking(self, answers: dict[int, tuple[bool, Any]], level: int) -> list[str]:
+        """Describe each member that blocks `level`."""
         blockers = []
-        for number, (has_answered, answer) in zip(others, answers, strict=True):
+        for number, (has_answered, answer) in answers.items():
             if not has_answered:
                 answer.trap(MadKVError)
                 blockers.append(f"{self._group}.{number} does not answer: {answer.getErrorMessage()}")
@@ -185,10 +194,11 @@ class GroupLevel:
     def is_initialised(self, then: Callable[[], None]) -> bool:
         """Return whether an empty group has settled its initial level, so that its leader may store data.
 
-        A new group starts at the latest level, unless a member does not support it or stays unreachable for several
-        seconds. While the level is undecided, this returns False, and `then` is called once it is decided.
+        A new group starts at the highest level that all members support. If that is below RIGHTS_LEVEL, or a member
+        stays unreachable for several seconds, it starts at level 1. While the level is undecided, this returns False,
+        and `then` is called once it is decided.
         """
-        if self._is_initialised or self.level == LATEST:
+        if self._is_initialised or self.level >= RIGHTS_LEVEL:
             return True
         if not self._is_initialising:
             self._is_initialising = True
@@ -205,17 +215,17 @@ class GroupLevel:
         try:
             while True:
                 try:
-                    await self.raise_to(LATEST)
+                    await self.raise_to(LATEST, or_at_least=RIGHTS_LEVEL)
                     return
                 except MadKVError as error:
                     if not self._replica.leads:
                         return  # The next leader takes over.
                     # A leader also rejects proposals during a leadership transfer. Returning in that case would make
                     # `then` retry in a busy loop until the transfer finishes.
-                    if self._clock.seconds() >= deadline and self._policy.must_be_latest():
+                    if self._clock.seconds() >= deadline and self._policy.needs_rights_level():
                         deadline += WARNING_SECONDS
                         line = "the new group {group} needs format level {number} for its rights table: {why}"
-                        self.log.warn(line, group=self._group, number=LATEST, why=error)
+                        self.log.warn(line, group=self._group, number=RIGHTS_LEVEL, why=error)
                     elif self._clock.seconds() >= deadline:
                         self._is_initialised = True
                         line = "the new group {group} starts at format level {number}: {why}. Run {command} later"

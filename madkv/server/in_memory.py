@@ -95,7 +95,7 @@ class ServingInMemory(Serving):
         """Return False: the level is decided from the start."""
         return False
 
-    def must_be_latest(self) -> bool:
+    def needs_rights_level(self) -> bool:
         """Return True."""
         return True
 

@@ -138,7 +138,7 @@ class ServingServer(Serving):
         """Return whether the group has never owned a range."""
         return not self._fsm.ownership.epoch
 
-    def must_be_latest(self) -> bool:
+    def needs_rights_level(self) -> bool:
         """Return whether the store has a rights table.
 
         A group below RIGHTS_LEVEL cannot store that table, so it would be open to every program.

@@ -160,6 +160,14 @@ def test_a_new_group_starts_at_the_latest_level() -> None:
     assert members.is_initialised(then.clear)
 
 
+def test_a_new_group_with_a_member_of_version_0_3_starts_at_that_versions_level() -> None:
+    """At level 1 it would have no TTLs and no rights table."""
+    members, then = Members(LATEST, 5), []
+    assert not members.is_initialised(lambda: then.append(members.group_level.level))
+    assert then == [5]
+    assert members.is_initialised(then.clear)
+
+
 def test_a_new_group_with_an_old_member_starts_after_a_timeout() -> None:
     """The group starts at level 1, so it is usable. The operator raises the level once all members are upgraded."""
     members, then = Members(2, 1), []

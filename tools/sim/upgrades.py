@@ -29,7 +29,7 @@ class _Policy:
     def is_new(self) -> bool:
         return False
 
-    def must_be_latest(self) -> bool:
+    def needs_rights_level(self) -> bool:
         return False
 
     def following(self, level: int) -> Writes | None:

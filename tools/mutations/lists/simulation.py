@@ -203,7 +203,7 @@ MUTATIONS: list[tuple[str, str, list[tuple[str, str]]]] = [
     (
         "the level raised while a member is old",
         "madkv/replica/group_level.py",
-        [("            if blockers := await self._blockers(level):\n", "            if False:\n")],
+        [("            answers = await self._ask_members()\n", "            answers = {}\n")],
     ),
     (
         "a directory keeps its layout when the level is raised",
