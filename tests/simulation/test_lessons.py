@@ -29,9 +29,9 @@ def test_each_raft_simulation_and_storage_mutation_has_a_lesson():
 def test_a_mutation_is_found_by_name_or_substring():
     assert choose("raft: vote not persisted") == choose("vote not persisted") == "raft: vote not persisted"
     assert choose("no-op at election") == "raft: no no-op at election"
-    with pytest.raises(LookupError, match="13 names"):
+    with pytest.raises(LookupError, match="matches 13 mutations"):
         choose("vote")
-    with pytest.raises(LookupError, match="0 names"):
+    with pytest.raises(LookupError, match="matches 0 mutations"):
         choose("nothing like it")
 
 
