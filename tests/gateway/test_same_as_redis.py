@@ -141,7 +141,7 @@ def test_commands_on_filled_containers_match_redis(redis, gateway, letter, proto
 def test_every_command_on_keys_is_compared():
     kinds = Kind.READ, Kind.INSPECT, Kind.WRITE
     names = {each.name for each in COMMANDS.values() if each.kind in kinds and each.arity not in (1, -1)}
-    assert names - {each.split()[0] for each in TEMPLATES} == set()
+    assert names - {each.split()[0] for each in TEMPLATES} == {"memory|usage"}  # its sizes are the store's
 
 
 DIGEST = "63143b6f8007b98c53ca2149822777b3566f9241"
