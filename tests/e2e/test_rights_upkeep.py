@@ -206,7 +206,10 @@ def test_new_ca_and_remove_prune_revoked_programs_from_a_full_rights_table(tmp_p
 @pytest.mark.usefixtures("git_history")
 def test_revoked_rows_are_not_pruned_while_a_machine_cannot_void_its_invitations(tmp_path: Path) -> None:
     old, root, other = released.install(tmp_path / "released", released.FOURTH), tmp_path / "first", tmp_path / "second"
-    with StoreProcess(root, "--secure"), StoreProcess(tmp_path / "third", *invitation(root)[2:]) as third:
+    # The old version founds the store, which could otherwise have a format level that it does not know.
+    with Process(released.madkv(old, "start", free_address(), "--dir", str(root), "--secure")) as founder:
+        founder.wait_for("serving on")
+    with StoreProcess(root), StoreProcess(tmp_path / "third", *invitation(root)[2:]) as third:
         start = released.madkv(old, "start", free_address(), "--dir", str(other), *invitation(root)[2:])
         with Process(start) as second:
             second.wait_for("serving on")  # The table lists a machine before it has set up its data directory.

@@ -26,6 +26,7 @@ def test_money_neither_appears_nor_disappears() -> None:
 
 @pytest.mark.parametrize("mutation", MUTATIONS)
 def test_a_mutation_is_caught(mutation: str) -> None:
-    done = simulate("100", "100", mutation)
+    # Only about one seed in 200 exposes a missing commit record. If a change moves it, search with a larger count.
+    done = simulate("296" if mutation == "no commit record is kept" else "100", "100", mutation)
     assert done.returncode == 1
     assert "FAILED: AssertionError: " in done.stdout, done.stderr

@@ -145,6 +145,20 @@ class DyingNewcomerTest(MachinesTestCase):
     def test_a_dead_machine_gets_no_vote_at_level_4(self) -> None:
         self.check_dead_machine_gets_no_vote(4)
 
+    def test_the_simulator_loses_no_newcomer_while_an_older_level_has_left_two_voters(self) -> None:
+        """The level is raised between the two steps from one voter to three. Losing one of the two would be fatal."""
+        self.promote(4)
+        simulation, counts = self.simulation, self.simulation.world.counts
+        self.wait(lambda: simulation.managers.may_have_even_voters and simulation.is_membership_stable)
+        for node in simulation._of(0):
+            node.disk_image.layout = LATEST
+        simulation._lose_a_newcomer()
+        self.assertFalse(counts["growth: newcomer lost"])
+        for group in simulation.groups:
+            group.may_have_even_voters = False
+        simulation._lose_a_newcomer()
+        self.assertTrue(counts["growth: newcomer lost"], "nothing else stood in the way")
+
     def test_level_4_changes_one_voter_at_a_time(self) -> None:
         """Release 846bc90 could not read a joint configuration."""
         self.begin(0, 4)
@@ -174,11 +188,3 @@ class DyingNewcomerTest(MachinesTestCase):
     def test_a_newcomer_that_dies_as_it_becomes_a_voter_in_any_group_can_be_removed(self) -> None:
         for victim, group in ((1, 1), (2, 0), (2, 1)):
             self.check_death_at_its_vote(victim, group)
-
-
-@pytest.mark.ci
-def test_the_simulator_loses_no_newcomer_while_an_older_level_has_left_two_voters() -> None:
-    """In this run, the third machine crashes between the two steps, and the level is raised before it votes."""
-    simulation = GrowthSimulation(510365166)
-    simulation.run(510365166)
-    assert simulation.world.counts["growth: 1 to 2 votes"] and not simulation.world.counts["growth: newcomer lost"]

@@ -31,7 +31,7 @@ MUTATIONS: list[tuple[str, str, list[tuple[str, str]]]] = [
     (
         "applied index without data",
         "madkv/replica/disk_work.py",
-        [("pairs=self._pairs.freeze(),", "pairs={},"), ("            self._pairs.thaw()\n", "")],
+        [("pairs=self._pairs.freeze(),", "pairs={},"), ("self._pairs.thaw()\n", "pass\n")],
     ),
     (
         "log cut as far as it is applied, not as far as the tables go",
