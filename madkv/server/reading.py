@@ -283,6 +283,8 @@ class ReadHandlers:
         owned = (EVERYTHING if service.ownership is None else service.ownership()).range_of(request.first_key)
         assert owned is not None, "the replica refuses to read what is not owned"
         page, rest = self._page_of(pairs, request, owned)
+        if request.keys_only:  # The values still count towards the page's size, which bounds the reading from disk.
+            page = [(key, b"") for key, _ in page]
         fields = self._pairs_fields(page, with_ttls) + codec.integer(b"index", service.replica.last_applied)
         return codec.answer(tag, fields if rest is None else fields + field(b"rest", rest))
 

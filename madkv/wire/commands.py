@@ -247,10 +247,12 @@ class Page(amp.Command):
     with `rest` as `start`, or with `reverse`, as `before`. In a cluster, send it to the group that owns those keys.
     Each page is a separate linearizable read, and shows its group's state after the log entry `index`. With `ttls`, the
     response also has each pair's remaining time, encoded as in `madkv.wire.ttls`.
+
+    With `keys_only`, every value in the response is empty. Older servers ignore that argument.
     """
 
     arguments, response, errors = declare(
-        "start, before?, reverse: Boolean?, limit: Integer?, ttls: Boolean? "
+        "start, before?, reverse: Boolean?, limit: Integer?, ttls: Boolean?, keys_only: Boolean? "
         "-> pairs: Pairs, rest?, index: Integer, ttls: Blob?"
     )
 

@@ -12,15 +12,24 @@ BOUND_BYTES_MAX = KEY_BYTES_MAX + 1
 class PageRange:
     """The keys with start <= key < before, in ascending order, or with `reverse` in descending order."""
 
-    __slots__ = ("before", "limit", "reverse", "start")
+    __slots__ = ("before", "keys_only", "limit", "reverse", "start")
 
-    def __init__(self, start: bytes, before: bytes | None, reverse: bool = False, limit: int | None = None) -> None:
+    def __init__(
+        self,
+        start: bytes,
+        before: bytes | None,
+        reverse: bool = False,
+        limit: int | None = None,
+        keys_only: bool = False,
+    ) -> None:
         self.start = start
         self.before = before
         """The exclusive upper bound; None if unbounded."""
         self.reverse = reverse
         self.limit = limit
         """The maximum number of pairs to return; None for all."""
+        self.keys_only = keys_only
+        """Whether the server may send empty values. Older servers ignore this, and send the real ones."""
 
     @property
     def is_empty(self) -> bool:
@@ -44,6 +53,8 @@ class PageRange:
             fields += field(b"before", self.before)
         if self.reverse:
             fields += field(b"reverse", b"True")
+        if self.keys_only:
+            fields += field(b"keys_only", b"True")
         return fields if self.limit is None else fields + codec.integer(b"limit", min(self.limit, codec.INTEGER_MAX))
 
     def take(self, answer: Box) -> tuple[list[codec.Pair], "PageRange | None"]:
@@ -53,7 +64,7 @@ class PageRange:
         if rest is None or limit == 0:
             return pairs, None
         start, before = (self.start, rest) if self.reverse else (rest, self.before)
-        following = PageRange(start, before, self.reverse, limit)
+        following = PageRange(start, before, self.reverse, limit, self.keys_only)
         if following.is_empty or (start, before) == (self.start, self.before) or (limit or 0) < 0:
             raise ProtocolError("a page does not match its request")
         return pairs, following
@@ -70,4 +81,4 @@ def take_range(box: Box) -> PageRange:
     limit = codec.take_integer(box, b"limit") if b"limit" in box else None
     if limit == 0:
         raise InvalidArgument("the argument 'limit' is 0; a page has at least one pair")
-    return PageRange(start, before, reverse == b"True", limit)
+    return PageRange(start, before, reverse == b"True", limit, box.get(b"keys_only") == b"True")

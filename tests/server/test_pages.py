@@ -107,6 +107,19 @@ def test_pages_match_a_model(server: Server, monkeypatch: pytest.MonkeyPatch) ->
             assert before is None or rest < before
 
 
+@pytest.mark.parametrize("reverse", [False, True])
+def test_keys_only_omits_the_values_and_reads_no_more_of_them(server: Server, reverse: bool) -> None:
+    for last in range(5):
+        server.pairs.put(bytes([4, last]), bytes(SCAN_PAGE_BYTES // 2))
+    whole, whole_box = server.page(PageRange(b"\x04", None, reverse))
+    query = PageRange(b"\x04", None, reverse, keys_only=True)
+    page, box = server.page(query)
+    assert len(page) == 2 and page == [(key, b"") for key, _ in whole]
+    assert box[b"rest"] == whole_box[b"rest"]
+    following = query.take(box)[1]
+    assert following is not None and [value for _, value in server.page(following)[0]] == [b"", b""]
+
+
 def test_the_longest_keys_are_paginated(server: Server) -> None:
     """The successor of a 511-byte key is a 512-byte bound."""
     server.factory.scan_page_pairs = 1
