@@ -149,6 +149,11 @@ LESSONS = {
         READS,
         raft.deposed_leader_gets_old_answers,
     ),
+    "raft: part of a long message confirms a read": Lesson(
+        "A follower that is receiving a long message replies as if to a heartbeat, and so confirms later reads.",
+        READS,
+        raft.deposed_leader_sent_a_long_message,
+    ),
     "raft: amnesiac member votes": Lesson(
         "A replica on an empty disk replies on behalf of its lost disk, and may vote twice in a term.",
         DISK,

@@ -180,6 +180,18 @@ def deposed_leader_is_read(scene: Scene) -> None:
     scene.run_for(SOON_SECONDS, scene.read(leader))
 
 
+def deposed_leader_sent_a_long_message(scene: Scene) -> None:
+    """Followers report the arrival of a part of a long message. Their leader is then deposed, and receives a read."""
+    leader = scene.elect()
+    scene.run_for(SOON_SECONDS, scene.write(b"old", leader))
+    for machine in scene.machines:
+        if machine is not leader and machine.replica is not None:
+            machine.replica.peer_is_sending(leader.member)
+    scene.run_for(0.02)
+    _depose(scene, leader)
+    scene.run_for(SOON_SECONDS, scene.read(leader))
+
+
 def deposed_leader_gets_old_answers(scene: Scene) -> None:
     """Heartbeat replies are still in flight when a leader is deposed."""
     leader = scene.elect()
