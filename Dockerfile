@@ -34,6 +34,8 @@ RUN echo 'madkv:x:10001:10001::/data:/usr/sbin/nologin' >>/etc/passwd \
  && echo 'madkv:x:10001:' >>/etc/group \
  && install -d -o madkv -g madkv -m 700 /data /certs /backups \
  && install -d -o madkv -g madkv -m 750 /sockets
+# The default base image has no bytecode for the standard library, so every probe would compile its modules again.
+RUN python3 -m compileall -q -x '/(tests?|site-packages)/' "$(python3 -c 'import os; print(os.path.dirname(os.__file__))')"
 COPY --from=build /opt/madkv /opt/madkv
 COPY contrib/containers/madkv-backups /opt/madkv/bin/
 # A clone that was made with a strict umask, or on Windows, has other modes.

@@ -22,9 +22,11 @@ TEST = [
     *LIMITS,
     *GATEWAY,
     "coverage>=7.10,<8",
+    "fastapi>=0.168,<1",
     "Flask-Limiter>=4.1,<5",
     "gevent>=24.2,<28; platform_python_implementation == 'CPython'",
     "gunicorn>=23,<29; sys_platform != 'win32'",
+    "httpx2>=2,<3",  # for FastAPI's TestClient
     "hypothesis>=6.100,<7",
     "kubernetes-validate>=1.34,<2",
     "mypy-zope>=1.0.11,<2",

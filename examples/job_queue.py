@@ -12,7 +12,7 @@ import subprocess
 import sys
 import time
 
-from madkv import BlockingClient, LockLost, LockTaken
+from madkv import BlockingClient, LockLost, LockTaken, LockTimedOut
 
 TRIES_MAX = 3
 
@@ -28,8 +28,11 @@ def take(store):
     for key, _ in store.pairs(b"jobs/waiting/", b"jobs/waiting/%015d/~" % (1000 * time.time())):
         try:
             return key, store.lock(key.replace(b"waiting", b"locks"), seconds=5, wait=0).acquire()
+        except LockTimedOut as error:  # first, because it is also a LockTaken
+            print(error, flush=True)  # the store is unreachable, and the job may be free
+            break
         except LockTaken:
-            pass
+            pass  # another worker has the job
     return None
 
 

@@ -6,7 +6,7 @@ just := quote(just_executable())
 default:
     @exec {{ just }} --justfile {{ quote(justfile()) }} --list tls
 
-# create a CA and certificates for the nodes of p1, p2 or p3, for clients and for an operator; options: addresses as the recipes take them, dir=./tls clients=client days=365 ca=
+# create a CA and certificates for the nodes of p1, p2 or p3, for clients and for an operator; options: addresses as the recipes take them, dir=./tls clients=client days= ca=
 [no-exit-message]
 [positional-arguments]
 make project="p3" *options="":

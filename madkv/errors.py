@@ -12,7 +12,10 @@ class MadKVError(Exception):
 
 
 class InvalidArgument(MadKVError):
-    """An argument is missing, malformed or out of bounds, or the key does not allow the call. It was not executed."""
+    """An argument is missing, malformed or out of bounds, or the key does not allow the call. It was not executed.
+
+    Only `put_many` and `delete_range` may have changed other keys, which the message then says.
+    """
 
     code = b"INVALID_ARGUMENT"
 
@@ -70,6 +73,8 @@ class Rejected(MadKVError):
 
     For example, an address belongs to another cluster or to the wrong kind of node, or the partition has reached its
     limit of keys with a TTL.
+
+    Only `put_many` and `delete_range` may have changed other keys, which the message then says.
     """
 
     code = b"REFUSED"
@@ -122,7 +127,10 @@ class ScanExpired(MadKVError):
 
 
 class VersionMismatch(MadKVError):
-    """The two sides use different protocol versions."""
+    """The two sides use different protocol versions. The call was not executed.
+
+    Only `put_many` and `delete_range` may have changed other keys, which the message then says.
+    """
 
     code = b"VERSION_MISMATCH"
 
@@ -148,43 +156,53 @@ class TLSError(ProtocolError):
 
 
 class OutOfFiles(MadKVError):
-    """The process or the system has no file descriptor left for a connection. The call was not executed."""
+    """The process or the system has no file descriptor left for a connection. The call was not executed.
+
+    Only `put_many` and `delete_range` may have changed other keys, which the message then says.
+    """
 
 
 class OutcomeUnknown(MadKVError):
-    """A write's response was lost, and its session has expired. The write may or may not have taken effect."""
+    """A write may or may not have taken effect. Its response was lost, and the client cannot ask for it again."""
 
 
 class TimedOut(MadKVError):
-    """A call exceeded a blocking client's `timeout`. Unless it is a WriteTimedOut, it has no effect, now or later."""
+    """A call exceeded the client's `timeout`. Unless it is a WriteTimedOut, it has no effect, now or later.
+
+    The exception is the acquisition of a lock or permit: the store may show it as taken until the client has revoked it
+    in the background, or until it expires.
+    """
 
 
 class WriteTimedOut(TimedOut, OutcomeUnknown):
     """A write was sent and exceeded the client's timeout. It may have taken effect, or may still do so.
 
-    It never takes effect after a later write by the same client to the same key. In a cluster, there is no such
-    ordering between keys of different partitions.
+    With a blocking client, it never takes effect after a later write by that client to the same key. The asyncio and
+    Twisted clients promise no such order, and no client does between keys of different partitions.
     """
 
 
 class InUse(MadKVError):
     """The client, or one of its iterators, locks or live copies, is already in use. Nothing was sent.
 
-    For example, a signal handler made a call while interrupting another, a finaliser would wait for its own thread, or
-    another event loop is using the asyncio client.
+    For example, two threads share a lock object, a signal handler made a call while interrupting another, a finaliser
+    would wait for its own thread, or another event loop is using the asyncio client.
     """
 
 
 class LockTaken(MadKVError):
-    """Another client held the lock for the entire `wait` period."""
+    """The lock was held for the entire `wait` period. To tell this from an outage, catch LockTimedOut first."""
 
 
 class LockTimedOut(LockTaken, TimedOut):
-    """The store did not respond at the end of a lock's `wait` period, so the lock may be free."""
+    """The store did not respond at the end of a lock's `wait` period, so it is unknown who holds the lock."""
 
 
 class LeaseLost(MadKVError):
-    """The lease has expired or was released, or it may have expired because no renewal succeeded within its TTL."""
+    """The lease has expired or was released, or it may have expired because no renewal succeeded within its TTL.
+
+    A `put`, `set_value` or transaction that raises it has written nothing.
+    """
 
 
 class LockLost(LeaseLost):

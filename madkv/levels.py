@@ -28,7 +28,8 @@ What each level adds on disk, and since which commit it is complete:
   and Settle entries and in the rows of sessions, leases and prepared transactions; on managers, Evict entries, the
   setting of a port per partition, the addresses of the machines that `--alone` left behind, and the slots that it
   recreates for a removed machine.
-* Level 6 (not complete yet): the flush journal in the `meta` table; several snapshot chunks in flight.
+* Level 6 (not complete yet): the flush journal in the `meta` table; log entries in pieces; several snapshot chunks in
+  flight.
 """
 
 import struct

@@ -149,6 +149,16 @@ its scan restarts.
 """
 
 # --- Backups ----------------------------------------------------------------------------------------------------------
+PROGRAM_LABELS_MAX = 100
+"""How many programs a server's metrics tell apart. Further ones share a label."""
+MARK_MIN, MARK_SECONDS_MAX = 2**62, 15
+"""The smallest mark of `madkv compare`, which is above every session's number, and how long a replica may take to apply
+a mark and read its range.
+"""
+SAMPLES_MAX, SAMPLE_SECONDS_MAX = 4, 60
+"""How many samples a server takes at a time for `madkv top`, and for how long each."""
+SAMPLED_NAMES_MAX, SAMPLE_ROWS_MAX = 4096, 100
+"""How many keys, and how many programs, a sample counts at a time, and how many of them it reports."""
 BACKUPS_MAX = 2
 """The maximum number of concurrent backups on one server. Each holds a read view of the store, which pins all pages in
 use at that time.
@@ -156,6 +166,8 @@ use at that time.
 BACKUP_SECONDS_MAX = 1800.0
 BACKUP_IDLE_SECONDS_MAX = 30.0
 """How long reading a partition may take, and how long the client may pause between requests."""
+BACKUP_BYTES_PER_SECOND_MIN = 1 * MIB
+"""A large partition may take longer than BACKUP_SECONDS_MAX, if its data file is read at this rate."""
 BACKUP_GROWTH_BYTES = 1024 * MIB
 """During a backup, every write grows the data file. The backup is aborted once the file has both grown by more than
 this and more than doubled.

@@ -4,13 +4,12 @@ The first use starts an in-memory server on a free port, which stops after the t
 sets MADKV_ADDRESS to that server and, since the server has no TLS, unsets MADKV_CERTIFICATES, MADKV_TLS_CA,
 MADKV_TLS_CERT and MADKV_TLS_KEY. That also holds for the other fixtures that are set up or torn down with the test.
 A fixture of a wider scope that was set up with the test is also torn down in that environment.
+
+Meanwhile, a client that was created earlier without an address, for example at import, uses that server too.
 """
 
-import os
-import subprocess
-import sys
 from collections.abc import Generator, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack
 from typing import TYPE_CHECKING
 
 import pytest
@@ -18,84 +17,37 @@ import pytest
 if TYPE_CHECKING:  # every pytest run loads this module, even in projects that do not use MadKV
     from madkv.client.blocking import BlockingClient
 
-START_SECONDS_MAX = 30.0
-SERVER = """
-import os, threading, time
-from twisted.scripts.twistd import run
-
-def exit_with_parent():
-    while os.getppid() == %d:
-        time.sleep(0.5)  # There is no portable notification of the parent's exit.
-    os._exit(0)
-
-threading.Thread(target=exit_with_parent, daemon=True).start()
-run()
-"""
-"""A script that runs `twistd` until the test run exits or is killed. It polls its parent instead of waiting on a pipe,
-which forked processes would keep open.
-"""
-_patches = ExitStack()
-_users: list[str] = []
 _during_test = ExitStack()
 _servers: dict[object, str] = {}  # the address of each test run's server, by its configuration
 
 
-@contextmanager
-def _without_tls() -> Iterator[None]:
-    """Unset the environment variables that make clients and servers use TLS."""
-    from madkv.client.certificates import DIRECTORY_VARIABLE, VARIABLES
+def _as_default(address: str) -> AbstractContextManager[None]:
+    from madkv.client.isolation import as_default
 
-    with pytest.MonkeyPatch.context() as patch:
-        for variable in (DIRECTORY_VARIABLE, *VARIABLES):
-            patch.delenv(variable, raising=False)
-        yield
+    return as_default(address)
 
 
-@contextmanager
-def _as_default(address: str) -> Iterator[None]:
-    """Direct clients that are given no address to this server, and not to a real store that the environment names.
+def _current_address() -> str | None:
+    if not _servers:  # do not load the clients into a test run that has not asked for them
+        return None
+    from madkv.client.isolation import current_address
 
-    A session fixture can start inside a test's fixture and outlive it, so only the last user restores the environment.
-    """
-    from madkv.model.addresses import ADDRESS_VARIABLE
-
-    _patches.enter_context(_without_tls())
-    _patches.enter_context(pytest.MonkeyPatch.context()).setenv(ADDRESS_VARIABLE, address)
-    _users.append(address)
-    try:
-        yield
-    finally:
-        _users.pop()
-        if not _users:
-            _patches.close()
-
-
-@contextmanager
-def _running_server() -> Iterator[str]:
-    from madkv.client.blocking import BlockingClient
-    from madkv.host.ports import free_ports
-
-    address = f"127.0.0.1:{free_ports(1)[0]}"
-    python = [sys.executable, "-P"]  # the project's modules must not shadow the standard library's
-    command = [*python, "-c", SERVER % os.getpid(), "-n", "--pidfile=", "madkv-server", "--listen", address]
-    with _without_tls():
-        server = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
-    try:
-        with _without_tls(), BlockingClient(address, timeout=START_SECONDS_MAX, notice=lambda line: None) as store:
-            store.get(b"started")
-        yield address
-    finally:
-        server.kill()
-        server.wait()
+    return current_address()
 
 
 def _server_of(config: "pytest.Config") -> str:
     """Return the address of a test run's server. The first call starts it."""
     if config not in _servers:
+        from madkv.client.isolation import running_server
+        from madkv.errors import Rejected
+
         stack = ExitStack()
         config.add_cleanup(stack.close)
         stack.callback(_during_test.close)  # Ctrl-C in a test skips `pytest_runtest_logfinish`.
-        _servers[config] = stack.enter_context(_running_server())
+        try:
+            _servers[config] = stack.enter_context(running_server())
+        except Rejected as error:
+            raise pytest.fail.Exception(str(error), pytrace=False) from None
     return _servers[config]
 
 
@@ -114,13 +66,13 @@ def pytest_fixture_setup(request: "pytest.FixtureRequest") -> Generator[None, ob
 
     A module's fixture is torn down with the module's last test, which may be skipped, or may not use the server.
     """
-    if not _users:
+    if (address := _current_address()) is None:
         yield
         return
-    address, teardown = _users[-1], ExitStack()
+    teardown = ExitStack()
 
     def redirect() -> None:
-        if not _users:
+        if _current_address() is None:
             teardown.enter_context(_as_default(address))
 
     request.addfinalizer(teardown.close)  # finalizers run in reverse order, so these two surround the fixture's own

@@ -4,11 +4,11 @@
 """
 
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from madkv.errors import InvalidArgument, Rejected, TLSError
 from madkv.host.os_errors import reason
-from madkv.host.small_files import read_bytes
+from madkv.host.small_files import read_bytes, versions_of
 from madkv.limits import CERTIFICATE_DAYS_MIN, CERTIFICATE_FRACTION_MIN
 from madkv.model.advice import REJOIN
 from madkv.model.roles import MANAGER, OPERATOR, holder, name_of, roles_of
@@ -17,6 +17,8 @@ OPTIONS = ("tls-ca", "tls-cert", "tls-key")
 VARIABLES = ("MADKV_TLS_CA", "MADKV_TLS_CERT", "MADKV_TLS_KEY")
 DAYS, CA_DAYS = 365, 3650
 """The default validity of the certificates and of the CA that `madkv certificates` issues."""
+PROGRAM_DAYS = 3650
+"""The default validity of a program's certificate, however it is issued. Nothing renews it automatically."""
 DAY_SECONDS = 86_400
 NO_TLS = "it closed the connection instead of answering in TLS, which it may not speak"
 SHUT_OUT = f"this machine was removed from its cluster: to join again, start it {REJOIN}"
@@ -104,6 +106,12 @@ def read_pem(option: str, path: str) -> bytes:
     return text
 
 
+def replacement_test(files: TLSFiles) -> Callable[[], bool]:
+    """Return a function that tells whether the certificate's file has been replaced. Call this before reading it."""
+    before = versions_of([files.certificate])
+    return lambda: versions_of([files.certificate]) not in (before, [])  # A missing file is no replacement.
+
+
 # --- Names ------------------------------------------------------------------------------------------------------------
 
 
@@ -172,6 +180,11 @@ def span(seconds: int) -> str:
         if seconds >= 2 * length:
             return f"{seconds // length} {unit}"
     return f"{seconds // 60} min"
+
+
+def expiry(seconds_left: int) -> str:
+    """Return a phrase such as `expires in 19 days`."""
+    return f"expires in {span(seconds_left)}" if seconds_left > 0 else "has expired"
 
 
 # --- Refusals ---------------------------------------------------------------------------------------------------------

@@ -62,6 +62,7 @@ REQUIREMENTS = {
     "logrotate": _program("logrotate", package="logrotate"),
     "node": _program("node", package="nodejs"),
     "npm": _program("npm", package="npm"),
+    "prometheus": _program("prometheus", package="prometheus"),
     "promtool": _program("promtool", package="prometheus"),
     "ps": _program("ps", package="procps"),
     "pypy": Requirement(interpreters.pypy_version, interpreters.NO_PYPY),

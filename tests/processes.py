@@ -35,6 +35,7 @@ LOOK_SECONDS = 0.02
 RUN_HERE = (
     *("status", "transfer-leader", "replace-disk", "remove", "move", "finish-upgrade"),
     *("invite", "allow", "revoke", "access", "new-ca"),
+    *("top", "du", "holder", "compare"),
 )
 """Commands that `madkv` runs in the test process, because interpreter start-up would dominate their run time."""
 

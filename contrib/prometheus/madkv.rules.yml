@@ -2,6 +2,7 @@
 # docs/monitoring.md describes the metrics. Scrape job names must start with `madkv`.
 # Group-wide and cluster-wide rules use the cluster id from madkv_info. Its label is `exported_cluster` if your
 # targets already have a `cluster` label.
+# Severity `critical`: calls fail or block, or one more failure may stop the store. `warning`: all else.
 # On a machine of `madkv start`, madkv_colocated_* covers the manager and further partitions, with a `group` label.
 groups:
   - name: madkv
@@ -10,81 +11,123 @@ groups:
       - alert: MadKVNodeDown
         expr: up{job=~"madkv.*"} == 0
         for: 30s
+        labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} is down. If another replica fails, its group may lose quorum."
       - alert: MadKVReplicaCutOff
         expr: '{__name__=~"madkv_(colocated_)?raft_has_leader"} == 0'
         for: 10s
+        labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has no contact with a leader."
       - alert: MadKVNoLeader
         expr: max by (cluster, exported_cluster, group) (madkv_raft_is_leader * on (job, instance) group_left (cluster, exported_cluster, group) madkv_info or madkv_colocated_raft_is_leader * on (job, instance) group_left (cluster, exported_cluster) madkv_info) == 0
         for: 5s
+        labels: {severity: critical}
         annotations:
           summary: "Group {{ $labels.group }} has no leader. Its keys can be neither read nor written."
       - alert: MadKVLeaderChanges
-        expr: increase({__name__=~"madkv_(colocated_)?raft_leader_changes_total"}[10m]) > 6
+        expr: increase({__name__=~"madkv_(colocated_)?raft_leader_changes_total"}[10m]) > 4
+        labels: {severity: warning}
         annotations:
           summary: "The group of {{ $labels.instance }} changes leader frequently: overload, a slow disk or a bad network."
       - alert: MadKVReplicaBehind
         expr: max by (cluster, exported_cluster, group, replica) (madkv_raft_peer_lag_entries * on (job, instance) group_left (cluster, exported_cluster, group) madkv_info or madkv_colocated_raft_peer_lag_entries * on (job, instance) group_left (cluster, exported_cluster) madkv_info) > 1000
         for: 1m
+        labels: {severity: warning}
         annotations:
           summary: "{{ $labels.group }}.{{ $labels.replica }} is persistently {{ $value }} entries behind its leader. Its disk or network is slow, or it needs a snapshot."
       - alert: MadKVNoVote
         expr: '{__name__=~"madkv_(colocated_)?raft_is_voter"} == 0 unless {__name__=~"madkv_(colocated_)?raft_is_standby"} == 1'
         for: 10m
+        labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is still catching up on its new disk."
       - alert: MadKVDiskGivenUp
         expr: max by (cluster, exported_cluster) (madkv_disks{state="vacant"} * on (job, instance) group_left (cluster, exported_cluster) madkv_info) > 0
+        labels: {severity: critical}
         annotations:
           summary: "A disk was declared lost, and its node has not yet been restarted on an empty directory."
       - alert: MadKVDiskSlow
         expr: histogram_quantile(0.99, rate({__name__=~"madkv_(colocated_)?sync_seconds_bucket"}[5m])) > 0.1
+        labels: {severity: warning}
         annotations:
           summary: "The disk of {{ $labels.instance }} is slow. Each write waits for it."
       - alert: MadKVDiskStalled
         expr: '{__name__=~"madkv_(colocated_)?disk_stalled_seconds"} > 1'
+        labels: {severity: critical}
         annotations:
           summary: "The disk of {{ $labels.instance }} has stalled. The node can neither lead nor follow."
       - alert: MadKVDiskSpaceLow
         expr: '{__name__=~"madkv_(colocated_)?disk_space_low"} == 1'
+        labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is running out of disk space. Delete keys, or enlarge the disk."
       - alert: MadKVOutOfDisk
         expr: '{__name__=~"madkv_(colocated_)?refuses_writes"} == 1'
+        labels: {severity: critical}
         annotations:
           summary: "The group of {{ $labels.instance }} refuses writes for lack of disk space."
       - alert: MadKVReplicaWaitsForSpace
         expr: '{__name__=~"madkv_(colocated_)?waits_for_space"} == 1'
+        labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} cannot follow its group, which may not survive another failure. Free space on its disk."
+      - alert: MadKVReplicaDamaged
+        expr: '{__name__=~"madkv_(colocated_)?damaged"} == 1'
+        labels: {severity: critical}
+        annotations:
+          summary: "The data of {{ $labels.instance }} is damaged. Replace that machine; `madkv status` has the steps."
       - alert: MadKVDiskFills
         expr: predict_linear({__name__=~"madkv_(colocated_)?store_bytes"}[6h], 86400 * 7) > 100e9 and present_over_time({__name__=~"madkv_(colocated_)?store_bytes"}[1h] offset 5h) or {__name__=~"madkv_(colocated_)?store_bytes"} > 90e9 # your disk size, and 90 % of it
+        labels: {severity: warning}
         annotations:
           summary: "The disk of {{ $labels.instance }} is nearly full, or will be full in a week at the growth rate of the last six hours."
       - alert: MadKVCallsSlow
         expr: histogram_quantile(0.99, sum by (cluster, exported_cluster, le, call) (rate({__name__=~"madkv_(colocated_)?call_seconds_bucket"}[5m]) * on (job, instance) group_left (cluster, exported_cluster) madkv_info)) > 0.5
+        labels: {severity: warning}
         annotations:
           summary: "The server-side p99 latency of {{ $labels.call }} exceeds 500 ms."
       - alert: MadKVCallsRefused
         expr: rate({__name__=~"madkv_(colocated_)?call_errors_total", error="Busy"}[5m]) > 1
+        labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is overloaded and is rejecting requests."
       - alert: MadKVTransactionOpen
         expr: '{__name__=~"madkv_(colocated_)?transactions_oldest_seconds"} >= 10'
+        labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} cannot resolve a transaction, because another partition is unavailable. Its keys may be locked."
       - alert: MadKVExpiringKeysNearLimit
         expr: max by (cluster, exported_cluster, group) (madkv_expiring_keys / madkv_expiring_keys_max * on (job, instance) group_left (cluster, exported_cluster, group) madkv_info or madkv_colocated_expiring_keys / madkv_colocated_expiring_keys_max * on (job, instance) group_left (cluster, exported_cluster) madkv_info) >= 0.8
+        labels: {severity: warning}
         annotations:
           summary: "{{ $labels.group }} is at {{ $value | humanizePercentage }} of its limit of keys with a TTL. At the limit, no further key can get one."
       - alert: MadKVBug
         expr: increase({__name__=~"madkv_(colocated_)?call_errors_total", error="InternalError"}[1h]) > 0
+        labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} had an internal error. Its log has a traceback."
       - alert: MadKVCertificateExpires
         expr: time() > madkv_certificate_due_timestamp_seconds
+        labels: {severity: warning}
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires soon. Peers and clients will then reject it."
+      - alert: MadKVProgramCertificateExpires
+        expr: '{__name__=~"madkv_(colocated_)?program_certificates_due"} > 0'
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate of a program that uses {{ $labels.instance }} expires soon. `madkv status` names the program."
+      - alert: MadKVBackupOld
+        expr: time() - (max by (cluster, exported_cluster) ({__name__=~"madkv_(colocated_)?last_backup_timestamp_seconds"} * on (job, instance) group_left (cluster, exported_cluster) madkv_info) > 0) > 26 * 3600 # your interval between backups, and some slack
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The last backup succeeded {{ $value | humanizeDuration }} ago. See the log of the job that runs `madkv backup`."
+      - alert: MadKVNoBackup
+        expr: max by (cluster, exported_cluster) ({__name__=~"madkv_(colocated_)?last_backup_timestamp_seconds"} * on (job, instance) group_left (cluster, exported_cluster) madkv_info) == 0
+        for: 26h
+        labels: {severity: warning}
+        annotations:
+          summary: "The store has never been backed up. Schedule `madkv backup`."

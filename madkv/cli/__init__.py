@@ -25,17 +25,21 @@ from madkv.cli import (
     gateway_commands,
     key_commands,
     operator_commands,
+    query_commands,
     store_commands,
 )
 from madkv.cli import help as help_command
 from madkv.cli.local_store import locate
 from madkv.cli.options import Default, add_tls
 from madkv.errors import MadKVError
+from madkv.host.posix import require_posix
 from madkv.tls import OPTIONS, VARIABLES, tls_files
 
 WITHOUT_TLS = ("check", "compact", "cluster", "certificates", "invite", "probe", "help")
 """Commands that contact no node's client port, or only nodes whose certificates they manage themselves."""
 FOR_OPERATORS = ("replace-disk", "remove", "new-ca", "move", "transfer-leader", "finish-upgrade")
+ON_WINDOWS = ("put", "get", "delete", "list", "increment", "ttl", "expire", "watch", "status", "backup", "certificates")
+"""The commands that also run on Windows."""
 _DECLARATIONS = (
     help_command,
     store_commands,
@@ -43,6 +47,7 @@ _DECLARATIONS = (
     client_commands,
     gateway_commands,
     operator_commands,
+    query_commands,
     access_commands,
 )
 
@@ -66,6 +71,11 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 2  # A script whose command is missing must still fail.
     if options.command == "help":
         top.parse_args([*options.words, "--help"])  # exits
+    if options.command not in ON_WINDOWS:
+        try:
+            require_posix("this command")
+        except MadKVError as error:
+            parser.exit(2, f"madkv {options.command}: {error}\n")
     for option, variable in zip(OPTIONS, VARIABLES, strict=True):
         if path := getattr(options, option.replace("-", "_"), None):
             os.environ[variable] = path
@@ -110,7 +120,7 @@ def _parser(modules: Sequence[ModuleType] = _DECLARATIONS) -> argparse.ArgumentP
         module.add_commands(commands)
     for name, command in commands.choices.items():
         if name not in WITHOUT_TLS:
-            add_tls(command, is_operator=name in (*FOR_OPERATORS, *access_commands.NAMES))
+            add_tls(command, is_operator=name in (*FOR_OPERATORS, *query_commands.NAMES, *access_commands.NAMES))
     return parser
 
 

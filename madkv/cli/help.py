@@ -29,9 +29,15 @@ GROUPS: dict[str, dict[str, list[str]]] = {
         "import": ["madkv import pairs.jsonl"],
         "gateway": ["madkv gateway --prefix web/", "madkv gateway --prefix web/ --listen /run/web/redis.sock"],
     },
+    "Load, space and locks": {
+        "top": ["madkv top", "madkv top --seconds 10 --json"],
+        "du": ["madkv du", "madkv du web/ --separator : --depth 2"],
+        "holder": ["madkv holder nightly"],
+    },
     "Backups and disks": {
         "backup": ["madkv backup monday.backup"],
         "restore": ["madkv restore monday.backup"],
+        "compare": ["madkv compare"],
         "check": ["madkv check monday.backup", "madkv check madkv-data"],
         "compact": ["madkv compact madkv-data"],
     },

@@ -192,9 +192,23 @@ def _export(commands: Commands) -> argparse.ArgumentParser:
         "operate.export_import:export_pairs",
         "print pairs and their TTLs as JSON Lines, all as of one moment",
         "Keys that are attached to a lease, such as locks, are left out.",
-        f"0 exported; {_READ_STATUSES}",
+        f"0 exported; 1 --salvage has left out damaged data; {_READ_STATUSES}",
     )
     _add_prefix(command)
+    source = command.add_mutually_exclusive_group()
+    source.add_argument(
+        "--salvage",
+        metavar="DIR",
+        help="read the intact pairs in the directory of a stopped machine instead of a store",
+    )
+    source.add_argument(
+        "--backup",
+        metavar="FILE",
+        help="read this backup instead of a store, and subtract its age from each TTL; - for stdin",
+    )
+    command.add_argument(
+        "--age", type=float, metavar="SECONDS", help="the backup's age; default: according to this machine's clock"
+    )
     return command
 
 
@@ -203,7 +217,7 @@ def _import(commands: Commands) -> argparse.ArgumentParser:
         commands,
         "import",
         "operate.export_import:import_pairs",
-        "write the pairs of a file, replacing existing values",
+        "write the pairs of a file, by default replacing existing values",
         'The file has lines such as {"key": "a", "value": "b", "seconds": 60}, or is one object such as {"a": "b"}. '
         "The whole file is validated first.",
         f"0 imported; {_WRITE_STATUSES}",
@@ -211,6 +225,7 @@ def _import(commands: Commands) -> argparse.ArgumentParser:
     command.add_argument(
         "file", type=_operand, nargs="?", default="-", metavar="FILE", help="the file to read; default, or -: stdin"
     )
+    command.add_argument("--if-absent", action="store_true", help="leave existing keys unchanged")
     return command
 
 

@@ -10,7 +10,14 @@ from pathlib import Path
 
 from madkv.client.certificates import PLACES, default_tls_files
 from madkv.errors import InvalidArgument, MadKVError
-from madkv.model.addresses import ADDRESS_VARIABLE, DEFAULT_ADDRESS, parse_address, parse_addresses, show_address
+from madkv.model.addresses import (
+    ADDRESS_VARIABLE,
+    DEFAULT_ADDRESS,
+    as_address_list,
+    parse_address,
+    parse_addresses,
+    show_address,
+)
 from madkv.tls import TLSFiles
 
 
@@ -30,7 +37,7 @@ def locate(directory: Path | None, given: str | None) -> tuple[str, TLSFiles | N
         return given, files or default_tls_files(given, None)
     if given is None and (variable := os.environ.get(ADDRESS_VARIABLE)):
         try:
-            given = ",".join(map(show_address, parse_addresses(variable)))
+            given = ",".join(map(show_address, parse_addresses(as_address_list(variable))))
         except InvalidArgument as error:
             raise InvalidArgument(f"${ADDRESS_VARIABLE}: {error}") from None
     if given is None:

@@ -20,7 +20,7 @@ try:
     from madkv.client.io.system import check_files, reports_reader_loss
     from madkv.client.line import EXIT_FAILED, STDIN, LineInterface, StdoutGone
     from madkv.errors import Abandoned, MadKVError, OutOfFiles
-    from madkv.model.addresses import ADDRESS_VARIABLE
+    from madkv.model.addresses import ADDRESS_VARIABLE, as_address_list
     from madkv.model.arguments import check_key, check_scan, check_value
     from madkv.wire.writes import DELETE, PUT, SWAP
 except KeyboardInterrupt:  # imports account for most of the start-up time
@@ -168,7 +168,7 @@ def main(arguments: list[str]) -> int:
         [word for each in arguments for word in (each.split("=", 1) if each.startswith("--") else [each])]
     )
     if not words and os.environ.get(ADDRESS_VARIABLE):
-        words = ["--address", os.environ[ADDRESS_VARIABLE]]
+        words = ["--address", as_address_list(os.environ[ADDRESS_VARIABLE])]
     try:
         if len(words) != 2 or words[0] not in ("--address", "--server", "--managers"):
             raise MadKVError(USAGE)

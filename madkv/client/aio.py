@@ -14,10 +14,10 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iter
 from contextlib import suppress
 from copy import copy
 from datetime import timedelta
-from functools import partial
-from typing import Any, Literal, Self, TypeVar
+from typing import Any, Literal, Self, TypeVar, overload
 
 from madkv.client.base import InFlightClient
+from madkv.client.bounds import Bound, deprecated, warns_of_lone_bound
 from madkv.client.certificates import default_tls_files
 from madkv.client.connector import connector
 from madkv.client.coordination.aio import AsyncioLease, AsyncioLock, AsyncioSemaphore, SuspendedLeases, release_at_exit
@@ -27,6 +27,7 @@ from madkv.client.coordination.operations import (
     Key,
     add,
     compare_and_swap,
+    count,
     delete_range,
     expire,
     put_for,
@@ -35,9 +36,8 @@ from madkv.client.coordination.operations import (
 )
 from madkv.client.coordination.transactions import AsyncTransaction, transact
 from madkv.client.core.driver import Driver
-from madkv.client.core.groups import call_back, running_callbacks
+from madkv.client.core.groups import running_callbacks
 from madkv.client.core.inflight import CallsInFlight
-from madkv.client.core.topology import RoutingTable
 from madkv.client.io.aio_connection import AsyncConnection, connect, fail, succeed
 from madkv.client.io.event_loop import Loop
 from madkv.client.io.process_exit import at_child_exit
@@ -69,7 +69,8 @@ class AsyncClient(InFlightClient):
 
     The constructor does not connect. It raises InvalidArgument for a missing or invalid address, or unusable TLS files.
 
-    * `server`: the `HOST:PORT` of a server, or comma-separated addresses of any machines of a store. By default, the
+    * `server`: the address of a server, or those of any machines of a store, as a list or a comma-separated string. An
+      address is `HOST:PORT`, `madkv://HOST:PORT`, a `(host, port)` pair, or a host, whose port is 3777. By default, the
       value of the environment variable MADKV_ADDRESS.
     * `managers`: instead of `server`, the addresses of a cluster's managers, as a list or a comma-separated string. Any
       one node is enough, provided that it is up when the client starts.
@@ -77,8 +78,9 @@ class AsyncClient(InFlightClient):
       to the `madkv` logger or, by the Twisted client, to Twisted's log.
     * `tls`: the TLS files for all connections. By default, those that MADKV_TLS_CA, MADKV_TLS_CERT and MADKV_TLS_KEY
       name, the directory in MADKV_CERTIFICATES, or the certificate of a store on this machine.
+    * `timeout`: the number of seconds, above 0, after which a call raises TimedOut; None for no limit.
 
-    Cancelling a task, or a timeout around a call, abandons only that call. An abandoned write may have taken effect, or
+    Cancelling a task, as `asyncio.timeout` does, abandons only its call. An abandoned write may have taken effect, or
     may still do so shortly afterwards.
 
     Entering `async with client:` reopens a closed client. Locks and leases outlast their event loop, but are not
@@ -92,22 +94,26 @@ class AsyncClient(InFlightClient):
 
     def __init__(
         self,
-        server: str | Address | None = None,
+        server: str | Address | Iterable[str | Address] | None = None,
         *,
         managers: str | Iterable[str | Address] | None = None,
         notice: Callable[[str], object] | None = None,
         tls: TLSFiles | None = None,
+        timeout: float | timedelta | None = None,
     ) -> None:
-        """Raises InvalidArgument for an invalid address or unusable TLS files."""
-        super().__init__(server, managers, notice or logging.getLogger("madkv").warning)
-        self._driver = AsyncioDriver(tls or default_tls_files(self._server, self._managers))
+        """Raises InvalidArgument for an invalid address or timeout, or unusable TLS files."""
+        super().__init__(server, managers, notice or logging.getLogger("madkv").warning, timeout)
+        self._load_tls_files(tls or default_tls_files(self._server, self._managers))
         self._begin()
+        self._follow_tests()
+
+    def _load_tls_files(self, tls: TLSFiles | None) -> None:
+        self._driver = AsyncioDriver(tls)
 
     def _begin(self) -> None:
         # The driver may have tasks of another client, event loop or process. A copy keeps only its settings.
         self._driver = copy(self._driver)
-        notice = partial(call_back, self._driver, self._notice)
-        self._calls = CallsInFlight(self._driver, RoutingTable(self._known_addresses), None, notice)
+        self._calls = self._new_calls(self._driver)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._dropping: AsyncGenerator[None] | None = None
         self._suspended = SuspendedLeases(self._calls, self._driver.blocking_loop)
@@ -132,6 +138,9 @@ class AsyncClient(InFlightClient):
             suspended.resume(self._lock_ops())
         return self._calls
 
+    def __limited(self, work: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
+        return self._calls.limited(work)
+
     async def __aenter__(self) -> Self:
         if self._calls.closed and not self._calls.is_forked():  # after a fork, the first call makes a fresh start
             self._begin()
@@ -144,17 +153,7 @@ class AsyncClient(InFlightClient):
 
     async def get(self, key: bytes | str) -> bytes | None:
         """Return the value of a key, or None if it does not exist. The read is linearizable."""
-        calls = self._current_calls()
-        queued = calls.try_get(key)
-        if queued is None:
-            return await calls.get(key)
-        target, waiter = queued
-        try:
-            value: bytes | None = await waiter
-            return value
-        except calls.retryable as why:
-            failure = why.with_traceback(None)  # the traceback would form a cycle through this frame
-        return await calls.retry_get(key, target, failure)
+        return await self.__limited(self._current_calls().batched_get(key))
 
     async def put(self, key: bytes | str, value: bytes | str, seconds: float | timedelta | None = None) -> bool:
         """Set the value of a key, and return whether the key already existed.
@@ -163,8 +162,8 @@ class AsyncClient(InFlightClient):
         See `BlockingClient.put` for the errors, which all writes share.
         """
         if seconds is not None:
-            return await put_for(self._current_calls(), key, value, seconds)
-        return bool(await self._current_calls().execute_write(PUT, key, value))
+            return await self.__limited(put_for(self._current_calls(), key, value, seconds))
+        return bool(await self.__limited(self._current_calls().execute_write(PUT, key, value)))
 
     async def put_many(
         self,
@@ -175,20 +174,20 @@ class AsyncClient(InFlightClient):
 
         The pairs are sent in batches. This is not atomic: if it fails, any of them may have been written.
         """
-        await put_many(self._current_calls(), pairs, seconds)
+        await self.__limited(put_many(self._current_calls(), pairs, seconds))
 
     async def swap(self, key: bytes | str, value: bytes | str) -> bytes | None:
         """Set the value of a key, and return its previous value, or None if it did not exist."""
-        old: bytes | None = await self._current_calls().execute_write(SWAP, key, value)
+        old: bytes | None = await self.__limited(self._current_calls().execute_write(SWAP, key, value))
         return old
 
     async def delete(self, key: bytes | str) -> bool:
         """Delete a key, and return whether it existed."""
-        return bool(await self._current_calls().execute_write(DELETE, key))
+        return bool(await self.__limited(self._current_calls().execute_write(DELETE, key)))
 
     def _written(self, kind: int, key: bytes, value: bytes) -> Awaitable[Any]:
         """Issue a write of any kind. See `madkv.wire.transactions` for the kinds that have no public method."""
-        return self._current_calls().execute_write(kind, key, value)
+        return self.__limited(self._current_calls().execute_write(kind, key, value))
 
     async def add(self, key: bytes | str, number: int = 1, seconds: float | timedelta | None = None) -> int:
         """Atomically add `number` to the integer in a key, and return the new value. A missing key counts as 0.
@@ -196,7 +195,7 @@ class AsyncClient(InFlightClient):
         If this call creates the key, `seconds` is its TTL. Raises InvalidArgument unless both the key's value and the
         result are signed 64-bit integers in decimal text.
         """
-        return await add(self._current_calls(), key, number, seconds)
+        return await self.__limited(add(self._current_calls(), key, number, seconds))
 
     async def compare_and_swap(
         self,
@@ -210,44 +209,58 @@ class AsyncClient(InFlightClient):
         None stands for a missing key: `expected=None` creates the key, and `value=None` deletes it. `seconds` is the
         TTL of the new value.
         """
-        return await compare_and_swap(self._ops(), key, expected, value, seconds)
+        return await self.__limited(compare_and_swap(self._ops(), key, expected, value, seconds))
 
     async def expire(self, key: bytes | str, seconds: float | timedelta | None) -> bool:
         """Give a key a new TTL, or make it permanent if `seconds` is None. Return whether the key exists.
 
         Raises InvalidArgument and changes nothing if the key is attached to a lease, as a lock is.
         """
-        return await expire(self._current_calls(), key, seconds)
+        return await self.__limited(expire(self._current_calls(), key, seconds))
 
     async def seconds_left(self, key: bytes | str) -> float | None:
         """Return the remaining seconds of a key's TTL, or None if the key does not exist or has no TTL."""
-        return await seconds_left(self._ops(), key)
+        return await self.__limited(seconds_left(self._ops(), key))
 
     async def key_info(self, key: bytes | str) -> KeyInfo:
         """Return whether a key exists, its remaining time, its deadline, and whether it is attached to a lease."""
-        return await self._ops().key_info(key)
+        return await self.__limited(self._ops().key_info(key))
 
     async def get_many(self, keys: Iterable[bytes | str]) -> ValuesByKey:
         """Return a dict of the values of `keys`, all as of one point in time. Missing keys map to None."""
-        return await self._current_calls().get_many(keys)
+        return await self.__limited(self._current_calls().get_many(keys))
 
+    @overload
+    @deprecated("one bound is not a prefix: write prefix= or start=")
+    async def scan(self, start: bytes | str, /) -> list[tuple[bytes, bytes]]: ...
+    @overload
     async def scan(
-        self, start: bytes | str | None = None, end: bytes | str | None = None, *, prefix: bytes | str | None = None
-    ) -> list[tuple[bytes, bytes]]:
+        self, start: Bound = None, end: Bound = None, *, prefix: Bound = None
+    ) -> list[tuple[bytes, bytes]]: ...
+    @warns_of_lone_bound
+    async def scan(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> list[tuple[bytes, bytes]]:
         """Return a list of the pairs with start <= key <= end, or whose keys start with `prefix`, in key order.
 
         They are all as of one point in time, and held in memory; use `pairs` to iterate over a large range.
         """
-        return await self._current_calls().scan(start, end, prefix)
+        return await self.__limited(self._current_calls().scan(start, end, prefix))
 
-    async def delete_range(
-        self, start: bytes | str | None = None, end: bytes | str | None = None, *, prefix: bytes | str | None = None
-    ) -> int:
+    async def count(self, *, prefix: Bound = None, start: Bound = None, end: Bound = None) -> int:
+        """Return the number of keys in a range. Like `keys`, this reads page by page, and transfers no values."""
+        return await count(self._current_calls(), start, end, prefix)
+
+    @overload
+    @deprecated("one bound is not a prefix: write prefix= or start=")
+    async def delete_range(self, start: bytes | str, /) -> int: ...
+    @overload
+    async def delete_range(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> int: ...
+    @warns_of_lone_bound
+    async def delete_range(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> int:
         """Delete the pairs with start <= key <= end, or whose keys start with `prefix`, and return their number.
 
         This is not atomic. At least one argument is required; `prefix=b""` deletes everything.
         """
-        return await delete_range(self._ops(), start, end, prefix)
+        return await self.__limited(delete_range(self._ops(), start, end, prefix))
 
     async def transact(self, function: "Callable[[AsyncTransaction], Awaitable[T]]") -> T:
         """Run `await function(txn)` as an atomic transaction, and return its result.
@@ -256,7 +269,7 @@ class AsyncClient(InFlightClient):
         After a conflict the function is called again, so it must have no side effects. If it raises an exception,
         nothing is written.
         """
-        return await transact(self._ops(), function)
+        return await self.__limited(transact(self._ops(), function))
 
     def lock(
         self,
@@ -292,7 +305,7 @@ class AsyncClient(InFlightClient):
 
     async def lock_holder(self, name: bytes | str) -> tuple[int, bytes] | None:
         """Return the fencing token and the value of a lock's current holder, or None if the lock is free."""
-        return await lock_holder(self._ops(), name)
+        return await self.__limited(lock_holder(self._ops(), name))
 
     def lease(
         self, seconds: float | timedelta = 10, on_lost: "Callable[[], object] | Literal['cancel'] | None" = None
@@ -442,6 +455,16 @@ class AsyncioDriver(Driver):
 
     def soon(self, do: Callable[[], None]) -> None:
         asyncio.get_running_loop().call_soon(do)
+
+    async def cancel_after(self, seconds: float, work: Coroutine[Any, Any, T], error_of: Callable[[], Exception]) -> T:
+        limit = asyncio.timeout(seconds)
+        try:
+            async with limit:
+                return await work
+        except TimeoutError:
+            if not limit.expired():  # a transaction's function has raised it
+                raise
+        raise error_of()
 
 
 LoopDriver = AsyncioDriver

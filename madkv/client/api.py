@@ -11,20 +11,23 @@ import os
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from datetime import timedelta
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, TypeVar, overload
 
-from twisted.internet.defer import CancelledError, Deferred, fail
+from twisted.internet.defer import CancelledError, Deferred, FirstError, fail
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from madkv.client.base import InFlightClient
+from madkv.client.bounds import Bound, deprecated, warns_of_lone_bound
 from madkv.client.certificates import default_tls_files
 from madkv.client.coordination.key_info import KeyInfo
+from madkv.client.coordination.leases import warn_of_drops
 from madkv.client.coordination.locks import lock_holder
 from madkv.client.coordination.operations import (
     Key,
     add,
     compare_and_swap,
+    count,
     delete_range,
     expire,
     put_for,
@@ -33,15 +36,15 @@ from madkv.client.coordination.operations import (
 )
 from madkv.client.coordination.transactions import TransactionAdapter, transact
 from madkv.client.core.driver import Driver
-from madkv.client.core.groups import FORKED, call_back
+from madkv.client.core.groups import FORKED
 from madkv.client.core.inflight import CallsInFlight, ReplicaRef
-from madkv.client.core.topology import RoutingTable
 from madkv.client.io.system import check_files, is_quiet, monotonic_seconds, new_client_id, process_mark
 from madkv.errors import Abandoned, InvalidArgument, TLSError
+from madkv.limits import RETRY_SECONDS_MIN
 from madkv.model.addresses import Address
 from madkv.model.arguments import ValuesByKey
 from madkv.rpc.client import CONNECTION_ERRORS, RPCClientProtocol, dial
-from madkv.tls import TLSFiles, tls_files
+from madkv.tls import TLSFiles, replacement_test, tls_files
 from madkv.wire.writes import DELETE, PUT, SWAP
 
 T = TypeVar("T")
@@ -60,7 +63,8 @@ class TwistedClient(InFlightClient):
 
     The constructor does not connect. It raises InvalidArgument for a missing or invalid address, or unusable TLS files.
 
-    * `server`: the `HOST:PORT` of a server, or comma-separated addresses of any machines of a store. By default, the
+    * `server`: the address of a server, or those of any machines of a store, as a list or a comma-separated string. An
+      address is `HOST:PORT`, `madkv://HOST:PORT`, a `(host, port)` pair, or a host, whose port is 3777. By default, the
       value of the environment variable MADKV_ADDRESS.
     * `managers`: instead of `server`, the addresses of a cluster's managers, as a list or a comma-separated string. Any
       one node is enough, provided that it is up when the client starts.
@@ -68,10 +72,11 @@ class TwistedClient(InFlightClient):
       to the `madkv` logger or, by the Twisted client, to Twisted's log.
     * `tls`: the TLS files for all connections. By default, those that MADKV_TLS_CA, MADKV_TLS_CERT and MADKV_TLS_KEY
       name, the directory in MADKV_CERTIFICATES, or the certificate of a store on this machine.
+    * `timeout`: the number of seconds, above 0, after which a call raises TimedOut; None for no limit.
     * `reactor`: any reactor that provides TCP and timers.
 
     Methods return a Deferred immediately; where their documentation says that they raise an error, the Deferred fails
-    with it. Use `addTimeout` to limit a call.
+    with it.
     """
 
     _own = ("_calls",)
@@ -79,20 +84,24 @@ class TwistedClient(InFlightClient):
     def __init__(
         self,
         reactor: Any,
-        server: str | Address | None = None,
+        server: str | Address | Iterable[str | Address] | None = None,
         *,
         managers: str | Iterable[str | Address] | None = None,
         notice: Callable[[str], object] | None = None,
         tls: TLSFiles | None = None,
+        timeout: float | timedelta | None = None,
     ) -> None:
-        """Raises InvalidArgument for an invalid address or unusable TLS files."""
-        super().__init__(server, managers, notice or _log)
+        """Raises InvalidArgument for an invalid address or timeout, or unusable TLS files."""
+        super().__init__(server, managers, notice or _log, timeout)
         self._driver = ReactorDriver(reactor, tls or default_tls_files(self._server, self._managers))
         self._begin()
+        self._follow_tests()
+
+    def _load_tls_files(self, tls: TLSFiles | None) -> None:
+        self._driver = ReactorDriver(self._driver._reactor, tls)
 
     def _begin(self) -> None:
-        notice = partial(call_back, self._driver, self._notice)
-        self._calls = CallsInFlight(self._driver, RoutingTable(self._known_addresses), None, notice)
+        self._calls = self._new_calls(self._driver)
 
     def _current_calls(self) -> CallsInFlight:
         if self._calls.is_forked() and not self._calls.closed:
@@ -101,7 +110,7 @@ class TwistedClient(InFlightClient):
 
     def _deferred(self, work: Coroutine[Any, Any, T]) -> Deferred[T]:
         """Run a call. Its Deferred references this client until it fires, which keeps the client alive."""
-        return Deferred.fromCoroutine(work).addBoth(self._keep_alive)
+        return Deferred.fromCoroutine(self._calls.limited(work)).addBoth(self._keep_alive)
 
     def _keep_alive(self, result: Any) -> Any:
         return result
@@ -109,7 +118,7 @@ class TwistedClient(InFlightClient):
     def __del__(self) -> None:
         calls: CallsInFlight | None = self.__dict__.get("_calls")
         if calls is not None and calls.is_connected and not calls.is_forked():
-            self._driver.run_from_any_thread(calls.close if calls.at_close else calls.drop)
+            self._driver.run_from_any_thread(partial(_close_dropped, calls) if calls.at_close else calls.drop)
 
     # --- Operations ---------------------------------------------------------------------------------------------------
 
@@ -117,6 +126,8 @@ class TwistedClient(InFlightClient):
         """Return the value of a key, or None if it does not exist. The read is linearizable."""
         try:
             calls = self._current_calls()
+            if calls.timeout is not None:
+                return self._deferred(calls.batched_get(key))
             queued = calls.try_get(key)
         except InvalidArgument as error:
             return fail(error)
@@ -135,7 +146,10 @@ class TwistedClient(InFlightClient):
 
     def _written(self, kind: int, key: bytes | str, value: bytes | str = b"") -> Deferred[Any]:
         try:
-            waiter: Deferred[Any] = self._current_calls().write(kind, key, value).waiter
+            calls = self._current_calls()
+            if calls.timeout is not None:
+                return self._deferred(calls.execute_write(kind, key, value))
+            waiter: Deferred[Any] = calls.write(kind, key, value).waiter
         except InvalidArgument as error:
             return fail(error)
         return waiter.addBoth(self._keep_alive)
@@ -210,8 +224,16 @@ class TwistedClient(InFlightClient):
         """Return a dict of the values of `keys`, all as of one point in time. Missing keys map to None."""
         return self._deferred(self._current_calls().get_many(keys))
 
+    @overload
+    @deprecated("one bound is not a prefix: write prefix= or start=")
+    def scan(self, start: bytes | str, /) -> Deferred[list[tuple[bytes, bytes]]]: ...
+    @overload
     def scan(
-        self, start: bytes | str | None = None, end: bytes | str | None = None, *, prefix: bytes | str | None = None
+        self, start: Bound = None, end: Bound = None, *, prefix: Bound = None
+    ) -> Deferred[list[tuple[bytes, bytes]]]: ...
+    @warns_of_lone_bound
+    def scan(
+        self, start: Bound = None, end: Bound = None, *, prefix: Bound = None
     ) -> Deferred[list[tuple[bytes, bytes]]]:
         """Return a list of the pairs with start <= key <= end, or whose keys start with `prefix`, in key order.
 
@@ -219,9 +241,17 @@ class TwistedClient(InFlightClient):
         """
         return self._deferred(self._current_calls().scan(start, end, prefix))
 
-    def delete_range(
-        self, start: bytes | str | None = None, end: bytes | str | None = None, *, prefix: bytes | str | None = None
-    ) -> Deferred[int]:
+    def count(self, *, prefix: Bound = None, start: Bound = None, end: Bound = None) -> Deferred[int]:
+        """Return the number of keys in a range. Like `keys`, this reads page by page, and transfers no values."""
+        return Deferred.fromCoroutine(count(self._current_calls(), start, end, prefix)).addBoth(self._keep_alive)
+
+    @overload
+    @deprecated("one bound is not a prefix: write prefix= or start=")
+    def delete_range(self, start: bytes | str, /) -> Deferred[int]: ...
+    @overload
+    def delete_range(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> Deferred[int]: ...
+    @warns_of_lone_bound
+    def delete_range(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> Deferred[int]:
         """Delete the pairs with start <= key <= end, or whose keys start with `prefix`, and return their number.
 
         This is not atomic. At least one argument is required; `prefix=b""` deletes everything.
@@ -246,7 +276,7 @@ class TwistedClient(InFlightClient):
 
         Calls made earlier are still sent, and have one second to complete before they raise Abandoned.
         """
-        return self._deferred(self._current_calls().close())
+        return Deferred.fromCoroutine(self._current_calls().close()).addBoth(self._keep_alive)
 
 
 class DeferredTransaction(TransactionAdapter):
@@ -256,8 +286,16 @@ class DeferredTransaction(TransactionAdapter):
         """Return the value of a key, or None if it does not exist."""
         return Deferred.fromCoroutine(self._transaction.get(key))
 
+    @overload
+    @deprecated("one bound is not a prefix: write prefix= or start=")
+    def scan(self, start: bytes | str, /) -> Deferred[list[tuple[bytes, bytes]]]: ...
+    @overload
     def scan(
-        self, start: bytes | str | None = None, end: bytes | str | None = None, *, prefix: bytes | str | None = None
+        self, start: Bound = None, end: Bound = None, *, prefix: Bound = None
+    ) -> Deferred[list[tuple[bytes, bytes]]]: ...
+    @warns_of_lone_bound
+    def scan(
+        self, start: Bound = None, end: Bound = None, *, prefix: Bound = None
     ) -> Deferred[list[tuple[bytes, bytes]]]:
         """Return all pairs with start <= key <= end, or whose keys start with `prefix`, in key order."""
         return Deferred.fromCoroutine(self._transaction.scan(start, end, prefix=prefix))
@@ -273,6 +311,13 @@ class DeferredTransaction(TransactionAdapter):
     def expire(self, key: bytes | str, seconds: float | timedelta | None) -> Deferred[bool]:
         """Give a key a new TTL at the commit, or none if `seconds` is None. Return whether the key exists."""
         return Deferred.fromCoroutine(self._transaction.expire(key, seconds))
+
+
+async def _close_dropped(calls: CallsInFlight) -> None:
+    try:
+        warn_of_drops(calls)
+    finally:
+        await calls.close()
 
 
 def _log(line: str) -> None:
@@ -339,6 +384,27 @@ class ReactorDriver(Driver):
     def soon(self, do: Callable[[], None]) -> None:
         self._reactor.callLater(0, do)
 
+    async def cancel_after(self, seconds: float, work: Coroutine[Any, Any, T], error_of: Callable[[], Exception]) -> T:
+        is_expired = False
+        stop: Callable[[], object]
+
+        def cancel() -> None:
+            # A transaction's function may catch or wrap the CancelledError, and the call would then wait again.
+            nonlocal is_expired, stop
+            is_expired, stop = True, self.call_later(RETRY_SECONDS_MIN, cancel)
+            running.cancel()
+
+        stop = self.call_later(seconds, cancel)
+        running = Deferred.fromCoroutine(work)
+        try:
+            return await running
+        except (CancelledError, FirstError):
+            if not is_expired:
+                raise
+        finally:
+            stop()
+        raise error_of()
+
     async def connect(self, address: Address, try_seconds: float) -> RPCClientProtocol:
         """Wait until the reactor is running, then connect to one of a host's addresses.
 
@@ -353,15 +419,19 @@ class ReactorDriver(Driver):
             if process_mark() != mark:
                 raise Abandoned(FORKED)
         check_files()
-        credentials = None
+        credentials = is_replaced = None
         if self._tls is not None:
             from madkv.rpc.tls import Credentials
 
+            is_replaced = replacement_test(self._tls)
             try:  # reread the files for each connection, so that long-lived clients pick up renewed certificates
                 credentials = Credentials(self._tls)
             except InvalidArgument as error:
                 raise TLSError(str(error)) from None
-        return await dial(self._reactor, address, partial(self.protocol, self._reactor, try_seconds), tls=credentials)
+        build = partial(self.protocol, self._reactor, try_seconds)
+        connection = await dial(self._reactor, address, build, tls=credentials)
+        connection.is_certificate_replaced = is_replaced
+        return connection
 
 
 def _driver_of_this_process(tls: TLSFiles | None) -> ReactorDriver:

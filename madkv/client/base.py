@@ -9,28 +9,37 @@ from __future__ import annotations
 import encodings.idna  # `socket` and `ssl` import these lazily, and a fork during an import can hang the child
 import encodings.punycode  # noqa: F401
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from copy import copy
 from datetime import timedelta
-from typing import Any, Self
+from functools import partial
+from typing import TYPE_CHECKING, Any, Self, overload
+from weakref import WeakValueDictionary
 
 import madkv.wire.validation  # noqa: F401  (likewise; the writer needs it for older servers)
+from madkv.client.bounds import Bound, deprecated, warns_of_lone_bound
 from madkv.client.coordination.leases import AsyncLease
 from madkv.client.coordination.live_copy import AsyncLiveCopy
 from madkv.client.coordination.locks import AsyncLock
 from madkv.client.coordination.semaphores import AsyncSemaphore
 from madkv.client.coordination.store_ops import StoreOps
 from madkv.client.coordination.watches import BatchedChanges, Change, SingleChanges, Watch
+from madkv.client.core.driver import Driver
+from madkv.client.core.groups import call_back
 from madkv.client.core.inflight import CallsInFlight
-from madkv.client.core.pairs import AsyncPairs, Pages
-from madkv.client.core.topology import KnownAddresses
+from madkv.client.core.pairs import AsyncKeys, AsyncPairs, Pages
+from madkv.client.core.topology import KnownAddresses, RoutingTable, addresses_as_text
 from madkv.errors import InvalidArgument
-from madkv.model.addresses import ADDRESS_VARIABLE, Address, parse_addresses
+from madkv.model.addresses import ADDRESS_VARIABLE, Address, as_address_list, parse_addresses
+from madkv.model.arguments import check_timeout
+
+if TYPE_CHECKING:
+    from madkv.tls import TLSFiles
 
 
 def _address_from_environment() -> str:
     """Return the store's address for a client that was given none. Raises InvalidArgument."""
-    address = os.environ.get(ADDRESS_VARIABLE)
+    address = as_address_list(os.environ.get(ADDRESS_VARIABLE, ""))
     if not address:
         raise InvalidArgument(f"give the client either a server or the managers, or set {ADDRESS_VARIABLE}")
     try:
@@ -38,6 +47,23 @@ def _address_from_environment() -> str:
     except InvalidArgument as error:
         raise InvalidArgument(f"{ADDRESS_VARIABLE}: {error}") from None
     return address
+
+
+_default_clients: WeakValueDictionary[int, BaseClient] = WeakValueDictionary()
+"""The clients that took their address from the environment, by `id`. A subclass may be unhashable."""
+_test_address: str | None = None
+
+
+def redirect_default_clients(address: str | None) -> None:
+    """Make the existing clients that were given no address use a test's server, or with None their own store again.
+
+    The environment must name no TLS files if `address` is given.
+    """
+    global _test_address
+    _test_address = address
+    for alive in _default_clients.valuerefs():
+        if (client := alive()) is not None:
+            client._redirect_for_tests(address)
 
 
 class BaseClient:
@@ -48,30 +74,65 @@ class BaseClient:
     """
 
     _own: tuple[str, ...] = ()
+    _tls_holder = "_driver"
+    """The attribute that `_load_tls_files` sets."""
+    __is_default = False
 
     def __init__(
         self,
-        server: str | Address | None,
+        server: str | Address | Iterable[str | Address] | None,
         managers: str | Iterable[str | Address] | None,
         notice: Callable[[str], object],
     ) -> None:
-        self._server = server = _address_from_environment() if server is None and managers is None else server
-        self._managers = managers if managers is None or isinstance(managers, str) else list(managers)
+        if server is None and managers is None:
+            self.__is_default = True
+            server = _address_from_environment()
+        self._server = None if server is None else addresses_as_text(server)
+        self._managers = None if managers is None else addresses_as_text(managers)
         self._notice = notice
-        self._known_addresses = KnownAddresses(server, self._managers)
+        self._known_addresses = KnownAddresses(self._server, self._managers)
 
     def _begin(self) -> None:
         """Initialise fresh per-instance state, without closing or modifying anything that another copy uses."""
         raise NotImplementedError
 
+    def _load_tls_files(self, tls: TLSFiles | None) -> None:
+        """Use these TLS files from the next `_begin` on, or with None those of the environment, if any."""
+        raise NotImplementedError
+
+    def _follow_tests(self) -> None:
+        """Let `redirect_default_clients` find this client. Call it once the client is complete."""
+        if self.__is_default:
+            self.__own_server = self._server
+            self.__parked: dict[str | None, dict[str, Any]] = {}
+            _default_clients[id(self)] = self
+
+    def _redirect_for_tests(self, address: str | None) -> None:
+        """Switch to another store. The connections, locks and leases of the current one are kept for the way back."""
+        address = address or self.__own_server
+        if address == self._server:
+            return
+        names = ("_server", "_known_addresses", self._tls_holder, *self._own)
+        self.__parked[self._server] = {name: vars(self)[name] for name in names}
+        if address in self.__parked:
+            vars(self).update(self.__parked.pop(address))
+        else:
+            self._server, self._known_addresses = address, KnownAddresses(address, None)
+            self._load_tls_files(None)
+            self._begin()
+
     def __getstate__(self) -> dict[str, Any]:
-        return {name: value for name, value in self.__dict__.items() if name not in self._own}
+        own = (*self._own, "_BaseClient__parked")
+        return {name: value for name, value in self.__dict__.items() if name not in own}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self.__dict__.update(state)
         if "_known_addresses" not in state:  # pickled by an earlier release
             self._known_addresses = KnownAddresses(self._server, self._managers)
         self._begin()
+        self._follow_tests()
+        if self.__is_default:
+            self._redirect_for_tests(_test_address)
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Self:
         return copy(self)  # settings such as a reactor or a callback are shared
@@ -79,6 +140,26 @@ class BaseClient:
 
 class InFlightClient(BaseClient):
     """The methods common to the asyncio and Twisted clients."""
+
+    # The name is mangled, because a subclass may have a `_timeout` of its own. The default is for older pickles.
+    __timeout: float | None = None
+
+    def __init__(
+        self,
+        server: str | Address | Iterable[str | Address] | None,
+        managers: str | Iterable[str | Address] | None,
+        notice: Callable[[str], object],
+        timeout: float | timedelta | None,
+    ) -> None:
+        super().__init__(server, managers, notice)
+        self.__timeout = check_timeout(timeout)
+
+    def _new_calls(self, driver: Driver) -> CallsInFlight:
+        calls = CallsInFlight(
+            driver, RoutingTable(self._known_addresses), None, partial(call_back, driver, self._notice)
+        )
+        calls.timeout = self.__timeout
+        return calls
 
     def _current_calls(self) -> CallsInFlight:
         """Return the client's CallsInFlight for the current process and event loop."""
@@ -90,12 +171,26 @@ class InFlightClient(BaseClient):
     def _lock_ops(self) -> StoreOps:
         return StoreOps(self._current_calls(), is_for_locks=True)
 
+    @overload
+    @deprecated("one bound is not a prefix: write prefix= or start=")
+    def pairs(self, start: bytes | str, /, *, limit: int | None = None, reverse: bool = False) -> AsyncPairs: ...
+    @overload
     def pairs(
         self,
-        start: bytes | str | None = None,
-        end: bytes | str | None = None,
+        start: Bound = None,
+        end: Bound = None,
         *,
-        prefix: bytes | str | None = None,
+        prefix: Bound = None,
+        limit: int | None = None,
+        reverse: bool = False,
+    ) -> AsyncPairs: ...
+    @warns_of_lone_bound
+    def pairs(
+        self,
+        start: Bound = None,
+        end: Bound = None,
+        *,
+        prefix: Bound = None,
         limit: int | None = None,
         reverse: bool = False,
     ) -> AsyncPairs:
@@ -106,20 +201,44 @@ class InFlightClient(BaseClient):
         """
         return AsyncPairs(Pages(start, end, prefix, limit, reverse), self._current_calls)
 
+    def keys(
+        self,
+        *,
+        prefix: Bound = None,
+        start: Bound = None,
+        end: Bound = None,
+        limit: int | None = None,
+        reverse: bool = False,
+    ) -> AsyncIterator[bytes]:
+        """Return an asynchronous iterator over the keys of a range. It is like `pairs`, but transfers no values."""
+        return AsyncKeys(AsyncPairs(Pages(start, end, prefix, limit, reverse, keys_only=True), self._current_calls))
+
+    @overload
+    @deprecated("one bound is not a prefix: write key=, prefix= or start=")
+    def watch(self, start: bytes | str, /) -> Watch[Change]: ...
+    @overload
     def watch(
-        self, start: bytes | str | None = None, end: bytes | str | None = None, *, prefix: bytes | str | None = None
+        self, start: Bound = None, end: Bound = None, *, prefix: Bound = None, key: Bound = None
+    ) -> Watch[Change]: ...
+    @warns_of_lone_bound
+    def watch(
+        self, start: Bound = None, end: Bound = None, *, prefix: Bound = None, key: Bound = None
     ) -> Watch[Change]:
         """Return an endless asynchronous iterator that yields the current pairs of a range, and then each change.
 
-        Pass a `prefix`, or the inclusive bounds `start` and `end`. If `change.is_start` is true, discard everything
-        received so far: all current pairs follow. A cancelled wait can be resumed later without a gap. See
+        Pass a `key`, a `prefix`, or the inclusive bounds `start` and `end`. If `change.is_start` is true, discard
+        everything received so far: all current pairs follow. A cancelled wait can be resumed later without a gap. See
         `BlockingClient.watch` for the ordering guarantees.
         """
-        return Watch(self._current_calls, SingleChanges(start, end, prefix))
+        return Watch(self._current_calls, SingleChanges(start, end, prefix, key))
 
-    def live_copy(
-        self, start: bytes | str | None = None, end: bytes | str | None = None, *, prefix: bytes | str | None = None
-    ) -> AsyncLiveCopy:
+    @overload
+    @deprecated("one bound is not a prefix: write prefix= or start=")
+    def live_copy(self, start: bytes | str, /) -> AsyncLiveCopy: ...
+    @overload
+    def live_copy(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> AsyncLiveCopy: ...
+    @warns_of_lone_bound
+    def live_copy(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> AsyncLiveCopy:
         """Return an asynchronous context manager that keeps an in-memory copy of a range up to date.
 
         Its `pairs` is an immutable mapping, consistent within each partition. `await copy.newer_than(pairs)` waits for

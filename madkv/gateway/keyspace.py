@@ -15,9 +15,12 @@ from madkv.gateway.resp import Error, Reply, check_reply_size
 from madkv.gateway.session import is_flush_mode
 from madkv.gateway.values import type_of
 from madkv.gateway.view import Session
-from madkv.limits import KEY_BYTES_MAX, MIB
+from madkv.limits import KEY_BYTES_MAX
+from madkv.wire.pages import PageRange
 
-PAGE_PAIRS, PAGE_BYTES = 1000, 4 * MIB
+PAGE_PAIRS = 1000
+PAGE_REQUESTS = 16
+"""The number of requests to the store after which a page ends early. Large values make its responses short."""
 SCAN_COUNT = 100
 """The default of COUNT. That of Redis, 10, would need many more round trips and cursors."""
 
@@ -51,19 +54,26 @@ class Keyspace:
             raise Error("ERR invalid cursor")
         return self._used_cursors.get(number, b"")
 
-    def page(self, prefix: bytes, start: bytes, pairs_max: int = PAGE_PAIRS) -> Deferred[tuple[Page, bytes | None]]:
-        """Return some pairs with this prefix, from `start` on, and the next key if there is one."""
+    def page(
+        self, prefix: bytes, start: bytes, pairs_max: int = PAGE_PAIRS, with_values: bool = False
+    ) -> Deferred[tuple[Page, bytes | None]]:
+        """Return some pairs with this prefix, from `start` on, and the next key if there is one.
+
+        The values may be empty, unless `with_values` is true.
+        """
         prefix = prefix[:KEY_BYTES_MAX]
         start, end = max(prefix, start[:KEY_BYTES_MAX]), prefix.ljust(KEY_BYTES_MAX, b"\xff")
 
         async def read() -> tuple[Page, bytes | None]:
             page: Page = []
-            size_bytes = 0
-            async for key, value in self.executor.store.pairs(start, end, limit=pairs_max + 1):
-                if len(page) == pairs_max or size_bytes > PAGE_BYTES:
-                    return page, key
-                page.append((key, value))
-                size_bytes += len(value)
+            rest: PageRange | None = PageRange(start, end + b"\0", limit=pairs_max + 1, keys_only=not with_values)
+            requests = 0
+            while rest is not None and not rest.is_empty:
+                pairs, rest = await self.executor.store._current_calls().page(rest)
+                page += pairs
+                requests += 1
+                if len(page) > pairs_max or (requests >= PAGE_REQUESTS and len(page) > 1):
+                    return page[:-1], page[-1][0]
             return page, None
 
         return self.executor.limit(Deferred.fromCoroutine(read()))
@@ -96,7 +106,8 @@ async def scan(keyspace: Keyspace, session: Session, cursor: bytes, *words: byte
         elif option != b"count" or (pairs_max := integer(words[at + 1])) < 1:
             raise Error(SYNTAX_ERROR)
     glob = Glob(pattern)
-    page, following = await keyspace.page(prefix + glob.start, prefix + start, min(pairs_max, PAGE_PAIRS))
+    pairs_max, with_values = min(pairs_max, PAGE_PAIRS), wanted_type is not None
+    page, following = await keyspace.page(prefix + glob.start, prefix + start, pairs_max, with_values)
     found = [key[len(prefix) :] for key, value in page if wanted_type is None or type_of(value) == wanted_type]
     number = 0 if following is None else keyspace.new_cursor(following[len(prefix) :])
     return [b"%d" % number, list(filter(glob.matches, found))]

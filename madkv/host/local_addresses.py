@@ -1,7 +1,6 @@
 """This machine's own host name and IP addresses. Resolving a name can block for seconds."""
 
 import array
-import fcntl
 import socket
 import struct
 import sys
@@ -37,6 +36,8 @@ def interface_addresses() -> list[str]:
     """Return the IPv4 addresses of this machine's interfaces, except loopback. Empty on systems other than Linux."""
     if sys.platform != "linux":
         return []
+    import fcntl  # commands that run on Windows import this module
+
     buffer = array.array("B", bytes(_INTERFACES_MAX * _IFREQ.size))
     with socket.socket() as any_socket:
         request = struct.pack("iP", len(buffer), buffer.buffer_info()[0])

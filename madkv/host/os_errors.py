@@ -5,7 +5,7 @@ Only Linux reveals the process, and only if it belongs to the same user.
 
 import errno
 import os
-import pwd
+import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -36,7 +36,7 @@ def reason(error: OSError, path: str | os.PathLike[str]) -> str:
     a daemon that another user once started.
     """
     text = error.strerror or str(error)
-    if error.errno not in (errno.EACCES, errno.EPERM):
+    if sys.platform == "win32" or error.errno not in (errno.EACCES, errno.EPERM):
         return text
     existing = requested = Path(path).absolute()
     while not _can_stat(existing):
@@ -57,10 +57,12 @@ def _can_stat(path: Path) -> bool:
 
 
 def _name(user: int) -> str:
-    try:
-        return pwd.getpwuid(user).pw_name
-    except KeyError:
-        return f"user {user}"
+    if sys.platform != "win32":
+        import pwd  # the clients import this module, also on Windows
+
+        with suppress(KeyError):
+            return pwd.getpwuid(user).pw_name
+    return f"user {user}"
 
 
 def holder_of_lock(file: int) -> str:

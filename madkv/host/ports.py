@@ -1,6 +1,5 @@
 """Allocates free ports for new nodes, and reserves them until this process exits."""
 
-import fcntl
 import os
 import random
 import socket
@@ -68,6 +67,8 @@ def _claim(port: int) -> bool:
 
 def _reserve(port: int) -> bool:
     """Lock the port's byte in the reservation file until this process exits. Return False if it is already locked."""
+    import fcntl  # the helpers for an application's tests import this module, also on Windows
+
     global _reservations
     if _reservations is None:
         # Never closed, since that would release all locks.

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from madkv.limits import REPLICAS_MAX
-from madkv.tls import CA_DAYS, DAYS
+from madkv.tls import CA_DAYS, DAYS, PROGRAM_DAYS
 
 PARTITIONS_DEFAULT, REPLICAS_DEFAULT, MANAGERS_DEFAULT = 2, 3, 3
 """The default size of a new cluster."""
@@ -69,7 +69,13 @@ def add_certificates(parser: argparse.ArgumentParser, directory: Path) -> None:
             "NAMES",
             "the clients' names, separated by commas; '' for none; default: %(default)s",
         ),
-        ("days", _days, DAYS, "N", "days for which the certificates are valid; default: %(default)s"),
+        (
+            "days",
+            _days,
+            None,
+            "N",
+            f"days for which the certificates are valid; default: {PROGRAM_DAYS} for programs, {DAYS} for the others",
+        ),
         ("ca", _directory, None, "DIR", "a directory whose CA issues the certificates; default: a new CA"),
     ):
         parser.add_argument(f"--{name}", type=kind, default=default, metavar=value, help=what)

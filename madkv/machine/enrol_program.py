@@ -17,14 +17,14 @@ from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from madkv.client.certificates import DIRECTORY_VARIABLE, FILES
+from madkv.client.certificates import FILES
 from madkv.errors import Busy, Denied, InvalidArgument, MadKVError, ProtocolError, Rejected, TLSError
 from madkv.host.console import fail, say, tell
 from madkv.host.small_files import read_bytes
 from madkv.machine.enrol import redeem, write_self_signed
 from madkv.machine.enrol_service import NOT_ENROLLED
 from madkv.model.addresses import Address, parse_addresses, show_address
-from madkv.pki.authority import DEFAULT_CLIENT, files, has_signed, private_pem
+from madkv.pki.authority import DEFAULT_CLIENT, describe_program_certificate, files, has_signed, private_pem
 from madkv.pki.declarations import MACHINE, PROGRAM, ProgramSecret, read_secret
 from madkv.pki.identity import identity_in
 from madkv.pki.invitations import ALREADY_USED, Secret
@@ -57,12 +57,12 @@ def run(options: argparse.Namespace) -> int:
             _by_invitation(directory, addresses, options.secret)
         else:
             _by_declaration(directory, addresses, ProgramSecret.derive(read_secret(options.secret_file)))
+        say(describe_program_certificate(directory))
     except (MadKVError, OSError) as error:
         if is_new:
             with suppress(OSError):
                 directory.rmdir()
         return fail("certificates", error, 1)
-    say(f"the certificate is in {directory}; programs find it by {DIRECTORY_VARIABLE}={directory.absolute()}")
     return 0
 
 

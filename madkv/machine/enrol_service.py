@@ -27,12 +27,10 @@ from madkv.pki.declarations import MACHINE, PROGRAM, Declaration
 from madkv.pki.invitations import has_pending_row, restore, use
 from madkv.pki.machine_certificates import own_key
 from madkv.rpc.protocol import BoxProtocol
-from madkv.tls import SHUT_OUT
+from madkv.tls import PROGRAM_DAYS, SHUT_OUT
 from madkv.wire import codec
 from madkv.wire.boxes import ASK, COMMAND, Box, field
 
-PROGRAM_DAYS = 3650
-"""The validity period of a program's certificate, which is never renewed."""
 ADMIT_SECONDS_MAX = 3.0
 """How long an enrolment waits for a group, so that its error arrives before the connection times out."""
 NOT_ENROLLED = "this certificate was not issued by the store's CA: enrol with `madkv invite`"

@@ -4,6 +4,7 @@ The keys come from `madkv start --program` (see `madkv.operate.declare`), and fr
 --ca` leaves when it cannot reach the store (see `madkv.pki.unlisted_keys`).
 """
 
+import os
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -15,8 +16,9 @@ from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
 
 from madkv.errors import MadKVError, Rejected, Unauthorized
+from madkv.model.rights import Table
 from madkv.operate.access import describe
-from madkv.operate.declare import declare
+from madkv.operate.declare import declare, difference
 from madkv.operate.rights import WAIT_SECONDS_MAX, admit
 from madkv.pki import unlisted_keys
 from madkv.pki.authority import DIRECTORY
@@ -39,7 +41,9 @@ class KeyLister(Service):
         """`root` is the machine's data directory."""
         self._reactor = reactor
         self._root = root
+        self._programs = programs
         self._undeclared = list(programs)
+        self._changed: list[Declaration] = []  # those whose secret's file has changed since the start
         self._failures = TransientFailureLog(reactor, self.log)
         self._next: IDelayedCall | None = None
 
@@ -49,9 +53,25 @@ class KeyLister(Service):
         if self._next is not None and self._next.active():
             self._next.cancel()
 
+    def differences(self, table: Table) -> list[str]:
+        """Return a line for each declaration, or file with a secret, that differs from what is in force."""
+        return [
+            *filter(None, (difference(each, table) for each in self._programs)),
+            *(
+                f"the secret file of program {each.name} has changed since the start: only its first secret works"
+                for each in self._changed
+            ),
+        ]
+
+    def _changed_files(self) -> list[Declaration]:
+        # Reading a pipe again, such as that of a shell's process substitution, would block or yield nothing.
+        return [each for each in self._programs if os.path.isfile(each.secret_file) and each.has_file_changed()]
+
     async def list_keys(self) -> None:
         """Try once to list all keys in every partition, and schedule the next attempt."""
         what = "a certificate of `madkv certificates --ca`"
+        if self._programs:
+            self._changed = await deferToThreadPool(self._reactor, self._reactor.getThreadPool(), self._changed_files)
         try:
             for path in unlisted_keys.paths(self._root / DIRECTORY):
                 if self.running:

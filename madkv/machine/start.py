@@ -43,6 +43,8 @@ def run(options: argparse.Namespace) -> int:
                 from madkv.machine.key_lister import KeyLister  # It needs `cryptography`.
 
                 (lister := KeyLister(reactor, options.dir, machine.request.programs)).setServiceParent(process)
+                manager = machine.manager
+                manager.client_port.note_declarations(lambda: lister.differences(manager.service.table()))
                 await lister.list_keys()  # A script may start its programs as soon as it sees the next line.
             if not process.running:
                 return

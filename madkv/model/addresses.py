@@ -10,7 +10,8 @@ Address = tuple[str, int]
 PORT_MAX = 65_535
 WILDCARDS = ("0.0.0.0", "::")
 """Wildcard hosts, which bind all interfaces."""
-DEFAULT_ADDRESS = "127.0.0.1:3777"
+DEFAULT_PORT = 3777
+DEFAULT_ADDRESS = f"127.0.0.1:{DEFAULT_PORT}"
 ADDRESS_VARIABLE = "MADKV_ADDRESS"
 """The environment variable with the store's address, or several separated by commas. Empty counts as unset."""
 
@@ -47,6 +48,25 @@ def parse_addresses(text: str) -> list[Address]:
             raise InvalidArgument(f"{show_address(address)} is listed twice")
         seen.add(address)
     return addresses
+
+
+def as_address_list(text: str) -> str:
+    """Rewrite the backends' forms `madkv://A,B/` and `A;B` for `parse_addresses`."""
+    parts = text.replace(";", ",").split(",")
+    return ",".join(part.strip().removeprefix("madkv://").removesuffix("/") for part in parts)
+
+
+def with_default_port(text: str) -> str:
+    """Add the default port to a lone host. A lone number is more likely a port, and stays invalid."""
+    is_host = (_is_host(text) and not {":", "/"} & set(text) and not text.isdigit()) or text.endswith("]")
+    return f"{text}:{DEFAULT_PORT}" if is_host else text
+
+
+def require_ports(text: str | None) -> str | None:
+    """Return a command's addresses unchanged. Raises InvalidArgument for a lone host, which only a program may give."""
+    if text is not None:
+        parse_addresses(text)
+    return text
 
 
 def parse_nodes(text: str) -> dict[str, Address]:

@@ -86,6 +86,18 @@ def check_seconds(name: str, duration: float | timedelta, least: float, most: fl
     raise InvalidArgument(f"{name} must be {bounds}; it is {seconds!r}")
 
 
+def check_timeout(timeout: float | timedelta | None) -> float | None:
+    """Return a client's timeout in seconds; None for no limit."""
+    try:
+        if timeout is None or (seconds := as_seconds(timeout)) == math.inf:
+            return None
+        if seconds > 0:
+            return float(seconds)
+    except (TypeError, ValueError, OverflowError):
+        pass
+    raise InvalidArgument(f"timeout must be a number of seconds above 0, or None for no limit; it is {timeout!r}")
+
+
 def check_ttl(seconds: float | timedelta | None) -> int:
     """Return the TTL of a key in ms; 0 for none."""
     if seconds is None:
@@ -105,21 +117,29 @@ def _check_bound(bound: bytes | str, what: str) -> bytes:
     return bound
 
 
-def _check_prefix(start: object, end: object, prefix: bytes | str, what: str) -> bytes:
-    if start is not None or end is not None:
-        raise InvalidArgument("give either a prefix, or a start and an end")
-    return _check_bound(prefix, what)
+def _check_start(start: bytes | str | None, what: str) -> bytes:
+    """Return the lower bound of a range. Pagination resumes at a key plus a zero byte, even after a longest key."""
+    first = b"" if start is None else start if isinstance(start, bytes) else _encode(start, "bound")
+    if first[KEY_BYTES_MAX:] == b"\0":
+        return _after_prefix(first[:-1]) or first
+    return _check_bound(first, what)
+
+
+def _after_prefix(prefix: bytes) -> bytes | None:
+    """Return the lowest key above all keys with this prefix, or None if there is none."""
+    shorter = prefix.rstrip(b"\xff")
+    return shorter[:-1] + bytes([shorter[-1] + 1]) if shorter else None
 
 
 def check_scan(
     start: bytes | str | None, end: bytes | str | None, prefix: bytes | str | None = None
 ) -> tuple[bytes, bytes]:
     """Return the inclusive bounds of a scan. Without arguments, it covers all keys."""
-    if prefix is not None:
-        prefix = _check_prefix(start, end, prefix, "scan")
-        return prefix, prefix.ljust(KEY_BYTES_MAX, b"\xff")
-    first = b"" if start is None else _check_bound(start, "scan")
-    return first, b"\xff" * KEY_BYTES_MAX if end is None else _check_bound(end, "scan")
+    first, last = _check_start(start, "scan"), b"\xff" * KEY_BYTES_MAX if end is None else _check_bound(end, "scan")
+    if prefix is None:
+        return first, last
+    prefix = _check_bound(prefix, "scan")
+    return max(first, prefix), min(last, prefix.ljust(KEY_BYTES_MAX, b"\xff"))
 
 
 def range_of(
@@ -127,14 +147,13 @@ def range_of(
 ) -> tuple[bytes, bytes | None]:
     """Convert the range arguments of a client method to an inclusive start and an exclusive end (None if unbounded).
 
-    The argument `end` is inclusive. Without arguments, the range covers all keys.
+    The argument `end` is inclusive. Each argument narrows the range; without any, it covers all keys.
     """
+    first, before = _check_start(start, "range"), None if end is None else _check_bound(end, "range") + b"\0"
     if prefix is None:
-        first = b"" if start is None else _check_bound(start, "range")
-        return first, None if end is None else _check_bound(end, "range") + b"\0"
-    prefix = _check_prefix(start, end, prefix, "range")
-    shorter = prefix.rstrip(b"\xff")
-    return prefix, shorter[:-1] + bytes([shorter[-1] + 1]) if shorter else None
+        return first, before
+    prefix = _check_bound(prefix, "range")
+    return max(first, prefix), min(filter(None, (before, _after_prefix(prefix))), default=None)
 
 
 class ValuesByKey(dict[bytes, bytes | None]):

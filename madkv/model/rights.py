@@ -6,6 +6,7 @@ The managers' log holds the table, and each group copies it into its own log. do
 import json
 from collections.abc import Iterable, Mapping
 from hashlib import sha256
+from math import inf
 
 import attrs
 
@@ -45,6 +46,10 @@ class Identity:
     """The `key_hash` of its public key."""
     issuers: frozenset[bytes] = frozenset()
     """The `key_hash` of each CA in its verified chain."""
+    expires: float = attrs.field(default=inf, eq=False)
+    """The earliest expiry in that chain, in Unix time."""
+    due: float = attrs.field(default=inf, eq=False)
+    """The time at which warnings of that expiry start."""
 
     @property
     def programs(self) -> list[str]:

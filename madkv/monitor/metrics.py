@@ -248,7 +248,15 @@ def _of_service(internals: NodeInternals) -> Iterator[Metric]:
     for name, count in {**dict.fromkeys(ERRORS, 0), **service.errors}.items():
         errors.add_metric([name], count)
     yield errors
+    if (programs := service.calls_by_program()) is not None:
+        by_program = CounterMetricFamily("madkv_program_calls", "Successful calls.", labels=["program", "kind"])
+        for program, (reads, writes) in programs.items():
+            by_program.add_metric([program, "read"], reads)
+            by_program.add_metric([program, "write"], writes)
+        yield by_program
     yield _gauge("connections", "Client connections.", len(service.connections))
+    expiring = len(service.expiring_programs())
+    yield _gauge("program_certificates_due", "Connected programs whose certificates are due for renewal.", expiring)
     yield _gauge("calls_in_flight", "Admitted requests that await a response.", service.in_flight.count)
     yield _gauge("call_bytes_in_flight", "Bytes of the requests in flight.", service.in_flight.size_bytes)
 
@@ -259,6 +267,8 @@ def _of_placement(status: Mapping[str, Any]) -> Iterator[Metric]:
         yield _gauge("partition_map_epoch", "Epoch of the partition map that this node uses.", status["epoch"])
     if "ranges" in status:
         yield _gauge("ranges_owned", "Key ranges that this group owns.", len(status["ranges"]))
+    if "last_backup" in status:
+        yield _gauge("last_backup_timestamp_seconds", "When a backup last succeeded, or 0.", status["last_backup"])
     if "leases" in status:
         yield _gauge("leases", "Leases of this group.", status["leases"])
     if "expiring_keys" in status:
@@ -271,6 +281,10 @@ def _of_placement(status: Mapping[str, Any]) -> Iterator[Metric]:
     if "pairs" in status:
         yield _gauge("pairs", "Pairs of this replica.", status["pairs"])
         yield _gauge("pair_bytes", "Their size on disk.", status["pair_bytes"])
+    if "damaged" in status:
+        yield _gauge("damaged", "1 once damage has been found in this replica's data.", status["damaged"])
+    if "scrubs" in status:
+        yield _counter("scrubs", "Scrubs that have read all data and found it intact.", status["scrubs"])
     if "space" in status:
         yield _gauge("disk_spare_bytes", "How much the store can grow beyond its reserve.", status["spare_bytes"])
         yield _gauge("disk_space_low", "1 while that is little or nothing.", status["space"] != "ok")
@@ -292,7 +306,7 @@ def _of_raft(core: RaftCore, leader_changes: int) -> Iterator[Metric]:
     yield _gauge("raft_is_leader", "1 while this replica leads its group.", core.led_term is not None)
     yield _gauge("raft_has_leader", "1 while this replica knows a leader.", core.leader is not None)
     yield _gauge("raft_is_voter", "1 while this replica is a voter.", core.is_voter and not core.lost_index)
-    yield _counter("raft_leader_changes", "Leader changes seen, including the loss of a leader.", leader_changes)
+    yield _counter("raft_leader_changes", "Terms whose leader this replica has seen.", leader_changes)
     yield _counter("raft_campaigns", "Elections that this replica started.", core.campaigns)
     yield _counter("raft_elections_won", "Elections that this replica won.", core.elections_won)
     yield _gauge("raft_commit_index", "The last entry known to be committed.", core.commit_index)

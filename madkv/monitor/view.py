@@ -14,8 +14,9 @@ from madkv.model.node_id import NodeId, parse_node
 from madkv.status import health, machines
 from madkv.status.query import Status
 from madkv.status.survey import ClusterStatus
+from madkv.wire.writes import CLIENT_KINDS
 
-READS, WRITES = ("get", "scan"), ("put", "swap", "delete", "transact", "delete_range", "add")
+READS, WRITES = ("get", "scan", "watch"), tuple(kind.name for kind in CLIENT_KINDS.values())
 STEP_SECONDS = 5.0
 HISTORY_POINTS = 120
 """The length of the history, which has one point per STEP_SECONDS."""
@@ -98,6 +99,7 @@ class View:
         return {
             "group": name,
             "leader": None if leader is None else str(leader),
+            "slow": any(node in statuses for node in health.slow_nodes(cluster.statuses)),
             "term": status.get("term"),
             "commit": status.get("commit"),
             "pairs": status.get("pairs"),

@@ -42,10 +42,12 @@ from madkv.node.serving import Serving
 from madkv.raft.configuration import Configuration
 from madkv.replica.disk import DiskThread
 from madkv.replica.interfaces import FSM, Tuning
+from madkv.replica.readers import ReaderThreads
 from madkv.rpc.client_port import ClientPort
 from madkv.rpc.mux import Mux
 from madkv.rpc.server import RPCServerFactory
 from madkv.rpc.starting import StartingProtocol
+from madkv.storage.data_file import RANDOM_ACCESS_BYTES
 from madkv.storage.directory import Directory, new_disk_id
 from madkv.storage.durable import DurableStorage
 from madkv.storage.overlay import OverlaidPairs
@@ -173,9 +175,19 @@ class Node(Service, ABC, Generic[S]):
         disk = DiskThread(self.reactor.callFromThread)
         draw = random.SystemRandom().randrange
         unopened = [node for node in self.process.nodes if node.setup.partition != MANAGERS and not node.has_store]
-        storage = DurableStorage(self.directory, first, shares=max(1, len(unopened)))
-        close_disk = partial(deferToThread, disk.close)
-        return Dependencies(storage, OverlaidPairs(storage), disk, draw, _jittered_tuning(draw), close_disk=close_disk)
+        shares = max(1, len(unopened))
+        storage = DurableStorage(self.directory, first, shares=shares, random_from_bytes=RANDOM_ACCESS_BYTES)
+        readers = ReaderThreads(self.reactor.callFromThread)
+
+        def close_threads() -> None:
+            readers.close()
+            disk.close()
+
+        close_disk, pairs = partial(deferToThread, close_threads), OverlaidPairs(storage)
+        tuning = _jittered_tuning(draw)
+        return Dependencies(
+            storage, pairs, disk, draw, tuning, close_disk=close_disk, readers=readers, is_scrubbed=True
+        )
 
     # --- Lifecycle ----------------------------------------------------------------------------------------------------
 

@@ -23,8 +23,9 @@ from madkv.raft.messages import Message
 from madkv.raft.progress import Flow
 from madkv.replica.disk import Disk
 from madkv.replica.group_level import GroupLevel, LevelPolicy
-from madkv.replica.interfaces import FSM, TICK_SECONDS, Tuning
+from madkv.replica.interfaces import FSM, TICK_SECONDS, Readers, Tuning
 from madkv.replica.replica import Replica
+from madkv.replica.scrub import Scrub
 from madkv.rpc.log_throttle import RepeatingWarning, ThrottledLog
 from madkv.storage.directory import Identity
 from madkv.wire.boxes import Box
@@ -47,7 +48,10 @@ class Dependencies:
     links: Callable[..., Any] = PeerLinks
     """The PeerLinks factory."""
     close_disk: Callable[[], Deferred[None]] | None = None
-    """Stops the disk's thread; None if the disk has none."""
+    """Stops the threads of `disk` and `readers`; None if they have none."""
+    readers: Readers | None = None
+    is_scrubbed: bool = False
+    """Whether `readers` scrub the store. Only a real disk needs that."""
 
 
 class Owner(Protocol):
@@ -113,7 +117,11 @@ class ReplicaHost:
             fsm=self.fsm,
             leadership_changed=self._leadership_changed,
             members_changed=role.members_changed,
+            readers=dependencies.readers,
         )
+        self.scrub: Scrub | None = None
+        if dependencies.is_scrubbed and (readers := dependencies.readers) is not None:
+            self.scrub = Scrub(storage=self.storage, readers=readers, clock=reactor, found=self.replica.damage.found)
         advertised, incarnation = None, Incarnation()
         if setup.address is not None:
             address = parse_address(setup.address)
@@ -228,6 +236,8 @@ class ReplicaHost:
         else:
             self._discovery.check_previous_address(self._guard, connect)
         self._leaderless_warning.start()
+        if self.scrub is not None:
+            self.scrub.start()
         self.replica.start()
 
     async def stop(self) -> None:
@@ -235,6 +245,8 @@ class ReplicaHost:
         if self.replica.transfer_leadership():
             await self._until(lambda: not self.leads)
         self.replica.stop()
+        if self.scrub is not None:
+            self.scrub.stop()
         self._leaderless_warning.stop()
         if self._discovery is not None:
             self._discovery.stop()
@@ -310,6 +322,8 @@ class ReplicaHost:
             "first": core.log.first_index,
             "durable_applied": self.storage.applied_index,
             "forgotten": core.lost_index,
+            "damaged": bool(self.storage.damage),
+            **({} if self.scrub is None else {"scrubs": self.scrub.passes}),
             "voters": sorted(str(member) for member in core.configuration.voters),
             "learners": sorted(str(member) for member in core.configuration.learners),
             "match": {str(member): progress.match_index for member, progress in core.progress.items()},

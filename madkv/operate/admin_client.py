@@ -4,6 +4,8 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import partial
+from threading import Thread
 from typing import Any, TypeVar
 
 from madkv.client.connector import connector
@@ -25,6 +27,7 @@ from madkv.errors import (
 from madkv.host.console import tell
 from madkv.limits import ATTEMPT_SECONDS_MAX, KEY_BYTES_MAX
 from madkv.model.addresses import Address, show_address
+from madkv.model.node_id import NodeId
 from madkv.model.partitions import MANAGERS, PartitionMap, group_name
 from madkv.model.ranges import RESTORING_PREFIX
 from madkv.status.health import Statuses, can_vote, furthest_of, group_of, known_leader, leader_of, voters_in
@@ -141,12 +144,39 @@ class AdminClient:
 
         return self._at_leader(group, send)
 
-    def ask_server(self, group: int, replica: int, command: bytes) -> Box:
-        """Send a command to one server, once, and return the response. Raises OSError and MadKVError."""
+    def ask_server(self, group: int, replica: int, command: bytes, **options: Any) -> Box:
+        """Send a command to one server, once, with the options of `ask`. Raises OSError and MadKVError."""
         detour = self._router.detour(group, replica)
+        send: Callable[..., Box] = partial(ask, command=command, files=self._files, **options)
         if detour is not None and detour.is_in_use:
-            return ask_through(detour, group_name(group), command, self._files)[1]
-        return ask(f"{group_name(group)}@{show_address(self.map.replicas[group][replica])}", command, files=self._files)
+            return ask_through(detour, group_name(group), send)[1]
+        return send(f"{group_name(group)}@{show_address(self.map.replicas[group][replica])}")
+
+    def ask_servers(
+        self, command: bytes, fields: bytes, seconds_max: float, servers: list[NodeId] | None = None
+    ) -> dict[NodeId, Box | Exception]:
+        """Send a command to these or all servers at once, and return each one's response or error.
+
+        A server that did not answer the poll is not waited for again.
+        """
+        statuses, replicas = self.cluster_status.statuses, self.map.replicas
+        servers = servers or [node for node in statuses if node.partition is not None]
+        answers: dict[NodeId, Box | Exception] = dict.fromkeys(servers, ClusterUnreachable("it does not answer"))
+
+        def at(node: NodeId) -> None:
+            try:
+                answers[node] = self.ask_server(*node.place, command, fields=fields, seconds_max=seconds_max)
+            except (OSError, MadKVError) as error:
+                answers[node] = error
+
+        mapped = {(partition, replica) for partition, each in enumerate(replicas) for replica in range(len(each))}
+        # Unlike the threads of a pool, daemon threads do not keep Ctrl-C waiting.
+        threads = [Thread(target=at, args=[n], daemon=True) for n in servers if statuses[n] and n.place in mapped]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+        return answers
 
     def first_key(self, group: int) -> bytes | None:
         """Return a group's first key, ignoring restore markers; None if the group is empty.

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from madkv import __version__
-from madkv.errors import InvalidArgument, MadKVError
+from madkv.errors import InvalidArgument, MadKVError, UnknownCommand
 from madkv.host.console import fail, run, say, show_progress, tell
 from madkv.operate.admin_client import AdminClient, now
 from madkv.operate.backup_file import (
@@ -27,9 +27,11 @@ from madkv.operate.backup_stream import (
 )
 from madkv.operate.consistent_read import read_all
 from madkv.status.health import counted, size
+from madkv.wire import codec
 from madkv.wire.features import EXPIRY_LEVEL
 
 SOUND, DAMAGED, NOT_CHECKED = 0, 1, 2
+REPORT_SECONDS_MAX = 5.0
 
 
 def backup(path: Path | None, managers: str, force: bool = False, without_ttl_keys: bool = False) -> int:
@@ -45,6 +47,7 @@ def backup(path: Path | None, managers: str, force: bool = False, without_ttl_ke
             with temporary_file_errors():
                 summary = copy.run()
             copy_to_stdout(file)
+        copy.report()
         return "\n".join([*lines(summary), *copy.notes(), "stdout: written"])
 
     if path is None:
@@ -53,7 +56,9 @@ def backup(path: Path | None, managers: str, force: bool = False, without_ttl_ke
     def work() -> str:
         with BackupWriter(path, force=force) as writer:
             copy = _Copy(writer, AdminClient(managers), without_ttl_keys)
-            return "\n".join([*lines(copy.run()), *copy.notes(), f"{path}: written"])
+            summary = copy.run()
+        copy.report()
+        return "\n".join([*lines(summary), *copy.notes(), f"{path}: written"])
 
     return run("backup", work)
 
@@ -74,6 +79,12 @@ class _Copy:
         read_all(self._admin, self._begin, self._take)
         self._writer.end_group()
         return self._writer.finish()
+
+    def report(self) -> None:
+        """Tell the servers that the backup has succeeded. Older ones keep no such record, and are no failure."""
+        answers = self._admin.ask_servers(codec.NOTE_BACKUP, b"", REPORT_SECONDS_MAX).values()
+        if not any(isinstance(each, dict | UnknownCommand) for each in answers):
+            tell(f"warning: no server has recorded the time of this backup: {next(iter(answers))}")
 
     def notes(self) -> list[str]:
         """Return a line about the keys with a TTL that the file lacks, if there may be any."""

@@ -26,6 +26,7 @@ import json
 import os
 import stat
 import struct
+import sys
 import zlib
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -38,10 +39,10 @@ from typing import Any, BinaryIO, Self
 import attrs
 
 from madkv.errors import MadKVError
+from madkv.host.sync import sync
 from madkv.limits import EXPIRY_SECONDS_MAX, KEY_BYTES_MAX, PAGE_BYTES_MAX, PARTITIONS_MAX
 from madkv.model.arguments import check_key, check_value
 from madkv.model.ranges import KeyRange
-from madkv.storage.files import sync
 from madkv.wire.codec import Pair, decode_pairs, encode_pairs
 
 MAGIC = b"MadKV backup 1\n"
@@ -279,6 +280,10 @@ class BackupWriter(BackupEncoder):
         summary = super().finish()
         sync(self._file.fileno())
         self._check_absent()  # another process may have created it in the meantime
+        if sys.platform == "win32":  # it can neither rename an open file nor open a directory
+            self._file.close()
+            self._partial.replace(self._path)
+            return summary
         directory = os.open(self._path.parent, os.O_RDONLY | os.O_DIRECTORY)
         try:
             if self._is_unnamed:

@@ -12,12 +12,12 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import BinaryIO
+from typing import IO, BinaryIO, cast
 
 from madkv.errors import InvalidArgument, MadKVError
 from madkv.host.console import show_progress
+from madkv.host.sync import sync
 from madkv.status.health import size
-from madkv.storage.files import sync
 
 STDIN, STDOUT = 0, 1
 CHUNK_BYTES = 1 << 20
@@ -27,9 +27,9 @@ CHUNK_BYTES = 1 << 20
 def temporary_file() -> Iterator[BinaryIO]:
     """Open an unnamed file that only its owner can read. Raises MadKVError."""
     with temporary_file_errors():
-        file = tempfile.TemporaryFile()  # noqa: SIM115
+        file: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115
     try:
-        yield file
+        yield cast(BinaryIO, file)  # on Windows it is a wrapper with the same methods
     finally:
         with suppress(OSError):  # after a failed write, closing tries to flush the buffer again
             file.close()
@@ -57,8 +57,9 @@ def copy_to_stdout(file: BinaryIO) -> None:
     """Copy a whole file to stdout, and sync it there if stdout is a file too. Raises MadKVError."""
     done, total = 0, file.seek(0, os.SEEK_END)
     try:
+        file.seek(0)
         while done < total:
-            chunk = memoryview(os.pread(file.fileno(), CHUNK_BYTES, done))
+            chunk = memoryview(file.read(CHUNK_BYTES))
             done += len(chunk)
             while chunk:
                 try:

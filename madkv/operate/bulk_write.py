@@ -12,6 +12,7 @@ from madkv.client.aio import AsyncClient
 from madkv.client.blocking import BlockingClient
 from madkv.client.coordination.store_ops import StoreOps
 from madkv.client.core.inflight import CallsInFlight
+from madkv.client.core.write_queue import Write
 from madkv.client.io.fast_path import FastPath
 from madkv.errors import InvalidArgument, MadKVError, OutcomeUnknown, Rejected, WriteTimedOut
 from madkv.levels import LEASE_LIMITS
@@ -20,6 +21,7 @@ from madkv.limits import (
     LEASE_SECONDS_MIN,
     LEVEL_4_EXPIRY_SECONDS_MAX,
     SCAN_PAGE_BYTES,
+    TRANSACTION_BYTES_MAX,
     VALUE_BYTES_MAX,
 )
 from madkv.model.arguments import check_key, check_value
@@ -28,7 +30,7 @@ from madkv.operate.backup_file import Record
 from madkv.shell.keys import read_page
 from madkv.status.query import Status, status_in
 from madkv.wire import codec
-from madkv.wire.features import BASIC_LEVEL, EXPIRY_LEVEL, TTL_LEVEL
+from madkv.wire.features import BASIC_LEVEL, EXPIRY_LEVEL, TRANSACTION_LEVEL, TTL_LEVEL
 from madkv.wire.pages import PageRange
 from madkv.wire.transactions import ReadSet, decode_verdict, encode_expiring, encode_transaction
 from madkv.wire.ttls import LEASED, NO_TTL
@@ -49,8 +51,10 @@ class Precheck:
     It contacts only the partitions that own them. Its methods raise the client's errors, such as TimedOut.
     """
 
-    def __init__(self, client: BlockingClient) -> None:
+    def __init__(self, client: BlockingClient, *, if_absent: bool = False) -> None:
+        """`if_absent` is as for `write_all`."""
         self._client = client
+        self._if_absent = if_absent
         self._map: PartitionMap | None = None
         self._statuses: dict[int, Status] = {}
         self._expiring: Counter[int] = Counter()
@@ -75,12 +79,26 @@ class Precheck:
         level = TTL_LEVEL if calls.router.is_single else BASIC_LEVEL
         defaults = {"level": level, "expiring_keys": 0, "expiring_keys_max": LEASE_LIMITS.expiring_keys_max}
         self._statuses[partition] = defaults | status
+        if self._if_absent:
+            self._require(partition, TRANSACTION_LEVEL, "--if-absent")
         return partition
+
+    def _require(self, partition: int, needed: int, what: str) -> None:
+        if (level := self._statuses[partition]["level"]) < needed:
+            raise Rejected(
+                f"{what} needs format level {needed}, and {group_name(partition)} is at level {level}: upgrade all "
+                "nodes, and run `madkv finish-upgrade`"
+            )
 
     def add(self, key: bytes, value: bytes, ttl_ms: int) -> None:
         """Check one more record. Raises InvalidArgument, or Rejected if even an empty store would refuse it."""
         check_key(key)
         check_value(value)
+        if self._if_absent and (excess := len(_put_if_absent(key, value, ttl_ms)) - TRANSACTION_BYTES_MAX) > 0:
+            raise InvalidArgument(
+                f"this pair is {excess:,} bytes too large for the transaction that --if-absent needs: import its line "
+                "separately, without that option"
+            )
         if not ttl_ms:
             return
         if not 0 < ttl_ms <= 1000 * EXPIRY_SECONDS_MAX:
@@ -89,11 +107,8 @@ class Precheck:
         status = self._statuses[partition]
         # Level 4 counts the 8 bytes of a TTL as part of the value.
         fits_level_4 = ttl_ms <= 1000 * LEVEL_4_EXPIRY_SECONDS_MAX and len(value) + 8 <= VALUE_BYTES_MAX
-        if status["level"] < (needed := TTL_LEVEL if fits_level_4 else EXPIRY_LEVEL):
-            raise Rejected(
-                f"the TTL of {key[:40]!r} needs format level {needed}, and {group_name(partition)} is at level "
-                f"{status['level']}: upgrade all nodes, and run `madkv finish-upgrade`"
-            )
+        needed = TTL_LEVEL if fits_level_4 and not self._if_absent else EXPIRY_LEVEL  # Level 4 has TTLs only in Puts.
+        self._require(partition, needed, f"the TTL of {key[:40]!r}")
         self._expiring[partition] += 1
         if self._expiring[partition] > status["expiring_keys_max"]:
             raise Rejected(self._too_many(partition))
@@ -102,7 +117,8 @@ class Precheck:
         """Raise Rejected unless the added records also fit beside the store's own keys with a TTL.
 
         `keys` are those of the records with a TTL. One that has a TTL in the store needs no more room, as when an
-        import is repeated. That takes a read for each key, so it is looked up only while there seem to be too many.
+        import is repeated; with `if_absent`, neither does any other that exists. That takes a read for each key, so it
+        is looked up only while there seem to be too many.
         """
         excess = {
             partition: status["expiring_keys"] + self._expiring[partition] - status["expiring_keys_max"]
@@ -114,7 +130,7 @@ class Precheck:
             if not (batch := list(islice(doubtful, BATCH_RECORDS_MAX))):
                 partition = max(excess, key=excess.__getitem__)
                 raise Rejected(f"{self._too_many(partition)}, and would get {excess[partition]:,} more than that")
-            for key in self._client._call(_keys_with_ttl, batch):
+            for key in self._client._call(_keys_needing_no_room, batch, self._if_absent):
                 excess[self.locate(key)] -= 1
 
     def _too_many(self, partition: int) -> str:
@@ -125,16 +141,22 @@ class Precheck:
         )
 
 
-def _keys_with_ttl(path: FastPath, keys: list[bytes]) -> list[bytes]:
+def _keys_needing_no_room(path: FastPath, keys: list[bytes], if_absent: bool) -> list[bytes]:
     # The limit on keys with a TTL is lowest below format level 5, where TimeLeft is not available. So read a page.
-    async def has_ttl(key: bytes) -> bool:
+    async def needs_no_room(key: bytes) -> bool:
         _, ttls, _ = await read_page(path.calls, PageRange(key, key + b"\0", False, 1))
-        return ttls is not None and any(ttl_ms not in (NO_TTL, LEASED) for ttl_ms in ttls)
+        return ttls is not None and any(if_absent or ttl_ms not in (NO_TTL, LEASED) for ttl_ms in ttls)
 
     async def read() -> list[bytes]:
-        return list(compress(keys, await path.calls.driver.gather([has_ttl(key) for key in keys])))
+        return list(compress(keys, await path.calls.driver.gather([needs_no_room(key) for key in keys])))
 
     return path.run(read())
+
+
+def _put_if_absent(key: bytes, value: bytes, ttl_ms: int) -> bytes:
+    checks = ReadSet()
+    checks.value_check(key, None)
+    return encode_transaction(checks, [(key, value, 0, False, ttl_ms)])
 
 
 @attrs.define
@@ -156,10 +178,12 @@ class _BatchWriter:
 
     The keys are usually new. A transaction that checks that their range is empty costs a third of as many Puts, for
     each of which both sides keep a session record. If it fails for any reason, Puts write the records instead: they
-    work at every format level, tell which keys existed, and fail with an error that names the real problem.
+    work at every format level, tell which keys existed, and fail with an error that names the real problem. With
+    `if_absent`, a compare-and-swap takes the place of each Put.
     """
 
-    def __init__(self, client: AsyncClient, guard: Callable[[], Awaitable[object]]) -> None:
+    def __init__(self, client: AsyncClient, guard: Callable[[], Awaitable[object]], if_absent: bool) -> None:
+        self._if_absent = if_absent
         self._calls = client._current_calls()
         self._ops = StoreOps(self._calls)
         self._guard = guard
@@ -204,15 +228,17 @@ class _BatchWriter:
         except MadKVError:
             return False
 
+    def _send(self, key: bytes, value: bytes, ttl_ms: int) -> Write:
+        if self._if_absent:
+            return self._calls.write(TRANSACT, key, _put_if_absent(key, value, ttl_ms))
+        if ttl_ms:
+            return self._calls.write(PUT_FOR, key, encode_expiring(value, ttl_ms))
+        return self._calls.write(PUT, key, value)
+
     async def _put(self, records: list[Record]) -> int:
         found = 0
         while records:
-            writes = [
-                self._calls.write(PUT_FOR, key, encode_expiring(value, ttl_ms))
-                if ttl_ms
-                else self._calls.write(PUT, key, value)
-                for key, value, ttl_ms in records
-            ]
+            writes = [self._send(*record) for record in records]
             try:
                 outcomes = await asyncio.gather(*[write.waiter for write in writes], return_exceptions=True)
             except asyncio.CancelledError:
@@ -220,6 +246,7 @@ class _BatchWriter:
                     self._calls.give_up(write)
                 raise
             found += outcomes.count(True)
+            found += sum([not decode_verdict(each).is_done for each in outcomes if isinstance(each, bytes)])
             is_unknown = [isinstance(outcome, OutcomeUnknown) for outcome in outcomes]
             for outcome in outcomes:
                 if isinstance(outcome, BaseException) and not isinstance(outcome, OutcomeUnknown):
@@ -237,14 +264,17 @@ async def write_all(
     *,
     timeout: float | None = None,
     guard: Callable[[], Awaitable[object]] = _proceed,
+    if_absent: bool = False,
 ) -> Count:
     """Write records with distinct keys, fastest if sorted. Each is taken from the iterable just before it is sent.
 
     A TTL below the minimum is raised to it. `written` is called after each batch with the number of pairs so far.
     `guard` is awaited before each batch and each retry, and may raise to stop the writes. Raises WriteTimedOut if a
     batch takes more than `timeout` seconds, and the errors of `put`.
+
+    With `if_absent`, a key that exists keeps its value and its TTL. The check is atomic with the write.
     """
-    count, remaining, writer = Count(), iter(records), _BatchWriter(client, guard)
+    count, remaining, writer = Count(), iter(records), _BatchWriter(client, guard, if_absent)
 
     async def put_batches() -> None:
         while True:

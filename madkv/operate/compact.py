@@ -29,7 +29,7 @@ def compact(root: Path) -> int:
     """Compact a node's directory, or each node of a `madkv start` data directory. Return the exit status."""
     with ExitStack() as locks:
         try:
-            nodes = _stopped_nodes(root, locks)
+            nodes = stopped_nodes(root, locks)
         except MadKVError as error:
             return fail("compact", error, REFUSED)
         status, last = COMPACTED, len(nodes) - 1
@@ -46,7 +46,7 @@ def compact(root: Path) -> int:
         return status
 
 
-def _stopped_nodes(root: Path, locks: ExitStack) -> list[Path]:
+def stopped_nodes(root: Path, locks: ExitStack) -> list[Path]:
     """Return the nodes in `root`, and keep their machine from starting. Raises WrongDirectory if any is in use."""
     nodes = [root]
     if not os.path.exists(root / IDENTITY_FILE):
@@ -64,19 +64,20 @@ def _compact_node(node: Path) -> None:
     def show(done: int, total: int) -> None:
         show_progress(f"{node}: copied {size(done)} of about {size(total)}", done, total)
 
-    store = _open(node)
+    store = open_store(node)
     try:
         with closing(store):
             before = compaction.disk_bytes(node)
             compaction.compact(store, node, show)
     finally:
-        with closing(_open(node)) as store:  # The old file's blocks are free only once it is closed.
+        with closing(open_store(node)) as store:  # The old file's blocks are free only once it is closed.
             if not compaction.restore_reserve(store):
                 tell(f"warning: {node} has no room for its whole reserve: free some space before you start it")
     say(f"{node}: from {size(before)} to {size(compaction.disk_bytes(node))}, including its reserve")
 
 
-def _open(node: Path) -> DurableStorage:
+def open_store(node: Path) -> DurableStorage:
+    """Open the store of a stopped node. Raises MadKVError."""
     directory = Directory(node, None, read_identity(node).node, b"")
     try:
         return DurableStorage(directory, Configuration(frozenset()))

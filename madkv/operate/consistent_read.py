@@ -37,6 +37,8 @@ MOVED = "ranges of keys moved meanwhile: run the command again"
 _AFTER_ALL_KEYS = b"\xff" * KEY_BYTES_MAX + b"\0"
 _WAITS = field(b"waits", b"True")
 _ALL_KEYS = KeyRange()
+PAGE_SECONDS_MAX = BACKUP_IDLE_SECONDS_MAX / 2
+"""How long a server may take for a page. No other server has the view, so giving up means beginning again."""
 
 Take = Callable[[BackupPoint, list[Record]], object]
 
@@ -109,8 +111,10 @@ class RemoteView(GroupRead):
 
     async def fetch(self, fields: bytes = b"") -> None:
         """Request the next page, or only keep the view alive if `fields` is _WAITS. Raises ReadViewLost."""
+        holder = self.holder
+        holder.try_seconds = max(holder.try_seconds, PAGE_SECONDS_MAX)
         try:
-            self.answer = await self.holder.call(codec.BACKUP, field(b"cursor", self.answer[b"cursor"]) + fields)
+            self.answer = await holder.call(codec.BACKUP, field(b"cursor", self.answer[b"cursor"]) + fields)
         except (Unreachable, *RETRYABLE) as why:
             raise ReadViewLost(f"s{self.group}: {why}") from None
 

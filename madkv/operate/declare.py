@@ -37,6 +37,22 @@ def refusal(name: str, key: bytes, table: Table) -> str:
     return ""
 
 
+def difference(program: Declaration, table: Table) -> str:
+    """Return how a declaration differs from what is in force; empty if it does not, or is not in the table yet.
+
+    The line is for Status, and so names no prefix.
+    """
+    name, key = program.name, program.secret.key_hash
+    if name not in table.declared and key not in table.declared.values():
+        return ""
+    if why := refusal(name, key, table):
+        return why
+    row = table.programs[name]
+    if (row.read, row.write) == (program.rights.read, program.rights.write):
+        return ""
+    return f"program {name} is declared with other rights than it has: correct its --program, or use `madkv allow`"
+
+
 def declare(root: Path, program: Declaration, seconds_max: float) -> Row:
     """Put a declaration into force in every group of the store in `root`, and return the program's row.
 

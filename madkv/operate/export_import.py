@@ -8,12 +8,14 @@ to find duplicates and to hold stdin until all of it is valid.
 import asyncio
 import os
 import sqlite3
+import sys
 from argparse import Namespace
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager
 from functools import partial
 from itertools import pairwise, starmap
+from pathlib import Path
 from typing import BinaryIO
 
 from madkv.client.aio import AsyncClient
@@ -23,18 +25,20 @@ from madkv.client.core.router import Router
 from madkv.client.core.scan import GroupRead, RangeRead, read_atomically
 from madkv.errors import ClusterUnreachable, Denied, InvalidArgument, MadKVError, Rejected
 from madkv.host.console import clear_progress, fail, show_progress, tell
-from madkv.limits import KEY_BYTES_MAX
+from madkv.limits import KEY_BYTES_MAX, TRANSACTION_BYTES_MAX
 from madkv.model.arguments import range_of
 from madkv.model.ranges import KeyRange
 from madkv.operate.admin_client import AdminClient
 from madkv.operate.backup_file import BackupPoint, Record
 from madkv.operate.bulk_write import Count, Precheck, write_all
 from madkv.operate.consistent_read import MOVED, ReadViewLost, read_all
+from madkv.operate.restore import unexpired_records
 from madkv.shell.jsonl import ROWS_AT_ONCE, InvalidLine, Row, format_line, parse
 from madkv.shell.keys import (
     CHUNK_BYTES,
     DONE,
     OUTCOME_UNKNOWN,
+    UNMET,
     command,
     notice,
     pairs_with_ttls,
@@ -73,21 +77,23 @@ def _temporary_table(schema: str) -> Iterator[sqlite3.Connection]:
 def export_pairs(options: Namespace, client: BlockingClient, output: BinaryIO) -> int:
     """Implement `madkv export`. It prints nothing until it has read everything."""
     keys = KeyRange(*range_of(None, None, options.prefix))
-    try:
-        client.get(keys.start or b"\0")  # waits for the store, up to the timeout
-    except Denied as error:
-        denial, names_key, _ = str(error).rpartition(" the key ")
-        if keys.start or not names_key:
-            raise
-        raise Denied(f"{denial} all keys") from None  # The user never asked for the zero byte.
+    if options.backup is None and options.age is not None:
+        raise InvalidArgument("--age is the age of a backup, so it needs --backup")
+    status = DONE
+
+    def left_out(what: str) -> None:
+        nonlocal status
+        status = UNMET
+        tell(f"madkv export: {what}")
+
     with _temporary_table(_EXPORT_TABLES) as table:
-        partial_ranges = _read_views(options.server or options.managers, keys, table)
-        if partial_ranges is None:
-            table.execute("DELETE FROM pages")
-            for record in run_long(client, partial(_scan, keys)):
-                _add_page(table, [record])
-        elif partial_ranges:
-            _check_complete(client, options.prefix, partial_ranges, table)
+        if options.backup is None and options.salvage is None:
+            _read_store(options, client, keys, table)
+        else:
+            # These are sorted only within each partition, so each record is a page of its own.
+            for record in _stored_records(options, left_out):
+                if record[0] in keys:
+                    _add_page(table, [record])
         (total,), done, is_terminal = table.execute("SELECT sum(pairs) FROM pages").fetchone(), 0, output.isatty()
         clear_progress()
         for count, lines in table.execute("SELECT pairs, lines FROM pages ORDER BY first_key"):
@@ -95,7 +101,34 @@ def export_pairs(options: Namespace, client: BlockingClient, output: BinaryIO) -
             if not is_terminal:
                 show_progress("writing", done := done + count, total)
     clear_progress()
-    return DONE
+    return status
+
+
+def _stored_records(options: Namespace, left_out: Callable[[str], None]) -> Iterable[Record]:
+    if options.salvage is None:
+        return unexpired_records(None if options.backup == "-" else Path(options.backup), options.age)
+    if sys.platform == "win32":
+        raise InvalidArgument("--salvage reads a server's directory, which needs WSL or Docker")
+    from madkv.operate.salvage import salvaged_records
+
+    return salvaged_records(Path(options.salvage), left_out)
+
+
+def _read_store(options: Namespace, client: BlockingClient, keys: KeyRange, table: sqlite3.Connection) -> None:
+    try:
+        client.get(keys.start or b"\0")  # waits for the store, up to the timeout
+    except Denied as error:
+        denial, names_key, _ = str(error).rpartition(" the key ")
+        if keys.start or not names_key:
+            raise
+        raise Denied(f"{denial} all keys") from None  # The user never asked for the zero byte.
+    partial_ranges = _read_views(options.server or options.managers, keys, table)
+    if partial_ranges is None:
+        table.execute("DELETE FROM pages")
+        for record in run_long(client, partial(_scan, keys)):
+            _add_page(table, [record])
+    elif partial_ranges:
+        _check_complete(client, options.prefix, partial_ranges, table)
 
 
 def _add_page(table: sqlite3.Connection, records: list[Record]) -> None:
@@ -209,7 +242,7 @@ def import_pairs(options: Namespace, client: BlockingClient, output: BinaryIO) -
     """Implement `madkv import`."""
     with _temporary_table(_IMPORT_TABLE) as table:
         _load(_file_chunks(options.file), table)
-        _precheck(client, table)
+        _precheck(Precheck(client, if_absent=options.if_absent), table)
         try:
             count = asyncio.run(_write(options, table))
         except Denied as error:
@@ -219,8 +252,11 @@ def import_pairs(options: Namespace, client: BlockingClient, output: BinaryIO) -
         except KeyboardInterrupt:
             return fail("import", "interrupted before it was complete; import the file again", 130)
     clear_progress()
-    replaced = f", of which {count.found:,} replaced a value" if count.found else ""
-    output.write(f"imported {counted(count.pairs, 'pair')}{replaced}\n".encode())
+    if options.if_absent:
+        written, rest = count.pairs - count.found, f", and left {counted(count.found, 'existing key')} unchanged"
+    else:
+        written, rest = count.pairs, f", of which {count.found:,} replaced a value"
+    output.write(f"imported {counted(written, 'pair')}{rest if count.found else ''}\n".encode())
     return DONE
 
 
@@ -252,17 +288,18 @@ def _load(chunks: Iterable[bytes], table: sqlite3.Connection) -> None:
         tell(f"skipping {counted(leased, 'pair')} that a lease held")  # no client would ever release them here
 
 
-def _precheck(client: BlockingClient, table: sqlite3.Connection) -> None:
+def _precheck(check: Precheck, table: sqlite3.Connection) -> None:
     """Wait for the partitions that own the pairs, up to the timeout. Raises MadKVError if one would refuse its own."""
-    check = Precheck(client)
     start: bytes | None = b""
     while start is not None and (
         key := table.execute("SELECT min(key) FROM pairs WHERE key >= ?", [start]).fetchone()[0]
     ):
         start = check.end_of_range(key)  # If the partition is down, no line is to blame.
-    # `parse` has checked keys and values. Only whether a TTL is accepted depends on the store.
-    expiring = table.execute("SELECT line, key, value, ttl_ms FROM pairs WHERE ttl_ms")
-    for done, (line, key, value, ttl_ms) in enumerate(expiring):
+    # `parse` has checked keys and values. The store may still refuse a TTL, or a large value in a transaction.
+    doubtful = table.execute(
+        "SELECT line, key, value, ttl_ms FROM pairs WHERE ttl_ms OR length(value) > ?", [TRANSACTION_BYTES_MAX // 2]
+    )
+    for done, (line, key, value, ttl_ms) in enumerate(doubtful):
         try:
             check.add(key, value, ttl_ms)
         except (InvalidArgument, Rejected) as error:
@@ -276,4 +313,4 @@ async def _write(options: Namespace, table: sqlite3.Connection) -> Count:
     written = partial(show_progress, "importing", total=total)
     records = table.execute("SELECT key, value, ttl_ms FROM pairs ORDER BY key")
     async with AsyncClient(options.server, managers=options.managers, notice=notice) as client:
-        return await write_all(client, records, written, timeout=options.timeout or None)
+        return await write_all(client, records, written, timeout=options.timeout or None, if_absent=options.if_absent)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import attrs
 
-from madkv.client.certificates import DIRECTORY_VARIABLE, PLACES
+from madkv.client.certificates import PLACES
 from madkv.errors import InvalidArgument, MadKVError, Rejected
 from madkv.host.console import fail, say, tell
 from madkv.host.local_addresses import advertised
@@ -156,7 +156,7 @@ def _issue(options: argparse.Namespace) -> str:
     if options.program is None:
         return authority.issue_all(options)
     authority.make_for_program(options.dir, options.program, options.days, options.ca)
-    return f"the certificate is in {options.dir}; programs find it by {DIRECTORY_VARIABLE}={options.dir.absolute()}"
+    return authority.describe_program_certificate(options.dir)
 
 
 def _issue_and_list(options: argparse.Namespace, root: Path, files: dict[str, Path]) -> str:

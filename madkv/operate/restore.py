@@ -119,6 +119,28 @@ def _verify(path: Path | None, files: ExitStack) -> tuple[Summary, Reread]:
     return summary, reread
 
 
+def unexpired_records(path: Path | None, age_seconds: float | None) -> Iterator[Record]:
+    """Verify a backup, and yield the records that a restore would write. Raises MadKVError and OSError.
+
+    The arguments are those of `restore`.
+    """
+    with ExitStack() as files:
+        summary, reread, age = _open(path, age_seconds, files)
+        reader, report = reread(), byte_progress("read")
+        for number, record in enumerate(_unexpired(reader, age)):
+            yield record
+            if not number % 1000:
+                report(reader.position, reader.size)
+        if reader.summary.sha256 != summary.sha256:
+            raise MadKVError(f"{reader.name} was changed meanwhile")
+
+
+def _open(path: Path | None, age_seconds: float | None, files: ExitStack) -> tuple[Summary, Reread, _Age]:
+    age = None if age_seconds is None else _Age(age_seconds)
+    summary, reread = _verify(path, files)
+    return summary, reread, age or _Age(_age_by_clock(summary) if summary.expiring_keys else 0)
+
+
 def restore(path: Path | None, managers: str, resume: bool = False, age_seconds: float | None = None) -> int:
     """Run the command, and print the number of pairs. `age_seconds` overrides the backup's age by the wall clock.
 
@@ -133,9 +155,7 @@ def restore(path: Path | None, managers: str, resume: bool = False, age_seconds:
 
 def _run(path: Path | None, managers: str, resume: bool, age_seconds: float | None, files: ExitStack) -> int:
     try:
-        age = None if age_seconds is None else _Age(age_seconds)
-        summary, reread = _verify(path, files)
-        age = age or _Age(_age_by_clock(summary) if summary.expiring_keys else 0)
+        summary, reread, age = _open(path, age_seconds, files)
         admin = AdminClient(managers)
         existing = _first_key(admin)  # fails if a group has no leader, whereas a client would wait
         if summary.expiring_keys:

@@ -1,6 +1,8 @@
 """`madkv status`: prints the state of a cluster, given its managers' addresses."""
 
 import json
+import time
+from datetime import UTC, datetime
 from typing import Any
 
 from madkv.errors import MadKVError
@@ -9,12 +11,13 @@ from madkv.model.addresses import show_address
 from madkv.status import health, machines, partitions
 from madkv.status.query import known_level
 from madkv.status.survey import ClusterStatus, survey_cluster
+from madkv.tls import span
 
 HEALTHY, UNHEALTHY, UNREACHABLE = 0, 1, 2
 REPORTED = (
     *("role", "term", "commit", "applied", "data_bytes", "version", "level"),
     *("transactions", "transaction_seconds", "transaction_waits", "expiring_keys", "expiring_keys_max"),
-    *("pairs", "pair_bytes", "free_bytes", "spare_bytes", "space", "waits_for_space"),
+    *("pairs", "pair_bytes", "free_bytes", "spare_bytes", "space", "waits_for_space", "damaged"),
 )
 """The status fields that --json copies for each node."""
 
@@ -25,7 +28,7 @@ def status(managers: str, as_json: bool = False, by_node: bool = False) -> int:
     Return the exit status: HEALTHY (even with warnings), UNHEALTHY or UNREACHABLE.
     """
     try:
-        cluster = survey_cluster(managers)
+        cluster = survey_cluster(managers, is_patient=True)
     except MadKVError as error:
         return fail("status", error, UNREACHABLE)
     if as_json:
@@ -36,6 +39,9 @@ def status(managers: str, as_json: bool = False, by_node: bool = False) -> int:
             *health.expiring_lines(cluster.statuses),
             *health.level_lines(cluster.statuses),
         ]
+        if (at := health.last_backup(cluster.statuses)) is not None:
+            when = datetime.fromtimestamp(at, UTC)
+            output.append(f"last backup at {when:%Y-%m-%d %H:%M:%S} UTC, {span(max(0, int(time.time()) - at))} ago")
         output += machines.survival(cluster.statuses)
         is_printed = say("\n".join([*output, *cluster.remarks]))
     return UNHEALTHY if cluster.ailments else HEALTHY if is_printed else UNREACHABLE
@@ -71,6 +77,7 @@ def facts(cluster: ClusterStatus) -> dict[str, Any]:
         "nodes": nodes,
         "partitions": owners,
         **machines.facts(statuses),
+        "last_backup": health.last_backup(statuses),
         "ailments": cluster.ailments,
         "warnings": cluster.warnings,
         "well": not cluster.ailments,

@@ -25,6 +25,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from madkv.client.certificates import DIRECTORY_VARIABLE
 from madkv.errors import MadKVError
 from madkv.host.console import fail, say
 from madkv.host.small_files import read_bytes
@@ -32,7 +33,7 @@ from madkv.model.addresses import ascii_host, parse_address
 from madkv.model.roles import CLIENT, OPERATOR, SCHEME, name_of
 from madkv.model.topology import Topology, addresses
 from madkv.storage.mount_points import is_vacant, move_files, names_in
-from madkv.tls import CA_DAYS, DAYS, VARIABLES, TLSFiles
+from madkv.tls import CA_DAYS, DAYS, PROGRAM_DAYS, VARIABLES, TLSFiles
 
 DIRECTORY = "tls"
 """The default name of a certificate directory, also inside a local cluster's directory."""
@@ -273,28 +274,50 @@ def make(
     directory: Path,
     hosts: Mapping[str, Iterable[str]],
     clients: Iterable[str],
-    days: int = DAYS,
+    days: int | None = None,
     ca: Path | None = None,
 ) -> None:
     """Create a directory with certificates for the given nodes and their hosts, the clients, and an `operator`.
 
-    `ca` is the directory of an existing CA to use. Its certificate is copied, but its key is not. Raises
-    CertificatesError and OSError.
+    `ca` is the directory of an existing CA to use. Its certificate is copied, but its key is not. `days` replaces
+    the default validity of each kind of certificate. Raises CertificatesError and OSError.
     """
     with _new_directory(directory, ca) as (staging, authority):
         for node, where in hosts.items():
             also = map(name_of, STORE) if [*hosts] == [SOLO] else ()
-            authority.issue(staging, node, name_of(node), where, days, also=also)
+            authority.issue(staging, node, name_of(node), where, DAYS if days is None else days, also=also)
         for client in clients:
-            authority.issue(staging, client, f"{SCHEME}{CLIENT}/{client}", days=days, is_node=False)
-        authority.issue(staging, OPERATOR, f"{SCHEME}{OPERATOR}/{OPERATOR}", days=days, is_node=False)
+            _issue_to_program(authority, staging, client, client, days)
+        authority.issue(
+            staging, OPERATOR, f"{SCHEME}{OPERATOR}/{OPERATOR}", days=DAYS if days is None else days, is_node=False
+        )
 
 
-def make_for_program(directory: Path, name: str, days: int, ca: Path) -> None:
+def make_for_program(directory: Path, name: str, days: int | None, ca: Path) -> None:
     """Like `make`, but only for one program, and with the file names that an invitation gives."""
     check_client_name(name)
     with _new_directory(directory, ca) as (staging, authority):
-        authority.issue(staging, DEFAULT_CLIENT, f"{SCHEME}{CLIENT}/{name}", days=days, is_node=False)
+        _issue_to_program(authority, staging, DEFAULT_CLIENT, name, days)
+
+
+def _issue_to_program(authority: Authority, directory: Path, file: str, name: str, days: int | None) -> None:
+    authority.issue(
+        directory, file, f"{SCHEME}{CLIENT}/{name}", days=PROGRAM_DAYS if days is None else days, is_node=False
+    )
+
+
+def expiry_date(directory: Path, file: str) -> datetime.date:
+    """Return the day in UTC on which a certificate expires, or its CA if that is earlier. Raises OSError."""
+    chain = [x509.load_pem_x509_certificate(read_bytes(directory / f"{each}.pem")) for each in (file, CA)]
+    return min(each.not_valid_after_utc for each in chain).date()
+
+
+def describe_program_certificate(directory: Path) -> str:
+    """Tell the user where a program's new certificate is, and when it expires. Raises OSError."""
+    return (
+        f"the certificate is in {directory}; programs find it by {DIRECTORY_VARIABLE}={directory.absolute()}\n"
+        f"it expires on {expiry_date(directory, DEFAULT_CLIENT)}"
+    )
 
 
 @contextmanager
@@ -346,7 +369,11 @@ def issue_all(options: argparse.Namespace) -> str:
     _check_clients(clients, taken=[CA, OPERATOR, *hosts])
     make(options.dir, hosts, clients, options.days, options.ca)
     advice = "" if options.ca else f"; keep {CA}.key secret"  # an existing CA's key is not copied
-    return f"certificates of {', '.join((*hosts, *clients, OPERATOR))} are in {options.dir}{advice}"
+    dates = {each: expiry_date(options.dir, each) for each in (*hosts, *clients, OPERATOR)}
+    lines = [f"certificates of {', '.join(dates)} are in {options.dir}{advice}"]
+    for date in sorted(set(dates.values())):
+        lines.append(f"expiry on {date}: {', '.join(each for each in dates if dates[each] == date)}")
+    return "\n".join(lines)
 
 
 def _hosts(options: argparse.Namespace) -> dict[str, list[str]]:

@@ -85,6 +85,15 @@ class Declaration:
     name: str
     rights: Row
     secret: ProgramSecret
+    secret_file: Path
+    _digest: bytes = attrs.field(repr=False)
+
+    def has_file_changed(self) -> bool:
+        """Return whether the secret's file has another secret now. One that is gone may return for the next start."""
+        try:
+            return sha256(secret_in(self.secret_file).encode()).digest() != self._digest
+        except OSError:
+            return False
 
 
 def secret_in(path: Path) -> str:
@@ -127,7 +136,7 @@ def read_declarations(options: Sequence[str], store_secret_file: Path | None) ->
         except MadKVError as error:
             raise InvalidArgument(f"--program {name[:NAME_CHARACTERS_MAX]}: {error}") from None
         holders[text] = f"program {name}"
-        declarations[name] = Declaration(name, rights, ProgramSecret.derive(text))
+        declarations[name] = Declaration(name, rights, ProgramSecret.derive(text), path, sha256(text.encode()).digest())
     return tuple(declarations.values())
 
 

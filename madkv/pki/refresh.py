@@ -2,6 +2,7 @@
 
 import argparse
 import os
+import sys
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -64,7 +65,7 @@ def refresh(directory: Path, address: Address) -> str:
     before = path.stat()
     write_durably(path, newest.public_bytes(Encoding.PEM).decode())
     path.chmod(before.st_mode)
-    if os.geteuid() == 0:  # The program must still be able to read it.
+    if sys.platform != "win32" and os.geteuid() == 0:  # The program must still be able to read it.
         os.chown(path, before.st_uid, before.st_gid)
     return f"{path} now has only the CA {hash_of(newest).hex()}; check that `madkv access` shows the same"
 

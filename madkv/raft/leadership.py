@@ -449,8 +449,9 @@ class Leadership:
     def _send_append(self, to: Member, progress: Progress, end: int | None) -> bool:
         """Send one Append with the entries from `next_index` to `end`, or as many as fit.
 
-        If `end` is None, send an empty Append, which only runs the consistency check. Return False if the required
-        entries have been compacted, in which case the peer needs a snapshot.
+        If `end` is None, send an empty Append, which only runs the consistency check. Return False if no further
+        Append should follow now: either the required entries have been compacted, so that the peer needs a snapshot, or
+        the disk was too slow to deliver them all. The peer's reply then prompts the next read.
         """
         state, log, bounds = self._state, self._state.log, self._state.bounds
         previous = progress.next_index - 1
@@ -470,6 +471,8 @@ class Leadership:
             self._entries_left -= len(entries)
             self._bytes_left -= size
             progress.sent(previous + len(entries), size)
+            if entries and entries[-1].index < min(last, log.last_on_disk_only) and size < bounds.append_bytes:
+                return False
         return True
 
     def _probe_again(self, to: Member, progress: Progress) -> None:

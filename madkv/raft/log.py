@@ -36,7 +36,7 @@ class LogReader(Protocol):
         """Return the term at `index`, which may be `snapshot_index`, or None if the entry is not on disk."""
 
     def entries(self, first: int, last: int, bytes_max: int) -> list[Entry]:
-        """Return entries `first` to `last` inclusive, stopping after the one that reaches `bytes_max`."""
+        """Return at least one of the entries `first` to `last`, and none after the one that reaches `bytes_max`."""
 
 
 class RaftLog:
@@ -84,6 +84,11 @@ class RaftLog:
     def is_up_to_date(self, last_index: int, last_term: int) -> bool:
         """Return whether a log with this last entry is at least as up-to-date as this log (section 5.4.1)."""
         return (last_term, last_index) >= (self.last_term, self.last_index)
+
+    @property
+    def last_on_disk_only(self) -> int:
+        """The index up to which entries must be read from the disk."""
+        return self._tail_first - 1
 
     def entries(self, first: int, last: int, bytes_max: int) -> list[Entry]:
         """Return entries `first` to `last` inclusive, stopping after the one that reaches `bytes_max`; at least one."""

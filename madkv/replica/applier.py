@@ -15,8 +15,9 @@ from madkv.raft.messages import Entry, EntryKind
 from madkv.replica.disk_work import DiskWork
 from madkv.replica.interfaces import APPLIED_SLICE_SECONDS, FSM, Tuning
 from madkv.replica.proposer import Proposer
+from madkv.replica.read_ahead import ReadAhead
 from madkv.replica.space import Space
-from madkv.state.operations import decode
+from madkv.state.operations import Operation, decode
 
 SLICES_WHEN_BEHIND = 8
 """Maximum number of slices that one cycle applies."""
@@ -31,11 +32,13 @@ class Applier:
     _to_apply: deque[Entry]
     _proposer: Proposer
     _disk_work: DiskWork
+    _read_ahead: ReadAhead | None
     _space: Space
     _clock: IReactorTime
     _tuning: Tuning
     _schedule_cycle: Callable[[], None]
     _members_changed: Callable[[], None]
+    _observer: Callable[[Operation], None] | None = attrs.field(default=None, init=False)
     is_stopped: bool = attrs.field(default=False, init=False)
     """Set when the replica stops, which a proposal's callback can cause in the middle of a slice."""
 
@@ -43,8 +46,15 @@ class Applier:
         """Apply no further entry, not even in the current slice."""
         self.is_stopped = True
 
-    def apply_slice(self) -> None:
-        """Apply entries until the slice's write or time budget is spent. Schedule another cycle if any remain."""
+    def observe(self, observer: Callable[[Operation], None]) -> None:
+        """Call `observer` after each operation other than a write, before the next one is applied."""
+        self._observer = observer
+
+    def apply_slice(self, *, may_block: bool = False) -> None:
+        """Apply entries until the slice's write or time budget is spent. Schedule another cycle if any remain.
+
+        With `may_block`, an entry is applied even if its pages are still being read.
+        """
         if self._disk_work.holds_applies:
             return  # The flush begins in the next cycle, or when the disk is idle.
         fsm, entries, proposer = self._fsm, self._to_apply, self._proposer
@@ -52,7 +62,12 @@ class Applier:
         seconds = self._clock.seconds
         deadline = seconds() + APPLIED_SLICE_SECONDS
         size_bytes = count = 0
+        read_ahead = self._read_ahead if self._read_ahead is not None and self._read_ahead.is_large else None
+        is_waiting = False
         while entries and count < count_max and (not count or seconds() < deadline):
+            if read_ahead is not None and not read_ahead.is_ready(entries) and not may_block:
+                is_waiting = True  # A cycle follows when the pages have been read.
+                break
             entry = entries.popleft()
             size_bytes += len(entry.payload)
             writes = 1
@@ -67,6 +82,8 @@ class Applier:
                 result = fsm.apply(entry.index, time_ms, operation)
                 if isinstance(result, list):
                     writes = len(result)
+                elif self._observer is not None:
+                    self._observer(operation)
                 if proposal is not None:
                     proposer.proposals.answer(proposal, result)
                     if self.is_stopped:
@@ -82,18 +99,19 @@ class Applier:
             if entries and self._space.is_flush_urgent:
                 break
         self._disk_work.applied(size_bytes, count)
-        if entries:
+        if entries and not is_waiting:
             self._schedule_cycle()
 
     def apply_backlog(self) -> None:
         """Apply extra slices in this cycle, because the backlog is large.
 
         One cycle may bring in more than a slice of new entries. Applying faster than they arrive slows the leader down,
-        which keeps the backlog from growing.
+        which keeps the backlog from growing. For the same reason, a follower that is this far behind waits for the
+        disk on the reactor thread, for one slice.
         """
-        for _ in range(SLICES_WHEN_BEHIND - 1):
+        for number in range(SLICES_WHEN_BEHIND - 1):
             if not self._to_apply:
                 self._to_apply += self._core.take_committed()
             if not self._to_apply or self.is_stopped:
                 return
-            self.apply_slice()
+            self.apply_slice(may_block=not number and self._proposer.term is None)

@@ -29,6 +29,7 @@ from madkv.replica.disk import Disk
 from madkv.replica.disk_delay import LOG_EVERY_SECONDS, PROMPT_SECONDS, DiskDelay
 from madkv.replica.events import Events
 from madkv.replica.interfaces import FSM, AppliedPairs, Storage, Tuning
+from madkv.replica.read_ahead import ReadAhead
 from madkv.replica.snapshot_transfer import ChunkReceiver, SnapshotStreams, head_of
 from madkv.replica.space import Space
 from madkv.storage.batch import Batch
@@ -38,13 +39,19 @@ from madkv.storage.snapshot import SnapshotHead
 from madkv.wire.features import JOURNAL_LEVEL, SNAPSHOT_WINDOW_LEVEL
 
 FLUSH_TICKS_MAX = 3 * STALLED_TICKS
-"""How long a flush may take before the disk counts as stalled. Other commits are much smaller."""
+"""How long a flush may take before the disk counts as stalled. Other commits are much smaller, but get as long while
+the cache is cold: LMDB then reads pages that cannot be read ahead, such as those of its free list, one at a time.
+"""
 MERGED_AT = 0.8
 """A journal should be merged when the writes since its flush have reached this share of the next flush."""
 MERGE_COMMITS = 8
 """A commit merges this fraction of the rows that are due, so that a burst of writes is spread over several commits."""
 MERGE_HURRY = 4
 """When the replica is idle, or the next flush is due, a commit merges at least this many of the smallest parts."""
+SMALL_FLUSH_SHARE, LARGE_TABLE_BYTES = 8, 1 << 30
+"""Flushes are this many times smaller in a fragmented file, where each page of a journal costs a disk operation. So are
+those of a large table: its changed keys hardly share pages, so a large flush would only hold up the log for longer.
+"""
 IDLE_TICKS = 2
 """If no commit was needed for the log during this many ticks, the journal is merged without waiting for one."""
 TIGHT_LOG_SHARE = 4
@@ -68,6 +75,7 @@ class DiskWork:
     _pairs: AppliedPairs
     _streams: SnapshotStreams
     _space: Space
+    _read_ahead: ReadAhead | None
     _to_apply: deque[Entry]
     """Committed entries that are waiting to be applied. Shared with the replica and its Applier."""
     _clock: IReactorTime
@@ -126,11 +134,16 @@ class DiskWork:
             or self._space.wants_flush
             or self._space.is_flush_urgent
             or pairs.waiting_pairs >= tuning.flush_rows
-            or pairs.waiting_bytes >= tuning.flush_bytes
+            or pairs.waiting_bytes >= self._flush_bytes
             or self._fsm.has_changed(tuning.flush_rows, tuning.flush_bytes)
         ) and self._fsm.last_applied > self._storage.applied_index
         if self._idle_ticks >= IDLE_TICKS and self._storage.journal is not None:
             self.is_flush_due = True
+
+    @property
+    def _flush_bytes(self) -> float:
+        is_small = self._storage.is_fragmented or self._storage.stored_pairs[1] >= LARGE_TABLE_BYTES
+        return self._tuning.flush_bytes / (SMALL_FLUSH_SHARE if is_small else 1)
 
     @property
     def holds_applies(self) -> bool:
@@ -167,7 +180,9 @@ class DiskWork:
             else:
                 assert persist is not None
                 batch = Batch(persist.hard_state, persist.entries)
-            if is_flush:
+            is_slow = is_flush or (self._read_ahead is not None and self._read_ahead.is_needed())
+            # From the time that a vote takes, the core estimates how long to wait for the other voters.
+            if is_slow and batch.hard_state is None:
                 self._flush_ticks_left = FLUSH_TICKS_MAX - STALLED_TICKS
             leading = self._core.leading
             # A leader that waits for its disk on the reactor thread reads no responses or requests meanwhile.
@@ -257,7 +272,7 @@ class DiskWork:
             self._applied_writes / tuning.flush_writes,
             self._applied_bytes / tuning.replay_bytes,
             max(pairs.waiting_pairs, pairs.index.waiting_pairs) / tuning.flush_rows,
-            pairs.waiting_bytes / tuning.flush_bytes,
+            pairs.waiting_bytes / self._flush_bytes,
         )
         rows = int(len(journal.rows) * progress / MERGED_AT - journal.merged) // MERGE_COMMITS
         if persist is not None:
@@ -265,6 +280,8 @@ class DiskWork:
             self.applied()
         if persist is None or self.is_flush_due:
             rows = max(rows, MERGE_HURRY * tuning.merge_rows)
+        if self._read_ahead is not None:
+            rows = min(rows, max(tuning.merge_rows, self._read_ahead.rows_ready(journal)))
         rows = min(rows, journal.rows_left) if rows >= tuning.merge_rows else 0
         if persist is None:
             return Batch(merged_rows=rows)
@@ -300,7 +317,9 @@ class DiskWork:
     def _written(self, batch: Batch, persist: Persist | None, _: None) -> None:
         seconds = self._clock.seconds() - self._started
         if seconds > PROMPT_SECONDS and (persist is not None or self._idle_ticks < IDLE_TICKS):
-            self.delay.add(seconds, is_flush=batch.applied_index is not None, is_merge=batch.merged_rows > 0)
+            may_search = batch.is_part_of_flush and self._storage.is_fragmented and self._storage.has_long_values
+            is_flush, is_merge = batch.applied_index is not None, batch.merged_rows > 0
+            self.delay.add(seconds, is_flush=is_flush, is_merge=is_merge, may_search=may_search)
         self._storage.written(batch)
         if batch.is_part_of_flush:
             if self._storage.journal is None:

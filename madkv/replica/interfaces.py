@@ -13,6 +13,7 @@ from madkv.limits import (
     LOG_BYTES_HELD_MAX,
     LOG_BYTES_KEPT,
     LOG_ENTRIES_KEPT,
+    MIB,
     REPLAY_BYTES,
     UNCOMMITTED_BYTES_MAX,
 )
@@ -20,19 +21,21 @@ from madkv.raft.bounds import DEFAULT_BOUNDS, Bounds
 from madkv.raft.configuration import Configuration
 from madkv.raft.log import LogReader
 from madkv.raft.messages import HardState
+from madkv.replica.disk import Done, Work
 from madkv.state.operations import Operation, Outcome, Result
 from madkv.state.pairs import Pairs
 from madkv.state.sessions import Sessions
 from madkv.storage.batch import Batch
 from madkv.storage.journal import Journal
+from madkv.storage.overlay import StoredView
 from madkv.storage.room import Room
 from madkv.storage.snapshot import CHUNK_BYTES, SnapshotHead, SnapshotReader
 from madkv.wire.writes import Writes
 
 TICK_SECONDS = 0.06
 """The tick interval. An election timeout is 10 to 19 ticks, about 0.6 to 1.1 s."""
-RESTART_TICKS = 10_000
-"""How long a leader retains the log for a silent peer: ten minutes, enough to reboot or upgrade a machine."""
+RESTART_TICKS = 60_000
+"""How long a leader retains the log for a silent peer: an hour, enough to reboot a machine or compact gigabytes."""
 BROADCAST_AFTER_SECONDS = 0.02
 """How long the fastest quorum may take to acknowledge a batch before it is broadcast to all peers."""
 SHORT_FLUSH_ROWS = 256
@@ -50,6 +53,20 @@ UNAPPLIED_ENTRIES = 10_000
 """The backlog of committed entries at which a cycle applies several slices."""
 READS_SLICE_SECONDS = 0.005
 """Time budget for serving reads before other work runs. A single read, such as a scan page, may take 1 or 2 ms."""
+SMALL_STORE_BYTES = 32 * MIB
+"""A store with fewer bytes of pairs never reads ahead. The kernel loads all of it in a few hundred reads."""
+READER_THREADS = 16
+"""With reads of 0.7 ms, this many can use about 20,000 IOPS."""
+
+
+class Readers(Protocol):
+    """Runs jobs that read from the disk, concurrently."""
+
+    def run(self, work: Work, done: Done) -> None:
+        """Run `work`. Then call `done` on the reactor thread, never before this has returned."""
+
+    def major_faults(self) -> int:
+        """Return how often this process has waited for a page of a memory map."""
 
 
 class Storage(LogReader, Protocol):
@@ -57,9 +74,14 @@ class Storage(LogReader, Protocol):
 
     hard_state: HardState
     has_long_values: bool
+    is_fragmented: bool
+    stored_pairs: tuple[int, int]
 
     @property
     def journal(self) -> Journal | None: ...
+    @property
+    def damage(self) -> str: ...
+    def mark_damaged(self, why: str) -> None: ...
     @property
     def applied_index(self) -> int: ...
     @property
@@ -70,6 +92,8 @@ class Storage(LogReader, Protocol):
     def compaction_point(self, entries_kept: int, bytes_kept: int) -> int: ...
     def compaction_target(self, wanted: int) -> int | None: ...
     def release_reader(self) -> None: ...
+    def exists(self, key: bytes) -> bool: ...
+    def open_view(self) -> StoredView: ...
     def write(self, batch: Batch) -> None: ...
     def written(self, batch: Batch) -> None: ...
     def stage(self, head: SnapshotHead, offset: int, chunk: bytes) -> int: ...
@@ -144,4 +168,5 @@ class Tuning:
     reads_slice_seconds: float = READS_SLICE_SECONDS
     uncommitted_bytes_max: int = UNCOMMITTED_BYTES_MAX
     chunk_bytes: int = CHUNK_BYTES
+    small_store_bytes: int = SMALL_STORE_BYTES
     bounds: Bounds = DEFAULT_BOUNDS

@@ -17,6 +17,7 @@ from madkv.replica.disk_work import DiskWork
 from madkv.replica.group_time import CLOCK_TICKS_MAX, GroupTime
 from madkv.replica.interfaces import FSM, Storage
 from madkv.replica.proposals import Callback, Proposal, Proposals
+from madkv.replica.read_ahead import ReadAhead
 from madkv.replica.space import NEARLY_FULL, Space
 from madkv.state.operations import SINCE, CloseSession, OpenSession, Operation, RaiseLevel, Tick, encode
 
@@ -38,6 +39,7 @@ class Proposer:
     _storage: Storage
     _disk_work: DiskWork
     _space: Space
+    _read_ahead: ReadAhead | None
     proposals: Proposals
     time: GroupTime
     _schedule_cycle: Callable[[], None]
@@ -67,7 +69,8 @@ class Proposer:
         last = self.proposals.entries
         if last and self.time.now_ms() - last[-1].time_ms >= FIRST_ATTEMPT_SECONDS * 1000:
             self._was_slow = True
-            if not self._disk_work.holds_applies:  # Otherwise a cycle follows the disk's job.
+            is_reading = self._read_ahead is not None and self._read_ahead.holds_applies
+            if not is_reading and not self._disk_work.holds_applies:  # Otherwise a cycle follows the disk's job.
                 self._schedule_cycle()  # Apply the batch first, so that its retries are recognised.
             return
         if not self._space.take_batch_turn():
@@ -108,6 +111,8 @@ class Proposer:
         proposals.entries.append(Proposal(index, len(payload), time_ms, operation, callers))
         proposals.waiting_bytes += len(payload)
         self._disk_work.proposed(len(payload))
+        if self._read_ahead is not None and self._read_ahead.is_needed():
+            self._read_ahead.proposed(time_ms, operation)
 
     def tick(self) -> None:
         """Append a Tick if leases or TTLs need the group time to advance and no pending entry will advance it."""

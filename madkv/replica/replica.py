@@ -23,19 +23,23 @@ from madkv.raft.core import RaftCore
 from madkv.raft.messages import Entry, Heartbeat, HeartbeatReply, Message, SnapshotReply, SpaceReport
 from madkv.replica.applier import Applier
 from madkv.replica.broadcast_timer import BroadcastTimer
+from madkv.replica.damage import Damage
 from madkv.replica.disk import Disk
 from madkv.replica.disk_work import DiskWork
 from madkv.replica.events import Events
 from madkv.replica.group_time import GroupTime
-from madkv.replica.interfaces import FSM, AppliedPairs, Storage, Tuning
+from madkv.replica.interfaces import FSM, AppliedPairs, Readers, Storage, Tuning
 from madkv.replica.overlap import Overlap
 from madkv.replica.proposals import Callback, Proposals
 from madkv.replica.proposer import Proposer, not_leader
+from madkv.replica.read_ahead import ReadAhead
 from madkv.replica.reads import Read, Reads
 from madkv.replica.snapshot_transfer import SnapshotStreams
 from madkv.replica.space import Space
 from madkv.replica.ticks import Ticks
 from madkv.state.operations import Expire, Operation, RaiseLevel, Settle, WriteBatch
+from madkv.state.state_machine import StateMachine
+from madkv.storage.records import Damaged
 from madkv.wire.writes import Writes
 
 
@@ -57,6 +61,7 @@ class Replica:
         fsm: FSM,
         leadership_changed: Callable[[], None],
         members_changed: Callable[[], None],
+        readers: Readers | None = None,
     ) -> None:
         """Resume from the state in `storage`.
 
@@ -64,7 +69,7 @@ class Replica:
         which may be lost. `draw(n)` returns a random integer below n. `failed` is called once on a fatal error: the
         replica stops responding, and its process should exit. `leadership_changed` is called whenever the known leader
         changes, including to none. `members_changed` is called when a membership change that this replica proposed is
-        committed.
+        committed. Without `readers`, the replica never reads ahead.
         """
         self._tuning = tuning
         self.state_machine = fsm
@@ -87,9 +92,11 @@ class Replica:
         self._failed = failed
         self._leadership_changed = leadership_changed
         self._leader_seen: tuple[int, Member | None] = 0, None
+        self._counted_term = -1
         self.leader_changes = 0
         """Number of leader changes, including those to and from having no leader."""
         self.events = Events(clock)
+        self.damage = Damage(core=self.core, storage=storage)
         self.space: Space = Space(
             core=self.core,
             storage=storage,
@@ -99,7 +106,19 @@ class Replica:
             send=send,
             on_check=lambda: self._disk_work.check_space(),
         )
+        self.read_ahead: ReadAhead | None = None
+        if readers is not None and isinstance(fsm, StateMachine):  # A manager has no pairs.
+            self.read_ahead = ReadAhead(
+                storage=storage,
+                fsm=fsm,
+                readers=readers,
+                clock=clock,
+                small_bytes=tuning.small_store_bytes,
+                wake=self._wake,
+                failed=self.fail,
+            )
         self._streams = SnapshotStreams(
+            read_ahead=self.read_ahead,
             core=self.core,
             storage=storage,
             space=self.space,
@@ -107,6 +126,7 @@ class Replica:
             long_ticks=self._tuning.long_round_trip_seconds / self._tuning.tick_seconds,
             send=send,
             events=self.events,
+            found_damage=self.damage.found,
         )
         self._is_running = False
         self._has_failed = False
@@ -129,6 +149,7 @@ class Replica:
         self._reads = Reads(self.state_machine, clock, self._tuning.reads_slice_seconds)
         self._to_apply: deque[Entry] = deque()
         self._disk_work: DiskWork = DiskWork(
+            read_ahead=self.read_ahead,
             core=self.core,
             storage=storage,
             disk=disk,
@@ -149,6 +170,7 @@ class Replica:
             storage=storage,
             disk_work=self._disk_work,
             space=self.space,
+            read_ahead=self.read_ahead,
             proposals=self._proposals,
             time=GroupTime(clock, self.state_machine),
             schedule_cycle=self._schedule_cycle,
@@ -167,6 +189,7 @@ class Replica:
             to_apply=self._to_apply,
             proposer=self._proposer,
             disk_work=self._disk_work,
+            read_ahead=self.read_ahead,
             space=self.space,
             clock=clock,
             tuning=self._tuning,
@@ -204,6 +227,8 @@ class Replica:
         self._broadcast_timer.stop()
         self._overlap.stop()
         self._streams.close()
+        if self.read_ahead is not None:
+            self.read_ahead.stop()
         self.space.stop()
 
     # --- Requests -----------------------------------------------------------------------------------------------------
@@ -221,7 +246,7 @@ class Replica:
         if waiting_bytes >= self._tuning.uncommitted_bytes_max and not isinstance(operation, Expire):
             callback(Busy("too many writes are waiting to be committed or written to this replica's disk"))
             return
-        if self.core.led_term is None:
+        if self.core.led_term is None or (self.damage.has_diverged and self.damage.has_other_voters):
             callback(self.not_leader())
             return
         if isinstance(operation, (Writes, Settle)):
@@ -243,6 +268,9 @@ class Replica:
         if not self._is_running:
             released(Interrupted("the server is shutting down"))
             return
+        if self.damage.has_diverged and self.damage.has_other_voters:
+            released(self.not_leader())
+            return
         self._disk_work.excess_reads += 1
         leading = self.core.leading
         index = None if leading is None or leading.voting else leading.reads.local_read_index
@@ -257,7 +285,11 @@ class Replica:
 
         The pairs may be stale. Use this only for values that are validated again at commit.
         """
-        if self.core.led_term is None or not self._is_running:
+        if (
+            self.core.led_term is None
+            or not self._is_running
+            or (self.damage.has_diverged and self.damage.has_other_voters)
+        ):
             released(self.not_leader())
         else:
             self._serve_now(key, released)
@@ -277,6 +309,10 @@ class Replica:
         if self._wants_cycle:
             self._wants_cycle = False
             self._wake()
+
+    def observe(self, observer: Callable[[Operation], None]) -> None:
+        """Call `observer` after each applied operation other than a write. It replaces any earlier one."""
+        self._applier.observe(observer)
 
     def now_ms(self) -> int:
         """Return the current group time. Only the leader's is meaningful."""
@@ -390,6 +426,7 @@ class Replica:
             self._advance(ticks)
             self._streams.tick()
             self._overlap.tick()
+            self.damage.tick()
             self._note_leadership()
             if self._proposer.term is not None:
                 self._proposer.tick()
@@ -434,6 +471,8 @@ class Replica:
         if self._is_running:
             self._has_failed = True
             self.halt()
+            if isinstance(error, Damaged):
+                self._storage.mark_damaged(str(error))
             self._failed(error)
 
     def _handle_ready(self) -> None:
@@ -535,7 +574,9 @@ class Replica:
         core = self.core
         if core.leader is not self._leader_seen[1] or (core.leader is not None and core.term != self._leader_seen[0]):
             self._leader_seen = core.term, core.leader
-            self.leader_changes += 1
+            # A group has one leader per term. Losing sight of it, as during every handover, is not a further change.
+            if core.leader is not None and core.term != self._counted_term:
+                self.leader_changes, self._counted_term = self.leader_changes + 1, core.term
             self.space.report()
             self.events.add("leader", term=core.term, leader=None if core.leader is None else core.leader.replica)
             self._proposals.notify(lambda _: self._leadership_changed(), None)

@@ -2,11 +2,14 @@
 
 Each stream has one chunk in flight, or several over a long link. The leader retransmits the oldest with exponential
 back-off until the peer acknowledges it. If the peer stays silent, the leader aborts the stream, and starts over with a
-newer snapshot when the peer returns. disk_work.py stages and installs the received chunks.
+newer snapshot when the peer returns. A large store builds each chunk on a thread, while the previous one is in flight.
+disk_work.py stages and installs the received chunks.
 """
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from itertools import count
 
 import attrs
 
@@ -17,12 +20,17 @@ from madkv.raft.messages import Message, SnapshotChunk, SnapshotReply
 from madkv.raft.progress import Flow
 from madkv.replica.events import Events
 from madkv.replica.interfaces import Storage
+from madkv.replica.read_ahead import ReadAhead
 from madkv.replica.space import Space
-from madkv.storage.snapshot import SnapshotHead, SnapshotReader
+from madkv.state.read_plans import Accesses, Span
+from madkv.storage.records import Damaged
+from madkv.storage.snapshot import CHUNK_RECORDS, SnapshotHead, SnapshotReader
 from madkv.wire.features import DISK_SPACE_LEVEL, SNAPSHOT_WINDOW_LEVEL
 
 WINDOW_CHUNKS = 4
 """The chunks in flight over a long link. On a local network, one is enough and leaves the leader time for calls."""
+FIRST_CHUNK_BYTES = 4096
+"""The first chunk is built on the reactor thread. If the others are not, it is at most this large."""
 NARROW_CHUNKS = 16
 """After a timeout with several chunks in flight, this many are sent one at a time. Otherwise a link that loses or
 reorders chunks would cost a timeout for every window.
@@ -57,8 +65,16 @@ class _Stream:
     """The leader's last index at the peer's last reply to this stream, even to a retransmission."""
     chunks: deque[tuple[SnapshotChunk, int]] = attrs.field(factory=deque)
     """The unacknowledged chunks, each with the tick at which it was first sent."""
+    is_building: bool = False
+    """Whether a thread is using `reader`, which must then be neither read nor closed."""
+    is_built: bool = True
+    """Whether `reader` holds a chunk that is not in `chunks` yet."""
+    built: Iterator[int] = attrs.field(factory=count)
+    """Numbers the chunks that threads build."""
+    window: int = 1
+    """How many chunks may be in flight."""
     in_flight: int = 0
-    """How many of them count as sent. After a retransmission that is one, since the peer drops chunks after a gap."""
+    """How many chunks count as sent. After a retransmission that is one, since the peer drops chunks after a gap."""
     was_resent: bool = False
     """Whether the oldest of them has been retransmitted."""
     narrow_chunks: int = 0
@@ -79,11 +95,13 @@ class SnapshotStreams:
     _core: RaftCore
     _storage: Storage
     _space: Space
+    _read_ahead: ReadAhead | None
     _chunk_bytes: int
     _long_ticks: float
     """If every chunk takes at least this long, the link counts as long."""
     _send: Callable[[Sequence[Message]], None]
     _events: Events
+    _found_damage: Callable[[str], None]
 
     def __attrs_post_init__(self) -> None:
         self._streams: dict[Member, _Stream] = {}
@@ -111,16 +129,27 @@ class SnapshotStreams:
         }
 
     def start(self, to: Member) -> None:
-        """Start streaming the current state to a peer, or try again later if no reader slot is free."""
+        """Start streaming the current state to a peer, or try again later if no reader slot is free.
+
+        A damaged replica sends none. The peer gets one from the next leader.
+        """
         self._close(to)
+        if self._storage.damage:
+            self._declined[to] = self._core.ticks + DECLINED_TICKS
+            return
+        first_bytes = self._chunk_bytes if self._threads is None else min(self._chunk_bytes, FIRST_CHUNK_BYTES)
         try:
-            reader = self._storage.open_snapshot(self._chunk_bytes)
-        except Busy:
+            reader = self._storage.open_snapshot(first_bytes)
+        except (Busy, Damaged) as error:
+            if isinstance(error, Damaged):
+                self._found_damage(str(error))
             self._declined[to] = self._core.ticks + DECLINED_TICKS
             return
         self.started += 1
         self._declined.pop(to, None)
         size_bytes = self._storage.data_bytes if reader.head.level >= DISK_SPACE_LEVEL else 0
+        if self._storage.journal is not None:
+            size_bytes = max(size_bytes, self._storage.journal.totals[1])
         stream = _Stream(
             self.started, reader, size_bytes, self._space.pin(lambda: self._abort(to)), self._core.log.last_index
         )
@@ -128,15 +157,14 @@ class SnapshotStreams:
         self._events.add("snapshot begun", peer=to.replica, index=stream.reader.head.last_index)
         if self._core.leading is not None:
             self._core.leading.snapshot_started(to, stream.reader.head.last_index)
-        self._queue_chunk(to, stream)
-        self._send_next(stream)
+        self._fill_window(to, stream)
 
     def replied(self, message: SnapshotReply) -> None:
         """Send further chunks if the peer has staged some."""
         stream = self._streams.get(message.sender)
         if stream is None or not self._is_wanted(message.sender, stream) or message.term != self._core.term:
             return
-        if message.stream != stream.number:
+        if message.stream != stream.number or not stream.chunks:
             return
         stream.unanswered_ticks, stream.answered_index = 0, self._core.log.last_index
         oldest, sent_tick = stream.chunks[0]
@@ -149,19 +177,59 @@ class SnapshotStreams:
                 stream.chunks.popleft()
                 stream.in_flight = max(0, stream.in_flight - 1)
             is_wide = oldest.level >= SNAPSHOT_WINDOW_LEVEL and stream.fastest_ticks >= self._long_ticks
-            self._fill_window(message.sender, stream, WINDOW_CHUNKS if is_wide and not stream.narrow_chunks else 1)
+            stream.window = WINDOW_CHUNKS if is_wide and not stream.narrow_chunks else 1
+            self._fill_window(message.sender, stream)
             stream.narrow_chunks = max(0, stream.narrow_chunks - 1)
         elif message.offset < oldest.offset and (message.offset == 0 or stream.was_resent):
             # The peer has lost staged chunks, and the reader cannot rewind. Before a retransmission, a low offset other
             # than 0 is more likely a stale reply.
             self._abort(message.sender)
 
-    def _fill_window(self, to: Member, stream: _Stream, size: int) -> None:
-        while stream.in_flight < size and (stream.in_flight < len(stream.chunks) or not stream.reader.done):
+    @property
+    def _threads(self) -> ReadAhead | None:
+        """What builds the chunks, unless the reactor does."""
+        return self._read_ahead if self._read_ahead is not None and self._read_ahead.is_large else None
+
+    def _fill_window(self, to: Member, stream: _Stream) -> None:
+        """Send the chunks that fit into the window. If threads build them, have the next one built."""
+        reader, threads = stream.reader, self._threads
+        while stream.in_flight < stream.window:
             if stream.in_flight == len(stream.chunks):
-                stream.reader.next()
+                if threads is None and self._needs_chunk(stream):
+                    try:
+                        reader.next(self._chunk_bytes)
+                    except Damaged as error:
+                        self._met_damage(to, error)
+                        return
+                elif not stream.is_built:
+                    break
                 self._queue_chunk(to, stream)
             self._send_next(stream)
+        if threads is not None and self._needs_chunk(stream):
+            stream.is_building = True
+            span = Span(reader.next_key or b"", None, CHUNK_RECORDS, self._chunk_bytes)
+            spans = [] if reader.next_key is None else span.in_bulk(next(stream.built))
+            build = partial(reader.next, self._chunk_bytes)
+            threads.read(Accesses(spans=spans), to, build, partial(self._built, to, stream))
+
+    @staticmethod
+    def _needs_chunk(stream: _Stream) -> bool:
+        return not stream.is_building and not stream.is_built and not stream.reader.done
+
+    def _built(self, to: Member, stream: _Stream, error: Exception | None) -> None:
+        stream.is_building, stream.is_built = False, True
+        if self._streams.get(to) is not stream:
+            stream.reader.close()
+        elif isinstance(error, Damaged):
+            self._met_damage(to, error)
+        elif error is not None:
+            raise error
+        elif self._is_wanted(to, stream):
+            self._fill_window(to, stream)
+
+    def _met_damage(self, to: Member, error: Damaged) -> None:
+        self._found_damage(str(error))
+        self._abort(to)
 
     def declined(self, by: Member) -> None:
         """Close the stream to a peer that has no room for it, so that it pins no pages here."""
@@ -181,6 +249,11 @@ class SnapshotStreams:
             if not self._is_wanted(to, stream):
                 self._retire(to, stream)
                 continue
+            if self._storage.damage:
+                self._abort(to)
+                continue
+            if not stream.chunks:
+                continue  # The peer has all that was sent, and the next chunk is being built.
             stream.no_progress_ticks += 1
             stream.unanswered_ticks += 1
             # A responsive peer may be slow to acknowledge a chunk: the last one triggers the installation.
@@ -195,7 +268,7 @@ class SnapshotStreams:
             elif stream.no_progress_ticks >= stream.resend_at:
                 stream.resend_at *= 2
                 stream.narrow_chunks = NARROW_CHUNKS if stream.in_flight > 1 else max(1, stream.narrow_chunks)
-                stream.in_flight, stream.was_resent = 0, True
+                stream.in_flight, stream.window, stream.was_resent = 0, 1, True
                 self._send_next(stream)
 
     def abort_before(self, index: int) -> None:
@@ -244,6 +317,7 @@ class SnapshotStreams:
             size_bytes=stream.size_bytes,
         )
         stream.chunks.append((chunk, core.ticks))
+        stream.is_built = False
 
     def _send_next(self, stream: _Stream) -> None:
         chunk, _ = stream.chunks[stream.in_flight]
@@ -273,7 +347,8 @@ class SnapshotStreams:
     def _close(self, to: Member) -> None:
         stream = self._streams.pop(to, None)
         if stream is not None:
-            stream.reader.close()
+            if not stream.is_building:
+                stream.reader.close()
             stream.unpin()
 
 

@@ -7,6 +7,7 @@ from typing import Protocol
 
 from madkv.errors import Denied, Rejected
 from madkv.model.rights import Rights, Table
+from madkv.model.roles import holder
 from madkv.rpc.log_throttle import DeduplicatedLog
 from madkv.rpc.needs import Need, check_need
 from madkv.rpc.protocol import BoxProtocol
@@ -36,6 +37,12 @@ class CommandAuthoriser:
         if table is not self._table:
             self._table, self._rights = table, table.rights_of(self._connection.identity)
         return self._rights
+
+    def client_name(self) -> str:
+        """Return who the client is, such as `program web`, for the log; empty without TLS."""
+        if (identity := self._connection.identity) is None:
+            return ""
+        return f"program {self.rights().program}" if identity.programs else holder(identity.names)
 
     def why_refused(self) -> str:
         """Return why the table refuses the client's certificate altogether, or "" if the certificate counts."""

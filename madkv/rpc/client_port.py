@@ -40,6 +40,7 @@ class ClientPort(Factory):
         self.http = ""
         """The address of the node's status page, or empty."""
         self._is_exposed = False
+        self._differences: Callable[[], list[str]] = list
         self._started_at = 0.0
 
     @property
@@ -63,12 +64,17 @@ class ClientPort(Factory):
         """Record that the node accepts remote connections without TLS."""
         self._is_exposed = True
 
+    def note_declarations(self, differences: Callable[[], list[str]]) -> None:
+        """Record a function that says how the machine's --program options differ from what is in force."""
+        self._differences = differences
+
     def facts(self) -> dict[str, Any]:
         """Return the port's fields for the Status response."""
         return {
             **({} if self.credentials is None else self.credentials.facts()),
             **({"exposed": True} if self._is_exposed else {}),
             **({"http": self.http} if self.http else {}),
+            **({"declarations": lines} if (lines := self._differences()) else {}),
             "known_level": LATEST,
             "uptime": round(self.clock.seconds() - self._started_at, 3),
         }

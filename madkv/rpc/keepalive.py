@@ -59,6 +59,8 @@ class DeadPeerDetector:
             self._next_poll.cancel()
 
     def _poll(self) -> None:
+        if sys.platform != "linux":
+            return
         now = self._clock.seconds()
         self._earliest_poll = now + POLL_SECONDS_MIN
         info: bytes = self._handle.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO.size)

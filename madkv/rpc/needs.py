@@ -38,7 +38,7 @@ NEEDS: dict[bytes, Need] = {
     **dict.fromkeys((codec.STATUS, codec.GET_MAP, codec.SUBSCRIBE_LEADER, codec.CANCEL_WATCH), Need.ADMISSION),
     **dict.fromkeys((codec.OPEN_SESSION, codec.CLOSE_SESSION, codec.SETTLE, *codec.WRITES), Need.KEYS),
     **dict.fromkeys((codec.GET, codec.READ, codec.TIME_LEFT, codec.TURN), Need.KEYS),
-    **dict.fromkeys((codec.SCAN, codec.PAGE, codec.WATCH, codec.BACKUP), Need.KEYS),
+    **dict.fromkeys((codec.SCAN, codec.PAGE, codec.WATCH, codec.BACKUP, codec.NOTE_BACKUP), Need.KEYS),
     codec.REGISTER: Need.NODE,
     codec.JOIN: Need.NODE,
     codec.TRANSFER_LEADER: Need.OPERATOR,
@@ -51,6 +51,7 @@ NEEDS: dict[bytes, Need] = {
     codec.MAKE_CA: Need.OPERATOR,
     codec.GET_CA_KEY: Need.OPERATOR,  # the handler also requires the caller to be a current machine
     **dict.fromkeys((codec.GET_RIGHTS, codec.SET_RIGHTS, codec.SYNC_RIGHTS, codec.LIST_PROGRAMS), Need.OPERATOR),
+    **dict.fromkeys((codec.COMPARE, codec.SAMPLE, codec.USAGE, codec.HOLDER), Need.OPERATOR),
 }
 
 

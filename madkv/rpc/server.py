@@ -4,28 +4,31 @@ Servers and managers share this module, and each adds its own commands.
 """
 
 import json
+import time
 from collections import Counter
 from collections.abc import Callable, Coroutine
 from functools import partial
+from math import inf
 from typing import Any, Protocol
 
 from twisted.internet.defer import Deferred
-from twisted.internet.interfaces import IAddress, IReactorTime
+from twisted.internet.interfaces import IAddress, IDelayedCall, IReactorTime
 from twisted.internet.protocol import Factory, connectionDone
 from twisted.logger import Logger, LogLevel
 from twisted.python.failure import Failure
 
 from madkv import __version__
-from madkv.errors import Denied, InternalError, MadKVError, ProtocolError, Unauthorized, VersionMismatch
+from madkv.errors import Denied, InternalError, MadKVError, ProtocolError, Unauthorized, VersionMismatch, shown
 from madkv.histogram import Histogram
 from madkv.limits import PEER_REFUSALS_KEPT
-from madkv.model.rights import Table
+from madkv.model.rights import Identity, Table
 from madkv.rpc.authoriser import CommandAuthoriser
 from madkv.rpc.backpressure import InFlightRequests, Quota, Throttled
 from madkv.rpc.client_port import ClientPort
 from madkv.rpc.log_throttle import DeduplicatedLog, ThrottledLog
 from madkv.rpc.needs import Need, Responders
 from madkv.rpc.protocol import BATCH_RESPONSES, BoxProtocol
+from madkv.tls import DAY_SECONDS, expiry
 from madkv.wire import codec
 from madkv.wire.boxes import ASK, COMMAND, Box, blob, field
 from madkv.wire.codec import take_integer
@@ -33,6 +36,9 @@ from madkv.wire.codec import take_integer
 Handler = Callable[[Box], Coroutine[Deferred[Any], Any, bytes]]
 """A coroutine function that returns a response's encoded fields, or raises the error to respond with."""
 _UNCHECKED_HERE = Need.KEYS, Need.NOTHING
+REMINDER_SECONDS = 3600.0
+"""How often a program whose certificate is due for renewal is asked to look for a new one."""
+EXPIRING_PROGRAMS_MAX = 100
 
 
 class GroupAdmin(Protocol):
@@ -65,6 +71,7 @@ class RPCServerProtocol(BoxProtocol):
         """The requests in flight."""
         self.accepts_pushes = False
         """Whether the client accepts unsolicited messages."""
+        self._reminder: IDelayedCall | None = None
         self._responders = Responders()
         self._responders |= {
             codec.HELLO: self._hello,
@@ -89,6 +96,25 @@ class RPCServerProtocol(BoxProtocol):
             # A client without a certificate may do everything, so a node with TLS must never serve one.
             self.hold()  # data that has already arrived must not be handled either
             self.drop("it presented no certificate")
+        elif self.identity is not None and self.identity.programs and self.identity.due < inf:
+            self._watch_expiry(self.identity, was_due=True)
+
+    def _watch_expiry(self, identity: Identity, was_due: bool) -> None:
+        """Remind the client of a certificate that is due, and warn unless that happens for the first time.
+
+        A connection may outlive many renewals of the program's files. Without the reminder, at which the client
+        reconnects if it has a new certificate, each of them would cause a false alarm.
+        """
+        now = time.time()
+        is_due = now >= identity.due
+        if is_due and self.accepts_pushes and not self.authoriser.why_refused():
+            self.send(codec.unanswered(codec.NEWS, self._service.hello_fields() + codec.fields(certificate_due=True)))
+        if is_due and was_due:
+            left = expiry(int(identity.expires - now))
+            line = f"the certificate of program {program_name(identity)} at {self.peer} {left}"
+            self._service.expiries.emit((identity.key, now // DAY_SECONDS), line)
+        seconds = REMINDER_SECONDS if is_due else min(identity.due - now, REMINDER_SECONDS)
+        self._reminder = self._clock.callLater(seconds, self._watch_expiry, identity, is_due)
 
     def _create_authoriser(self) -> CommandAuthoriser:
         return CommandAuthoriser(self, self._service)
@@ -98,6 +124,8 @@ class RPCServerProtocol(BoxProtocol):
         super().connectionLost(reason)
         self._service.connections.pop(self, None)
         self.quota.leave()
+        if self._reminder is not None and self._reminder.active():
+            self._reminder.cancel()
 
     def box_received(self, box: Box) -> None:
         """Dispatch one request."""
@@ -257,6 +285,8 @@ class RPCServerFactory(Factory):
         """The log of requests that a client's certificate does not authorise."""
         self.denials = ThrottledLog(clock, self.log, LogLevel.warn)
         """The log of calls that a program's rights do not cover."""
+        self.expiries = DeduplicatedLog(clock, self.log, EXPIRING_PROGRAMS_MAX)
+        """The log of programs' certificates that are due for renewal."""
         self.connections: dict[RPCServerProtocol, None] = {}  # ordered, so that simulations are deterministic
         self.times = {name: Histogram() for name in self.calls}
         """Latencies of successful requests, by command."""
@@ -281,12 +311,31 @@ class RPCServerFactory(Factory):
         """Return the service's counters for the Status response."""
         return {
             **self.port.facts(),
+            **({"expiring_programs": expiring} if (expiring := self.expiring_programs()) else {}),
             "connections": len(self.connections),
             "in_flight": self.in_flight.count,
             "calls": {name: times.counts.copy() for name, times in self.times.items()},
         }
 
+    def calls_by_program(self) -> dict[str, tuple[int, int]] | None:
+        """Return each program's successful reads and writes; None on a node that serves no keys."""
+        return None
+
+    def expiring_programs(self) -> dict[str, int]:
+        """Return the connected programs whose certificates are due for renewal, with the seconds until they expire."""
+        now, found = time.time(), dict[str, int]()
+        due = [who for each in self.connections if (who := each.identity) and now >= who.due and who.programs]
+        for identity in sorted(due, key=lambda each: each.expires):
+            if len(found) < EXPIRING_PROGRAMS_MAX:
+                found.setdefault(program_name(identity), int(identity.expires - now))
+        return found
+
     def close_connections(self) -> None:
         """Abort all connections, including those with requests in flight."""
         for connection in list(self.connections):
             connection.abandon()
+
+
+def program_name(program: Identity) -> str:
+    """Return the name in a program's certificate, as printable text."""
+    return shown(" and ".join(program.programs).encode(), 100)

@@ -6,6 +6,7 @@ rejects the other, the connection attempt fails with a one-line error, and the a
 """
 
 import time
+from datetime import datetime
 from typing import Any
 
 import attrs
@@ -113,6 +114,13 @@ def _key_hash_of(certificate: crypto.X509) -> bytes:
     return key_hash(crypto.dump_publickey(crypto.FILETYPE_ASN1, certificate.get_pubkey()))
 
 
+def _validity_of(certificate: crypto.X509) -> tuple[float, float]:
+    """Return when a certificate that OpenSSL has verified begins and expires, in Unix time."""
+    texts = ((each or b"").decode() for each in (certificate.get_notBefore(), certificate.get_notAfter()))
+    begins, expires = (datetime.fromisoformat(f"{text[:8]}T{text[8:]}").timestamp() for text in texts)
+    return begins, expires
+
+
 class _Handshake(Protocol):
     """A placeholder protocol, used until the handshake completes."""
 
@@ -139,6 +147,7 @@ class _Transport(TLSStream):
         self.identity = Identity(frozenset())
         """The names and the key in the remote certificate, and the keys of its CAs."""
         self._issuers: set[bytes] = set()
+        self._validities: list[tuple[float, float]] = []
         self._is_enrolling = False
         self._has_received = False
         self._fault = ""
@@ -167,6 +176,7 @@ class _Transport(TLSStream):
             self._fault = self._fault or certificate_error(code)
         elif depth:
             self._issuers.add(_key_hash_of(certificate))
+            self._validities.append(_validity_of(certificate))
         else:
             try:
                 alternatives = alternative_names(crypto.dump_certificate(crypto.FILETYPE_ASN1, certificate))
@@ -175,7 +185,14 @@ class _Transport(TLSStream):
                 self._fault = "its certificate cannot be read"
             else:
                 self.certified_names = identities_among(texts(alternatives, URI))
-                self.identity = Identity(self.certified_names, _key_hash_of(certificate), frozenset(self._issuers))
+                self._validities.append(_validity_of(certificate))
+                self.identity = Identity(
+                    self.certified_names,
+                    _key_hash_of(certificate),
+                    frozenset(self._issuers),
+                    expires=min(expires for _, expires in self._validities),
+                    due=min(due(*validity) for validity in self._validities),
+                )
                 self._fault = self._fault or self._refusal()
         return not self._fault
 

@@ -8,6 +8,7 @@ A client that backs up several groups opens a view in each of them first, and pa
 """
 
 from collections.abc import Callable, Iterator
+from functools import partial
 from itertools import takewhile
 
 import attrs
@@ -15,8 +16,16 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 
-from madkv.errors import Busy, InternalError, ScanExpired
-from madkv.limits import BACKUP_GROWTH_BYTES, BACKUP_IDLE_SECONDS_MAX, BACKUP_SECONDS_MAX, BACKUPS_MAX
+from madkv.errors import Busy, ScanExpired
+from madkv.limits import (
+    BACKUP_BYTES_PER_SECOND_MIN,
+    BACKUP_GROWTH_BYTES,
+    BACKUP_IDLE_SECONDS_MAX,
+    BACKUP_SECONDS_MAX,
+    BACKUPS_MAX,
+    SCAN_PAGE_BYTES,
+    SCAN_PAGE_PAIRS,
+)
 from madkv.model.ranges import KeyRange, Ownership
 from madkv.node.replica_host import ReplicaHost
 from madkv.replica.proposals import result_of
@@ -26,6 +35,7 @@ from madkv.rpc.protocol import BoxProtocol
 from madkv.server.cursors import Cursors
 from madkv.server.txn.lock_waits import LockWaits
 from madkv.server.watches import Watches
+from madkv.state.read_plans import Accesses, Span
 from madkv.state.state_machine import StateMachine
 from madkv.state.visible import BackupView, Walked
 from madkv.storage.memory import next_page
@@ -51,6 +61,8 @@ class _Backup:
     check: Callable[[], None]
     """Raises Denied if the client may no longer read the backup's keys."""
     space: Space
+    next_page: Span
+    pages_read: int = 0
     is_reading: bool = False
     """Whether a thread is reading a page. The view must stay open until it has finished."""
     is_aborted: bool = False
@@ -73,6 +85,9 @@ class _Backup:
     def page(self) -> Page:
         """Read the next page. This may block on the disk."""
         page, last = next_page(self.pairs)
+        self.pages_read += 1
+        if last is not None:
+            self.next_page = self.next_page.beyond(last)
         deadlines = self.view.deadlines_of(page)
         # If the client has not asked for TTLs, it would restore keys with a TTL as permanent ones, so omit them.
         if self.time_ms is None:
@@ -153,9 +168,10 @@ class Backups:
         # The view omits attached keys: a lease's owner will not renew it in the restored cluster.
         view, token = fsm.read_view(keys.start), fsm.leases.token
         time_ms, level = (host.replica.now_ms(), fsm.level) if with_ttls else (None, None)
-        deadline = self._clock.seconds() + BACKUP_SECONDS_MAX
         used_bytes = host.storage.file.used_bytes
-        backup = _Backup(view, _walk(view, keys.end), time_ms, used_bytes, deadline, check, host.replica.space)
+        deadline = self._clock.seconds() + _seconds_max(used_bytes)
+        span = Span(keys.start, keys.end, SCAN_PAGE_PAIRS, SCAN_PAGE_BYTES)
+        backup = _Backup(view, _walk(view, keys.end), time_ms, used_bytes, deadline, check, host.replica.space, span)
         self._start_log.emit(f"a backup of group {host.group} begins, as of entry {index}")
         head = codec.fields(
             group=host.group, index=index, term=term, ownership=ownership, token=token or None, level=level
@@ -188,6 +204,8 @@ class Backups:
     def _check_wanted(self, owner: BoxProtocol) -> None:
         if self._is_closed or not owner.open:
             raise ScanExpired("this server is shutting down" if self._is_closed else "the client has disconnected")
+        if self._host.replica.damage.is_found:
+            raise self._host.replica.damage.refusal()
 
     async def _next(self, backup: _Backup, owner: BoxProtocol, *, waits: bool) -> bytes:
         """Read a page on another thread, unless the backup is parked. Then keep the backup open, or close it."""
@@ -196,16 +214,17 @@ class Backups:
         backup.is_reading = True
         try:
             if waits or backup.is_aborted:
-                page, is_last, backup.deadline = blob(b"pairs", b""), False, self._clock.seconds() + BACKUP_SECONDS_MAX
+                page, is_last = blob(b"pairs", b""), False
+                backup.deadline = self._clock.seconds() + _seconds_max(backup.began_bytes)
             else:
+                await self._read_ahead(backup)
                 page, is_last = await self._in_thread(backup.page)
             self._check_wanted(owner)
             backup.check()
             if not is_last:
                 cursor = self._waiting.keep(backup, owner, self._seconds_left(backup))
-        except Damaged as error:  # fail the replica so that another takes over; the operator sees the details
-            self._host.replica.fail(error)
-            raise InternalError(f"the data of {self._host.group} cannot be read: {error}") from None
+        except Damaged as error:
+            raise self._host.replica.damage.refusal(error) from None
         finally:
             backup.is_reading = False
             if cursor is None:
@@ -215,6 +234,12 @@ class Backups:
                 self._readers_done.callback(None)
         return page + (b"" if cursor is None else codec.integer(b"cursor", cursor))
 
+    async def _read_ahead(self, backup: _Backup) -> None:
+        ahead, warmed = self._host.replica.read_ahead, Deferred[None]()
+        accesses = Accesses(spans=backup.next_page.in_bulk(backup.pages_read))
+        if ahead is not None and ahead.is_needed() and ahead.warm(accesses, backup, partial(warmed.callback, None)):
+            await warmed
+
     def _seconds_left(self, backup: _Backup) -> float:
         """Return how long a backup may wait for its client. Raises ScanExpired if it must be aborted."""
         if backup.is_aborted:
@@ -223,12 +248,16 @@ class Backups:
             )
         seconds = backup.deadline - self._clock.seconds()
         if seconds <= 0:
-            raise ScanExpired(f"the backup of a group may take at most {BACKUP_SECONDS_MAX:g} s")
+            raise ScanExpired(f"the backup of a group may take at most {_seconds_max(backup.began_bytes):.0f} s")
         if self._host.storage.file.used_bytes - backup.began_bytes > max(backup.began_bytes, BACKUP_GROWTH_BYTES):
             raise ScanExpired(
                 "too much was written since this backup began: it would keep too much old data on the disk"
             )
         return min(BACKUP_IDLE_SECONDS_MAX, seconds)
+
+
+def _seconds_max(file_bytes: int) -> float:
+    return max(BACKUP_SECONDS_MAX, file_bytes / BACKUP_BYTES_PER_SECOND_MIN)
 
 
 def _walk(view: BackupView, before: bytes | None) -> Iterator[Walked]:

@@ -3,6 +3,8 @@
 from collections.abc import Callable
 from math import inf
 
+from twisted.logger import LogLevel
+
 from madkv.limits import SCAN_PAGE_PAIRS
 from madkv.model.ranges import Ownership
 from madkv.model.rights import Table
@@ -10,10 +12,14 @@ from madkv.replica.group_level import GroupLevel
 from madkv.replica.interfaces import TICK_SECONDS
 from madkv.replica.replica import Replica
 from madkv.rpc.client_port import ClientPort
+from madkv.rpc.log_throttle import ThrottledLog
 from madkv.rpc.server import GroupAdmin, RPCServerFactory
+from madkv.server.activity import Activity
 from madkv.server.backups import Backups
 from madkv.server.cursors import Cursors
+from madkv.server.digests import Digests
 from madkv.server.expirer import Expirer
+from madkv.server.last_backup import LastBackup
 from madkv.server.leader_news import LeaderNews
 from madkv.server.registration import AGAIN_SECONDS
 from madkv.server.rights_barrier import RightsBarrier
@@ -34,8 +40,8 @@ CALLS = (
     "close_session",
     "settle",
 )
-"""The labels under which requests are counted. `scan` counts each page. `watch` counts each response, and its latency
-excludes the wait for a change.
+"""The labels under which requests are counted. `scan` counts each page. `watch` counts each response except those
+that end a wait without a change, and its latency excludes the wait.
 """
 
 
@@ -85,8 +91,9 @@ class ServerContext(ServerService):
         ownership: Callable[[], Ownership] | None,
         level: GroupLevel | None,
         backups: Backups | None,
+        last_backup: LastBackup | None = None,
     ) -> None:
-        """The last three arguments are None on an in-memory server.
+        """The last four arguments are None on an in-memory server.
 
         Such a server owns all keys, always has the latest format level, and cannot be backed up.
         """
@@ -98,17 +105,23 @@ class ServerContext(ServerService):
         self.managers = managers
         self.replica = replica
         self.fsm = replica.state_machine
+        self.read_ahead = replica.read_ahead
         self.watches = watches
         self.lock_waits = lock_waits
         self.ownership = ownership
         """A function that returns the ranges of the server's group."""
         self.level = level
         self.backups = backups
+        self.last_backup = last_backup
+        self.activity = Activity(clock, replica)
+        self.digests = Digests(clock, replica, self.fsm)
         self.barrier = RightsBarrier(clock, replica)
         self.cursors = Cursors(clock)
         self.leader_news = LeaderNews(self.hello_fields)
         self.turn_queue = TurnQueue(clock, lock_waits)
         self.expirer = Expirer(clock, replica, self.turn_queue, is_watched=watches.is_in_use)
+        self.range_deletes = ThrottledLog(clock, self.log, LogLevel.warn)
+        """The log of who deleted which range. Its lines are warnings, because the default log has nothing less."""
         self.scan_page_pairs = SCAN_PAGE_PAIRS
         self.epoch = 0
         """The epoch of the partition map; 0 until it is known, and always on a server without managers."""
@@ -117,6 +130,10 @@ class ServerContext(ServerService):
     def table(self) -> Table:
         """Return the rights table that the replica has applied."""
         return self.fsm.rights
+
+    def calls_by_program(self) -> dict[str, tuple[int, int]]:
+        """Return each program's successful reads and writes."""
+        return {name: (calls.reads, calls.writes) for name, calls in self.activity.programs.items()}
 
     def since_leader_contact(self) -> float:
         """Return the seconds since this server last heard from its group's leader."""

@@ -47,7 +47,7 @@ def _key(key: bytes) -> str:
     return f"the key {_quoted(key)}"
 
 
-def _range(start: bytes, before: bytes | None) -> str:
+def shown_range(start: bytes, before: bytes | None) -> str:
     """Describe a range as its caller gave it: clients append a zero byte to an inclusive end."""
     first = f"from {_quoted(start)}" if start > b"\0" else "from the first"
     if before is None:
@@ -70,7 +70,7 @@ def read_denial(rights: Rights, key: bytes) -> Denied:
 def check_range(start: bytes, before: bytes | None, rights: Rights) -> None:
     """Raise Denied unless a program may read all keys with start <= key < before."""
     if not rights.may_read_range(start, before):
-        raise denial(rights, f"read {_range(start, before)}")
+        raise denial(rights, f"read {shown_range(start, before)}")
 
 
 def check_watch(request: WatchRange, rights: Rights) -> None:
@@ -111,7 +111,7 @@ def _write_key(rights: Rights, fsm: StateMachine, key: bytes, value: bytes) -> R
 
 def _write_range(rights: Rights, fsm: StateMachine, start: bytes, value: bytes) -> Refusal:
     before = decode_range_delete(value)[1]
-    return None if rights.may_write_range(start, before) else denial(rights, f"write {_range(start, before)}")
+    return None if rights.may_write_range(start, before) else denial(rights, f"write {shown_range(start, before)}")
 
 
 def _is_foreign(rights: Rights, fsm: StateMachine, number: int) -> bool:
@@ -153,7 +153,7 @@ def _transaction(kind: int, rights: Rights, fsm: StateMachine, key: bytes, value
             if not check.key.startswith(rights.read):
                 return read_denial(rights, check.key)
         elif not rights.may_read_range(check.key, check.before or None):
-            return denial(rights, f"read {_range(check.key, check.before or None)}")
+            return denial(rights, f"read {shown_range(check.key, check.before or None)}")
     for change in changes:
         if not change.key.startswith(rights.write):
             return denial(rights, f"write {_key(change.key)}")

@@ -1,4 +1,4 @@
-"""A server's read path: gets, scans, watches, turns and backups, from a client request to the response."""
+"""A server's read path: gets, scans, watches, turns, backups and operators' queries, from request to response."""
 
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -9,12 +9,13 @@ from twisted.internet.interfaces import IReactorTime
 
 from madkv.errors import Denied, InvalidArgument, MadKVError, NotLeader, WrongPartition
 from madkv.histogram import Histogram
-from madkv.limits import SCAN_PAGE_PAIRS, VALUE_BYTES_MAX
+from madkv.limits import SCAN_PAGE_BYTES, SCAN_PAGE_PAIRS, VALUE_BYTES_MAX
 from madkv.model.arguments import check_key, check_scan
 from madkv.model.ranges import EVERYTHING, KeyRange
 from madkv.replica.interfaces import READS_SLICE_SECONDS
 from madkv.rpc.needs import Responder
 from madkv.rpc.server import RPCServerProtocol
+from madkv.server.activity import Meter
 from madkv.server.authoriser import Authorise, Authoriser
 from madkv.server.client_map import ClientMap
 from madkv.server.context import ServerContext
@@ -22,6 +23,7 @@ from madkv.server.pages import Pairs, read_page
 from madkv.server.txn.lock_waits import STARVATION_WAITS, Blocked, check_free
 from madkv.server.txn.pending import Get
 from madkv.state.executor import not_owned
+from madkv.state.read_plans import Accesses, Span
 from madkv.state.visible import ScanView, VisiblePairs
 from madkv.storage.memory import MemoryStore, ReadView
 from madkv.storage.records import Damaged
@@ -36,9 +38,11 @@ from madkv.wire.pages import PageRange, take_range
 from madkv.wire.ttls import answer_time_left, ttls_field, wants_ttls
 from madkv.wire.turns import key_range, take_ranges
 from madkv.wire.two_phase import TransactionId
+from madkv.wire.usage import encode_usage
 
 ReadEncoder = Callable[[bytes, Any], bytes]
 """A function that encodes a read's response, given its tag and the pairs at the time that the read is released."""
+_IN_MEMORY = "this server keeps its pairs in memory; only a cluster can be backed up"
 
 
 class ReadHandlers:
@@ -51,12 +55,14 @@ class ReadHandlers:
         authoriser: Authoriser,
         *,
         client_map: ClientMap,
+        meter: Meter,
         clock: IReactorTime,
     ) -> None:
         self._connection = connection
         self._service = service
         self._authoriser = authoriser
         self._client_map = client_map
+        self._meter = meter
         self._quota = connection.quota
         self._seconds = clock.seconds
         self._parked: list[_Read] = []
@@ -75,6 +81,9 @@ class ReadHandlers:
             codec.SUBSCRIBE_LEADER: self._subscribe_leader,
             codec.TURN: self._take_turn,
             codec.BACKUP: self._start_backup,
+            codec.NOTE_BACKUP: partial(self._connection.start, self._note_backup, None),
+            codec.USAGE: self._usage,
+            codec.HOLDER: self._holder,
         }
 
     def close(self) -> None:
@@ -115,7 +124,7 @@ class ReadHandlers:
             return codec.answer_value(tag, resolver.value_of(key, pairs.get))
 
         is_linearizable = box.get(b"unchecked") != b"True" or not self._authoriser.may_read_stale(key)
-        self._read(tag, key, answer, len(key), self._service.times["get"], is_linearizable=is_linearizable)
+        self._read(tag, key, answer, len(key), self._service.times["get"], is_linearizable=is_linearizable, of=key)
 
     def _time_left(self, tag: bytes, box: Box) -> None:
         service, key = self._service, take_bytes(box, b"key")
@@ -128,7 +137,7 @@ class ReadHandlers:
         if (level := service.level) is not None and level.level < EXPIRY_LEVEL:
             self._connection.start(lambda _: level.refuse(EXPIRY_LEVEL, "reading a key's TTL"), None, tag, box)
         else:
-            self._read(tag, key, answer, len(key), service.times["get"])
+            self._read(tag, key, answer, len(key), service.times["get"], of=key)
 
     def _get_many(self, tag: bytes, box: Box) -> None:
         keys = take_keys(take_blob(box, b"keys"))
@@ -148,7 +157,7 @@ class ReadHandlers:
             position = field(b"position", self._service.watches.position) if needs_position else b""
             return self._values_answer(keys, began, tag, get, position, blocked)
 
-        self._read(tag, keys[0], answer, sum(map(len, keys)), None, len(keys), authorise=_each_key)
+        self._read(tag, keys[0], answer, sum(map(len, keys)), None, len(keys), authorise=_each_key, of=keys)
 
     def _values_answer(
         self,
@@ -167,7 +176,8 @@ class ReadHandlers:
         """
         ownership = EVERYTHING if self._service.ownership is None else self._service.ownership()
         outcomes: list[bytes | MadKVError | AskAgain | None] = []
-        size_bytes = answered = 0
+        size_bytes = 0
+        answered: list[bytes] = []
         deadline = self._seconds() + READS_SLICE_SECONDS
         denials = self._authoriser.denials(keys)
         for key in keys:
@@ -184,8 +194,10 @@ class ReadHandlers:
                 size_bytes += len(value or b"")
                 fits = size_bytes <= VALUE_BYTES_MAX
                 outcomes.append(value if fits else ASK_AGAIN)
-                answered += fits
-        self._service.times["get"].add(self._seconds() - began, answered)
+                if fits:
+                    answered.append(key)
+        self._service.times["get"].add(self._seconds() - began, len(answered))
+        self._meter.read(answered)
         if fields:
             return codec.answer(tag, blob(b"outcomes", encode_outcomes(outcomes)) + fields)
         return codec.answer_blob(tag, b"outcomes", encode_outcomes(outcomes))
@@ -235,7 +247,10 @@ class ReadHandlers:
                 blocked = [key for key in keys if resolver.undecided(key) is not None]
                 get = partial(resolver.value_of, get=get)
             get = self._service.turn_queue.pending.expected(get)
-            answer = self._values_answer(keys, began, tag, get, blocked=blocked)
+            try:
+                answer = self._values_answer(keys, began, tag, get, blocked=blocked)
+            except Damaged as error:
+                answer = self._connection.error_response(tag, self._service.replica.damage.refusal(error))
         self._connection.respond(tag, answer)
 
     def _scan(self, tag: bytes, box: Box) -> None:
@@ -249,12 +264,13 @@ class ReadHandlers:
             request = PageRange(start if cursor is None else cursor + b"\0", end + b"\0")  # \0: the next possible key
             encode = partial(self._stretch_answer, request, with_ttls)
             authorise = partial(self._authoriser.check_range, request.start, request.before)
-            self._read(tag, request.start, encode, len(start) + len(end), times, authorise=authorise)
+            self._read(tag, request.start, encode, len(start) + len(end), times, authorise=authorise, of=request)
         elif b"cursor" in box:
             began = self._seconds()
             view = self._service.cursors.take(take_integer(box, b"cursor"), self._connection)
             self._connection.respond(tag, self._page_answer(tag, view, with_ttls))
             times.add(self._seconds() - began)
+            self._meter.read((start,))
         else:
             first_page = partial(self._first_page_answer, start, end, with_ttls)
             authorise = partial(self._authoriser.check_range, start, end + b"\0")
@@ -276,7 +292,8 @@ class ReadHandlers:
         size_bytes = len(request.start) + len(request.before or b"")
         encode = partial(self._range_answer, request, wants_ttls(box))
         authorise = partial(self._authoriser.check_range, request.start, request.before)
-        self._read(tag, request.first_key, encode, size_bytes, self._service.times["scan"], authorise=authorise)
+        times = self._service.times["scan"]
+        self._read(tag, request.first_key, encode, size_bytes, times, authorise=authorise, of=request)
 
     def _range_answer(self, request: PageRange, with_ttls: bool, tag: bytes, pairs: Pairs) -> bytes:
         service = self._service
@@ -368,12 +385,13 @@ class ReadHandlers:
         calls: int = 1,
         is_linearizable: bool = True,
         authorise: Authorise | None = None,
+        of: bytes | list[bytes] | PageRange | None = None,
     ) -> None:
         """Respond to a read once `key` can be read linearizably, or without that wait if `is_linearizable` is False.
 
         The read counts as `calls` requests towards the limits. Its latency is added to `times`. If `times` is None,
         `encode` must record the latency itself. The client needs the right to read `key`, unless `authorise` decides
-        instead.
+        instead. `of` is the key, the keys or the range that `encode` reads, which may have to be read ahead.
         """
         if self._client_map.epoch != self._service.epoch:
             self._client_map.announce_new_map()
@@ -383,18 +401,35 @@ class ReadHandlers:
         self._quota.begin(size_bytes, calls)
         try:
             read = _Read(tag, key, encode, size_bytes, times, self._seconds(), calls, authorise)
-            if is_linearizable:
-                self._service.replica.read(key, partial(self._released, read), self._connection)
-            else:
-                self._service.replica.peek(key, partial(self._released, read))
+            ahead = self._service.read_ahead
+            if not (
+                ahead is not None
+                and of is not None
+                and ahead.is_needed()
+                and self._service.replica.leads
+                and ahead.warm(self._accesses(of), self._connection, partial(self._start, read, is_linearizable))
+            ):
+                self._start(read, is_linearizable)
         except BaseException:
             self._quota.end(size_bytes, calls)
             raise
 
+    def _accesses(self, of: bytes | list[bytes] | PageRange) -> Accesses:
+        if not isinstance(of, PageRange):
+            return Accesses(dict.fromkeys([of] if isinstance(of, bytes) else of, True))
+        pairs = min(of.limit or SCAN_PAGE_PAIRS, self._service.scan_page_pairs)
+        return Accesses(spans=[Span(of.start, of.before, pairs, SCAN_PAGE_BYTES, of.reverse)])
+
+    def _start(self, read: "_Read", is_linearizable: bool) -> None:
+        if is_linearizable:
+            self._service.replica.read(read.key, partial(self._released, read), self._connection)
+        else:
+            self._service.replica.peek(read.key, partial(self._released, read))
+
     def _released(self, read: "_Read", result: Any) -> None:
         """Respond to a read with the current pairs, or with an error.
 
-        An unexpected failure affects only this request. Only Damaged propagates, because it must stop the replica.
+        An unexpected failure affects only this request.
         While the client is not consuming its responses, the read is parked and retried later: the responses to all
         in-flight reads could otherwise buffer a gigabyte.
         """
@@ -413,8 +448,9 @@ class ReadHandlers:
                 answer = read.encode(read.tag, result)
                 if read.times is not None:
                     read.times.add(self._seconds() - read.began)
-        except Damaged:
-            raise
+                    self._meter.read((read.key,))
+        except Damaged as error:
+            answer = self._connection.error_response(read.tag, self._service.replica.damage.refusal(error))
         except Blocked as blocked:
             read.waited_for |= {blocked.transaction}
             claim = blocked.footprint if len(read.waited_for) > STARVATION_WAITS else None
@@ -429,6 +465,42 @@ class ReadHandlers:
         """Retry a read after a lock wait. It was already released once, so it needs no new leadership check."""
         self._service.replica.peek(read.key, partial(self._released, read))
 
+    # --- Operators' queries -------------------------------------------------------------------------------------------
+
+    def _usage(self, tag: bytes, box: Box) -> None:
+        service, asked = self._service, take_range(box)
+        request = PageRange(asked.start, asked.before)
+        skipped, separator = take_integer(box, b"skipped"), take_bytes(box, b"separator")
+        depth = take_integer(box, b"depth")
+        if not separator:
+            raise InvalidArgument("the argument 'separator' is empty")
+
+        def answer(tag: bytes, pairs: Pairs) -> bytes:
+            owned = (EVERYTHING if service.ownership is None else service.ownership()).range_of(request.start)
+            assert owned is not None, "the replica refuses to read what is not owned"
+            page, rest = read_page(pairs, request, owned, service.scan_page_pairs)
+            return codec.answer(tag, codec.fields(usage=encode_usage(page, skipped, separator, depth), rest=rest))
+
+        self._read(tag, request.start, answer, len(request.start), service.times["scan"], of=request)
+
+    def _holder(self, tag: bytes, box: Box) -> None:
+        service, key = self._service, take_bytes(box, b"key")
+        check_key(key)
+
+        def answer(tag: bytes, pairs: Pairs) -> bytes:
+            leases, now_ms = service.fsm.leases, service.replica.now_ms()
+            number = leases.attached.get(key)
+            if number is None or not leases.is_alive(number, now_ms):
+                return codec.answer(tag, b"")
+            lease = leases[number]
+            fields = codec.fields(lease=number, ttl_ms=lease.ttl_ms, left_ms=lease.expiry_ms - now_ms)
+            if (last := service.activity.last_renewal(number)) is not None:
+                age_ms = max(0, int(1000 * (self._seconds() - last.at)))
+                fields += codec.fields(program=last.program, address=last.address, age_ms=age_ms)
+            return codec.answer(tag, fields)
+
+        self._read(tag, key, answer, len(key), service.times["get"])
+
     # --- Backups ------------------------------------------------------------------------------------------------------
 
     def _start_backup(self, tag: bytes, box: Box) -> None:
@@ -438,16 +510,26 @@ class ReadHandlers:
     async def _backup(self, box: Box) -> bytes:
         backups = self._service.backups
         if backups is None:
-            raise InvalidArgument("this server keeps its pairs in memory; only a cluster can be backed up")
+            raise InvalidArgument(_IN_MEMORY)
         waits = box.get(b"waits") == b"True"
         if b"cursor" in box:
-            return await backups.resume(take_integer(box, b"cursor"), self._connection, waits=waits)
+            page = await backups.resume(take_integer(box, b"cursor"), self._connection, waits=waits)
+            self._meter.read(() if waits else (b"",))
+            return page
         keys = KeyRange(box.get(b"start", b""), box.get(b"before"))
         check_scan(keys.start, b"")
         authorise = partial(self._authoriser.check_range, keys.start, keys.end)
         return await backups.begin(
             self._connection, self._service.watches, keys, authorise, waits=waits, with_ttls=wants_ttls(box)
         )
+
+    async def _note_backup(self, box: Box) -> bytes:
+        self._authoriser.check_backup(is_first_page=False)
+        self._authoriser.check_range(b"", None)
+        if self._service.last_backup is None:
+            raise InvalidArgument(_IN_MEMORY)
+        await self._service.last_backup.note()
+        return b""
 
 
 def _each_key() -> None:

@@ -1,15 +1,20 @@
 """A server's AMP service. A connection passes each request to its `ReadHandlers` or its `WriteHandlers`."""
 
+from functools import partial
+
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.protocol import connectionDone
 from twisted.python.failure import Failure
 
 from madkv.rpc.server import RPCServerProtocol
+from madkv.server.activity import Meter
 from madkv.server.authoriser import Authoriser, PlaintextAuthoriser
 from madkv.server.client_map import ClientMap
 from madkv.server.context import ServerContext
 from madkv.server.reading import ReadHandlers
+from madkv.server.sampling import Sampler
 from madkv.server.writing import WriteHandlers
+from madkv.wire import codec
 from madkv.wire.boxes import Box
 from madkv.wire.codec import take_integer
 
@@ -23,6 +28,7 @@ class ServerProtocol(RPCServerProtocol):
     def __init__(self, service: ServerContext, clock: IReactorTime) -> None:
         super().__init__(service, clock)
         self._client_map = ClientMap(service, clock)
+        self._sampler = Sampler(service.activity, clock)
 
     def _create_authoriser(self) -> Authoriser:
         kind = PlaintextAuthoriser if self.identity is None else Authoriser
@@ -32,14 +38,20 @@ class ServerProtocol(RPCServerProtocol):
         """Create the handlers. They need the authoriser, which exists only once the client's certificate is known."""
         super().connectionMade()
         service, authoriser = self._service, self.authoriser
-        self._reads = ReadHandlers(self, service, authoriser, client_map=self._client_map, clock=self._clock)
-        writes = WriteHandlers(self, service, authoriser, client_map=self._client_map, clock=self._clock)
+        meter = self._meter = Meter(service.activity, self.identity, self.peer)
+        client_map, clock = self._client_map, self._clock
+        self._reads = ReadHandlers(self, service, authoriser, client_map=client_map, meter=meter, clock=clock)
+        writes = WriteHandlers(self, service, authoriser, client_map=client_map, meter=meter, clock=clock)
+        self._responders |= {codec.COMPARE: partial(self.start, service.digests.step, None)}
+        self._responders |= {codec.SAMPLE: partial(self.start, self._sampler.sample, None)}
         self._responders |= self._reads.responders() | writes.responders()
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         """Release this client's resources."""
         super().connectionLost(reason)
         self._reads.close()
+        self._sampler.close()
+        self._meter.close()
 
     def resumeProducing(self) -> None:
         """Retry the parked reads. Then handle new requests, unless those responses have filled the buffer again."""

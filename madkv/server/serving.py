@@ -22,6 +22,7 @@ from madkv.raft.configuration import Configuration
 from madkv.rpc.client_port import ClientPort
 from madkv.server.backups import Backups
 from madkv.server.balancer import LeaderBalancer
+from madkv.server.last_backup import LastBackup
 from madkv.server.reachability import ReachabilityCheck
 from madkv.server.registration import Assignment, Registration
 from madkv.server.service import ServerFactory
@@ -30,6 +31,7 @@ from madkv.server.txn.recovery import OtherPartitions, Recovery
 from madkv.server.watches import Watches
 from madkv.state.operations import AssignRanges
 from madkv.state.state_machine import StateMachine
+from madkv.storage.records import Damaged
 from madkv.wire import codec
 from madkv.wire.boxes import Box
 from madkv.wire.features import LEASE_LEVEL, RIGHTS_LEVEL
@@ -64,6 +66,7 @@ class ServingServer(Serving):
         self._backups = Backups(
             clock=clock, host=host, ownership=self._owned, lock_waits=lock_waits, in_thread=deferToThread
         )
+        self._last_backup = LastBackup(node.directory.path, deferToThread)
         self.service = ServerFactory(
             node.client_port,
             setup.node.encode(),
@@ -78,6 +81,7 @@ class ServingServer(Serving):
             ownership=self._owned,
             level=host.level,
             backups=self._backups,
+            last_backup=self._last_backup,
         )
         others = OtherPartitions(node.driver(), node.known_managers)
         self._recovery = Recovery(
@@ -264,11 +268,15 @@ class ServingServer(Serving):
         # A gateway waits for the end of a restore, but may have no right to read its marker.
         def note_restore(pairs: Any) -> None:
             if not isinstance(pairs, Exception):  # This replica leads the partition of the marker.
-                with closing(pairs.pairs(RESTORING_PREFIX, RESTORING_PREFIX + b"\xff")) as markers:
-                    facts["restoring"] = next(markers, None) is not None
+                try:
+                    with closing(pairs.pairs(RESTORING_PREFIX, RESTORING_PREFIX + b"\xff")) as markers:
+                        facts["restoring"] = next(markers, None) is not None
+                except Damaged as error:
+                    host.replica.damage.found(str(error))
 
         host.replica.peek(RESTORING_PREFIX, note_restore)
         return facts | {
+            "last_backup": self._last_backup.at,
             "leases": len(fsm.leases),
             "expiring_keys": fsm.expiring_keys,
             "expiring_keys_max": fsm.expiring_keys_max,

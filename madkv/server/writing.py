@@ -23,10 +23,11 @@ from madkv.model.arguments import check_key, check_value
 from madkv.replica.proposals import result_of
 from madkv.rpc.needs import Responder
 from madkv.rpc.server import Handler, RPCServerProtocol
+from madkv.server.activity import Meter
 from madkv.server.authoriser import Authoriser
 from madkv.server.client_map import ClientMap
 from madkv.server.context import ServerContext
-from madkv.server.permissions import NO_SESSION, Refusal
+from madkv.server.permissions import NO_SESSION, Refusal, shown_range
 from madkv.server.txn.admission import admit
 from madkv.server.txn.lock_waits import Blocked
 from madkv.server.txn.turns import Deferral
@@ -40,6 +41,8 @@ from madkv.wire.transactions import (
     Change,
     ReadSet,
     Verdict,
+    decode_deleted,
+    decode_range_delete,
     encode_expiring,
     encode_number,
     encode_transaction,
@@ -52,12 +55,15 @@ from madkv.wire.writes import (
     ADD,
     COMMIT,
     DELETE,
+    DELETE_RANGE,
     EXPIRE,
+    GRANT,
     KEY,
     KINDS,
     PREPARE,
     PUT,
     PUT_FOR,
+    RENEW,
     SWAP,
     TRANSACT,
     Write,
@@ -83,12 +89,14 @@ class WriteHandlers:
         authoriser: Authoriser,
         *,
         client_map: ClientMap,
+        meter: Meter,
         clock: IReactorTime,
     ) -> None:
         self._connection = connection
         self._service = service
         self._authoriser = authoriser
         self._client_map = client_map
+        self._meter = meter
         self._quota = connection.quota
         self._seconds = clock.seconds
         self._client_ids: set[bytes] = set()  # clients that have opened sessions on this connection
@@ -209,7 +217,7 @@ class WriteHandlers:
         is_newer = [level_needed(write) > level.level for write in writes.writes]
         older = list(compress(writes.writes, map(not_, is_newer)))
         newer = list(compress(writes.writes, is_newer))
-        executed = self._execute(writes, older)
+        began, executed = self._seconds(), self._execute(writes, older)
         refused: list[Any]
         try:
             needed, what = max(map(_requirement, newer))
@@ -217,8 +225,10 @@ class WriteHandlers:
             refused = await self._execute(writes, newer)
         except MadKVError as refusal:
             refused = [refusal] * len(newer)
-        outcomes = iter(await executed), iter(refused)
-        return blob(b"outcomes", encode_outcomes([next(outcomes[each]) for each in is_newer]))
+        parts = iter(await executed), iter(refused)
+        outcomes = [next(parts[each]) for each in is_newer]
+        self._count(writes, outcomes, self._seconds() - began)
+        return blob(b"outcomes", encode_outcomes(outcomes))
 
     def _execute(self, message: Writes, writes: list[Write]) -> Deferred[list[Any]]:
         """Execute a subset of a message's writes. Return an outcome or an error for each."""
@@ -371,7 +381,7 @@ class WriteHandlers:
         self._connection.finish_call(tag, answer, len(writes.data), len(writes.writes))
 
     def _count(self, writes: Writes, outcomes: list[Outcome], seconds: float) -> None:
-        """Add writes to the counters that Status reports."""
+        """Add writes to the counters that Status reports, and log range deletes."""
         counts: defaultdict[int, int] = defaultdict(int)
         for write, outcome in zip(writes.writes, outcomes, strict=True):
             if isinstance(outcome, MadKVError):
@@ -380,6 +390,19 @@ class WriteHandlers:
                 counts[write[0]] += 1
         for kind, count in counts.items():
             self._service.times[KINDS[kind].name].add(seconds, count)
+        self._meter.wrote(writes.writes, outcomes, sum(counts.values()))
+        if RENEW in counts or GRANT in counts:
+            self._meter.note_renewals(writes.writes, outcomes)
+        if DELETE_RANGE in counts:
+            for (kind, _, start, value), outcome in zip(writes.writes, outcomes, strict=True):
+                # A delete that found nothing must not use up the throttle, and so hide one that did.
+                if kind == DELETE_RANGE and isinstance(outcome, bytes) and decode_deleted(outcome)[0]:
+                    self._log_range_delete(start, decode_range_delete(value)[1])
+
+    def _log_range_delete(self, start: bytes, before: bytes | None) -> None:
+        who, peer = self._authoriser.client_name(), self._connection.peer
+        source = who or peer.rpartition(":")[0]  # Without TLS, programs differ only by their hosts.
+        self._service.range_deletes.emit(f"{who or 'a client'} at {peer} deleted {shown_range(start, before)}", source)
 
     # --- Writes that the authoriser has refused -----------------------------------------------------------------------
 

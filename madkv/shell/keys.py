@@ -17,6 +17,7 @@ from madkv.client.io.fast_path import FastPath
 from madkv.errors import ClusterUnreachable, InternalError, InvalidArgument, MadKVError, OutcomeUnknown, TimedOut
 from madkv.host.console import fail, tell
 from madkv.limits import VALUE_BYTES_MAX
+from madkv.model.addresses import require_ports
 from madkv.model.arguments import check_key, range_of
 from madkv.shell.jsonl import format_line
 from madkv.shell.terminal import CANONICAL_BYTES_MAX, TRUNCATED
@@ -48,7 +49,10 @@ def command(work: Callable[[Namespace, BlockingClient, BinaryIO], int]) -> Calla
         try:
             with (
                 BlockingClient(
-                    options.server, managers=options.managers, notice=notice, timeout=options.timeout or None
+                    require_ports(options.server),
+                    managers=require_ports(options.managers),
+                    notice=notice,
+                    timeout=options.timeout or None,
                 ) as client,
                 open(1, "wb", closefd=False) as output,  # under PYTHONUNBUFFERED, sys.stdout.buffer has short writes
             ):
@@ -99,7 +103,7 @@ def stdin_chunks() -> Iterator[bytes]:
     chunks = iter(partial(os.read, 0, CHUNK_BYTES), b"")
     if not os.isatty(0):
         return chunks
-    tell("madkv: reading from the terminal; Ctrl-D ends the input")
+    tell(f"madkv: reading from the terminal; {'Ctrl-Z' if os.name == 'nt' else 'Ctrl-D'} ends the input")
     lines = list(chunks)  # after an early error, the user's shell would execute the rest of a paste
     if any(len(line) >= CANONICAL_BYTES_MAX for line in lines):
         raise InvalidArgument(TRUNCATED)
@@ -224,7 +228,7 @@ async def _delete_prefix(prefix: bytes, calls: CallsInFlight, extend: Callable[[
 def list_keys(options: Namespace, client: BlockingClient, output: BinaryIO) -> int:
     """Implement `madkv list`."""
     should_warn, omitted = options.json, 0
-    for key, value, ttl_ms in pairs_with_ttls(client, options.prefix):
+    for key, value, ttl_ms in pairs_with_ttls(client, options.prefix, keys_only=not options.values):
         if ttl_ms is None and should_warn:
             tell("warning: a server is too old to report TTLs, so keys that expire look permanent here")
             should_warn = False
@@ -244,9 +248,11 @@ def list_keys(options: Namespace, client: BlockingClient, output: BinaryIO) -> i
     return DONE
 
 
-def pairs_with_ttls(client: BlockingClient, prefix: bytes) -> Iterator[tuple[bytes, bytes, int | None]]:
+def pairs_with_ttls(
+    client: BlockingClient, prefix: bytes, *, keys_only: bool = False
+) -> Iterator[tuple[bytes, bytes, int | None]]:
     """Yield pairs page by page, each with its TTL in ms; None if its server is too old to report that."""
-    remaining: PageRange | None = PageRange(*range_of(None, None, prefix), False, None)
+    remaining: PageRange | None = PageRange(*range_of(None, None, prefix), keys_only=keys_only)
     while remaining is not None:
         pairs, ttls, remaining = client._call(lambda path, rest: path.run(read_page(path.calls, rest)), remaining)
         for at, (key, value) in enumerate(pairs):

@@ -16,6 +16,7 @@ from madkv.client.io.system import reports_reader_loss
 from madkv.errors import Abandoned, MadKVError
 from madkv.host.console import tell
 from madkv.limits import KEY_BYTES_MAX, MIB
+from madkv.model.addresses import require_ports
 from madkv.shell.terminal import CANONICAL_BYTES_MAX, TRUNCATED, is_pasting, line_editing
 from madkv.shell.words import (
     ESCAPED,
@@ -335,8 +336,8 @@ class Shell(cmd.Cmd):
             line, "list [PREFIX] [--limit N] [--reverse]", lambda each: not _scan_options(each, 0)[0][1:]
         )
         prefix, limit, reverse = _scan_options(words, 0)
-        pairs = self._client.pairs(prefix=b"".join(prefix), limit=limit, reverse=reverse)
-        self._show_some(pairs, lambda key, _: show_field(key), "key", limit)
+        keys = self._client.keys(prefix=b"".join(prefix), limit=limit, reverse=reverse)
+        self._show_some(((key, b"") for key in keys), lambda key, _: show_field(key), "key", limit)
 
     def do_scan(self, line: str) -> None:
         """scan [START END | PREFIX] [--limit N] [--reverse]: show the pairs from START to END, or with this PREFIX.
@@ -483,7 +484,9 @@ def run_shell(server: str | None, managers: str | None = None) -> int:
         with (
             line_editing() if interactive and sys.stdout.isatty() else contextlib.nullcontext(False) as has_readline,
             BlockingClient(
-                server, managers=managers, notice=lambda text: print(f"({text}; Ctrl-C gives up)", file=sys.stderr)
+                require_ports(server),
+                managers=require_ports(managers),
+                notice=lambda text: print(f"({text}; Ctrl-C gives up)", file=sys.stderr),
             ) as client,
         ):
             shell = Shell(client, managers or server or "", interactive=interactive, has_readline=has_readline)
@@ -511,7 +514,10 @@ def watch(prefix: str, server: str | None, managers: str | None) -> int:
     reader = STDOUT if reports_reader_loss(STDOUT) else None
     try:
         client = BlockingClient(
-            server, managers=managers, notice=lambda text: print(f"madkv: {text}", file=sys.stderr), abandon_fd=reader
+            require_ports(server),
+            managers=require_ports(managers),
+            notice=lambda text: print(f"madkv: {text}", file=sys.stderr),
+            abandon_fd=reader,
         )
         with contextlib.closing(client.watch(prefix=os.fsencode(prefix))) as changes:
             for change in changes:

@@ -5,8 +5,6 @@ import os
 import select
 import signal
 import sys
-import termios
-import tty
 from collections.abc import Iterator
 
 HISTORY = "~/.madkv_history"
@@ -24,6 +22,8 @@ def is_pasting() -> bool:
 @contextlib.contextmanager
 def line_editing() -> Iterator[bool]:
     """Enable readline if possible, and yield whether it is. Persist the history if there is a home directory."""
+    if sys.platform == "win32":
+        raise NotImplementedError
     try:
         import readline
     except ImportError:
@@ -50,6 +50,11 @@ def line_editing() -> Iterator[bool]:
 @contextlib.contextmanager
 def _noncanonical() -> Iterator[None]:
     """Stay out of canonical mode between two prompts too, since a long line may be pasted then."""
+    if sys.platform == "win32":
+        raise NotImplementedError
+    import termios  # the commands for keys import this module, also on Windows
+    import tty
+
     before, settings = termios.tcgetattr(sys.stdin), termios.tcgetattr(sys.stdin)
     settings[tty.LFLAG] &= ~termios.ICANON
 

@@ -20,10 +20,10 @@ until they get a new TTL.
 """
 
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from contextlib import closing
 from hashlib import blake2b
-from itertools import islice
+from itertools import islice, takewhile
 
 from madkv.state.listeners import Listeners
 from madkv.state.pairs import Pairs
@@ -67,6 +67,11 @@ class Expiry:
         self._misses: set[bytes] = set()  # a negative cache: names that are not in the index
 
     # --- Reading ------------------------------------------------------------------------------------------------------
+
+    @property
+    def cursor(self) -> bytes:
+        """The row key at which the next sweep starts."""
+        return self._cursor
 
     def stored_deadline(self, key: bytes) -> int:
         """Return a key's deadline even if the key is hidden, or NO_TTL."""
@@ -192,6 +197,21 @@ def decode_state(row: bytes | None) -> State:
 def deadline_in(get_row: Callable[[bytes], bytes | None], key: bytes) -> int:
     """Return a key's deadline according to an index, or NO_TTL."""
     return int.from_bytes(get_row(_BY_KEY + _name_of(key)) or b"")
+
+
+def look_up_deadline(get_row: Callable[[bytes], bytes | None], key: bytes) -> None:
+    """Read both rows of a key's deadline, as a write to the key does."""
+    if deadline := deadline_in(get_row, key):
+        get_row(_BY_DEADLINE + deadline.to_bytes(8) + _name_of(key))
+
+
+def next_expired(
+    get_rows: Callable[[bytes], Generator[tuple[bytes, bytes], None, None]], cursor: bytes, until_ms: int, count: int
+) -> list[bytes]:
+    """Return up to `count` keys that a sweep from `cursor` would visit, according to an index."""
+    with closing(get_rows(cursor)) as rows:
+        due = takewhile(lambda row: row[0] < _after(until_ms), rows)
+        return [row or row_key[_NAME_AT:] for row_key, row in islice(due, count)]
 
 
 def is_expired(key: bytes, deadline: int, watermark_ms: int, prepared: PreparedTransactions) -> bool:

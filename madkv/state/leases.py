@@ -88,6 +88,9 @@ class Leases:
         """Return the number of leases that were granted to clients, that is, without the ownerless ones."""
         return len(self._leases) - len(self._ownerless)
 
+    def __getitem__(self, number: int) -> Lease:
+        return self._leases[number]
+
     @property
     def next_expiry_ms(self) -> int | None:
         """The earliest expiry of any lease; None if there are no leases."""
@@ -179,6 +182,13 @@ class Leases:
             else:
                 self._remove(number)
                 yield None
+
+    def keys_due(self, now_ms: int) -> Iterator[bytes]:
+        """Yield the keys that `expired_keys` would visit, without changing anything."""
+        for expiry_ms, number in self._by_expiry:
+            if expiry_ms > now_ms:
+                return
+            yield from reversed(self._leases[number].keys)
 
     def overdue_keys(self, start: bytes, before: bytes) -> Iterator[bytes]:
         """Yield the keys with start <= key < before that `expired_keys` has skipped because they were locked."""

@@ -8,8 +8,8 @@ from madkv.limits import CERTIFICATE_DAYS_MIN, TRANSFER_LAG_ENTRIES_MAX
 from madkv.model.advice import after_retirement
 from madkv.model.node_id import NodeId, is_node, parse_node
 from madkv.model.partitions import PartitionMap
-from madkv.status.query import Status, known_level
-from madkv.tls import DAY_SECONDS, span
+from madkv.status.query import Slow, Status, known_level
+from madkv.tls import DAY_SECONDS, expiry, span
 from madkv.wire.features import EXPIRY_LEVEL
 
 LEADERLESS_SECONDS = 3
@@ -21,6 +21,8 @@ EXPIRING_SHARE_WARNED = 0.8
 COLUMNS = ("node", "role", "term", "leader", "commit", "applied", "lag", "size")
 AT_ADDRESSES_OF = "at_addresses_of"
 """A key that is added to a server's status if it responded at other nodes' addresses. Its value lists those nodes."""
+WAS_SLOW = "was_slow"
+"""A key that is added to a node's status if it responded only when it was asked again."""
 LEFT_ALIGNED = ("node", "role", "leader", "version")
 RANGES_SHOWN = 3
 """The maximum number of ranges listed per partition. There may be dozens; `madkv status --json` lists them all."""
@@ -39,6 +41,8 @@ class StatusMap(dict[NodeId, Status | None]):
 
         Nodes that simply did not respond have no entry.
         """
+        self.slow: set[NodeId] = set()
+        """The nodes without a status that have accepted the connection. They are not down, and may be serving."""
         self.is_forwarded = False
         """Whether the store was reached through a published or forwarded port, so that silent nodes may be running."""
 
@@ -46,6 +50,7 @@ class StatusMap(dict[NodeId, Status | None]):
         """Add a node's status, or the failure reason that `ask_status` returned."""
         self[node] = reported if isinstance(reported, dict) else None
         self.faults.pop(node, None)
+        (self.slow.add if isinstance(reported, Slow) else self.slow.discard)(node)
         if isinstance(reported, str) and reported:
             self.faults[node] = reported
 
@@ -53,6 +58,11 @@ class StatusMap(dict[NodeId, Status | None]):
 def is_forwarded(statuses: Statuses) -> bool:
     """Return whether these statuses came through a published or forwarded port."""
     return isinstance(statuses, StatusMap) and statuses.is_forwarded
+
+
+def slow_nodes(statuses: Statuses) -> Collection[NodeId]:
+    """Return the nodes that have accepted a connection, but not responded in time."""
+    return statuses.slow if isinstance(statuses, StatusMap) else ()
 
 
 def leader_of(statuses: Statuses) -> NodeId | None:
@@ -113,6 +123,11 @@ def expiring_lines(statuses: Statuses) -> list[str]:
         f"{group} has {count:,} key{'s' * (count != 1)} with a TTL, of at most {limit:,}"
         for group, (count, limit) in expiring_keys(statuses).items()
     ]
+
+
+def last_backup(statuses: Statuses) -> int | None:
+    """Return the Unix time of the last backup that any server knows of."""
+    return max((status.get("last_backup", 0) for status in statuses.values() if status), default=0) or None
 
 
 def data_lines(statuses: Statuses) -> list[str]:
@@ -211,6 +226,8 @@ def ailments(
     taken = [node for status in statuses.values() for node in _other_addresses(status or {})]
     down = [node for node, status in statuses.items() if status is None and node not in faults and node not in taken]
     found = [f"{listed(down)} {'do' if len(down) > 1 else 'does'} not answer"] if down else []
+    if slow := [node for node in down if node in slow_nodes(statuses)]:
+        found.append(f"{listed(slow)}: slow or paused, not down, because the connection was accepted")
     for fault in dict.fromkeys(faults.values()):
         found.append(f"{listed([node for node in statuses if faults.get(node) == fault])}: {fault}")
     for group in dict.fromkeys(node.group for node in statuses):
@@ -220,12 +237,18 @@ def ailments(
         silent = [node for node, status in members.items() if status is None]
         named = [known_leader(node, members) for node in members]
         leader = next((node for node in named if node in silent), None)
-        if machines and leader and (is_forwarded(statuses) or 2 * len(silent) >= len(members)):
+        if leader in slow:
+            found.append(f"{leader} leads group {group}, but answers slowly: its calls may be slow too")
+        elif any(node in slow for node in silent) and 2 * len(silent) >= len(members):
+            found.append(f"it is not known whether group {group} has a leader: its calls may be slow, or blocked")
+        elif machines and leader and (is_forwarded(statuses) or 2 * len(silent) >= len(members)):
             found.append(f"{leader} leads group {group}, but is {FROM_HERE}")
         else:
             found.append(_leaderless(group, len(members), len([node for node in members if node in down])))
     for node, status in statuses.items():
         found += [f"{node} {fault}" for fault in _node_problems(status or {}, group_of(statuses, node.group))]
+        if status and status.get("damaged"):
+            found.append(_damage(node, group_of(statuses, node.group), (machines or {}).get(str(node))))
     advice = "free some space, or delete keys"
     if any(node.partition for node in statuses):
         advice = "free some space, or delete some of its keys. Deletes in other partitions need `madkv compact` to help"
@@ -240,8 +263,26 @@ def ailments(
     if waiting := leading_manager(statuses).get("waiting"):
         found.append(waiting if waiting.startswith("waiting") else f"waiting {waiting}")
     if partition_map is None:
-        found.append("no manager has a partition map")
+        is_unknown = any(
+            node.group == "m" and (node in slow or (statuses[node] or {}).get("epoch")) for node in statuses
+        )
+        found.append("no manager has sent the partition map" if is_unknown else "no manager has a partition map")
     return found
+
+
+def _damage(node: NodeId, group: Statuses, machine: str | None) -> str:
+    """Return the problem line for a replica with damaged data. `machine` is its address, unless it is a daemon."""
+    others = [status for each, status in group.items() if each != node]
+    if all(status and status.get("damaged") for status in others):
+        remedy = "stop it, and save its intact pairs with `madkv export --salvage`, or restore a backup"
+        return f"{node} has damaged data, and no replica is intact: {remedy}"
+    if voters_in(group[node] or {}) == {node.place[1]}:
+        remedy = "stop all machines, and start another one with `madkv start --alone`"
+    elif machine is None:
+        remedy = f"stop it, run `madkv replace-disk {node}`, then {after_retirement(str(node), None)}"
+    else:
+        remedy = after_retirement(str(node), machine)
+    return f"{node} has damaged data: {remedy}"
 
 
 def listed(nodes: Iterable[NodeId]) -> str:
@@ -278,6 +319,12 @@ def warnings(statuses: Statuses) -> list[str]:
             f"without TLS, everyone who can reach {listed(exposed)} has access to all data: see --tls-ca, --tls-cert "
             "and --tls-key, or --bind"
         )
+    if slow := [node for node, status in statuses.items() if status and status.get(WAS_SLOW)]:
+        found.append(f"{listed(slow)} answered only when asked again: that host, or this one, may be overloaded")
+    declared = {node: (status or {}).get("declarations", ()) for node, status in statuses.items()}
+    for line in dict.fromkeys(line for lines in declared.values() for line in lines):
+        numbers = [str(node.place[1]) for node, lines in declared.items() if line in lines]
+        found.append(f"on machine{'s' * (len(numbers) > 1)} {', '.join(numbers)}, {line}")
     if low := {node: each["spare_bytes"] for node, each in statuses.items() if each and each.get("space") == "low"}:
         room = min([spare for node, spare in low.items() if node.group != "m"] or low.values())  # managers hold no data
         found.append(f"disk space is low on {listed(low)}: room for {size(room)} more")
@@ -289,6 +336,10 @@ def warnings(statuses: Statuses) -> list[str]:
             if len(expiring) == 1
             else f"{len(expiring)} certificates expire soon, the first in {first}: those of {listed(expiring)}"
         )
+    programs = [each for status in statuses.values() for each in (status or {}).get("expiring_programs", {}).items()]
+    for name in sorted({name for name, _ in programs}):
+        left = min(seconds for other, seconds in programs if other == name)
+        found.append(f"the certificate of program {name} {expiry(left)}: issue a new one")
     for node, status in statuses.items():
         if status and (seconds := status.get("transaction_seconds", 0)) >= OPEN_SECONDS:
             count, calls = status.get("transactions", 0), status.get("transaction_waits", 0)
@@ -366,6 +417,8 @@ def why_needed(node: NodeId, group: Statuses) -> str | None:
     others = [each for each in group if each.place != node.place]
     if not others:
         return "there is no other replica to get its data from"
+    if not (group.get(node) or {}).get("damaged") and all((group[each] or {}).get("damaged") for each in others):
+        return "the data of all other replicas is damaged"
     leader = leader_of(group)
     if leader is None:
         return "the group has no leader"
@@ -401,7 +454,9 @@ def statuses_by_node(places: Collection[tuple[NodeId, Status | str]], cluster: s
     answers: dict[tuple[int, int], Status | str] = {}
     for node, answer in places:
         other = None if isinstance(answer, str) else name_in(answer, cluster)
-        if isinstance(answer, str) or other is None:
+        if isinstance(answer, Slow) and not answers.get(node.place):  # A manager may be listed without its address too.
+            answers[node.place] = answer
+        elif isinstance(answer, str) or other is None:
             answers.setdefault(node.place, answer if isinstance(answer, str) else "")
         elif other.place in nodes and (other.partition is None) == (node.partition is None):
             nodes[other.place] = other

@@ -9,7 +9,7 @@ from madkv.client.core.detours import FROM_HERE, PARTITION_PORTS
 from madkv.model.addresses import parse_address, show_address
 from madkv.model.node_id import NodeId, parse_node
 from madkv.model.settings import shifted
-from madkv.status.health import Statuses, StatusMap, can_vote, group_of, is_forwarded, leader_of, voters_in
+from madkv.status.health import Statuses, StatusMap, can_vote, group_of, is_forwarded, leader_of, slow_nodes, voters_in
 
 DISASTER = "move the directories of all nodes away, start them as a new cluster, and `madkv restore` a backup"
 
@@ -80,8 +80,14 @@ def spare_machines(statuses: Statuses) -> int | None:
 
 
 def _spare(statuses: Statuses) -> int | None:
-    spare = min(_spare_voters(statuses, group) for group in _groups(statuses))
-    return spare if spare >= 0 else None
+    """A damaged voter still helps to form a quorum, but does not count as a copy to spare."""
+    spare = {group: _spare_voters(statuses, group) for group in _groups(statuses)}
+    if min(spare.values()) < 0:
+        return None
+    for node, status in statuses.items():
+        if status and status.get("damaged") and can_vote(status) and node.place[1] in _voters(statuses, node.group):
+            spare[node.group] -= 1
+    return max(0, min(spare.values()))
 
 
 def facts(statuses: Statuses) -> dict[str, Any]:
@@ -109,23 +115,27 @@ def survival(statuses: Statuses) -> list[str]:
 def with_outages(statuses: Statuses, ailments: list[str]) -> list[str]:
     """Extend the list of node problems with outages: machines that are down first, and other missing voters last."""
     machines = machines_of(statuses)
-    down = [machine for machine in machines if not machine.answers]
+    slow = set(slow_nodes(statuses))
+    down = [machine for machine in machines if not machine.answers and slow.isdisjoint(machine.nodes)]
     lost = [group for group in _groups(statuses) if _has_lost_quorum(statuses, group)]
     of_machines = {node for machine in down for node in machine.nodes}
     by_nodes = [group for group in lost if not of_machines.issuperset(_silent_voters(statuses, group))]
     lines = [*ailments, *(_missing_voters(statuses, group) for group in by_nodes)]
     if any(_is_hidden(statuses, group) for group in _groups(statuses)):
         lines.insert(0, PARTITION_PORTS if is_partitioned(statuses) else f"the servers are {FROM_HERE}")
+    if busy := [machine.address for machine in machines if not machine.answers and machine not in down]:
+        lines.insert(0, f"{_subject(busy)} slow or paused")
     if not down:
         return lines
     faults = statuses.faults if isinstance(statuses, StatusMap) else {}
     spare = tolerance(statuses)
-    if not lost and (spare is None or is_forwarded(statuses)):  # they may be part of a quorum that only we cannot reach
+    if not lost and ((spare is None and not slow) or is_forwarded(statuses)):
+        # They may be part of a quorum that only we cannot reach.
         return [f"{_subject(each.address for each in down)} {FROM_HERE}", *lines]
     is_certain = of_machines.isdisjoint(faults)  # a machine whose certificate was rejected is still running
     line = f"{_subject(each.address for each in down)} {'down' if is_certain else 'unreachable'}"
     if by_machines := [group for group in lost if group not in by_nodes]:
-        needed = -min(_spare_voters(statuses, group) for group in by_machines)
+        needed = max(_lacking_voters(statuses, group) for group in by_machines)
         line += f"; the store has no majority: start {_some_of(needed, [each.address for each in down if each.votes])}"
         line += ". After a permanent loss, stop a surviving machine and start it once with `madkv start --alone`"
     elif spare is not None:
@@ -139,7 +149,7 @@ def _missing_voters(statuses: Statuses, group: str) -> str:
         f"{node} at {addresses[node.place]}" if addresses.get(node.place) else str(node)
         for node in _silent_voters(statuses, group)
     ]
-    needed = -_spare_voters(statuses, group)
+    needed = _lacking_voters(statuses, group)
     return f"group {group} has no majority: start {_some_of(needed, names)}. After a permanent loss, {DISASTER}"
 
 
@@ -185,8 +195,16 @@ def _voters(statuses: Statuses, group: str) -> set[int]:
 
 
 def _silent_voters(statuses: Statuses, group: str) -> list[NodeId]:
-    voters = _voters(statuses, group)
-    return [node for node, status in group_of(statuses, group).items() if status is None and node.place[1] in voters]
+    """Return the voters that do not respond, and are not merely slow."""
+    voters, slow = _voters(statuses, group), slow_nodes(statuses)
+    silent = [node for node, status in group_of(statuses, group).items() if status is None and node not in slow]
+    return [node for node in silent if node.place[1] in voters]
+
+
+def _lacking_voters(statuses: Statuses, group: str) -> int:
+    """Return how many voters must be started for a quorum, if the slow ones work."""
+    slow = {node.place[1] for node in slow_nodes(statuses) if node.group == group}
+    return -_spare_voters(statuses, group) - len(slow & _voters(statuses, group))
 
 
 def _spare_voters(statuses: Statuses, group: str) -> int:
@@ -212,4 +230,4 @@ def _has_lost_quorum(statuses: Statuses, group: str) -> bool:
     members = [status for status in group_of(statuses, group).values() if status]
     knows_leader = any(status.get("leader") is not None for status in members)
     may_commit = knows_leader and not any(each.get("forgotten") or each.get("waits_for_space") for each in members)
-    return not may_commit and bool(_silent_voters(statuses, group)) and _spare_voters(statuses, group) < 0
+    return not may_commit and bool(_silent_voters(statuses, group)) and _lacking_voters(statuses, group) > 0

@@ -23,6 +23,8 @@ from madkv.wire.boxes import Box
 
 QUERY_TIMEOUT_SECONDS = 1.0
 """The response timeout. One is needed because a process suspended by SIGSTOP never responds."""
+SLOW_SECONDS_MAX = 3.0
+"""The timeout with which `madkv status` asks a slow node again."""
 PARALLEL_QUERIES_MAX = 64
 
 _UNREACHABLE = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN, errno.ENETDOWN)
@@ -34,13 +36,15 @@ _KINDS = {
     **dict.fromkeys(("leaderless_seconds", "stalled_seconds", "certificate_days", "certificate_seconds"), int),
     **dict.fromkeys(("level", "known_level", "connections", "in_flight", "expiring_keys", "expiring_keys_max"), int),
     **dict.fromkeys(("transactions", "transaction_seconds", "transaction_waits"), int),
-    **dict.fromkeys(("pairs", "pair_bytes", "partition_ports", "snapshot_lacks_bytes"), int),
+    **dict.fromkeys(("pairs", "pair_bytes", "partition_ports", "snapshot_lacks_bytes", "last_backup"), int),
     "uptime": float,
     "voters": list,
     "events": list,
     "former": list,
+    "declarations": list,
     "former_running": str,
     "calls": dict,
+    "expiring_programs": dict,
     "nodes": dict,
 }
 """The types of the status fields that are used here. A later version may report more fields."""
@@ -55,6 +59,25 @@ class Unresolved(str):
 
 class Late(str):
     """Marks the (empty) failure reason of a query that timed out. Such a node may be running, but busy or paused."""
+
+
+class Slow(Late):
+    """Marks a timeout after the connection was accepted. The node's process exists, but is busy or paused."""
+
+
+class _Unanswered(TimeoutError):
+    """A query has timed out after its TCP connection was accepted."""
+
+
+class _Loop(Loop):
+    """Records whether a TCP connection was accepted. The kernel does that even for a process that does not run."""
+
+    is_accepted = False
+
+    async def _connected(self, resolved: Any, seconds_max: float) -> socket.socket:
+        sock = await super()._connected(resolved, seconds_max)
+        self.is_accepted = True
+        return sock
 
 
 def ask(
@@ -74,8 +97,8 @@ def ask(
     TimeoutError if the response is incomplete after `seconds_max`. `check` may raise to refuse the response to Hello.
     """
     group, _, where = address.rpartition("@")
-    loop = Loop(connector(files))
-    loop.deadline = time.monotonic() + QUERY_TIMEOUT_SECONDS
+    loop = _Loop(connector(files))
+    loop.deadline = time.monotonic() + max(QUERY_TIMEOUT_SECONDS, min(seconds_max, SLOW_SECONDS_MAX))
 
     async def work() -> Box:
         connection = await loop.connect(parse_address(where), seconds_max)
@@ -90,38 +113,40 @@ def ask(
     try:
         return loop.run(work())
     except TimedOut:
-        raise TimeoutError("no answer in time") from None
+        raise (_Unanswered if loop.is_accepted else TimeoutError)("no answer in time") from None
     except Unreachable as error:
+        if loop.is_accepted and isinstance(error.why, TimeoutError):
+            raise _Unanswered(*error.why.args) from None
         raise error.why from None
     finally:
         loop.close()
 
 
-def ask_through(detour: Detour, group: str, command: bytes, files: TLSFiles | None = None) -> tuple[str, Box]:
+def ask_through(detour: Detour, group: str, send: Callable[..., Box]) -> tuple[str, Box]:
     """Send a command to a node through an address that the user gave. Return that address and the response.
 
-    Raises ClusterUnreachable if none leads to the node.
+    `send` is `ask` without its address. Raises ClusterUnreachable if no address leads to the node.
     """
     why: object = "no address was given"
     for at in detour.addresses():
         address = f"{group}@{show_address(at)}"
         try:
-            return address, ask(address, command, files=files, check=partial(detour.check, at))
+            return address, send(address, check=partial(detour.check, at))
         except (OSError, MadKVError) as error:
             why = error
     raise ClusterUnreachable(str(why))
 
 
-def ask_statuses(addresses: Iterable[str], files: TLSFiles | None = None) -> list[Status | str]:
+def ask_statuses(addresses: Iterable[str], files: TLSFiles | None = None, **options: Any) -> list[Status | str]:
     """Query all addresses in parallel, and return each node's status or failure reason."""
     with ThreadPoolExecutor(PARALLEL_QUERIES_MAX) as pool:
-        return list(pool.map(partial(ask_status, files=files), addresses))
+        return list(pool.map(partial(ask_status, files=files, **options), addresses))
 
 
-def ask_status(address: str, files: TLSFiles | None = None) -> Status | str:
-    """Return a node's status, or the reason for the failure as `failure_reason` formats it."""
+def ask_status(address: str, files: TLSFiles | None = None, **options: Any) -> Status | str:
+    """Return a node's status, or the reason for the failure as `failure_reason` formats it. `options` are for `ask`."""
     try:
-        status = read_status(codec.take_answer_blob(ask(address, codec.STATUS, files=files), b"status"))
+        status = read_status(codec.take_answer_blob(ask(address, codec.STATUS, files=files, **options), b"status"))
     except (OSError, MadKVError) as error:
         return failure_reason(error)
     return "its answer is not the status of a node" if status is None else status
@@ -133,7 +158,7 @@ def failure_reason(error: Exception) -> str:
     The result is empty if the node simply did not respond.
     """
     if isinstance(error, TimeoutError):
-        return Late()
+        return Slow() if isinstance(error, _Unanswered) else Late()
     if isinstance(error, ConnectionError):
         return ""
     if isinstance(error, socket.gaierror):
@@ -164,6 +189,7 @@ def _is_status(reported: Status) -> bool:
         return False
     slots, calls = reported.get("nodes", {}), reported.get("calls", {})
     texts = [value for name, value in reported.items() if _KINDS.get(name) is str]
+    texts += reported.get("declarations", ())
     for name, slot in slots.items():
         texts += [name if is_node(name) else None, *(slot.get(part) if type(slot) is dict else None for part in _SLOT)]
     return (
@@ -174,6 +200,9 @@ def _is_status(reported: Status) -> bool:
         and ("applied" in reported or not slots)
         and all(type(counts) is list and all(type(count) is int for count in counts) for counts in calls.values())
         and all(type(member) is str and _MEMBER.fullmatch(member) for member in reported.get("voters", ()))
+        and all(
+            name.isprintable() and type(left) is int for name, left in reported.get("expiring_programs", {}).items()
+        )
         and all(map(_is_event, reported.get("events", ())))
     )
 
@@ -204,11 +233,12 @@ def known_level(status: Status) -> int:
     return int(status.get("known_level", 1))
 
 
-def ask_map(managers: str, files: TLSFiles | None = None) -> PartitionMap | None:
+def ask_map(managers: str, files: TLSFiles | None = None, **options: Any) -> PartitionMap | None:
     """Return the partition map from the first of these managers that has one, or None."""
     for address in managers.split(","):
         try:
-            return PartitionMap.decode(codec.take_answer_blob(ask(address, codec.GET_MAP, files=files), b"map"))
+            answer = ask(address, codec.GET_MAP, files=files, **options)
+            return PartitionMap.decode(codec.take_answer_blob(answer, b"map"))
         except (OSError, MadKVError):
             pass  # try the next manager
     return None

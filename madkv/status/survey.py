@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from itertools import zip_longest
 
 import attrs
@@ -15,7 +16,18 @@ from madkv.model.partitions import PartitionMap
 from madkv.model.settings import about
 from madkv.status import health, machines, partitions
 from madkv.status.health import StatusMap, name_in, statuses_by_node
-from madkv.status.query import Late, Status, Unresolved, ask_map, ask_statuses, ask_through, read_status
+from madkv.status.query import (
+    SLOW_SECONDS_MAX,
+    Late,
+    Slow,
+    Status,
+    Unresolved,
+    ask,
+    ask_map,
+    ask_statuses,
+    ask_through,
+    read_status,
+)
 from madkv.tls import TLSFiles
 from madkv.wire import codec
 
@@ -57,9 +69,13 @@ class Survey:
     The first poll queries the managers and then the servers. Later polls query all nodes in parallel.
     """
 
-    def __init__(self, files: TLSFiles | None = None) -> None:
-        """Start with an empty cache. `files` are the TLS files, as for `ask`."""
+    def __init__(self, files: TLSFiles | None = None, *, is_patient: bool = False) -> None:
+        """Start with an empty cache. `files` are the TLS files, as for `ask`.
+
+        With `is_patient`, nodes that are slow to respond are asked again, with a longer timeout.
+        """
         self._files = files
+        self._is_patient = is_patient
         self._managers: tuple[str, ...] = ()
         self._registered: dict[NodeId, str] = {}
         """The addresses of the registered nodes. A manager's address is empty unless it has moved or joined."""
@@ -104,6 +120,8 @@ class Survey:
                 if isinstance(answer, dict):
                     raise InvalidArgument(f"managers: {address} is {answer.get('node')}, not a manager")
             why = next(filter(None, responses.values()), "")
+            if not why and any(isinstance(each, Slow) for each in responses.values()):
+                why = "a connection was accepted, so the store may only be slow or paused"
             error = ManagersLate if any(isinstance(each, Late) for each in responses.values()) else ClusterUnreachable
             raise error(f"no manager answers at {','.join(responses)}{why and f': {why}'}")
         addresses = [address for node, address in _registered(found).items() if node.partition is None]
@@ -127,7 +145,13 @@ class Survey:
 
     def _query(self, addresses: Iterable[str]) -> Responses:
         asked = list(dict.fromkeys(filter(None, addresses)))
-        return dict(zip(asked, ask_statuses(asked, self._files), strict=True))
+        responses = dict(zip(asked, ask_statuses(asked, self._files), strict=True))
+        if self._is_patient and (slow := [address for address in asked if isinstance(responses[address], Slow)]):
+            for address, answer in zip(
+                slow, ask_statuses(slow, self._files, seconds_max=SLOW_SECONDS_MAX), strict=True
+            ):
+                responses[address] = answer | {health.WAS_SLOW: True} if isinstance(answer, dict) else answer
+        return responses
 
     def _managers_by(self, servers: Sequence[str]) -> tuple[str, ...]:
         """Return the managers' addresses from the first of these servers that responds; empty if none does."""
@@ -170,7 +194,7 @@ class Survey:
                 continue
             detour = Detour(self._detours, cluster, str(node), address, advertised.values())
             try:
-                given, answer = ask_through(detour, node.group, codec.STATUS, self._files)
+                given, answer = ask_through(detour, node.group, partial(ask, command=codec.STATUS, files=self._files))
                 status = read_status(codec.take_answer_blob(answer, b"status"))
             except MadKVError:
                 continue
@@ -197,6 +221,8 @@ class Survey:
             # A manager may have a newer map.
             if status and node.partition is None and (self._map is None or status.get("epoch", 0) > self._map.epoch):
                 self._map = ask_map(self._addresses[node.place], self._files) or self._map
+                if self._map is None and self._is_patient and status.get("epoch"):
+                    self._map = ask_map(self._addresses[node.place], self._files, seconds_max=SLOW_SECONDS_MAX)
         pages = {node: page_at(status, self._addresses[node.place]) for node, status in results.items() if status}
         ailments = machines.with_outages(
             results, health.ailments(results, self._map, machines.addresses_by_node(results))
@@ -205,7 +231,9 @@ class Survey:
         return ClusterStatus(time.monotonic(), results, self._map, ailments, warnings, pages)
 
 
-def survey_cluster(text: str, files: TLSFiles | None = None, *, require_all: bool = True) -> ClusterStatus:
+def survey_cluster(
+    text: str, files: TLSFiles | None = None, *, require_all: bool = True, is_patient: bool = False
+) -> ClusterStatus:
     """Poll a cluster, given its managers' addresses as a comma-separated list.
 
     Raises InvalidArgument if the list is malformed, and the errors of `Survey.poll`.
@@ -215,7 +243,7 @@ def survey_cluster(text: str, files: TLSFiles | None = None, *, require_all: boo
     with about("managers"):
         managers = list(map(show_address, parse_addresses(text)))
     connector(files)  # Fail early on unusable TLS files, which would otherwise make every node look unreachable.
-    return Survey(files).poll(managers, require_all=require_all)
+    return Survey(files, is_patient=is_patient).poll(managers, require_all=require_all)
 
 
 def _lacks_partition_ports(statuses: StatusMap, given: Sequence[Address]) -> bool:

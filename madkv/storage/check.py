@@ -28,17 +28,22 @@ from madkv.storage.batch import NO_CHANGES, Table
 from madkv.storage.directory import (
     ADDRESSES_FILE,
     CREATING_FILE,
+    DAMAGED_FILE,
     DATA_FILE,
     IDENTITY_FILE,
+    LAST_BACKUP_FILE,
     READERS_FILE,
     Identity,
     WrongDirectory,
     parse_disk_id,
+    read_damage,
 )
-from madkv.storage.durable import HARD_STATE_KEY, IDENTITY_KEY, META_KEY, TABLES
+from madkv.storage.durable import TABLES
 from madkv.storage.environment import Unavailable, is_system_error, largest_map, open_environment
 from madkv.storage.files import length
 from madkv.storage.journal import JOURNAL_PREFIX, decode_journal
+from madkv.storage.log_table import joined
+from madkv.storage.meta_table import HARD_STATE_KEY, IDENTITY_KEY, META_KEY
 from madkv.storage.overlay import with_changes
 from madkv.storage.pages import commits
 from madkv.storage.records import Damaged, Meta, decode_entry, decode_hard_state, decode_meta, index_of, unseal
@@ -48,7 +53,9 @@ PROGRESS_RECORDS = 2048
 RECORD_MEMORY_BYTES = 16 << 20
 """Enough memory for any record that MadKV writes."""
 PAGES_DAMAGED = "LMDB's pages are damaged"
-OWN_FILES = frozenset((IDENTITY_FILE, ADDRESSES_FILE, CREATING_FILE, DATA_FILE, READERS_FILE))
+OWN_FILES = frozenset(
+    (IDENTITY_FILE, ADDRESSES_FILE, CREATING_FILE, DAMAGED_FILE, DATA_FILE, READERS_FILE, LAST_BACKUP_FILE)
+)
 
 
 @attrs.define
@@ -138,6 +145,8 @@ def identify(path: Path) -> Report:
         return report
     if not names & {IDENTITY_FILE, DATA_FILE}:
         raise WrongDirectory(f"{path} {f'holds {min(others)}' if others else 'is empty'}: it is not a node's directory")
+    if damage := read_damage(path):
+        report.damaged(f"the file {DAMAGED_FILE} records an earlier finding: {damage}")
     if IDENTITY_FILE not in names:
         report.damaged(f"{IDENTITY_FILE} is missing")
     else:
@@ -298,9 +307,14 @@ class _TableChecker:
         if name not in self._tables:
             return
         damaged = self._report.damaged
-        for key, record, found in self._stored(name, self._count(name)):
-            if found != record:
-                damaged(f"{name}: a record is not found by its key", key_text(key))
+
+        def rows() -> Iterator[tuple[bytes, bytes]]:
+            for key, record, found in self._stored(name, self._count(name)):
+                if found != record:
+                    damaged(f"{name}: a record is not found by its key", key_text(key))
+                yield key, record
+
+        for key, record in joined(rows()) if name.startswith("log.") else rows():
             try:
                 unseal(key, record)
             except Damaged:

@@ -15,10 +15,10 @@ from typing import Any
 import lmdb
 
 from madkv.errors import MadKVError
+from madkv.host.sync import sync
 from madkv.limits import KIB, MIB
 from madkv.storage.directory import COMPACTING_FILE, DATA_FILE, sync_directory
 from madkv.storage.durable import DurableStorage
-from madkv.storage.files import sync
 from madkv.storage.records import DiskFull
 
 LOG_BYTES_KEPT = 256 * KIB

@@ -3,6 +3,8 @@
 import errno
 import logging
 import os
+from functools import partial
+from math import inf
 from pathlib import Path
 from time import monotonic
 from typing import Any, NoReturn
@@ -44,6 +46,10 @@ SHORT_WRITE_BYTES = 1 << 20
 READERS_MAX = 126
 READERS_BYTES = 8192
 """Size of LMDB's reader table for READERS_MAX readers."""
+RANDOM_ACCESS_BYTES = 1 << 30
+"""From this size on, a server opens its file for random access. A smaller one is cached within seconds anyway."""
+RANDOM_RECORD_BYTES_MAX = 16 << 10
+"""If the average record is larger, the pages around a missing one probably belong to the same value."""
 
 _log = logging.getLogger(__name__)
 
@@ -55,10 +61,22 @@ class StoreFull(MadKVError):
 class DataFile:
     """A directory's data file, opened as an LMDB environment."""
 
-    def __init__(self, directory: Path, *, sync: bool, map_bytes: int | None = None, shares: int = 1) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        *,
+        sync: bool,
+        map_bytes: int | None = None,
+        shares: int = 1,
+        random_from_bytes: float = inf,
+    ) -> None:
         """Open or create the file. Call `check` next.
 
         Without `map_bytes`, it takes one of `shares` equal parts of the free address space.
+
+        For each page that is not cached, the kernel normally reads 128 KiB or more. With random keys, that uses up the
+        disk's bandwidth long before its IOPS. So a file of at least `random_from_bytes` whose records are short is
+        opened for *random access*, in which the kernel reads single pages.
 
         Raises Damaged if the file is corrupt, StoreFailed if the disk is full, and Unavailable if the system denies a
         resource.
@@ -76,7 +94,8 @@ class DataFile:
         self._transaction: Any = None
         self._started = 0.0
         _reserve(directory / READERS_FILE, READERS_BYTES)
-        self.environment = open_environment(
+        open_file = partial(
+            open_environment,
             directory,
             map_bytes or self._map_bytes(shares),
             max_readers=READERS_MAX,
@@ -84,9 +103,27 @@ class DataFile:
             sync=sync,
             metasync=sync,  # Without this second sync, a power loss could lose the last acknowledged writes.
         )
+        self.environment = open_file()
         self.map_bytes: int = self.environment.info()["map_size"]
         """Maximum size of the file."""
         self.page_bytes: int = self.environment.stat()["psize"]
+        is_large = random_from_bytes <= self.used_bytes <= os.path.getsize(self._path)
+        self.is_random_access = is_large and self._has_short_records()
+        if self.is_random_access:
+            self.environment.close()
+            self.environment = open_file(readahead=False)
+
+    def _has_short_records(self) -> bool:
+        environment = self.environment
+        try:
+            with environment.begin() as txn:
+                names = list(txn.cursor().iternext(values=False))
+            tables = [environment.open_db(name, create=False) for name in names]
+            with environment.begin() as txn:
+                stats: list[dict[str, int]] = [txn.stat(table) for table in tables]
+        except lmdb.Error:  # The store reports this when it opens its tables.
+            return False
+        return sum(map(table_bytes, stats)) <= RANDOM_RECORD_BYTES_MAX * sum(stat["entries"] for stat in stats)
 
     def _map_bytes(self, shares: int) -> int:
         """Return the size of the largest map that fits in this process. Raises Unavailable if it is too small."""

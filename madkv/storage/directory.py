@@ -6,16 +6,17 @@
     COPY        exists if this directory was found to be a copy of another machine's; see `madkv.node.clones`
     CREATING    holds the disk id while the directory is being created; if it is left over, creation is repeated
     COMPACTING  the copy that `madkv compact` is writing; if it is left over, it is deleted
+    DAMAGED     exists once damage has been found in the data, and says what it is; see `madkv.replica.damage`
     data.mdb    the LMDB environment (lock.mdb next to it belongs to LMDB)
 
 The lock is taken on the directory itself, since an operator might delete a lock file that looks stale. An unsuitable
 directory is rejected with a one-line error before anything is opened or modified.
 """
 
-import fcntl
 import json
 import logging
 import os
+import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -26,16 +27,22 @@ import attrs
 from madkv.errors import MadKVError
 from madkv.host.os_errors import holder_of_lock, reason
 from madkv.host.small_files import read_text
+from madkv.host.sync import sync
 from madkv.levels import LATEST
 from madkv.raft.configuration import DISK_ID_BYTES
-from madkv.storage.files import NETWORK_FILE_SYSTEMS, file_system, is_disk_full, is_locked, sync
+from madkv.storage.files import NETWORK_FILE_SYSTEMS, file_system, is_disk_full, is_locked
 from madkv.storage.spare import refill_spare, write_with_spare
+
+if sys.platform != "win32":  # `madkv certificates` imports this module, also on Windows
+    import fcntl
 
 IDENTITY_FILE = "IDENTITY"
 ADDRESSES_FILE = "ADDRESSES"
 COPY_FILE = "COPY"
 CREATING_FILE = "CREATING"
 COMPACTING_FILE = "COMPACTING"
+LAST_BACKUP_FILE = "LAST_BACKUP"
+DAMAGED_FILE = "DAMAGED"
 DATA_FILE = "data.mdb"
 READERS_FILE = "lock.mdb"
 LOST_AND_FOUND = "lost+found"
@@ -217,6 +224,14 @@ def read_identity(directory: Path) -> Identity:
         raise WrongDirectory(f"{path} cannot be read: the directory is damaged") from None
 
 
+def read_damage(directory: Path) -> str:
+    """Return the damage that a node has recorded in its directory; empty if there is none."""
+    try:
+        return read_text(directory / DAMAGED_FILE, errors="replace").strip() or DAMAGED_FILE
+    except OSError as error:
+        return "" if isinstance(error, FileNotFoundError) else DAMAGED_FILE
+
+
 @contextmanager
 def locked_for_reading(path: Path) -> Iterator[None]:
     """Hold a shared lock that keeps nodes out of `path`, without creating or modifying any file.
@@ -320,6 +335,8 @@ def make_directory(path: Path) -> None:
 
 def sync_directory(path: Path) -> None:
     """Make the names in a directory durable."""
+    if sys.platform == "win32":  # it cannot open a directory
+        return
     directory = os.open(path, os.O_RDONLY)
     try:
         sync(directory)

@@ -7,7 +7,7 @@ all calls, including the commit.
 
 An LMDB reader sees the state either before or after a commit. Both are correct, since the overlay holds everything
 newer, provided that a commit deletes nothing that the reactor thread may read before `written`. Compacted entries are
-therefore deleted by later commits, and tables replaced by a snapshot are emptied by the next flush, snapshot or start.
+therefore deleted by later commits, and so are the tables that a snapshot has replaced.
 
 Reader slots: applying an entry cannot fail for lack of one, so the replica's own reader always has a slot. While that
 reader is closed, py-lmdb keeps the slot as a spare transaction. Backups and snapshots need further slots, and get Busy
@@ -19,10 +19,12 @@ and activated by flipping the number in `Meta`. The log has a separate generatio
 installation.
 """
 
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
-from functools import partial
-from itertools import takewhile
+from itertools import accumulate, chain, groupby, takewhile
+from math import inf
+from operator import itemgetter
+from time import monotonic
 from typing import Any, TypeVar
 
 import attrs
@@ -31,16 +33,36 @@ import lmdb
 from madkv.errors import Busy, ProtocolError
 from madkv.histogram import ENTRIES, Histogram
 from madkv.levels import LEVEL_KEY, decode_level
+from madkv.limits import MIB
 from madkv.raft.configuration import Configuration
 from madkv.raft.messages import Entry, HardState
 from madkv.storage.batch import NO_CHANGES, Batch, Table
+from madkv.storage.checked_table import CheckedTable
 from madkv.storage.data_file import SIZE_CHECK_BYTES, DataFile, room, table_bytes
-from madkv.storage.directory import DATA_FILE, IDENTITY_FILE, Directory, Identity, write_durably
+from madkv.storage.directory import (
+    DAMAGED_FILE,
+    DATA_FILE,
+    IDENTITY_FILE,
+    Directory,
+    Identity,
+    read_damage,
+    write_durably,
+)
 from madkv.storage.environment import MANAGER_MAP_BYTES, Unavailable, is_system_error
 from madkv.storage.files import is_disk_full, length
-from madkv.storage.journal import JOURNAL_PREFIX, Journal, decode_journal, encode_journal
+from madkv.storage.journal import RECORD_BYTES, Journal
 from madkv.storage.log_scan import scan_log
-from madkv.storage.overlay import Changed, Lookup, Walk, with_changes
+from madkv.storage.log_table import (
+    KEY_BYTES,
+    PIECE_BYTES,
+    PIECES_LEVEL,
+    append_entries,
+    read_entries,
+    remove_entries,
+    truncate,
+)
+from madkv.storage.meta_table import MetaTable
+from madkv.storage.overlay import Changed, Lookup, StoredView, Walk, with_changes
 from madkv.storage.reader import Reader
 from madkv.storage.records import (
     EXPIRY_KEY,
@@ -49,20 +71,14 @@ from madkv.storage.records import (
     DiskFull,
     Meta,
     StoreFailed,
-    decode_entry,
-    decode_hard_state,
-    decode_meta,
-    encode_entry,
-    encode_hard_state,
-    encode_meta,
     index_key,
     seal,
-    unseal,
 )
 from madkv.storage.room import MANAGER_RESERVE_BYTES_MIN, RESERVE_BYTES_MIN, Room
 from madkv.storage.scatter import rewritten_pages
 from madkv.storage.snapshot import PAIRS, SESSIONS, SnapshotHead, SnapshotReader, records_of
 from madkv.storage.state import StoredState
+from madkv.storage.views import TransactionView, damage_in, read_numbered, reading
 
 COMMIT_PAGES, RECORD_PAGES = 32, 8
 """Upper bounds on the pages that a commit adds: COMMIT_PAGES for the table roots and the free list, and RECORD_PAGES
@@ -76,9 +92,17 @@ DIRECT_PAGES = 256
 """A flush that would rewrite at least this many pages is written as a journal, if its batch allows that. At 3,000 IOPS,
 these pages take less than a tenth of a second.
 """
+DROPPED_PAGES_MAX = 1024
+"""An inactive table with up to this many leaf pages is emptied in one commit, even if that has to read them all."""
+FRAGMENTED_BYTES = 256 * MIB
+"""With this many bytes of free pages, a file counts as fragmented. With fewer, LMDB's search for adjacent pages costs a
+commit at most 130 page writes and a few milliseconds.
+"""
+STEP_SECONDS = 0.01
+"""How long one step of emptying a table may take. In a file that is opened for random access, the same holds for
+reading and for trimming the log.
+"""
 TABLES = (b"meta", b"log.0", b"log.1", b"pairs.0", b"sessions.0", b"pairs.1", b"sessions.1")
-HARD_STATE_KEY, META_KEY, IDENTITY_KEY = b"hard_state", b"meta", b"identity"
-"""The keys of the `meta` table."""
 
 T = TypeVar("T")
 
@@ -94,10 +118,12 @@ class DurableStorage(StoredState):
         sync: bool = True,
         shares: int = 1,
         direct_pages: int = DIRECT_PAGES,
+        random_from_bytes: float = inf,
     ) -> None:
         """Open the store, or create it with `configuration` as the group's initial configuration.
 
         `shares` is the number of servers' stores that this process has yet to open, which share its address space.
+        A file of at least `random_from_bytes` may be opened for random access (see DataFile).
 
         Raises Damaged if files are missing, truncated or corrupt, StoreFailed if the disk is full, and Unavailable if
         the system denies a resource. `sync=False` is for tests that measure the cost of syncing, and
@@ -116,11 +142,18 @@ class DurableStorage(StoredState):
         """
         self.stored_pairs = 0, 0
         """The number of pairs in the table, and the size of its pages."""
+        self.damage = read_damage(directory.path)
+        """The damage that has been found in this store, possibly before the last start; empty if there is none."""
+        self.is_fragmented = False
+        """Whether the log and the journal are written in pieces of one page (see log_table.py)."""
         self._meta = Meta()
         self._reader: Reader | None = None
         map_bytes = MANAGER_MAP_BYTES if directory.identity.node.partition(".")[0] == "m" else None
         self._reserve_min = MANAGER_RESERVE_BYTES_MIN if map_bytes else RESERVE_BYTES_MIN
-        self.file = DataFile(directory.path, sync=sync, map_bytes=map_bytes, shares=shares)
+        self.file = DataFile(
+            directory.path, sync=sync, map_bytes=map_bytes, shares=shares, random_from_bytes=random_from_bytes
+        )
+        self._has_old_rows = False  # whether the inactive tables are being emptied in steps
         self._env = self.file.environment
         try:
             if not directory.is_new:
@@ -128,22 +161,22 @@ class DurableStorage(StoredState):
             self._open_tables()
             if directory.is_new:
                 with self.file.commit() as txn:
-                    self._put_meta(txn, Meta(configuration=configuration, applied_configuration=configuration))
-                    txn.put(HARD_STATE_KEY, seal(HARD_STATE_KEY, encode_hard_state(HardState())), db=self._meta_table)
-                    txn.put(IDENTITY_KEY, seal(IDENTITY_KEY, self._identity()), db=self._meta_table)
+                    meta = Meta(configuration=configuration, applied_configuration=configuration)
+                    self._meta_table.put_meta(txn, meta)
+                    self._meta_table.put_hard_state(txn, HardState())
+                    self._meta_table.put_identity(txn, self.identity)
                 directory.made()
             with closing(Reader(self._env)) as txn:
-                if self._sealed(txn, IDENTITY_KEY) != self._identity():
-                    raise Damaged(
-                        f"{self._path} does not belong to this directory: it was created with a different IDENTITY"
-                    )
-                self._meta = decode_meta(self._sealed(txn, META_KEY))
-                hard_state = decode_hard_state(self._sealed(txn, HARD_STATE_KEY))
-                super().__init__(hard_state, self._meta, self._journal_in(txn))
+                self._meta_table.check_identity(txn, directory.identity)
+                self._meta = self._meta_table.meta(txn)
+                hard_state = self._meta_table.hard_state(txn)
+                if self.file.is_random_access:
+                    self._read_ahead_for_start(txn)
+                super().__init__(hard_state, self._meta, self._meta_table.journal(txn))
                 self._choose_tables()
                 self._first_stored = self._decoded(scan_log, txn, self._log_table, self._meta, self)
             with suppress(DiskFull):
-                self._drop_other_generation()
+                self._drop_other_generation(STEP_SECONDS)
         except lmdb.Error as error:
             self._env.close()
             if directory.is_new:
@@ -166,50 +199,45 @@ class DurableStorage(StoredState):
         """The directory's identity."""
         return self._directory.identity
 
+    def mark_damaged(self, why: str) -> None:
+        """Set `damage`, also for later starts. If the disk refuses that, their scrub finds the damage again."""
+        self.damage = why
+        with suppress(OSError):
+            write_durably(self._directory.path / DAMAGED_FILE, f"{why}\n")
+
     def change_identity(self, identity: Identity) -> None:
         """Reassign the store to another member: first in the data file, then in the IDENTITY file."""
         self._directory.identity = identity
         with self.file.commit() as txn:
-            txn.put(IDENTITY_KEY, seal(IDENTITY_KEY, self._identity()), db=self._meta_table)
+            self._meta_table.put_identity(txn, self.identity)
         write_durably(self._directory.path / IDENTITY_FILE, identity.to_json())
 
     # --- LogReader ----------------------------------------------------------------------------------------------------
 
     def entries(self, first: int, last: int, bytes_max: int) -> list[Entry]:
-        """Return entries `first` to `last`, stopping after the one that reaches `bytes_max`. Raises Damaged."""
-        found: list[Entry] = []
-        size = 0
-        with self._reading(), self._read().cursor(db=self._log_table) as cursor:
-            for key, record in cursor.iternext() if cursor.set_key(index_key(first)) else ():
-                entry = decode_entry(key, record)
-                if entry.index != first + len(found):
-                    break
-                found.append(entry)
-                size += entry.size_bytes
-                if size >= bytes_max or entry.index == last:
-                    return found
-        raise Damaged(f"the log lacks entry {first + len(found)}, although its last index is {self.last_index}")
+        """Return entries `first` to `last`, stopping after the one that reaches `bytes_max`. Raises Damaged.
+
+        The old entries that a lagging peer needs may not be cached. In a file that is read one page at a time, this
+        therefore stops early once it has taken STEP_SECONDS.
+        """
+        with reading(self._path), self._read().cursor(db=self._log_table) as cursor:
+            return read_entries(cursor, first, last, bytes_max, self._step_deadline())
 
     # --- Pairs and sessions, as of applied_index or later -------------------------------------------------------------
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key, or None. Raises Damaged."""
         try:
-            record = self._read().get(key, db=self._pairs_table)
-            return None if record is None else unseal(key, record)
-        except lmdb.Error as error:  # `_reading`, inlined because this runs for every write
-            raise Damaged(f"{self._path} cannot be read: {error}") from None
-        except Damaged as error:
-            raise Damaged(f"{self._path}: {error}") from None
+            return self._pairs.get(self._read(), key)
+        except (lmdb.Error, Damaged) as error:  # `reading`, inlined because this runs for every write
+            raise damage_in(self._path, error) from None
 
     def exists(self, key: bytes) -> bool:
-        """Return whether a key exists, without reading or checking its value. Raises Damaged."""
+        """Return whether a key exists, without reading a long value. Raises Damaged."""
         try:
-            with self._read().cursor(db=self._pairs_table) as cursor:
-                found: bool = cursor.set_key(key)
-        except lmdb.Error as error:
-            raise Damaged(f"{self._path} cannot be read: {error}") from None
-        return found
+            return self._pairs.exists(self._read(), key)
+        except (lmdb.Error, Damaged) as error:
+            raise damage_in(self._path, error) from None
 
     def walk(
         self, start: bytes = b"", before: bytes | None = None, reverse: bool = False, changed: Changed = ((), ())
@@ -219,20 +247,17 @@ class DurableStorage(StoredState):
         A `before` of None means unbounded. The values of `changed` keys are not read, and are yielded as None. The
         generator is valid until `release_reader`. Raises Damaged.
         """
-        if before is not None and before <= start:
-            return
-        newer, older = changed
-        with self._reading(), self._read().cursor(db=self._pairs_table) as cursor:
-            if reverse:
-                found = cursor.prev() if before is not None and cursor.set_range(before) else cursor.last()
-                keys = cursor.iterprev
-            else:
-                found = cursor.set_range(start) if start else cursor.first()
-                keys = cursor.iternext
-            for key in keys(values=False) if found else ():
-                if key < start or (before is not None and key >= before):
-                    return
-                yield key, None if key in newer or key in older else unseal(key, cursor.value())
+        with reading(self._path):
+            yield from self._pairs.walk(self._read(), start, before, reverse, *changed)
+
+    def open_view(self) -> StoredView:
+        """Open a view for reading ahead on another thread. Close it on this one. Raises Busy."""
+        was_reading = self._reader is not None
+        try:
+            return TransactionView(self._open_reader(), self._pairs, self._sessions, self._path)
+        finally:
+            if not was_reading:
+                self.release_reader()
 
     @property
     def data_bytes(self) -> int:
@@ -249,6 +274,18 @@ class DurableStorage(StoredState):
         txn = self._open_reader()
         return self._records(txn, self._pairs_table, start), txn.close
 
+    def open_intact_pairs(
+        self, skipped: Callable[[bytes], None]
+    ) -> tuple[Iterator[tuple[bytes, bytes]], Callable[[], None]]:
+        """Like `open_pairs`, but pass the key of each damaged record to `skipped`, and go on."""
+        txn = self._open_reader()
+
+        def intact() -> Iterator[tuple[bytes, bytes]]:
+            with reading(self._path):
+                yield from self._pairs.records(txn, skipped=skipped)
+
+        return intact(), txn.close
+
     def sessions(self) -> list[tuple[bytes, bytes]]:
         """Return the sessions table without the expiry indexes, for start-up. Raises Damaged."""
         with self._latest() as txn:
@@ -260,61 +297,29 @@ class DurableStorage(StoredState):
             rows = list(takewhile(lambda row: row[0] < INDEX_START, changed))
             if journal is None:  # Otherwise it is unknown how many rows of the indexes the table has.
                 index_rows = 2 * int.from_bytes(rows[-1][1][:8]) if rows and rows[-1][0] == EXPIRY_KEY else 0
-                self._check_count(txn, table, len(rows) + index_rows)
+                self._decoded(CheckedTable(table).check_count, txn, len(rows) + index_rows)
         return rows
-
-    def _journal_in(self, txn: Any) -> Journal | None:
-        with closing(self._records(txn, self._meta_table, JOURNAL_PREFIX)) as records:
-            found = list(takewhile(lambda record: record[0].startswith(JOURNAL_PREFIX), records))
-        return self._decoded(decode_journal, found)
 
     def row(self, key: bytes) -> bytes | None:
         """Return a row of the sessions table, or None. Raises Damaged."""
-        return self._row(self._read(), self._sessions_table, key)
+        try:
+            return self._sessions.get(self._read(), key)
+        except (lmdb.Error, Damaged) as error:
+            raise damage_in(self._path, error) from None
 
     def open_rows(self) -> Lookup:
         """Like `open_pairs`, for lookups in the sessions table."""
-        txn = self._open_reader()
-        return partial(self._row, txn, self._sessions_table), txn.close
-
-    def _row(self, txn: Any, table: Any, key: bytes) -> bytes | None:
-        try:
-            record = txn.get(key, db=table)
-            return None if record is None else unseal(key, record)
-        except (lmdb.Error, Damaged):
-            with self._reading():
-                raise
+        view = self.open_view()
+        return view.row, view.close
 
     def rows(self, start: bytes) -> Generator[tuple[bytes, bytes], None, None]:
         """Yield the rows of the sessions table from `start` on. Valid until `release_reader`. Raises Damaged."""
         return self._records(self._read(), self._sessions_table, start)
 
     def _records(self, txn: Any, table: Any, start: bytes = b"") -> Generator[tuple[bytes, bytes], None, None]:
-        """Yield the records of a table from `start` on. Raises Damaged.
-
-        A whole table with fewer records than LMDB's count is also damaged, because branch pages have no checksums.
-        """
-        count = 0
-        with self._reading(), txn.cursor(db=table) as cursor:
-            for key, record in cursor if not start or cursor.set_range(start) else ():
-                count += 1
-                yield key, unseal(key, record)
-        if not start:
-            self._check_count(txn, table, count)
-
-    def _check_count(self, txn: Any, table: Any, count: int) -> None:
-        if count != txn.stat(table)["entries"]:
-            raise Damaged(f"{self._path} is damaged: a table has lost records")
-
-    @contextmanager
-    def _reading(self) -> Iterator[None]:
-        """Convert LMDB errors to Damaged, and add the path to every Damaged error."""
-        try:
-            yield
-        except lmdb.Error as error:
-            raise Damaged(f"{self._path} cannot be read: {error}") from None
-        except Damaged as error:
-            raise Damaged(f"{self._path}: {error}") from None
+        """Yield the records of a table from `start` on. Raises Damaged."""
+        with reading(self._path):
+            yield from CheckedTable(table).records(txn, start)
 
     def release_reader(self) -> None:
         """Close the current read transaction, so that the next read sees later commits."""
@@ -349,13 +354,17 @@ class DurableStorage(StoredState):
     # --- Disk space ---------------------------------------------------------------------------------------------------
 
     def room(self) -> Room | None:
-        """Measure the disk space. Return None if the file system does not tell. Raises Damaged."""
+        """Measure the disk space, and update `is_fragmented`. Return None if the file system does not tell.
+
+        Raises Damaged.
+        """
         file, used = self.file, self.file.used_bytes
-        with self._reading(), self._latest() as txn:
+        with reading(self._path), self._latest() as txn:
             states = [sum(table_bytes(txn.stat(table)) for table in tables) for tables in self._state_tables]
-            others = sum(table_bytes(txn.stat(table)) for table in (self._meta_table, *self._log_tables))
+            others = sum(table_bytes(txn.stat(table)) for table in (self._meta_table.handle, *self._log_tables))
         # LMDB's own pages: the meta pages, the list of tables, and the free list with 8 bytes for each page.
         free_pages = max(0, used - sum(states) - others - COMMIT_PAGES * file.page_bytes - used // 256)
+        self.is_fragmented = free_pages >= FRAGMENTED_BYTES and self.identity.layout >= PIECES_LEVEL
         data, inactive = states[self._meta.generation], states[1 - self._meta.generation]
         try:
             return Room(file.growth_bytes(used), free_pages, data, inactive, others, file.page_bytes, self._reserve_min)
@@ -380,7 +389,7 @@ class DurableStorage(StoredState):
         self.file.allocate()
         if self.file.was_full:
             with suppress(DiskFull), self.file.commit() as txn:
-                txn.put(IDENTITY_KEY, seal(IDENTITY_KEY, self._identity()), db=self._meta_table)
+                self._meta_table.put_identity(txn, self.identity)
 
     # --- Writing ------------------------------------------------------------------------------------------------------
 
@@ -390,9 +399,9 @@ class DurableStorage(StoredState):
         Raises StoreFull or StoreFailed, after which the replica must not send anything that depends on the batch.
         After DiskFull, it may write the same batch again.
         """
-        if batch.applied_index is not None and self._staged_head is None:
+        if (batch.applied_index is not None or self._has_old_rows) and self._staged_head is None:
             with suppress(DiskFull):
-                self._drop_other_generation()
+                self._drop_other_generation(STEP_SECONDS)
         try:
             self._write(batch)
         except DiskFull:
@@ -409,17 +418,22 @@ class DurableStorage(StoredState):
             self._raise_layout(layout)
         with self.file.commit(_growth_max(batch, first_kept - self._first_stored, self.file.page_bytes)) as txn:
             if batch.hard_state is not None:
-                txn.put(HARD_STATE_KEY, seal(HARD_STATE_KEY, encode_hard_state(batch.hard_state)), db=self._meta_table)
-            if first_kept > self._first_stored:
-                self._remove_compacted(txn, first_kept)
-            if batch.entries:
-                self._replace_entries(txn, batch.entries)
+                self._meta_table.put_hard_state(txn, batch.hard_state)
+            with txn.cursor(db=self._log_table) as cursor:
+                if first_kept > self._first_stored:
+                    count_min = 2 * len(batch.entries)
+                    first_kept = remove_entries(
+                        cursor, self._first_stored, first_kept, count_min, self._step_deadline()
+                    )
+                if batch.entries and batch.entries[0].index <= self.last_index:
+                    truncate(cursor, batch.entries[0].index)
+                append_entries(cursor, batch.entries, in_pieces=self.is_fragmented)
             if batch.applied_index is not None:
                 self._flush(txn, batch)
             elif batch.merged_rows:
                 self._merge(txn, batch.merged_rows)
             if meta is not self._meta:
-                self._put_meta(txn, meta)
+                self._meta_table.put_meta(txn, meta)
         self._first_stored = first_kept
         if batch.entries:
             self.batch_entries.add(len(batch.entries))
@@ -427,14 +441,18 @@ class DurableStorage(StoredState):
     def written(self, batch: Batch) -> None:
         """Update the in-memory state for a batch. Call this on the reactor thread after `write`."""
         super().written(batch)
-        if batch.is_part_of_flush and self.journal is None:
-            self._measure_pairs()
+        if batch.is_part_of_flush:
+            self._pairs.changed()
+            self._sessions.changed()
+            if self.journal is None:
+                self._measure_pairs()
 
     def trim_log(self, bytes_kept: int) -> None:
         """Complete the last flush, and delete the flushed entries except for about `bytes_kept`.
 
         No replica may be running. Raises like `write`.
         """
+        self._drop_other_generation(inf)
         while self.journal is not None:
             self.write(batch := Batch(merged_rows=DIRECT_PAGES))
             self.written(batch)
@@ -455,47 +473,32 @@ class DurableStorage(StoredState):
             self.file.refuse_commits()
             raise StoreFailed(why) from error
 
-    def _replace_entries(self, txn: Any, entries: tuple[Entry, ...]) -> None:
-        with txn.cursor(db=self._log_table) as cursor:
-            if entries[0].index <= self.last_index and cursor.set_range(index_key(entries[0].index)):
-                while cursor.delete():
-                    pass
-            for entry in entries:
-                appended = cursor.put(index_key(entry.index), encode_entry(entry), append=True)
-                assert appended, "entries are written in index order"
-
-    def _remove_compacted(self, txn: Any, first_kept: int) -> None:
-        """Delete the entries before `first_kept`, which earlier commits have compacted."""
-        with txn.cursor(db=self._log_table) as cursor:
-            removed = cursor.set_key(index_key(self._first_stored))
-            for _ in range(first_kept - self._first_stored):
-                removed = removed and cursor.delete()
-            assert removed, "the log has no gaps"
+    def _step_deadline(self) -> float | None:
+        return monotonic() + STEP_SECONDS if self.file.is_random_access else None
 
     def _flush(self, txn: Any, batch: Batch) -> None:
         """Write a flush to the tables, or as a journal if it is scattered over many of their pages."""
         changed = (self._pairs_table, batch.pairs), (self._sessions_table, batch.sessions)
-        if batch.totals is not None and sum([rewritten_pages(txn, *each) for each in changed]) >= self._direct_pages:
+        pages = accumulate(chain.from_iterable(rewritten_pages(txn, *each) for each in changed), initial=0.0)
+        if batch.totals is not None and any(each >= self._direct_pages for each in pages):
             self._prepared_journal = Journal.of(batch.pairs, batch.sessions, batch.totals)
-            for key, data in encode_journal(self._prepared_journal):
-                txn.put(key, seal(key, data), db=self._meta_table)
+            record_bytes = PIECE_BYTES if self.is_fragmented else RECORD_BYTES
+            self._meta_table.put_journal(txn, self._prepared_journal, record_bytes)
             return
         for table, changes in changed:
-            for key in sorted(changes):
-                _change(txn, table, key, changes[key])
+            self._change(txn, table, [(key, changes[key]) for key in sorted(changes)])
+
+    def _change(self, txn: Any, table: Any, changes: Iterable[tuple[bytes, bytes | None]]) -> None:
+        checked = CheckedTable(table, self.has_long_values and table is self._pairs_table)
+        self._decoded(checked.change, txn, changes)
 
     def _merge(self, txn: Any, count: int) -> None:
         assert self.journal is not None
         tables = self._state_tables[self._meta.generation]
-        for table, key, value in self.journal.next_rows(count):
-            _change(txn, tables[table], key, value)
+        for table, rows in groupby(self.journal.next_rows(count), itemgetter(0)):
+            self._change(txn, tables[table], [row[1:] for row in rows])
         if self._prepared_journal is None:
-            self._delete_journal(txn)
-
-    def _delete_journal(self, txn: Any) -> None:
-        with txn.cursor(db=self._meta_table) as cursor:
-            while cursor.set_range(JOURNAL_PREFIX) and cursor.key().startswith(JOURNAL_PREFIX):
-                cursor.delete()
+            self._meta_table.delete_journal(txn, may_be_cold=self.file.is_random_access)
 
     # --- Snapshots ----------------------------------------------------------------------------------------------------
 
@@ -516,16 +519,19 @@ class DurableStorage(StoredState):
             raise
 
     def _snapshot_in(self, txn: Reader, chunk_bytes: int | None) -> SnapshotReader:
-        meta = decode_meta(self._sealed(txn, META_KEY))
+        meta = self._meta_table.meta(txn)
         tables = self._state_tables[meta.generation]
         term = meta.snapshot_term
         if meta.applied_index > meta.snapshot_index:
-            key = index_key(meta.applied_index)
-            record = txn.get(key, db=self._log_tables[meta.log_generation]) or b""
-            term = self._decoded(decode_entry, key, record).term
-        changes = _changes_in(self._journal_in(txn))
+            with txn.cursor(db=self._log_tables[meta.log_generation]) as cursor:
+                term = self._decoded(read_entries, cursor, meta.applied_index, meta.applied_index, 0, None)[0].term
+        # A journal that is not in memory yet has just been written, so its pages are cached.
+        journal = self.journal if meta.applied_index == self.applied_index else None
+        changes = _changes_in(journal or self._meta_table.journal(txn))
         try:
-            level = decode_level(changes[SESSIONS].get(LEVEL_KEY) or self._row(txn, tables[SESSIONS], LEVEL_KEY))
+            with reading(self._path):
+                row = changes[SESSIONS].get(LEVEL_KEY) or CheckedTable(tables[SESSIONS]).get(txn, LEVEL_KEY)
+            level = decode_level(row)
         except ValueError as error:
             raise Damaged(f"{self._path}: {error}") from None
         head = SnapshotHead(meta.applied_index, term, meta.applied_configuration, level=level)
@@ -541,7 +547,7 @@ class DurableStorage(StoredState):
         if head != self._staged_head:
             if offset != 0:
                 return 0
-            self._drop_other_generation()
+            self._drop_other_generation(inf)
             self._staged_head, self._staged_bytes = head, 0
         if offset == self._staged_bytes:
             with self.file.commit() as txn:
@@ -562,8 +568,8 @@ class DurableStorage(StoredState):
         assert head == self._staged_head and head.last_index > self.applied_index
         self._raise_layout(head.level)
         with self.file.commit() as txn:
-            self._put_meta(txn, self._meta_with(head))
-            self._delete_journal(txn)
+            self._meta_table.put_meta(txn, self._meta_with(head))
+            self._meta_table.delete_journal(txn, may_be_cold=self.file.is_random_access)
             return self._sessions_in(txn, self._state_tables[1 - self._meta.generation][SESSIONS])
 
     def installed(self, head: SnapshotHead) -> None:
@@ -576,19 +582,14 @@ class DurableStorage(StoredState):
 
     # --- Opening ------------------------------------------------------------------------------------------------------
 
-    def _identity(self) -> bytes:
-        """Return the record that ties the data to its IDENTITY file. The record always has layout 1, regardless of the
-        layout in the file.
-        """
-        return attrs.evolve(self._directory.identity, layout=1).to_json().encode()
-
     def _open_tables(self) -> None:
         """Open all tables up front. Opening one takes a transaction, which the reactor must not wait for later."""
         try:
             tables = [self._env.open_db(name, create=self._directory.is_new) for name in TABLES]
         except lmdb.NotFoundError:
             raise Damaged(f"{self._path} lacks MadKV's tables, so MadKV did not create it") from None
-        self._meta_table, *logs, pairs_0, sessions_0, pairs_1, sessions_1 = tables
+        meta, *logs, pairs_0, sessions_0, pairs_1, sessions_1 = tables
+        self._meta_table = MetaTable(self._env, meta, self._path)
         self._log_tables = logs
         self._state_tables = (pairs_0, sessions_0), (pairs_1, sessions_1)
 
@@ -597,11 +598,13 @@ class DurableStorage(StoredState):
         self._log_table = self._log_tables[self._meta.log_generation]
         tables = self._state_tables[self._meta.generation]
         self._pairs_table, self._sessions_table = tables[PAIRS], tables[SESSIONS]
+        self._sessions = CheckedTable(self._sessions_table)
         self._measure_pairs()
 
     def _measure_pairs(self) -> None:
         stat = self._read().stat(self._pairs_table)
         self.has_long_values, self.stored_pairs = bool(stat["overflow_pages"]), (stat["entries"], table_bytes(stat))
+        self._pairs = CheckedTable(self._pairs_table, self.has_long_values)
         if self.journal is not None:  # After a restart, it is unknown how much of it the table has.
             self.stored_pairs = self.journal.totals
         self.release_reader()
@@ -613,31 +616,35 @@ class DurableStorage(StoredState):
         except Damaged as error:
             raise Damaged(f"{self._path}: {error}") from None
 
-    def _sealed(self, txn: Any, key: bytes) -> bytes:
-        record = txn.get(key, db=self._meta_table)
-        if record is None:
-            raise Damaged(f"{self._path} has no record {key.decode()}: it is damaged or was never completed")
-        return self._decoded(unseal, key, record)
+    def _read_ahead_for_start(self, txn: Reader) -> None:
+        """Read the log and the journal several pages at a time, since a start checks all of them."""
+        log, first = self._log_tables[self._meta.log_generation], self._meta.snapshot_index + 1
+        with txn.cursor(db=log) as cursor:  # The table may have many pieces for each entry.
+            last = int.from_bytes(cursor.key()[:KEY_BYTES]) if cursor.last() else 0
+        count = min(max(0, last + 1 - first), txn.stat(log)["entries"])  # The last key may be damaged.
+        read_numbered(self._env, log, index_key(first), count, values=True)
+        self._meta_table.read_ahead(txn, values=True)
 
-    def _put_meta(self, txn: Any, meta: Meta) -> None:
-        txn.put(META_KEY, seal(META_KEY, encode_meta(meta)), db=self._meta_table)
+    def _drop_other_generation(self, seconds: float) -> None:
+        """Empty the inactive tables, which hold either replaced data or an incomplete snapshot.
 
-    def _drop_other_generation(self) -> None:
-        """Empty the inactive tables, which hold either replaced data or an incomplete snapshot."""
+        To drop a table, LMDB reads only its branch pages, unless it has long values: then it reads every leaf page,
+        which can take minutes. If `seconds` is finite, such a table is emptied by later commits, this long each.
+        """
         tables = (*self._state_tables[1 - self._meta.generation], self._log_tables[1 - self._meta.log_generation])
         with self._env.begin(write=True) as txn:
-            filled = [table for table in tables if txn.stat(table)["entries"]]
+            filled = [(table, stat) for table in tables if (stat := txn.stat(table))["entries"]]
+        self._has_old_rows, deadline = False, monotonic() + seconds
         if filled:
             with self.file.commit() as txn:
-                for table in filled:
-                    txn.drop(table, delete=False)
-
-
-def _change(txn: Any, table: Any, key: bytes, value: bytes | None) -> None:
-    if value is None:
-        txn.delete(key, db=table)
-    else:
-        txn.put(key, seal(key, value), db=table)
+                for table, stat in filled:
+                    if seconds == inf or not stat["overflow_pages"] or stat["leaf_pages"] <= DROPPED_PAGES_MAX:
+                        txn.drop(table, delete=False)
+                        continue
+                    self._has_old_rows = True
+                    with txn.cursor(db=table) as cursor:
+                        while cursor.first() and cursor.delete() and monotonic() < deadline:
+                            pass
 
 
 def _changes_in(journal: Journal | None) -> tuple[Table, Table]:

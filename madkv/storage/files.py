@@ -1,28 +1,17 @@
-"""Portable file operations: syncing, preallocation and lock detection."""
+"""Portable file operations: preallocation and lock detection."""
 
 import errno
-import fcntl
 import os
+import sys
 from pathlib import Path
+
+if sys.platform != "win32":  # `madkv certificates` imports this module, also on Windows
+    import fcntl
 
 NETWORK_FILE_SYSTEMS = frozenset(
     "9p afs ceph cifs fuse.glusterfs fuse.s3fs fuse.sshfs lustre ncpfs nfs nfs4 smb3 smbfs".split()
 )
 _MOUNTS = Path("/proc/self/mountinfo")
-
-
-def sync(file: int) -> None:
-    """Flush an open file or directory to stable storage.
-
-    On macOS, `fsync` leaves data in the drive's volatile cache, so this uses F_FULLFSYNC, as LMDB does.
-    """
-    if hasattr(fcntl, "F_FULLFSYNC"):
-        try:
-            fcntl.fcntl(file, fcntl.F_FULLFSYNC)
-            return
-        except OSError:
-            pass  # not supported by every file system
-    os.fsync(file)
 
 
 def length(path: Path) -> int:

@@ -9,7 +9,7 @@ Until then, the stored state is the tables overlaid with the whole journal. Merg
 progress is not stored, and a restart merges from the beginning.
 
 The journal is a sequence of records in the `meta` table. The first holds `Journal.totals` and the number of the others.
-Those hold rows: table (1 byte), key length (2), value length (4, or -1 for a deletion), key, value.
+Together, those hold the rows: table (1 byte), key length (2), value length (4, or -1 for a deletion), key, value.
 """
 
 import struct
@@ -23,8 +23,8 @@ from madkv.storage.records import Damaged
 from madkv.storage.snapshot import PAIRS, SESSIONS
 
 JOURNAL_PREFIX = b"journal."
-RECORD_BYTES = 256 * KIB
-"""A record is complete at this size. Its pages are adjacent, so a disk writes it in one operation."""
+RECORD_BYTES = 32 * KIB - 32
+"""The usual size of a record. Its pages are adjacent, so a disk writes it in one operation."""
 _HEAD = struct.Struct(">QQI")
 _ROW = struct.Struct(">BHi")
 
@@ -66,15 +66,15 @@ class Journal:
         return attrs.evolve(self, merged=self.merged + count) if count < self.rows_left else None
 
 
-def encode_journal(journal: Journal) -> Iterator[tuple[bytes, bytes]]:
+def encode_journal(journal: Journal, record_bytes: int) -> Iterator[tuple[bytes, bytes]]:
     """Yield the keys and data of a journal's records."""
     count, data = 0, bytearray()
     for table, key, value in journal.rows:
         data += _ROW.pack(table, len(key), -1 if value is None else len(value)) + key
         data += value or b""
-        if len(data) >= RECORD_BYTES:
-            yield _key(count := count + 1), bytes(data)
-            data.clear()
+        while len(data) >= record_bytes:
+            yield _key(count := count + 1), bytes(data[:record_bytes])
+            del data[:record_bytes]
     if data:
         yield _key(count := count + 1), bytes(data)
     yield _key(0), _HEAD.pack(*journal.totals, count)
@@ -89,9 +89,8 @@ def decode_journal(records: Iterable[tuple[bytes, bytes]]) -> Journal | None:
         pairs, size_bytes, count = _HEAD.unpack(found.pop(_key(0), b""))
         if count != len(found) or list(found) != [_key(number + 1) for number in range(count)]:
             raise Damaged("the flush journal lacks a record")
-        for data in found.values():
-            for table, key, value in _rows_in(data):
-                tables[table][key] = value
+        for table, key, value in _rows_in(b"".join(found.values())):
+            tables[table][key] = value
     except struct.error:
         raise Damaged("a record of the flush journal cannot be decoded") from None
     return Journal.of(tables[PAIRS], tables[SESSIONS], (pairs, size_bytes))

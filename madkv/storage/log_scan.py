@@ -4,6 +4,7 @@ from typing import Any
 from zlib import crc32
 
 from madkv.storage.index import LogIndex
+from madkv.storage.log_table import is_further_piece, joined
 from madkv.storage.records import CHECKSUM_BYTES, Damaged, Meta, decode_entry, index_key, index_of, operation_prefix
 
 
@@ -19,7 +20,7 @@ def scan_log(txn: Any, table: Any, meta: Meta, log: LogIndex) -> int:
         # Fast path: nearly every entry is an operation with the same term as its predecessor. These are checked
         # inline, since there may be a hundred thousand of them and they dominate start-up time.
         last, run_entries, run_bytes, prefix = meta.snapshot_index, 0, 0, b""
-        for key, record in cursor.iternext() if cursor.set_range(index_key(meta.snapshot_index + 1)) else ():
+        for key, record in joined(cursor.iternext() if cursor.set_range(index_key(meta.snapshot_index + 1)) else ()):
             data = record[CHECKSUM_BYTES:]
             if (
                 data.startswith(prefix)
@@ -47,8 +48,9 @@ def scan_log(txn: Any, table: Any, meta: Meta, log: LogIndex) -> int:
             prefix = operation_prefix(entry.term)
         if run_entries:
             log.append_run(run_entries, run_bytes)
-    if log.last_index - first_stored + 1 != txn.stat(table)["entries"]:
-        raise Damaged(f"the log has lost entries: it ends at entry {log.last_index}")
+        surplus = txn.stat(table)["entries"] - (log.last_index - first_stored + 1)
+        if surplus and not (cursor.first() and surplus == sum(map(is_further_piece, cursor.iternext(values=False)))):
+            raise Damaged(f"the log has lost entries: it ends at entry {log.last_index}")
     if not meta.snapshot_index <= meta.applied_index <= log.last_index:
         raise Damaged(
             f"the data goes up to entry {meta.applied_index}, the log from {meta.snapshot_index} to {log.last_index}"

@@ -9,8 +9,8 @@ import shutil
 from contextlib import suppress
 from pathlib import Path
 
+from madkv.host.sync import sync
 from madkv.storage.directory import LOST_AND_FOUND, sync_directory
-from madkv.storage.files import sync
 
 
 def names_in(directory: Path) -> list[str]:
@@ -27,7 +27,7 @@ def move_files(staging: Path, directory: Path) -> None:
     """Move the files of `staging` into a directory, which may be on another file system, and remove `staging`."""
     for name in names_in(staging):
         shutil.move(staging / name, directory / name)
-        with open(directory / name, "rb") as file:
+        with open(directory / name, "r+b" if os.name == "nt" else "rb") as file:
             sync(file.fileno())
     sync_directory(directory)
     staging.rmdir()

@@ -7,10 +7,11 @@ import lmdb
 
 from madkv.raft.messages import Entry
 from madkv.storage.directory import DATA_FILE
-from madkv.storage.durable import META_KEY
 from madkv.storage.environment import MANAGER_MAP_BYTES, open_environment
 from madkv.storage.files import length
 from madkv.storage.journal import JOURNAL_PREFIX, decode_journal
+from madkv.storage.log_table import joined
+from madkv.storage.meta_table import META_KEY
 from madkv.storage.overlay import with_changes
 from madkv.storage.pages import used_bytes
 from madkv.storage.records import Damaged, Meta, decode_entry, decode_meta, index_key, unseal
@@ -40,4 +41,4 @@ def read_stopped_manager(directory: Path) -> tuple[Meta, list[tuple[bytes, bytes
             log = records(f"log.{meta.log_generation}", index_key(meta.applied_index + 1))
         except lmdb.Error as error:
             raise Damaged(f"{path} cannot be read: {error}") from None
-    return meta, sessions, [decode_entry(*each) for each in log]
+    return meta, sessions, [decode_entry(*each) for each in joined(log)]

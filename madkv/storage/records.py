@@ -27,6 +27,8 @@ EXPIRY_KEY, INDEX_START = b"~", b"~d"
 where the two expiry indexes begin, which take up the rest of the table. The state row starts with the number of keys
 with a deadline (8 bytes), each of which has two index rows.
 """
+DIVERGED = "`madkv compare` has found that the pairs differ from those of a majority"
+"""The one kind of damage that no checksum reveals."""
 
 
 class Damaged(MadKVError):
@@ -73,8 +75,8 @@ def seal(key: bytes, data: bytes) -> bytes:
 
 def unseal(key: bytes, record: bytes) -> bytes:
     """Return a record's data. Raises Damaged on a checksum mismatch."""
-    data = record[_CHECKSUM.size :]
-    if len(record) < _CHECKSUM.size or _CHECKSUM.unpack_from(record)[0] != zlib.crc32(data, zlib.crc32(key)):
+    data = record[CHECKSUM_BYTES:]
+    if not record.startswith(_CHECKSUM.pack(zlib.crc32(data, zlib.crc32(key)))):
         raise Damaged(f"a record is damaged (key {key[:40]!r}): its checksum is wrong")
     return data
 

@@ -1,5 +1,6 @@
 """Estimates how many existing pages of an LMDB table a set of changes would rewrite."""
 
+from collections.abc import Iterator
 from itertools import islice, takewhile
 from typing import Any
 
@@ -8,21 +9,23 @@ from madkv.storage.batch import Table
 SAMPLES = 32
 
 
-def rewritten_pages(txn: Any, table: Any, changes: Table) -> float:
-    """Return the estimate, from the stored records between some neighbouring changes.
+def rewritten_pages(txn: Any, table: Any, changes: Table) -> Iterator[float]:
+    """Yield the estimate in parts, each from the stored records between two neighbouring changes.
 
     If a page's worth of records lies between two changed keys, each has a page of its own. If none does, as in an
-    import of new keys, they fill new pages, which a disk writes in long runs.
+    import of new keys, they fill new pages, which a disk writes in long runs. Each part may cost a disk read, so
+    take only as many as are needed.
     """
     stat = txn.stat(table)
     if len(changes) < 2 or not stat["leaf_pages"]:
-        return 0
+        return
     keys, page_records = sorted(changes), max(1, stat["entries"] // stat["leaf_pages"])
     places = range(0, len(keys) - 1, -(-len(keys) // SAMPLES))
-    records = 0
-    with txn.cursor(db=table) as cursor:
-        for at in places:
-            if cursor.set_range(keys[at]):
-                between = takewhile(keys[at + 1].__gt__, cursor.iternext(values=False))
-                records += len(list(islice(between, page_records)))
-    return float(min(stat["leaf_pages"], len(keys) * records / len(places) / page_records))
+    pages_left = stat["leaf_pages"]
+    for at in places:
+        with txn.cursor(db=table) as cursor:
+            following = cursor.iternext(values=False) if cursor.set_range(keys[at]) else ()
+            records = len(list(islice(takewhile(keys[at + 1].__gt__, following), page_records)))
+        pages = min(pages_left, len(keys) * records / len(places) / page_records)
+        pages_left -= pages
+        yield pages

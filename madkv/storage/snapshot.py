@@ -15,8 +15,8 @@ from madkv.raft.configuration import Configuration
 
 CHUNK_BYTES = 1 * MIB
 CHUNK_RECORDS = 4096
-"""The maximum number of records in a chunk. It bounds the time to build a chunk, during which the leader serves no
-requests. CHUNK_BYTES alone would allow tens of thousands of small records.
+"""The maximum number of records in a chunk. It bounds the time to build a chunk, which a small store does on the
+reactor thread. CHUNK_BYTES alone would allow tens of thousands of small records.
 """
 PAIRS = 0
 SESSIONS = 1
@@ -65,9 +65,15 @@ class SnapshotReader:
         """Whether the current chunk is the last."""
         self._fill()
 
-    def next(self) -> None:
-        """Build the next chunk."""
+    @property
+    def next_key(self) -> bytes | None:
+        """The key with which the next chunk starts, if that is the key of a pair."""
+        return self._lookahead[1] if self._lookahead is not None and self._lookahead[0] == PAIRS else None
+
+    def next(self, chunk_bytes: int | None = None) -> None:
+        """Build the next chunk, on any thread. `chunk_bytes` changes the size of this and all later chunks."""
         assert not self.done
+        self._chunk_bytes = chunk_bytes or self._chunk_bytes
         self.offset += len(self.chunk)
         self._fill()
 

@@ -19,8 +19,10 @@ class VolatileStorage:
     snapshot_index = 0
     snapshot_term = 0
     data_bytes = 0
-    has_long_values = lacks_allocation = False
+    has_long_values = is_fragmented = lacks_allocation = False
+    damage = ""
     journal = None
+    stored_pairs = 0, 0
 
     def __init__(self, member: Member) -> None:
         """Start a new group with an empty log."""
@@ -58,6 +60,9 @@ class VolatileStorage:
     def release_reader(self) -> None:
         """Do nothing: there are no transactions."""
 
+    def mark_damaged(self, why: str) -> None:
+        """Do nothing: memory has no checksums."""
+
     def room(self) -> None:
         """Return None: there is no disk."""
 
@@ -68,4 +73,4 @@ class VolatileStorage:
         """Fail: these operations require a peer or a disk."""
         raise AssertionError("a group of one in memory has no peers and no disk")
 
-    term_of = open_snapshot = stage = install = installed = keep_allocated = allocate = entries
+    term_of = exists = open_view = open_snapshot = stage = install = installed = keep_allocated = allocate = entries

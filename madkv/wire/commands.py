@@ -475,6 +475,60 @@ class ListPrograms(amp.Command):
     arguments, response, errors = declare("-> programs: Blob", errors.Rejected)
 
 
+class Compare(amp.Command):
+    """One step in comparing a range of a partition's replicas (`madkv.server.digests`).
+
+    The `step` is `expect` with the range's `start`, `mark` for the leader, `digest`, or `blame`. The response to
+    `digest` has the mark's log `index`. It also has either `damaged`, or the `digest`, the number of `pairs`, and the
+    next range's start as `rest`.
+    """
+
+    arguments, response, errors = declare(
+        "step, mark: Integer, start? -> index: Integer?, digest?, pairs: Integer?, rest?, damaged?", errors.Rejected
+    )
+
+
+class Sample(amp.Command):
+    """Count a server's successful calls for `ms` milliseconds, and then return them as a JSON object.
+
+    It has the `seconds` that the sample took, all `calls` as [reads, writes], the busiest `programs` as [name, host,
+    reads, writes], and the busiest `keys` as [key in Latin-1, reads, writes].
+    """
+
+    arguments, response, errors = declare("ms: Integer -> sample: Blob", errors.Rejected)
+
+
+class Usage(amp.Command):
+    """For a partition's leader: sum up one page of the keys with start <= key < before, by prefix.
+
+    A key's prefix ends with its `separator` number `depth` after the first `skipped` bytes (`madkv.wire.usage`). If the
+    response has `rest`, that is the next `start`, which may belong to another partition.
+    """
+
+    arguments, response, errors = declare(
+        "start, before?, skipped: Integer, separator, depth: Integer -> usage: Blob, rest?", errors.Rejected
+    )
+
+
+class Holder(amp.Command):
+    """For a partition's leader: return the lease that a key is attached to, with its TTL and remaining time.
+
+    The response is empty if there is none. If this leader has granted or renewed the lease in its current term, it also
+    has the `program` and `address` that last did so, and how long ago.
+    """
+
+    arguments, response, errors = declare(
+        "key -> lease: Integer?, ttl_ms: Integer?, left_ms: Integer?, program?, address?, age_ms: Integer?",
+        errors.Rejected,
+    )
+
+
+class NoteBackup(amp.Command):
+    """Tell any server of a cluster that a backup of the whole store has just succeeded."""
+
+    arguments, response, errors = declare("->", errors.Rejected)
+
+
 class Backup(amp.Command):
     """For a partition's leader in a cluster: return all of its group's pairs as of one point in time, in pages.
 
@@ -582,10 +636,11 @@ class SubscribeLeader(amp.Command):
 class News(amp.Command):
     """Push the managers' addresses to a client after other machines have joined. Servers send it unsolicited.
 
-    After SubscribeLeader, it may also name the replica that leads the server's group in `term`.
+    After SubscribeLeader, it may also name the replica that leads the server's group in `term`. With
+    `certificate_due`, it asks the client to reconnect if its certificate was renewed.
     """
 
-    arguments = fields_of("managers, term: Integer?, leader: Integer?")
+    arguments = fields_of("managers, term: Integer?, leader: Integer?, certificate_due: Boolean?")
     requiresAnswer = False
 
 

@@ -20,6 +20,14 @@ if TYPE_CHECKING:  # the line client loads this module at start-up, and `typing`
     """A callback that receives the response to a request, which may be an error, or the reason why there is none."""
 
 
+def questions_certificate(box: Box) -> bool:
+    """Return whether a box has a denial, or a reminder that the client's certificate expires.
+
+    Outcomes are not decoded, so a value among them may pass for a denial.
+    """
+    return b"denied" in box or b"certificate_due" in box or b"\6denied" in box.get(b"outcomes", b"")
+
+
 class Caller:
     """A connection to a node, with any number of outstanding requests.
 
@@ -48,6 +56,8 @@ class Caller:
 
     told: "Callable[[Box], object] | None" = None
     """The callback for messages that the server pushes; None if it must not push any."""
+    is_certificate_replaced: "Callable[[], bool] | None" = None
+    """With TLS, a function that tells whether a new connection would present another certificate."""
     _on_stall: "Callable[[], object] | None" = None
 
     def __init__(self, try_seconds: float) -> None:
@@ -192,6 +202,10 @@ class Caller:
     def box_received(self, box: Box) -> None:
         """Dispatch a response to its request. Raises ProtocolError if there is no such request."""
         waiting = self._waiting.pop(box.get(ANSWER) or box.get(ERROR) or b"", None)
+        if self.is_certificate_replaced and questions_certificate(box) and self.open and self.is_certificate_replaced():
+            # Close before the callback, which may send the next request. Any others are resent on a new connection.
+            self.abort()
+            self.open = False
         if waiting is not None:
             waiting[2](box)
         elif self.told is None or ANSWER in box or ERROR in box:

@@ -104,7 +104,7 @@ class Seat:
         self._group = group
         self._number = number
         self.state_machine, self.now_ms = group.fsm, group.replica.now_ms
-        self.core = group.replica.core
+        self.core, self.read_ahead = group.replica.core, None
 
     def propose(self, operation: Operation, answered: Callback) -> None:
         if refusal := self._group.refusal_of(self._number):

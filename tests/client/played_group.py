@@ -78,6 +78,8 @@ class Played:
         """The ranges of each turn taken, and None for each release."""
         self.background: list[BackgroundJob] = []
         self.at_close: dict[Any, None] = {}
+        self.held: dict[bytes, Any] = {}
+        self.timeout, self.limited = None, lambda work: work
         self.revocations = nullcontext()
         self.timers: list[tuple[float, Callable[[], object]]] = []
         self.ordinary = self

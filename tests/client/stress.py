@@ -12,6 +12,7 @@ import gc
 import os
 import random
 import signal
+import socket
 import sys
 import threading
 import time
@@ -64,6 +65,14 @@ def join(threads: list[threading.Thread]) -> None:
     for thread in threads:
         thread.join(PATIENCE_SECONDS)
         assert not thread.is_alive(), f"{thread.name} does not stop"
+
+
+def is_unsafe(frame: FrameType) -> bool:
+    """Return whether the frame runs a part of the standard library that is not safe against asynchronous exceptions.
+
+    `socketpair` detaches each descriptor from one object before it gives it to another, and leaks it in between.
+    """
+    return frame.f_globals is vars(threading) or frame.f_code is socket.socketpair.__code__
 
 
 def background_threads() -> list[threading.Thread]:
@@ -192,8 +201,8 @@ class Interrupted(Worker):
     is_armed = False
 
     def handle(self, number: int, frame: FrameType | None) -> None:
-        if not self.is_armed or any(each.f_globals is vars(threading) for each, _ in traceback.walk_stack(frame)):
-            return  # the `threading` module itself is not safe against asynchronous exceptions
+        if not self.is_armed or any(is_unsafe(each) for each, _ in traceback.walk_stack(frame)):
+            return
         self.is_armed = False
         if self.rng.random() < 0.2:
             with suppress(InUse, Abandoned):

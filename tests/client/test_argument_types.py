@@ -120,10 +120,12 @@ CASES: list[tuple[str, Callable[[Any, Text, Seconds], Any], Any, dict[bytes, byt
     ("expire seconds_left key_info", expire, [True, 1, True, 2, 3], {z: new}),
     ("get_many", read_many, ({a: old, b"b": None}, old, old, True, False, 0), {}),
     ("scan", lambda store, t, s: store.scan(t(A), t(Z)), PAIRS, {}),
-    ("scan", lambda store, t, s: store.scan(t("b")), PAIRS[1:], {}),
+    ("scan", lambda store, t, s: store.scan(start=t("b")), PAIRS[1:], {}),
     ("scan", lambda store, t, s: store.scan(prefix=t("aé")), PAIRS[:1], {}),
     ("pairs", lambda store, t, s: first(2, store.pairs(t(A), t(Z))), PAIRS, {}),
     ("pairs", lambda store, t, s: first(1, store.pairs(prefix=t("zé"))), PAIRS[1:], {}),
+    ("keys", lambda store, t, s: first(1, store.keys(start=t("b"), end=t(Z))), [z], {}),
+    ("count", lambda store, t, s: store.count(prefix=t("aé")), 1, {}),
     ("delete_range", lambda store, t, s: store.delete_range(t(A), t(Z)), 2, {a: None, z: None}),
     ("delete_range", lambda store, t, s: store.delete_range(prefix=t("aé")), 1, {a: None}),
     ("watch", watch, (PAIRS[1:], PAIRS[:1]), {}),
@@ -209,6 +211,45 @@ async def test_a_client_without_an_address_uses_the_environment_variable(
         monkeypatch.setenv("MADKV_ADDRESS", "an argument takes precedence")
         async with ClientOf(face, managers=cluster.managers_text) as store:
             assert await store.get(A) == new
+
+
+@FACES
+@pytest_twisted.ensureDeferred
+async def test_a_client_takes_a_list_or_a_url(face: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Cluster(*THREE, managers=2) as cluster:
+        url = f"madkv://{cluster.managers_text}/"
+        monkeypatch.setenv("MADKV_ADDRESS", url)
+        for count, server in enumerate((cluster.managers_text.split(","), url, None), 1):
+            async with ClientOf(face, server=server) as store:
+                assert await store.add(A) == count
+
+
+@pytest.mark.parametrize(
+    ("given", "meant"),
+    [
+        ("kv0", [("kv0", 3777)]),
+        ("[::1]", [("::1", 3777)]),
+        ("madkv://kv0", [("kv0", 3777)]),
+        ("madkv://kv0:1,kv1/", [("kv0", 1), ("kv1", 3777)]),
+        ("kv0:1; kv1:2", [("kv0", 1), ("kv1", 2)]),
+        (("kv0", 1), [("kv0", 1)]),
+        (["::1", "1"], [("::1", 1)]),
+        (["kv0:1"], [("kv0", 1)]),
+        (("kv0", "kv1"), [("kv0", 3777), ("kv1", 3777)]),
+        ([("kv0", 1), "madkv://kv1:2"], [("kv0", 1), ("kv1", 2)]),
+    ],
+)
+def test_the_forms_of_an_address(given: Any, meant: list[tuple[str, int]]) -> None:
+    for client in BlockingClient(given), BlockingClient(managers=given):
+        assert list(client._known_addresses.given) == meant
+
+
+@pytest.mark.parametrize(
+    "given", [3777, b"kv0:1", [], ["kv0:1", None], "redis://kv0:1", "madkv://kv0:1/2", "kv0/0", "::1"]
+)
+def test_other_forms_of_an_address_are_refused(given: Any) -> None:
+    with pytest.raises(InvalidArgument, match="is not an address"):
+        BlockingClient(given)
 
 
 @pytest.mark.parametrize("client", [BlockingClient, AsyncClient, lambda: TwistedClient(network)])

@@ -263,7 +263,9 @@ async def test_connect_fails_at_a_closed_port_and_times_out_at_a_silent_one(monk
 
 
 @ON_ASYNCIO
-@pytest.mark.parametrize("given", [{}, {"server": "a:1", "managers": "a:2"}, {"server": "host"}, {"managers": "a:1,,"}])
+@pytest.mark.parametrize(
+    "given", [{}, {"server": "a:1", "managers": "a:2"}, {"server": "host:"}, {"managers": "a:1,,"}]
+)
 def test_arguments_are_checked_at_once(given: dict[str, str]) -> None:
     with pytest.raises(InvalidArgument):
         AsyncClient(**given)  # type: ignore[arg-type]

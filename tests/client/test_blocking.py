@@ -27,7 +27,7 @@ from tests.hosts import port_that
 from tests.processes import ServerProcess
 
 
-@pytest.mark.parametrize("address", ["", "host", "host:", ":1", "host:0", "host:65536", "a:b:1", "host:x"])
+@pytest.mark.parametrize("address", ["", "3777", "host:", ":1", "host:0", "host:65536", "a:b:1", "host:x"])
 def test_addresses_are_checked_at_once(address: str) -> None:
     with pytest.raises(InvalidArgument):
         BlockingClient(address)

@@ -192,8 +192,9 @@ def test_a_multiprocessing_child_releases_its_locks_before_joining_its_children(
     program = """
 import madkv, multiprocessing
 def successor():
+    global lock
     signal.alarm(30)
-    madkv.BlockingClient(address).lock(b"shared.successor", 600).acquire()
+    lock = madkv.BlockingClient(address).lock(b"shared.successor", 600).acquire()
 def work():
     global lock
     lock = madkv.BlockingClient(address).lock(b"shared.successor", 600).acquire()

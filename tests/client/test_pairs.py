@@ -164,8 +164,6 @@ async def test_iteration_on_an_old_server_advises_an_upgrade_and_other_calls_sti
 @pytest.mark.parametrize(
     ("given", "words"),
     [
-        ({"start": b"a", "prefix": b"a"}, "either a prefix, or a start and an end"),
-        ({"end": b"a", "prefix": b""}, "either a prefix, or a start and an end"),
         ({"limit": 0}, "limit must be an integer above 0, or None for all pairs; it is 0"),
         ({"limit": -1}, "it is -1"),
         ({"limit": 1.5}, "it is 1.5"),
@@ -288,7 +286,6 @@ async def test_a_range_delete_without_a_range_is_refused(face: str) -> None:
         await fill(cluster, [(b"a", b"")])
         for given, words in (
             ({}, "give a prefix, a start or an end"),
-            ({"prefix": b"a", "end": b"b"}, "either a prefix, or a start and an end"),
             ({"prefix": 1}, "bytes"),
         ):
             with pytest.raises(InvalidArgument, match=words):
@@ -322,6 +319,8 @@ def test_a_forked_child_can_use_an_iterator_that_a_task_was_reading() -> None:
     """The child has fresh client state. The task never gets its pair there, and others can use the iterator."""
 
     class Calls:
+        limited = staticmethod(lambda work: work)
+
         async def page(self, asked: PageRange) -> tuple[list[Pair], PageRange | None]:
             if self is parent:
                 await asyncio.sleep(0)

@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from madkv.client.coordination.operations import PUT_MANY_PAIRS, delete_range, put_many
-from madkv.errors import Denied, MadKVError, OutcomeUnknown, OutOfSpace, Unauthorized
+from madkv.errors import Denied, MadKVError, OutcomeUnknown, OutOfSpace, Unauthorized, VersionMismatch
 from madkv.wire.transactions import encode_deleted
 
-KINDS = pytest.mark.parametrize("kind", [Denied, OutOfSpace, Unauthorized])
+KINDS = pytest.mark.parametrize("kind", [Denied, OutOfSpace, Unauthorized, VersionMismatch])
 
 
 def error_of(call: Any) -> tuple[type, str]:

@@ -48,7 +48,7 @@ async def test_pairs_and_keys_may_come_from_the_same_blocking_client() -> None:
     async def copy(client: Any) -> None:
         client.put("a", "1")
         client.put_many((key, client.get("a")) for key in "bc")
-        assert client.get_many(key for key, _ in client.pairs("b")) == {b"b": b"1", b"c": b"1"}
+        assert client.get_many(key for key, _ in client.pairs(start="b")) == {b"b": b"1", b"c": b"1"}
 
     async with Cluster(*THREE) as cluster, ClientOf("blocking", managers=cluster.managers_text) as store:
         await run_program(store, copy)

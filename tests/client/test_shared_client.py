@@ -371,7 +371,7 @@ def test_an_inner_block_spares_the_enclosing_transaction(store: BlockingClient) 
 ACQUIRE = "store.lock(b'shared.exit', 600).acquire()"
 EXITS = {
     "global": f"lock = {ACQUIRE}",
-    "dropped": f"{ACQUIRE}; del store",
+    "dropped": f"store = BlockingClient(address, notice=str); {ACQUIRE}; del store",  # it may warn before the exit
     "later exit handler": f"import atexit; atexit.register(lambda: lock.check()); lock = {ACQUIRE}",
     "multiprocessing": "import multiprocessing\n"
     f"multiprocessing.get_context('fork').Process(target=lambda: {ACQUIRE}).start()",

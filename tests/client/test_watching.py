@@ -185,11 +185,15 @@ async def test_a_watch_restarts_when_its_range_moves_to_another_group(face: str)
 async def test_invalid_and_unsupported_watches_fail(face: str) -> None:
     """This includes a server that does not support the Watch command."""
     async with Cluster([b""], [0]) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
-        for arguments, words in (((b"b", b"a"), "ends before it starts"), ((1,), "bytes"), ((b"x" * 512,), "511")):
+        for arguments, words in (
+            ((b"b", b"a"), "ends before it starts"),
+            ((1, 2), "bytes"),
+            ((b"x" * 512, b"y"), "511"),
+        ):
             with pytest.raises(InvalidArgument, match=words):
                 Watcher(store, *arguments)
-        with pytest.raises(InvalidArgument, match="either a prefix"):
-            Watcher(store, b"a", prefix=b"a")
+        with pytest.raises(InvalidArgument, match="either a key or a range"):
+            Watcher(store, key=b"a", prefix=b"a")
         for server in cluster.groups[0].servers:
             server.factory.buildProtocol = old_server(server.factory.buildProtocol)
         error = await failure_of(Watcher(store).next())

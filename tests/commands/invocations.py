@@ -63,7 +63,7 @@ SUBSTITUTIONS = {
     # The invocations put servers into the background themselves.
     r" &$": "",
     # Sizes passed as positional arguments.
-    r"(sim::run|storage::crash|storage::kill|storage\.flips) \d+": r"\1 2",
+    r"(sim::run|storage::crash|storage::kill|storage\.flips|fuzzing\.flips) \d+": r"\1 2",
 }
 
 SERVICES = {
@@ -189,7 +189,9 @@ INVOCATIONS = {
     "madkv client": Invocation(script="{command} <<<STOP", service="madkv start"),
     "madkv cluster": Invocation(arguments="--help"),
     "madkv compact": Invocation(arguments="madkv-data", service="a stopped store"),
+    "madkv compare": Invocation(service="madkv start"),
     "madkv delete": Invocation(arguments="colour", service="madkv start"),
+    "madkv du": Invocation(service="madkv start"),
     "madkv expire": Invocation(
         arguments="session/ada 600", script="madkv put session/ada 42\n{command}", service="madkv start"
     ),
@@ -198,6 +200,7 @@ INVOCATIONS = {
     "madkv gateway": until("serving on", before=SERVICES["madkv start"], arguments="--prefix web/"),
     "madkv get": Invocation(arguments="colour", script="madkv put {last} green\n{command}", service="madkv start"),
     "madkv help": Invocation(),
+    "madkv holder": Invocation(arguments="nightly", script="madkv lock nightly -- {command}", service="madkv start"),
     "madkv import": Invocation(
         arguments="pairs.jsonl", script="""echo '{"a": "b"}' >pairs.jsonl\n{command}""", service="madkv start"
     ),
@@ -228,6 +231,7 @@ INVOCATIONS = {
     "madkv shell": Invocation(script="{command} <<<'get k'", service="madkv start"),
     "madkv start": until("serving on"),
     "madkv status": Invocation(service="madkv start"),
+    "madkv top": Invocation("--seconds=0.1", service="madkv start"),
     "madkv transfer-leader": Invocation(arguments="s0.0", service="madkv start"),
     "madkv ttl": Invocation(
         arguments="session/ada", script="madkv put session/ada 42\n{command}", service="madkv start"
@@ -258,6 +262,7 @@ serve 'serving on' madkv start kv0:3777 --new --secret-file old.secret"""
 STORE_WITH_TLS = SERVICES["madkv start with TLS"]
 STORE_WITH_A_PROGRAM = f"{STORE_WITH_TLS}\nmadkv certificates --ca madkv-data/tls --program web --dir old"
 VARIANTS = {
+    r"^madkv export --salvage": Invocation(service="a stopped store"),
     r" --help$": Invocation(),
     r"^madkv start --tls-ca": until("serving on", before="madkv certificates"),
     r"^madkv shell --tls-ca": Invocation(script=f"madkv certificates\n{TLS_STORE}\n{{command}} <<<'get k'"),

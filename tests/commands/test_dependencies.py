@@ -31,6 +31,7 @@ from tests.processes import ROOT
 
 OPTIONAL = {
     "madkv.contrib.django": "django",
+    "madkv.contrib.django_testing": "django",
     "madkv.contrib.limits": "limits",
     "madkv.gateway.lua": "gateway",
     "madkv.gateway.migration": "dev",  # The user installs `redis`.

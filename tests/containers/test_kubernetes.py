@@ -31,14 +31,29 @@ def test_the_manifests_match_the_schemas(version: str) -> None:
         assert kubernetes_validate.validate(resource, version, strict=True) == version
 
 
+def render(directory: Path) -> str:
+    need("kubectl", "network namespaces")
+    # Some builds of kubectl ask a cluster for its version, whatever the command.
+    command = ["unshare", "--net", "kubectl", "kustomize", directory]
+    return subprocess.check_output(command, env=os.environ | {"KUBECONFIG": os.devnull}, text=True)
+
+
+@pytest.mark.ci
+def test_machines_share_a_node_only_in_a_trial() -> None:
+    """A spread constraint would not do: it lets the machine of a drained node join another."""
+    rendered = list(yaml.safe_load_all(render(DIRECTORY)))
+    [store] = [each for each in rendered if each["kind"] == "StatefulSet"]
+    affinity = template_of(store)["spec"].pop("affinity")
+    [rule] = affinity["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
+    assert rule["topologyKey"] == "kubernetes.io/hostname" and selects(rule["labelSelector"]["matchLabels"], store)
+    assert list(yaml.safe_load_all(render(ROOT / "contrib/kubernetes-trial"))) == rendered
+
+
 @pytest.mark.ci
 def test_kustomize_renders_every_manifest_and_can_rename_every_image(tmp_path: Path) -> None:
-    need("kubectl", "network namespaces")
     for path in DIRECTORY.iterdir():
         (tmp_path / path.name).write_text(path.read_text().replace("newTag: local", "newTag: other"))
-    # Some builds of kubectl ask a cluster for its version, whatever the command.
-    command = ["unshare", "--net", "kubectl", "kustomize", tmp_path]
-    rendered = subprocess.check_output(command, env=os.environ | {"KUBECONFIG": os.devnull}, text=True)
+    rendered = render(tmp_path)
     assert ":local" not in rendered
     written = [each for path in DIRECTORY.iterdir() for each in yaml.safe_load_all(path.read_text())]
     found = list(yaml.safe_load_all(rendered.replace(":other", ":local")))

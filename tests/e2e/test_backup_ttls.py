@@ -23,6 +23,7 @@ from madkv.operate.backup_file import Record, verify
 from madkv.operate.bulk_write import Precheck
 from madkv.operate.consistent_read import read_all
 from madkv.operate.restore import restore
+from madkv.shell.jsonl import format_line
 from madkv.shell.keys import run_long
 from tests.needs import need
 from tests.processes import ROOT, StoreProcess, free_address, madkv
@@ -64,6 +65,23 @@ def test_a_restore_subtracts_the_age_from_each_ttl(source: Cluster, tmp_path: Pa
         assert has_left(store, b"y day", 22 * HOUR) and has_left(store, b"z year", 365 * DAY - 2 * HOUR)
         assert store.seconds_left(b"a permanent") is None
         assert "s0 has 2 keys with a TTL, of at most " in madkv("status", "--managers", machine.address).stdout
+
+
+def test_an_import_of_absent_keys_keeps_and_counts_the_others(source: Cluster, tmp_path: Path) -> None:
+    (tmp_path / "file").write_text('{"a permanent": "older", "deleted": "back"}')
+    done = madkv("import", "--if-absent", tmp_path / "file", "--managers", source.address)
+    with BlockingClient(managers=source.address) as store:
+        assert (store.get("a permanent"), store.get("deleted"), store.delete("deleted")) == (b"2", b"back", True)
+    assert done.stdout == "imported 1 pair, and left 1 existing key unchanged\n"
+
+
+def test_an_import_of_absent_keys_writes_nothing_if_a_pair_exceeds_a_transaction(
+    source: Cluster, tmp_path: Path
+) -> None:
+    (tmp_path / "file").write_bytes(format_line(b"a small", b"", 0) + format_line(b"z", b"x" * VALUE_BYTES_MAX, 0))
+    done = madkv("import", "--if-absent", tmp_path / "file", "--managers", source.address)
+    assert done.returncode == 2 and "line 2" in done.stderr and "too large for the transaction" in done.stderr
+    assert madkv("get", "a small", "--managers", source.address).returncode == 1
 
 
 def test_a_read_of_a_range_returns_only_its_keys(source: Cluster) -> None:
@@ -168,6 +186,8 @@ def test_ttls_survive_an_upgrade_and_never_become_permanent_in_the_last_release(
             precheck.check_room(keys)
             with pytest.raises(Rejected, match="would get 1 more"):
                 precheck.check_room([b"a permanent", b"missing", *keys[1:]])
+            with pytest.raises(Rejected, match="needs format level 5, and s0 is at level 4"):
+                Precheck(store, if_absent=True).add(b"key", b"", 1000)
         assert expiring_across_finish_upgrade(address) == sorted(keys)
         with BlockingClient(address) as store:
             assert all(has_left(store, key, DAY) for key in keys)

@@ -1,5 +1,6 @@
 """Programs that `madkv start --program` declares, and `madkv certificates --join`, on real stores."""
 
+import re
 import secrets
 import socket
 import ssl
@@ -30,6 +31,7 @@ from madkv.wire.boxes import Box, parse_boxes
 from tests.e2e.test_access_commands import assert_shut_out, client, enrol, invitation, succeed
 from tests.e2e.test_rights_upkeep import await_machines, table_of
 from tests.machine.test_invitations import new_certificates
+from tests.monitor.test_daemons import wait_until
 from tests.processes import (
     COMMAND_SECONDS_MAX,
     RUN_HERE,
@@ -220,6 +222,28 @@ def test_enrolment_waits_for_the_store_and_no_restart_undoes_allow_or_revoke(tmp
         succeed(*joining(address, tmp_path, "b"))
         with client(address, tmp_path / "b") as reader, pytest.raises(Denied, match="write"):
             reader.put("web/a", "1")
+
+
+def test_status_warns_of_declarations_that_differ_from_what_is_in_force(tmp_path: Path) -> None:
+    root, programs = tmp_path / "data", [declaration(tmp_path, each) for each in "abc"]
+
+    def warnings() -> list[str]:
+        return re.findall("warning: on machine 0, (.*)", succeed("status", "--dir", root))
+
+    with StoreProcess(root, "--secure", *programs):
+        assert warnings() == []
+        succeed("allow", "a", "--read", "private/", "--dir", root)
+        (rights,) = warnings()
+        assert rights.startswith("program a is declared with other rights") and not re.search("web/|private/", rights)
+        succeed("allow", "a", "--write", "web/", "--dir", root)
+        assert warnings() == []
+        secret_file(tmp_path, "b").write_text(secrets.token_hex(32))
+        wait_until(lambda: any(each.startswith("the secret file of program b has changed") for each in warnings()))
+        succeed("revoke", "c", "--dir", root)
+    with StoreProcess(root, *programs):
+        secret, revoked = warnings()
+        assert secret.startswith("program b was first declared with another secret")
+        assert revoked.startswith("program c was revoked")
 
 
 def test_a_store_that_got_tls_later_stays_open_but_restricts_a_declared_program(tmp_path: Path) -> None:

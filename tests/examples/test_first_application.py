@@ -8,7 +8,7 @@ import time
 import pytest
 
 from tests.examples.running import DEFAULT_ADDRESS
-from tests.processes import LOOK_SECONDS, ROOT, Process, StoreProcess
+from tests.processes import LOOK_SECONDS, ROOT, Process, StoreProcess, free_address
 
 pytestmark = pytest.mark.ci
 
@@ -46,3 +46,11 @@ def test_each_step_works_with_the_code_written_so_far(machine: StoreProcess, req
             display.wait_for(block.splitlines()[-1])
             assert display.lines["stdout"] == block.splitlines()
     display.wait_for("A2: printed for Bob")
+
+
+def test_an_outage_is_not_taken_for_another_printer(capsys: pytest.CaptureFixture[str]) -> None:
+    names: dict = {}
+    exec("".join(block for kind, block in BLOCKS if kind == "py").replace(DEFAULT_ADDRESS, free_address()), names)
+    with names["store"]:
+        names["print_tickets"]()
+    assert capsys.readouterr().out == "the store is unreachable\n"

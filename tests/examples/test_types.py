@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+import madkv
 from tests.examples.running import DOCUMENTS, current_programs
 from tests.needs import need
 from tests.processes import ROOT
@@ -40,12 +41,25 @@ async def use_async(store: AsyncClient | TwistedClient) -> None:
 """What api.md promises about looking up keys by `str`, which no example shows for all clients."""
 MISTAKE = "import madkv\nmadkv.BlockingClient().get_many([])[1]\n"
 """A program that both checkers must reject. They would accept it if they could not find MadKV's annotations."""
+LONE_BOUNDS = "import madkv\n" + "".join(
+    f"""
+def use_{kind}_{name}(it: madkv.{kind}) -> object:
+    lone = it.{name}("a")  # deprecated
+    both = it.{name}("a", "b")
+    named = it.{name}(start="a")
+    return lone, both, named
+"""
+    for kind in madkv.__all__
+    for name in ("scan", "pairs", "watch", "live_copy", "delete_range")
+    if hasattr(getattr(madkv, kind), name) and "LiveCopy" not in kind
+)
+"""Each method that takes a range, with a lone positional bound and with two forms that are not deprecated."""
 
 
 @pytest.fixture(scope="module")
 def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return a directory with one file for each program."""
-    programs = current_programs() | {"lookups": LOOKUPS, "mistake": MISTAKE}
+    programs = current_programs() | {"lookups": LOOKUPS, "mistake": MISTAKE, "lone_bounds": LONE_BOUNDS}
     programs |= {f"example-{path.stem}": path.read_text() for path in ROOT.glob("examples/*.py")}
     for path in DOCUMENTS:
         # Blocks marked `py` are fragments, which may continue each other. In api.md they are only signatures.
@@ -60,19 +74,21 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def check(*command: str | Path) -> None:
-    """Run a type checker, and assert that it finds only the deliberate mistake."""
+    """Run a type checker, and assert that it finds only the deliberate mistake and the deprecated calls."""
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    assert set(re.findall(r"(\w+)\.py:.* error:", done.stdout)) == {"mistake"}, done.stdout + done.stderr
+    assert set(re.findall(r"(\w+)\.py:.* error:", done.stdout)) == {"mistake", "lone_bounds"}, done.stdout + done.stderr
+    flagged = {int(line) for line in re.findall(r"lone_bounds\.py:(\d+).* error:", done.stdout)}
+    assert flagged == {number for number, line in enumerate(LONE_BOUNDS.splitlines(), 1) if "deprecated" in line}
 
 
 def test_the_examples_pass_mypy(project: Path, tmp_path: Path) -> None:
     options = ["--config-file=", "--check-untyped-defs", "--follow-imports=silent", f"--cache-dir={tmp_path}"]
-    check(sys.executable, "-m", "mypy", *options, *project.glob("*.py"))
+    check(sys.executable, "-m", "mypy", *options, "--enable-error-code=deprecated", *project.glob("*.py"))
 
 
 def test_the_examples_pass_pyright(project: Path) -> None:
     """The package's `pyright` command may look for updates, so this runs the bundled program directly."""
     need("node")
-    (project / "pyrightconfig.json").write_text(json.dumps({"extraPaths": [str(ROOT)]}))
+    (project / "pyrightconfig.json").write_text(json.dumps({"extraPaths": [str(ROOT)], "reportDeprecated": "error"}))
     program = Path(find_spec("pyright").origin).parent / "dist/index.js"
     check("node", program, "--project", project, "--pythonpath", sys.executable)

@@ -11,9 +11,13 @@ import pytest
 from madkv.errors import OutOfSpace
 from madkv.gateway.connection import Gateway
 from madkv.gateway.keys import Glob
+from madkv.gateway.keyspace import PAGE_REQUESTS
 from madkv.gateway.limits import BUFFER_BYTES_MAX, CURSORS_MAX
-from madkv.limits import EXPIRY_SECONDS_MAX, MIB, VALUE_BYTES_MAX
-from tools.harness.gateway import ErrorReply, RespClient, request
+from madkv.limits import EXPIRY_SECONDS_MAX, MIB, SCAN_PAGE_BYTES, VALUE_BYTES_MAX
+from madkv.wire.codec import take_page
+from tests.client.proxy import Fate, Proxy
+from tests.gateway.programs import patient
+from tools.harness.gateway import ErrorReply, RespClient, request, running_gateway
 
 ABORTED = ("*", None)
 
@@ -123,6 +127,26 @@ def test_scan_keys_dbsize_and_flushdb_work_beyond_one_page_and_one_transaction(c
     assert found == keys
     assert call.pipeline([["keys", "k*"], ["ping"], ["dbsize"], ["flushdb"]]) == [keys, "PONG", 2100, "OK"]
     assert store.scan() == []
+
+
+def test_only_scan_with_a_type_transfers_values_and_large_ones_shorten_a_page(backend, store, tmp_path):
+    keys, values = sorted(b"k%d" % number for number in range(40)), []
+    store.put_many({b"web/" + key: bytes(SCAN_PAGE_BYTES) for key in keys})
+
+    def note_values(direction, box):
+        if b"pairs" in box:
+            values.extend(value for _, value in take_page(box)[0])
+        return Fate.PASS
+
+    with (
+        Proxy(backend.host, backend.port, note_values) as proxy,
+        running_gateway(proxy.address, tmp_path / "log", "--prefix", "web/", program=patient()) as gateway,
+        RespClient(gateway.port) as call,
+    ):
+        assert call.pipeline([["keys", "*"], ["dbsize"]]) == [keys, 40]
+        assert call("scan", 0)[1] == keys[: PAGE_REQUESTS - 1]
+        assert set(values) == {b""}
+        assert call("scan", 0, "type", "string", "count", 1)[1] == keys[:1] and values[-1]
 
 
 def test_only_the_latest_cursors_are_known(call):

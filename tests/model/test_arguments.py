@@ -30,11 +30,27 @@ def test_a_prefix_covers_exactly_the_keys_that_start_with_it(key: bytes, prefix:
         assert (first <= each <= last) == each.startswith(prefix)
 
 
+@given(keys, st.none() | keys, st.none() | keys, keys)
+def test_bounds_narrow_a_prefix(key: bytes, start: bytes | None, end: bytes | None, prefix: bytes) -> None:
+    is_in = key.startswith(prefix) and (start or b"") <= key and (end is None or key <= end)
+    first, before = range_of(start, end, prefix)
+    assert (first <= key and (before is None or key < before)) == is_in
+    first, last = check_scan(start, end, prefix)
+    assert (first <= key <= last) == is_in
+
+
+@given(keys, keys)
+def test_a_range_can_start_after_a_longest_key(tail: bytes, other: bytes) -> None:
+    longest = tail.rjust(511, b"\xff")
+    for first, _ in range_of(longest + b"\0", None, None), check_scan(longest + b"\0", None):
+        for key in longest, other, other.rjust(511, b"\xff"), longest[: -len(other) - 1] + other:
+            assert (first <= key) == (longest < key)
+
+
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        ((b"a", None, b"a"), "either a prefix"),
-        ((None, b"a", b""), "either a prefix"),
+        ((b"a" * 511 + b"\0\0", None, None), "at most 511 bytes"),
         ((1, None, None), "are bytes or str"),
         ((None, None, bytearray(b"a")), "are bytes or str"),
         ((None, b"a" * 512, None), "at most 511 bytes"),

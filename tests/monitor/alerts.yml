@@ -19,7 +19,7 @@ tests:
       - eval_time: 25s
         alertname: MadKVNoLeader
         exp_alerts:
-          - exp_labels: {cluster: aaaa, group: s0}
+          - exp_labels: {severity: critical, cluster: aaaa, group: s0}
             exp_annotations: {summary: "Group s0 has no leader. Its keys can be neither read nor written."}
 
   - name: the same where the targets have a label `cluster` of their own, and each cluster has its scrape job
@@ -39,12 +39,12 @@ tests:
       - eval_time: 10s
         alertname: MadKVNoLeader
         exp_alerts:
-          - exp_labels: {cluster: prod, exported_cluster: aaaa, group: s0}
+          - exp_labels: {severity: critical, cluster: prod, exported_cluster: aaaa, group: s0}
             exp_annotations: {summary: "Group s0 has no leader. Its keys can be neither read nor written."}
       - eval_time: 30s
         alertname: MadKVNodeDown
         exp_alerts:
-          - exp_labels: {job: madkv-a, instance: "n:1", cluster: prod}
+          - exp_labels: {severity: critical, job: madkv-a, instance: "n:1", cluster: prod}
             exp_annotations:
               summary: "n:1 is down. If another replica fails, its group may lose quorum."
 
@@ -61,7 +61,7 @@ tests:
       - eval_time: 60s
         alertname: MadKVReplicaBehind
         exp_alerts:
-          - exp_labels: {cluster: aaaa, group: s0, replica: "1"}
+          - exp_labels: {severity: warning, cluster: aaaa, group: s0, replica: "1"}
             exp_annotations:
               summary: "s0.1 is persistently 8649 entries behind its leader. Its disk or network is slow, or it needs a snapshot."
 
@@ -76,7 +76,7 @@ tests:
       - eval_time: 15s
         alertname: MadKVTransactionOpen
         exp_alerts:
-          - exp_labels: {job: madkv, instance: "a:1"}
+          - exp_labels: {severity: critical, job: madkv, instance: "a:1"}
             exp_annotations:
               summary: "a:1 cannot resolve a transaction, because another partition is unavailable. Its keys may be locked."
 
@@ -111,13 +111,13 @@ tests:
       - eval_time: 5s
         alertname: MadKVExpiringKeysNearLimit
         exp_alerts:
-          - exp_labels: {cluster: aaaa, group: s0}
+          - exp_labels: {severity: warning, cluster: aaaa, group: s0}
             exp_annotations:
               summary: "s0 is at 80% of its limit of keys with a TTL. At the limit, no further key can get one."
       - eval_time: 10s
         alertname: MadKVExpiringKeysNearLimit
         exp_alerts:
-          - exp_labels: {cluster: aaaa, group: s1}
+          - exp_labels: {severity: warning, cluster: aaaa, group: s1}
             exp_annotations:
               summary: "s1 is at 95% of its limit of keys with a TTL. At the limit, no further key can get one."
 
@@ -146,11 +146,11 @@ tests:
       - eval_time: 12m
         alertname: MadKVNoVote
         exp_alerts:
-          - exp_labels: {job: madkv, instance: "standby:1", group: s1}
+          - exp_labels: {severity: warning, job: madkv, instance: "standby:1", group: s1}
             exp_annotations: {summary: "standby:1 is still catching up on its new disk."}
-          - exp_labels: {job: madkv, instance: "voter:1"}
+          - exp_labels: {severity: warning, job: madkv, instance: "voter:1"}
             exp_annotations: {summary: "voter:1 is still catching up on its new disk."}
-          - exp_labels: {job: madkv, instance: "older:1"}
+          - exp_labels: {severity: warning, job: madkv, instance: "older:1"}
             exp_annotations: {summary: "older:1 is still catching up on its new disk."}
 
   - name: the managers on machines have no leader, while partition 0 has one
@@ -166,7 +166,7 @@ tests:
       - eval_time: 20s
         alertname: MadKVNoLeader
         exp_alerts:
-          - exp_labels: {cluster: aaaa, group: m}
+          - exp_labels: {severity: critical, cluster: aaaa, group: m}
             exp_annotations: {summary: "Group m has no leader. Its keys can be neither read nor written."}
 
   - name: disks run low, and then a partition refuses writes
@@ -186,19 +186,35 @@ tests:
       - eval_time: 5s
         alertname: MadKVDiskSpaceLow
         exp_alerts:
-          - exp_labels: {job: madkv, instance: "a:1"}
+          - exp_labels: {severity: warning, job: madkv, instance: "a:1"}
             exp_annotations: {summary: "a:1 is running out of disk space. Delete keys, or enlarge the disk."}
-          - exp_labels: {job: madkv, instance: "a:1", group: s1}
+          - exp_labels: {severity: warning, job: madkv, instance: "a:1", group: s1}
             exp_annotations: {summary: "a:1 is running out of disk space. Delete keys, or enlarge the disk."}
       - eval_time: 15s
         alertname: MadKVOutOfDisk
         exp_alerts:
-          - exp_labels: {job: madkv, instance: "a:1"}
+          - exp_labels: {severity: critical, job: madkv, instance: "a:1"}
             exp_annotations: {summary: "The group of a:1 refuses writes for lack of disk space."}
-          - exp_labels: {job: madkv, instance: "a:1", group: s1}
+          - exp_labels: {severity: critical, job: madkv, instance: "a:1", group: s1}
             exp_annotations: {summary: "The group of a:1 refuses writes for lack of disk space."}
       - eval_time: 20s
         alertname: MadKVOutOfDisk
+
+  - name: a replica is damaged
+    interval: 5s
+    input_series:
+      - series: madkv_damaged{job="madkv", instance="a:1"}
+        values: 0x2
+      - series: madkv_colocated_damaged{job="madkv", instance="a:1", group="s1"}
+        values: 0 1
+    alert_rule_test:
+      - eval_time: 0s
+        alertname: MadKVReplicaDamaged
+      - eval_time: 5s
+        alertname: MadKVReplicaDamaged
+        exp_alerts:
+          - exp_labels: {severity: critical, job: madkv, instance: "a:1", group: s1}
+            exp_annotations: {summary: "The data of a:1 is damaged. Replace that machine; `madkv status` has the steps."}
 
   - name: a replica waits for disk space
     interval: 5s
@@ -211,7 +227,23 @@ tests:
       - eval_time: 5s
         alertname: MadKVReplicaWaitsForSpace
         exp_alerts:
-          - exp_labels: {job: madkv, instance: "a:1", group: s1}
+          - exp_labels: {severity: critical, job: madkv, instance: "a:1", group: s1}
             exp_annotations: {summary: "a:1 cannot follow its group, which may not survive another failure. Free space on its disk."}
       - eval_time: 10s
         alertname: MadKVReplicaWaitsForSpace
+
+  - name: a program's certificate expires soon, unless the program reconnects with a new one
+    interval: 1m
+    input_series:
+      - series: madkv_colocated_program_certificates_due{job="madkv", instance="a:1", group="s1"}
+        values: 0 1x10
+      - series: madkv_program_certificates_due{job="madkv", instance="b:1"}
+        values: 0 1 0x9
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: MadKVProgramCertificateExpires
+      - eval_time: 7m
+        alertname: MadKVProgramCertificateExpires
+        exp_alerts:
+          - exp_labels: {severity: warning, job: madkv, instance: "a:1", group: s1}
+            exp_annotations: {summary: "The certificate of a program that uses a:1 expires soon. `madkv status` names the program."}

@@ -38,3 +38,8 @@ def test_alerts_are_evaluated_often_and_keep_clusters_apart() -> None:
     for expression in expressions:
         assert not re.search(r"\b(max|min|sum|avg|count)\(", expression), f"it mixes clusters: {expression}"
         assert ("predict_linear" in expression) == ("present_over_time" in expression), "a trend needs hours of data"
+
+
+def test_every_alert_has_a_severity() -> None:
+    for rule in RULES.read_text().split("- alert: ")[1:]:
+        assert re.search(r"^ +labels: \{severity: (critical|warning)\b", rule, re.M), rule

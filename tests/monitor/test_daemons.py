@@ -127,7 +127,7 @@ def test_metrics_reflect_activity_on_all_daemons(cluster: Cluster) -> None:
 def test_every_metric_is_documented(cluster: Cluster, solo: tuple[ServerProcess, str]) -> None:
     """Each metric is documented under its exact name, and every documented metric exists."""
     text = (ROOT / "docs" / "monitoring.md").read_text().partition("## The gateway")[0]  # see tests/gateway
-    told = set(re.findall(r"`(madkv_\w+)(?:\{\w+\})?`", text))
+    told = set(re.findall(r"`(madkv_\w+)(?:\{[\w,]+\})?`", text))
     found = set(ONLY_WITH_TLS)
     for url in (*cluster.shape.pages().values(), solo[1]):
         _, _, body = get(url, "/metrics")

@@ -33,6 +33,7 @@ def test_metrics_status_and_notices_report_standby_and_dead_machines(tmp_path: P
         assert (value(metrics, "madkv_raft_is_voter"), value(metrics, "madkv_raft_is_standby")) == (0, 1)
         assert value(metrics, "madkv_colocated_raft_is_standby", group="m") == 1
         absent = {"raft_peer_lag_entries", "transactions_oldest_seconds", "expiring_keys", "expiring_keys_max"}
+        absent |= {"last_backup_timestamp_seconds"}
         used = re.findall(r"colocated_(?:\)\?)?(\w+)", RULES.read_text())
         assert {name for name in used if f"madkv_colocated_{name}" not in metrics} == absent, "leaders, servers"
         wait_until(lambda: get_json(url, "/readyz")[0] == 200)

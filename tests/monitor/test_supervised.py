@@ -62,6 +62,7 @@ def test_expired_certificates_fail_readiness_until_their_files_are_renewed(tmp_p
     machine = "madkv://server/s0.0", "madkv://manager/m.0"
     issue("pod", 365, *machine)
     issue("listen", 365, "urn:gateway")
+    issue("client", 365, "madkv://client/client")
     start = "start", address, "--dir", tmp_path / "data", "--http", http, *certificates.words("pod")
     gateway = "gateway", "--prefix=a/", "--listen=0", "--address", address, "--http", gateway_http
     listen = "--listen-cert", directory / "listen.pem", "--listen-key", directory / "listen.key"

@@ -31,3 +31,4 @@ def test_a_tls_node_serves_its_page_and_certificate_expiry(tmp_path: Path, monke
             expires, due = ((value(samples(url), name) - time.time()) / 86_400 for name in ONLY_WITH_TLS)
             assert 364 < expires < 366
             assert round(expires - due) == 30
+            assert value(samples(url), "madkv_program_certificates_due") == 0

@@ -15,9 +15,46 @@ tests:
       - eval_time: 365m
         alertname: MadKVDiskFills
         exp_alerts:
-          - exp_labels: {job: madkv, instance: "old:1"}
+          - exp_labels: {severity: warning, job: madkv, instance: "old:1"}
             exp_annotations:
               summary: "The disk of old:1 is nearly full, or will be full in a week at the growth rate of the last six hours."
-          - exp_labels: {job: madkv, instance: "full:1"}
+          - exp_labels: {severity: warning, job: madkv, instance: "full:1"}
             exp_annotations:
               summary: "The disk of full:1 is nearly full, or will be full in a week at the growth rate of the last six hours."
+
+  - name: a backup is old unless any server of its cluster knows a recent one, and one cluster has none
+    interval: 2m
+    input_series:
+      - series: madkv_info{job="madkv", instance="a:1", cluster="aaaa"}
+        values: 1x800
+      - series: madkv_info{job="madkv", instance="b:1", cluster="bbbb"}
+        values: 1x800
+      - series: madkv_info{job="madkv", instance="b:2", cluster="bbbb"}
+        values: 1x800
+      - series: madkv_info{job="madkv", instance="c:1", cluster="cccc"}
+        values: 1x800
+      - series: madkv_colocated_last_backup_timestamp_seconds{job="madkv", instance="a:1", group="s0"}
+        values: 600x800
+      - series: madkv_colocated_last_backup_timestamp_seconds{job="madkv", instance="a:1", group="s1"}
+        values: 600x800
+      - series: madkv_last_backup_timestamp_seconds{job="madkv", instance="b:1"}
+        values: 600x800
+      - series: madkv_last_backup_timestamp_seconds{job="madkv", instance="b:2"}
+        values: 600x400 48000x399
+      - series: madkv_last_backup_timestamp_seconds{job="madkv", instance="c:1"}
+        values: 0x800
+    alert_rule_test:
+      - eval_time: 25h
+        alertname: MadKVBackupOld
+      - eval_time: 25h
+        alertname: MadKVNoBackup
+      - eval_time: 26h30m
+        alertname: MadKVBackupOld
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: aaaa}
+            exp_annotations: {summary: "The last backup succeeded 1d 2h 20m 0s ago. See the log of the job that runs `madkv backup`."}
+      - eval_time: 26h30m
+        alertname: MadKVNoBackup
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: cccc}
+            exp_annotations: {summary: "The store has never been backed up. Schedule `madkv backup`."}

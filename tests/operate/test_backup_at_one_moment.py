@@ -8,9 +8,10 @@ from typing import Any
 import pytest
 import pytest_twisted  # type: ignore[import-untyped]
 from twisted.internet.defer import Deferred, gatherResults
+from twisted.internet.task import deferLater
 from twisted.internet.threads import deferToThread
 
-from madkv.operate import consistent_read
+from madkv.operate import admin_client, consistent_read
 from madkv.operate.backup import backup
 from madkv.operate.backup_file import BackupReader, Summary
 from madkv.server.backups import Backups
@@ -179,3 +180,20 @@ async def test_all_read_views_are_reopened_if_one_leader_is_lost(
         assert pairs == {b"a": b"99", b"i": b"100", b"q": b"101"}
         assert asked == [True, True, True, True, False]
         assert "beginning again: s2: " in capsys.readouterr().err
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_slow_page_does_not_restart_the_backup(tmp_path, capsys, monkeypatch) -> None:
+    monkeypatch.setattr(admin_client, "ATTEMPT_SECONDS_MAX", 0.5)
+    async with Bank() as bank:
+        first = backups_of(bank.groups[0])
+        resume = first.resume
+
+        async def slow(cursor: int, owner: Any, *, waits: bool) -> bytes:
+            await deferLater(network, 0.8)
+            return await resume(cursor, owner, waits=waits)
+
+        first.resume = slow  # type: ignore[method-assign]
+        _, pairs = await saved(bank, tmp_path / "file")
+        assert total(pairs) == 3 * FIRST_BALANCE
+        assert "beginning again" not in capsys.readouterr().err

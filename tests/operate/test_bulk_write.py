@@ -3,6 +3,7 @@
 import asyncio
 from collections import Counter
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -145,3 +146,29 @@ def test_only_puts_with_an_unknown_outcome_are_repeated(store: Store, monkeypatc
     assert store.kinds == {PUT: 6} and store.holds(RECORDS[:5])
     with pytest.raises(Rejected):
         store.write(RECORDS[5:10])
+
+
+def test_if_absent_keeps_existing_values_and_ttls(store: Store) -> None:
+    store.client.put("k0000", "")
+    store.client.put("k0001", "newer", seconds=900)
+    records = [(key, value, 0 if key == b"k0001" else 5_000_000) for key, value, _ in RECORDS]
+    assert store.write(records, if_absent=True).found == 2
+    assert store.holds([(b"k0000", b"", 0), (b"k0001", b"newer", 0), *records[2:]])
+    permanent, shorter, *restored = map(store.client.seconds_left, ["k0000", "k0001", "k0002", "k0999"])
+    assert permanent is None and 0 < (shorter or 0) <= 900 and all(900 < (each or 0) <= 5000 for each in restored)
+
+
+@pytest.mark.parametrize("count", [1, 100])
+def test_if_absent_keeps_a_key_that_is_created_just_before_its_write(
+    store: Store, monkeypatch: pytest.MonkeyPatch, count: int
+) -> None:
+    def overtake(calls: CallsInFlight, write: Write) -> None:
+        monkeypatch.setattr(CallsInFlight, "route", route)
+        with ThreadPoolExecutor() as thread:
+            thread.submit(store.client.put, "k0000", "newer").result()
+        route(calls, write)
+
+    route = CallsInFlight.route
+    monkeypatch.setattr(CallsInFlight, "route", overtake)
+    assert store.write(RECORDS[:count], if_absent=True).found == 1
+    assert store.holds([(b"k0000", b"newer", 0), *RECORDS[1:count]])

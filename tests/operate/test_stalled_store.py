@@ -1,5 +1,6 @@
 """Operator commands begin with a status poll, whose timeout is short. A brief stall must not fail them."""
 
+import re
 from pathlib import Path
 
 import pytest
@@ -38,6 +39,12 @@ def test_a_store_that_stays_silent_is_given_up(durable_store: StoreProcess, monk
     monkeypatch.setattr(admin_client, "STALLED_POLLS_MAX", 2)
     with Proxy(*parse_address(durable_store.address)) as proxy:
         proxy.decide = lambda direction, box: Fate.LOSE if box.get(COMMAND) == codec.HELLO else Fate.PASS
-        with pytest.raises(ClusterUnreachable, match=f"^no manager answers at {proxy.address}$"):
+        with pytest.raises(ClusterUnreachable, match=f"^no manager answers at {proxy.address}: .* slow or paused$"):
             AdminClient(proxy.address)
     assert proxy.connections == 2
+
+
+def test_status_asks_a_slow_node_again(durable_store: StoreProcess, capfd: pytest.CaptureFixture[str]) -> None:
+    with Proxy(*parse_address(durable_store.address), LoseOnce(codec.STATUS, "reply", Fate.LOSE)) as proxy:
+        assert cli.main(["status", "--managers", proxy.address]) == 0
+    assert re.search("warning: m.0.* answered only when asked again", capfd.readouterr().out)

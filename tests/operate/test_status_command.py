@@ -35,6 +35,7 @@ def test_the_ranges_of_each_partition_are_shown() -> None:
         "partitions": [],
         "machines": [],
         "survives": None,
+        "last_backup": None,
         "ailments": ["no map"],
         "warnings": [],
         "well": False,

@@ -13,6 +13,8 @@ pytestmark = pytest.mark.ci
 
 HERE = Path(__file__).resolve().parent
 RECORDS = {commit: json.loads((HERE / f"{commit}.json").read_text()) for commit in released.COMMITS[1:]}
+CHANGED_DEFAULTS = {"certificates": {"days=365"}}
+"""Programs' certificates now last ten years by default, as with an invitation. The others still last 365 days."""
 CHANGED_STATUSES = {"python -m madkv.cli shell --managers {managers}": 1}
 """Deliberate changes: an invalid line of piped input used to count as success."""
 
@@ -64,7 +66,7 @@ def test_released_signatures_remain_compatible(today, commit, kind):
 def test_released_names_still_exist(today, commit, kind):
     """Covers options and their defaults, variables, attributes, limits, labels and fields."""
     for name, named in RECORDS[commit][kind].items():
-        assert set(named) <= set(today[kind][name]), name
+        assert set(named) - CHANGED_DEFAULTS.get(name, set()) <= set(today[kind][name]), name
 
 
 @recorded("exit statuses", "paths")

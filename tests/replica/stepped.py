@@ -55,6 +55,27 @@ class SteppedDisk:
         """Do nothing: there is no thread to stop."""
 
 
+class SteppedReaders:
+    """Holds jobs until `advance` runs them. `Group.settle` does so automatically if `is_fast` is set."""
+
+    def __init__(self) -> None:
+        self.is_fast = self.is_cold = True
+        self.waiting: deque[tuple[Work, Done]] = deque()
+        self.jobs_run = self._faults = 0
+
+    def run(self, work: Work, done: Done) -> None:
+        self.waiting.append((work, done))
+
+    def major_faults(self) -> int:
+        self._faults += 1000 * self.is_cold
+        return self._faults
+
+    def advance(self) -> None:
+        work, done = self.waiting.popleft()
+        self.jobs_run += 1
+        done(outcome_of(work))
+
+
 class FailingStorage(FakeStorage):
     """A store whose writes fail once `is_full` is set."""
 
@@ -77,12 +98,13 @@ class Machine:
 
     def start(self) -> None:
         group = self.group
-        self.disk = SteppedDisk()
+        self.disk, self.readers = SteppedDisk(), SteppedReaders()
         self.storage = FailingStorage(self.disk_image, group.configuration)
         self.pairs = OverlaidPairs(self.storage)
         self.replica = unobserved_replica(
             self.member, self.storage, self.pairs, disk=self.disk, clock=group.clock, send=group.network.extend,
             draw=self._draw, failed=self.failures.append, tuning=group.tuning, fsm=StateMachine(self.pairs),
+            readers=self.readers,
         )  # fmt: skip
         self.replica.start()
 
@@ -93,6 +115,7 @@ class Machine:
     def crash(self) -> None:
         self.replica.halt()
         self.disk.waiting.clear()
+        self.readers.waiting.clear()
 
     def propose(self, operation: Any) -> list[Any]:
         """Propose an operation. Return a list that will receive the result."""
@@ -134,9 +157,10 @@ class Group:
         """Run all work that is due now, including the jobs of fast disks."""
         for _ in range(SETTLE_STEPS_MAX):
             self.clock.advance(0)
-            busy = [machine for machine in self.machines if machine.disk.is_fast and machine.disk.waiting]
-            for machine in busy:
-                machine.disk.advance()
+            workers = [each for machine in self.machines for each in (machine.disk, machine.readers)]
+            busy = [each for each in workers if each.is_fast and each.waiting]
+            for worker in busy:
+                worker.advance()
             if self.network:
                 self.deliver(self.network.popleft())
             elif not busy and not any(call.getTime() <= self.clock.seconds() for call in self.clock.getDelayedCalls()):

@@ -25,9 +25,9 @@ from madkv.wire.boxes import blob, field
 from madkv.wire.changes import WatchRange, decode_changes
 from madkv.wire.keys import encode_keys
 from madkv.wire.outcomes import decode_outcomes
-from madkv.wire.transactions import Verdict, decode_verdict, encode_number
+from madkv.wire.transactions import Verdict, decode_verdict, encode_number, encode_range_delete
 from madkv.wire.two_phase import QUERY_STATUS, RESOLVE_ABORT, RESOLVE_COMMIT, Step, TransactionId, encode_steps
-from madkv.wire.writes import PUT, RENEW, TRANSACT, single
+from madkv.wire.writes import DELETE_RANGE, PUT, RENEW, TRANSACT, single
 from tests.replica.stepped import ReplicaTestCase
 from tests.server.guarded import (
     OPERATOR,
@@ -106,6 +106,29 @@ class OneReplicaTest(SynchronousTestCase):
             program.get(b"secret")
         denials = [formatEvent(each).partition(": ")[2] for each in events]
         self.assertEqual(denials, [f"program {name} may not read the key 'secret'" for name in ("web", "other")])
+
+    def test_range_deletes_are_logged_at_a_bounded_rate_for_each_program(self) -> None:
+        events: list[Any] = []
+        self.patch(self.factory.range_deletes, "_log", Logger(observer=events.append))
+        for key in b"web/a/1", b"web/b/1", b"other/a/1", b"x/1", b"y/1":
+            self.operator.write(PUT, key)
+        for program, prefix in (
+            (self.web, b"other/a"),  # denied
+            (self.web, b"web/empty"),
+            (self.web, b"web/a"),
+            (self.web, b"web/b"),
+            (self.other, b"other/a"),
+            (self.operator, b"x"),
+            (self.early, b"y"),
+        ):
+            program.write(DELETE_RANGE, prefix + b"/", encode_range_delete(prefix + b"0"))
+        self.assertEqual({each["log_level"] for each in events}, {LogLevel.warn}, "the default log omits info")
+        peer = next(iter(self.factory.connections)).peer
+        logged = ("program web", "web/a"), ("program other", "other/a"), ("operator olga", "x"), ("a client", "y")
+        self.assertEqual(
+            list(map(formatEvent, events)),
+            [f"{who} at {peer} deleted all keys from '{prefix}/' up to '{prefix}0'" for who, prefix in logged],
+        )
 
     def test_many_denied_programs_are_logged_at_a_bounded_rate(self) -> None:
         events: list[Any] = []

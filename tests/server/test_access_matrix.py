@@ -11,7 +11,7 @@ from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import pytest
-from twisted.internet.defer import succeed
+from twisted.internet.defer import execute, succeed
 from twisted.internet.task import Clock
 
 from madkv.errors import Busy, Denied, MadKVError, Rejected, Unauthorized, UnknownSession
@@ -20,6 +20,7 @@ from madkv.model.ranges import EVERYTHING, KeyRange, Ownership
 from madkv.model.rights import Row
 from madkv.rpc.needs import NEEDS, Responders
 from madkv.server.backups import Backups
+from madkv.server.last_backup import LastBackup
 from madkv.server.permissions import RULES
 from madkv.state.operations import AssignRanges
 from madkv.state.state_machine import StateMachine
@@ -194,6 +195,15 @@ def backups(name: str, holder: Holder) -> Iterator[Case]:
         yield from on_ranges("read", name, holder)
 
 
+def backup_reports(name: str, holder: Holder) -> Iterator[Case]:
+    """Only those who can take a backup may silence the alert for a missing one."""
+    store = Store(holder)
+    store.factory.last_backup = noted = LastBackup(None, execute)
+    error = error_in(store.client.call(name.encode()))
+    assert (error is None) == bool(noted.at)
+    yield error, error is None, holder.name != NODE and holder.is_closed and holder.read == ALL
+
+
 def transactions(name: str, holder: Holder) -> Iterator[Case]:
     """Put the item in question last, behind one that a limited program may use."""
     client = Store(holder).client
@@ -290,6 +300,7 @@ CASES: dict[str, Callable[[str, Holder], Iterator[Case]]] = {
     "read on the key": partial(on_keys, "read"),
     "read on the whole range": partial(on_ranges, "read"),
     "read on the whole range, and a row": backups,
+    "read on all keys, and a row": backup_reports,
     "write on the key": partial(on_keys, "write"),
     "write on the whole range": partial(on_ranges, "write"),
     "write on all keys": partial(on_keys, "all"),

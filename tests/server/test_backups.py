@@ -75,7 +75,7 @@ class BackupsTest(SynchronousTestCase):
         self.fsm, self.replica, pairs = alone.fsm, alone.replica, alone.pairs
         self.replica.propose(AssignRanges(OWNED), lambda outcome: None)
         self.factory = server_factory(self.clock, self.replica, b"s0", b"", ownership=lambda: self.fsm.ownership)
-        self.file = SimpleNamespace(used_bytes=3 << 30)
+        self.file = SimpleNamespace(used_bytes=3 << 29)
         host: Any = SimpleNamespace(
             group="s0", replica=self.replica, fsm=self.fsm, pairs=pairs, storage=SimpleNamespace(file=self.file)
         )
@@ -331,6 +331,14 @@ class BackupsTest(SynchronousTestCase):
         self.assert_error(self.ask(cursor), b"SCAN_EXPIRED")
 
     def test_a_backup_expires_at_its_deadline(self) -> None:
+        self.assert_error(self.page_after_the_deadline(), b"SCAN_EXPIRED")
+        self.assertEqual(self.storage.open_now, [])
+
+    def test_a_large_store_has_more_time(self) -> None:
+        self.file.used_bytes = 5 << 30
+        self.assertIn(b"cursor", self.page_after_the_deadline())
+
+    def page_after_the_deadline(self) -> Any:
         self.fill(3 * PAGE_PAIRS)
         box = self.ask()
         self.holds_reads = True
@@ -338,8 +346,7 @@ class BackupsTest(SynchronousTestCase):
         self.clock.rightNow += BACKUP_SECONDS_MAX
         self.reads.pop()()
         (box,) = self.client.answers()
-        self.assert_error(box, b"SCAN_EXPIRED")
-        self.assertEqual(self.storage.open_now, [])
+        return box
 
     def test_a_backup_is_aborted_if_the_data_file_grows_too_much(self) -> None:
         self.fill(2 * MANY)
@@ -374,16 +381,18 @@ class BackupsTest(SynchronousTestCase):
         (box,) = self.client.answers()
         self.assert_error(box, b"SCAN_EXPIRED")
 
-    def test_damaged_data_fails_the_backup_and_the_replica(self) -> None:
+    def test_damaged_data_fails_this_backup_and_all_later_ones(self) -> None:
         self.fill()
         cursor = self.ask()[b"cursor"]
         damaged = Damaged("data.mdb: a record is damaged")
         self.backups._in_thread = lambda work: fail(damaged)
         box = self.ask(cursor)
-        self.assert_error(box, b"INTERNAL_ERROR")
-        self.assertIn(b"a record is damaged", box[b"_error_description"])
+        self.assert_error(box, b"REFUSED")
+        self.assertIn(b"is damaged", box[b"_error_description"])
+        self.assertTrue(self.storage.damage)
+        self.backups._in_thread = self.in_thread
+        self.assert_error(self.ask(), b"REFUSED")
         self.assertEqual(self.storage.open_now, [])
-        self.assertEqual(self.failures.pop(), damaged, "another replica should take over")
 
     def test_an_in_memory_server_rejects_backups(self) -> None:
         self.factory.backups = self.factory.ownership = None

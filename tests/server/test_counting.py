@@ -156,6 +156,15 @@ class GroupCountingTest(ReplicaTestCase):
         other = group.machines[1].replica.core
         self.assertEqual((other.campaigns, other.elections_won), (0, 0))
 
+    def test_a_handover_is_one_leader_change(self) -> None:
+        group = self.make(3)
+        leader = group.elect(0)
+        group.tick(2)
+        leader.replica.transfer_leadership(group.machines[1].replica.core.member)
+        group.until(lambda: group.machines[1].replica.leads)
+        group.tick(2)
+        self.assertEqual([machine.replica.leader_changes for machine in group.machines], [2, 2, 2])
+
     def test_a_follower_knows_its_lag(self) -> None:
         """This holds while it catches up in batches, when its own commit index does not reveal the lag."""
         group = self.make(3, bounds=Bounds(append_entries=2))

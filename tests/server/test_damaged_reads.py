@@ -1,10 +1,11 @@
-"""A replica stops when a read finds damaged data, since another replica has an intact copy."""
+"""A read that finds damaged data fails, and the replica remembers the damage."""
 
 from typing import Any
 
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
+from madkv.errors import Rejected
 from madkv.state.operations import CloseSession
 from madkv.storage.memory import MemoryStore
 from madkv.storage.records import Damaged
@@ -27,31 +28,33 @@ class DamagedStore(MemoryStore):
 
 
 class DamagedReadsTest(SynchronousTestCase):
-    """Unanswered requests are left for the client to retry on the next leader."""
+    """This is a sole copy, so the error is final."""
 
     def setUp(self) -> None:
         self.failures: list[Exception] = []
+        self.marks: list[str] = []
         clock: Any = Clock()
         self.replica = replica_in_memory(DamagedStore(), clock, self.failures.append)
+        self.patch(self.replica._storage, "mark_damaged", self.marks.append)
         self.replica.start()
         self.client = Client(server_factory(clock, self.replica, b"s0", b"boot"))
 
-    def assert_stopped(self) -> None:
-        (failure,) = self.failures
-        self.assertIsInstance(failure, Damaged)
-        self.assertEqual(self.client.answers(), [])
-        self.assertEqual(self.client.call(codec.PUT, KEY + VALUE)[b"_error_code"], b"INTERRUPTED")
-
-    def test_a_get_stops_the_replica(self) -> None:
+    def assert_refused(self, count: int) -> None:
+        answers = self.client.answers()
+        self.assertEqual([each[b"_error_code"] for each in answers], [Rejected.code] * count)
+        self.assertNotIn(b"data.mdb", answers[0][b"_error_description"], "the details may name another program's key")
+        self.assertEqual((self.marks[0], self.failures), ("data.mdb: a record is damaged", []))
         self.assertNotIn(b"_error", self.client.call(codec.PUT, KEY + VALUE))
+
+    def test_a_get_is_refused(self) -> None:
         self.client.send(codec.GET, KEY)
-        self.assert_stopped()
+        self.assert_refused(1)
 
-    def test_a_scan_stops_the_replica(self) -> None:
+    def test_a_scan_is_refused(self) -> None:
         self.client.send(codec.SCAN, field(b"start", b"") + field(b"end", b"z"))
-        self.assert_stopped()
+        self.assert_refused(1)
 
-    def test_queued_reads_stop_the_replica_once(self) -> None:
+    def test_queued_reads_are_all_answered(self) -> None:
         """All of them are released in one reactor iteration."""
         self.replica.propose(CloseSession(7), lambda _: [self.client.send(codec.GET, KEY) for _ in range(3)])
-        self.assert_stopped()
+        self.assert_refused(3)

@@ -45,7 +45,7 @@ class LaterReplica:
     def __init__(self) -> None:
         self.store = MemoryStore()
         self._replica = started_replica(self.store, Clock())
-        self.state_machine = self._replica.state_machine
+        self.state_machine, self.read_ahead = self._replica.state_machine, None
         self.waiting: deque[Callable[[], None]] = deque()
         self.fails = False
 

@@ -212,6 +212,28 @@ def test_a_delete_that_fails_for_some_keys_says_that_others_are_gone(
     assert madkv("delete", *"abc") == Done(4, b"", "madkv delete: no right to b; at least 2 of the keys were deleted")
 
 
+def test_list_transfers_values_only_if_it_prints_them(
+    madkv: Script, store: BlockingClient, own_server: ServerProcess
+) -> None:
+    store.put("k", "secret")
+    pages: list[bytes] = []
+
+    def note_pages(direction: str, box: Box) -> Fate:
+        pages.extend([box[b"pairs"]] if b"pairs" in box else [])
+        return Fate.PASS
+
+    with Proxy(own_server.host, own_server.port, note_pages) as proxy:
+        for words in (), ("--json",), ("--values",):
+            assert madkv("list", *words, "--address", proxy.address).status == 0
+    assert [b"secret" in page for page in pages] == [False, False, True]
+
+
+def test_the_variable_may_be_a_url_but_a_command_needs_the_port(madkv: Script, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("MADKV_ADDRESS", f"madkv://{os.environ['MADKV_ADDRESS']}/")
+    assert madkv("put", "k", "v") == Done(0)
+    assert "'localhost' is not an address" in madkv("get", "k", "--address", "localhost").stderr
+
+
 def test_list_prints_ordinary_text_verbatim(madkv: Script, store: BlockingClient) -> None:
     keys = [
         "10\xa0kg",

@@ -1,5 +1,6 @@
 """Status reporting for machines, lost quorums, and clusters that grew from the unnumbered nodes `m` and `s0`."""
 
+import re
 from collections.abc import Collection
 from typing import Any
 
@@ -12,7 +13,7 @@ from madkv.monitor.view import View
 from madkv.operate.admin import why_not
 from madkv.operate.status import facts
 from madkv.status import health, machines, survey
-from madkv.status.query import Status
+from madkv.status.query import Slow, Status
 
 MAP = PartitionMap(1, "c", [b""], [0], [[("kv0", 1)]])
 ALONE = ". After a permanent loss, stop a surviving machine and start it once with `madkv start --alone`"
@@ -122,6 +123,19 @@ def test_a_voter_that_cannot_vote_does_not_count_towards_fault_tolerance(fault: 
     assert health.why_needed(parse_node("s0.2"), servers) is None
 
 
+def test_a_damaged_replica_is_part_of_a_majority_but_no_copy_to_spare() -> None:
+    store = Store(3, 3)
+    store.change("s0@kv2:1", damaged=True)
+    view = View("s0").update(store.poll())
+    assert (view["well"], view["survives"]) == (False, 0)
+    assert view["ailments"][0].startswith("s0.2 has damaged data: run `madkv remove kv2:1`, then start that machine")
+    assert store.poll([1]).ailments[0] == "kv1:1 is down; the store survives no further loss"
+    store.change("s0@kv1:1", damaged=True)
+    servers = health.group_of(store.poll().statuses, "s0")
+    assert health.why_needed(parse_node("s0.0"), servers) == "the data of all other replicas is damaged"
+    assert health.why_needed(parse_node("s0.2"), servers) is None
+
+
 def test_a_replica_without_room_for_a_snapshot_is_a_problem_and_no_part_of_a_majority() -> None:
     store = Store(3, 3)
     store.change("s0@kv2:1", waits_for_space=True, snapshot_lacks_bytes=3 << 20)
@@ -209,3 +223,29 @@ def test_the_addresses_may_include_removed_machines(count: int, given: str) -> N
     store = Store(count, 1)
     cluster = store.poll(given=given)
     assert cluster.statuses == store.poll().statuses and not cluster.ailments
+
+
+@pytest.mark.parametrize(
+    ("leader", "slow", "line"),
+    [
+        (1, [1], "s0.1 leads group s0, but answers slowly: its calls may be slow too"),
+        (None, [1, 2], "it is not known whether group s0 has a leader: its calls may be slow, or blocked"),
+    ],
+)
+def test_slow_machines_are_not_called_down(leader: int | None, slow: list[int], line: str) -> None:
+    ailments = Store(3, 3, leader).poll(slow, Slow()).ailments
+    assert ailments[0].endswith(" slow or paused") and line in ailments
+    assert not re.search("(is|are) down|neither read nor written|majority", " ".join(ailments))
+
+
+def test_a_slow_machine_counts_towards_the_majority_that_a_dead_one_leaves() -> None:
+    store = Store(3, 3, None)
+    store.responses |= dict.fromkeys(("m@kv1:1", "s0@kv1:1"), Slow())
+    assert store.poll([2]).ailments[:2] == ["kv2:1 is down", "kv1:1 is slow or paused"]
+
+
+def test_a_responding_majority_without_a_leader_is_an_outage_although_a_machine_is_slow() -> None:
+    assert (
+        "group s0 has no leader: its keys can be neither read nor written"
+        in Store(3, 3, None).poll([2], Slow()).ailments
+    )

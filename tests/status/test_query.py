@@ -14,7 +14,7 @@ from madkv.client.blocking import BlockingClient
 from madkv.client.io import connection
 from madkv.errors import MadKVError, ProtocolError, TLSError
 from madkv.model.partitions import PartitionMap
-from madkv.status.query import ask, ask_map, ask_status, failure_reason
+from madkv.status.query import Late, Slow, ask, ask_map, ask_status, failure_reason
 from madkv.tls import TLSFiles
 from madkv.wire import codec
 from madkv.wire.boxes import ASK, COMMAND, Box, blob, field, parse_boxes
@@ -99,3 +99,12 @@ def test_the_reason_for_an_unreachable_node_is_reported() -> None:
         (ProtocolError("not an AMP box"), "not an AMP box"),
     ):
         assert failure_reason(error) == fault
+
+
+@pytest.mark.parametrize("has_tls", [False, True])
+def test_a_port_that_accepts_and_stays_silent_is_slow_and_a_closed_one_is_not(has_tls: bool, tmp_path: Path) -> None:
+    files = Certificates(tmp_path, ["m"]).of("client") if has_tls else None
+    with socket.create_server(("127.0.0.1", 0)) as paused:
+        address = f"127.0.0.1:{paused.getsockname()[1]}"
+        assert isinstance(ask_status(address, files, seconds_max=0.1), Slow)
+    assert not isinstance(ask_status(address, files), Late)

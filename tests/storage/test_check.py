@@ -27,7 +27,8 @@ from madkv.storage.directory import (
     WrongDirectory,
     locked_for_reading,
 )
-from madkv.storage.durable import HARD_STATE_KEY, IDENTITY_KEY, META_KEY, TABLES, DurableStorage
+from madkv.storage.durable import TABLES, DurableStorage
+from madkv.storage.meta_table import HARD_STATE_KEY, IDENTITY_KEY, META_KEY
 from madkv.storage.records import decode_meta, encode_entry, encode_hard_state, encode_meta, index_key, seal, unseal
 from madkv.storage.snapshot import SnapshotHead
 from tests.storage.test_damage import lose_last_record

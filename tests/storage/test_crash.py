@@ -48,11 +48,11 @@ def test_a_missing_sync_is_detected(recorder: Path, tmp_path: Path, mistake: str
 
 @pytest.mark.ci
 def test_an_image_that_kills_its_reader_fails_without_stopping_the_run(recorder: Path, tmp_path: Path) -> None:
-    """LMDB aborts on an assertion for some unsynced files. Image 100 is one of them."""
+    """LMDB aborts on an assertion for some unsynced files. Image 32 is one of them."""
     assert record(recorder, tmp_path, 2, 200, **{MUTATION_VARIABLE: "sync"}).returncode == 0
-    found = dict(check_images(tmp_path, 2, range(99, 102)))
-    assert found[100] == "opening it crashes the process"
-    assert all(found.values()) and found[101] != found[100], found
+    found = dict(check_images(tmp_path, 2, range(31, 34)))
+    assert found[32] == "opening it crashes the process"
+    assert all(found.values()) and found[33] != found[32], found
 
 
 @pytest.mark.ci

@@ -74,6 +74,14 @@ def test_a_file_size_limit_fails_a_commit_cleanly(tmp_path: Path) -> None:
 
 
 @pytest.mark.ci
+def test_a_flipped_bit_in_a_key_or_value_never_changes_a_replicas_answer() -> None:
+    command = [sys.executable, "-m", "tools.fuzzing.flips", "60"]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=300, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert int(re.findall(r"detected=([0-9]+)", done.stdout)[0]) > 10
+
+
+@pytest.mark.ci
 def test_flipped_bits_are_never_returned_as_data() -> None:
     """Wherever the bit is, a read returns correct data, fails, or kills the process."""
     command = [sys.executable, "-m", "tools.storage.flips", str(FLIPS)]

@@ -201,7 +201,7 @@ class CompactionTest(StoreCase):
 class FailureTest(StoreCase):
     def failing(self) -> Batch:
         """Run a commit that fails halfway, and return its batch."""
-        with mock.patch.object(durable, "encode_entry", side_effect=lmdb.DiskError("No space left on device")):
+        with mock.patch.object(durable, "append_entries", side_effect=lmdb.DiskError("No space left on device")):
             batch = Batch(hard_state=HardState(9), entries=entries(1, 1))
             with self.assertRaisesRegex(StoreFailed, "a commit failed: No space left"):
                 self.store.write(batch)
@@ -286,7 +286,10 @@ class FailureTest(StoreCase):
                 else:
                     self.store = opened(self.path)
                     self.assertRaises(Damaged, read)
-                    self.assertTrue(self.store.exists(b"key"), "this does not read the value")
+                    if found.startswith(b"value"):
+                        self.assertRaises(Damaged, self.store.exists, b"key")
+                    else:
+                        self.assertTrue(self.store.exists(b"key"))
                     self.close()
                 file.seek(at)
                 file.write(whole[at : at + 1])

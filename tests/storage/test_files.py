@@ -12,9 +12,10 @@ from typing import Any
 
 import pytest
 
+from madkv.host.sync import sync
 from madkv.storage import directory, files
 from madkv.storage.directory import Directory, WrongDirectory, locked_for_reading
-from madkv.storage.files import file_system, reserve, sync
+from madkv.storage.files import file_system, reserve
 from tools.fixtures.stores import DISK, opened
 
 HOLD = """
@@ -51,6 +52,7 @@ def test_space_is_reserved_without_posix_fallocate(
 
 def test_macos_flushes_the_drive_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     full, asked = 51, []
+    monkeypatch.setattr("sys.platform", "darwin")
     monkeypatch.setattr(fcntl, "F_FULLFSYNC", full, raising=False)
     monkeypatch.setattr(fcntl, "fcntl", lambda file, command: asked.append(command))
     monkeypatch.setattr(os, "fsync", lambda file: asked.append("fsync"))

@@ -102,12 +102,22 @@ def test_only_a_flush_that_would_rewrite_many_pages_becomes_a_journal(filled, nu
 
 
 def test_a_journal_that_does_not_fit_gives_way_to_a_direct_flush(filled, monkeypatch):
-    def full(journal):
+    def full(journal, record_bytes):
         raise DiskFull("no adjacent pages")
 
-    monkeypatch.setattr("madkv.storage.durable.encode_journal", full)
+    monkeypatch.setattr("madkv.storage.meta_table.encode_journal", full)
     commit(filled, flush(SCATTERED))
     assert (filled.journal, filled.applied_index) == (None, 2) and all(map(filled.exists, changes(SCATTERED)))
+
+
+def test_a_snapshot_reads_the_journal_from_disk_only_until_it_is_in_memory(filled, monkeypatch):
+    """Its pages may have left the cache by then, and a snapshot is opened on the reactor thread."""
+    filled.write(batch := flush(SCATTERED))
+    pieces = pieces_of(filled.open_snapshot())
+    assert {key for _, chunk in pieces for _, key, _ in records_of(chunk)} >= set(batch.pairs)
+    filled.written(batch)
+    monkeypatch.delattr("madkv.storage.meta_table.decode_journal")
+    assert pieces_of(filled.open_snapshot()) == pieces
 
 
 def test_compaction_first_completes_the_flush(filled):

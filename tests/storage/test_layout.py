@@ -57,7 +57,7 @@ class LayoutTest(SynchronousTestCase):
         commit(self.store, Batch(entries=entries(3, 9), applied_index=5))
         self.reopen()
         self.assertEqual((self.path / IDENTITY_FILE).read_bytes(), before)
-        self.assertEqual(self.store._identity(), before, "both files were written together")
+        self.assertEqual(self.store._meta_table._get(self.store._read(), b"identity"), before, "written together")
 
     def test_the_store_opens_after_a_power_loss_between_layout_and_entry(self) -> None:
         """The layout is raised but the entry is lost. The group may continue without it, and the store still opens."""

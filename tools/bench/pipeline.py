@@ -64,6 +64,11 @@ class Pipeline:
         self._pump(self._started_ns)
         return self._finished
 
+    def end_early(self, passed_on: Any) -> Any:
+        """Start no calls that are due from now on. This can be a callback, since it returns its argument."""
+        self._deadline_ns = min(self._deadline_ns, self._now_ns())
+        return passed_on
+
     def _begin(self, seconds: float) -> None:
         # The loop creates no significant reference cycles, and a GC pause would show up as latency.
         gc.collect()

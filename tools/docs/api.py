@@ -16,7 +16,7 @@ import madkv
 from tools.docs.markdown import as_code, document, link, table
 
 INTRODUCTION = """\
-Import these names from `madkv`, except for the fixtures and the backends. [Python clients](clients.md) and
+Import these names from `madkv`, except for those for tests and the backends. [Python clients](clients.md) and
 [Coordination](coordination.md) have examples, and [Limits](limits.md) has all limits.
 
 Signatures are those of the blocking client. With the other two, await the methods that call the store, and use
@@ -63,6 +63,7 @@ INTERNAL = set(
 """Members without an underscore that only MadKV itself uses."""
 ALIASES = {
     "Address": "tuple[str, int]",
+    "Bound": "bytes | str | None",
     "Key": "bytes | str",
     "Pair": "tuple[bytes, bytes]",
     "Pairs": "Mapping[bytes, bytes]",
@@ -98,7 +99,7 @@ def page() -> str:
         blocks += [f"## {family.heading}", ", ".join(f"`{name}`" for name in names), _text(_public(names[0]))]
         blocks += _members(family, described)
     blocks += ["## TLS files", _constructor(_public("TLSFiles")), _text(_public("TLSFiles"))]
-    blocks += [*_errors(), *_fixtures(), *_backends()]
+    blocks += [*_errors(), *_fixtures(), *_unittest(), *_backends()]
     contents = " · ".join(link(block[3:], block[3:]) for block in blocks if block.startswith("## "))
     return document("Python API", "the docstrings in madkv", [INTRODUCTION, contents, *blocks])
 
@@ -186,6 +187,14 @@ def _fixtures() -> Iterator[str]:
     fixtures = [node for node in module.body if isinstance(node, Function) and node.name.startswith("madkv_")]
     yield from ("## pytest fixtures", _text(module))
     yield table(("fixture", "value"), [(f"`{node.name}`", _text(node)) for node in fixtures])
+
+
+def _unittest() -> Iterator[str]:
+    yield "## unittest and Django's tests"
+    for name in "testing", "django_testing":
+        for node in _source(f"madkv/contrib/{name}.py").body:
+            if isinstance(node, Function | ast.ClassDef):
+                yield from (f"### madkv.contrib.{name}.{node.name}", _text(node))
 
 
 def _backends() -> Iterator[str]:

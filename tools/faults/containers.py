@@ -8,6 +8,7 @@ status is 77 if this machine lacks a program, or refuses to run the engine.
 import argparse
 import json
 import os
+import re
 import subprocess
 import sys
 import time
@@ -178,6 +179,9 @@ def _start(deployment: Deployment, out: Transcript) -> None:
     out.say(
         f"Two commands built the images, and led to the application's first write: {time.monotonic() - began:.0f} s"
     )
+    imports = deployment.compose("exec", "-T", "kv0", "sh", "-c", "PYTHONVERBOSE=1 madkv probe 2>&1").decode()
+    compiled = re.findall(r"^# code object from (\S+\.py)$", imports, re.M)
+    _expect("code object from" in imports and not compiled, f"each probe compiles {len(compiled)} modules")
     for service in "gateway", "web", "backup":
         found = deployment.compose("exec", "-T", service, "sh", "-c", "ls /run/secrets /certs /data 2>&-; true").split()
         private = {name for name in found if name.endswith(b".key")} - {b"client.key"}
@@ -241,11 +245,13 @@ def _inject_faults(deployment: Deployment, root: Path, delay: float, out: Transc
 
 def _restore(deployment: Deployment, out: Transcript) -> None:
     wait_until(lambda: deployment.compose("exec", "-T", "backup", "sh", "-c", "ls /backups/*.backup"), "a backup")
-    nightly = deployment.compose("exec", "-T", "backup", "sh", "-c", 'set /backups/*.backup; cat "$1"')
-    deployment.madkv("check", "-", stdin=nightly)
     deployment.madkv("put", PATIENCE, "binary", stdin=os.urandom(2**19))
     pairs, backup = deployment.madkv("export", PATIENCE), deployment.madkv("backup", "-")
     deployment.compose("down")
+    reader = "docker", "run", "--rm", "--volume", "madkv_backups:/backups:ro", "--entrypoint"
+    name = deployment.docker.run(*reader, "ls", "madkv:local", "/backups").decode().split()[0]
+    nightly = deployment.docker.run(*reader, "cat", "madkv:local", f"/backups/{name}")
+    deployment.docker.run("docker", "run", "--rm", "--interactive", "madkv:local", "check", "-", stdin=nightly)
     deployment.docker.run("docker", "volume", "rm", *(f"madkv_{machine}" for machine in MACHINES))
     deployment.start(*MACHINES)
     _expect(not deployment.madkv("list", PATIENCE), "the new store is not empty")

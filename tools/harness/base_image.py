@@ -55,7 +55,8 @@ def make(path: Path) -> None:
         download += [f"--constraint={CONSTRAINTS}"]
         _run(sys.executable, "-m", "pip", *download, "--dest", root / "wheels", *_requirements())
         (root / "etc/pip.conf").write_text("[global]\nno-index = true\nfind-links = /wheels\n")
-        _run("tar", "--create", "--file", archive, "--directory", root, ".")
+        # Like the default base image, this one has no bytecode.
+        _run("tar", "--create", "--exclude=__pycache__", "--file", archive, "--directory", root, ".")
         archive.rename(path)
 
 

@@ -15,6 +15,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import zlib
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any, cast
@@ -71,6 +72,8 @@ def run_mutated(name: str, argv: Sequence[str], copy: Path) -> int:
     if text is None:
         raise LookupError(f"{name!r} no longer applies to the code")
     (copy / path).write_text(text)
+    # Bytecode counts as current if its source has the same size and second, as two mutations of one file may.
+    os.utime(copy / path, (0, zlib.crc32(text.encode()) >> 1))
     env = {**os.environ, "PYTHONPATH": str(copy), "PYTHONDONTWRITEBYTECODE": "", APPLIED_MUTATION: name}
     # -P: import from the copy rather than the working directory, where the page is written.
     command = [sys.executable, "-P", "-m", "tools.mutations.replay", *argv]

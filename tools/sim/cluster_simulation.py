@@ -198,7 +198,7 @@ class ClusterSimulation:
         def group(partition: int, count: int) -> NodeGroup:
             pairs = rng.choice((1, 2, 1000))
             return self.group_type(
-                self.world, self.internet, count, draw_tuning(rng), partition, addresses, settings, pairs
+                self.world, self.internet, count, draw_tuning(self.world), partition, addresses, settings, pairs
             )
 
         self.managers = group(MANAGERS, managers)

@@ -39,6 +39,7 @@ class FakeDisk:
         """As it was written. Like the real store, this one does not record how much of it is merged."""
         self.pages_written = 0
         """An estimate for all commits so far, in which each row of a table has a page of its own."""
+        self.damage = ""
         self.layout = 1
         """Highest format level ever written to this disk."""
         self.free_bytes: int | None = None
@@ -55,7 +56,7 @@ class FakeDisk:
 class FakeStorage(StoredState):
     """A fake of DurableStorage with the same contract. All methods complete immediately."""
 
-    has_long_values = lacks_allocation = False
+    has_long_values = is_fragmented = lacks_allocation = False
 
     def __init__(self, disk: FakeDisk, configuration: Configuration) -> None:
         if disk.meta is None:
@@ -81,6 +82,15 @@ class FakeStorage(StoredState):
     def crash(self) -> "FakeStorage":
         """Return the store as it would reopen after a crash now."""
         return FakeStorage(self._disk, self._meta.configuration)
+
+    @property
+    def damage(self) -> str:
+        """What `mark_damaged` has recorded on this disk."""
+        return self._disk.damage
+
+    def mark_damaged(self, why: str) -> None:
+        """Set `damage`."""
+        self._disk.damage = why
 
     def entries(self, first: int, last: int, bytes_max: int) -> list[Entry]:
         """Return entries from `first` to `last`. Stop after the one that reaches `bytes_max`. Raises Damaged."""
@@ -149,6 +159,10 @@ class FakeStorage(StoredState):
     def open_rows(self) -> Lookup:
         """Return a lookup in a copy of the sessions table, and a no-op close function."""
         return dict(self._tables[SESSIONS]).get, lambda: None
+
+    def open_view(self) -> "FakeStorage":
+        """Return a view for reading ahead. Its jobs run between two steps of the simulation, so it needs no copy."""
+        return self
 
     def release_reader(self) -> None:
         """Do nothing: there is no read transaction to release."""

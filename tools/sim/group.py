@@ -1,6 +1,6 @@
 """The replicas of a simulated group, and the invariant checks that run after every step."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from operator import attrgetter
 from typing import Any
@@ -28,7 +28,7 @@ from tools.sim.connections import Connections
 from tools.sim.fake_storage import FakeDisk, FakeStorage
 from tools.sim.invariants import CoreState, GroupHistory, check_progress, check_state, check_step
 from tools.sim.versions import check_disk, is_readable
-from tools.sim.world import LocalClock, Network, SimulatedDisk, World
+from tools.sim.world import LocalClock, Network, SimulatedDisk, SimulatedReaders, World
 
 MESSAGE_BYTES = 64
 _CORE_FIELDS = attrgetter(
@@ -82,9 +82,15 @@ class Machine:
         self.pairs = OverlaidPairs(storage)
         clock: Any = self.clock  # implements the subset of IReactorTime that a replica uses
         fsm = group.state_machine(self.pairs, self.known_level)
-        replica = Replica(
+
+        def if_running(function: Callable[[], None]) -> None:
+            if self.replica is replica:
+                self.touch()
+                function()
+
+        replica: Replica = Replica(
             self.member, storage, self.pairs, disk=self.disk, clock=clock, send=self._send, draw=world.rng.randrange,
-            failed=self._failed, tuning=group.tuning, fsm=fsm,
+            failed=self._failed, tuning=group.tuning, fsm=fsm, readers=SimulatedReaders(world, if_running),
             leadership_changed=lambda: expirer.wake(), members_changed=lambda: None,
         )  # fmt: skip
         turns = TurnQueue(clock, LockWaits(clock, fsm))

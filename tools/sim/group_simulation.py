@@ -12,7 +12,7 @@ from madkv.model.ranges import EVERYTHING, KeyRange, Ownership
 from madkv.raft.bounds import Bounds
 from madkv.raft.configuration import Configuration
 from madkv.raft.replacement import next_step
-from madkv.replica.interfaces import Tuning
+from madkv.replica.interfaces import SMALL_STORE_BYTES, Tuning
 from madkv.state.operations import AssignRanges
 from madkv.state.state_machine import StateMachine
 from tools.linearizability.checker import Verdict, check
@@ -72,7 +72,7 @@ class GroupSimulation:
         self.world = World(seed)
         rng = self.world.rng
         self.network = Network(self.world)
-        tuning = draw_tuning(rng)
+        tuning = draw_tuning(self.world)
         count, rows_expired_max = rng.choice(SIZES), rng.choice((1, 5, 1000))
         self.group = Group(self.world, self.network, count, tuning, rows_expired_max)
         self.groups = [self.group]
@@ -504,9 +504,11 @@ class Faults:
                 machine.start()
 
 
-def draw_tuning(rng: Random) -> Tuning:
+def draw_tuning(world: World) -> Tuning:
     """Return a random tuning. Most values make periodic work frequent."""
+    rng, world.has_cold_caches = world.rng, world.seed % 3 == 1
     return Tuning(
+        small_store_bytes=0 if world.has_cold_caches else SMALL_STORE_BYTES,
         flush_bytes=rng.choice((1, 2000, 1 << 20)),
         flush_writes=rng.choice((1, 5, 20, 100)),
         short_flush_rows=2,

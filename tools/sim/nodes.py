@@ -48,7 +48,7 @@ from tools.sim.fake_storage import FakeDisk, FakeStorage
 from tools.sim.group import Group, Machine, each_write
 from tools.sim.reactor import Internet, ProcessExited, Reactor
 from tools.sim.watchers import KeyHistory, Moment, RecordingPairs
-from tools.sim.world import Network, World
+from tools.sim.world import Network, SimulatedReaders, World
 
 MAN_PORT = 3666
 API_PORT = 3777
@@ -320,9 +320,9 @@ class _Simulated(node.Node[Any]):
         storage = FakeStorage(place.disk_image, first)
         self.directory.made()
         disk = _Disk(place, self.reactor)
-        return Dependencies(
-            storage, OverlaidPairs(storage), disk, group.world.rng.randrange, group.tuning, lambda **_: _Links(place)
-        )
+        pairs, draw = OverlaidPairs(storage), group.world.rng.randrange
+        readers = SimulatedReaders(group.world, self.reactor.run)
+        return Dependencies(storage, pairs, disk, draw, group.tuning, lambda **_: _Links(place), readers=readers)
 
     def instrument(self, host: ReplicaHost) -> None:
         """Instrument a replica that is about to start."""

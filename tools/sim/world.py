@@ -55,6 +55,9 @@ class World:
         self._plans: list[tuple[float, int, ScheduledCall]] = []
         self._planned = 0
         self.rng = random.Random(seed)
+        self.seed = seed
+        self.has_cold_caches = False
+        """Whether page faults occur. `draw_tuning` sets this for a third of the seeds."""
         self.counts: Counter[str] = Counter()
         """Number of events of each kind."""
         self.heard: Callable[[str, str], None] | None = None
@@ -181,6 +184,27 @@ class Network:
             self._world.counts["messages lost"] += 1
         else:
             arrive()
+
+
+class SimulatedReaders:
+    """Threads whose jobs take a random time, and finish in any order. The cache is cold at random times."""
+
+    def __init__(self, world: World, call: Callable[..., None]) -> None:
+        """`call(function, *arguments)` runs a function in the replica's process, unless that has ended."""
+        self._world, self._call = world, call
+        self._faults = 0
+
+    def run(self, work: Work, done: Done) -> None:
+        """Run a job after a delay."""
+        self._world.counts["jobs that read ahead"] += 1
+        delay = self._world.rng.uniform(0, self._world.rng.choice((0.001, 0.001, 0.001, 0.03)))
+        # A simulated disk is never damaged. An error is thus a bug, and ends the run before the replica can ignore it.
+        self._world.later(delay, self._call, lambda: done(work()))
+
+    def major_faults(self) -> int:
+        """Return a count that sometimes grows."""
+        self._faults += self._world.has_cold_caches and self._world.rng.random() < 0.03
+        return self._faults
 
 
 class SimulatedDisk:

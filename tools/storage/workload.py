@@ -133,6 +133,7 @@ class Workload:
 
     def __init__(self, seed: int) -> None:
         self._random = Random(f"storage/{seed}")
+        self._has_long_entries = seed % 2 == 0
         self._term = 1
         self._incoming: list[Chunk | SnapshotHead] = []
         self.model = FakeStorage(FakeDisk(), FIRST_CONFIGURATION)
@@ -192,8 +193,9 @@ class Workload:
         if self._random.random() < 0.05:
             voters = sorted(self._random.sample(range(1, 6), 3))
             return Entry(index, self._term, EntryKind.CONFIGURATION, configuration(voters).encode())
+        payload = self._random.randbytes(self._random.choice((30, 300, 1200)))
         return Entry(
-            index, self._term, EntryKind.OPERATION, self._random.randbytes(self._random.choice((30, 300, 1200)))
+            index, self._term, EntryKind.OPERATION, 8 * payload if self._has_long_entries and not index % 8 else payload
         )
 
     def _pairs(self, changes: int) -> Table:

@@ -86,6 +86,7 @@ def main(path: Path, seed: int, steps: int, crashed_at: list[int]) -> int:
         acknowledgements.report(count)
         while count < steps:
             step = workload.next()
+            store.is_fragmented = count // 16 % 2 == 1
             take(store, step)
             count += 1
             acknowledgements.report(count)

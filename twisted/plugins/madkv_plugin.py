@@ -5,5 +5,20 @@ No `__init__.py` may stand beside this file.
 
 from twisted.application.service import ServiceMaker
 
-madkv_server = ServiceMaker("MadKV server", "madkv.server.tap", "A MadKV server.", "madkv-server")
-madkv_manager = ServiceMaker("MadKV manager", "madkv.manager.tap", "A manager of a MadKV cluster.", "madkv-manager")
+from madkv.errors import Rejected
+from madkv.host.posix import require_posix
+
+
+class _Daemon(ServiceMaker):
+    @property
+    def options(self) -> type:
+        """The class of the daemon's options. Twisted asks for it only if the daemon is named on its command line."""
+        try:
+            require_posix("this server")
+        except Rejected as error:
+            raise SystemExit(f"{self.tapname}: {error}") from None
+        return super().options
+
+
+madkv_server = _Daemon("MadKV server", "madkv.server.tap", "A MadKV server.", "madkv-server")
+madkv_manager = _Daemon("MadKV manager", "madkv.manager.tap", "A manager of a MadKV cluster.", "madkv-manager")

@@ -18,9 +18,9 @@ from weakref import WeakKeyDictionary
 from madkv.client.blocking.green import Opener, join, socket_class, start_daemon
 from madkv.client.blocking.inherited import close_in_children
 from madkv.client.blocking.pool import next_serial
-from madkv.client.core.groups import ignore_result
+from madkv.client.coordination.leases import warn_of_drops
+from madkv.client.core.groups import MAY_STILL_APPLY, ignore_result
 from madkv.client.core.link import CLOSED
-from madkv.client.core.writer import MAY_STILL_APPLY
 from madkv.client.io.event_loop import ABANDON_POLL_SECONDS, READ_BYTES, Loop, Waiter
 from madkv.client.io.fast_path import FastPath
 from madkv.client.io.interrupts import is_caller, is_from_signal_handler
@@ -247,7 +247,7 @@ class Background:
 
     def call_user(self, function: Callable[..., object], *arguments: object) -> None:
         """Call user code with the original signal mask, which any threads or processes that it starts inherit."""
-        if self._mask is not None:
+        if sys.platform != "win32" and self._mask is not None:
             signal.pthread_sigmask(signal.SIG_SETMASK, self._mask)
         try:
             function(*arguments)
@@ -287,7 +287,8 @@ class Background:
         return not (is_own or self.calls.is_forked() or sys.is_finalizing())
 
     def close_soon(self) -> None:
-        """Close everything without waiting."""
+        """Close everything without waiting, because the client was garbage-collected."""
+        self.soon(partial(warn_of_drops, self.calls))
         self.soon(lambda: self._loop.start(self._close(lambda *_: False), ignore_result))
 
     async def _close(self, is_kept: IsKept, may_stop: bool = True) -> None:
@@ -398,7 +399,7 @@ def block_signals() -> Iterable[int] | None:
 
     Signals are then delivered to the main thread, which runs the handlers and might otherwise not wake up.
     """
-    if not hasattr(signal, "pthread_sigmask"):
+    if sys.platform == "win32":
         return None
     return signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
 

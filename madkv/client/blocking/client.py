@@ -7,11 +7,12 @@ hang when it imported the same module.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from datetime import timedelta
 from functools import partial
+from operator import itemgetter
 from types import CoroutineType
-from typing import Any, Self, TypeVar
+from typing import Any, Self, TypeVar, overload
 
 from madkv.client.base import BaseClient
 from madkv.client.blocking.background import Background
@@ -21,6 +22,7 @@ from madkv.client.blocking.pool import WatchPool
 from madkv.client.blocking.process_state import ProcessState
 from madkv.client.blocking.transactions import BlockingTransaction, transact_blocking
 from madkv.client.blocking.watches import BlockingLiveCopy, BlockingWatch
+from madkv.client.bounds import Bound, deprecated, warns_of_lone_bound
 from madkv.client.certificates import default_tls_files
 from madkv.client.connector import connector
 from madkv.client.coordination.key_info import KeyInfo
@@ -41,9 +43,17 @@ from madkv.client.core.inflight import CallsInFlight
 from madkv.client.core.pairs import Pages, PairsIterator
 from madkv.client.io.fast_path import FastPath
 from madkv.client.io.system import process_mark
-from madkv.errors import InUse, InvalidArgument
+from madkv.errors import InUse
 from madkv.model.addresses import Address
-from madkv.model.arguments import ValuesByKey, as_seconds, check_key, check_keys, check_pairs, check_scan, check_value
+from madkv.model.arguments import (
+    ValuesByKey,
+    check_key,
+    check_keys,
+    check_pairs,
+    check_scan,
+    check_timeout,
+    check_value,
+)
 from madkv.tls import TLSFiles
 from madkv.wire.codec import Pair
 from madkv.wire.writes import ADD, DELETE, PUT, PUT_FOR, SWAP
@@ -61,7 +71,8 @@ class BlockingClient(BaseClient):
 
     The constructor does not connect. It raises InvalidArgument for a missing or invalid address, or unusable TLS files.
 
-    * `server`: the `HOST:PORT` of a server, or comma-separated addresses of any machines of a store. By default, the
+    * `server`: the address of a server, or those of any machines of a store, as a list or a comma-separated string. An
+      address is `HOST:PORT`, `madkv://HOST:PORT`, a `(host, port)` pair, or a host, whose port is 3777. By default, the
       value of the environment variable MADKV_ADDRESS.
     * `managers`: instead of `server`, the addresses of a cluster's managers, as a list or a comma-separated string. Any
       one node is enough, provided that it is up when the client starts.
@@ -69,9 +80,9 @@ class BlockingClient(BaseClient):
       to the `madkv` logger or, by the Twisted client, to Twisted's log.
     * `tls`: the TLS files for all connections. By default, those that MADKV_TLS_CA, MADKV_TLS_CERT and MADKV_TLS_KEY
       name, the directory in MADKV_CERTIFICATES, or the certificate of a store on this machine.
-    * `abandon_fd`: a file descriptor that another process reads from. Once that process closes its end, calls raise
-      Abandoned.
     * `timeout`: the number of seconds, above 0, after which a call raises TimedOut; None for no limit.
+    * `abandon_fd`: a file descriptor that another process reads from. Once that process closes its end, calls raise
+      Abandoned. It has no effect on Windows.
 
     The client is not reentrant: a call from a signal handler that has interrupted another call raises InUse.
 
@@ -80,10 +91,11 @@ class BlockingClient(BaseClient):
     """
 
     _own = ("_process_state",)
+    _tls_holder = "_connect"
 
     def __init__(
         self,
-        server: str | Address | None = None,
+        server: str | Address | Iterable[str | Address] | None = None,
         *,
         managers: str | Iterable[str | Address] | None = None,
         notice: Callable[[str], object] | None = None,
@@ -93,10 +105,14 @@ class BlockingClient(BaseClient):
     ) -> None:
         """Raises InvalidArgument for an invalid address or timeout, or unusable TLS files."""
         super().__init__(server, managers, notice or _log)
-        self._connect = connector(tls or default_tls_files(self._server, self._managers))
+        self._load_tls_files(tls or default_tls_files(self._server, self._managers))
         self._abandon_fd = abandon_fd
-        self._timeout = timeout if timeout is None else _seconds(timeout)
+        self._timeout = check_timeout(timeout)
         self._begin()
+        self._follow_tests()
+
+    def _load_tls_files(self, tls: TLSFiles | None) -> None:
+        self._connect = connector(tls)
 
     def _begin(self) -> None:
         new_loop = partial(BlockingLoop, self._connect, self._abandon_fd)
@@ -106,7 +122,9 @@ class BlockingClient(BaseClient):
 
     def __state(self) -> ProcessState:
         """Return the client's state for the current process."""
-        state = self._process_state = self._process_state.in_this_process()
+        state = self._process_state
+        if state.process != process_mark():  # assigning it always could undo another thread's `_redirect_for_tests`
+            state = self._process_state = state.in_this_process()
         return state
 
     def __enter__(self) -> Self:
@@ -171,7 +189,7 @@ class BlockingClient(BaseClient):
           the store is too old for this TTL, or that the partition has reached its limit of keys with a TTL.
         * OutOfFiles: the process has no file descriptor left for a connection.
         * Abandoned: the client was closed before the response arrived.
-        * TimedOut: a blocking client's `timeout` elapsed; WriteTimedOut if the write had already been sent.
+        * TimedOut: the client's `timeout` elapsed; WriteTimedOut if the write had already been sent.
         """
         if self._process_state.lease_puts:  # saves a call on the fast path
             self.__after_lease_puts(check_key(key))
@@ -189,7 +207,7 @@ class BlockingClient(BaseClient):
         All pairs are read into memory and validated first; if a key occurs twice, its last value wins. They are then
         sent in batches, which is much faster than a `put` for each. This is not atomic: other clients can observe the
         intermediate states, and if it fails, any of the pairs may have been written. Raises the same errors as `put`.
-        A blocking client's `timeout` covers the whole call.
+        The client's `timeout` covers the whole call.
         """
         checked = check_pairs(pairs)  # outside the call, because a generator may use this client
         self.__after_lease_puts()
@@ -273,23 +291,45 @@ class BlockingClient(BaseClient):
         listed = list(keys)  # outside the call, because a generator may use this client
         return self.__run(lambda calls: calls.get_many(listed))
 
-    def scan(
-        self, start: bytes | str | None = None, end: bytes | str | None = None, *, prefix: bytes | str | None = None
-    ) -> list[Pair]:
+    @overload
+    @deprecated("one bound is not a prefix: write prefix= or start=")
+    def scan(self, start: bytes | str, /) -> list[Pair]: ...
+    @overload
+    def scan(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> list[Pair]: ...
+    @warns_of_lone_bound
+    def scan(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> list[Pair]:
         """Return a list of the pairs with `start <= key <= end`, or whose keys start with `prefix`, in key order.
 
-        A bound that is omitted leaves the range open. The pairs are all as of one point in time, and held in memory;
-        use `pairs` to iterate over a large range. Raises the same errors as `get`.
+        A bound that is omitted leaves the range open, and bounds that are given with a `prefix` narrow its range. A
+        lone positional bound, as in `scan("jobs/")`, is `start` and not a prefix. That form is deprecated in all
+        methods, and issues a FutureWarning.
+
+        The pairs are all as of one point in time, and held in memory; use `pairs` to iterate over a large range. Raises
+        the same errors as `get`.
         """
         start, end = check_scan(start, end, prefix)
         return self._call(FastPath.scan, start, end) if start <= end else []
 
+    @overload
+    @deprecated("one bound is not a prefix: write prefix= or start=")
+    def pairs(self, start: bytes | str, /, *, limit: int | None = None, reverse: bool = False) -> PairsIterator: ...
+    @overload
     def pairs(
         self,
-        start: bytes | str | None = None,
-        end: bytes | str | None = None,
+        start: Bound = None,
+        end: Bound = None,
         *,
-        prefix: bytes | str | None = None,
+        prefix: Bound = None,
+        limit: int | None = None,
+        reverse: bool = False,
+    ) -> PairsIterator: ...
+    @warns_of_lone_bound
+    def pairs(
+        self,
+        start: Bound = None,
+        end: Bound = None,
+        *,
+        prefix: Bound = None,
         limit: int | None = None,
         reverse: bool = False,
     ) -> PairsIterator:
@@ -299,43 +339,85 @@ class BlockingClient(BaseClient):
         memory. Each page is read later than the one before; use `scan` for a consistent snapshot. You may make other
         calls while iterating, including writes to the range, and stop at any point.
 
-        Iterating raises the same errors as `get`, and can be resumed after one. A blocking client's `timeout` applies
+        Iterating raises the same errors as `get`, and can be resumed after one. The client's `timeout` applies
         to each page.
         """
-        pages = Pages(start, end, prefix, limit, reverse)
+        return self.__iterate(Pages(start, end, prefix, limit, reverse))
+
+    def __iterate(self, pages: Pages) -> PairsIterator:
         return PairsIterator(pages, lambda: self.__call_as(pages, FastPath.read_page, pages))
 
+    def keys(
+        self,
+        *,
+        prefix: Bound = None,
+        start: Bound = None,
+        end: Bound = None,
+        limit: int | None = None,
+        reverse: bool = False,
+    ) -> Iterator[bytes]:
+        """Return an iterator over the keys of a range. It is like `pairs`, but transfers no values.
+
+        Servers up to version 0.3.0 send the values anyway, and the client discards them.
+        """
+        return map(itemgetter(0), self.__iterate(Pages(start, end, prefix, limit, reverse, keys_only=True)))
+
+    def count(self, *, prefix: Bound = None, start: Bound = None, end: Bound = None) -> int:
+        """Return the number of keys in a range; without arguments, in the whole store.
+
+        Like `keys`, this reads page by page, and transfers no values. So its duration grows with the range, and keys
+        that are written or deleted meanwhile may or may not be counted. The client's `timeout` applies to each page.
+        Raises the same errors as `get`.
+        """
+        return sum(1 for _ in self.__iterate(Pages(start, end, prefix, None, False, keys_only=True)))
+
+    @overload
+    @deprecated("one bound is not a prefix: write key=, prefix= or start=")
+    def watch(self, start: bytes | str, /) -> BlockingWatch[Change]: ...
+    @overload
     def watch(
-        self, start: bytes | str | None = None, end: bytes | str | None = None, *, prefix: bytes | str | None = None
+        self, start: Bound = None, end: Bound = None, *, prefix: Bound = None, key: Bound = None
+    ) -> BlockingWatch[Change]: ...
+    @warns_of_lone_bound
+    def watch(
+        self, start: Bound = None, end: Bound = None, *, prefix: Bound = None, key: Bound = None
     ) -> BlockingWatch[Change]:
         """Return an endless iterator that yields the current pairs of a range, and then each change as it happens.
 
-        Pass a `prefix`, or the inclusive bounds `start` and `end`; without arguments, all keys are watched.
+        Pass one `key`, or a range as for `scan`; without arguments, all keys are watched.
 
         The first Change is a start marker: if `change.is_start` is true, discard everything received so far, because
         all current pairs follow. The marker recurs after a gap, such as a long disconnection. Otherwise no change is
         skipped. Changes within a partition arrive in order; changes in different partitions may not.
 
-        Raises InvalidArgument immediately, and the same errors as `get` during iteration. A blocking client's `timeout`
+        Raises InvalidArgument immediately, and the same errors as `get` during iteration. The client's `timeout`
         limits the wait for a server, not the wait for a change.
         """
-        return BlockingWatch(SingleChanges(start, end, prefix), self._timeout, self._watch_pool)
+        return BlockingWatch(SingleChanges(start, end, prefix, key), self._timeout, self._watch_pool)
 
-    def live_copy(
-        self, start: bytes | str | None = None, end: bytes | str | None = None, *, prefix: bytes | str | None = None
-    ) -> BlockingLiveCopy:
+    @overload
+    @deprecated("one bound is not a prefix: write prefix= or start=")
+    def live_copy(self, start: bytes | str, /) -> BlockingLiveCopy: ...
+    @overload
+    def live_copy(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> BlockingLiveCopy: ...
+    @warns_of_lone_bound
+    def live_copy(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> BlockingLiveCopy:
         """Return a context manager that keeps an in-memory copy of a range up to date.
 
             with store.live_copy(prefix=b"settings/") as settings:
                 colour = settings.pairs[b"settings/colour"]
 
-        The range is given as for `watch`, and all its pairs must fit in memory. Reading the copy involves no request.
+        The range is given as for `scan`, and all its pairs must fit in memory. Reading the copy involves no request.
         """
         return BlockingLiveCopy(self._in_background, BatchedChanges(start, end, prefix))
 
-    def delete_range(
-        self, start: bytes | str | None = None, end: bytes | str | None = None, *, prefix: bytes | str | None = None
-    ) -> int:
+    @overload
+    @deprecated("one bound is not a prefix: write prefix= or start=")
+    def delete_range(self, start: bytes | str, /) -> int: ...
+    @overload
+    def delete_range(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> int: ...
+    @warns_of_lone_bound
+    def delete_range(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> int:
         """Delete the pairs with `start <= key <= end`, or whose keys start with `prefix`, and return their number.
 
         This is not atomic: pairs are deleted in batches of up to 1,000, and other clients can observe the intermediate
@@ -356,7 +438,7 @@ class BlockingClient(BaseClient):
         would run after the transaction.
 
         Raises InvalidArgument if the transaction writes more than 1 MiB or reads more than 8 MiB, and otherwise the
-        same errors as `put`. A blocking client's `timeout` covers all attempts.
+        same errors as `put`. The client's `timeout` covers all attempts.
         """
 
         def attempt(txn: BlockingTransaction) -> Result:
@@ -393,6 +475,9 @@ class BlockingClient(BaseClient):
           its subclass LockTimedOut if the store did not respond. `wait=0` tries once, for up to five seconds.
         * `on_lost`: a function or coroutine function that is called once, without arguments, if the lock is lost. A
           blocking client runs it in a separate thread.
+
+        Create a lock object for each use; entering one that is in use raises InUse. Locks are not reentrant. If a
+        client has waited a second for a lock that it holds itself, `notice` says so.
         """
         return BlockingLock(self._in_background, name, seconds, value, wait, on_lost)
 
@@ -449,13 +534,3 @@ def _notify(notice: Callable[[str], object], line: str) -> None:
 
 def _log(text: str) -> None:
     logging.getLogger("madkv").warning(text)
-
-
-def _seconds(timeout: float | timedelta) -> float:
-    """Return a timeout as a float. Raises InvalidArgument if it is invalid."""
-    try:
-        if (seconds := as_seconds(timeout)) > 0:
-            return float(seconds)
-    except (TypeError, ValueError, OverflowError):
-        pass
-    raise InvalidArgument(f"timeout must be a number of seconds above 0, or None for no limit; it is {timeout!r}")

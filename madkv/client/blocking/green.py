@@ -11,11 +11,14 @@ import threading
 import time
 from collections.abc import Callable
 from types import ModuleType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from weakref import ref
 
 from madkv.client.blocking.pool import POLL_SECONDS
 from madkv.client.io.system import native
+
+if TYPE_CHECKING:
+    from madkv.client.io.system import Poll
 
 _with_own_hub: set[threading.Thread] = set()
 """The greenlets whose native thread has not yet destroyed its hub."""
@@ -63,7 +66,7 @@ class GreenPoll:
 
     def poll(self, milliseconds: float | None = None) -> list[tuple[int, int]]:
         """Return the ready files, each with its events."""
-        poll: select.poll = blocking_function(select, "poll")()
+        poll: Poll = blocking_function(select, "poll")()
         for fd, events in self._events.items():
             poll.register(fd, events)
         return poll.poll(milliseconds)

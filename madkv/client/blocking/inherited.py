@@ -2,20 +2,20 @@
 
 import os
 import socket
+import sys
 from weakref import ref
 
 from madkv.client.blocking.green import polls_with_gevent
 from madkv.client.io.interrupts import is_from_signal_handler
 from madkv.client.io.system import process_mark
 
-_CAN_FORK = hasattr(os, "register_at_fork")  # not on Windows
 _sockets: dict[ref[socket.socket], tuple[object, object]] = {}
 """The process that opened each socket, and the socket's identity."""
 
 
 def close_in_children(sock: socket.socket) -> None:
     """Register a new socket with `close_inherited`."""
-    if _CAN_FORK:
+    if sys.platform != "win32":
         _sockets[ref(sock, _sockets.pop)] = process_mark(), _identity(sock.fileno())
 
 
@@ -48,5 +48,5 @@ def _identity(fd: int) -> object:
     return status.st_mode, status.st_dev, status.st_ino
 
 
-if _CAN_FORK:
+if sys.platform != "win32":
     os.register_at_fork(after_in_child=close_inherited)

@@ -80,8 +80,8 @@ class BlockingLease(Lease):
     def acquire(self) -> Self:
         """Acquire the lock or lease without a `with` block, and return it. Call `release` when done.
 
-        Keep a reference until then: if the object is garbage-collected, it is released at the next renewal. It is also
-        released when the process exits normally.
+        Keep a reference until then: if the object is garbage-collected, it is released at the next renewal, and
+        `notice` gets a warning. It is also released when the process exits normally.
         """
         return self._open(is_block=False)
 

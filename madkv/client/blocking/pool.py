@@ -137,6 +137,12 @@ class WatchPool(Pool):
         """The thread that last read from the watch."""
         self.stopped_reader: int | None = None
         """The thread whose next read raises Abandoned, because another thread or a signal handler closed the client."""
+        self.times_closed = 0
+
+    def close(self, grace_seconds: float) -> None:
+        """Close all FastPaths, like any pool."""
+        self.times_closed += 1
+        super().close(grace_seconds)
 
     def check_not_stopped(self) -> None:
         """Raise Abandoned if the current thread is the `stopped_reader`."""

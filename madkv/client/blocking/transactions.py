@@ -3,8 +3,9 @@
 import time
 from collections.abc import Callable, Coroutine
 from datetime import timedelta
-from typing import Any
+from typing import Any, overload
 
+from madkv.client.bounds import Bound, deprecated, warns_of_lone_bound
 from madkv.client.coordination.key_info import KeyInfo
 from madkv.client.coordination.store_ops import StoreOps
 from madkv.client.coordination.transactions import AsyncTransaction, TransactionAdapter, transact
@@ -26,9 +27,13 @@ class BlockingTransaction(TransactionAdapter):
         value: bytes | None = self._run(self._transaction.get(key))
         return value
 
-    def scan(
-        self, start: bytes | str | None = None, end: bytes | str | None = None, *, prefix: bytes | str | None = None
-    ) -> list[Pair]:
+    @overload
+    @deprecated("one bound is not a prefix: write prefix= or start=")
+    def scan(self, start: bytes | str, /) -> list[Pair]: ...
+    @overload
+    def scan(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> list[Pair]: ...
+    @warns_of_lone_bound
+    def scan(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> list[Pair]:
         """Return all pairs with start <= key <= end, or whose keys start with `prefix`, in key order."""
         pairs: list[Pair] = self._run(self._transaction.scan(start, end, prefix=prefix))
         return pairs

@@ -1,21 +1,60 @@
 """Watches and live copies for the blocking client."""
 
 import _thread
+import math
+import threading
+import time
 import weakref
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from datetime import timedelta
-from typing import Any, Generic, Self
+from functools import partial
+from typing import Any, Generic, Self, cast
 
 from madkv.client.blocking.background import Background
-from madkv.client.blocking.green import Opener
+from madkv.client.blocking.green import Opener, start_daemon
 from madkv.client.blocking.pool import WatchPool
 from madkv.client.coordination.live_copy import LiveCopy, Pairs
 from madkv.client.coordination.watches import Change, Item, Watch, WatchedRange
 from madkv.client.core.inflight import CallsInFlight
+from madkv.client.core.link import CLOSED
+from madkv.client.io.event_loop import ABANDON_POLL_SECONDS
 from madkv.client.io.fast_path import FastPath
 from madkv.errors import Abandoned, InUse
 from madkv.limits import RELEASE_SECONDS_MAX
-from madkv.model.arguments import as_seconds
+from madkv.model.arguments import as_seconds, check_seconds
+
+POLL_SECONDS_MIN = 0.001
+"""The shortest wait for a change. Without it, a loop of polls would keep the GIL from the waiting thread."""
+
+
+class _WaitingThread:
+    """Waits for a watch's next change, also between two calls of `poll`.
+
+    If the wait were suspended instead, its deadlines would pass meanwhile, and a pause would look like an outage.
+    """
+
+    def __init__(self, pool: WatchPool, wait: Callable[[], None]) -> None:
+        self.pool = pool
+        self.error: Exception | None = None
+        self._is_finished, self._running = False, threading.Lock()
+        self._running.acquire()
+        start_daemon(partial(self._run, wait), "madkv watch")
+
+    def _run(self, wait: Callable[[], None]) -> None:
+        try:
+            with suppress(Abandoned):  # A reader that was waiting learns that from the pool. A later one reconnects.
+                wait()
+        except Exception as error:
+            self.error = error
+        finally:
+            self._is_finished = True
+            self._running.release()
+
+    def join(self, seconds: float) -> bool:
+        """Wait for at most this long, perhaps less. Return whether the thread has finished."""
+        seconds = max(POLL_SECONDS_MIN, min(seconds, ABANDON_POLL_SECONDS))
+        return self._is_finished or self._running.acquire(timeout=seconds)
 
 
 class _PoolKey:
@@ -41,6 +80,7 @@ class BlockingWatch(Generic[Item]):
         # unreferenced watch's sockets open.
         self._calls = calls = list[CallsInFlight]()
         self._watch = Watch(lambda: calls[0], watched)
+        self._waiting: _WaitingThread | None = None
         pool_of(self._key)  # the watch counts as open from now on
 
     def together(self) -> "BlockingWatch[list[Change]]":
@@ -57,8 +97,18 @@ class BlockingWatch(Generic[Item]):
 
     def __next__(self) -> Item:
         """Wait for the next change, and return it. Raises Abandoned if another thread closes the client."""
+        return cast(Item, self.poll(None))
+
+    def poll(self, timeout: float | timedelta | None) -> Item | None:
+        """Return the next change, or None if none arrives within `timeout` seconds. The watch goes on without a gap.
+
+        A thread keeps waiting until the next change arrives, or the watch is closed. So the client's `timeout` still
+        applies to an outage, however many calls of this method it spans. With the other clients, cancel the wait
+        instead, for example with `asyncio.timeout`.
+        """
+        deadline = None if timeout is None else time.monotonic() + check_seconds("timeout", timeout, 0, math.inf)
         pool, changes = self._pool_of(self._key), self._watched.changes
-        pool.reader = _thread.get_ident()
+        pool.reader, times_closed = _thread.get_ident(), pool.times_closed
         try:
             while True:
                 pool.check_not_stopped()
@@ -66,13 +116,30 @@ class BlockingWatch(Generic[Item]):
                     return changes.popleft()
                 except IndexError:
                     pass
-                pool.call(None, self._wait_for_change, (pool,), self)
+                waiting = self._waiting
+                if waiting is None or waiting.pool is not pool:  # a forked child has another pool
+                    wait = partial(pool.call, None, self._wait_for_change, (pool, times_closed), self)
+                    if deadline is None:
+                        wait()
+                        continue
+                    waiting = self._waiting = _WaitingThread(pool, wait)
+                is_finished = waiting.join(math.inf if deadline is None else deadline - time.monotonic())
+                if pool.times_closed != times_closed:
+                    raise Abandoned(CLOSED)
+                if is_finished:
+                    self._waiting = None
+                    if waiting.error is not None:
+                        raise waiting.error
+                elif deadline is not None and time.monotonic() >= deadline and not changes:
+                    return None
         except Abandoned:
             pool.stopped_reader = None  # the next read reconnects
             raise
 
-    def _wait_for_change(self, path: FastPath, pool: WatchPool) -> None:
+    def _wait_for_change(self, path: FastPath, pool: WatchPool, times_closed: int) -> None:
         pool.check_not_stopped()  # check again, because only now can `close` find this call in the pool
+        if pool.times_closed != times_closed:
+            raise Abandoned(CLOSED)
         self._calls[:], watching = [path.calls], path.calls.for_watches
         watching.wait_timeout, watching.wait_started_at = self._wait_timeout, path.loop.now()
         path.run(self._watch.ready())

@@ -20,6 +20,7 @@ from madkv.client.coordination.store_ops import BackgroundJob, StoreOps
 from madkv.client.coordination.transactions import execute
 from madkv.client.coordination.waiters import Waiters
 from madkv.client.core.groups import call_back
+from madkv.client.core.inflight import CallsInFlight
 from madkv.client.core.link import CLOSED
 from madkv.client.core.retry import Backoff
 from madkv.errors import (
@@ -58,6 +59,12 @@ class Grant:
         """The grant's entry in `CallsInFlight.at_close`, registered from the first renewal until revocation or loss."""
         self.is_released = False
         """Whether the client has begun to revoke the grant."""
+        self.shown = ""
+        """The lease's name for the warning that the program has dropped it. Only one of a lease's grants has it."""
+        self.holds = b""
+        """The key of the lock or permit that was acquired with this grant."""
+        self.is_awaited = False
+        """Whether the program was told that it is waiting for its own lock."""
         self.client: object = None
         """Keeps an asyncio client alive, so that it can revoke the grant even if the program drops the client."""
 
@@ -135,7 +142,7 @@ class Lease:
     def _check_free(self) -> None:
         """Raise InUse if this process already holds this object or is acquiring it."""
         if self._ops is not None and self._ops.process_mark() == self._process:
-            raise InUse(f"{self.shown} is in use already")
+            raise InUse(f"{self.shown} is in use already: do not share this object, but create one for each use")
 
     def _current_ops(self) -> StoreOps | None:
         """Return the StoreOps that renew this lease; None if it is not in use."""
@@ -223,7 +230,7 @@ class Lease:
             grant.is_released = True
         if grants:
             revocations: list[BackgroundJob] = [partial(_keep_revoking, grant) for grant in grants]
-            await ops.finish(revocations, seconds_max or RELEASE_SECONDS_MAX)
+            await ops.finish(revocations, seconds_max or min(ops.timeout or math.inf, RELEASE_SECONDS_MAX))
 
     async def _grant(self, ops: StoreOps, key: bytes) -> Grant:
         sent = ops.now()
@@ -235,6 +242,8 @@ class Lease:
         if self._ops is None:
             raise Abandoned(CLOSED)
         if grant not in self._renewals:
+            if self._grants[:1] == [grant]:
+                grant.shown = self.shown
             grant.at_close = grant.at_close or GrantCleanup(ref(self), self.seconds, grant, self._ops)
             self._ops.at_close[grant.at_close] = None
             self._renewals[grant] = self._ops.begin(partial(_keep_alive, ref(self), self.seconds, grant))
@@ -279,6 +288,7 @@ class Lease:
         grant.expires_at = 0.0
         if self._ops is not None:
             self._ops.at_close.pop(grant.at_close, None)
+            _forget_held(grant, self._ops)
         self._check_loss()
 
     def _check_loss(self) -> None:
@@ -316,6 +326,7 @@ async def _keep_alive(owner: Callable[[], Lease | None], seconds: float, grant: 
         is_disconnected = await ops.rest(max(0.0, grant.renews_at(seconds) - ops.now()))
         lease = owner()
         if lease is None:
+            _warn_of_drop(grant, ops.notice)
             await _keep_revoking(grant, ops)
             return
         keys = [grant.key, *lease._resource_keys]
@@ -336,6 +347,19 @@ async def _keep_alive(owner: Callable[[], Lease | None], seconds: float, grant: 
         lease = None
 
 
+def _warn_of_drop(grant: Grant, notice: Callable[[str], object]) -> None:
+    shown, grant.shown = grant.shown, ""
+    if shown and not grant.is_released:
+        notice(f"{shown} is released, because the program has dropped it: use `with`, or keep what `acquire` returns")
+
+
+def warn_of_drops(calls: CallsInFlight) -> None:
+    """Warn of the locks and leases that were garbage-collected together with their client."""
+    for hook in list(calls.at_close):
+        if isinstance(hook, GrantCleanup):
+            _warn_of_drop(hook.grant, calls.notice)
+
+
 class AsyncLease(Lease):
     """A lease as an asynchronous context manager, for the asyncio and Twisted clients."""
 
@@ -353,7 +377,8 @@ class AsyncLease(Lease):
     async def acquire(self) -> Self:
         """Acquire the lock or lease without `async with`, and return it. Call `release` when done.
 
-        Keep a reference until then: if the object is garbage-collected, it is released at the next renewal.
+        Keep a reference until then: if the object is garbage-collected, it is released at the next renewal, and
+        `notice` gets a warning.
         """
         await self._begin()
         return self
@@ -373,17 +398,24 @@ class AsyncLease(Lease):
         Any later write to the key detaches it, except `txn.put` with `keep_lease`. Raises LeaseLost or LockLost if the
         lease or lock is no longer held.
         """
-        await self._put(key, value)
+        ops, work = self._current_ops(), self._put(key, value)
+        await (work if ops is None else ops.ordinary.limited(work))
+
+
+def _forget_held(grant: Grant, ops: StoreOps) -> None:
+    if ops.held.get(grant.holds) is grant:  # otherwise the client has acquired the lock again
+        del ops.held[grant.holds]
 
 
 async def revoke(grant: Grant, ops: StoreOps) -> None:
     grant.is_released = True
+    _forget_held(grant, ops)
     await ops.write(REVOKE, grant.key, encode_number(grant.number))
     ops.at_close.pop(grant.at_close, None)
 
 
 async def _keep_revoking(grant: Grant, ops: StoreOps) -> None:
-    """Revoke a grant in the background. A blocking client's `timeout` limits only how long its caller waits."""
+    """Revoke a grant in the background. The client's `timeout` limits only how long its caller waits."""
     backoff = Backoff()
     with ops.revocations:
         while True:
@@ -413,6 +445,8 @@ class GrantCleanup:
         """
         lease, grant, self._ops = self.owner(), self.grant, ops
         ops.at_close[self] = None
+        if grant.holds and not grant.is_released:
+            ops.held[grant.holds] = grant
         if lease is None and not grant.is_released:
             ops.begin(partial(_keep_alive, self.owner, self.seconds, grant))  # revokes it when a renewal is due
         elif lease is not None and lease._ops is ops and grant in lease._grants:

@@ -166,7 +166,7 @@ class AsyncLiveCopy(LiveCopy):
     """A live copy as an asynchronous context manager, for the asyncio and Twisted clients."""
 
     async def __aenter__(self) -> Self:
-        await self._start()
+        await self._current_calls().limited(self._start())
         return self
 
     async def __aexit__(self, *_: object) -> None:

@@ -9,6 +9,7 @@ later.
 import math
 from collections.abc import Callable
 from datetime import timedelta
+from functools import partial
 
 from madkv.client.coordination.leases import AsyncLease, Grant, Lease
 from madkv.client.coordination.store_ops import StoreOps
@@ -20,6 +21,9 @@ from madkv.model.arguments import check_key, check_seconds, check_value
 from madkv.wire.transactions import Change, ReadSet, decode_number, encode_number
 
 NO_RESPONSE = "no answer in time"
+OWN_LOCK = "this client itself holds it, and it is not reentrant"
+OWN_LOCK_SECONDS = 1.0
+"""How long a client waits for its own lock before it says so. Its threads or tasks may just be taking turns."""
 NUMBER_BYTES = len(encode_number(0))
 
 
@@ -55,6 +59,7 @@ class Lock(Lease):
         self._value = value
         self._wait = None if wait == math.inf else wait
         self._watched = name, name + b"\0"  # a change in this range may free the lock
+        self._holder_keys = [name]  # the keys of those who kept this client from acquiring it
         self._holder: bytes | None = None  # the holder's entry, if the store has only just reported it
 
     @property
@@ -74,28 +79,50 @@ class Lock(Lease):
             except LockTimedOut:
                 raise
             except TimedOut as why:
-                raise self._refusal(str(why)) from why
+                raise self._refusal(ops, str(why)) from why
+        grant = self._first_grant()
+        grant.holds = self.name
+        ops.held[self.name] = grant
 
     async def _wait_until_acquired(self, ops: StoreOps, deadline: float | None) -> None:
         position: bytes | None = None
         while not await self._try_acquire(ops, deadline):
             seconds = WATCH_SECONDS_MAX if deadline is None else deadline - ops.now()
             if seconds <= 0:
-                raise self._refusal(NO_RESPONSE)
+                raise self._refusal(ops, NO_RESPONSE)
             self._holder = None  # the lock may be released from now on, even if the store stops responding
-            if position is not None and seconds < 1:
-                await ops.pause(seconds)
-            else:
-                # Without a position, a watch returns one immediately. The loop then checks the lock again, because it
-                # may have been released before that position.
-                position = await ops.watch(*self._watched, position, int(min(seconds, WATCH_SECONDS_MAX)))
+            is_own = self._own_holder(ops) is not None
+            stop = ops.driver.call_later(OWN_LOCK_SECONDS, partial(self._tell_if_own, ops)) if is_own else lambda: None
+            try:
+                if position is not None and seconds < 1:
+                    await ops.pause(seconds)
+                else:
+                    # Without a position, a watch returns one immediately. The loop then checks the lock again, because
+                    # it may have been released before that position.
+                    position = await ops.watch(*self._watched, position, int(min(seconds, WATCH_SECONDS_MAX)))
+            finally:
+                stop()
 
-    def _refusal(self, why: str) -> LockTaken:
+    def _own_holder(self, ops: StoreOps) -> Grant | None:
+        """If this client itself holds the lock, or all permits, return one of those grants."""
+        grants: list[Grant | None] = [ops.held.get(key) for key in self._holder_keys]
+        return grants[0] if all(each is not None and each.expires_at > ops.now() for each in grants) else None
+
+    def _tell_if_own(self, ops: StoreOps) -> None:
+        """Tell the program that it waits for itself. If many threads or tasks wait for one holder, only one does."""
+        if (grant := self._own_holder(ops)) is not None and not grant.is_awaited:
+            grant.is_awaited = True
+            ops.notice(f"waiting for {self.shown}; {OWN_LOCK}")
+
+    def _refusal(self, ops: StoreOps, why: str) -> LockTaken:
         """Return the error for a failed acquisition. `why` is the reason to give if the holder is unknown."""
         if self._holder is None:
             return LockTimedOut(f"cannot get {self.shown}: {why}")
         value = shown(self._holder[NUMBER_BYTES:])
-        return LockTaken(f"{self.shown} is taken" + (f": {value}" if value else " by another client"))
+        taken = f"{self.shown} is taken: {value}" if value else f"{self.shown} is taken"
+        if self._own_holder(ops) is not None:
+            return LockTaken(f"{taken}; {OWN_LOCK}")
+        return LockTaken(taken if value else f"{taken} by another client")
 
     async def _try_acquire(self, ops: StoreOps, deadline: float | None) -> bool:
         """Acquire the lock if it is free, and return whether that succeeded.
@@ -180,7 +207,8 @@ class AsyncLock(AsyncLease, Lock):
 
     async def set_value(self, value: bytes | str) -> None:
         """Set the value that `lock_holder` reports, keeping the token. Raises LockLost if the lock is not held."""
-        await self._set_value(value)
+        ops, work = self._current_ops(), self._set_value(value)
+        await (work if ops is None else ops.limited(work))
 
 
 async def lock_holder(ops: StoreOps, name: bytes | str) -> tuple[int, bytes] | None:

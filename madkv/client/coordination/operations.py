@@ -7,8 +7,9 @@ from typing import TypeVar
 from madkv.client.coordination.store_ops import StoreOps
 from madkv.client.coordination.transactions import execute
 from madkv.client.core.inflight import CallsInFlight
+from madkv.client.core.pairs import Pages
 from madkv.client.core.write_queue import Write
-from madkv.errors import InvalidArgument, MadKVError, OutcomeUnknown, OutOfFiles, Rejected
+from madkv.errors import InvalidArgument, MadKVError, OutcomeUnknown, OutOfFiles, Rejected, VersionMismatch
 from madkv.model.arguments import check_key, check_pairs, check_ttl, check_value, range_of
 from madkv.wire.transactions import (
     Change,
@@ -26,7 +27,7 @@ Key = TypeVar("Key", bound=bytes | str)
 FIRST_KEY = b"\0"
 PUT_MANY_PAIRS = 1000
 """The number of pairs that `put_many` has in flight. They fit into one session."""
-_NOT_EXECUTED = InvalidArgument, Rejected, OutOfFiles
+_NOT_EXECUTED = InvalidArgument, Rejected, OutOfFiles, VersionMismatch
 """The errors which say that a call had no effect.
 
 If one write of a bulk call fails with such an error, its other writes may still have taken effect. The call then says
@@ -74,10 +75,10 @@ async def put_many(
         try:
             await _all_finished(writes, has_written=at > 0)
         except calls.driver.cancelled:
-            if at or any(write.queue is None and write.writer is None for write in writes):  # some have finished
-                calls.partial_effect = "some of the pairs may have been written"
             for write in writes:
                 calls.give_up(write)
+            if at or any(write.is_executed for write in writes):
+                calls.partial_effect = "some of the pairs may have been written"
             raise
 
 
@@ -122,6 +123,17 @@ async def compare_and_swap(
     checks = ReadSet()
     checks.value_check(key, expected)
     return (await execute(ops, checks, [Change(key, value, ttl_ms=0 if value is None else ttl_ms)])).is_done
+
+
+async def count(
+    calls: CallsInFlight, start: bytes | str | None, end: bytes | str | None, prefix: bytes | str | None
+) -> int:
+    """Implement `count` of the asyncio and Twisted clients. Their timeout applies to each page."""
+    rest, total = Pages(start, end, prefix, None, False, keys_only=True).left, 0
+    while rest is not None:
+        page, rest = await calls.limited(calls.page(rest))
+        total += len(page)
+    return total
 
 
 async def delete_range(

@@ -51,7 +51,7 @@ class Semaphore(Lock):
             if (self.entry, self.name) in queue:
                 earlier = queue[: queue.index((self.entry, self.name))]
                 if len(earlier) >= self._count:
-                    self._holder = earlier[0][0]
+                    self._holder, self._holder_keys = earlier[0][0], [key for _, key in earlier[: self._count]]
                     keys = [self.name, *(key for _, key in earlier[-self._count :])]
                     self._watched = min(keys), max(keys) + b"\0"
                     return False

@@ -71,6 +71,8 @@ class StoreOps:
         self.get = calls.get
         self.page = calls.page
         self.pause = calls.pause
+        self.limited, self.timeout = calls.limited, calls.timeout
+        self.held = client.held
         self.now = calls.driver.now
         self.process_mark = calls.driver.process_mark
 

@@ -2,7 +2,9 @@
 
 from abc import ABC, abstractmethod
 from datetime import timedelta
-from typing import Any, Protocol, runtime_checkable
+from typing import Any, Protocol, overload, runtime_checkable
+
+from madkv.client.bounds import Bound, deprecated
 
 
 @runtime_checkable
@@ -25,10 +27,13 @@ class Transaction(ABC):
     def get(self, key: bytes | str) -> Any:
         """Return the value of a key, or None if it does not exist."""
 
+    @overload
+    @deprecated("one bound is not a prefix: write prefix= or start=")
+    def scan(self, start: bytes | str, /) -> Any: ...
+    @overload
+    def scan(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> Any: ...
     @abstractmethod
-    def scan(
-        self, start: bytes | str | None = None, end: bytes | str | None = None, *, prefix: bytes | str | None = None
-    ) -> Any:
+    def scan(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> Any:
         """Return all pairs with `start <= key <= end`, or whose keys start with `prefix`, in key order."""
 
     @abstractmethod

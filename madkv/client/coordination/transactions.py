@@ -17,8 +17,9 @@ from datetime import timedelta
 from functools import partial
 from itertools import chain
 from types import BuiltinMethodType, CellType, FunctionType, MethodType
-from typing import TypeVar
+from typing import TypeVar, overload
 
+from madkv.client.bounds import Bound, deprecated, warns_of_lone_bound
 from madkv.client.coordination.key_info import KeyInfo, encoded_deadline
 from madkv.client.coordination.store_ops import Prefetched, StoreOps, Turn
 from madkv.client.coordination.transaction_base import Lease as Lease
@@ -135,9 +136,13 @@ class AsyncTransaction(Transaction):
                     self._count_read(PAIR_READ_BYTES + len(value))
         return self._seen.get(key)
 
-    async def scan(
-        self, start: bytes | str | None = None, end: bytes | str | None = None, *, prefix: bytes | str | None = None
-    ) -> list[Pair]:
+    @overload
+    @deprecated("one bound is not a prefix: write prefix= or start=")
+    async def scan(self, start: bytes | str, /) -> list[Pair]: ...
+    @overload
+    async def scan(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> list[Pair]: ...
+    @warns_of_lone_bound
+    async def scan(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> list[Pair]:
         """Return all pairs with start <= key <= end, or whose keys start with `prefix`, in key order."""
         start, end = check_scan(start, end, prefix)
         if start > end or not end:  # keys are never empty

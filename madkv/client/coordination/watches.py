@@ -30,7 +30,7 @@ from madkv.errors import (
     WrongPartition,
 )
 from madkv.limits import KEY_BYTES_MAX, WATCH_SECONDS_MAX
-from madkv.model.arguments import range_of
+from madkv.model.arguments import check_key, range_of
 from madkv.wire import codec
 from madkv.wire.boxes import Box
 from madkv.wire.changes import WatchRange, decode_changes
@@ -214,6 +214,20 @@ class WatchedRange(Generic[Item]):
 
 class SingleChanges(WatchedRange[Change]):
     """A watch that yields individual changes."""
+
+    def __init__(
+        self,
+        start: bytes | str | None,
+        end: bytes | str | None,
+        prefix: bytes | str | None,
+        key: bytes | str | None = None,
+    ) -> None:
+        """Raises InvalidArgument."""
+        if key is not None:
+            if (start, end, prefix) != (None, None, None):
+                raise InvalidArgument("give either a key or a range")
+            start = end = check_key(key)
+        super().__init__(start, end, prefix)
 
     def _begin(self, subranges: list[tuple[int, bytes, bytes | None]]) -> None:
         self._has_start = False

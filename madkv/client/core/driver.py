@@ -70,6 +70,10 @@ class Driver(Protocol):
     def connect(self, address: Address, try_seconds: float) -> Awaitable[Caller]:
         """Connect to one of a host's addresses within CONNECT_SECONDS_MAX."""
 
+    async def cancel_after(self, seconds: float, work: Coroutine[Any, Any, T], error_of: Callable[[], Exception]) -> T:
+        """Run a coroutine. After `seconds`, cancel it, and raise `error_of()` as soon as it has unwound."""
+        raise AssertionError("the blocking client's loop has a deadline instead")
+
     async def gather(self, coroutines: list[Coroutine[Any, Any, T]]) -> list[T]:
         """Run coroutines concurrently and return their results in order. If one fails, cancel the others."""
         if not coroutines:

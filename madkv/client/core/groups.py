@@ -16,7 +16,16 @@ from madkv.client.core.link import CLOSED, Link, SingleFlight
 from madkv.client.core.retry import RETRYABLE, RetryState, first_try_seconds
 from madkv.client.core.router import Router
 from madkv.client.core.tasks import TaskTracker
-from madkv.errors import Abandoned, Busy, MadKVError, ProtocolError, TimedOut, Unauthorized, WrongPartition
+from madkv.errors import (
+    Abandoned,
+    Busy,
+    MadKVError,
+    ProtocolError,
+    TimedOut,
+    Unauthorized,
+    WriteTimedOut,
+    WrongPartition,
+)
 from madkv.limits import FIRST_ATTEMPT_SECONDS, NOTICE_THROTTLE_SECONDS, STALL_SECONDS
 from madkv.model.partitions import MANAGERS, group_name
 from madkv.wire import codec
@@ -37,6 +46,8 @@ if TYPE_CHECKING:  # importing `typing` would double the line client's start-up 
     """The replica on which an attempt failed, and the error."""
 
 FORKED = "this call was made before a fork, by the parent process"
+MAY_APPLY = "the write may have taken effect, or may still do so"
+MAY_STILL_APPLY = f"{MAY_APPLY}, but not after a later one to the same key"
 
 running_callbacks: dict[object, TaskHandle | None] = {}
 """The running callbacks and their tasks. They are kept here because asyncio holds only weak references to tasks."""
@@ -73,7 +84,7 @@ class Groups:
         self.last_wait, self.last_wait_group = "", MANAGERS
         """The node that a call last waited for with the reason, and that node's group."""
         self.partial_effect = ""
-        """A description of what a cancelled call has already done, or may still do."""
+        """A description of what a cancelled call has already done, or may still do. It is set as the call unwinds."""
         self.abandoned_sessions: dict[tuple[int, int], bytes | None] | None = None
         """The sessions, across all threads, that contain an abandoned write. Maps (group, index) to the boot id.
 
@@ -168,6 +179,16 @@ class Groups:
 
     def _is_over(self) -> bool:
         return self.is_dropped
+
+    @property
+    def may_still_apply(self) -> str:
+        """What the caller of an abandoned write is told about its effect."""
+        return MAY_APPLY if self.abandoned_sessions is None else MAY_STILL_APPLY
+
+    def timeout_error(self, why: str, waited_for: str) -> TimedOut:
+        """Return the error for the call that a timeout has just cancelled. `waited_for` is `last_wait`, or empty."""
+        text = f"{why} from {waited_for}" if waited_for else why
+        return WriteTimedOut(f"{text}; {self.partial_effect}") if self.partial_effect else TimedOut(text)
 
     def final_error(self, error: BaseException) -> BaseException:
         """Translate the error that terminated a call into the one that its caller should see."""

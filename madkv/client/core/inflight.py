@@ -13,8 +13,8 @@ from madkv.client.core.router import Router
 from madkv.client.core.scan import GroupRead, RangeRead, keys_by_group, read_atomically
 from madkv.client.core.tasks import TaskTracker
 from madkv.client.core.write_queue import Write
-from madkv.client.core.writer import MAY_STILL_APPLY, Writer
-from madkv.errors import MadKVError, Rejected, WrongPartition
+from madkv.client.core.writer import Writer
+from madkv.errors import MadKVError, Rejected, TimedOut, WrongPartition
 from madkv.limits import CLOSE_SECONDS_MAX, READ_KEYS_MAX, VALUE_BYTES_MAX
 from madkv.model.arguments import ValuesByKey, check_key, check_keys, check_scan, check_value
 from madkv.wire import codec
@@ -131,14 +131,35 @@ class CallsInFlight(Groups):
         Like a weak reference, each hook is called without arguments, and returns None if there is nothing left to do.
         Otherwise it returns a coroutine function, which takes a time limit in seconds and performs the release.
         """
+        self.held: dict[bytes, Any] = {}
+        """The `leases.Grant` of each lock and permit that this client has acquired and not yet revoked, by its key."""
         self.revocations = TaskTracker(driver)
         """The lease revocations that are being retried in the background."""
         self.contended: dict[Range, tuple[float, Footprint]] = {}
         """Recently contended ranges; see `madkv.client.coordination.store_ops.Turn`."""
         self.two_phase: Any = None
         """State shared by cross-partition transactions; see `madkv.client.coordination.two_phase`."""
+        self.timeout: float | None = None
+        """The `timeout` of an asyncio or Twisted client. The blocking client sets its loop's deadline instead."""
 
     # --- Operations ---------------------------------------------------------------------------------------------------
+
+    def limited(self, work: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
+        """Apply `timeout` to a call. The call then raises TimedOut, or WriteTimedOut if it may have had an effect."""
+        return work if self.timeout is None else self._limited(self.timeout, work)
+
+    async def _limited(self, seconds: float, work: Coroutine[Any, Any, T]) -> T:
+        def error_of() -> TimedOut:
+            is_current = self.last_wait_group in self._waited_for
+            return self.timeout_error("no answer in time", self.last_wait if is_current else "")
+
+        # Concurrent calls share `partial_effect`. No other call runs while one unwinds, so it suffices that each
+        # cancelled call clears it afterwards.
+        try:
+            return await self.driver.cancel_after(seconds, work, error_of)
+        except (TimedOut, self.driver.cancelled):
+            self.partial_effect = ""
+            raise
 
     def write(self, kind: int, key: bytes | str, value: bytes | str = b"", is_urgent: bool = False) -> Write:
         """Issue a write and return it. Await its `waiter`, or call its `give_up`. Raises InvalidArgument.
@@ -170,8 +191,9 @@ class CallsInFlight(Groups):
 
     def give_up(self, write: Write) -> None:
         """Abandon a write whose caller has stopped waiting. Set `partial_effect` if it may have been executed."""
+        if write.may_have_effect:
+            self.partial_effect = self.may_still_apply
         if write.sent_in is not None and write.writer is not None:
-            self.partial_effect = MAY_STILL_APPLY
             write.writer.note_abandoned(write)
         write.give_up()
 
@@ -216,6 +238,19 @@ class CallsInFlight(Groups):
         if gets is None or gets.caller is not caller:
             gets = self._gets[group] = GetBatcher(self, caller)
         return (group, self.router.preferred(group)), gets.add(key)
+
+    async def batched_get(self, key: bytes | str) -> bytes | None:
+        """Return the value of a key, in one request with other gets if the connection is open."""
+        queued = self.try_get(key)
+        if queued is None:
+            return await self.get(key)
+        target, waiter = queued
+        try:
+            value: bytes | None = await waiter
+            return value
+        except self.retryable as why:
+            failure = why.with_traceback(None)  # the traceback would form a cycle through this frame
+        return await self.retry_get(key, target, failure)
 
     async def retry_get(self, key: bytes | str, target: ReplicaRef, why: Exception) -> bytes | None:
         """Retry a get whose first attempt, on `target`, failed with `why`."""
@@ -320,7 +355,8 @@ class CallsInFlight(Groups):
             calls = self._dedicated[purpose] = CallsInFlight(self.driver, self.router.routing_table, None, self.notice)
             calls.closed = calls.is_dropped = self.closed
             calls.on_unreachable = self.on_unreachable
-            calls.wait_timeout = self.wait_timeout
+            calls.wait_timeout = self.timeout or self.wait_timeout
+            calls.timeout = self.timeout
         return calls
 
     def _check_open(self) -> None:

@@ -1,4 +1,4 @@
-"""The paginating iterators that `pairs` returns. Each page is a separate read."""
+"""The paginating iterators that `pairs` and `keys` return. Each page is a separate read."""
 
 from __future__ import annotations
 
@@ -10,15 +10,11 @@ from madkv.wire.pages import PageRange
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-    from typing import Protocol, Self
+    from collections.abc import Callable
+    from typing import Self
 
+    from madkv.client.core.inflight import CallsInFlight
     from madkv.wire import codec
-
-    class Calls(Protocol):
-        """The subset of CallsInFlight that reads a page."""
-
-        def page(self, remaining: PageRange) -> Awaitable[tuple[list[codec.Pair], PageRange | None]]: ...
 
 
 class Pages:
@@ -34,11 +30,12 @@ class Pages:
         prefix: bytes | str | None,
         limit: int | None,
         reverse: bool,
+        keys_only: bool = False,
     ) -> None:
         """Raises InvalidArgument."""
         if limit is not None and (type(limit) is not int or limit < 1):
             raise InvalidArgument(f"limit must be an integer above 0, or None for all pairs; it is {limit!r}")
-        remaining = PageRange(*range_of(start, end, prefix), bool(reverse), limit)
+        remaining = PageRange(*range_of(start, end, prefix), bool(reverse), limit, keys_only)
         self.left = None if remaining.is_empty else remaining
         """The unread remainder of the range; None when exhausted."""
         self.ready: deque[codec.Pair] = deque()
@@ -70,7 +67,7 @@ class PairsIterator:
 class AsyncPairs:
     """The asynchronous iterator returned by `pairs` of the asyncio and Twisted clients."""
 
-    def __init__(self, pages: Pages, calls: Callable[[], Calls]) -> None:
+    def __init__(self, pages: Pages, calls: Callable[[], CallsInFlight]) -> None:
         """`calls` returns the client's current CallsInFlight."""
         self._pages = pages
         self._calls = calls
@@ -90,7 +87,20 @@ class AsyncPairs:
                 raise InUse("another task is waiting for the next pair of this iterator")
             self._reading = calls
             try:
-                pages.add(*await calls.page(remaining))
+                pages.add(*await calls.limited(calls.page(remaining)))
             finally:
                 self._reading = None
         return pages.ready.popleft()
+
+
+class AsyncKeys:
+    """The asynchronous iterator returned by `keys`. Unlike a generator, it can be resumed after an error."""
+
+    def __init__(self, pairs: AsyncPairs) -> None:
+        self._pairs = pairs
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> bytes:
+        return (await anext(self._pairs))[0]

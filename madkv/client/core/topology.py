@@ -7,12 +7,25 @@ Every update is a single assignment or append, so threads need no lock, and a fo
 A pickled client refers to `KnownAddresses` by this module's path, so the path must not change.
 """
 
+from __future__ import annotations
+
 from collections.abc import Iterable
 
 from madkv.client.core.detours import Detours
 from madkv.errors import InvalidArgument
-from madkv.model.addresses import Address, parse_address, parse_addresses, show_address
+from madkv.model.addresses import (
+    Address,
+    as_address_list,
+    parse_address,
+    parse_addresses,
+    show_address,
+    with_default_port,
+)
 from madkv.model.partitions import PartitionMap
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:  # importing `typing` would double the line client's start-up time
+    from typing import Any
 
 
 class KnownAddresses:
@@ -60,6 +73,14 @@ class RoutingTable:
         self.has_partition_ports = False
         """Whether a manager has said that each partition has a port of its own."""
         self.has_reached_a_server = False
+
+
+def addresses_as_text(given: str | Address | Iterable[str | Address]) -> str:
+    """Convert any form of a client's `server` or `managers` to comma-separated HOST:PORT. Raises InvalidArgument."""
+    listed: list[Any] = list(given) if isinstance(given, Iterable) and not isinstance(given, str | bytes) else [given]
+    if len(listed) == 2 and str(listed[1]).isdigit():  # one (host, port) pair
+        listed = [listed]
+    return ",".join(map(with_default_port, as_address_list(",".join(map(_format_address, listed))).split(",")))
 
 
 def _format_address(address: str | Address) -> str:

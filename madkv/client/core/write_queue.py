@@ -29,6 +29,7 @@ class Write(Call):
 
     __slots__ = (
         "fails_if_busy",
+        "is_executed",
         "is_given_up",
         "is_urgent",
         "key",
@@ -67,10 +68,17 @@ class Write(Call):
         """The WriteQueue that assigned its sequence number; None before that, and once the write has finished."""
         self.pause: Any = None
         """The waiter of the current backoff. Firing it triggers the retry early."""
+        self.is_executed = False
+        """Whether the group has responded with an outcome. The caller may be cancelled before it receives that."""
         self.is_given_up = False
         """Whether the caller has abandoned a lease grant that may have been executed."""
         self.undo: Callable[[], object] | None = None
         """A callback that revokes the lease granted by this write."""
+
+    @property
+    def may_have_effect(self) -> bool:
+        """Whether the write was executed, or an attempt may have been."""
+        return self.is_executed or self.sent_in is not None
 
     def give_up(self, _: object = None) -> None:
         """Abandon this write, because its caller has stopped waiting.

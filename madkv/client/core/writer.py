@@ -46,7 +46,6 @@ TWO_PHASE_KINDS = frozenset((PREPARE, COMMIT))
 
 If the group is busy or does not own the keys, the outcome is None, and the client aborts and retries the transaction.
 """
-MAY_STILL_APPLY = "the write may have taken effect, or may still do so, but not after a later one to the same key"
 
 
 class Writer(WriteQueue):
@@ -146,7 +145,7 @@ class Writer(WriteQueue):
                 return unknown
         if isinstance(error, TimedOut) and write.sent_in is not None:
             self.note_abandoned(write)
-            return WriteTimedOut(f"{error}; {MAY_STILL_APPLY}")
+            return WriteTimedOut(f"{error}; {self._groups.may_still_apply}")
         return self._groups.final_error(error)
 
     def _reroute(self, writes: list[Write]) -> None:
@@ -221,6 +220,7 @@ class Writer(WriteQueue):
                 left.append(write)
                 why = why or ProtocolError("the outcome belongs to another kind of write")
             elif not isinstance(outcome, Exception):
+                write.is_executed = True
                 session.answered(write)
                 self.finish(write)
                 if self._groups.abandoned_sessions and floor > self._last_abandoned:

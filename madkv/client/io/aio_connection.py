@@ -11,7 +11,7 @@ from madkv.errors import ProtocolError, TLSError
 from madkv.host.lookups import Lookup
 from madkv.limits import CONNECT_SECONDS_MAX, NEXT_ADDRESS_SECONDS
 from madkv.model.addresses import Address, show_address
-from madkv.tls import NO_TLS, TLSFiles
+from madkv.tls import NO_TLS, TLSFiles, replacement_test
 from madkv.wire.pending_calls import Caller
 
 
@@ -107,8 +107,11 @@ async def connect(address: Address, try_seconds: float, tls: TLSFiles | None = N
         await asyncio.sleep(lookup.pause_seconds)
     try:
         async with asyncio.timeout(CONNECT_SECONDS_MAX):
+            is_replaced = None if tls is None else replacement_test(tls)
             cipher = None if tls is None else Cipher(fresh_context(tls), address[0])
-            return await _connected(found, try_seconds, cipher)
+            connection = await _connected(found, try_seconds, cipher)
+            connection.is_certificate_replaced = is_replaced
+            return connection
     except TimeoutError:
         raise TimeoutError(f"no connection to {show_address(address)} in time") from None
 

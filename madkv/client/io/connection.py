@@ -14,7 +14,7 @@ from madkv.errors import ProtocolError, TLSError
 from madkv.limits import AMP_VALUE_BYTES_MAX, STALL_SECONDS
 from madkv.wire.boxes import ANSWER, Box, parse_boxes
 from madkv.wire.codec import request
-from madkv.wire.pending_calls import Caller
+from madkv.wire.pending_calls import Caller, questions_certificate
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -138,7 +138,9 @@ class Connection(Caller):
             is_alone = isinstance(received, bytes) and parse_boxes(received, boxes) == len(received) and len(boxes) == 1
         except ProtocolError:  # `resume` closes the connection
             return None
-        return boxes[0] if is_alone and boxes[0].get(ANSWER) == b"%d" % self._last_tag else None
+        if not is_alone or (self._cipher is not None and questions_certificate(boxes[0])):
+            return None
+        return boxes[0] if boxes[0].get(ANSWER) == b"%d" % self._last_tag else None
 
     def resume(self, command: bytes, answered: Answered) -> None:
         """Continue the last `call_fast`, whose response is missing or unusual. See `post` for the callback."""

@@ -355,11 +355,12 @@ class Loop(Driver):
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             status = sock.connect_ex(address)
-            if status == errno.EINPROGRESS:
+            if status in (errno.EINPROGRESS, getattr(errno, "WSAEWOULDBLOCK", None)):
                 await self.event(sock, WRITABLE, time.monotonic() + seconds_max)
                 status = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
             if status:
-                raise Unreachable(OSError(status, os.strerror(status)))
+                # On Windows, `strerror` does not know the errors of sockets.
+                raise Unreachable(OSError(status, getattr(socket, "errorTab", {}).get(status) or os.strerror(status)))
         except OSError as error:
             sock.close()
             raise _unreachable(error) from None

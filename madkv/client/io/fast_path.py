@@ -9,7 +9,7 @@ from functools import partial
 
 from madkv.client.core.scan import RangeRead
 from madkv.client.core.write_queue import Write
-from madkv.errors import MadKVError, TimedOut, WriteTimedOut, WrongPartition
+from madkv.errors import MadKVError, TimedOut, WrongPartition
 from madkv.wire import codec
 from madkv.wire.boxes import blob
 from madkv.wire.writes import DELETE, KINDS, SWAP, encode_write
@@ -144,9 +144,7 @@ class FastPath:
 
     def _timeout_error(self, why: TimedOut) -> TimedOut:
         """Return the error for a call that has timed out."""
-        calls = self.calls
-        text = f"{why} from {calls.last_wait}" if calls.last_wait else str(why)
-        return WriteTimedOut(f"{text}; {calls.partial_effect}") if calls.partial_effect else TimedOut(text)
+        return self.calls.timeout_error(str(why), self.calls.last_wait)
 
     def close(self, waited_seconds: float = 0.0) -> None:
         """Close all sessions and connections. See `CallsInFlight.close`."""

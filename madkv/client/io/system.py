@@ -30,7 +30,7 @@ class SelectPoll:
 
     def register(self, fd: int, events: int) -> None:
         """Register interest in events on a file. With `events` 0, report when a pipe loses its reader."""
-        if events or _is_pipe(fd):
+        if events or (os.name != "nt" and _is_pipe(fd)):  # on Windows, `select` takes only sockets
             self._events[fd] = events
 
     def poll(self, milliseconds: float | None = None) -> list[tuple[int, int]]:
@@ -39,8 +39,12 @@ class SelectPoll:
         readers = [fd for fd, events in self._events.items() if events & READABLE or not events]
         writers = [fd for fd, events in self._events.items() if events & WRITABLE]
         seconds = None if milliseconds is None else milliseconds / 1000
-        readable, writable, _ = select.select(readers, writers, [], seconds)
-        found = dict.fromkeys(writable, WRITABLE)
+        if not self._events and seconds is not None:  # Windows refuses a `select` without sockets
+            time.sleep(seconds)
+            return []
+        # Windows reports a failed `connect` only in the third list.
+        readable, writable, failed = select.select(readers, writers, writers if os.name == "nt" else [], seconds)
+        found = dict.fromkeys([*writable, *failed], WRITABLE)
         for fd in self._events.keys() & readable:  # eventlet may report a file of an earlier call
             found[fd] = found.get(fd, 0) | (READABLE if self._events[fd] else GONE)
         return list(found.items())
@@ -60,7 +64,7 @@ if TYPE_CHECKING:
 
 def new_poll() -> "Poll":
     """Return a poll object."""
-    if not hasattr(select, "poll"):  # on some macOS builds, and under eventlet
+    if not hasattr(select, "poll"):  # on Windows, on some macOS builds, and under eventlet
         return SelectPoll()
     return select.poll()
 
@@ -113,7 +117,9 @@ def monotonic_seconds() -> float:
 
     On Linux, `time.monotonic` stops during suspend.
     """
-    return time.monotonic() if _CLOCK is None else time.clock_gettime(_CLOCK)
+    if sys.platform == "win32" or _CLOCK is None:
+        return time.monotonic()
+    return time.clock_gettime(_CLOCK)
 
 
 def new_client_id() -> bytes:
@@ -145,5 +151,5 @@ def is_quiet(fd: int) -> bool:
     if not hasattr(select, "poll"):  # on Windows, and with eventlet
         return True
     poll = native(select, "poll")()
-    poll.register(fd, select.POLLIN)
+    poll.register(fd, READABLE)
     return not poll.poll(0)

@@ -15,7 +15,7 @@ from madkv.client.io.system import READABLE
 from madkv.errors import InvalidArgument, TLSError
 from madkv.limits import CONNECT_SECONDS_MAX
 from madkv.model.addresses import Address
-from madkv.tls import NO_TLS, TLSFiles, read_pem
+from madkv.tls import NO_TLS, TLSFiles, read_pem, replacement_test
 
 
 def ssl_context(files: TLSFiles) -> ssl.SSLContext:
@@ -69,11 +69,14 @@ async def secure(files: TLSFiles, loop: Loop, sock: socket.socket, address: Addr
     """Perform the TLS handshake on this socket, and return the connection. Raises TLSError."""
     deadline = time.monotonic() + CONNECT_SECONDS_MAX
     received = b""
+    is_replaced = replacement_test(files)
     cipher = Cipher(fresh_context(files), address[0])
     while True:
         try:
             if cipher.handshake(sock, received):
-                return Connection(loop, sock, try_seconds, cipher, names_of(cipher.tls))
+                connection = Connection(loop, sock, try_seconds, cipher, names_of(cipher.tls))
+                connection.is_certificate_replaced = is_replaced
+                return connection
             await loop.event(sock, READABLE, deadline)
             received = sock.recv(READ_BYTES)
         except OSError as error:

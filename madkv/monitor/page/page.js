@@ -114,7 +114,7 @@ function showGroup(view, card, parts, group) {
   const isManagers = group.group === "m";
   setText(parts.title, isManagers ? "Managers" : `Partition ${group.group.slice(1)}`);
   setText(parts.group, group.group);
-  setText(parts.leads, group.leader ? `${group.leader} leads` : "no leader");
+  setText(parts.leads, group.leader ? `${group.leader} leads` : group.slow ? "leader not known" : "no leader");
   setText(parts.term, known(group.term) ? `term ${count(group.term)}` : "");
   const [all, short] = [group.owns, group.owns_in_short].map((text) => text.replace(`${group.group} `, ""));
   parts.owns.hidden = all !== short;

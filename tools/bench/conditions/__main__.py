@@ -2,6 +2,7 @@
 
 Each machine's disk has 3,000 IOPS and syncs of 2 ms. The links have a round trip of 150 ms, under real TCP. Rows with a
 rate have an open loop, in which a call's latency counts from when it was due. Rows about links use the real disk.
+The rows from cold-gets on run only MadKV, with reads of 0.7 ms. They take two hours, and need 45 GB of disk.
 """
 
 import argparse
@@ -9,7 +10,7 @@ import os
 import tempfile
 import time
 from collections.abc import Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +20,8 @@ from twisted.internet.defer import Deferred
 
 from madkv.errors import MadKVError
 from tools.bench.comparison import table
-from tools.bench.conditions.load import VALUE_BYTES, Calls, Load, batches_of
+from tools.bench.conditions.large import OPERATIONS, LargeStore
+from tools.bench.conditions.load import VALUE_BYTES, Calls, Load, batches_of, cells_of
 from tools.bench.conditions.models import MACHINES, Wire, cloud_disk
 from tools.bench.conditions.stores import Etcd, MadKV, Store, System
 from tools.bench.disk import add_data
@@ -64,7 +66,7 @@ ROWS = {
 def join(store: Store) -> float:
     """Add a machine, and return the seconds until it has what the leader had at the start."""
     applied, began = store.leader()[1].applied, time.monotonic()
-    store.add_machine()
+    store.start_machine(store.founders)
     store.wait(lambda found: store.founders in found and found[store.founders].applied >= applied, "the join")
     return time.monotonic() - began
 
@@ -77,6 +79,8 @@ async def measure(reactor: Any, row: Row, system: System, options: argparse.Name
         wire, disks = Wire(stack, scratch) if row.link else None, stack.enter_context(ExitStack())
         store = Store(system, root, wire, row.founders)
         stack.callback(store.stop)
+        if wire is not None:
+            wire.set(*row.link)
         store.start()
         system.fill(store.addresses[store.leader()[0]], batches_of(pairs))
         if wire is None:
@@ -84,25 +88,13 @@ async def measure(reactor: Any, row: Row, system: System, options: argparse.Name
             for directory in store.directories:
                 disks.enter_context(cloud_disk(directory, scratch))
             store.start()
-        else:
-            wire.set(*row.link)
-        # MadKV treats a link as long once all its recent heartbeats were slow.
-        time.sleep(seconds if row.link and row.calls.rate and row.founders > 1 else 0)
         machine, before = store.leader()
         is_etcd = isinstance(system, Etcd)
         address = store.addresses[machine] if is_etcd else ",".join(store.addresses[: row.founders])
         joining = threads.deferToThread(join, store) if row.founders < MACHINES else None
         figures = await Load(reactor, is_etcd, address, row.calls, pairs).run(seconds)
-        notes = [f"{figures[name]:,} {name}" for name in ("failed", "unfinished") if figures[name]]
-        if joining is not None:
-            notes.append(f"{pairs * VALUE_BYTES / await joining / 1e6:.1f} MB/s")
-        latencies = [f"{figures['latency_us'][name] / 1000:,.0f}" for name in ("p50", "p99", "max")]
-        return [
-            f"{figures['throughput']:,.0f}",
-            *latencies,
-            str(store.leader()[1].term - before.term),
-            ", ".join(notes),
-        ]
+        notes = [] if joining is None else [f"{pairs * VALUE_BYTES / await joining / 1e6:.1f} MB/s"]
+        return cells_of(figures, store.leader()[1].term - before.term, *notes)
 
 
 def system_of(name: str, scratch: Path) -> System:
@@ -115,13 +107,24 @@ def system_of(name: str, scratch: Path) -> System:
 async def measure_all(reactor: Any, options: argparse.Namespace) -> None:
     """Print each result as it arrives, and then the table."""
     lines = []
-    with tempfile.TemporaryDirectory(prefix="madkv-conditions-", dir=options.data) as scratch:
-        systems = {name: system_of(name, Path(scratch)) for name in options.systems}
-        for row in map(ROWS.__getitem__, options.rows):
+
+    def report(title: str, name: str, cells: list[str]) -> None:
+        lines.append([title, name, *cells])
+        print(", ".join(f"{a} {b}" for a, b in zip(HEADINGS, lines[-1], strict=True) if b), flush=True)
+
+    with tempfile.TemporaryDirectory(prefix="madkv-conditions-", dir=options.data) as directory:
+        scratch = Path(directory)
+        systems = {name: system_of(name, scratch) for name in options.systems}
+        for row in [ROWS[name] for name in options.rows if name in ROWS]:
             for name, system in systems.items():
                 if name != "etcd" or not row.calls.has_ttl:  # etcd has leases instead
-                    lines.append([row.title, name, *await measure(reactor, row, system, options, Path(scratch))])
-                    print(", ".join(f"{a} {b}" for a, b in zip(HEADINGS, lines[-1], strict=True) if b), flush=True)
+                    report(row.title, name, await measure(reactor, row, system, options, scratch))
+        if operations := [name for name in options.rows if name in OPERATIONS]:
+            with closing(LargeStore(reactor, options.keep or scratch / "large", scratch, options.large)) as large:
+                large.fill()
+                for name in operations:
+                    for title, *cells in await large.measure(name):
+                        report(title, "madkv", cells)
     print(f"\n{table(HEADINGS, lines)}")
 
 
@@ -131,20 +134,23 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     def names(text: str) -> list[str]:
         return text.split(",")
 
+    every_row = [*ROWS, *OPERATIONS]
     parser = Parser(prog=COMMAND, description=__doc__)
-    parser.add_argument("--rows", type=names, default=[*ROWS], help=f"(default: {','.join(ROWS)})")
+    parser.add_argument("--rows", type=names, default=every_row, help=f"(default: {','.join(every_row)})")
     systems_help = f"etcd, madkv, or a released commit such as {released.FIFTH} (default: madkv,etcd)"
     parser.add_argument("--systems", type=names, default=["madkv", "etcd"], help=systems_help)
     parser.add_argument("--pairs", type=whole, default=300_000, help="of 800 bytes each (default: %(default)s)")
     parser.add_argument("--seconds", type=float, help="of calls in each row (default: 15 to 180)")
+    parser.add_argument("--large", type=whole, default=5_000_000, help="the large store's pairs (default: %(default)s)")
+    parser.add_argument("--keep", type=Path, help="a directory in which to keep the large store for the next run")
     add_data(parser)
     options = parser.parse_args(argv)
-    if unknown := [name for name in options.rows if name not in ROWS]:
-        parser.error(f"rows: {unknown[0]!r} is not one of {', '.join(ROWS)}")
+    if unknown := [name for name in options.rows if name not in every_row]:
+        parser.error(f"rows: {unknown[0]!r} is not one of {', '.join(every_row)}")
     if unknown := [name for name in options.systems if name not in ("madkv", "etcd", *released.COMMITS[-2:])]:
         parser.error(f"systems: {unknown[0]!r} is not one of etcd, madkv, {', '.join(released.COMMITS[-2:])}")
-    if options.pairs < 1 or (options.seconds is not None and options.seconds <= 0):
-        parser.error("pairs and seconds must be more than 0")
+    if min(options.pairs, options.large) < 1 or (options.seconds is not None and options.seconds <= 0):
+        parser.error("pairs, large and seconds must be more than 0")
     if "etcd" in options.systems and (lack := missing_program("etcd", "etcd-server")):
         parser.error(lack)
     return options

@@ -1,15 +1,16 @@
 /* A FUSE file system with the speed of a cloud volume.
  *
- *     cloud_disk BACKING MOUNTPOINT SYNC_SECONDS IOPS
+ *     cloud_disk BACKING MOUNTPOINT SYNC_SECONDS IOPS READ_SECONDS
  *
  * The kernel's page cache sits above it, so only written-back pages arrive here. Adjacent pages count as one I/O, up to
  * 256 KiB. An O_DSYNC write arrives as a write and a sync. A sync returns when the model has completed its file's
- * writes; nothing is really synced. Reads are free, as if all data were cached.
+ * writes; nothing is really synced. A read counts as one I/O, and then takes READ_SECONDS; if that is 0, reads are free.
+ * statfs reports the number of reads so far as f_files.
  *
- * The model is generous: 0.1 s of I/O may come as a burst, and each file always gets half of the disk.
+ * The model is generous: 0.1 s of I/O may come as a burst, and reads and each file always get half of the disk.
  */
 #define _GNU_SOURCE
-#define FUSE_USE_VERSION 31
+#define FUSE_USE_VERSION 312
 #include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
@@ -29,9 +30,10 @@
 static struct stream {
     double done_at;
     off_t end, run_bytes; /* the latest run of adjacent writes */
-} streams[FILES], *stream_of_descriptor[65536];
+} streams[FILES], reading, *stream_of_descriptor[65536];
 
-static double sync_seconds, iops, busy_until;
+static double sync_seconds, read_seconds, iops, busy_until;
+static unsigned long reads;
 static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
 
 typedef struct fuse_file_info file_info;
@@ -46,16 +48,42 @@ static double now(void) {
     return time.tv_sec + time.tv_nsec / 1e9;
 }
 
+static void sleep_until(double time) {
+    struct timespec until = {time, (time - floor(time)) * 1e9};
+    clock_nanosleep(CLOCK_MONOTONIC, TIMER_ABSTIME, &until, NULL);
+}
+
+/* Queue some I/O, with the lock held. Return when it will be complete. */
+static double charge(struct stream *stream, double ios, size_t size) {
+    double time = now(), cost = fmax(ios / iops, size / BYTES_PER_SECOND);
+    busy_until = fmax(busy_until, time - BURST_SECONDS) + cost;
+    return stream->done_at = fmax(time, fmin(busy_until, fmax(time, stream->done_at) + 2 * cost));
+}
+
+static int on_read(const char *path, char *data, size_t size, off_t at, file_info *file) {
+    pthread_mutex_lock(&lock);
+    reads++;
+    double done_at = read_seconds ? charge(&reading, 1, size) + read_seconds : 0;
+    pthread_mutex_unlock(&lock);
+    int count = result(pread(file->fh, data, size, at));
+    posix_fadvise(file->fh, at, size, POSIX_FADV_DONTNEED); /* It is cached above this file system. */
+    sleep_until(done_at);
+    return count;
+}
+
+static int on_statfs(const char *path, struct statvfs *facts) {
+    int status = result(statvfs(".", facts));
+    facts->f_files = reads;
+    return status;
+}
+
 static int on_write(const char *path, const char *data, size_t size, off_t at, file_info *file) {
     struct stream *stream = stream_of_descriptor[file->fh];
     pthread_mutex_lock(&lock);
     if (at != stream->end) stream->run_bytes = 0;
-    double ios = ios_for(stream->run_bytes + size) - ios_for(stream->run_bytes);
-    double time = now(), cost = fmax(ios / iops, size / BYTES_PER_SECOND);
+    charge(stream, ios_for(stream->run_bytes + size) - ios_for(stream->run_bytes), size);
     stream->run_bytes += size;
     stream->end = at + size;
-    busy_until = fmax(busy_until, time - BURST_SECONDS) + cost;
-    stream->done_at = fmax(time, fmin(busy_until, fmax(time, stream->done_at) + 2 * cost));
     pthread_mutex_unlock(&lock);
     return result(pwrite(file->fh, data, size, at));
 }
@@ -66,8 +94,7 @@ static int on_fsync(const char *path, int only_data, file_info *file) {
     stream->run_bytes = 0;
     double done_at = fmax(now(), stream->done_at) + sync_seconds;
     pthread_mutex_unlock(&lock);
-    struct timespec until = {done_at, (done_at - floor(done_at)) * 1e9};
-    clock_nanosleep(CLOCK_MONOTONIC, TIMER_ABSTIME, &until, NULL);
+    sleep_until(done_at);
     return 0;
 }
 
@@ -77,6 +104,7 @@ static int on_create(const char *path, mode_t mode, file_info *file) {
     struct stat facts;
     int descriptor = open(relative(path), O_RDWR | (file->flags & (O_CREAT | O_EXCL | O_TRUNC)), mode);
     if (descriptor < 0 || fstat(descriptor, &facts)) return -errno;
+    posix_fadvise(descriptor, 0, 0, POSIX_FADV_RANDOM);
     file->fh = descriptor;
     stream_of_descriptor[descriptor] = &streams[facts.st_ino % FILES];
     return 0;
@@ -88,10 +116,6 @@ static int on_readdir(const char *path, void *list, fuse_fill_dir_t add, off_t a
     if (!directory) return -errno;
     for (struct dirent *entry; (entry = readdir(directory));) add(list, entry->d_name, NULL, 0, 0);
     return closedir(directory);
-}
-
-static int on_read(const char *path, char *data, size_t size, off_t at, file_info *file) {
-    return result(pread(file->fh, data, size, at));
 }
 
 static int on_getattr(const char *path, struct stat *facts, file_info *file) {
@@ -118,7 +142,6 @@ static int on_rmdir(const char *path) { return result(rmdir(relative(path))); }
 static int on_chmod(const char *path, mode_t mode, file_info *file) { return result(chmod(relative(path), mode)); }
 static int on_chown(const char *path, uid_t user, gid_t group, file_info *file) { return 0; }
 static int on_utimens(const char *path, const struct timespec times[2], file_info *file) { return 0; }
-static int on_statfs(const char *path, struct statvfs *facts) { return result(statvfs(".", facts)); }
 
 static void *on_init(struct fuse_conn_info *connection, struct fuse_config *config) {
     connection->want = (connection->want | FUSE_CAP_WRITEBACK_CACHE) & ~FUSE_CAP_AUTO_INVAL_DATA;
@@ -134,11 +157,14 @@ int main(int argc, char **argv) {
         .rmdir = on_rmdir, .rename = on_rename, .chmod = on_chmod, .chown = on_chown, .utimens = on_utimens,
         .truncate = on_truncate, .statfs = on_statfs, .fallocate = on_fallocate, .create = on_create, .open = on_open,
         .release = on_release, .read = on_read, .write = on_write, .fsync = on_fsync};
-    if (argc != 5) return 2;
+    if (argc != 6) return 2;
     sync_seconds = atof(argv[3]);
     iops = atof(argv[4]);
+    read_seconds = atof(argv[5]);
     struct fuse_args arguments = FUSE_ARGS_INIT(1, argv);
     struct fuse *system = fuse_new(&arguments, &operations, sizeof operations, NULL);
     if (chdir(argv[1]) || fuse_mount(system, argv[2])) return 1;
-    return fuse_loop_mt(system, 0);
+    struct fuse_loop_config *loop = fuse_loop_cfg_create();
+    fuse_loop_cfg_set_max_threads(loop, 64); /* Each pending read occupies one. */
+    return fuse_loop_mt(system, loop);
 }

@@ -39,6 +39,8 @@ class Calls:
     in_flight: int = 1024
     reads: bool = False
     has_ttl: bool = False
+    may_miss: bool = False
+    """Whether keys may have been deleted."""
     value_bytes_max: int = VALUE_BYTES
     """The sizes of the values are spread evenly on a logarithmic scale, from VALUE_BYTES up to this."""
 
@@ -49,14 +51,17 @@ class Load:
     def __init__(self, reactor: Any, is_etcd: bool, address: str, calls: Calls, pairs: int) -> None:
         self._reactor, self._address, self._calls, self._pairs = reactor, address, calls, pairs
         self._client: Any = None if is_etcd else MadKV(reactor, address)
-        self._random = random.Random(1)
+        self._random = random.Random()
         self._failed = 0
 
-    async def run(self, seconds: float) -> Figures:
-        """Make calls for this long, and return the figures of `Pipeline`, with the number of `failed` calls."""
+    async def run(self, seconds: float, until: Deferred[Any] | None = None) -> Figures:
+        """Make calls for this long, or until a Deferred fires. Return the figures of `Pipeline`, and `failed`."""
         await self._call()  # This connects, and opens a session.
         pipeline = Pipeline(self._reactor, lambda: Deferred.fromCoroutine(self._call()), self._calls.in_flight)
-        figures = await (pipeline.open(self._calls.rate, seconds) if self._calls.rate else pipeline.closed(seconds))
+        running = pipeline.open(self._calls.rate, seconds) if self._calls.rate else pipeline.closed(seconds)
+        if until is not None:
+            until.addBoth(pipeline.end_early)
+        figures = await running
         if self._client is not None:
             await self._client.close()
         return figures | {"failed": self._failed}
@@ -77,5 +82,12 @@ class Load:
             self._failed += 1
             self._client = None if self._client is client else self._client
             return
-        if not exists:
+        if not exists and not calls.may_miss:
             raise IncorrectResponse(f"the stored key {key!r} was reported missing")
+
+
+def cells_of(figures: Figures, elections: int, *notes: str) -> list[str]:
+    """Return the cells of a row's results."""
+    problems = [f"{figures[name]:,} {name}" for name in ("failed", "unfinished") if figures[name]]
+    latencies = [f"{figures['latency_us'][name] / 1000:,.0f}" for name in ("p50", "p99", "max")]
+    return [f"{figures['throughput']:,.0f}", *latencies, str(elections), ", ".join([*problems, *notes])]

@@ -13,7 +13,7 @@ from typing import Any
 from tools.common.preload import compiler
 from tools.harness.service import POLL_SECONDS, ServiceError
 
-SYNC_SECONDS, IOPS = 0.002, 3000
+SYNC_SECONDS, READ_SECONDS, IOPS = 0.002, 0.0007, 3000
 MACHINES = 3
 TUNSETIFF, IFF_TUN, IFF_NO_PI = 0x400454CA, 0x0001, 0x1000
 
@@ -44,10 +44,10 @@ def running(command: Sequence[str | Path], **options: Any) -> Iterator[subproces
 
 
 @contextmanager
-def cloud_disk(directory: Path, scratch: Path) -> Iterator[None]:
-    """Put a directory on a modelled disk, with its files in the page cache."""
+def cloud_disk(directory: Path, scratch: Path, *, is_cold: bool = False) -> Iterator[None]:
+    """Put a directory on a modelled disk. Unless `is_cold`, its files are in the page cache, and reads are free."""
     program = build("cloud_disk", scratch, "-I/usr/include/fuse3", "-lfuse3")
-    with running([program, directory, directory, str(SYNC_SECONDS), str(IOPS)]) as process:
+    with running([program, directory, directory, *map(str, (SYNC_SECONDS, IOPS, READ_SECONDS * is_cold))]) as process:
         while not directory.is_mount():
             if process.poll() is not None:
                 raise ServiceError("the modelled disk cannot be mounted")
@@ -57,13 +57,18 @@ def cloud_disk(directory: Path, scratch: Path) -> Iterator[None]:
             limits = Path(f"/sys/class/bdi/0:{os.minor(directory.stat().st_dev)}")
             (limits / "max_ratio").write_text("100")
             (limits / "strict_limit").write_text("0")
-            for path in filter(Path.is_file, directory.rglob("*")):
+            for path in filter(Path.is_file, () if is_cold else directory.rglob("*")):
                 with path.open("rb") as file:
                     while file.read(1 << 20):
                         pass
             yield
         finally:
             run("umount", "--lazy", str(directory))
+
+
+def reads_of(directory: Path) -> int:
+    """Return how many reads a modelled disk has served."""
+    return os.statvfs(directory).f_files
 
 
 class Wire:

@@ -1,24 +1,25 @@
-"""A store of up to three machines, which are started and observed alike for MadKV and for etcd."""
+"""A store of a few machines, which are started and observed alike for MadKV and for etcd."""
 
+import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterable
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 from madkv import BlockingClient, MadKVError
 from madkv.host.ports import free_ports
-from madkv.status.health import group_of
+from madkv.status.health import group_of, voters_in
 from madkv.status.survey import survey_cluster
-from tools.bench.conditions.models import MACHINES, Wire, running
+from tools.bench.conditions.models import MACHINES, Wire
 from tools.bench.peers import etcd_messages
 from tools.bench.peers.etcd_thin import Caller
 from tools.bench.peers.http2 import RpcError
 from tools.harness import released
 from tools.harness.service import ServiceError
 
-START_SECONDS_MAX = 120
+START_SECONDS_MAX = 300
 POLL_SECONDS = 0.5
 Pairs = dict[bytes, bytes]
 
@@ -61,7 +62,7 @@ class MadKV:
             statuses = group_of(survey_cluster(",".join(addresses), require_all=False).statuses, "s0")
             return {
                 node.replica or 0: Replica(
-                    each["term"], each["applied"], each["role"] == "leader", each["role"] != "learner"
+                    each["term"], each["applied"], each["role"] == "leader", node.place[1] in voters_in(each)
                 )
                 for node, each in statuses.items()
                 if each and "term" in each
@@ -117,54 +118,62 @@ class Etcd:
 class Store:
     """The machines of one store, on loopback or on a `Wire`. `founders` of them exist from the start."""
 
-    def __init__(self, system: System, root: Path, wire: Wire | None, founders: int) -> None:
+    def __init__(
+        self, system: System, root: Path, wire: Wire | None, founders: int, addresses: Sequence[str] = ()
+    ) -> None:
         self.system, self.founders, self._root, self._wire = system, founders, root, wire
         hosts, ports = wire.hosts if wire else ["127.0.0.1"] * MACHINES, free_ports(2 * MACHINES)
-        self.addresses = [f"{hosts[each]}:{ports[each]}" for each in range(MACHINES)]
+        self.addresses = list(addresses) or [f"{hosts[each]}:{ports[each]}" for each in range(MACHINES)]
         self.peer_addresses = [f"{hosts[each]}:{ports[MACHINES + each]}" for each in range(MACHINES)]
-        self.directories = [root / f"machine{each}" for each in range(MACHINES)]
+        self.directories = [root / f"machine{each}" for each in range(len(self.addresses))]
         for directory in self.directories:
-            directory.mkdir()
-        self._processes = ExitStack()
-        self._size = 0
+            directory.mkdir(exist_ok=True)
+        self._running: dict[int, subprocess.Popen[bytes]] = {}
 
     def replicas(self) -> dict[int, Replica]:
         """Return the state of the machines that respond."""
-        return self.system.replicas(self.addresses[: self._size])
+        return self.system.replicas(self.addresses[: max(self._running, default=0) + 1])
 
     def leader(self) -> tuple[int, Replica]:
         """Wait for a leader, and return its machine and its state."""
         found = self.wait(lambda found: any(each.is_leader for each in found.values()), "a leader")
         return max(((at, each) for at, each in found.items() if each.is_leader), key=lambda pair: pair[1].term)
 
-    def start(self) -> None:
-        """Start the founders, and wait until they all vote."""
-        while self._size < self.founders:
-            is_new = not (self.directories[self._size] / "data").exists()
-            self.add_machine()
+    def start(self, count: int | None = None) -> None:
+        """Start the founders, or this many of them, and wait until they all vote."""
+        for machine in range(count or self.founders):
+            is_new = not (self.directories[machine] / "data").exists()
+            self.start_machine(machine)
             if is_new and isinstance(self.system, MadKV):  # A machine's number follows the order of joining.
-                self.wait(lambda found: len(found) == self._size, "a new machine")
-        self.wait(lambda found: sum(each.is_voter for each in found.values()) == self._size, "all machines")
+                self.wait(lambda found: len(found) == len(self._running), "a new machine")
+        self.wait(lambda found: sum(each.is_voter for each in found.values()) == len(self._running), "all machines")
         self.leader()
 
-    def add_machine(self) -> None:
-        """Start the next machine."""
-        command = [*(self._wire.command(self._size) if self._wire else ()), *self.system.command(self, self._size)]
+    def start_machine(self, machine: int) -> None:
+        """Start a machine, which joins if it is new."""
+        command = [*(self._wire.command(machine) if self._wire else ()), *self.system.command(self, machine)]
         with (self._root / "log").open("ab") as log:
-            self._processes.enter_context(running(command, stdout=log, stderr=log))
-        self._size += 1
+            self._running[machine] = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+
+    def stop_machine(self, machine: int) -> None:
+        """Shut a machine down, as an operator would."""
+        with self._running.pop(machine) as process:
+            process.terminate()
 
     def stop(self) -> None:
         """Kill all machines."""
-        self._processes.close()
-        self._size = 0
+        while self._running:
+            with self._running.popitem()[1] as process:
+                process.kill()
 
-    def wait(self, condition: Callable[[dict[int, Replica]], bool], what: str) -> dict[int, Replica]:
+    def wait(
+        self, condition: Callable[[dict[int, Replica]], bool], what: str, seconds: float = START_SECONDS_MAX
+    ) -> dict[int, Replica]:
         """Return the state of the machines once it meets a condition. Raises ServiceError."""
-        deadline = time.monotonic() + START_SECONDS_MAX
+        deadline = time.monotonic() + seconds
         while not condition(found := self.replicas()):
-            if time.monotonic() > deadline:
+            if time.monotonic() > deadline or any(each.poll() is not None for each in self._running.values()):
                 log = "\n".join((self._root / "log").read_text(errors="replace").splitlines()[-15:])
-                raise ServiceError(f"waited {START_SECONDS_MAX} s for {what}; the machines' last lines:\n{log}")
+                raise ServiceError(f"waited in vain for {what}; the machines' last lines:\n{log}")
             time.sleep(POLL_SECONDS)
         return found

@@ -140,7 +140,7 @@ REVOCATION: list[Mutation] = [
     ),
 ]
 ANSWERS: list[Mutation] = [
-    ("one denied key fails its whole Read", READING, [("None, len(keys), authorise=_each_key)", "None, len(keys))")]),
+    ("one denied key fails its whole Read", READING, [("len(keys), authorise=_each_key,", "len(keys),")]),
     (
         "one denied key fails its whole Write",
         WRITING,

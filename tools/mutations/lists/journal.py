@@ -12,8 +12,17 @@ MUTATIONS: list[Mutation] = [
         DURABLE,
         [("self._sessions_table, self.journal)", "self._sessions_table)")],
     ),
-    ("a snapshot lacks the journal", DURABLE, [("_changes_in(self._journal_in(txn))", "_changes_in(None)")]),
-    ("the journal outlives a snapshot", DURABLE, [("(head))\n            self._delete_journal(txn)\n", "(head))\n")]),
+    ("a snapshot lacks the journal", DURABLE, [("(journal or self._meta_table.journal(txn))", "(None)")]),
+    (
+        "the journal outlives a snapshot",
+        DURABLE,
+        [
+            (
+                "(head))\n            self._meta_table.delete_journal(txn, may_be_cold=self.file.is_random_access)\n",
+                "(head))\n",
+            )
+        ],
+    ),
     (
         "the journal is deleted before its last rows are merged",
         DURABLE,

@@ -11,11 +11,11 @@ MUTATIONS: list[tuple[str, str, list[tuple[str, str]]]] = [
                 "if proposer.proposals.entries and proposer.proposals.entries[0].index == entry.index:  #",
             ),
             (
-                "    def apply_slice(self)",
+                "    def apply_slice(self",
                 "    def __attrs_post_init__(self) -> None:\n"
                 "        interrupt = self._proposer.interrupt_callers\n"
                 "        self._proposer.interrupt_callers = lambda: self.is_stopped and interrupt()\n\n"
-                "    def apply_slice(self)",
+                "    def apply_slice(self",
             ),
             (
                 "time_ms, operation = proposal.time_ms, proposal.operation",

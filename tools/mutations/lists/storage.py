@@ -2,10 +2,11 @@
 
 from tools.mutations.mutation import Mutation
 
-COMMITTED = """            if first_kept > self._first_stored:
+COMMITTED = """            with txn.cursor(db=self._log_table) as cursor:
+                if first_kept > self._first_stored:
 """
 INSTALLED = """        with self.file.commit() as txn:
-            self._put_meta(txn, self._meta_with(head))
+            self._meta_table.put_meta(txn, self._meta_with(head))
 """
 
 MUTATIONS: list[Mutation] = [
@@ -20,7 +21,11 @@ MUTATIONS: list[Mutation] = [
         "applied index written a commit before its pairs",
         "durable.py",
         [
-            (COMMITTED, "            self._put_meta(txn, meta)\n        with self.file.commit() as txn:\n" + COMMITTED),
+            (
+                COMMITTED,
+                "            self._meta_table.put_meta(txn, meta)\n        with self.file.commit() as txn:\n"
+                + COMMITTED,
+            ),
         ],
     ),
     (
@@ -33,7 +38,7 @@ MUTATIONS: list[Mutation] = [
         "durable.py",
         [
             (
-                "        meta = decode_meta(self._sealed(txn, META_KEY))\n",
+                "        meta = self._meta_table.meta(txn)\n",
                 "        meta = self._meta\n",
             )
         ],
@@ -48,7 +53,7 @@ MUTATIONS: list[Mutation] = [
                 "        half = Meta(old.snapshot_index, old.snapshot_term, old.applied_index, new.generation,\n"
                 "            old.log_generation, old.configuration, old.applied_configuration)\n"
                 "        with self.file.commit() as txn:\n"
-                "            self._put_meta(txn, half)\n" + INSTALLED,
+                "            self._meta_table.put_meta(txn, half)\n" + INSTALLED,
             )
         ],
     ),
@@ -62,7 +67,7 @@ MUTATIONS: list[Mutation] = [
                 "        half = Meta(new.snapshot_index, new.snapshot_term, new.applied_index, old.generation,\n"
                 "            new.log_generation, new.configuration, new.applied_configuration)\n"
                 "        with self.file.commit() as txn:\n"
-                "            self._put_meta(txn, half)\n" + INSTALLED,
+                "            self._meta_table.put_meta(txn, half)\n" + INSTALLED,
             )
         ],
     ),

@@ -103,7 +103,7 @@ class _GroupRecorder:
         self.lanes: list[Lane] = []
         self._replicas: list[ReplicaRecorder] = []
         self._follow_growth()
-        self._objections: dict[tuple[type[Message], Member, Member], str] = {}
+        self._objections: dict[tuple[type[Message], Member, Member, int], str] = {}
         """For each pair of members, why the latest vote request should be rejected."""
         self._sent: dict[tuple[int, str], Event] = {}
         """Messages sent in this step. A broadcast is shown as one event."""
@@ -176,7 +176,7 @@ class _GroupRecorder:
         """Describe a reply to a candidate, and say why the vote should not have been granted, if so."""
         is_pre = isinstance(message, PreVoteReply)
         candidate = self.name(message.to)
-        why_not = self._objections.get((type(message), message.sender, message.to), "")
+        why_not = self._objections.get((type(message), message.sender, message.to, term), "")
         if message.granted:
             return f"{'would vote' if is_pre else 'votes'} for {candidate} in term {term}", why_not
         said = f"would not vote for {candidate}" if is_pre else f"refuses to vote for {candidate}"
@@ -199,7 +199,9 @@ class _GroupRecorder:
         term = core.term
         if isinstance(message, Vote | PreVote):
             answer = VoteReply if isinstance(message, Vote) else PreVoteReply
-            self._objections[answer, core.member, message.sender] = objection(core, message, self.name)
+            # A vote's reply has the voter's term, and may leave after requests for later terms have arrived.
+            election = election_of(message) if isinstance(message, PreVote) else max(term, message.term)
+            self._objections[answer, core.member, message.sender, election] = objection(core, message, self.name)
         arrive()
         if isinstance(message, Vote) and core.term == term < message.term and core.leader is not None:
             ignored = f"ignores RequestVote from {self.name(message.sender)}: it still hears from its leader"

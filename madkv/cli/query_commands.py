@@ -1,0 +1,86 @@
+"""The subcommands that examine a running store: `top`, `du`, `holder` and `compare`. See `madkv.operate`."""
+
+import argparse
+import os
+
+from madkv.cli.options import Commands, add_command, add_managers
+from madkv.limits import SAMPLE_ROWS_MAX, SAMPLE_SECONDS_MAX
+
+NAMES = ("top", "du", "holder", "compare")
+_STATUSES = "0 shown; 1 failed, with the reason on stderr; 2 no manager responds, or an argument is invalid"
+
+
+def add_commands(commands: Commands) -> None:
+    """Declare the subcommands of this module."""
+    for declare in _top, _du, _holder, _compare:
+        command = declare(commands)
+        add_managers(command)
+        command.add_argument("--json", action="store_true", help="print one JSON object")
+
+
+def _top(commands: Commands) -> argparse.ArgumentParser:
+    command = add_command(
+        commands,
+        "top",
+        "operate.top:top managers seconds limit json",
+        "show the programs and keys with the most calls",
+        "The servers count calls by key only while this command runs.",
+        _STATUSES,
+    )
+    command.add_argument(
+        "--seconds", type=float, default=3.0, help=f"how long to sample, at most {SAMPLE_SECONDS_MAX}; default: 3"
+    )
+    command.add_argument(
+        "--limit",
+        type=int,
+        default=10,
+        metavar="N",
+        help=f"how many programs and keys to show, at most {SAMPLE_ROWS_MAX}; default: %(default)s",
+    )
+    return command
+
+
+def _du(commands: Commands) -> argparse.ArgumentParser:
+    command = add_command(
+        commands,
+        "du",
+        "operate.usage:du managers prefix separator depth limit json",
+        "show the number and size of the pairs by prefix, the largest first",
+        "The leaders read all these pairs, a page at a time, so the sums are not those of one moment.",
+        _STATUSES,
+    )
+    command.add_argument(
+        "prefix", type=os.fsencode, nargs="?", default="", metavar="PREFIX", help="only keys with this prefix"
+    )
+    command.add_argument(
+        "--separator", type=os.fsencode, default="/", metavar="S", help="what ends a part of a key; default: /"
+    )
+    command.add_argument(
+        "--depth", type=int, default=1, metavar="N", help="how many parts after PREFIX to tell apart; default: 1"
+    )
+    command.add_argument("--limit", type=int, default=20, metavar="N", help="how many prefixes to show; default: 20")
+    return command
+
+
+def _holder(commands: Commands) -> argparse.ArgumentParser:
+    command = add_command(
+        commands,
+        "holder",
+        "operate.holder:holder managers key json",
+        "show which program holds a lock, and at which address",
+        "It works for any key that is attached to a lease. A new leader learns the holder at the next renewal.",
+        "0 it is held; 1 it is not held; 2 failed, with the reason on stderr",
+    )
+    command.add_argument("key", type=os.fsencode, metavar="KEY", help="the lock's name")
+    return command
+
+
+def _compare(commands: Commands) -> argparse.ArgumentParser:
+    return add_command(
+        commands,
+        "compare",
+        "operate.compare:compare managers json",
+        "check that all replicas of a running store hold the same intact pairs",
+        "Every replica reads all its pairs. One that is damaged, or differs from a majority, stays marked as damaged.",
+        "0 all are equal; 1 a replica is damaged or differs; 2 not all could be compared",
+    )

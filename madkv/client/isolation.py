@@ -1,0 +1,106 @@
+"""The server for an application's tests, and the redirection of its clients to that server.
+
+The pytest fixtures and `madkv.contrib.testing` are built on this.
+"""
+
+import os
+import subprocess
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+
+from madkv.client.base import redirect_default_clients
+from madkv.client.blocking import BlockingClient
+from madkv.client.certificates import DIRECTORY_VARIABLE, VARIABLES
+from madkv.host.ports import free_ports
+from madkv.host.posix import require_posix
+from madkv.model.addresses import ADDRESS_VARIABLE
+
+START_SECONDS_MAX = 30.0
+SERVER = """
+import os, threading, time
+from twisted.scripts.twistd import run
+
+def exit_with_parent():
+    while os.getppid() == %d:
+        time.sleep(0.5)  # There is no portable notification of the parent's exit.
+    os._exit(0)
+
+threading.Thread(target=exit_with_parent, daemon=True).start()
+run()
+"""
+"""A script that runs `twistd` until the test run exits or is killed. It polls its parent instead of waiting on a pipe,
+which forked processes would keep open.
+"""
+_WITHOUT_TLS = dict.fromkeys((DIRECTORY_VARIABLE, *VARIABLES))
+_patches = ExitStack()
+_users: list[str] = []
+
+
+def current_address() -> str | None:
+    """Return the address that `as_default` has set, or None outside it."""
+    return _users[-1] if _users else None
+
+
+@contextmanager
+def as_default(address: str) -> Iterator[None]:
+    """Direct clients that are given no address to this server, and not to a real store that the environment names.
+
+    A session fixture can start inside a test's fixture and outlive it, so only the last user restores the environment.
+    """
+    _patches.enter_context(_environment({**_WITHOUT_TLS, ADDRESS_VARIABLE: address}))
+    is_new = address != current_address()
+    _users.append(address)
+    try:
+        if is_new:
+            redirect_default_clients(address)
+        yield
+    finally:
+        del _users[~_users[::-1].index(address)]
+        if not _users:
+            _patches.close()
+            redirect_default_clients(None)
+        elif _users[-1] != address:  # `isolate` has a server of its own
+            os.environ[ADDRESS_VARIABLE] = _users[-1]
+            redirect_default_clients(_users[-1])
+
+
+@contextmanager
+def running_server() -> Iterator[str]:
+    """Run an in-memory server without TLS on a free port, and yield its address. Raises Rejected on Windows."""
+    require_posix("MadKV's test server")
+    address, parent = f"127.0.0.1:{free_ports(1)[0]}", os.getpid()
+    python = [sys.executable, "-P"]  # the project's modules must not shadow the standard library's
+    command = [*python, "-c", SERVER % parent, "-n", "--pidfile=", "madkv-server", "--listen", address]
+    with _environment(_WITHOUT_TLS):
+        server = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
+    try:
+        with (
+            _environment(_WITHOUT_TLS),
+            BlockingClient(address, timeout=START_SECONDS_MAX, notice=lambda line: None) as store,
+        ):
+            store.get(b"started")
+        yield address
+    finally:
+        if os.getpid() == parent:  # a forked child must leave its parent's server running
+            server.kill()
+            server.wait()
+
+
+@contextmanager
+def _environment(values: Mapping[str, str | None]) -> Iterator[None]:
+    """Set environment variables for a block. None unsets one."""
+    before = {name: os.environ.get(name) for name in values}
+    _set_variables(values)
+    try:
+        yield
+    finally:
+        _set_variables(before)
+
+
+def _set_variables(values: Mapping[str, str | None]) -> None:
+    for name, value in values.items():
+        if value is None:
+            os.environ.pop(name, None)
+        else:
+            os.environ[name] = value

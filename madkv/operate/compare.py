@@ -1,0 +1,164 @@
+"""`madkv compare`: compares the replicas of each partition, range by range (see `madkv.server.digests`)."""
+
+import json
+import secrets
+import time
+from collections import Counter
+from typing import Any
+
+import attrs
+
+from madkv.errors import MadKVError, UnknownCommand
+from madkv.host.console import clear_progress, fail, show_progress
+from madkv.limits import MARK_MIN, MARK_SECONDS_MAX
+from madkv.model.node_id import NodeId
+from madkv.model.partitions import group_name
+from madkv.operate.admin_client import AdminClient
+from madkv.operate.queries import TOO_OLD, key_field, key_text
+from madkv.status.health import counted, furthest_of, group_of, listed, voters_in
+from madkv.wire import codec
+from madkv.wire.boxes import Box, field
+
+EQUAL, DIFFERENT, INCOMPLETE = 0, 1, 2
+ATTEMPTS, RETRY_SECONDS = 3, 1.0
+"""How often a range is tried before the replicas that do not answer are left out, and the pause in between."""
+
+
+def compare(managers: str, as_json: bool) -> int:
+    """Compare the replicas of all partitions, and print the findings. Return the exit status."""
+    try:
+        admin = AdminClient(managers)
+        groups = [_Comparison(admin, partition) for partition in range(len(admin.map.replicas))]
+        for group in groups:
+            group.run()
+    except MadKVError as error:
+        clear_progress()
+        return fail("compare", error, INCOMPLETE)
+    clear_progress()
+    if as_json:
+        print(json.dumps({"partitions": [group.facts() for group in groups]}, indent=2))
+    else:
+        print("\n".join(line for group in groups for line in group.lines()))
+    if any(group.findings for group in groups):
+        return DIFFERENT
+    return INCOMPLETE if any(group.left_out for group in groups) else EQUAL
+
+
+@attrs.frozen
+class _Finding:
+    kind: str
+    """`damaged`, `differs`, or `no majority`."""
+    nodes: list[NodeId]
+    start: bytes
+    before: bytes | None
+
+    def line(self) -> str:
+        first = f"from {key_text(self.start)}" if self.start else "from the first"
+        keys = f"the keys {first} {'on' if self.before is None else f'to before {key_text(self.before)}'}"
+        if self.kind == "no majority":
+            return f"{listed(self.nodes)} differ in {keys}, and no majority agrees: export those keys, and check them"
+        what = "is damaged" if self.kind == "damaged" else "differs from the majority"
+        return f"{listed(self.nodes)} {what} in {keys}: see `madkv status`"
+
+
+class _Comparison:
+    """The comparison of one partition. A replica takes no further part once there is a finding about it."""
+
+    def __init__(self, admin: AdminClient, partition: int) -> None:
+        self._admin, self._partition, self._group = admin, partition, group_name(partition)
+        statuses = admin.cluster_status.statuses
+        furthest = furthest_of(statuses, self._group)
+        self._voters, self._total = voters_in(furthest), furthest.get("pairs", 0)
+        self._nodes = list(group_of(statuses, self._group))
+        self._pairs = 0
+        self.findings: list[_Finding] = []
+        self.left_out: dict[NodeId, str] = {}
+        """The replicas that were not compared completely, with the reason."""
+
+    def run(self) -> None:
+        """Compare all ranges. Raises MadKVError."""
+        start: bytes | None = b""
+        while start is not None and self._nodes:
+            show_progress(f"{self._group}: compared {counted(self._pairs, 'pair')}", self._pairs, self._total)
+            start = self._judge(start, self._digests(start))
+
+    def _digests(self, start: bytes) -> dict[NodeId, Box]:
+        """Return the digests of a range at one index. Leave out the replicas that fail to deliver one."""
+        for attempt in range(ATTEMPTS):
+            time.sleep(RETRY_SECONDS if attempt else 0)  # A replica may be restarting, or catching up.
+            mark = codec.integer(b"mark", MARK_MIN + secrets.randbelow(MARK_MIN))
+            answers = self._ask(self._nodes, b"expect", mark + field(b"start", start))
+            if expecting := [node for node, answer in answers.items() if not isinstance(answer, Exception)]:
+                try:
+                    self._admin.call(self._partition, codec.COMPARE, field(b"step", b"mark") + mark)
+                except UnknownCommand:
+                    raise MadKVError(f"the leader of {self._group} {TOO_OLD}") from None
+                answers |= self._ask(expecting, b"digest", mark)
+            digests = {node: answer for node, answer in answers.items() if not isinstance(answer, Exception)}
+            # A retry can append the mark twice, and a replica may skip the first by installing a snapshot.
+            indexes = Counter(digest[b"index"] for digest in digests.values())
+            digests = {
+                node: each for node, each in digests.items() if each[b"index"] == max(indexes, key=indexes.__getitem__)
+            }
+            if len(digests) == len(self._nodes):
+                break
+        for node in [node for node in self._nodes if node not in digests]:
+            error = answers[node]
+            why = str(error) if isinstance(error, Exception) else "it is too far behind its leader"
+            self.left_out[node] = f"it {TOO_OLD}" if isinstance(error, UnknownCommand) else why
+            self._nodes.remove(node)
+        return digests
+
+    def _ask(self, nodes: list[NodeId], step: bytes, fields: bytes) -> dict[NodeId, Box | Exception]:
+        return self._admin.ask_servers(codec.COMPARE, field(b"step", step) + fields, 2 * MARK_SECONDS_MAX, nodes)
+
+    def _judge(self, start: bytes, digests: dict[NodeId, Box]) -> bytes | None:
+        """Record the findings about a range. Return where the next one starts."""
+        agreeing: dict[tuple[bytes, bytes | None], list[NodeId]] = {}
+        for node, answer in digests.items():
+            if b"damaged" not in answer:
+                agreeing.setdefault((answer[b"digest"], answer.get(b"rest")), []).append(node)
+        most = max(agreeing.values(), key=self._votes, default=[])
+        rest = digests[most[0]].get(b"rest") if most else None
+        self._pairs += int(digests[most[0]][b"pairs"]) if most else 0
+        others = [node for nodes in agreeing.values() for node in nodes if node not in most]
+        if others and (2 * self._votes(most) <= len(self._voters) or len(most) <= len(others)):
+            self.findings.append(_Finding("no majority", sorted(most + others), start, rest))
+            return None
+        if others:
+            self._ask(others, b"blame", codec.integer(b"mark", MARK_MIN))
+        for node in [node for node in digests if node not in most]:
+            self.findings.append(_Finding("differs" if node in others else "damaged", [node], start, rest))
+            self._nodes.remove(node)
+        return rest
+
+    def _votes(self, nodes: list[NodeId]) -> int:
+        return sum(node.place[1] in self._voters for node in nodes)
+
+    def lines(self) -> list[str]:
+        """Return the findings as text."""
+        found = [each.line() for each in self.findings]
+        found += [f"{node} was not compared completely: {why}" for node, why in self.left_out.items()]
+        if self._equal:
+            verb = "have the same" if len(self._equal) > 1 else "alone has"
+            found.append(f"{listed(self._equal)} {verb} {counted(self._pairs, 'intact pair')}")
+        return found
+
+    @property
+    def _equal(self) -> list[NodeId]:
+        return [] if any(each.kind == "no majority" for each in self.findings) else self._nodes
+
+    def facts(self) -> dict[str, Any]:
+        """Return the fields that docs/json-output.md describes."""
+        findings = [
+            {"kind": each.kind, "nodes": list(map(str, each.nodes)), **key_field("start", each.start)}
+            | ({"before": None} if each.before is None else key_field("before", each.before))
+            for each in self.findings
+        ]
+        return {
+            "group": self._group,
+            "pairs": self._pairs,
+            "equal": list(map(str, self._equal)),
+            "findings": findings,
+            "left_out": {str(node): why for node, why in self.left_out.items()},
+        }

@@ -1,0 +1,46 @@
+"""What `madkv top`, `madkv du` and `madkv holder` share: requests that older servers lack, and their output."""
+
+import base64
+from collections.abc import Sequence
+
+from madkv.client.core.inflight import CallsInFlight
+from madkv.errors import MadKVError, UnknownCommand, shown
+from madkv.limits import KEY_BYTES_MAX
+from madkv.model.partitions import group_name
+from madkv.operate.admin_client import at_leader
+from madkv.wire.boxes import Box
+from madkv.wire.pending_calls import Caller
+
+TOO_OLD = "runs a version of MadKV that is too old for this command: upgrade it"
+
+
+async def ask_leader(calls: CallsInFlight, key: bytes, command: bytes, fields: bytes) -> Box:
+    """Send a request to the leader of the partition that owns `key`, and return the response. Raises MadKVError."""
+    group = calls.router.group_of(key)
+
+    async def send(connection: Caller) -> Box:
+        try:
+            return await connection.call(command, fields)
+        except UnknownCommand:
+            raise MadKVError(f"a server of {group_name(group)} {TOO_OLD}") from None
+
+    return await at_leader(calls, group, send)
+
+
+def key_text(key: bytes) -> str:
+    """Format a key or a prefix for a terminal."""
+    return shown(key, KEY_BYTES_MAX)
+
+
+def key_field(name: str, key: bytes) -> dict[str, str]:
+    """Return a key or a prefix as a JSON field. As in `madkv export`, one that is not UTF-8 is in base64."""
+    try:
+        return {name: key.decode()}
+    except UnicodeDecodeError:
+        return {f"{name}_base64": base64.b64encode(key).decode()}
+
+
+def columns(rows: Sequence[Sequence[str]]) -> list[str]:
+    """Format rows of two numbers and a text."""
+    first, second = (max(len(row[at]) for row in rows) for at in (0, 1))
+    return [f"{one:>{first}}  {two:>{second}}  {text}" for one, two, text in rows]

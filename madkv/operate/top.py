@@ -1,0 +1,111 @@
+"""`madkv top`: samples the calls of all servers, and shows the busiest programs and keys.
+
+Followers are sampled too, because any of them may become the leader meanwhile.
+"""
+
+import json
+from collections.abc import Iterable
+from typing import Any, TypeVar
+
+from madkv.errors import InvalidArgument, MadKVError, ProtocolError, UnknownCommand, shown
+from madkv.host.console import run, tell
+from madkv.limits import SAMPLE_ROWS_MAX, SAMPLE_SECONDS_MAX
+from madkv.operate.admin_client import AdminClient
+from madkv.operate.queries import TOO_OLD, columns, key_field, key_text
+from madkv.wire import codec
+from madkv.wire.boxes import Box
+
+GRACE_SECONDS = 10.0
+"""How long after the end of its sample a server may take to respond."""
+Name = TypeVar("Name")
+Rates = tuple[float, float]
+"""Reads and writes per second."""
+
+
+def top(managers: str, seconds: float, limit: int, as_json: bool) -> int:
+    """Sample for `seconds`, and print the `limit` busiest programs and keys. Return the exit status."""
+
+    def work() -> str:
+        if not 0.001 <= seconds <= SAMPLE_SECONDS_MAX:
+            raise InvalidArgument(f"--seconds must be 0.001 to {SAMPLE_SECONDS_MAX}")
+        if not 1 <= limit <= SAMPLE_ROWS_MAX:
+            raise InvalidArgument(f"--limit must be 1 to {SAMPLE_ROWS_MAX}")
+        load = _Load()
+        load.sample(AdminClient(managers), seconds)
+        return json.dumps({"seconds": seconds, **load.facts(limit)}, indent=2) if as_json else load.text(limit)
+
+    return run("top", work)
+
+
+class _Load:
+    """The sum of the servers' samples."""
+
+    def __init__(self) -> None:
+        self._partitions: dict[str, Rates] = {}
+        self._programs: dict[tuple[str, str], Rates] = {}
+        self._keys: dict[bytes, Rates] = {}
+        self._missing: list[str] = []
+
+    def sample(self, admin: AdminClient, seconds: float) -> None:
+        """Sample all servers, and warn of those that fail. Raises MadKVError if all do."""
+        answers = admin.ask_servers(codec.SAMPLE, codec.fields(ms=round(1000 * seconds)), seconds + GRACE_SECONDS)
+        failures: dict[str, list[str]] = {}
+        for node, answer in answers.items():
+            if isinstance(answer, Exception):
+                why = f"it {TOO_OLD}" if isinstance(answer, UnknownCommand) else str(answer)
+                failures.setdefault(why, []).append(str(node))
+                self._missing.append(str(node))
+            else:
+                self._add(node.group, answer)
+        lines = [f"no sample from {', '.join(nodes)}: {why}" for why, nodes in failures.items()]
+        if not self._partitions:
+            raise MadKVError("; ".join(lines))
+        for line in lines:
+            tell(f"warning: {line}")
+
+    def _add(self, group: str, answer: Box) -> None:
+        def add(rates: dict[Name, Rates], name: Name, reads: int, writes: int) -> None:
+            before = rates.get(name, (0.0, 0.0))
+            rates[name] = before[0] + reads / sample["seconds"], before[1] + writes / sample["seconds"]
+
+        try:
+            sample = json.loads(codec.take_answer_blob(answer, b"sample"))
+            add(self._partitions, group, *sample["calls"])
+            for program, host, *calls in sample["programs"]:
+                add(self._programs, (shown(program.encode(), 100), shown(host.encode(), 100)), *calls)
+            for key, *calls in sample["keys"]:
+                add(self._keys, key.encode("latin-1"), *calls)
+        except (ValueError, TypeError, LookupError, AttributeError, ZeroDivisionError):
+            raise ProtocolError(f"a sample of {group} is malformed") from None
+
+    def text(self, limit: int) -> str:
+        """Return the tables of partitions, programs and keys."""
+        tables = {
+            "partition": list(self._partitions.items()),
+            "program": [(f"{name} at {host}", rates) for (name, host), rates in _busiest(self._programs, limit)],
+            "key": [(key_text(key), rates) for key, rates in _busiest(self._keys, limit)],
+        }
+        return "\n\n".join(_table(heading, rows) for heading, rows in tables.items() if rows)
+
+    def facts(self, limit: int) -> dict[str, Any]:
+        """Return the fields that docs/json-output.md describes."""
+        programs = _busiest(self._programs, limit)
+        return {
+            "partitions": [{"group": group, **_fields(rates)} for group, rates in self._partitions.items()],
+            "programs": [{"program": name, "host": host, **_fields(rates)} for (name, host), rates in programs],
+            "keys": [key_field("key", key) | _fields(rates) for key, rates in _busiest(self._keys, limit)],
+            "missing": self._missing,
+        }
+
+
+def _busiest(rates: dict[Name, Rates], limit: int) -> list[tuple[Name, Rates]]:
+    return sorted(rates.items(), key=lambda each: -sum(each[1]))[:limit]
+
+
+def _fields(rates: Rates) -> dict[str, Any]:
+    return {"reads_per_second": round(rates[0], 2), "writes_per_second": round(rates[1], 2)}
+
+
+def _table(heading: str, rows: Iterable[tuple[str, Rates]]) -> str:
+    lines = [(f"{reads:,.1f}", f"{writes:,.1f}", name) for name, (reads, writes) in rows]
+    return "\n".join(columns([("  reads/s", " writes/s", heading), *lines]))

@@ -1,0 +1,111 @@
+"""The scrub: reads all of a replica's tables slowly, so that damage is found before a second copy has any.
+
+Each step runs on a thread, in a read transaction of its own. It verifies the checksums and the order of some records,
+and that a lookup finds each of them.
+"""
+
+from collections.abc import Callable
+from contextlib import closing
+from functools import partial
+from typing import Any
+
+import attrs
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.logger import Logger
+
+from madkv.errors import Busy
+from madkv.limits import KIB
+from madkv.replica.interfaces import Readers, Storage
+from madkv.storage.overlay import StoredView
+from madkv.storage.records import Damaged
+from madkv.storage.snapshot import PAIRS, SESSIONS
+
+FIRST_SECONDS, PERIOD_SECONDS = 30.0, 24 * 3600.0
+"""The first pass begins this long after the start, and each further one this long after the previous one began."""
+BYTES_PER_SECOND_MIN, BYTES_PER_SECOND_MAX = 128 * KIB, 512 * KIB
+"""A pass aims to take half a period, within these bounds. The upper one is 128 pages a second, or 45 GB a day."""
+STEP_BYTES, RECORD_BYTES_MIN = 64 * KIB, 256
+"""The size of a step. A short record counts as this many bytes, because it costs more CPU time than I/O."""
+
+
+@attrs.define(eq=False, slots=False, kw_only=True)
+class Scrub:
+    """Schedules the steps of one replica's scrub, until it finds damage."""
+
+    log = Logger()
+
+    _storage: Storage
+    _readers: Readers
+    _clock: IReactorTime
+    _found: Callable[[str], None]
+
+    def __attrs_post_init__(self) -> None:
+        self.passes = self.read_bytes = 0
+        """Counters: completed passes, and the bytes of all steps."""
+        self._table, self._start, self._began = PAIRS, b"", 0.0
+        self._call: IDelayedCall | None = None
+        self._is_stopped = False
+
+    def start(self) -> None:
+        """Schedule the first pass."""
+        self._call = self._clock.callLater(FIRST_SECONDS, self._begin)
+
+    def stop(self) -> None:
+        """Start no further step."""
+        self._is_stopped = True
+        if self._call is not None and self._call.active():
+            self._call.cancel()
+
+    def _begin(self) -> None:
+        self._table, self._start, self._began = PAIRS, b"", self._clock.seconds()
+        self._step()
+
+    def _step(self) -> None:
+        if self._storage.damage:
+            return
+        try:
+            view = self._storage.open_view()
+        except Busy:
+            self._call = self._clock.callLater(1, self._step)
+            return
+        self._readers.run(partial(check_step, view, self._table, self._start), partial(self._stepped, view))
+
+    def _stepped(self, view: StoredView, result: Any) -> None:
+        view.close()
+        if self._is_stopped:
+            return
+        if isinstance(result, Damaged):
+            self._found(f"the scrub has found damage: {result}")
+            return
+        if isinstance(result, Exception):
+            self.log.error("the scrub has failed, and starts over in a day: {error!r}", error=result)
+            self._call = self._clock.callLater(PERIOD_SECONDS, self._begin)
+            return
+        following, size_bytes = result
+        self.read_bytes += size_bytes
+        if following is None and self._table == SESSIONS:
+            self.passes += 1
+            self._call = self._clock.callLater(
+                max(0, self._began + PERIOD_SECONDS - self._clock.seconds()), self._begin
+            )
+            return
+        self._table, self._start = (SESSIONS, b"") if following is None else (self._table, following)
+        count, table_bytes = self._storage.stored_pairs
+        wanted = max(table_bytes, count * RECORD_BYTES_MIN) / (PERIOD_SECONDS / 2)
+        bytes_per_second = min(max(wanted, BYTES_PER_SECOND_MIN), BYTES_PER_SECOND_MAX)
+        self._call = self._clock.callLater(size_bytes / bytes_per_second, self._step)
+
+
+def check_step(view: StoredView, table: int, start: bytes) -> tuple[bytes | None, int]:
+    """Check some records from `start` on. Return where to go on, or None at the end, and the cost. Raises Damaged."""
+    records: Any = view.walk(start, None, False) if table == PAIRS else view.rows(start)
+    look_up = view.exists if table == PAIRS else lambda key: view.row(key) is not None
+    size_bytes = 0
+    with closing(records):
+        for key, value in records:
+            if not look_up(key):
+                raise Damaged(f"a record is not found by its key ({key[:40]!r})")
+            size_bytes += max(RECORD_BYTES_MIN, len(key) + len(value))
+            if size_bytes >= STEP_BYTES:
+                return key + b"\0", size_bytes
+    return None, size_bytes

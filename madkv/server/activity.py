@@ -1,0 +1,156 @@
+"""Who makes a server's calls: counters by program, samples of the load, and the last renewal of each lease.
+
+All of it is in the memory of the server that answered the calls. None of it is replicated.
+"""
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Sequence
+from heapq import nlargest
+from typing import Generic, NamedTuple, TypeVar
+
+import attrs
+from twisted.internet.interfaces import IReactorTime
+
+from madkv.errors import MadKVError
+from madkv.limits import PROGRAM_LABELS_MAX, SAMPLED_NAMES_MAX
+from madkv.model.rights import Identity
+from madkv.replica.replica import Replica
+from madkv.rpc.server import program_name
+from madkv.state.operations import Outcome
+from madkv.state.state_machine import StateMachine
+from madkv.wire.transactions import decode_number
+from madkv.wire.validation import read_write_set
+from madkv.wire.writes import GRANT, KINDS, RENEW, TRANSACTION, Write
+
+ANONYMOUS, OPERATOR, OTHERS = "(no TLS)", "(operator)", "(others)"
+"""The names of clients that are not programs, and of the programs beyond PROGRAM_LABELS_MAX."""
+READ, WRITE = 0, 1
+Name = TypeVar("Name")
+
+
+@attrs.define
+class ProgramCalls:
+    """The successful calls of one program, and its open connections."""
+
+    reads: int = 0
+    writes: int = 0
+    connections: int = 0
+
+
+class Renewal(NamedTuple):
+    """Who has last granted or renewed a lease, when, and in which term."""
+
+    program: str
+    address: str
+    at: float
+    term: int
+
+
+class Tally(Generic[Name]):
+    """Counts reads and writes by name. When it is full, it forgets the half with the fewest calls."""
+
+    def __init__(self) -> None:
+        self._counts: defaultdict[Name, list[int]] = defaultdict(lambda: [0, 0])
+
+    def add(self, name: Name, kind: int, calls: int = 1) -> None:
+        """Count calls of the kind READ or WRITE."""
+        if len(self._counts) >= SAMPLED_NAMES_MAX:
+            kept = self.busiest(SAMPLED_NAMES_MAX // 2)
+            self._counts.clear()
+            self._counts.update(kept)
+        self._counts[name][kind] += calls
+
+    def busiest(self, count: int) -> list[tuple[Name, list[int]]]:
+        """Return the names with the most calls, and their reads and writes."""
+        return nlargest(count, self._counts.items(), key=lambda each: each[1][READ] + each[1][WRITE])
+
+
+@attrs.define(eq=False)
+class Sample:
+    """The calls since a Sample command began."""
+
+    calls: Counter[int] = attrs.Factory(Counter)
+    programs: Tally[tuple[str, str]] = attrs.Factory(Tally)
+    """The calls by program and host."""
+    keys: Tally[bytes] = attrs.Factory(Tally)
+
+
+class Activity:
+    """What the meters of all connections have recorded."""
+
+    def __init__(self, clock: IReactorTime, replica: Replica) -> None:
+        assert isinstance(replica.state_machine, StateMachine)
+        self._clock, self._replica, self._fsm = clock, replica, replica.state_machine
+        self.programs: dict[str, ProgramCalls] = {}
+        self.samples: list[Sample] = []
+        """The samples that are being taken."""
+        self._renewals: dict[int, Renewal] = {}
+
+    def calls_of(self, program: str) -> ProgramCalls:
+        """Return a program's counters. If there are too many, they replace those of a program that has disconnected."""
+        if program not in self.programs and len(self.programs) >= PROGRAM_LABELS_MAX:
+            gone = next((name for name, each in self.programs.items() if not each.connections and name != OTHERS), None)
+            if gone is None:
+                program = OTHERS
+            else:
+                del self.programs[gone]
+        return self.programs.setdefault(program, ProgramCalls())
+
+    def note_renewal(self, lease: int, program: str, address: str) -> None:
+        """Record who has granted or renewed a lease. Forget the leases that are gone, once they are the majority."""
+        leases = self._fsm.leases
+        if len(self._renewals) > 2 * len(leases):
+            self._renewals = {each: who for each, who in self._renewals.items() if leases.owner_of(each) is not None}
+        self._renewals[lease] = Renewal(program, address, self._clock.seconds(), self._replica.core.term)
+
+    def last_renewal(self, lease: int) -> Renewal | None:
+        """Return a lease's last renewal; None if that was before this term, since another leader may know a later."""
+        renewal = self._renewals.get(lease)
+        return renewal if renewal is not None and renewal.term == self._replica.core.term else None
+
+
+class Meter:
+    """Records the successful calls of one connection."""
+
+    def __init__(self, activity: Activity, identity: Identity | None, address: str) -> None:
+        self._activity, self._samples, self._address = activity, activity.samples, address
+        self._program = ANONYMOUS if identity is None else program_name(identity) if identity.programs else OPERATOR
+        self._calls = activity.calls_of(self._program)
+        self._calls.connections += 1
+
+    def close(self) -> None:
+        """Record that the connection has closed."""
+        self._calls.connections -= 1
+
+    def read(self, keys: Sequence[bytes]) -> None:
+        """Count a read of each key. A page counts as a read of its first key, which is empty if it has none."""
+        self._calls.reads += len(keys)
+        if self._samples:
+            self._sample(READ, len(keys), keys)
+
+    def wrote(self, writes: list[Write], outcomes: list[Outcome], succeeded: int) -> None:
+        """Count the writes whose outcome is no error. `succeeded` is their number."""
+        self._calls.writes += succeeded
+        if self._samples:
+            done = [each for each, got in zip(writes, outcomes, strict=True) if not isinstance(got, MadKVError)]
+            self._sample(WRITE, succeeded, [key for write in done for key in _written_keys(write)])
+
+    def note_renewals(self, writes: list[Write], outcomes: list[Outcome]) -> None:
+        """Record the leases that these writes have granted or renewed."""
+        for (kind, _, _, value), outcome in zip(writes, outcomes, strict=True):
+            if kind == GRANT and isinstance(outcome, bytes):
+                self._activity.note_renewal(decode_number(outcome), self._program, self._address)
+            elif kind == RENEW and outcome is True:
+                self._activity.note_renewal(decode_number(value), self._program, self._address)
+
+    def _sample(self, kind: int, calls: int, keys: Sequence[bytes]) -> None:
+        for sample in self._samples if calls else ():
+            sample.calls[kind] += calls
+            sample.programs.add((self._program, self._address.rpartition(":")[0]), kind, calls)
+            for key in filter(None, keys):
+                sample.keys.add(key, kind)
+
+
+def _written_keys(write: Write) -> Iterable[bytes]:
+    kind, _, key, value = write
+    return [change.key for change in read_write_set(kind, value)[1]] if KINDS[kind].scope == TRANSACTION else [key]

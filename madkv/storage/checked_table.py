@@ -1,0 +1,225 @@
+"""Reads and writes of an LMDB table that detect damaged keys as well as damaged values.
+
+A record's checksum covers its key. But a lookup for a key with a flipped bit misses, and so reads no checksum. Such a
+record is still in its old place, and any binary search that it has misled ends beside it. So a lookup that misses
+checks that the records on both sides are intact and enclose the key. A walk does the same at both ends of its range.
+
+In a table with long values, reading those records could cost megabytes. There, each is first compared with its own
+neighbours, which exposes a key that can mislead a search. A lookup then verifies the checksum only if the key differs
+from the wanted one by a single bit.
+"""
+
+from collections.abc import Callable, Container, Generator, Iterable
+from typing import Any
+
+from madkv.storage.overlay import Walk
+from madkv.storage.records import Damaged, seal, unseal
+
+LONG_RECORD_BYTES, INTACT_KEYS_MAX = 16_384, 1024
+"""The keys of long records are remembered once they are verified, so that repeated reads beside them are cheap."""
+_NO_GAP = b"", b""
+_END = b"\xff" * 512
+"""Greater than any key that LMDB can store."""
+
+
+class CheckedTable:
+    """One table, for one thread at a time. The methods take a transaction, and raise Damaged or lmdb.Error."""
+
+    def __init__(self, handle: Any, has_long_values: bool = False) -> None:
+        self.handle, self.has_long_values = handle, has_long_values
+        self._gap = _NO_GAP  # two intact keys with none between them; an import looks up many keys in one gap
+        self._intact: set[bytes] = set()
+
+    def copy(self) -> "CheckedTable":
+        """Return the same table, for another transaction."""
+        return CheckedTable(self.handle, self.has_long_values)
+
+    def changed(self) -> None:
+        """Note that later calls may see a newer commit."""
+        self._gap = _NO_GAP
+
+    def get(self, txn: Any, key: bytes) -> bytes | None:
+        """Return the value of a key, or None."""
+        record = txn.get(key, None, self.handle)
+        if record is not None:
+            return unseal(key, record)
+        if not self._gap[0] < key < self._gap[1]:
+            self._check_absent(txn, key)
+        return None
+
+    def exists(self, txn: Any, key: bytes) -> bool:
+        """Return whether a key exists. In a table with long values, its value is not read."""
+        if not self.has_long_values:
+            return self.get(txn, key) is not None
+        with txn.cursor(db=self.handle) as cursor:
+            if cursor.set_key(key):
+                _check_order(cursor)
+                return True
+        self._check_absent(txn, key)
+        return False
+
+    def walk(
+        self,
+        txn: Any,
+        start: bytes = b"",
+        before: bytes | None = None,
+        reverse: bool = False,
+        newer: Container[bytes] = (),
+        older: Container[bytes] = (),
+    ) -> Walk:
+        """Yield the records with start <= key < before. Those of the keys in `newer` and `older` are not read."""
+        if before is not None and before <= start:
+            return
+        with txn.cursor(db=self.handle) as cursor:
+            if reverse:
+                previous = _END if before is None else before
+                keys = cursor.iterprev(values=False) if self._seek_before(cursor, before) else ()
+            else:
+                previous = b""
+                keys = cursor.iternext(values=False) if self._seek(cursor, start) else ()
+            for key in keys:
+                if key >= previous if reverse else key <= previous:
+                    raise _out_of_order(key)
+                if key < start or (before is not None and key >= before):
+                    self._check_neighbour(cursor)
+                    return
+                yield key, None if key in newer or key in older else unseal(key, cursor.value())
+                previous = key
+
+    def records(
+        self, txn: Any, start: bytes = b"", skipped: Callable[[bytes], None] | None = None
+    ) -> Generator[tuple[bytes, bytes], None, None]:
+        """Yield the records from `start` on. With `skipped`, a wrong checksum is no error: that gets the key instead.
+
+        A whole table with fewer records than LMDB's count is also damaged, because branch pages have no checksums.
+        """
+        count = 0
+        with txn.cursor(db=self.handle) as cursor:
+            for key, record in cursor if self._seek(cursor, start) else ():
+                count += 1
+                try:
+                    yield key, unseal(key, record)
+                except Damaged:
+                    if skipped is None:
+                        raise
+                    skipped(key)
+        if not start:
+            self.check_count(txn, count)
+
+    def change(self, txn: Any, changes: Iterable[tuple[bytes, bytes | None]]) -> None:
+        """Write these values, in key order. None deletes a key.
+
+        A new record may land between a damaged key and the key that it had. A miss of the latter would then have two
+        intact neighbours. So each new record's neighbours are verified too, however long they are. A damaged key can
+        also turn an overwrite into a second record, which shows in LMDB's count.
+        """
+        added = None  # the last record that was added and checked
+        count = txn.stat(self.handle)["entries"]
+        with txn.cursor(db=self.handle) as cursor:
+            for key, value in changes:
+                if value is None:
+                    added = None
+                    if cursor.set_key(key) and cursor.delete():
+                        count -= 1
+                    else:
+                        self._check_absent(txn, key)
+                elif not cursor.put(key, record := seal(key, value), overwrite=False):
+                    cursor.put(key, record)
+                else:
+                    self._check_added(cursor, key, added)
+                    added, count = key, count + 1
+        if count != txn.stat(self.handle)["entries"]:
+            raise Damaged("a record is damaged: the keys are out of order")
+        self.changed()
+
+    def _check_added(self, cursor: Any, key: bytes, previous: bytes | None) -> None:
+        low = cursor.key() if cursor.prev() else b""
+        if low == previous:  # as in an import: the next record has been checked already
+            return
+        if low:
+            self._check_neighbour(cursor)
+        cursor.next() if low else cursor.first()
+        high = cursor.key() if cursor.next() else _END
+        if high is not _END:
+            self._check_neighbour(cursor)
+        if not low < key < high:
+            raise _out_of_order(key)
+
+    def check_count(self, txn: Any, count: int) -> None:
+        """Raise Damaged unless LMDB has counted this many records."""
+        if count != txn.stat(self.handle)["entries"]:
+            raise Damaged("a table has lost records")
+
+    def _seek(self, cursor: Any, start: bytes) -> bool:
+        """Move to the first key from `start` on, and check the one before it. Return whether there is such a key."""
+        if not start:
+            return bool(cursor.first())
+        is_found = cursor.set_range(start)
+        if is_found and cursor.key() < start:
+            raise _out_of_order(cursor.key())
+        if not (cursor.prev() if is_found else cursor.last()):
+            return bool(cursor.first())
+        if cursor.key() >= start:
+            raise _out_of_order(cursor.key())
+        self._check_neighbour(cursor)
+        return bool(cursor.next())
+
+    def _seek_before(self, cursor: Any, before: bytes | None) -> bool:
+        """Like `_seek`, for a walk in descending order."""
+        if before is None or not cursor.set_range(before):
+            return bool(cursor.last())
+        if cursor.key() < before:
+            raise _out_of_order(cursor.key())
+        self._check_neighbour(cursor)
+        return bool(cursor.prev())
+
+    def _check_absent(self, txn: Any, key: bytes) -> None:
+        """Check the records around a missing key. This runs for every Put of a new key, so it makes few calls."""
+        low, high, is_long = b"", _END, self.has_long_values
+        cursor = txn.cursor(self.handle)
+        try:
+            if cursor.set_range(key):
+                high = cursor.key()
+                self._check_neighbour(cursor, key) if is_long else unseal(high, cursor.value())
+            if cursor.last() if high is _END else cursor.prev():
+                low = cursor.key()
+                self._check_neighbour(cursor, key) if is_long else unseal(low, cursor.value())
+        finally:
+            cursor.close()
+        if not low < key < high:
+            raise _out_of_order(key)
+        if not is_long:  # Otherwise the check depends on the key.
+            self._gap = low, high
+
+    def _check_neighbour(self, cursor: Any, missing: bytes | None = None) -> None:
+        """Check the record at the cursor, which borders on a range, on a new record, or on the key `missing`."""
+        key = cursor.key()
+        if not self.has_long_values:
+            unseal(key, cursor.value())
+            return
+        _check_order(cursor)
+        if key in self._intact or (missing is not None and not _differ_by_one_bit(key, missing)):
+            return
+        if len(unseal(key, cursor.value())) >= LONG_RECORD_BYTES:
+            if len(self._intact) >= INTACT_KEYS_MAX:
+                self._intact.clear()
+            self._intact.add(key)
+
+
+def _check_order(cursor: Any) -> None:
+    """Check that the key at the cursor lies between its neighbours. The cursor then returns to it."""
+    key = cursor.key()
+    high = cursor.key() if cursor.next() else _END
+    cursor.last() if high is _END else cursor.prev()
+    low = cursor.key() if cursor.prev() else b""
+    cursor.next() if low else cursor.first()
+    if not low < key < high:
+        raise _out_of_order(key)
+
+
+def _differ_by_one_bit(one: bytes, other: bytes) -> bool:
+    return len(one) == len(other) and (int.from_bytes(one) ^ int.from_bytes(other)).bit_count() == 1
+
+
+def _out_of_order(key: bytes) -> Damaged:
+    return Damaged(f"a record is damaged (near key {key[:40]!r}): the keys are out of order")

@@ -1,0 +1,87 @@
+"""Reads of the stored tables on other threads than the reactor's."""
+
+from collections.abc import Callable, Generator, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
+from itertools import pairwise, takewhile
+from pathlib import Path
+from typing import Any, TypeVar
+
+import lmdb
+
+from madkv.errors import Busy
+from madkv.storage.checked_table import CheckedTable
+from madkv.storage.overlay import Walk
+from madkv.storage.reader import Reader
+from madkv.storage.records import Damaged
+
+THREADS = 8
+T = TypeVar("T")
+
+
+class TransactionView:
+    """A StoredView of an LMDB read transaction. Its methods raise Damaged."""
+
+    def __init__(self, txn: Reader, pairs: CheckedTable, sessions: CheckedTable, path: Path) -> None:
+        self._txn, self._pairs, self._sessions, self._path = txn, pairs.copy(), sessions.copy(), path
+        self.close = txn.close
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the value of a key, or None."""
+        return self._look_up(self._pairs.get, key)
+
+    def exists(self, key: bytes) -> bool:
+        """Return whether a key exists."""
+        return self._look_up(self._pairs.exists, key)
+
+    def walk(self, start: bytes, before: bytes | None, reverse: bool) -> Walk:
+        """Yield the pairs with start <= key < before."""
+        with reading(self._path):
+            yield from self._pairs.walk(self._txn, start, before, reverse)
+
+    def row(self, key: bytes) -> bytes | None:
+        """Return a row of the sessions table, or None."""
+        return self._look_up(self._sessions.get, key)
+
+    def rows(self, start: bytes) -> Generator[tuple[bytes, bytes], None, None]:
+        """Yield the rows of the sessions table from `start` on."""
+        with reading(self._path):
+            yield from ((key, row or b"") for key, row in self._sessions.walk(self._txn, start))
+
+    def _look_up(self, method: Callable[[Reader, bytes], T], key: bytes) -> T:
+        try:
+            return method(self._txn, key)
+        except (lmdb.Error, Damaged) as error:
+            raise damage_in(self._path, error) from None
+
+
+def damage_in(path: Path, error: Exception) -> Damaged:
+    """Return an error of LMDB, or a Damaged error, as one that names the file."""
+    return Damaged(f"{path}: {error}" if isinstance(error, Damaged) else f"{path} cannot be read: {error}")
+
+
+@contextmanager
+def reading(path: Path) -> Iterator[None]:
+    """Convert errors with `damage_in`."""
+    try:
+        yield
+    except (lmdb.Error, Damaged) as error:
+        raise damage_in(path, error) from None
+
+
+def read_numbered(environment: Any, table: Any, first: bytes, count: int, *, values: bool) -> None:
+    """Read `count` records whose keys are consecutive numbers, on several threads. The caller's read reports errors."""
+
+    def read(start: bytes, before: bytes) -> None:
+        with suppress(lmdb.Error, Busy), closing(Reader(environment)) as txn, txn.cursor(db=table) as cursor:
+            for _ in takewhile(before.__gt__, cursor.iternext(values=False) if cursor.set_range(start) else ()):
+                if values:
+                    cursor.value()
+
+    info = environment.info()
+    if info["num_readers"] + THREADS >= info["max_readers"]:
+        return  # The threads could take the slot that is reserved for the reactor.
+    numbers = [int.from_bytes(first) + count * each // THREADS for each in range(THREADS + 1)]
+    with suppress(RuntimeError), ThreadPoolExecutor(THREADS) as pool:
+        for start, before in pairwise(numbers):
+            pool.submit(read, start.to_bytes(len(first)), before.to_bytes(len(first)))

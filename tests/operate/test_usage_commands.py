@@ -1,0 +1,191 @@
+"""`madkv top`, `du` and `holder`, the time of the last backup, and the queries for Prometheus, with real stores."""
+
+import json
+import re
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any, NamedTuple
+from urllib.parse import urlencode
+
+import pytest
+
+from madkv import BlockingClient, InvalidArgument
+from madkv.limits import SCAN_PAGE_PAIRS
+from tests.e2e.test_access_commands import client, enrol, succeed
+from tests.monitor.daemons import get, get_json
+from tests.monitor.test_alerts import RULES
+from tests.monitor.test_daemons import wait_until
+from tests.needs import need
+from tests.processes import ROOT, Process, StoreProcess, free_address, madkv, madkv_refusal, patient_queries
+from tools.harness import released
+
+pytestmark = pytest.mark.ci
+ITEMS = SCAN_PAGE_PAIRS + 10
+
+
+class Store(NamedTuple):
+    """A store with TLS and two partitions, and its program `shop`."""
+
+    root: Path
+    http: str
+    shop: BlockingClient
+    certificates: Path
+
+    def json(self, *words: str) -> Any:
+        return json.loads(succeed(*words, "--json", "--dir", self.root))
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
+    root, http = tmp_path_factory.mktemp("store"), free_address()
+    options = "--secure", "--partitions", "2", "--splits", "shop/item/00005", "--http", http
+    with patient_queries(), StoreProcess(root, *options) as process:
+        certificates = enrol(root, tmp_path_factory.mktemp("shop"), "shop", "--write", "")
+        with client(process.address, certificates) as shop:
+            for first in range(0, ITEMS, 500):
+                shop.put_many({f"shop/item/{number:05}": "12345" for number in range(first, min(first + 500, ITEMS))})
+            shop.put_many({"shop/cart:1": "v", "shop/cart:2": "v", "colour": "red", b"\xff/a": "v"})
+            yield Store(root, http, shop, certificates)
+
+
+def test_du_sums_up_prefixes_across_pages_and_partitions(store: Store) -> None:
+    items = {"pairs": ITEMS, "bytes": 20 * ITEMS}
+    assert store.json("du", "--depth", "2") == {
+        "pairs": ITEMS + 4,
+        "bytes": 20 * ITEMS + 37,
+        "prefixes": [
+            {"prefix": "shop/item/", **items},
+            {"prefix": "shop/", "pairs": 2, "bytes": 24},
+            {"prefix": "", "pairs": 1, "bytes": 9},
+            {"prefix_base64": "/y8=", "pairs": 1, "bytes": 4},
+        ],
+    }
+    assert store.json("du", "shop/c", "--separator", ":")["prefixes"] == [
+        {"prefix": "shop/cart:", "pairs": 2, "bytes": 24}
+    ]
+    assert succeed("du", "--limit", "1", "--dir", store.root).splitlines() == [
+        "    size  pairs  prefix",
+        "80.2 KiB  4,108  shop/",
+        "    13 B      2  (other prefixes)",
+        "80.2 KiB  4,110  (total)",
+    ]
+
+
+def test_top_names_the_busiest_program_and_keys(store: Store) -> None:
+    with ThreadPoolExecutor() as pool:
+        running = pool.submit(
+            lambda: (store.json("top", "--seconds", "0.5"), succeed("top", "--seconds", "0.3", "--dir", store.root))
+        )
+        while not running.done():
+            store.shop.get_many(["colour"]), store.shop.get("colour"), store.shop.put("shop/item/00009", "12345")
+    found, text = running.result()
+    assert [(each["program"], each["host"]) for each in found["programs"]] == [("shop", "127.0.0.1")]
+    rows = [(each["key"], each["reads_per_second"] > 0, each["writes_per_second"] > 0) for each in found["keys"]]
+    assert rows == [("colour", True, False), ("shop/item/00009", False, True)]
+    assert found["partitions"][0]["reads_per_second"] == found["programs"][0]["reads_per_second"]
+    assert "  shop at 127.0.0.1\n" in text and "  colour\n" in text
+    assert store.json("top", "--seconds", "0.01")["keys"] == []
+
+
+def test_holder_names_the_program_and_its_address(store: Store) -> None:
+    with store.shop.lock("zone", seconds=60):
+        found = store.json("holder", "zone")
+        assert (found["held"], found["program"], found["ttl_seconds"]) == (True, "shop", 60)
+        said = succeed("holder", "zone", "--dir", store.root)
+        assert re.match(r"zone is held by shop at 127\.0\.0\.1:\d+, last renewed [\d.]+ s ago; it expires in ", said)
+        for path in "/metrics", "/cluster.json":
+            assert not re.search("zone|colour|cart", get(f"http://{store.http}", path)[2])
+    for key in "zone", "colour":
+        done = madkv("holder", key, "--json", "--dir", store.root)
+        assert (done.returncode, json.loads(done.stdout)["held"]) == (1, False)
+
+
+@pytest.mark.parametrize(("words", "status"), [(["top"], 1), (["du"], 1), (["holder", "a"], 2)])
+def test_a_program_may_not_ask(store: Store, words: list[str], status: int) -> None:
+    names = {"--tls-ca": "ca.pem", "--tls-cert": "client.pem", "--tls-key": "client.key"}
+    tls = [f"{option}={store.certificates / name}" for option, name in names.items()]
+    address = store.json("status")["machines"][0]["address"]
+    assert "is for operators" in madkv_refusal(status, *words, "--address", address, *tls)
+
+
+@pytest.mark.parametrize("words", ["top --seconds nan", "top --limit 0", "du --depth 0", "du --separator=", "holder "])
+def test_an_invalid_argument_is_refused(store: Store, words: str) -> None:
+    assert madkv_refusal(2, *words.split(" "), "--dir", store.root)
+
+
+def test_the_time_of_a_backup_survives_a_restart_and_a_failed_one_does_not_count(tmp_path: Path) -> None:
+    root = tmp_path / "store"
+
+    def last_backup() -> Any:
+        return json.loads(succeed("status", "--json", "--dir", root))["last_backup"]
+
+    with patient_queries():
+        with StoreProcess(root):
+            assert madkv("backup", tmp_path / "missing" / "backup", "--dir", root).returncode
+            succeed("export", "--dir", root)
+            assert last_backup() is None
+            began = int(time.time())
+            assert madkv("backup", tmp_path / "backup", "--dir", root).stderr == ""
+            assert began <= (at := last_backup()) <= time.time()
+        assert "does not use" not in succeed("check", root)
+        with StoreProcess(root):
+            assert last_backup() == at and " UTC, 0 min ago\n" in succeed("status", "--dir", root)
+
+
+def test_an_older_server_is_named_as_too_old(tmp_path: Path) -> None:
+    need("history")
+    installed, address = released.install(tmp_path / "released", released.FIFTH), free_address()
+    with patient_queries(), Process(released.madkv(installed, "start", address, "--dir", str(tmp_path / "old"))) as old:
+        old.wait_for("serving on")
+        for status, *words in (1, "top"), (1, "du"), (2, "holder", "a"):
+            assert "too old for this command" in madkv_refusal(status, *words, "--address", address)
+        done = madkv("backup", tmp_path / "backup", "--address", address)
+        assert (done.returncode, done.stderr) == (0, "")
+
+
+def test_prometheus_runs_the_queries_of_the_alerts_and_the_dashboard(store: Store, tmp_path: Path) -> None:
+    """The two stores differ in which of their metrics are colocated."""
+    need("prometheus")
+    plain, web = free_address(), free_address()
+    jobs = {"madkv-partitions": store.http, "madkv-plain": plain}
+    scrapes = [{"job_name": job, "static_configs": [{"targets": [target]}]} for job, target in jobs.items()]
+    config = {"global": {"scrape_interval": "500ms"}, "rule_files": [str(RULES)], "scrape_configs": scrapes}
+    (tmp_path / "config").write_text(json.dumps(config))
+    options = f"--config.file={tmp_path}/config", f"--storage.tsdb.path={tmp_path}/data", f"--web.listen-address={web}"
+    dashboard = json.loads((ROOT / "contrib" / "grafana" / "madkv.json").read_text())
+    queries = [(panel["title"], each["expr"]) for panel in dashboard["panels"] for each in panel["targets"]]
+
+    def values(query: str, job: str = "") -> list[float]:
+        query = query.replace("$job", job).replace("$__rate_interval", "1m")
+        status, body = get_json(f"http://{web}", f"/api/v1/query?{urlencode({'query': query})}")
+        assert status == 200, (query, body)
+        return [float(each["value"][1]) for each in body["data"]["result"]]
+
+    with ExitStack() as stack:
+        prometheus = stack.enter_context(Process(["prometheus", *options]))
+        first = stack.enter_context(StoreProcess(tmp_path / "0", "--http", plain))
+        stack.enter_context(StoreProcess(tmp_path / "1", "--join", first.address))
+        other = stack.enter_context(BlockingClient(first.address))
+        for number, root in enumerate((store.root, tmp_path / "0")):
+            succeed("backup", tmp_path / f"backup{number}", "--dir", root)
+        prometheus.wait_for("ready to receive web requests")
+
+        def has_data() -> bool:
+            for each in store.shop, other:
+                each.put("colour", "red")
+                with pytest.raises(InvalidArgument):
+                    each.add("colour", 1)
+            empty = {(job, title) for job in jobs for title, query in queries if not values(query, job)}
+            return empty == {("madkv-partitions", "Replication lag"), ("madkv-plain", "CPU by process")}
+
+        wait_until(has_data)  # The first store has no followers, and the second has no child processes.
+        shown = {title: [values(query, job) for job in jobs] for title, query in queries}
+        assert shown["Machines down"] == shown["Groups without a leader"] == [[0], [0]]
+        assert list(map(sum, shown["Pairs"])) == [ITEMS + 4, 1]
+        assert all(-1 < seconds < 300 for (seconds,) in shown["Last backup"])
+        (group,) = get_json(f"http://{web}", "/api/v1/rules")[1]["data"]["groups"]
+        firing = {rule["name"] for rule in group["rules"] if values(rule["query"])}
+        assert firing <= {"MadKVDiskSlow", "MadKVCallsSlow", "MadKVDiskStalled", "MadKVDiskSpaceLow"}, "a busy host"

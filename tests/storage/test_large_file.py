@@ -1,0 +1,96 @@
+"""A large data file is read one page at a time, so no single commit or read of the log may need many pages."""
+
+import attrs
+import lmdb
+import pytest
+
+from madkv.storage import durable, views
+from madkv.storage.batch import Batch
+from madkv.storage.directory import Directory
+from madkv.storage.durable import DROPPED_PAGES_MAX, DurableStorage
+from madkv.storage.reader import Reader
+from madkv.storage.snapshot import SnapshotHead, SnapshotReader
+from tools.fixtures.stores import DISK, commit, configuration, entries, install, log_of, pieces_of
+
+
+def opened(path, random_from_bytes=0):
+    directory = Directory(path, "c", "s0", DISK)
+    return DurableStorage(directory, configuration(0), sync=False, direct_pages=0, random_from_bytes=random_from_bytes)
+
+
+def rows_in(store, *names):
+    environment: lmdb.Environment = store.file.environment
+    tables = [environment.open_db(name, create=False) for name in names]
+    with environment.begin() as txn:
+        return sum(txn.stat(table)["entries"] for table in tables)
+
+
+@pytest.fixture
+def slow_disk(monkeypatch):
+    """Every step has used up its time after one record."""
+    monkeypatch.setattr(durable, "STEP_SECONDS", 1e-9)
+
+
+@pytest.mark.parametrize(
+    ("value_bytes", "random_from_bytes", "is_random"), [(800, 0, True), (800, 1 << 30, False), (100_000, 0, False)]
+)
+def test_only_a_large_file_of_short_records_is_opened_for_random_access(
+    tmp_path, value_bytes, random_from_bytes, is_random
+):
+    store, pairs = opened(tmp_path), {b"%d" % number: bytes(value_bytes) for number in range(50)}
+    commit(store, Batch(entries=entries(1, 20), pairs=pairs, applied_index=1))
+    store.close()
+    store = opened(tmp_path, random_from_bytes)
+    assert store.file.environment.flags()["readahead"] is not is_random
+    assert dict(store.walk()) == pairs and store.last_index == 20
+    store.close()
+
+
+def test_the_log_is_read_and_trimmed_in_steps(tmp_path, slow_disk):
+    store = opened(tmp_path)
+    commit(store, Batch(entries=entries(1, 100), applied_index=100))
+    assert store.entries(5, 100, 1 << 20) == list(entries(5, 5))
+    commit(store, Batch(compact_to=100))
+    commit(store, Batch(entries=entries(101, 103)))
+    assert rows_in(store, b"log.0") == 103 - 2 * 3
+    store.trim_log(1 << 20)
+    assert rows_in(store, b"log.0") == 3
+    store.close()
+    store = opened(tmp_path, 1 << 30)
+    assert log_of(store) == list(entries(101, 103))
+    store.close()
+
+
+def test_the_data_that_a_snapshot_replaced_is_deleted_in_steps(tmp_path, slow_disk):
+    store, count = opened(tmp_path), 5 * DROPPED_PAGES_MAX
+    pairs = {b"%d" % number: bytes(900) for number in range(count)} | {b"long": bytes(10_000)}
+    commit(store, Batch(entries=entries(1, 1), pairs=pairs, applied_index=1))
+    head = SnapshotHead(5, 1, configuration(0))
+    install(store, head, pieces_of(SnapshotReader(head, [iter([(b"new", b"v")]), iter([])], None, lambda: None)))
+    commit(store, Batch(entries=entries(6, 6), applied_index=6))
+    commit(store, Batch(entries=entries(7, 7)))
+    assert rows_in(store, b"pairs.0") == len(pairs) - 2
+    store.trim_log(0)
+    assert rows_in(store, b"pairs.0") == 0 and dict(store.walk()) == {b"new": b"v"}
+    store.close()
+
+
+def test_several_threads_read_a_journal_before_it_is_deleted(tmp_path, monkeypatch):
+    store, pairs, readers = opened(tmp_path), {b"%d" % number: bytes(900) for number in range(1000)}, []
+    commit(store, Batch(entries=entries(1, 2), pairs=pairs, applied_index=1))
+    commit(store, Batch(pairs=dict.fromkeys(pairs, bytes(901)), applied_index=2, totals=(0, 0)))
+    monkeypatch.setattr(views, "Reader", lambda environment: readers.append(Reader(environment)) or readers[-1])
+    commit(store, Batch(merged_rows=len(pairs)))
+    assert len(readers) == views.THREADS and rows_in(store, b"meta") == 3
+    store.close()
+
+
+def test_a_start_divides_the_entries_among_its_threads_however_many_pieces_they_have(tmp_path, monkeypatch):
+    store, counts = opened(tmp_path), []
+    store.is_fragmented = True
+    commit(store, Batch(entries=[attrs.evolve(each, payload=bytes(20_000)) for each in entries(1, 40)]))
+    assert rows_in(store, b"log.0") == 200
+    store.close()
+    monkeypatch.setattr(durable, "read_numbered", lambda env, table, first, count, values: counts.append(count))
+    opened(tmp_path).close()
+    assert counts == [40]
