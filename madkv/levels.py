@@ -29,7 +29,8 @@ What each level adds on disk, and since which commit it is complete:
   setting of a port per partition, the addresses of the machines that `--alone` left behind, and the slots that it
   recreates for a removed machine.
 * Level 6 (not complete yet): the flush journal in the `meta` table; log entries in pieces; several snapshot chunks in
-  flight.
+  flight; the home in a lease's row; Fence, Ingest and Purge entries, and the row `j` of a group that has taken part in
+  a split; on managers, SetSpread and SetReplicas entries, the row `k`, and slots that have no disk yet.
 """
 
 import struct

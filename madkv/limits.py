@@ -40,6 +40,8 @@ FILES_RESERVED = 576
 """File descriptors reserved for everything but client connections: the store, the log, libraries, listening ports, peer
 connections, unverified TLS connections and HTTP connections.
 """
+SERVER_FILES = 32
+"""The descriptors that each further server of a process needs: its store, and two connections for each peer."""
 CONNECTIONS_MIN = 64
 """A node refuses to start if its open file limit allows fewer connections than this."""
 BUFFERED_BYTES_MAX = 128 * MIB

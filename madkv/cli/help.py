@@ -51,6 +51,8 @@ GROUPS: dict[str, dict[str, list[str]]] = {
     },
     "Machines and nodes": {
         "probe": ["madkv probe 127.0.0.1:9100", "madkv probe --live"],
+        "split": ["madkv split s0", "madkv split web/sess:8"],
+        "copies": ["madkv copies 3"],
         "remove": ["madkv remove 192.0.2.3:3777"],
         "transfer-leader": ["madkv transfer-leader s0.1"],
         "finish-upgrade": ["madkv finish-upgrade"],

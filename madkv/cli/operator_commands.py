@@ -18,6 +18,8 @@ def add_commands(commands: Commands) -> None:
         _restore,
         _check,
         _compact,
+        _split,
+        _copies,
         _remove,
         _new_ca,
         _replace_disk,
@@ -151,14 +153,54 @@ def _compact(commands: Commands) -> None:
     command.add_argument("path", type=Path, metavar="DIR", help="a store's --dir, or a node's --backer")
 
 
+def _split(commands: Commands) -> None:
+    command = add_command(
+        commands,
+        "split",
+        "operate.spread:split key hex cancel yes managers",
+        "move a partition's keys from KEY on to a new partition, while the store serves",
+        "Given a partition such as s0, or nothing for the largest, it only proposes a key. A split goes on if the "
+        "command is interrupted, and cannot be undone once it has finished.",
+        f"0 done; {FAILED}; 2 no manager responds, or an argument is invalid",
+    )
+    command.add_argument("key", nargs="?", metavar="KEY", help="the first key of the new partition")
+    command.add_argument("--hex", action="store_true", help="KEY is in hexadecimal")
+    command.add_argument("--cancel", action="store_true", help="give up the split that is in progress")
+    command.add_argument("--yes", action="store_true", help="do not ask for confirmation")
+    add_managers(command, ", of which one is enough")
+
+
+def _copies(commands: Commands) -> None:
+    command = add_command(
+        commands,
+        "copies",
+        "operate.spread:copies count repair_after yes managers",
+        "keep 3 or 5 copies of each partition, spread over all machines",
+        "Without it, every machine holds everything. From now on, a machine that joins takes over its share, and the "
+        "copies of a lost machine are rebuilt. The moves go on if the command is interrupted.",
+        f"0 the copies are in place; {FAILED}; 2 no manager responds, or an argument is invalid",
+    )
+    holders = "the number of machines that hold each partition"
+    command.add_argument("count", type=int, choices=(3, 5), metavar="3|5", help=holders)
+    command.add_argument(
+        "--repair-after",
+        type=int,
+        metavar="SECONDS",
+        help="how long a machine may be silent before its copies are rebuilt on others; at first 600",
+    )
+    command.add_argument("--yes", action="store_true", help="do not ask for confirmation")
+    add_managers(command, ", of which one is enough")
+
+
 def _remove(commands: Commands) -> None:
     command = add_command(
         commands,
         "remove",
         "operate.remove:remove address managers",
         "remove a machine that is lost or no longer needed",
-        "The other machines keep serving, and must have all the data. A running machine exits with status 3. A store "
-        "that issues its own certificates also replaces its CA, which shuts the machine out.",
+        "The other machines keep serving. After `madkv copies`, they first take over its replicas. A running "
+        "machine exits with status 3. A store that issues its own certificates also replaces its CA, which shuts the "
+        "machine out.",
         f"0 removed; {FAILED}; 2 no manager responds, or an argument is invalid",
     )
     command.add_argument("address", metavar="HOST:PORT", help="the machine's address, as `madkv status` shows it")

@@ -10,6 +10,7 @@ import os
 import signal
 import socket
 import sys
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from twisted.internet.protocol import Factory
@@ -17,7 +18,7 @@ from twisted.internet.protocol import Factory
 from madkv.errors import Rejected
 from madkv.limits import REPLICAS_MAX
 from madkv.machine.decision import have_peers_joined
-from madkv.machine.pipe import Exit, Pipe, Poll, Reload, Report, Scrape, Scraped, Start
+from madkv.machine.pipe import Dropped, Exit, Pipe, Poll, Reload, Report, Scrape, Scraped, Start
 from madkv.monitor.probes import not_ready, unhealthy
 from madkv.node.logs import log_to_stderr
 from madkv.node.process import Process
@@ -34,8 +35,10 @@ PR_SET_PDEATHSIG = 1
 class ChildServer(ClusteredServer):
     """A server that learns about the other nodes of its machine from the parent's polls."""
 
-    def __init__(self, start: Start, process: Process) -> None:
-        super().__init__(start.setup, process, start.managers, may_begin_serving=self._have_peers_joined)
+    def __init__(self, start: Start, process: Process, dropped: Callable[[int], object]) -> None:
+        super().__init__(
+            start.setup, process, start.managers, may_begin_serving=self._have_peers_joined, dropped=dropped
+        )
         self._listed = start.listed
         self._is_warned = True  # The parent warns once if the machine's ports lack TLS.
         self.polled = Poll()
@@ -88,7 +91,7 @@ class ParentPipe(Pipe):
     def _handle(self, message: object) -> None:
         process = self._process
         if isinstance(message, Start):
-            self.server = ChildServer(message, process)
+            self.server = ChildServer(message, process, lambda partition: self.send(Dropped()))
             process.host([self.server], message.files)
             return
         assert self.server is not None

@@ -1,7 +1,7 @@
 """The child processes of a machine with `--partitions`: starts one `child` for each partition, and supervises them.
 
 A child is never restarted. If one exits, so does the machine, and its supervisor restarts it as a whole. So a machine
-fails as a unit, and every start goes through the start-up decision.
+fails as a unit, and every start goes through the start-up decision. Only in a spread store do children come and go.
 """
 
 import os
@@ -20,7 +20,7 @@ from twisted.internet.threads import deferToThread
 
 from madkv.errors import Rejected
 from madkv.host.processes import stop_processes
-from madkv.machine.pipe import Exit, Pipe, Poll, Reload, Report, Scrape, Scraped, Start
+from madkv.machine.pipe import Dropped, Exit, Pipe, Poll, Reload, Report, Scrape, Scraped, Start
 from madkv.monitor.probes import STARTING
 from madkv.node.process import EXIT_FAILED, STOP_SECONDS_MAX, Process
 
@@ -65,9 +65,22 @@ class Child(Pipe):
     handle: subprocess.Popen[bytes]
 
     def __init__(
-        self, process: Process, start: Start, poll: Callable[[], Poll], *, former_seen: Callable[[str, str], object]
+        self,
+        process: Process,
+        start: Start,
+        poll: Callable[[], Poll],
+        *,
+        former_seen: Callable[[str, str], object],
+        dropped: Callable[[int], object],
+        refuses: Callable[[int, str], bool],
     ) -> None:
-        """`poll` returns the next poll, and `former_seen` receives each item of `Report.former_seen`."""
+        """`poll` returns the next poll, and `former_seen` receives each item of `Report.former_seen`.
+
+        `dropped` is as for ClusteredServer. If the child fails, `refuses` receives the partition and the reason, and
+        returns whether the machine can go on without it.
+        """
+        self._dropped, self._refuses = dropped, refuses
+        self._is_released = False
         self.setup = start.setup
         self.report = Report([STARTING], [])
         """The last report."""
@@ -92,6 +105,8 @@ class Child(Pipe):
     def message_received(self, message: object) -> None:
         """Handle a message."""
         process = self._process
+        if self._is_released:
+            return
         if isinstance(message, Report):
             self.report, self._polled_at = message, None
             for cluster, where in message.former_seen:
@@ -103,10 +118,20 @@ class Child(Pipe):
             for scrape in scrapes:
                 if not scrape.called:  # It may have timed out.
                     scrape.callback(message.metrics)
+        elif isinstance(message, Dropped):
+            self._dropped(self.setup.partition)
         elif isinstance(message, Exit) and message.is_removed:
             process.leave(message.why)
+        elif isinstance(message, Exit) and self._refuses(self.setup.partition, message.why):
+            pass
         elif isinstance(message, Exit) and not process.status:  # Otherwise a reason has been printed already.
             process.fail(Rejected(message.why))
+
+    def release(self) -> None:
+        """Kill the child, without ending the machine."""
+        self._is_released = True
+        self.handle.kill()
+        self.handle.wait()
 
     def _poll_again(self) -> None:
         if not self._process.is_stopping:
@@ -118,14 +143,15 @@ class Child(Pipe):
         process, node = self._process, self.setup.node
         if self._next_poll is not None and self._next_poll.active():
             self._next_poll.cancel()
-        if process.is_stopping:
+        if process.is_stopping or self._is_released:
             return
         status = self.handle.wait()
         if status == 0:
             process.reactor.callLater(SIGNAL_SECONDS, process.leave, f"a signal has stopped the process of {node}", 0)
         else:
             how = f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
-            process.leave(f"the process of {node} {how}", EXIT_FAILED)
+            if not self._refuses(self.setup.partition, f"its process {how}"):
+                process.leave(f"the process of {node} {how}", EXIT_FAILED)
 
     def reasons(self, reported: list[str]) -> list[str]:
         """Return reasons from the last report, prefixed with the node's name, unless that report is outdated."""
@@ -148,10 +174,26 @@ class Children(Service):
 
     def __init__(self, children: Sequence[Child], log_options: Sequence[str]) -> None:
         """`log_options` are the last arguments of `madkv.machine.child`."""
-        self.all = children
-        self.names = [child.setup.node for child in children]
+        self.all = list(children)
         self._log_options = log_options
         self._handles: list[subprocess.Popen[bytes]] = []
+
+    @property
+    def names(self) -> list[str]:
+        """The names of the children's servers."""
+        return [child.setup.node for child in self.all]
+
+    def add(self, child: Child) -> None:
+        """Start one more child. Raises OSError."""
+        self._handles.append(child.spawn(self._log_options))
+        self.all.append(child)
+
+    def remove(self, partition: int) -> None:
+        """Kill the child of a partition, if there is one, and wait until it has exited."""
+        for child in [child for child in self.all if child.setup.partition == partition]:
+            child.release()
+            self.all.remove(child)
+            self._handles.remove(child.handle)
 
     def startService(self) -> None:
         """Start the children. Raises OSError."""

@@ -5,6 +5,7 @@
     JOINING      the disk id shared by a joining machine's nodes, kept until their stores exist. The managers always
                  assign the same replica number to the same disk id, so joining is idempotent across crashes
     m.N, sP.N    the node directories
+    sP.N.dropped the directory of a replica that has moved to another machine, while it is being deleted
     tls          the store's CA; see `madkv.pki.machine_certificates`
 
 The lock is taken on the directory itself, and is held until the process exits.
@@ -17,6 +18,7 @@ from base64 import b64decode
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
+from shutil import rmtree
 
 import attrs
 
@@ -46,21 +48,19 @@ from madkv.storage.directory import (
     new_disk_id,
     parse_disk_id,
     read_identity,
+    sync_directory,
     wait_until_unused,
     write_durably,
 )
+from madkv.storage.files import free_bytes
 from madkv.storage.machine_record import RECORD_FILE, MachineRecord, RecordFile, TLSMode, read_record
 from madkv.storage.mount_points import names_in, remove_directory
 
 JOINING = "JOINING"
 DEFAULT_ADDRESS = LOOPBACK, 3777
 _NODE = re.compile(r"(?:m|s([0-9]+))\.([0-9])")
+_DROPPED = ".dropped"
 _OWN_FILES = {RECORD_FILE, ADDRESSES_FILE, JOINING, CERTIFICATES}
-
-
-def node_names(record: MachineRecord) -> list[str]:
-    """Return the names of a machine's nodes: its servers, then its manager."""
-    return [*(f"s{partition}.{record.number}" for partition in range(record.partitions)), f"m.{record.number}"]
 
 
 def lost_node(root: Path, node: str) -> Rejected:
@@ -140,10 +140,10 @@ class DataDirectory:
                     f"{root} contains unrelated files, such as {min(others)}: choose an empty --dir for a new store"
                 )
             return local
-        *servers, manager = names = node_names(record)
+        *servers, manager = names = self.node_names(record)
         missing = [node for node in names if node not in stores]
         # The manager's store is created first, and the cluster id is recorded only once all stores exist.
-        is_bootstrapping = record.is_founder and (record.port_per_partition or servers[0] in nodes)
+        is_bootstrapping = record.is_founder and (record.port_per_partition or not set(servers[:1]).isdisjoint(nodes))
         is_unfinished = not record.cluster and (is_joining or is_bootstrapping)
         if missing and (manager in missing or not is_unfinished):
             raise lost_node(root, missing[-1])
@@ -166,6 +166,20 @@ class DataDirectory:
         phase = Phase.JOINING if missing and is_joining else Phase.MEMBER
         reached = tuple(cached.values())
         return attrs.evolve(local, phase=phase, record=record, is_complete=not missing, last_reached=reached)
+
+    def node_names(self, record: MachineRecord) -> list[str]:
+        """Return the names of the nodes that the machine starts with: its servers, then its manager."""
+        partitions = self.partitions(with_store=True) if record.is_spread else range(record.partitions)
+        return [*(f"s{partition}.{record.number}" for partition in partitions), f"m.{record.number}"]
+
+    def partitions(self, *, with_store: bool) -> list[int]:
+        """Return the partitions whose directories have a store, or those whose directories have none yet."""
+        servers = [node for node in self._nodes() if node[0] == "s" and self._has_store(node) == with_store]
+        return sorted(int(node[1:].partition(".")[0]) for node in servers)
+
+    def free_bytes(self) -> int:
+        """Return the free space on the directory's file system."""
+        return free_bytes(self.root)
 
     def why_a_copy(self) -> str:
         """Return why any node has found this directory to be a copy, or an empty string."""
@@ -211,6 +225,8 @@ class DataDirectory:
         )
         with suppress(MadKVError, OSError):  # The manager reports an unreadable store when it starts.
             state, _ = stopped_state(self.root / f"m.{number}")
+            if state.spread is not None:
+                record = attrs.evolve(record, partitions=state.settings.partitions, is_spread=True)
             if state.founded is not None and (settings := state.settings).port_per_partition:
                 return attrs.evolve(
                     record, partitions=settings.partitions, port_per_partition=True, splits=settings.splits
@@ -277,6 +293,24 @@ class DataDirectory:
         for node in self._nodes():
             assert not self._has_store(node)
             remove_directory(self.root / node)
+
+    def drop(self, node: str) -> None:
+        """Take a stopped server's directory away in one step, so that a crash cannot leave half of it.
+
+        `delete_dropped` then frees its space.
+        """
+        path, dropped = self.root / node, self.root / f"{node}{_DROPPED}"
+        rmtree(dropped, ignore_errors=True)
+        if path.is_symlink() or path.is_mount():
+            remove_directory(path)
+        elif path.exists():
+            path.rename(dropped)
+            sync_directory(self.root)
+
+    def delete_dropped(self) -> None:
+        """Delete the directories of dropped replicas. That can take seconds, so call it on another thread."""
+        for path in self.root.glob(f"s*{_DROPPED}"):
+            rmtree(path, ignore_errors=True)
 
     def force_new_cluster(self, number: int, address: Address, allow_partial: bool) -> None:
         """Turn this machine's replicas into a new cluster."""

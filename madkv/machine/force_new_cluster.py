@@ -6,6 +6,7 @@ committed. After a crash, the next start resumes the operation with the disk id 
 """
 
 import time
+from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
 
@@ -14,15 +15,16 @@ import attrs
 from madkv.errors import Rejected
 from madkv.host.small_files import read_text
 from madkv.levels import LATEST
-from madkv.manager.cluster_state import cluster_id
-from madkv.manager.logged_state import READ_BYTES, state_in
+from madkv.manager.cluster_state import ClusterState, cluster_id
+from madkv.manager.logged_state import READ_BYTES, state_in, stopped_state
 from madkv.model.addresses import Address
 from madkv.model.partitions import MANAGERS
+from madkv.model.ranges import NOTHING, Ownership
 from madkv.model.rights import OPEN, Table
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.messages import Entry, EntryKind, HardState
-from madkv.state.operations import ForceNewCluster, Move, Operation, SetRights, WriteBatch, decode, encode
-from madkv.state.session_rows import RIGHTS_KEY
+from madkv.state.operations import AssignRanges, ForceNewCluster, Move, Operation, SetRights, WriteBatch, decode, encode
+from madkv.state.session_rows import OWNERSHIP_KEY, RIGHTS_KEY
 from madkv.storage.batch import Batch
 from madkv.storage.directory import (
     ADDRESSES_FILE,
@@ -34,6 +36,8 @@ from madkv.storage.directory import (
     write_durably,
 )
 from madkv.storage.durable import DurableStorage
+from madkv.storage.machine_record import read_record
+from madkv.storage.mount_points import remove_directory
 from madkv.storage.records import Damaged
 from madkv.wire.features import REMOVED_ALONE_LEVEL
 from madkv.wire.transactions import encode_number, token_at
@@ -54,6 +58,7 @@ def force_new_cluster(root: Path, number: int, address: Address, allow_partial: 
     Raises MadKVError or OSError. A rejected call changes nothing.
     """
     marker, manager, servers = root / ALONE, root / f"m.{number}", sorted(root.glob(f"s*.{number}"))
+    servers, unfinished = _complete_set(root, number, servers)
     if len(servers) > 1 and not allow_partial and not marker.exists():
         raise Rejected(
             f"this machine's {len(servers)} partitions may have stopped at different times, so cross-partition "
@@ -70,8 +75,10 @@ def force_new_cluster(root: Path, number: int, address: Address, allow_partial: 
         fsm = state_in(stores[manager])
         if fsm.founded is None or not all(_has_caught_up(store, place, number) for place, store in stores.items()):
             raise Rejected(f"{root} has no complete copy of the data: this machine was still joining")
-        if len(servers) != fsm.settings.partitions:
-            raise Rejected(f"{root} has {len(servers)} of {fsm.settings.partitions} partitions: put the others back")
+        if len(servers) != fsm.partitions:
+            raise Rejected(f"{root} has {len(servers)} of {fsm.partitions} partitions: put the others back")
+        if not all(_agrees_with(fsm, stores[place], _partition_in(place)) for place in servers):
+            raise Rejected(f"{root} has only a part of the last split: use another machine, or restore a backup")
         for_manager: list[Operation] = [ForceNewCluster(*me)]
         if (MANAGERS, number) not in fsm.slots:
             if fsm.level < REMOVED_ALONE_LEVEL:
@@ -87,15 +94,67 @@ def force_new_cluster(root: Path, number: int, address: Address, allow_partial: 
         if newest.version >= fsm.rights.version and newest != fsm.rights:
             for_manager.append(SetRights(attrs.evolve(newest, version=newest.version + 1)))
         write_durably(marker, f"{disk.hex()}\n")
+        for place in unfinished:
+            remove_directory(place)
         token = encode_number(token_at(time.time()))
         for place, store in stores.items():
             operations = for_manager
             if place != manager:  # Skip past the old cluster's fencing tokens, which external resources have seen.
-                start = fsm.ownership_of(int(place.name[1:].partition(".")[0])).ranges[0].start
+                start = fsm.ownership_of(_partition_in(place)).ranges[0].start
                 operations = [WriteBatch((single(RAISE_TOKEN, start or b"\0", token),))]
             _separate(store, me, operations)
             (place / ADDRESSES_FILE).unlink(missing_ok=True)
     marker.unlink()
+
+
+def _partition_in(place: Path) -> int:
+    return int(place.name[1:].partition(".")[0])
+
+
+def _complete_set(root: Path, number: int, servers: list[Path]) -> tuple[list[Path], list[Path]]:
+    """Separate the partitions' directories from that of an unfinished split.
+
+    Raises Rejected if a spread store's machine lacks a partition.
+    """
+    record = read_record(root)
+    if record is None or not record.is_spread:
+        return servers, []
+    state, _ = stopped_state(root / f"m.{number}")
+    if state.founded is None:
+        return servers, []
+    held = {_partition_in(place): place for place in servers}
+    # A replica that has moved away is outdated, even if its directory is still here.
+    is_removed = (MANAGERS, number) in state.left
+    current = {each for each in held if is_removed or not state.is_dropped((each, number), has_data=True)}
+    if missing := [f"s{each}" for each in range(state.partitions) if each not in current]:
+        raise Rejected(
+            f"this machine has no copy of {', '.join(missing)}, so it cannot go on alone: restore a backup into a new "
+            "store. `madkv export --salvage` saves the pairs of each machine that is left"
+        )
+    unfinished = [place for each, place in held.items() if each >= state.partitions]
+    return [place for place in servers if place not in unfinished], unfinished
+
+
+def _agrees_with(state: ClusterState, store: DurableStorage, partition: int) -> bool:
+    """Return whether a replica has all keys that the manager's map gives it. Their logs may end at different times."""
+    row = dict(store.sessions()).get(OWNERSHIP_KEY)
+    owned = NOTHING if row is None else Ownership.decode(row)
+    for operation in _logged(store):
+        if isinstance(operation, AssignRanges) and operation.ownership.epoch > owned.epoch:
+            owned = operation.ownership
+    if not owned.ranges:
+        return partition < state.settings.partitions  # The target of a split may lack the end of the handover.
+    return owned.epoch <= state.epoch or owned.ranges == state.ownership_of(partition).ranges
+
+
+def _logged(store: DurableStorage) -> Iterator[Operation]:
+    """Yield the operations in a replica's log that its tables do not reflect."""
+    index = store.applied_index
+    while index < store.last_index:
+        for entry in store.entries(index + 1, store.last_index, READ_BYTES):
+            index = entry.index
+            if entry.kind is EntryKind.OPERATION:
+                yield decode(entry.payload)[1]
 
 
 def _opened(place: Path, me: Member, shares: int) -> DurableStorage:
@@ -121,13 +180,11 @@ def _has_caught_up(store: DurableStorage, place: Path, number: int) -> bool:
 
 def _rights_in(store: DurableStorage) -> Table:
     """Return a server's rights table as of the end of its log."""
-    row, index = dict(store.sessions()).get(RIGHTS_KEY), store.applied_index
+    row = dict(store.sessions()).get(RIGHTS_KEY)
     table = OPEN if row is None else Table.decode(row)
-    while index < store.last_index:
-        for entry in store.entries(index + 1, store.last_index, READ_BYTES):
-            index, operation = entry.index, decode(entry.payload)[1] if entry.kind is EntryKind.OPERATION else None
-            if isinstance(operation, SetRights) and operation.table.version > table.version:
-                table = operation.table
+    for operation in _logged(store):
+        if isinstance(operation, SetRights) and operation.table.version > table.version:
+            table = operation.table
     return table
 
 

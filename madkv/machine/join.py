@@ -22,6 +22,7 @@ class Joined:
     first: bytes
     """The encoded initial configuration of the manager group."""
     port_per_partition: bool = False
+    is_spread: bool = False
 
 
 async def join(peers: Peers, leader: Address, disk: bytes, address: Address, *, replaces: bool) -> Joined:
@@ -38,6 +39,7 @@ async def join(peers: Peers, leader: Address, disk: bytes, address: Address, *, 
         codec.take_answer_integer(response, b"partitions"),
         codec.take_answer_field(response, b"first"),
         response.get(b"port_per_partition") == b"True",
+        response.get(b"spread") == b"True",
     )
 
 

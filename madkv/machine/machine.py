@@ -1,15 +1,21 @@
-"""A running machine, which hosts one replica of every group and keeps its record up to date.
+"""A running machine, which hosts a manager and the servers of its partitions, and keeps its record up to date.
 
 All nodes share one process and one port, unless the store has a port per partition. Each server then runs in a child
 process, and only the manager runs here.
+
+In a spread store, the machine holds only the partitions that the managers place on it (see `placements`).
 """
 
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
+from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
+from twisted.python.failure import Failure
 
-from madkv.errors import Rejected
+from madkv.errors import MadKVError, Rejected
 from madkv.host.local_addresses import LOOPBACK
 from madkv.host.os_errors import explain, explain_write
 from madkv.machine.children import Child, Children
@@ -17,6 +23,7 @@ from madkv.machine.data_directory import DataDirectory, lost_node
 from madkv.machine.decision import LEADERLESS_SECONDS_MAX, Action, Request, have_peers_joined
 from madkv.machine.join import Joined
 from madkv.machine.pipe import Poll, Start
+from madkv.machine.placements import Placements
 from madkv.machine.readiness import Readiness
 from madkv.manager.cluster_state import ClusterState
 from madkv.manager.manager import Manager
@@ -35,6 +42,7 @@ from madkv.storage.machine_record import RecordFile
 from madkv.tls import TLSFiles
 
 if TYPE_CHECKING:  # at run time, the HTTP code is imported only with --http
+    from madkv.monitor.service import MonitorService
     from madkv.monitor.starting import StartingPort
 
 POLL_SECONDS, FULL_POLL_SECONDS = 0.02, 1.0
@@ -48,6 +56,23 @@ class OwnCA(NamedTuple):
 
     issuer: Issuer
     keeper: LocalCA
+
+
+class _ProcessOfNewServer:
+    """The machine's process, as a newly placed server sees it. Until that has a store, its failure ends only itself."""
+
+    def __init__(self, process: Process, refuses: Callable[[str], bool]) -> None:
+        self._process, self._refuses = process, refuses
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._process, name)
+
+    def fail(self, error: Exception) -> None:
+        if not (isinstance(error, MadKVError) and self._refuses(str(error))):
+            self._process.fail(error)
+
+    def refuse(self, why: str) -> NoReturn:
+        raise Rejected(why)
 
 
 class Machine:
@@ -85,11 +110,14 @@ class Machine:
         self._joining_cluster = directory.cluster_of(f"m.{record.number}") if self._disk else ""
         managers = list(dict.fromkeys((request.advertised, *request.join, *joined_through)))
         self._seeds = tuple(dict.fromkeys((*managers[1:], *request.peers, *record.peers.values())))
-        setups = [self._setup(each) for each in range(record.partitions)]
-        self.servers = [
-            ClusteredServer(each, process, managers, may_begin_serving=self._may_begin_serving)
-            for each in ([] if record.port_per_partition else setups)
-        ]
+        self._managers = managers
+        self._partitions = set(directory.partitions(with_store=True) if record.is_spread else range(record.partitions))
+        self._leaving: set[int] = set()  # the partitions whose servers are being stopped
+        self._placements: Placements | None = None
+        self._monitor: MonitorService | None = None
+        self._epoch = 0
+        own = [] if record.port_per_partition else sorted(self._partitions)
+        self.servers = [self._server(each, process) for each in own]
         """The servers in this process."""
         settings = None
         if record.is_founder:
@@ -104,11 +132,30 @@ class Machine:
         )
         self.children: Children | None = None
         if record.port_per_partition:
-            starts = [Start(each, managers, files, len(request.peers)) for each in setups]
-            children = [Child(process, each, self._poll, former_seen=self.manager.recognise_former) for each in starts]
+            children = [self._child(each) for each in sorted(self._partitions)]
             self.children = Children(children, [request.log_format, *filter(None, [request.log_level])])
-        self.nodes: list[Node[Any]] = [*self.servers, self.manager]
-        """The nodes in start order. A server is first, as the port must be open before the manager bootstraps."""
+
+    @property
+    def nodes(self) -> list[Node[Any]]:
+        """The nodes of this process. A server is first, as the port must be open before the manager bootstraps.
+
+        In a spread store the manager is first, since only it is sure to stay.
+        """
+        return [self.manager, *self.servers] if self.file.record.is_spread else [*self.servers, self.manager]
+
+    def _server(self, partition: int, process: Any) -> ClusteredServer:
+        setup = self._setup(partition)
+        # A group that a split creates never gets all of the --peers.
+        may_begin = None if setup.is_spread else self._may_begin_serving
+        return ClusteredServer(setup, process, self._managers, may_begin_serving=may_begin, dropped=self._drop)
+
+    def _child(self, partition: int) -> Child:
+        setup = self._setup(partition)
+        start = Start(setup, self._managers, self.files, 0 if setup.is_spread else len(self.request.peers))
+        former_seen = self.manager.recognise_former
+        return Child(
+            self._process, start, self._poll, former_seen=former_seen, dropped=self._drop, refuses=self._refuses
+        )
 
     def _setup(self, partition: int) -> Setup:
         request, number, before = self.request, self.file.record.number, self.file.record.address
@@ -116,6 +163,8 @@ class Machine:
         _, port = address = shifted(request.advertised, offset)
         # Behind NAT, or before DNS has published its name, a machine cannot reach itself at its advertised address.
         is_indirect = request.listen is not None or request.peers or request.address[0] in WILDCARDS
+        # Each placed replica has a new disk id, so that an empty directory cannot pass for one that has voted.
+        is_placed = self.file.record.is_spread and partition != MANAGERS
         return Setup(
             partition,
             number,
@@ -124,12 +173,13 @@ class Machine:
             backer=self._directory.root.absolute() / f"{group_name(partition)}.{number}",
             bind=request.bind,
             address=show_address(address),
-            new_disk=self._disk,
-            cluster=self._joining_cluster,
+            new_disk=b"" if is_placed else self._disk,
+            cluster="" if is_placed else self._joining_cluster,
             seeds=tuple(shifted(seed, offset) for seed in self._seeds if seed != request.advertised),
             moved_from=None if before == request.address else shifted(before, offset),
             listen=(request.bind or LOOPBACK, request.port) if is_indirect else None,
             port_offset=offset,
+            is_spread=self.file.record.is_spread,
         )
 
     def start(self, http: "StartingPort | None") -> None:
@@ -142,9 +192,106 @@ class Machine:
         if http is not None and not self._process.is_stopping:
             from madkv.monitor.service import MonitorService
 
-            MonitorService(self.nodes[0], http, self.children, Readiness(self.manager)).setServiceParent(self._process)
+            self._monitor = MonitorService(self.nodes[0], http, self.children, Readiness(self.manager))
+            self._monitor.setServiceParent(self._process)
         if self.children is not None and not self._process.is_stopping:
             self.children.setServiceParent(self._process)
+        if self.file.record.is_spread and self._process.running and not self._process.is_stopping:
+            self._spread()
+
+    # --- Placed servers -----------------------------------------------------------------------------------------------
+
+    def _spread(self) -> Placements:
+        """Let the managers choose this machine's partitions from now on. Raises OSError."""
+        if self._placements is None:
+            self.file.update(is_spread=True)
+            if self.children is None:
+                assert self.manager.mux is not None
+                self.manager.mux.spread()
+                self.manager.client_port.continue_from(self._process.nodes[0].client_port)
+            if self._monitor is not None:
+                self._monitor.speak_for(self.manager)
+            self._placements = Placements(self, self.manager, self._directory)
+            self._placements.setServiceParent(self._process)
+            self._process.reactor.callInThread(self._directory.delete_dropped)
+        return self._placements
+
+    @property
+    def partitions(self) -> set[int]:
+        """The partitions whose servers run here, or are still stopping."""
+        return self._partitions | self._leaving
+
+    def why_no_more(self) -> str:
+        """Return why the machine can take no further server; empty if it can. A child has limits of its own."""
+        return "" if self.children is not None else self._process.why_no_more()
+
+    def add_server(self, partition: int) -> None:
+        """Start a server on an empty directory. If that fails, refuse the placement."""
+        process, node = self._process, self._setup(partition).node
+        if process.is_stopping:
+            return
+        self._partitions.add(partition)
+        try:
+            if why := self.why_no_more():
+                raise Rejected(why)
+            self._certify(node)
+            if self.children is not None:
+                self.children.add(self._child(partition))
+                return
+            server = self._server(partition, _ProcessOfNewServer(process, partial(self._refuses, partition)))
+            server.client_port.continue_from(self.manager.client_port)
+            self.servers.append(server)
+            process.add(server)
+        except (MadKVError, OSError) as error:
+            self._refuses(partition, explain(error) if isinstance(error, OSError) else str(error))
+
+    def _certify(self, node: str) -> None:
+        """Make sure that the machine's certificate names a new server. Raises MadKVError."""
+        if self.files is not None:
+            from madkv.rpc.tls import Credentials
+
+            if self._issuer is not None:
+                self._issuer.include(node)
+                self._process.reload_certificates()
+            Credentials(self.files, node)
+
+    def _refuses(self, partition: int, why: str) -> bool:
+        """Give up a server that has failed, unless it has a store. Return whether the machine goes on without it."""
+        if self._placements is None or partition in self._directory.partitions(with_store=True):
+            return False
+        self._placements.refuse(partition, why)
+        self._process.reactor.callLater(0, self._stop_server, partition, False)
+        return True
+
+    def _drop(self, partition: int) -> None:
+        """Stop a server and delete its data. Only the managers' leader may ask for that: the local one can be stale."""
+        self._stop_server(partition, True)
+
+    def _stop_server(self, partition: int, deletes: bool) -> None:
+        async def work() -> None:
+            self._spread()
+            self._partitions.remove(partition)
+            self._leaving.add(partition)
+            if self.children is not None:
+                self.children.remove(partition)
+            for server in [each for each in self.servers if each.setup.partition == partition]:
+                self.servers.remove(server)
+                await self._process.remove(server)
+            if deletes:
+                self._directory.drop(node := self._setup(partition).node)
+                self.log.info("{node} has moved to another machine, so its data is deleted here", node=node)
+                self._process.reactor.callInThread(self._directory.delete_dropped)
+
+        def failed(failure: Failure) -> None:
+            if isinstance(failure.value, OSError):  # The managers repeat their word, at the latest after a restart.
+                self.log.warn("cannot drop s{number}: {why}", number=partition, why=explain(failure.value))
+            else:
+                self._process.fail(failure.value)  # type: ignore[arg-type]
+
+        if partition in self._partitions and not self._process.is_stopping:
+            Deferred.fromCoroutine(work()).addErrback(failed).addCallback(lambda _: self._leaving.discard(partition))
+
+    # --- Start-up -----------------------------------------------------------------------------------------------------
 
     @property
     def cluster(self) -> str:
@@ -196,7 +343,7 @@ class Machine:
         if replica.core.leader is None:
             return "no leader of its store responds"
         is_registered = self._directory.cluster_of(f"s0.{self.file.record.number}")
-        return "" if is_registered else "the managers have not accepted its server"
+        return "" if is_registered or self.file.record.is_spread else "the managers have not accepted its server"
 
     def _complete_record(self) -> None:
         request = self.request
@@ -232,6 +379,9 @@ class Machine:
             return  # This replica has not applied its own admission yet, or the machine has never had a peer.
         try:
             self.file.update(peers=peers, partitions=state.settings.partitions)
+            if state.spread is not None and not self._process.is_stopping and self._epoch != state.epoch:
+                self._spread().wake()
+                self._epoch = state.epoch
         except OSError as error:
             # A full disk is not fatal, or one join could stop every machine of a full store. The next call retries the
             # write.

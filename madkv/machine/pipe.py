@@ -7,6 +7,7 @@
     Scrape         ------->
                    <-------   Scraped
     Reload         ------->
+                   <-------   Dropped  the parent then kills the child
                    <-------   Exit     at most once
 
 Messages are pickled. That is safe, because only these two processes have the pipe, and they run the same code.
@@ -71,6 +72,10 @@ class Scraped:
     """The child's metric families."""
 
     metrics: list[Any]
+
+
+class Dropped:
+    """The managers have said that the child's replica has moved to another machine."""
 
 
 class Reload:

@@ -76,7 +76,11 @@ class Readiness:
             why = next((f" ({why})" for why in self._failures.values() if why), "")
             reasons.append(f"no other machine has reached it at {self._manager.setup.address} yet{why}")
         running = manager.links.replicas if self._reactor.seconds() - self._started < CONNECT_SECONDS else connected
-        if groups := groups_about_to_promote(manager.service.status().get("nodes", {}), core.member.replica, running):
+        status = manager.service.status()
+        nodes = status.get("nodes", {})
+        if status.get("spread", {}).get("copies"):  # A standby is then a replica on the move, and may fill for hours.
+            nodes = {name: slot for name, slot in nodes.items() if name[0] == "m" or slot["state"] != "standby"}
+        if groups := groups_about_to_promote(nodes, core.member.replica, running):
             reasons.append(f"it is about to become a voter of {', '.join(groups)}")
         return reasons
 

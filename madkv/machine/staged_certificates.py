@@ -49,6 +49,11 @@ class _Issuer:
     _nodes: list[str]
     enrol_factory: Factory = attrs.field(kw_only=True)
 
+    def include(self, node: str) -> None:
+        """Name one more node in the next certificates."""
+        if node not in self._nodes:
+            self._nodes.append(node)
+
     def sign(self) -> None:
         """Write a new certificate, and reserve disk space for the next one."""
         self._certificates.certify(self._nodes)

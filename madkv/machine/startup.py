@@ -20,7 +20,7 @@ from madkv.errors import Busy, InvalidArgument, MadKVError, Rejected, Removed
 from madkv.host.small_files import versions_of
 from madkv.limits import RETRY_SECONDS_MAX
 from madkv.machine.answers import Answers, Peer
-from madkv.machine.data_directory import DataDirectory, node_names
+from madkv.machine.data_directory import DataDirectory
 from madkv.machine.decision import (
     Action,
     Decision,
@@ -226,7 +226,7 @@ class Startup:
         request, local, directory = self._request, self._local, self._directory
         record, files = self._record_after(decision), request.files
         if files is not None:
-            _check_certificate(files, node_names(record))
+            _check_certificate(files, directory.node_names(record))
         if decision.action is Action.FORCE_NEW_CLUSTER:
             directory.force_new_cluster(record.number, request.advertised, request.allow_partial)
         if local.phase is Phase.EMPTY:
@@ -239,7 +239,7 @@ class Startup:
             self.log.warn("{why}", why=decision.why)
             request = attrs.evolve(request, join=())
         file = directory.save(record)
-        ca = None if self._staged is None else self._staged.serve(self._process, node_names(record), file)
+        ca = None if self._staged is None else self._staged.serve(self._process, directory.node_names(record), file)
         return Machine(
             self._process,
             directory,
@@ -274,6 +274,7 @@ class Startup:
                 number=joined.number,
                 partitions=joined.partitions,
                 port_per_partition=joined.port_per_partition,
+                is_spread=joined.is_spread,
                 is_founder=False,
                 join=through,
                 invitations=digests,

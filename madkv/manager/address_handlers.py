@@ -83,7 +83,9 @@ class AddressHandlers:
         # A machine that listens on all interfaces still responds at an address that no other machine can use.
         is_local = before[0] in WILDCARDS or (is_loopback(before[0]) and not is_loopback(address[0]))
         # A slow response at the old address does not count: an empty machine may be waiting there to join.
-        if await self._context.probe(address) != place or (not is_local and await self._context.probe(before) == place):
+        if not state.is_found(place, await self._context.probe(address)):
+            return
+        if not is_local and state.is_found(place, await self._context.probe(before)):
             return
         if state.addresses.get(place) == before:  # otherwise it was removed or moved in the meantime
             await self.swap_addresses(*(state.settings.machine_address(place[0], at) for at in (before, address)))
@@ -106,7 +108,8 @@ class AddressHandlers:
         address, its first server responds on behalf of all of them.
         """
         found, known = await self._context.probe(address), self._context.fsm.addresses
-        return found in (place, SLOW) or (found == (0, place[1]) and known.get((0, place[1])) == known.get(place))
+        is_first_server = found == (0, place[1]) and known.get((0, place[1])) == known.get(place)
+        return found == SLOW or is_first_server or self._context.fsm.is_found(place, found)
 
     async def reachability_fields(self, place: Place) -> bytes:
         """Probe a partition's leader at its published address, and return fields for the response to its registration.
@@ -115,11 +118,11 @@ class AddressHandlers:
         and which of its group's replicas do respond.
         """
         addresses = self.client_addresses()
-        if await self._is_at(place, addresses[place]):
+        if place not in addresses or await self._is_at(place, addresses[place]):
             return b""
         others = [other for other in addresses if other[0] == place[0] and other != place]
         probes = [(other, self._context.probe(addresses[other])) for other in others]
-        found = [other[1] for other, answer in probes if await answer == other]
+        found = [other[1] for other, answer in probes if self._context.fsm.is_found(other, await answer)]
         return codec.fields(missed=show_address(addresses[place]), found=tuple(found))
 
     async def move(self, text: str) -> None:
@@ -131,7 +134,7 @@ class AddressHandlers:
         addresses = parse_nodes(text)
         await self._context.read_barrier()
         state = self._context.founded()
-        if state.settings.port_per_partition:
+        if state.settings.port_per_partition or state.spread:
             raise Rejected("the nodes of this store move with their machine: start that with its new address")
         move = Move(tuple((*self._context.place_of(name), address) for name, address in addresses.items()))
         if len({(partition, replica) for partition, replica, _ in move.addresses}) < text.count(",") + 1:

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Collection
 
 from madkv.errors import Busy, Rejected, Unauthorized
+from madkv.model.partitions import group_name
 from madkv.rpc.authoriser import CommandAuthoriser, GuardedService
 from madkv.rpc.needs import Need
 from madkv.rpc.protocol import BoxProtocol
@@ -31,7 +32,8 @@ class ManagerAuthoriser(CommandAuthoriser):
     def check_registration(self, partition: int, replica: int) -> None:
         """Raise Rejected, and log it, unless the certificate belongs to this server."""
         # A sole replica's certificate may carry either name.
-        names = [f"s{partition}.{replica}", *([f"s{partition}"] if replica == 0 else [])]
+        group = group_name(partition)
+        names = [f"{group}.{replica}", *([group] if replica == 0 else [])]
         self._check_names("the registration", check_claim, *names)
 
     def check_join(self, manager: str) -> None:

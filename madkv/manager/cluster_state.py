@@ -8,6 +8,7 @@ an empty log: any other disk could have lost votes and acknowledged entries.
 """
 
 from collections.abc import Collection, Mapping
+from functools import lru_cache
 from hashlib import sha256
 
 import attrs
@@ -21,6 +22,7 @@ from madkv.model.partitions import MANAGERS, PartitionMap, group_name
 from madkv.model.ranges import KeyRange, Ownership
 from madkv.model.rights import OPEN
 from madkv.model.settings import Settings, check_ports
+from madkv.model.spread import Spread
 from madkv.raft.configuration import Configuration, Member
 from madkv.state.operations import BootstrapCluster, Demote, FillManager, Join, Move, Promote, Register
 from madkv.wire.features import MACHINES_LEVEL
@@ -35,6 +37,20 @@ of two machines.
 def cluster_id(managers: Configuration) -> str:
     """Return a cluster's id, which is derived from the managers' first configuration."""
     return sha256(managers.encode()).hexdigest()[:16]
+
+
+Ranges = tuple[tuple[bytes, int], ...]
+"""The start and the owner of each range, in key order."""
+
+
+@lru_cache(maxsize=4)
+def _after_splits(ranges: Ranges, partitions: int, splits: tuple[bytes, ...]) -> Ranges:
+    """Apply splits. Each gives a new partition all keys from its key on that had the same owner as that key."""
+    owners = dict(ranges)
+    for new, key in enumerate(splits, partitions):
+        old = owners[key] = owners[max(start for start in owners if start <= key)]
+        owners |= {start: new for start, owner in owners.items() if owner == old and start >= key}
+    return tuple(sorted(owners.items()))
 
 
 class ClusterState:
@@ -58,11 +74,13 @@ class ClusterState:
         self.former_addresses: set[Address] = set()
         """The addresses of the former clusters' other nodes."""
         self.epoch = 0
-        """The partition map's epoch: 1 after bootstrap, incremented when a node moves or a machine joins or leaves."""
+        """The partition map's epoch: 1 after bootstrap, and incremented with each change of the store's layout."""
         self.level = 1
         """The managers' format level. It never decreases."""
         self.rights = OPEN
         """The rights table, which the groups copy."""
+        self.spread: Spread | None = None
+        """None until the first `madkv split` or `madkv copies`."""
 
     # --- Queries ------------------------------------------------------------------------------------------------------
 
@@ -77,6 +95,41 @@ class ClusterState:
         """Return the cluster's id."""
         assert self.founded is not None
         return cluster_id(self.founded.managers)
+
+    @property
+    def partitions(self) -> int:
+        """Return the number of partitions that own keys. It is also the number of a split's target, which is hidden."""
+        return self.settings.partitions + (len(self.spread.splits) if self.spread else 0)
+
+    @property
+    def ranges(self) -> Ranges:
+        """Return the ranges of the current map."""
+        assert self.founded is not None
+        return _after_splits(self.founded.ranges, self.settings.partitions, self.spread.splits if self.spread else ())
+
+    def owner_of(self, key: bytes) -> int:
+        """Return the partition that owns a key."""
+        return max(each for each in self.ranges if each[0] <= key)[1]
+
+    @property
+    def source(self) -> int:
+        """Return the partition that is being split."""
+        assert self.spread is not None and self.spread.splitting
+        return self.owner_of(self.spread.splitting)
+
+    def voters_of(self, partition: int) -> frozenset[int]:
+        """Return the numbers of the replicas that should vote in a group."""
+        return frozenset(n for (group, n), slot in self.slots.items() if group == partition and not slot.is_standby)
+
+    def is_dropped(self, place: tuple[int, int], *, has_data: bool) -> bool:
+        """Return whether a server's slot in a spread store was freed. The machine may have a new one since."""
+        slot = self.slots.get(place)
+        return self.spread is not None and (place in self.left or (has_data and slot is not None and slot.is_new))
+
+    def is_found(self, place: tuple[int, int], probed: tuple[int, int] | str) -> bool:
+        """Return whether a probe has reached a node. On a spread store's shared port, any node responds for all."""
+        is_shared = self.spread is not None and not self.settings.port_per_partition
+        return probed == place or (is_shared and isinstance(probed, tuple) and probed[1] == place[1])
 
     def replicas(self, partition: int) -> list[int]:
         """Return the replica numbers of a partition or of the managers; empty for an unknown partition."""
@@ -126,7 +179,7 @@ class ClusterState:
             if any(not slots[number].is_vacant and member not in silent for number, member in standbys.items()):
                 return None  # Wait for that standby to catch up.
             return Demote(partition, max(slots.keys() - standbys, key=lambda each: (slots[each].is_catching_up, each)))
-        if any(slot.is_vacant or slot.is_catching_up for slot in slots.values()):
+        if any((slot.is_vacant and not slot.is_new) or slot.is_catching_up for slot in slots.values()):
             return None  # one change at a time
         return Promote(partition, tuple(caught_up[:2])) if len(caught_up) > 1 and votes + 2 <= VOTERS_MAX else None
 
@@ -146,8 +199,7 @@ class ClusterState:
 
     def ownership_of(self, partition: int) -> Ownership:
         """Return the ranges that a partition owns in the current epoch."""
-        assert self.founded is not None
-        starts = self.founded.ranges
+        starts = self.ranges
         ends = [*(start for start, _ in starts[1:]), None]
         ranges = [KeyRange(start, end) for (start, owner), end in zip(starts, ends, strict=True) if owner == partition]
         return Ownership(self.epoch, tuple(ranges))
@@ -161,13 +213,13 @@ class ClusterState:
         addresses = self.addresses if addresses is None else addresses
         replicas: dict[int, list[Address]] = {}
         for (partition, replica), address in sorted(addresses.items()):
-            if partition != MANAGERS:
+            if partition < self.partitions:
                 known = replicas.setdefault(partition, [])
                 # The index is the replica number. Fill an unused number with another replica's address.
                 known += [address] * (replica - len(known) + 1)
         for partition, known in replicas.items():  # A client may be about to use a number from its previous map.
             known += known[-1:] * (max(self.numbers_left(partition), default=0) - len(known) + 1)
-        starts, owners = zip(*self.founded.ranges, strict=True)
+        starts, owners = zip(*self.ranges, strict=True)
         return PartitionMap(self.epoch, self.cluster, list(starts), list(owners), list(replicas.values()))
 
     def missing(self) -> list[str]:
@@ -196,7 +248,7 @@ class ClusterState:
             )
         if replica not in self.replicas(partition):
             raise Rejected(f"there is no replica {replica}: the managers' --server-rf is {size}")
-        if self.level >= MACHINES_LEVEL and partition in self.first_configurations:
+        if self.spread or (self.level >= MACHINES_LEVEL and partition in self.first_configurations):
             return  # The group may have grown since its replicas started, and they may have moved.
         self.check_peers(claim, size)
         for other in range(size):
@@ -256,6 +308,7 @@ class ClusterState:
         machines = self.machine_addresses()
         address = machines.get((partition, replica))
         is_shared = address == machines.get((MANAGERS, replica)) == machines.get((0, replica))
+        is_shared |= self.spread is not None
         return show_address(address) if address is not None and is_shared else None
 
     def check_move(self, move: Move) -> None:
@@ -319,7 +372,7 @@ class ClusterState:
             raise Rejected("this cluster has no such machine")
         for place in sorted(places):
             partition, slot = place[0], self.slots[place]
-            if slot.is_standby:
+            if slot.is_standby or partition == self.partitions:  # The target of a split is discarded instead.
                 continue
             if self.votes(partition) == 1:
                 name = self.name_of(*place)

@@ -1,5 +1,6 @@
 """What a manager's request handlers share: its replica and state, its options, and ways to reach other nodes."""
 
+import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
@@ -41,6 +42,9 @@ class ManagerContext:
     """Called when a machine has joined or left."""
     outdated: Callable[[str], None]
     """Called with the evidence that this manager runs on an outdated copy of its directory."""
+    is_machine: bool = False
+    """Whether this manager is part of `madkv start`."""
+    seconds: Callable[[], float] = time.monotonic
 
     def place_of(self, name: str) -> Place:
         """Return a node's place. Raises InvalidArgument if the name denotes a group with several replicas."""

@@ -9,13 +9,15 @@ from madkv.manager.address_handlers import AddressHandlers
 from madkv.manager.context import ManagerContext
 from madkv.manager.machine_handlers import MachineHandlers
 from madkv.manager.registrar import Registrar
+from madkv.manager.spreader import Spreader
 
 
 class Handlers:
-    """The three groups of handlers, and the context that they share."""
+    """The four groups of handlers, and the context that they share."""
 
     def __init__(self, context: ManagerContext) -> None:
         self.context = context
         self.addresses = AddressHandlers(context)
-        self.machines = MachineHandlers(context, self.addresses)
-        self.registrar = Registrar(context, self.addresses)
+        self.spreader = Spreader(context, self.addresses)
+        self.machines = MachineHandlers(context, self.addresses, self.spreader)
+        self.registrar = Registrar(context, self.addresses, self.spreader)

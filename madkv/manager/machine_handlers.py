@@ -11,6 +11,7 @@ from madkv.levels import LATEST
 from madkv.manager.address_handlers import AddressHandlers
 from madkv.manager.address_order import SLOW
 from madkv.manager.context import ManagerContext
+from madkv.manager.spreader import Spreader
 from madkv.model.addresses import WILDCARDS, Address, is_loopback, show_address
 from madkv.model.node_id import parse_node
 from madkv.model.partitions import MANAGERS
@@ -27,9 +28,10 @@ LOST_SECONDS = 5.0
 class MachineHandlers:
     """The handlers that change which disks the cluster has."""
 
-    def __init__(self, context: ManagerContext, addresses: AddressHandlers) -> None:
+    def __init__(self, context: ManagerContext, addresses: AddressHandlers, spreader: Spreader) -> None:
         self._context = context
         self._addresses = addresses
+        self._spreader = spreader
 
     async def join(
         self, join: Join, check: Callable[[str], None], *, replaces: bool = False, known_level: int = LATEST
@@ -78,13 +80,17 @@ class MachineHandlers:
             if own is not None and here not in state.addresses:
                 await self._context.propose(Move(((*here, own),)))
             await self._context.propose(join)
+            self._spreader.reports.note_joined(number)
         self._context.machines_changed()
+        # If the store was spread after this machine's admission, its servers already have slots, with the same disk id.
+        has_servers = any(slot.disk == join.disk and group != MANAGERS for (group, _), slot in state.slots.items())
         return codec.fields(
             cluster=state.cluster,
             replica=state.number_of(join.disk),
             partitions=state.settings.partitions,
             first=state.first_configurations[MANAGERS],
             port_per_partition=state.settings.port_per_partition or None,
+            spread=(state.spread is not None and not has_servers) or None,
         )
 
     async def _resume_join_at(self, known: int, address: Address, check: Callable[[str], None]) -> None:

@@ -17,6 +17,9 @@ at consecutive ports if the store has a port per partition. It starts as a *stan
 machine's slots, which frees its number and permanently bans its disks. In each group in which the machine was a voter,
 either a standby is promoted, or `Demote` makes another voter a standby.
 
+In a *spread* store, a joining machine gets only its manager's slot. `SetReplicas` creates and frees the servers' slots,
+and changes their roles (see `allocator`). A new slot is vacant until its machine registers a disk for it.
+
 The applied state occupies the table that servers use for sessions. The managers' own group is partition 65,535. Rows:
 
     f                       the BootstrapCluster entry: settings, the managers' first configuration, initial ranges
@@ -26,6 +29,7 @@ The applied state occupies the table that servers use for sessions. The managers
     r, disk id              the disk of a removed machine
     p, cluster id           a cluster that this one was forced from
     g                       the rights table
+    k                       the record of a spread store, and the epoch of its last change
     t                       the group time
 """
 
@@ -36,11 +40,13 @@ import attrs
 
 from madkv.errors import Busy, InvalidArgument, Rejected
 from madkv.levels import LEVEL_KEY, decode_level, encode_level
+from madkv.limits import PARTITIONS_MAX
 from madkv.manager.cluster_state import ClusterState
 from madkv.manager.slot import Slot
 from madkv.model.addresses import Address, parse_address, show_address
 from madkv.model.partitions import MANAGERS
 from madkv.model.rights import OPEN, Table
+from madkv.model.spread import Spread
 from madkv.raft.configuration import DISK_ID_BYTES, Configuration, Member
 from madkv.state.listeners import Listeners
 from madkv.state.operations import (
@@ -58,14 +64,16 @@ from madkv.state.operations import (
     Register,
     Remove,
     RetireDisk,
+    SetReplicas,
     SetRights,
+    SetSpread,
     decode,
     encode,
 )
 from madkv.state.session_rows import TIME_KEY, decode_time, encode_time
 from madkv.wire.features import FORMER_ADDRESSES_LEVEL
 
-_BOOTSTRAP_KEY, _RIGHTS_KEY = b"f", b"g"
+_BOOTSTRAP_KEY, _RIGHTS_KEY, _SPREAD_KEY = b"f", b"g", b"k"
 _SLOT_KEY = struct.Struct(">cHH")
 _FIRST_KEY = struct.Struct(">cH")
 _EPOCH = struct.Struct(">Q")
@@ -78,6 +86,7 @@ class ClusterFSM(ClusterState):
 
     tick_due_ms = visible = None
     """Always None: nothing here expires."""
+    is_time_stopped = False
 
     def __init__(self) -> None:
         super().__init__()
@@ -124,6 +133,12 @@ class ClusterFSM(ClusterState):
                     self._demote(operation.partition, operation.replica)
                 case ForceNewCluster():
                     self._force_new_cluster(Member(operation.replica, operation.disk))
+                case SetSpread() | SetReplicas() if operation.epoch != self.epoch:
+                    raise Rejected("the store's layout has changed meanwhile")
+                case SetSpread():
+                    self._set_spread(operation.spread)
+                case SetReplicas():
+                    self._set_replicas(operation)
         except (Rejected, Busy) as refusal:
             return refusal
         return None
@@ -175,7 +190,7 @@ class ClusterFSM(ClusterState):
         self.founded, self.epoch, self.time_ms, self.level = None, 0, 0, 1
         self.slots, self.first_configurations, self.addresses, self._changed = {}, {}, {}, {}
         self.left, self.removed, self.former, self.former_addresses = set(), set(), set(), set()
-        self.rights = OPEN
+        self.rights, self.spread = OPEN, None
         moved: dict[tuple[int, int], Address] = {}
         for key, row in rows:
             if key == TIME_KEY:
@@ -184,6 +199,9 @@ class ClusterFSM(ClusterState):
                 self.level = decode_level(row)
             elif key == _RIGHTS_KEY:
                 self.rights = Table.decode(row)
+            elif key == _SPREAD_KEY:
+                self.spread = Spread.decode(row[_EPOCH.size :])
+                self.epoch = max(self.epoch, *_EPOCH.unpack_from(row))
             elif key == _BOOTSTRAP_KEY:
                 _, founded = decode(row)
                 if not isinstance(founded, BootstrapCluster):
@@ -248,12 +266,16 @@ class ClusterFSM(ClusterState):
         partition = claim.partition
         self._set_slot(partition, claim.replica, self.slot_after(claim))
         wanted = self.wanted(partition)
-        if partition not in self.first_configurations and len(wanted.voters) == self.group_size(partition):
-            self._set_first(partition, wanted)
+        if partition not in self.first_configurations and len(wanted.voters) == self.votes(partition):
+            self._set_first(partition, Configuration(wanted.voters))
 
     def _retire_disk(self, partition: int, replica: int) -> None:
         if replica not in self.replicas(partition):
             raise Rejected("this cluster has no such node")
+        if self.spread is not None and partition == self.partitions:
+            self._next_epoch(self.spread)
+            self._discard_target()
+            return
         name = self.name_of(partition, replica)
         slot = self.slots.get((partition, replica))
         if self.votes(partition) == 1 and not (slot is not None and slot.is_standby):
@@ -267,7 +289,8 @@ class ClusterFSM(ClusterState):
             return
         for (group, other), theirs in sorted(self.slots.items()):
             # A disk that is not yet a voter may be blocking the promotion of others.
-            is_blocking = theirs.is_vacant or (theirs.is_catching_up and not slot.is_catching_up)
+            is_retired = theirs.is_vacant and not theirs.is_new
+            is_blocking = is_retired or (theirs.is_catching_up and not slot.is_catching_up)
             if group == partition and other != replica and is_blocking:
                 why = "is still catching up" if theirs.is_catching_up else "has no new disk yet"
                 raise Rejected(f"replace one disk of a group at a time: {self.name_of(group, other)} {why}")
@@ -282,7 +305,7 @@ class ClusterFSM(ClusterState):
     def _join(self, join: Join) -> None:
         number = self.number_for(join)
         if self.number_of(join.disk) is None:
-            for partition in (*range(self.settings.partitions), MANAGERS):
+            for partition in (*range(0 if self.spread else self.settings.partitions), MANAGERS):
                 current = self.slots.get((partition, number))
                 # A disk that replaces a lost voter becomes a voter.
                 is_standby = current is None or current.is_standby
@@ -290,8 +313,53 @@ class ClusterFSM(ClusterState):
         elif self.addresses[MANAGERS, number] == join.address:
             return
         self.epoch += 1
-        for partition in (*range(self.settings.partitions), MANAGERS):
+        for partition in sorted(group for group, replica in self.slots if replica == number):
             self._set_address(partition, number, self.settings.address_of(partition, join.address))
+
+    def _set_spread(self, spread: Spread) -> None:
+        before = self.spread or Spread()
+        is_published = spread.splits == (*before.splits, before.splitting) and not spread.splitting
+        if spread.splits != before.splits and not (is_published and self.partitions in self.first_configurations):
+            raise Rejected("only the split in progress can be published, and only once its target has formed")
+        if spread.splitting and self.partitions >= PARTITIONS_MAX:
+            raise Rejected(f"a store has at most {PARTITIONS_MAX} partitions")
+        self._next_epoch(spread)
+        if spread.splitting != before.splitting:
+            self._discard_target()
+
+    def _next_epoch(self, spread: Spread) -> None:
+        self.epoch, self.spread = self.epoch + 1, spread
+        self._changed[_SPREAD_KEY] = _EPOCH.pack(self.epoch) + spread.encode()
+
+    def _set_replicas(self, change: SetReplicas) -> None:
+        partition, members, spread = change.partition, change.voters | change.standbys, self.spread
+        if spread is None or partition >= self.partitions + bool(spread.splitting):
+            raise Rejected("this cluster has no such partition")
+        if not all((MANAGERS, number) in self.addresses for number in members):
+            raise Rejected("this cluster has no such machine")
+        if partition < self.partitions and not change.voters:
+            raise Rejected("a partition needs voters")
+        self._next_epoch(spread)
+        if not change.voters:
+            self._discard_target()
+            return
+        for number in sorted({*members, *self.replicas(partition)}):
+            slot, votes = self.slots.get((partition, number)), number in change.voters
+            if number not in members:
+                self._free((partition, number), bans=False)
+            elif slot is None:
+                self._set_slot(partition, number, Slot.awaiting_disk(is_standby=not votes))
+                machine = self.addresses[MANAGERS, number]
+                self._set_address(partition, number, self.settings.address_of(partition, machine))
+            elif slot.is_standby == votes:
+                self._set_slot(partition, number, attrs.evolve(slot, is_standby=not votes, is_catching_up=votes))
+
+    def _discard_target(self) -> None:
+        """Free the slots of a split's target, if there is one. Any later target is a new group with the same name."""
+        for number in self.replicas(self.partitions):
+            self._free((self.partitions, number), bans=False)
+        if self.first_configurations.pop(self.partitions, None) is not None:
+            self._changed[_FIRST_KEY.pack(b"c", self.partitions)] = None
 
     def _promote(self, promote: Promote) -> None:
         partition, replicas = promote.partition, promote.replicas
@@ -311,13 +379,20 @@ class ClusterFSM(ClusterState):
         number = self.number_of(disk)
         places = [place for place in self.slots if place[1] == number]
         self.check_removal(places)
-        self.epoch += 1
+        if self.spread is None:
+            self.epoch += 1
+        else:
+            self._next_epoch(attrs.evolve(self.spread, draining=self.spread.draining - {number}))
         for place in places:
             self._free(place)
+        if any(partition == self.partitions for partition, _ in places):
+            self._discard_target()
 
-    def _free(self, place: tuple[int, int]) -> None:
-        """Delete a slot, and ban its disk permanently."""
-        self._ban_disk(self.slots.pop(place).disk)
+    def _free(self, place: tuple[int, int], *, bans: bool = True) -> None:
+        """Delete a slot, and ban its disk permanently. A machine that stays may use the same id for other nodes."""
+        slot = self.slots.pop(place)
+        if bans and not slot.is_new:
+            self._ban_disk(slot.disk)
         self.addresses.pop(place, None)
         self.left.add(place)
         self._changed[_SLOT_KEY.pack(b"s", *place)] = None
@@ -332,7 +407,11 @@ class ClusterFSM(ClusterState):
         assert self.founded is not None
         if self.founded.managers == first:
             return
-        self.epoch += 1
+        if self.spread is None:
+            self.epoch += 1
+        else:
+            self._next_epoch(attrs.evolve(self.spread, draining=frozenset(), splitting=b""))
+            self._discard_target()
         self.former.add(self.cluster)
         others = {address for (_, replica), address in self.machine_addresses().items() if replica != me.replica}
         lost = sorted(others) if self.level >= FORMER_ADDRESSES_LEVEL else []
@@ -348,7 +427,7 @@ class ClusterFSM(ClusterState):
                 self._set_slot(*place, Slot(me.disk, slot.ports))
             else:
                 self._free(place)
-        for partition in (*range(self.settings.partitions), MANAGERS):
+        for partition in (*range(self.partitions), MANAGERS):
             self._set_first(partition, first)
             if (partition, me.replica) not in self.slots:  # It was removed. A `Move` follows with its address.
                 self._set_slot(partition, me.replica, Slot(me.disk))

@@ -8,23 +8,24 @@ from collections import Counter
 from functools import lru_cache
 
 from madkv.manager.cluster_state import ClusterState
-from madkv.model.partitions import MANAGERS
 
 Machines = tuple[int, ...]
 
 
 def preferred_leaders(state: ClusterState, partition: int) -> Machines:
-    """Return the numbers of a partition's voters, best first; empty unless `--partitions` created the store.
+    """Return the numbers of a partition's voters, best first; empty if its leader should stay.
 
-    A single partition has nothing to spread. With separate daemons, the managers do not know which share a machine.
+    A single partition has nothing to spread. With separate daemons, the managers do not know which share a machine. And
+    a change of leader would restart a split.
     """
-    if not state.settings.port_per_partition:
+    spread = state.spread
+    if not (state.settings.port_per_partition or (spread and spread.splits)) or (spread and spread.splitting):
         return ()
-    voters: list[list[int]] = [[] for _ in range(state.settings.partitions)]
+    voters: list[list[int]] = [[] for _ in range(state.partitions)]
     for (group, number), slot in state.slots.items():
-        if group != MANAGERS and not slot.is_standby and not slot.is_vacant:
+        if group < state.partitions and not slot.is_standby and not slot.is_vacant:
             voters[group].append(number)
-    return rankings(tuple(tuple(sorted(each)) for each in voters))[partition]
+    return rankings(tuple(tuple(sorted(each)) for each in voters))[partition] if partition < len(voters) else ()
 
 
 @lru_cache(maxsize=1)

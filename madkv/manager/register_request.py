@@ -1,11 +1,12 @@
 """The arguments of the Register command, and their validation. No I/O."""
 
-from collections.abc import Collection
+import json
+from collections.abc import Collection, Mapping
 
 import attrs
 
-from madkv.errors import InvalidArgument
-from madkv.limits import REPLICAS_MAX
+from madkv.errors import InvalidArgument, shown
+from madkv.limits import PARTITIONS_MAX, REPLICAS_MAX
 from madkv.model.addresses import (
     Address,
     parse_address,
@@ -15,6 +16,50 @@ from madkv.raft.configuration import DISK_ID_BYTES, Configuration, Member
 from madkv.state.operations import Register
 from madkv.wire import codec
 from madkv.wire.boxes import Box
+
+REASON_BYTES_MAX = 400
+
+
+@attrs.frozen
+class SpreadReport:
+    """The arguments that only the servers and machines of a spread store send."""
+
+    epoch: int = 0
+    """The epoch that a server has applied."""
+    size: int = 0
+    """The bytes of its pairs."""
+    attempt: int = 0
+    """As a split's source, it asks the managers to raise the epoch from this one."""
+    copied: int = 0
+    handed_over: int = 0
+    """As a split's target, it has applied everything that the source has sent in this epoch."""
+    free_bytes: int = 0
+    """The free space on a machine's disk."""
+    lacks_room: bool = False
+    """Whether a server cannot catch up for lack of disk space."""
+    waits_for: str = ""
+    """What holds up a split's source."""
+    takes_none: str = ""
+    """Why a machine can take no further replica."""
+    refused: Mapping[int, str] = attrs.field(factory=dict)
+    """The partitions whose servers a machine could not start, with the reasons."""
+
+    @classmethod
+    def read(cls, box: Box) -> "SpreadReport":
+        """Decode the arguments. Raises InvalidArgument."""
+        names = b"epoch", b"size", b"attempt", b"copied", b"handed_over", b"free_bytes"
+        numbers = {name.decode(): codec.take_integer(box, name) for name in names if name in box}
+        try:
+            refused = {int(each): why.encode() for each, why in json.loads(box.get(b"refused", b"{}")).items()}
+        except (ValueError, AttributeError, RecursionError):
+            raise InvalidArgument("the argument 'refused' is malformed") from None
+        return cls(
+            **numbers,
+            lacks_room=b"lacks_room" in box,
+            waits_for=shown(box.get(b"waits_for", b""), REASON_BYTES_MAX),
+            takes_none=shown(box.get(b"takes_none", b""), REASON_BYTES_MAX),
+            refused={each: shown(why, REASON_BYTES_MAX) for each, why in refused.items() if 0 <= each < PARTITIONS_MAX},
+        )
 
 
 @attrs.frozen
@@ -36,6 +81,7 @@ class RegisterRequest:
     """The machine's address, if all of its nodes share one."""
     successor: int | None = None
     """The replica to which a leader is about to transfer its leadership."""
+    report: SpreadReport = SpreadReport()
 
     @classmethod
     def read(cls, box: Box) -> "RegisterRequest":
@@ -82,4 +128,5 @@ class RegisterRequest:
             silent.learners if silent else (),
             address,
             codec.take_integer(box, b"successor") if b"successor" in box else None,
+            SpreadReport.read(box),
         )

@@ -14,12 +14,13 @@ from madkv.manager.context import ManagerContext
 from madkv.manager.preferred_leaders import preferred_leaders
 from madkv.manager.register_request import RegisterRequest
 from madkv.manager.slot import Slot
+from madkv.manager.spreader import Spreader
 from madkv.model.addresses import Address, show_address, show_nodes
 from madkv.model.partitions import MANAGERS
 from madkv.raft.configuration import Configuration, Member
 from madkv.state.operations import FillManager, Register
 from madkv.wire import codec
-from madkv.wire.features import MACHINES_LEVEL
+from madkv.wire.features import MACHINES_LEVEL, SPREAD_LEVEL
 
 
 def new_cluster_advice(directory: Path) -> str:
@@ -32,14 +33,15 @@ def new_cluster_advice(directory: Path) -> str:
 class Registrar:
     """The handlers through which a node introduces itself and gets its place in the cluster."""
 
-    def __init__(self, context: ManagerContext, addresses: AddressHandlers) -> None:
+    def __init__(self, context: ManagerContext, addresses: AddressHandlers, spreader: Spreader) -> None:
         self._context = context
         self._addresses = addresses
+        self._spreader = spreader
         self._p2p_ports: dict[Place, int] = {}
         """The p2p ports of the servers that have registered with this manager."""
 
     async def register(self, request: RegisterRequest) -> bytes:
-        """Register a server idempotently, and return the response fields.
+        """Register a server or a machine idempotently, and return the response fields.
 
         Raises Rejected, NotLeader, Busy, Interrupted.
         """
@@ -52,6 +54,8 @@ class Registrar:
             )
         state.check_disk(register.disk)
         place = partition, _ = register.partition, register.replica
+        # A server that has applied a later epoch proves that this manager is outdated. Its word must not delete data.
+        is_ahead = request.report.epoch > state.epoch and state.is_dropped(place, has_data=True)
         if request.cluster and request.address is not None and place not in state.addresses.keys() | state.left:
             # A machine gets data only after its admission is committed, so this manager has lost committed entries.
             # The server must try the other managers, rather than take a refusal as final.
@@ -59,16 +63,36 @@ class Registrar:
             if state.votes(MANAGERS) == 1:
                 self._context.outdated(why)
             raise NotLeader(f"the directory of m.{self._context.member.replica} is an outdated copy: {why}")
+        if is_ahead:
+            raise Busy(f"this manager knows only epoch {state.epoch}")
+        if partition == MANAGERS and state.level >= SPREAD_LEVEL:
+            return await self._spreader.register_machine(request) + self._assignment(place)
+        try:
+            fields = b"" if self._is_dropped(request) else await self._register_server(request)
+        except Rejected:
+            if not self._is_dropped(request):  # Its slot may have been freed in the meantime.
+                raise
+        state.check_disk(register.disk)
+        return codec.fields(dropped=True) if self._is_dropped(request) else fields
+
+    def _is_dropped(self, request: RegisterRequest) -> bool:
+        place = request.register.partition, request.register.replica
+        return self._context.fsm.is_dropped(place, has_data=bool(request.cluster))
+
+    async def _register_server(self, request: RegisterRequest) -> bytes:
+        state, register = self._context.fsm, request.register
+        place = partition, _ = register.partition, register.replica
         learns_peers = not register.ports and bool(request.p2p_port)  # it learns its peers' addresses from the managers
+        is_given = state.spread is None  # whether the options of the managers and servers describe new groups
         if partition in state.first_configurations:  # once the group has started, its ports may change
             known = state.slots.get(place)
             if known is not None and (learns_peers or len(known.ports) == len(register.ports)):
                 register = attrs.evolve(register, ports=known.ports)
-        elif learns_peers and request.p2p_port == request.api_port and state.group_size(partition) > 1:
+        elif learns_peers and request.p2p_port == request.api_port and state.group_size(partition) > 1 and is_given:
             ports = [port for (group, _), (_, port) in sorted(state.addresses.items()) if group == partition]
             register = attrs.evolve(register, ports=tuple(ports))
         state.check_server(register)
-        if partition not in state.first_configurations:
+        if partition not in state.first_configurations and is_given:
             await self._check_address(place, request.api_port)
         try:
             slot = state.slot_after(register, has_data=bool(request.cluster))
@@ -83,18 +107,12 @@ class Registrar:
         self._p2p_ports[place] = request.p2p_port
         if request.ready is not None:
             await self._adjust_voters(partition, request.ready, request.silent)
+        attempt = await self._spreader.steer(request) if state.spread else None
         state.check_disk(register.disk)  # it may have been removed in the meantime
-        first = state.first_configurations.get(partition)
-        fields = codec.fields(
-            cluster=state.cluster,
-            epoch=state.epoch,
-            ownership=state.ownership_of(partition),
-            wanted=state.wanted(partition),
-            left=state.numbers_left(partition) or None,
-            first=first,
-            addresses=show_nodes(self._addresses_for(place)),
-        )
-        if first is None:
+        fields = self._assignment(place)
+        if state.spread:
+            fields += self._spreader.fields_for(partition) + codec.fields(attempt=attempt)
+        if partition not in state.first_configurations or place not in state.addresses:
             return fields
         published = state.addresses[place]
         given = published if self._context.settings is None else self._context.settings.addresses.get(place, published)
@@ -107,13 +125,28 @@ class Registrar:
             fields += codec.fields(preferred=await self._preferred(partition, request.successor) or None)
         return fields + await self._addresses.reachability_fields(place) if request.leads else fields
 
+    def _assignment(self, place: Place) -> bytes:
+        """Return the fields of `madkv.server.registration.Assignment` that every response has."""
+        state, (partition, _) = self._context.fsm, place
+        return codec.fields(
+            cluster=state.cluster,
+            epoch=state.epoch,
+            ownership=state.ownership_of(partition),
+            wanted=state.wanted(partition),
+            left=state.numbers_left(partition) or None,
+            first=state.first_configurations.get(partition),
+            addresses=show_nodes(self._addresses_for(place)),
+        )
+
     async def _preferred(self, partition: int, successor: int | None) -> tuple[int, ...]:
         """Return a partition's preferred leaders.
 
         `successor` is the replica to which the leader intends to hand over. It is left out if clients cannot reach it.
         """
         address = None if successor is None else self._context.fsm.addresses.get((partition, successor))
-        is_missed = address is not None and await self._context.probe(address) != (partition, successor)
+        is_missed = False
+        if successor is not None and address is not None:
+            is_missed = not self._context.fsm.is_found((partition, successor), await self._context.probe(address))
         return tuple(
             each for each in preferred_leaders(self._context.fsm, partition) if not (is_missed and each == successor)
         )
@@ -126,7 +159,7 @@ class Registrar:
                 other = state.slots.get((partition, voter.replica))
                 if other is not None and other.is_catching_up and other.disk == voter.disk:
                     await self._context.propose(Register(partition, *voter, other.ports, has_vote=True))
-            change = state.to_change(partition, ready.learners, silent)
+            change = None if state.spread else state.to_change(partition, ready.learners, silent)
             if change is not None:
                 await self._context.propose(change)
         except Rejected:

@@ -51,6 +51,7 @@ class ManagerProtocol(RPCServerProtocol):
             codec.MOVE: partial(self.start, self._move, service.times["move"]),
             codec.JOIN: partial(self.start, self._join, service.times["join"]),
             codec.REMOVE: partial(self.start, self._remove, service.times["remove"]),
+            codec.SPREAD: partial(self.start, lambda box: self._service.handlers.spreader.command(box), None),
             codec.GET_RIGHTS: partial(self.start, lambda box: self._service.keeper.get(box), None),
             codec.SET_RIGHTS: partial(self.start, lambda box: self._service.keeper.set(box), None),
             codec.MAKE_CA: partial(self.start, self._make_ca, None),
@@ -65,6 +66,8 @@ class ManagerProtocol(RPCServerProtocol):
     async def _get_map(self, box: Box) -> bytes:
         if why := self._service.why_unavailable():
             raise Busy(why)
+        if box.get(b"latest") == b"True":
+            await self._service.handlers.context.read_barrier()
         return blob(b"map", self._service.handlers.addresses.partition_map().encode())
 
     async def _register(self, box: Box) -> bytes:

@@ -83,6 +83,8 @@ class ServingManager(Serving):
             machines_changed=self._reconcile_soon,
             own_address=settings.servers[0] if settings and node.is_behind_another else None,
             outdated=node.clone_guard.exit,
+            is_machine=setup.address is not None,
+            seconds=node.reactor.seconds,
         )
         self.service = ManagerFactory(
             node.client_port,
@@ -259,6 +261,8 @@ class ServingManager(Serving):
         facts |= {"epoch": self._fsm.epoch, "server_rf": state.settings.rf, "waiting": waiting}
         if state.settings.port_per_partition:
             facts["partition_ports"] = state.settings.partitions
+        if state.spread is not None:
+            facts["spread"] = self.service.handlers.spreader.facts() if state is self._fsm else {}
         if state.former:
             facts |= {"former": sorted(state.former), "former_running": ", ".join(self._node.former.running)}
         facts["nodes"] = {
@@ -268,5 +272,6 @@ class ServingManager(Serving):
                 "address": show_address(address) if (address := addresses.get((partition, replica))) else "",
             }
             for (partition, replica), slot in sorted(state.slots.items())
+            if partition != state.partitions  # The target of a split stays hidden until it owns keys.
         }
         return facts

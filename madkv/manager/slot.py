@@ -24,11 +24,21 @@ class Slot:
     is_standby: bool = False
     """Whether the replica should remain a learner. Slots that are not standbys keep the level 1 row format."""
 
+    @classmethod
+    def awaiting_disk(cls, *, is_standby: bool) -> "Slot":
+        """Return the slot for a new replica of a spread store. Its machine draws the disk id."""
+        return cls(bytes(DISK_ID_BYTES), is_vacant=True, is_standby=is_standby)
+
+    @property
+    def is_new(self) -> bool:
+        """Whether the slot has never had a disk."""
+        return self.is_vacant and not any(self.disk)
+
     @property
     def state(self) -> str:
         """Return a short state label for `madkv status`."""
         if self.is_vacant:
-            return "vacant"
+            return "new" if self.is_new else "vacant"
         return "catching up" if self.is_catching_up else "standby" if self.is_standby else "registered"
 
     def encode(self) -> bytes:

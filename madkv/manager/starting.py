@@ -15,7 +15,7 @@ class StartingManagerProtocol(StartingProtocol):
     """One connection."""
 
     refused = (
-        *(codec.GET_MAP, codec.REGISTER, codec.REPLACE_DISK, codec.MOVE, codec.JOIN, codec.REMOVE),
+        *(codec.GET_MAP, codec.REGISTER, codec.REPLACE_DISK, codec.MOVE, codec.JOIN, codec.REMOVE, codec.SPREAD),
         *(codec.GET_RIGHTS, codec.SET_RIGHTS, codec.MAKE_CA, codec.GET_CA_KEY, codec.GET_CA, codec.VOID_INVITATIONS),
     )
 

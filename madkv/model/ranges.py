@@ -59,6 +59,20 @@ class Ownership:
             last += 1
         return KeyRange(self.ranges[at].start, self.ranges[last].end)
 
+    @property
+    def end(self) -> bytes | None:
+        """Return the end of the last range; None if it has none. A split leaves pairs behind only from this key on."""
+        return self.ranges[-1].end if self.ranges else b""
+
+    def before(self, key: bytes) -> "Ownership":
+        """Return the part before `key`, in the same epoch."""
+        kept = [KeyRange(each.start, min(each.end or key, key)) for each in self.ranges if each.start < key]
+        return Ownership(self.epoch, tuple(kept))
+
+    def clamped(self, before: bytes | None) -> bytes | None:
+        """Return the upper bound `before`, or `end` if that is lower. None is unbounded."""
+        return min((each for each in (before, self.end) if each is not None), default=None)
+
     stretch_of = contiguous_range_of  # its name in 0.1.0
 
     def encode(self) -> bytes:

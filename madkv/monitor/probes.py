@@ -1,6 +1,6 @@
 """`/healthz` and `/readyz`: the liveness and readiness probes, with the reasons for a failure."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from madkv.limits import READY_LAG_ENTRIES_MAX
@@ -72,6 +72,8 @@ def process_not_ready(nodes: Sequence[NodeInternals], children: ChildNodes | Non
     machine after another would destroy the managers' majority.
     """
     first, *others = nodes
+    if _id(first).group == "m" and "spread" in (status := first.service.status()):
+        return unhealthy(first) + _lacks_vote(first) + _voters_not_ready(first, status["nodes"], others, children)
     if children is not None:
         return unhealthy(first) + _lacks_vote(first) + children.not_ready()
 
@@ -85,6 +87,20 @@ def process_not_ready(nodes: Sequence[NodeInternals], children: ChildNodes | Non
             if slot.place[1] == _id(node).place[1] and slot.place not in running:
                 reasons.append(f"it runs without {slot}, whose directory is missing")
     return reasons
+
+
+def _voters_not_ready(
+    manager: NodeInternals, slots: Mapping[str, Any], servers: Sequence[NodeInternals], children: ChildNodes | None
+) -> list[str]:
+    """Return why the servers of a spread store's machine are not ready. Those that no group relies on do not count."""
+    reasons = [f"{_id(server)}: {reason}" for server in servers for reason in not_ready(server)]
+    running = {_id(server).place for server in servers}
+    if children is not None:
+        reasons, running = children.not_ready(), {parse_node(name).place for name in children.names}
+    voters = {parse_node(name).place: name for name, slot in slots.items() if slot["state"] not in ("standby", "new")}
+    own = {place: name for place, name in voters.items() if place[0] >= 0 and place[1] == _id(manager).place[1]}
+    missing = [f"it runs without {name}, whose directory is missing" for at, name in own.items() if at not in running]
+    return [reason for reason in reasons if parse_node(reason.partition(":")[0]).place in own] + missing
 
 
 def _id(node: NodeInternals) -> NodeId:

@@ -14,6 +14,7 @@ from twisted.logger import Logger
 from twisted.web import http
 
 from madkv import __version__
+from madkv.limits import PARTITIONS_MAX
 from madkv.model.addresses import Address, is_loopback, show_address
 from madkv.monitor.daemon import ChildNodes, MachineReadiness, NodeInternals
 from madkv.monitor.metrics import CONTENT_TYPE, Metrics
@@ -58,10 +59,8 @@ class MonitorService(Service):
         """Start listening. If that fails, the process exits with a one-line message."""
         super().startService()
         process, internals = self._process, self._process.internals()
-        node = self._node = internals.service.node.decode()
-        self._metrics = Metrics(node, self._internals, process.reactor.seconds)
-        colocated = [each.service.node.decode() for each in self._internals()[1:]]
-        self._poller = Poller(node, process, colocated if self._children is None else self._children.names)
+        self._create_collectors()
+        node = self._node
         routes: dict[bytes, Route] = {path: _file(*file) for path, file in FILES.items()}
         routes |= {
             b"/cluster.json": self._cluster,
@@ -84,6 +83,25 @@ class MonitorService(Service):
         url = f"http://{internals.service.port.http}/"
         self.log.info("the status page of {node} is at {url}", node=node, url=url)
         self._poller.start()
+
+    def _create_collectors(self) -> None:
+        process = self._process
+        node = self._node = process.internals().service.node.decode()
+        self._metrics = Metrics(node, self._internals, process.reactor.seconds)
+        colocated = [each.service.node.decode() for each in self._internals()[1:]]
+        if self._machine is not None:  # It may be given any partition.
+            colocated += [f"s{partition}.{process.setup.number}" for partition in range(PARTITIONS_MAX)]
+        self._poller = Poller(node, process, colocated)
+
+    def speak_for(self, node: Any) -> None:
+        """Make another node of the process the first, because the present one may move to another machine."""
+        if node is not self._process:
+            self._metrics.stop()
+            self._poller.stop()
+            self._process = node
+            self._create_collectors()
+            self._metrics.start()
+            self._poller.start()
 
     def _internals(self) -> list[NodeInternals]:
         """Return the components of every node in this process, starting with this node."""

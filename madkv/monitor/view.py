@@ -11,7 +11,7 @@ from typing import Any
 from madkv import __version__
 from madkv.histogram import SECONDS, quantile
 from madkv.model.node_id import NodeId, parse_node
-from madkv.status import health, machines
+from madkv.status import health, machines, partitions
 from madkv.status.query import Status
 from madkv.status.survey import ClusterStatus
 from madkv.wire.writes import CLIENT_KINDS
@@ -68,6 +68,7 @@ class View:
             "well": not cluster.ailments,
             "ailments": cluster.ailments,
             "warnings": cluster.warnings,
+            "spread": partitions.spread_lines(cluster.statuses),
             **machines.facts(cluster.statuses),
             "groups": [self._group(name, cluster, last) for name in _groups(cluster)],
             "history": list(self._history),
@@ -145,7 +146,8 @@ def _owned(group: str, cluster: ClusterStatus, *, in_short: bool) -> str:
     """Describe a group's key ranges as `madkv status` does; empty for the managers, or without a partition map."""
     if group == "m" or cluster.partition_map is None:
         return ""
-    return health.owners(cluster.partition_map, in_short=in_short)[int(group[1:])]
+    owners = health.owners(cluster.partition_map, in_short=in_short)
+    return dict(enumerate(owners)).get(int(group[1:]), "")  # The map may be from just before a split.
 
 
 def _counts(statuses: Mapping[NodeId, Status | None], last: ClusterStatus | None, calls: Iterable[str]) -> list[int]:

@@ -109,6 +109,8 @@ class Node(Service, ABC, Generic[S]):
         self.serving: S | None = None
         """None while the node has no store."""
         self._ports: list[IListeningPort] = []
+        self.mux: Mux | None = None
+        """The router of the node's port, if clients and peers share one."""
         self._is_warned = False
         self._is_open = False
         # The addresses on a machine's command line are only hints, so changing them keeps its address cache valid.
@@ -159,7 +161,10 @@ class Node(Service, ABC, Generic[S]):
         elif self._is_open:
             self.directory.close()
         # Close the ports in the same reactor iteration, or a Status request could read the closed store.
-        closing = [maybeDeferred(port.stopListening) for port in self._ports]
+        ports = self._ports
+        if self.mux is not None and self.mux.is_spread:
+            ports = self.mux.remove(self.setup.group.encode(), ports)
+        closing = [maybeDeferred(port.stopListening) for port in ports]
         self.service.close_connections()
         for port_closed in closing:
             await port_closed
@@ -265,7 +270,8 @@ class Node(Service, ABC, Generic[S]):
             members = {member.replica for member in host.replica.core.configuration.members}
             for number in set(left) - members:
                 host.links.forget(number)
-                self.address_cache.forget(f"{self.setup.group}.{number}", f"m.{number}")
+                # A machine that has only given up its replica of this group still has a manager.
+                self.address_cache.forget(*sorted({f"{self.setup.group}.{number}", f"m.{number}"} - addresses.keys()))
 
     def _join(self, cluster: str, first: Configuration) -> None:
         """Join a cluster with an empty directory, and start the replica."""
@@ -305,12 +311,14 @@ class Node(Service, ABC, Generic[S]):
             self._listen_on(port, self.client_port)
             if setup.p2p_port is not None:
                 self._listen_on(setup.p2p_port, self.peer_service, roles_of([name_of(setup.node)]))
-        elif not self.is_behind_another:
-            nodes = {node.setup.group.encode(): node for node in self.process.nodes}
-            clients = {group: node.client_port for group, node in nodes.items()}
-            self._listen_on(
-                port, Mux(self.reactor, clients, {group: node.peer_service for group, node in nodes.items()})
-            )
+        elif self.is_behind_another:
+            self.mux = self.process.nodes[0].mux
+            assert self.mux is not None
+            self.mux.add(setup.group.encode(), self.client_port, self.peer_service)
+        else:
+            group = setup.group.encode()
+            self.mux = Mux(self.reactor, {group: self.client_port}, {group: self.peer_service})
+            self._listen_on(port, self.mux)
         where = f" of {setup.bind}" if setup.bind else ""
         self.log.info("{node} serves on port {port}{where}", node=setup.node, port=setup.port, where=where)
 

@@ -68,6 +68,8 @@ class Setup:
     """The local address of the machine's port, for when `address` may not be reachable from the machine itself."""
     port_offset: int = 0
     """The distance from the machine's port to this node's. All addresses above include it, except for `listen`."""
+    is_spread: bool = False
+    """Whether the machine knew that its store is spread when it started this node."""
 
     @property
     def machine(self) -> str | None:

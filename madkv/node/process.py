@@ -26,13 +26,15 @@ from twisted.logger import ILogObserver, Logger, LogLevel
 from twisted.python.failure import Failure
 
 from madkv.errors import MadKVError
-from madkv.limits import CONNECTIONS_MAX, CONNECTIONS_MIN, FILES_RESERVED, TLS_CONNECTIONS_MAX
+from madkv.limits import CONNECTIONS_MAX, CONNECTIONS_MIN, FILES_RESERVED, SERVER_FILES, TLS_CONNECTIONS_MAX
 from madkv.node.certificate_watch import CertificateWatch
 from madkv.node.logs import last_line, observe
 from madkv.node.options import Setup
 from madkv.node.peer_port import PeerFactory
 from madkv.rpc.admission import Admission
 from madkv.rpc.client_port import ClientPort
+from madkv.rpc.mux import Mux
+from madkv.storage.environment import MAP_BYTES_MIN, NO_ADDRESS_SPACE, largest_map
 from madkv.storage.files import is_disk_full
 from madkv.tls import TLSFiles, span
 
@@ -68,6 +70,7 @@ class HostedNode(Protocol):
     display_name: str
     client_port: ClientPort
     peer_service: PeerFactory
+    mux: Mux | None
 
     @property
     def has_store(self) -> bool: ...
@@ -75,6 +78,7 @@ class HostedNode(Protocol):
     def is_outgoing_voter(self) -> bool: ...
     def recognise_former(self, cluster: str, where: str) -> bool: ...
     def setServiceParent(self, parent: Any) -> None: ...
+    def disownServiceParent(self) -> Any: ...
 
 
 class Issuer(Protocol):
@@ -82,6 +86,9 @@ class Issuer(Protocol):
 
     enrol_factory: Factory
     """The enrolment service: see `Credentials.enrol_factory`."""
+
+    def include(self, node: str) -> None:
+        """Name one more node in the next certificates."""
 
     def sign(self) -> None:
         """Write a new certificate for this process. Raises MadKVError and OSError."""
@@ -119,7 +126,8 @@ class Process(MultiService):
         self._children: ChildProcesses | None = None
         self.admission = Admission(reactor, CONNECTIONS_MAX)
         """The limits on the client connections of all nodes."""
-        self.nodes: Sequence[HostedNode] = ()
+        self.nodes: list[Any] = []
+        """The HostedNodes that run here."""
         self._observer = observer
         self.is_stopping = False
         self.status = 0
@@ -139,12 +147,30 @@ class Process(MultiService):
         """
         if self.is_stopping:
             return
-        self.nodes, self.tls_files = nodes, tls_files
+        self.nodes, self.tls_files = list(nodes), tls_files
         self._issuer, self._children = issuer, children
         if self.running:
             self._prepare_for_nodes()
         for node in nodes:
             node.setServiceParent(self)
+
+    def add(self, node: HostedNode) -> None:
+        """Start one more server, on the port of the others."""
+        self.nodes.append(node)
+        self.admission.limit_to(self._fit_into_file_limit(self._usual_connections))
+        node.setServiceParent(self)
+
+    async def remove(self, node: HostedNode) -> None:
+        """Stop a server, while the process goes on."""
+        self.nodes.remove(node)
+        await node.disownServiceParent()
+
+    def why_no_more(self) -> str:
+        """Return why this process could not open the store of another server; empty if it could."""
+        files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        if files != resource.RLIM_INFINITY and files < self._reserved_files + SERVER_FILES + CONNECTIONS_MIN:
+            return "its process has too few open files, see ulimit -Hn"
+        return NO_ADDRESS_SPACE if largest_map() < MAP_BYTES_MIN else ""
 
     # --- Failures ---------------------------------------------------------------------------------------------------
 
@@ -222,9 +248,17 @@ class Process(MultiService):
         if self.tls_files is not None:
             # If connecting requires a certificate, local users must not be able to read the files either.
             os.umask(0o077)
-        usual = CONNECTIONS_MAX if self.tls_files is None else TLS_CONNECTIONS_MAX
-        self.admission.limit_to(self._fit_into_file_limit(usual))
+        self.admission.limit_to(self._fit_into_file_limit(self._usual_connections))
         self._read_certificates()
+
+    @property
+    def _usual_connections(self) -> int:
+        return CONNECTIONS_MAX if self.tls_files is None else TLS_CONNECTIONS_MAX
+
+    @property
+    def _reserved_files(self) -> int:
+        """The descriptors for everything but client connections. FILES_RESERVED covers a manager and one server."""
+        return FILES_RESERVED + SERVER_FILES * max(0, len(self.nodes) - 2)
 
     @property
     def _display_name(self) -> str:
@@ -288,14 +322,13 @@ class Process(MultiService):
 
         Each connection needs a descriptor, so if the limit is still too low, that is fewer than `usual`.
         """
-        files = raise_file_limit(usual + FILES_RESERVED)
-        if files == resource.RLIM_INFINITY or files >= usual + FILES_RESERVED:
+        reserved = self._reserved_files
+        files = raise_file_limit(usual + reserved)
+        if files == resource.RLIM_INFINITY or files >= usual + reserved:
             return usual
-        connections_max = files - FILES_RESERVED
+        connections_max = files - reserved
         if connections_max < CONNECTIONS_MIN:
-            self.refuse(
-                f"{files:,} open files are too few, {CONNECTIONS_MIN + FILES_RESERVED:,} are needed: see ulimit -Hn"
-            )
+            self.refuse(f"{files:,} open files are too few, {CONNECTIONS_MIN + reserved:,} are needed: see ulimit -Hn")
         self.log.warn(
             "{files:,} open files allow {these:,} client connections, not {usual:,}: see ulimit -Hn",
             files=files,

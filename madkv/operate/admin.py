@@ -14,7 +14,7 @@ from madkv.model.node_id import NodeId, is_node, parse_node
 from madkv.model.partitions import MANAGERS, group_name
 from madkv.operate.admin_client import AdminClient, ResponseLost
 from madkv.status.health import group_of, leading_manager, levels_of, listed, node_at, why_needed
-from madkv.status.machines import addresses_by_node, is_partitioned
+from madkv.status.machines import addresses_by_node, is_partitioned, spread_of
 from madkv.status.query import known_level
 from madkv.status.survey import ClusterStatus
 from madkv.wire import codec
@@ -84,7 +84,8 @@ def transfer_to(node: NodeId, admin: AdminClient) -> int:
     group = MANAGERS if node.partition is None else node.partition
     fields = codec.integer(b"replica", node.replica or 0)
     response = admin.call(group, codec.TRANSFER_LEADER, fields)
-    if group != MANAGERS and is_partitioned(admin.cluster_status.statuses):
+    statuses = admin.cluster_status.statuses
+    if group != MANAGERS and (is_partitioned(statuses) or spread_of(statuses)):
         # The new leader must get the request too, or it would hand over to the preferred leader after a minute.
         response = admin.call(group, codec.TRANSFER_LEADER, fields)
     return codec.take_answer_integer(response, b"term")
@@ -104,6 +105,8 @@ def replace_disk(node: str, managers: str) -> int:
         fields = field(b"node", node.encode(errors="surrogateescape"))
         # Not idempotent: a retry after a lost response might retire the new disk too.
         admin.call(MANAGERS, codec.REPLACE_DISK, fields, repeats=False)
+        if spread_of(admin.cluster_status.statuses) is not None and node.startswith("s"):
+            return f"the disk of {node} is retired: a new replica is built in its place"
         return f"the disk of {node} is retired: {after_retirement(node, machine)}"
 
     return run("replace-disk", work, ResponseLost)

@@ -8,6 +8,8 @@ from functools import partial
 from threading import Thread
 from typing import Any, TypeVar
 
+import attrs
+
 from madkv.client.connector import connector
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.core.router import Router
@@ -119,6 +121,11 @@ class AdminClient:
         if self.cluster_status.partition_map is None:
             raise ClusterUnreachable("; ".join(self.cluster_status.ailments))
         return self.cluster_status.partition_map
+
+    def fetch_latest_map(self) -> None:
+        """Update `map` from the managers' leader, so that it has every split that has finished. Raises MadKVError."""
+        self.run(lambda calls: calls.fetch_latest_map())
+        self.cluster_status = attrs.evolve(self.cluster_status, partition_map=self._router.map)
 
     @property
     def has_tls(self) -> bool:

@@ -85,7 +85,8 @@ def nodes_in(root: Path) -> tuple[list[Path], Report]:
         number, partitions = max(node.place[1] for node in found), max(0, *(node.place[0] for node in found)) + 1
     else:
         number = partitions = 0
-    for partition in (None, *range(partitions)) if partitions else ():
+    # Only the managers know which partitions a machine of a spread store should hold.
+    for partition in (None, *range(0 if record and record.is_spread else partitions)) if partitions else ():
         node = NodeId(partition, number)
         if not any(os.path.exists(root / str(node) / name) for name in (IDENTITY_FILE, DATA_FILE, CREATING_FILE)):
             found.pop(node, None)

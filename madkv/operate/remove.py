@@ -2,6 +2,8 @@
 
 The managers commit the decision as one log entry, and each group's leader then changes its membership step by step. The
 command only observes those steps, so it is safe to interrupt. `madkv.operate.new_ca` adds a new CA to that entry.
+
+After `madkv copies`, the machine's replicas first move to the others, so that no partition has fewer copies meanwhile.
 """
 
 import time
@@ -15,8 +17,9 @@ from madkv.model.partitions import MANAGERS
 from madkv.operate import rights
 from madkv.operate.admin_client import LEADERLESS_SECONDS_MAX, POLL_SECONDS, AdminClient
 from madkv.operate.new_ca import CAKept, announcement, await_machines, replace_ca, warn_of_declared
+from madkv.operate.spread import drain
 from madkv.status.health import Statuses, group_of, leader_of, slot_state, slots_of, why_needed
-from madkv.status.machines import is_partitioned, machines_of, spare_machines, with_outages
+from madkv.status.machines import is_partitioned, machines_of, spare_machines, spread_of, with_outages
 from madkv.status.query import ask_status
 from madkv.status.survey import ClusterStatus, survey_cluster
 from madkv.wire import codec
@@ -30,11 +33,15 @@ def remove(address: str, managers: str) -> int:
         gone = show_address(parse_address(address))
         admin = AdminClient(managers)
         statuses = admin.await_elections().statuses
+        if (number := _to_drain(statuses, gone)) is not None:
+            drain(admin, number)
+            admin = AdminClient(managers)
+            statuses = admin.await_elections().statuses
         slots = {parse_node(name): slot for name, slot in slots_of(statuses).items()}
         if not slots:
             raise ClusterUnreachable(f"no manager leads: {_way_out(statuses)}")
         machines = {node: slot["address"] for node, slot in slots.items()}
-        if is_partitioned(statuses):
+        if is_partitioned(statuses) or spread_of(statuses):
             machines = {node: machine.address for machine in machines_of(statuses) for node in machine.nodes}
         disks = {node: slot["disk"] for node, slot in slots.items() if machines.get(node) == gone}
         others = sorted(set(machines.values()) - {"", gone})
@@ -60,6 +67,16 @@ def remove(address: str, managers: str) -> int:
         return f"{gone} is removed; {_left(cluster)}"
 
     return run("remove", work)
+
+
+def _to_drain(statuses: Statuses, gone: str) -> int | None:
+    """Return the number of the machine at `gone`, if other machines should first take over its replicas."""
+    if (spread := spread_of(statuses)) is None:
+        return None
+    machines = machines_of(statuses)
+    number = next((machine.number for machine in machines if machine.address == gone), None)
+    staying = {machine.number for machine in machines} - {number, *spread.get("draining", ())}
+    return number if 0 < spread.get("copies", 0) <= len(staying) else None
 
 
 def _commit(admin: AdminClient, gone: str, disk: bytes) -> bool:

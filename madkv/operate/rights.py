@@ -18,6 +18,7 @@ from madkv.model.addresses import WILDCARDS, parse_address, show_address
 from madkv.model.partitions import MANAGERS, group_name
 from madkv.model.rights import OPEN, Row, Table
 from madkv.operate.admin_client import AdminClient, at_leader
+from madkv.status.machines import spread_of
 from madkv.storage.directory import ADDRESSES_FILE
 from madkv.storage.machine_record import read_record
 from madkv.tls import TLSFiles
@@ -119,6 +120,8 @@ def change(admin: AdminClient, edit: Edit, seconds_max: float = WAIT_SECONDS_MAX
 def await_groups(admin: AdminClient, version: int, seconds_max: float = WAIT_SECONDS_MAX) -> None:
     """Wait until every partition has applied this version or a later one. Raises MadKVError, naming the others."""
     deadline, behind, why = time.monotonic() + seconds_max, [], ""
+    if spread_of(admin.cluster_status.statuses) is not None:
+        admin.fetch_latest_map()  # A partition that is published later starts with this version.
     for partition in range(len(admin.map.replicas)) if version else ():
         try:
             # Each group gets a chance, even if an earlier one has used up the time.

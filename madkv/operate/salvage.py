@@ -77,7 +77,7 @@ def _records(storage: DurableStorage, left_out: Report) -> Iterator[Record]:
         left_out(f"{show(key)} is left out, because a write has needed its value, which may be the damaged one")
     with closing(fsm.read_view()) as view:
         for key, value in view:
-            if value is None or key in pairs.doubtful:
+            if value is None or key in pairs.doubtful or (fsm.is_split and not _is_own(key, fsm)):
                 continue
             try:
                 deadline = view.deadline_of(key)
@@ -85,6 +85,11 @@ def _records(storage: DurableStorage, left_out: Report) -> Iterator[Record]:
                 left_out(f"the TTL of {show(key)} cannot be read, so the key is exported without one")
                 deadline = NO_TTL
             yield key, value, NO_TTL if deadline == NO_TTL else left_ms(deadline, fsm.time_ms)
+
+
+def _is_own(key: bytes, fsm: StateMachine) -> bool:
+    """Return whether a pair is current. A split leaves outdated copies in its source, and at first in its target."""
+    return fsm.ownership.range_of(key) is not None
 
 
 def _replayed(storage: DurableStorage, pairs: OverlaidPairs, last: int) -> tuple[StateMachine, bool]:

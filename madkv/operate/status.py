@@ -36,6 +36,7 @@ def status(managers: str, as_json: bool = False, by_node: bool = False) -> int:
     else:
         output = [
             *_overview(cluster, by_node),
+            *partitions.spread_lines(cluster.statuses),
             *health.expiring_lines(cluster.statuses),
             *health.level_lines(cluster.statuses),
         ]
@@ -49,7 +50,11 @@ def status(managers: str, as_json: bool = False, by_node: bool = False) -> int:
 
 def _overview(cluster: ClusterStatus, by_node: bool) -> list[str]:
     statuses, partition_map = cluster.statuses, cluster.partition_map
-    if not by_node and partition_map is not None and machines.is_partitioned(statuses):
+    if (
+        not by_node
+        and partition_map is not None
+        and (machines.is_partitioned(statuses) or machines.spread_of(statuses))
+    ):
         return partitions.table(statuses, partition_map)
     return [*health.table(statuses), *health.owners(partition_map), *health.data_lines(statuses)]
 
@@ -77,6 +82,8 @@ def facts(cluster: ClusterStatus) -> dict[str, Any]:
         "nodes": nodes,
         "partitions": owners,
         **machines.facts(statuses),
+        "copies": (machines.spread_of(statuses) or {}).get("copies") or None,
+        "changes": partitions.changes(machines.spread_of(statuses) or {}),
         "last_backup": health.last_backup(statuses),
         "ailments": cluster.ailments,
         "warnings": cluster.warnings,

@@ -218,7 +218,7 @@ class GroupLevel:
                     await self.raise_to(LATEST, or_at_least=RIGHTS_LEVEL)
                     return
                 except MadKVError as error:
-                    if not self._replica.leads:
+                    if not (self._replica.leads and self._replica.is_running):
                         return  # The next leader takes over.
                     # A leader also rejects proposals during a leadership transfer. Returning in that case would make
                     # `then` retry in a busy loop until the transfer finishes.

@@ -28,6 +28,9 @@ class GroupTime:
 
     def now_ms(self) -> int:
         """Return the current group time."""
+        if self._fsm.is_time_stopped:
+            self.count_from_applied()
+            return self._base_ms
         now = self._clock.seconds()
         stopped_seconds = now - self._read - STOPPED_SECONDS
         if stopped_seconds > 0 and self._fsm.tick_due_ms is not None:

@@ -351,6 +351,11 @@ class Replica:
             self._wake()
 
     @property
+    def is_running(self) -> bool:
+        """Whether the replica has started, and has not stopped."""
+        return self._is_running
+
+    @property
     def leads(self) -> bool:
         """Whether this replica believes that it is the leader."""
         return self.core.led_term is not None

@@ -60,6 +60,10 @@ class ClientPort(Factory):
         """Record the address of the node's status page."""
         self.http = address
 
+    def continue_from(self, other: "ClientPort") -> None:
+        """Take over what another node of the machine knows about the ports that they share."""
+        self.http, self._is_exposed = other.http, self._is_exposed or other._is_exposed
+
     def note_exposed(self) -> None:
         """Record that the node accepts remote connections without TLS."""
         self._is_exposed = True

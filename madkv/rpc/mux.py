@@ -3,6 +3,9 @@
 Replicas open with a peer command that names their group. Clients and operators may name a group in the field `to`, and
 otherwise reach the first node. The connection is then handed over to that service.
 
+On a machine of a spread store, servers come and go. A connection that names an absent group is then closed, as if
+nothing listened there, so that its sender tries the group's other replicas.
+
 The client connection limit applies only after routing. Otherwise a flood of clients would keep replicas from reaching
 each other.
 """
@@ -35,12 +38,30 @@ class Mux(Factory):
     def __init__(self, clock: IReactorTime, services: Mapping[bytes, Any], peers: Mapping[bytes, Any]) -> None:
         """`services` and `peers` map each group to its client-facing and peer-facing factory."""
         self.clock = clock
-        self.services = services
-        self.peers = peers
+        self.services = dict(services)
+        self.peers = dict(peers)
+        self.is_spread = False
+        self._ports: list[Any] = []  # the listening ports of nodes that have left
         self.admission = next(iter(services.values())).admission
         """The limits on client connections, which all nodes of a process share."""
         self.overflow: dict[_Unrouted, None] = {}
         """Unrouted connections beyond that limit, oldest first."""
+
+    def add(self, group: bytes, service: Any, peers: Any) -> None:
+        """Route to one more node."""
+        self.services[group], self.peers[group] = service, peers
+        service.startFactory()
+
+    def spread(self) -> None:
+        """Let nodes leave from now on."""
+        self.is_spread = True
+
+    def remove(self, group: bytes, ports: list[Any]) -> list[Any]:
+        """Stop routing to a node, which has opened these `ports`. Return those to close: all, after the last."""
+        del self.services[group]
+        self.peers.pop(group).stopFactory()
+        self._ports += ports
+        return [] if self.services else self._ports
 
     def startFactory(self) -> None:
         """Start the services."""
@@ -57,10 +78,12 @@ class Mux(Factory):
         return _Unrouted(self, within_limit=self.admission.count < self.admission.connections_max)
 
     def service_for(self, first: Box, head: bytes) -> Any:
-        """Return the factory for a connection, given its first message or the head of a long one."""
+        """Return the factory for a connection, given its first message or the head of a long one; None to close it."""
         services, group = self.services, first.get(b"to", b"")
         if any(command in head for command in _PEER_COMMANDS):
             services, group = self.peers, first.get(b"group", b"m")  # only managers omit the group
+        if self.is_spread:
+            return services.get(group) if group else services.get(b"s0") or services.get(b"m")
         return services.get(group) or next(iter(services.values()))
 
 
@@ -107,5 +130,7 @@ class _Unrouted(BoxProtocol):
             if not boxes and len(self._data) < FIRST_BYTES_MAX:
                 return
         service = self._mux.service_for(boxes[0] if boxes else {}, self._data[:HEAD_BYTES])
-        if (protocol := self.hand_over(service)) is not None:
+        if service is None:
+            self.abandon()
+        elif (protocol := self.hand_over(service)) is not None:
             protocol.dataReceived(self._data)

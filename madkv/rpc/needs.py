@@ -41,11 +41,13 @@ NEEDS: dict[bytes, Need] = {
     **dict.fromkeys((codec.SCAN, codec.PAGE, codec.WATCH, codec.BACKUP, codec.NOTE_BACKUP), Need.KEYS),
     codec.REGISTER: Need.NODE,
     codec.JOIN: Need.NODE,
+    codec.INGEST: Need.NODE,
     codec.TRANSFER_LEADER: Need.OPERATOR,
     codec.RAISE_LEVEL: Need.OPERATOR,
     codec.REPLACE_DISK: Need.OPERATOR,
     codec.MOVE: Need.OPERATOR,
     codec.REMOVE: Need.OPERATOR,
+    codec.SPREAD: Need.OPERATOR,
     codec.GET_CA: Need.NOTHING,  # the TLS handshake reveals the CA's public key anyway
     codec.VOID_INVITATIONS: Need.OPERATOR,
     codec.MAKE_CA: Need.OPERATOR,

@@ -170,8 +170,9 @@ class Backups:
         time_ms, level = (host.replica.now_ms(), fsm.level) if with_ttls else (None, None)
         used_bytes = host.storage.file.used_bytes
         deadline = self._clock.seconds() + _seconds_max(used_bytes)
-        span = Span(keys.start, keys.end, SCAN_PAGE_PAIRS, SCAN_PAGE_BYTES)
-        backup = _Backup(view, _walk(view, keys.end), time_ms, used_bytes, deadline, check, host.replica.space, span)
+        end = ownership.clamped(keys.end)
+        span = Span(keys.start, end, SCAN_PAGE_PAIRS, SCAN_PAGE_BYTES)
+        backup = _Backup(view, _walk(view, end), time_ms, used_bytes, deadline, check, host.replica.space, span)
         self._start_log.emit(f"a backup of group {host.group} begins, as of entry {index}")
         head = codec.fields(
             group=host.group, index=index, term=term, ownership=ownership, token=token or None, level=level

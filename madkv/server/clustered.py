@@ -19,7 +19,7 @@ from madkv.node.process import Process
 from madkv.node.replica_host import Dependencies
 from madkv.raft.configuration import Configuration, Member
 from madkv.replica.interfaces import FSM
-from madkv.server.registration import Assignment, Claim, Registration
+from madkv.server.registration import Assignment, Claim, Dropped, Registration
 from madkv.server.serving import ServingServer
 from madkv.server.starting import StartingServer
 from madkv.state.state_machine import StateMachine
@@ -42,10 +42,14 @@ class ClusteredServer(Node[ServingServer]):
         managers: list[Address],
         *,
         may_begin_serving: Callable[[Configuration], bool] | None,
+        dropped: Callable[[int], object] | None = None,
     ) -> None:
-        """Prepare the server. `may_begin_serving` is None unless a new store waits for the machines in its --peers."""
+        """Prepare the server. `may_begin_serving` is None unless a new store waits for the machines in its --peers.
+
+        `dropped` receives the partition if the managers say that this replica has moved to another machine.
+        """
         super().__init__(setup, process, managers=managers, introduce=None)
-        self._managers = managers
+        self._managers, self._dropped = managers, dropped
         self._may_begin_serving = may_begin_serving
         addresses = tuple(map(show_address, dict.fromkeys(managers)))
         self._starting = StartingServer(self.client_port, setup.node.encode(), self._status, managers=addresses)
@@ -145,7 +149,9 @@ class ClusteredServer(Node[ServingServer]):
         return core.is_voter
 
     def _rejected(self, why: Exception, by_wrong_nodes: bool) -> None:
-        if isinstance(why, Removed) and not self._is_handing_over():
+        if isinstance(why, Dropped) and self._dropped is not None:
+            self.reactor.callLater(0, self._dropped, self.setup.partition)
+        elif isinstance(why, Removed) and not self._is_handing_over():
             self.process.leave(str(why))
         elif not self._is_known:
             self.process.fail(Rejected(str(why)))

@@ -19,6 +19,7 @@ from madkv.server.backups import Backups
 from madkv.server.cursors import Cursors
 from madkv.server.digests import Digests
 from madkv.server.expirer import Expirer
+from madkv.server.intake import Intake
 from madkv.server.last_backup import LastBackup
 from madkv.server.leader_news import LeaderNews
 from madkv.server.registration import AGAIN_SECONDS
@@ -92,8 +93,9 @@ class ServerContext(ServerService):
         level: GroupLevel | None,
         backups: Backups | None,
         last_backup: LastBackup | None = None,
+        intake: Intake | None = None,
     ) -> None:
-        """The last four arguments are None on an in-memory server.
+        """The last five arguments are None on an in-memory server.
 
         Such a server owns all keys, always has the latest format level, and cannot be backed up.
         """
@@ -113,6 +115,7 @@ class ServerContext(ServerService):
         self.level = level
         self.backups = backups
         self.last_backup = last_backup
+        self.intake = intake
         self.activity = Activity(clock, replica)
         self.digests = Digests(clock, replica, self.fsm)
         self.barrier = RightsBarrier(clock, replica)

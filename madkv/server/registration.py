@@ -25,6 +25,7 @@ from madkv.errors import (
     shown,
 )
 from madkv.model.addresses import Address, parse_nodes, show_address
+from madkv.model.node_id import parse_node
 from madkv.model.partitions import MANAGERS
 from madkv.model.ranges import Ownership
 from madkv.model.rights import Table
@@ -50,6 +51,10 @@ published address. The rejected machine is still a member, and an upgraded leade
 """
 
 
+class Dropped(Rejected):
+    """The managers have committed that this replica is no longer needed, so its data may be deleted."""
+
+
 @attrs.frozen
 class Claim:
     """A server's description of itself, sent to the managers."""
@@ -66,7 +71,7 @@ class Claim:
     address: str | None = None
     """The address of its machine, as passed to `madkv start`."""
 
-    def fields(self, cluster: str, has_vote: bool, leads: bool, **members: Configuration | int) -> bytes:
+    def fields(self, cluster: str, has_vote: bool, leads: bool, **members: Configuration | int | str) -> bytes:
         """Encode the arguments of Register.
 
         `has_vote` is true if this disk is a voter of its group. A leader sets `leads` to request a reachability probe.
@@ -98,12 +103,26 @@ class Assignment:
     """The rights table, if it is newer than the one that the server has reported."""
     preferred: tuple[int, ...] = ()
     """The numbers of the voters that should lead, best first. Only a leader gets them, if leaders are balanced."""
+    is_spread: bool = False
+    """Whether the store is spread (`madkv.model.spread`). Only then can the following be set."""
+    is_changing: bool = False
+    """Whether the managers want to hear from this server or machine again soon."""
+    split: bytes = b""
+    """For a leader: the key from which on its group should hand its keys over."""
+    target: Mapping[tuple[int, int], Address] = attrs.field(factory=dict)
+    """The voters of the group that takes those keys, by partition and number; empty while it is being placed."""
+    attempt: int = 0
+    """The epoch that the managers have begun because this request asked for it."""
+    placed: Mapping[int, bool] = attrs.field(factory=dict)
+    """For a machine: the partitions that it should hold, and for each whether its slot awaits an empty replica."""
 
     @classmethod
     def read(cls, box: Box) -> "Assignment":
         """Decode the response. Raises ProtocolError."""
         try:
             first, rights = box.get(b"first"), join_blob(box, b"rights")
+            target = parse_nodes(box[b"target"].decode()) if box.get(b"target") else {}
+            filled, vacant = (codec.take_ports(box, name) if box.get(name) else () for name in (b"filled", b"vacant"))
             return cls(
                 codec.take_answer_field(box, b"cluster").decode(),
                 Ownership.decode(join_blob(box, b"ownership") or b""),
@@ -115,6 +134,12 @@ class Assignment:
                 parse_nodes((join_blob(box, b"addresses") or b"").decode()) if box.get(b"addresses") else {},
                 None if rights is None else Table.decode(rights),
                 codec.take_ports(box, b"preferred") if box.get(b"preferred") else (),
+                box.get(b"spread") == b"True",
+                box.get(b"changing") == b"True",
+                box.get(b"split", b""),
+                {parse_node(name).place: address for name, address in target.items()},
+                codec.take_integer(box, b"attempt") if b"attempt" in box else 0,
+                dict.fromkeys(filled, False) | dict.fromkeys(vacant, True),
             )
         except (ValueError, MadKVError) as error:
             raise ProtocolError(f"a manager's answer is malformed: {error}") from None
@@ -137,7 +162,7 @@ class Registration:
         accepted: Callable[[Assignment], bool],
         rejected: Callable[[Exception, bool], None],
         tls: "Credentials | None" = None,
-        members: Callable[[], Mapping[str, Configuration | int]] = dict,
+        members: Callable[[], Mapping[str, Configuration | int | str]] = dict,
     ) -> None:
         """Set up the registration of `claim`. Each attempt calls `has_vote`, `leads` and `members` for `Claim.fields`.
 
@@ -163,7 +188,7 @@ class Registration:
         """The failure log, keyed by each manager's position in the list."""
         self._is_registered = False
         self._running: Deferred[None] | None = None
-        self._hurries = False
+        self._hurries = self._is_due = False
         self.heard_of: dict[Address, None] = {}
         """Manager addresses learnt from peers. They are tried if no known manager responds, since all the known ones
         may have been removed.
@@ -184,6 +209,7 @@ class Registration:
 
     async def _run(self) -> None:
         while True:
+            self._is_due = False
             try:
                 pause = await self._register()
             except (CancelledError, GeneratorExit):
@@ -191,7 +217,7 @@ class Registration:
             except Exception:  # a bug; continue, or this server would never register again
                 self.log.failure("the registration failed unexpectedly")
                 pause = AGAIN_SECONDS
-            await self._sleep(RETRY_SECONDS if pause and self._hurries else pause)
+            await self._sleep(0 if self._is_due else RETRY_SECONDS if pause and self._hurries else pause)
 
     async def _sleep(self, seconds: float) -> None:
         over: Deferred[None] = Deferred(lambda _: call.cancel())
@@ -203,6 +229,11 @@ class Registration:
         if self._next is not None and self._next.active():
             self._next.reset(0)
 
+    def hurry(self) -> None:
+        """Register now or, if a request is in flight, as soon as that has ended."""
+        self._is_due = True
+        self.wake()
+
     async def _register(self) -> float:
         """Make one attempt. Return the delay in seconds before the next."""
         is_unverified = True
@@ -210,7 +241,11 @@ class Registration:
             connection = await self._connected()
             is_unverified = False
             claim = self._claim.fields(self.cluster, self._has_vote(), self._leads(), **self._members())
-            assignment = Assignment.read(await connection.call(codec.REGISTER, claim))
+            response = await connection.call(codec.REGISTER, claim)
+            if response.get(b"dropped") == b"True":
+                self._rejected(Dropped("this replica has moved to another machine"), False)
+                return AGAIN_SECONDS
+            assignment = Assignment.read(response)
         except (*CONNECTION_ERRORS, MadKVError) as problem:
             if isinstance(problem, NotLeader) and self._connection is not None:
                 # The leader may be a manager that joined after this connection was made. Reconnect, because the

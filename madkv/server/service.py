@@ -6,6 +6,8 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.internet.protocol import connectionDone
 from twisted.python.failure import Failure
 
+from madkv.errors import Rejected
+from madkv.model.roles import SERVER, role_mismatch
 from madkv.rpc.server import RPCServerProtocol
 from madkv.server.activity import Meter
 from madkv.server.authoriser import Authoriser, PlaintextAuthoriser
@@ -44,6 +46,7 @@ class ServerProtocol(RPCServerProtocol):
         writes = WriteHandlers(self, service, authoriser, client_map=client_map, meter=meter, clock=clock)
         self._responders |= {codec.COMPARE: partial(self.start, service.digests.step, None)}
         self._responders |= {codec.SAMPLE: partial(self.start, self._sampler.sample, None)}
+        self._responders |= {codec.INGEST: partial(self.start, self._ingest, None)}
         self._responders |= self._reads.responders() | writes.responders()
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
@@ -59,6 +62,13 @@ class ServerProtocol(RPCServerProtocol):
         self._reads.retry_parked()
         if not self.unread_by_peer:
             super().resumeProducing()
+
+    async def _ingest(self, box: Box) -> bytes:
+        if self.certified is not None and (why := role_mismatch(self.certified, [SERVER])):
+            raise Rejected(f"Ingest is for servers: {why}")
+        if self._service.intake is None:
+            raise Rejected("a server without managers takes no part in a split")
+        return await self._service.intake.ingest(box)
 
     def _hello(self, tag: bytes, box: Box) -> None:
         if b"epoch" in box and self._service.managers:

@@ -22,10 +22,12 @@ from madkv.raft.configuration import Configuration
 from madkv.rpc.client_port import ClientPort
 from madkv.server.backups import Backups
 from madkv.server.balancer import LeaderBalancer
+from madkv.server.intake import Intake
 from madkv.server.last_backup import LastBackup
 from madkv.server.reachability import ReachabilityCheck
 from madkv.server.registration import Assignment, Registration
 from madkv.server.service import ServerFactory
+from madkv.server.splitter import Splitter
 from madkv.server.txn.lock_waits import LockWaits
 from madkv.server.txn.recovery import OtherPartitions, Recovery
 from madkv.server.watches import Watches
@@ -67,6 +69,8 @@ class ServingServer(Serving):
             clock=clock, host=host, ownership=self._owned, lock_waits=lock_waits, in_thread=deferToThread
         )
         self._last_backup = LastBackup(node.directory.path, deferToThread)
+        self._splitter = Splitter(node, host)
+        self._intake = Intake(clock, host.replica, lambda: node.registration.hurry())
         self.service = ServerFactory(
             node.client_port,
             setup.node.encode(),
@@ -82,8 +86,9 @@ class ServingServer(Serving):
             level=host.level,
             backups=self._backups,
             last_backup=self._last_backup,
+            intake=self._intake,
         )
-        others = OtherPartitions(node.driver(), node.known_managers)
+        others = OtherPartitions(node.driver(), lambda: [*filter(None, [setup.listen]), *node.known_managers()])
         self._recovery = Recovery(
             clock=clock, replica=host.replica, locks=lock_waits, partition=setup.partition, others=others
         )
@@ -103,6 +108,7 @@ class ServingServer(Serving):
         """Stop the background tasks and all backups, and then the replica."""
         self._reachability.stop()
         self._balancer.stop()
+        self._splitter.stop()
         self.service.expirer.stop()
         await self._recovery.stop()
         await self._backups.close()
@@ -122,6 +128,7 @@ class ServingServer(Serving):
         self._clock.callLater(0, self._publish_leader)  # after the replica's own messages: there may be many clients
         self._reachability.reset()
         self._recovery.wake()
+        self._splitter.stop()
         if self.host.leads:
             self._node.registration.wake()
 
@@ -143,11 +150,12 @@ class ServingServer(Serving):
         return not self._fsm.ownership.epoch
 
     def needs_rights_level(self) -> bool:
-        """Return whether the store has a rights table.
+        """Return whether the store has a rights table, or is spread.
 
-        A group below RIGHTS_LEVEL cannot store that table, so it would be open to every program.
+        A group below RIGHTS_LEVEL cannot store that table, so it would be open to every program. In a spread store, a
+        new group is the target of a split, and all members know the level that this needs.
         """
-        return self._assignment is not None and self._assignment.rights is not None
+        return self._assignment is not None and (self._assignment.rights is not None or self._assignment.is_spread)
 
     def following(self, level: int) -> Writes | None:
         """Return a write that raises the fencing token counter to the current Unix time, if `level` has leases.
@@ -163,12 +171,22 @@ class ServingServer(Serving):
 
     # --- For the registration -----------------------------------------------------------------------------------------
 
-    def report(self) -> dict[str, Configuration | int]:
+    def report(self) -> dict[str, Configuration | int | str]:
         """Return the fields for Register: the members' readiness, the balancer's report and the table's version."""
         members = self.membership.readiness()
         self._reported = members.get("ready", NO_MEMBERS)
         balancing = self._balancer.report() if members else {}
-        return {**members, **balancing, "rights": self.service.table().version}
+        return {**members, **balancing, **self._spread_report(), "rights": self.service.table().version}
+
+    def _spread_report(self) -> dict[str, int | str]:
+        """Return what the managers need in order to move replicas and split partitions."""
+        host = self.host
+        if not self._node.setup.is_spread and not (self._assignment and self._assignment.is_spread):
+            return {}
+        report: dict[str, int | str] = {"epoch": self._fsm.ownership.epoch, "size": host.pairs.totals[1]}
+        if host.replica.space.is_waiting:
+            report["lacks_room"] = True
+        return {**report, **self._splitter.report(), **self._intake.report()} if host.leads else report
 
     def wants_probe(self) -> bool:
         """Return whether this replica is the leader, and the managers should check that clients can reach it."""
@@ -191,6 +209,7 @@ class ServingServer(Serving):
         host = self.host
         if not host.leads:
             return False
+        self._splitter.follow(assignment)
         self._reachability.answered(assignment.missed, assignment.found)
         stepped = self.membership.step_towards(assignment.wanted, assignment.left)
         self._balancer.answered(() if stepped else assignment.preferred)
@@ -198,7 +217,7 @@ class ServingServer(Serving):
         # or been promoted. The learner then falls only slightly behind between polls.
         is_known = host.replica.core.configuration == self._reported
         is_held = not self._fsm.ownership.epoch and not self._node.may_begin_serving(self._reported)
-        return bool(stepped or assignment.missed) or not is_known or is_held
+        return bool(stepped or assignment.missed or assignment.is_changing) or not is_known or is_held
 
     def _update_ownership(self, is_current: bool = False) -> None:
         """As the leader, propose the group's rights table and ranges. A stale assignment is harmless: versions and
@@ -207,9 +226,11 @@ class ServingServer(Serving):
         host, assignment = self.host, self._assignment
         if assignment is None or not host.leads:
             return
-        self._update_rights(assignment)
+        has_rights = self._update_rights(assignment)
         if assignment.ownership.epoch <= self._fsm.ownership.epoch:
             return
+        if self._fsm.ownership.epoch and not self._fsm.ownership.ranges and not has_rights:
+            return  # The target of a split must not serve keys under an older table than the source has.
         if not self._fsm.ownership.epoch and not is_current:
             # A leader that has just restarted owns nothing until it has applied its log. If it mistook its group for a
             # new one, it would raise the format level without `finish-upgrade`, and without raising the fencing token

@@ -22,7 +22,7 @@ class StartingServerProtocol(StartingProtocol):
         *(codec.OPEN_SESSION, codec.CLOSE_SESSION, codec.SETTLE, *codec.WRITES),
         *(codec.GET, codec.READ, codec.TIME_LEFT, codec.TURN, codec.SCAN, codec.PAGE),
         *(codec.WATCH, codec.CANCEL_WATCH, codec.BACKUP, codec.NOTE_BACKUP),
-        *(codec.COMPARE, codec.SAMPLE, codec.USAGE, codec.HOLDER),
+        *(codec.COMPARE, codec.SAMPLE, codec.USAGE, codec.HOLDER, codec.INGEST),
     )
 
     def __init__(self, service: RPCServerFactory, clock: IReactorTime) -> None:

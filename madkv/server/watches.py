@@ -304,7 +304,8 @@ class Watches:
             # A scan is validating that its pairs form a snapshot, and a prepared transaction may already have
             # committed.
             check_free(fsm.prepared, *_validated(request, authoriser))
-        entries, scanned = changes.after(index, request.start, request.before, SCAN_PAGE_BYTES)
+        # Keys that have moved to another partition still expire here, until they are purged.
+        entries, scanned = changes.after(index, request.start, fsm.ownership.clamped(request.before), SCAN_PAGE_BYTES)
         entries = authoriser.readable_changes(entries)
         position = self._position(fsm.last_applied if scanned is None else scanned)
         data = encode_changes(entries)

@@ -263,7 +263,7 @@ class WriteHandlers:
 
         `turns` maps sequence numbers to the turns that these writes themselves belong to.
         """
-        if self._client_map.epoch != self._service.epoch:
+        if self._client_map.epoch != self._service.epoch and not self._has_retry(writes):
             self._client_map.announce_new_map()
         if (refusals := self._authoriser.refusals(writes)) is not None:
             writes = self._drop_refused(tag, writes, encode, turns, refusals)
@@ -298,6 +298,15 @@ class WriteHandlers:
         blockers[0].turn.deferred.append(Deferral(footprint, now, propose))
         for _, sequence, _, _ in writes.writes:  # two transactions must not hold turns while they wait for each other
             turn_queue.release((self._connection, turns.get(sequence, 0)), is_used=True)
+
+    def _has_retry(self, writes: Writes) -> bool:
+        """Return whether any of these writes has already executed, in a group that has taken part in a split.
+
+        A client of 0.3.0 or earlier must get that outcome before it learns that the key has moved, or it gives up.
+        """
+        fsm = self._service.fsm
+        session = fsm.sessions.get(writes.session) if fsm.is_split else None
+        return session is not None and any(sequence in session.records for _, sequence, _, _ in writes.writes)
 
     def _wait_for_locks(
         self, tag: bytes, writes: Writes, encode: WritesEncoder, began: float, turns: dict[int, int]

@@ -17,7 +17,7 @@ from madkv.state.operations import Expire, Outcome
 from madkv.state.pairs import Pairs
 from madkv.state.prepared import CommitId, PreparedTransactions
 from madkv.wire.changes import Change as Changed
-from madkv.wire.features import EXPIRY_LEVEL, KEEP_LEASE_LEVEL, REATTACH_LEVEL, STEPPED_EXPIRY_LEVEL
+from madkv.wire.features import EXPIRY_LEVEL, KEEP_LEASE_LEVEL, REATTACH_LEVEL, SPREAD_LEVEL, STEPPED_EXPIRY_LEVEL
 from madkv.wire.transactions import (
     KEPT,
     NONE_TO_KEEP,
@@ -77,6 +77,8 @@ class Entry(NamedTuple):
     ownership: Ownership
     changed: list[Changed]
     """The entry's changes so far, collected for watchers."""
+    is_split: bool = False
+    """Whether the group has taken part in a split, so that clients may have routed their writes by an older map."""
 
 
 class Executor:
@@ -125,16 +127,17 @@ class Executor:
             return self._commit(*decode_commit(value), entry, commit_id)
         if kind == DELETE_RANGE:
             return self._delete_range(key, *decode_range_delete(value), entry)
+        home = key if self.level >= SPREAD_LEVEL else b""
         if kind == GRANT:
             if len(leases) >= self._limits.leases_max:
                 return Busy(f"all {self._limits.leases_max:,} leases are in use")
-            return encode_number(leases.grant(decode_number(value), now_ms, self.level >= STEPPED_EXPIRY_LEVEL))
+            return encode_number(leases.grant(decode_number(value), now_ms, self.level >= STEPPED_EXPIRY_LEVEL, home))
         if kind in (RENEW, REVOKE):
             number = decode_number(value)
             if not leases.is_alive(number, now_ms):
                 return False
             if kind == RENEW:
-                leases.renew(number, now_ms, self.level >= STEPPED_EXPIRY_LEVEL)
+                leases.renew(number, now_ms, self.level >= STEPPED_EXPIRY_LEVEL, home)
                 return True
             if self.prepared.transactions:  # the keys must be gone by the time the owner receives the response
                 if self._read_bytes_left <= 0:
@@ -177,7 +180,8 @@ class Executor:
     def _transact(self, checks: ReadSet, changes: list[Change], entry: Entry) -> Outcome:
         ownership = entry.ownership
         if ownership is not EVERYTHING and (elsewhere := _first_not_owned(checks, changes, ownership)) is not None:
-            return InvalidArgument(f"a transaction needs keys of one partition; {elsewhere[:40]!r} belongs to another")
+            why = f"a transaction needs keys of one partition; {elsewhere[:40]!r} belongs to another"
+            return _misrouted(elsewhere, entry, InvalidArgument(why))
         if self.prepared.transactions and self.prepared.conflict(checks, changes) is not None:
             return Locked(LOCKED)
         refusal = self._validate(checks, changes, entry)
@@ -204,6 +208,8 @@ class Executor:
             return encode_verdict(Verdict(conflict=conflict))
         leased = [change for change in changes if change.lease]
         for change in leased:
+            if entry.is_split and (home := self.leases.home_of(change.lease)) and not entry.ownership.range_of(home):
+                return encode_verdict(Verdict(conflict=change.key))  # The lease is renewed in another group now.
             if self._lease_is_lost(change, entry):
                 return encode_verdict(Verdict(lost_lease=change.lease))
             if change.lease == KEPT and not self._exists(change.key):
@@ -307,8 +313,8 @@ class Executor:
 
     def _prepare(self, txn: PreparedTransaction, value: bytes, entry: Entry) -> Outcome:
         """Validate a transaction as a participant, and lock its keys."""
-        if _first_not_owned(txn.checks, txn.changes, entry.ownership) is not None:
-            return not_owned(entry.ownership)
+        if (elsewhere := _first_not_owned(txn.checks, txn.changes, entry.ownership)) is not None:
+            return _misrouted(elsewhere, entry, not_owned(entry.ownership))
         if self.prepared.is_full(txn):
             return Busy("too many cross-partition transactions are prepared here")
         refusal = self._validate_with_locks(txn.checks, txn.changes, entry)
@@ -344,8 +350,8 @@ class Executor:
         self, partitions: list[int], checks: ReadSet, changes: list[Change], entry: Entry, commit_id: CommitId
     ) -> Outcome:
         """Decide a transaction as its coordinator. Once it commits here, every participant will apply its writes."""
-        if _first_not_owned(checks, changes, entry.ownership) is not None:
-            return not_owned(entry.ownership)
+        if (elsewhere := _first_not_owned(checks, changes, entry.ownership)) is not None:
+            return _misrouted(elsewhere, entry, not_owned(entry.ownership))
         refusal = self._validate_with_locks(checks, changes, entry)
         if refusal is not None:
             return refusal
@@ -510,6 +516,14 @@ class Executor:
 def not_owned(ownership: Ownership) -> WrongPartition:
     """Return the error for a request for a key that the group does not own."""
     return WrongPartition(f"this group does not own the key, as of epoch {ownership.epoch}", ownership.epoch)
+
+
+def _misrouted(key: bytes, entry: Entry, error: MadKVError) -> Outcome:
+    """Refuse a transaction with a key of another group.
+
+    After a split, the client may have divided the keys by an older map. Only a conflict makes it divide them again.
+    """
+    return encode_verdict(Verdict(conflict=key or b"\0")) if entry.is_split else error
 
 
 def _first_not_owned(checks: ReadSet, changes: list[Change], ownership: Ownership) -> bytes | None:

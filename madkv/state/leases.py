@@ -10,8 +10,9 @@ attached until they expire or get a new TTL (`madkv.state.expiry`).
 From level 5, the leases of clients expire in the same steps. Turns cannot defer the expiry of a lease, so a transaction
 or scan over leased keys needs the quiet interval between two steps to finish.
 
-Rows. Counter: `n` -> token. Lease: `g`, number -> TTL, expiry, owner. Attached key: `b`, token, position -> lease, key.
-Token and position identify the change that attached the key, because the key itself may be too long for a row key.
+Rows. Counter: `n` -> token. Lease: `g`, number -> TTL, expiry, owner, and from level 6 a zero byte and the home.
+Attached key: `b`, token, position -> lease, key. Token and position identify the change that attached the key, because
+the key itself may be too long for a row key.
 """
 
 import struct
@@ -51,6 +52,8 @@ class Lease:
     """The group time at which the lease expires."""
     owner: bytes = b""
     """The owner of the session that it was granted in (`madkv.state.owners`)."""
+    home: bytes = b""
+    """The key under which its client renews it; empty if unknown. In a split, the lease goes where this key goes."""
     keys: dict[bytes, Attachment] = attrs.Factory(dict)
     """The attached keys, in the order in which they were attached."""
     prefixes: tuple[bytes, ...] | None = None
@@ -111,13 +114,36 @@ class Leases:
 
     # --- Leases -------------------------------------------------------------------------------------------------------
 
-    def grant(self, ttl_ms: int, now_ms: int, is_stepped: bool) -> int:
+    def grant(self, ttl_ms: int, now_ms: int, is_stepped: bool, home: bytes = b"") -> int:
         """Create a lease and return its number."""
         number = self.next_token()
         self._leases[number] = Lease(ttl_ms, 0)
         self._by_expiry.add((0, number))
-        self.renew(number, now_ms, is_stepped)
+        self.renew(number, now_ms, is_stepped, home)
         return number
+
+    def granted(self) -> Iterator[tuple[int, Lease]]:
+        """Yield the leases of clients with their numbers, including expired ones that still have keys."""
+        return ((number, lease) for number, lease in self._leases.items() if lease.ttl_ms)
+
+    def home_of(self, number: int) -> bytes:
+        """Return a lease's home; empty if that is unknown, or if there is no such lease."""
+        lease = self._leases.get(number)
+        return b"" if lease is None else lease.home
+
+    def adopt(self, number: int, *, ttl_ms: int, expiry_ms: int, owner: bytes, home: bytes) -> None:
+        """Add a lease that another group has granted. The token counter must have passed its number."""
+        if ttl_ms and number <= self.token and number not in self._leases:
+            self._leases[number] = Lease(ttl_ms, 0, owner, home)
+            self._by_expiry.add((0, number))
+            self._set_expiry(number, expiry_ms)
+
+    def remove_all(self) -> None:
+        """Remove the leases of clients, without deleting their keys."""
+        for number, lease in list(self.granted()):
+            for key in list(lease.keys):
+                self.detach(key)
+            self._remove(number)
 
     def set_owner(self, number: int, owner: bytes) -> None:
         """Set the owner of a lease that has just been granted."""
@@ -135,9 +161,10 @@ class Leases:
         lease = self._leases.get(number)
         return lease is not None and lease.ttl_ms > 0 and lease.expiry_ms > now_ms
 
-    def renew(self, number: int, now_ms: int, is_stepped: bool) -> None:
+    def renew(self, number: int, now_ms: int, is_stepped: bool, home: bytes = b"") -> None:
         """Restart a lease's TTL. With `is_stepped`, round its expiry up to a step, unless there are few leases."""
-        ttl_ms = self._leases[number].ttl_ms
+        lease = self._leases[number]
+        ttl_ms, lease.home = lease.ttl_ms, lease.home or home
         is_stepped = is_stepped and len(self) > EXACT_LEASES_MAX
         self._set_expiry(number, _step_after(now_ms + ttl_ms) if is_stepped else now_ms + ttl_ms + 1)
 
@@ -213,7 +240,8 @@ class Leases:
         self._note_changed(number, lease)
 
     def _note_changed(self, number: int, lease: Lease) -> None:
-        self.changed_rows[_LEASE_KEY.pack(b"g", number)] = _LEASE.pack(lease.ttl_ms, lease.expiry_ms) + lease.owner
+        row = _LEASE.pack(lease.ttl_ms, lease.expiry_ms) + lease.owner + (lease.home and b"\0" + lease.home)
+        self.changed_rows[_LEASE_KEY.pack(b"g", number)] = row
 
     def _remove(self, number: int) -> None:
         lease = self._leases.pop(number)
@@ -291,7 +319,8 @@ class Leases:
                 leases.token = _TOKEN.unpack(row)[0]
             elif key[:1] == b"g" and len(key) == _LEASE_KEY.size and len(row) >= _LEASE.size:
                 ttl_ms, expiry_ms = _LEASE.unpack_from(row)
-                leases._leases[_LEASE_KEY.unpack(key)[1]] = Lease(ttl_ms, expiry_ms, checked_owner(row[_LEASE.size :]))
+                owner, _, home = row[_LEASE.size :].partition(b"\0")
+                leases._leases[_LEASE_KEY.unpack(key)[1]] = Lease(ttl_ms, expiry_ms, checked_owner(owner), home)
             elif key[:1] == b"b" and len(key) == _ATTACHED_KEY.size and len(row) > _ATTACHED.size:
                 _, token, position = _ATTACHED_KEY.unpack(key)
                 attached.append(((token, position), _ATTACHED.unpack_from(row)[0], row[_ATTACHED.size :]))

@@ -16,6 +16,7 @@ from madkv.model.partitions import MANAGERS
 from madkv.model.ranges import Ownership
 from madkv.model.rights import Table
 from madkv.model.settings import Settings
+from madkv.model.spread import Spread, mask_of, numbers_in
 from madkv.raft.configuration import DISK_ID_BYTES, Configuration
 from madkv.state.owners import checked_owner
 from madkv.wire.features import (
@@ -25,8 +26,10 @@ from madkv.wire.features import (
     MACHINES_LEVEL,
     MOVE_LEVEL,
     RIGHTS_LEVEL,
+    SPREAD_LEVEL,
     TWO_PHASE_LEVEL,
 )
+from madkv.wire.handover import LEASE, Record, records_in
 from madkv.wire.two_phase import Step, decode_steps, encode_steps
 from madkv.wire.writes import DELETE, PUT, Writes, decode_writes, single
 
@@ -61,6 +64,39 @@ class AssignRanges:
     """Assign these ranges to the group from this entry on. Ignored unless the epoch is newer than the current one."""
 
     ownership: Ownership
+
+
+@attrs.frozen
+class Fence:
+    """As the source of a split, stop serving the keys from `key` on, for the rest of this epoch."""
+
+    epoch: int
+    key: bytes
+
+
+@attrs.frozen
+class Ingest:
+    """As the target of a split, apply records of the attempt in this epoch. Raises ValueError if they are invalid."""
+
+    epoch: int
+    data: bytes
+    records: list[Record] = attrs.field(init=False, eq=False, repr=False)
+
+    @records.default
+    def _decode(self) -> list[Record]:
+        records = list(records_in(self.data))
+        for record in records:
+            if record.kind == LEASE:
+                checked_owner(record.value)
+        return records
+
+
+@attrs.frozen
+class Purge:
+    """Delete up to `count` pairs from `start` on, which a split has moved away. The result is where to go on."""
+
+    count: int
+    start: bytes
 
 
 # --- Operations of the managers' group; see madkv/manager/placement.py ------------------------------------------------
@@ -170,6 +206,24 @@ class ForceNewCluster:
     disk: bytes
 
 
+@attrs.frozen
+class SetSpread:
+    """Replace the record of a spread store, and raise the map's epoch, provided that it is still `epoch`."""
+
+    epoch: int
+    spread: Spread
+
+
+@attrs.frozen
+class SetReplicas:
+    """Choose the machines that hold a partition, and raise the map's epoch, provided that it is still `epoch`."""
+
+    epoch: int
+    partition: int
+    voters: frozenset[int]
+    standbys: frozenset[int] = frozenset()
+
+
 # --- Operations of every group ----------------------------------------------------------------------------------------
 
 
@@ -246,6 +300,11 @@ Operation = (
     | Tick
     | Expire
     | Settle
+    | Fence
+    | Ingest
+    | Purge
+    | SetSpread
+    | SetReplicas
 )
 
 SINCE: dict[type[Operation], int] = {
@@ -256,14 +315,16 @@ SINCE: dict[type[Operation], int] = {
     Expire: EXPIRY_LEVEL,
     SetRights: RIGHTS_LEVEL,
     Evict: RIGHTS_LEVEL,
+    **dict.fromkeys((Fence, Ingest, Purge, SetSpread, SetReplicas), SPREAD_LEVEL),
 }
 """The lowest format level at which an operation may appear in a log. Unlisted operations have level 1."""
 
 Outcome = bool | int | bytes | MadKVError | None
 """The outcome of one write or operation. For Put and Delete, it is whether the key existed; for Swap, the old value or
 None; for the other kinds of write, a bool or encoded bytes (`madkv.state.executor`). For OpenSession, it is the
-session's index; for Settle, one byte per step; and for a partition's other operations, None. A rejection is *returned*
-as an error rather than raised, because every replica must arrive at the same one.
+session's index; for Settle, one byte per step; for Purge and Ingest, a key or None; and for a partition's other
+operations, None. A rejection is *returned* as an error rather than raised, because every replica must arrive at the
+same one.
 """
 Result = Outcome | list[Outcome]
 """The result of an operation. For a WriteBatch, the outcomes of all its writes, in order."""
@@ -289,6 +350,9 @@ _SETTLE_KIND, _RIGHTS_KIND = 29, 40
 _OPEN_KIND, _OWNED_OPEN_KIND, _OWNED_SETTLE_KIND = 16, 42, 43
 _CLIENT_ID = struct.Struct(f">{CLIENT_ID_BYTES}s")
 _EVICT_KIND = 41
+_FENCE_KIND, _INGEST_KIND, _PURGE_KIND, _SPREAD_KIND, _REPLICAS_KIND = range(50, 55)
+_EPOCH = struct.Struct(">Q")
+_REPLICAS = struct.Struct(">QHHH")  # epoch, partition, bit masks of the voters and the standbys
 _BOOTSTRAP = struct.Struct(">IH")  # lengths of the settings and of the managers' configuration
 _RANGE = struct.Struct(">HH")  # partition, length of the start
 _REGISTER = struct.Struct(f">HH{DISK_ID_BYTES}s?B")  # partition, replica, disk, is voter, port count
@@ -384,6 +448,17 @@ def _encode_rare(operation: Any) -> tuple[int, bytes]:
         return _RIGHTS_KIND, operation.table.encode()
     if isinstance(operation, Evict):
         return _EVICT_KIND, operation.disk + operation.table.encode()
+    if isinstance(operation, Fence):
+        return _FENCE_KIND, _EPOCH.pack(operation.epoch) + operation.key
+    if isinstance(operation, Ingest):
+        return _INGEST_KIND, _EPOCH.pack(operation.epoch) + operation.data
+    if isinstance(operation, Purge):
+        return _PURGE_KIND, _shorts((operation.count,)) + operation.start
+    if isinstance(operation, SetSpread):
+        return _SPREAD_KIND, _EPOCH.pack(operation.epoch) + operation.spread.encode()
+    if isinstance(operation, SetReplicas):
+        masks = mask_of(operation.voters), mask_of(operation.standbys)
+        return _REPLICAS_KIND, _REPLICAS.pack(operation.epoch, operation.partition, *masks)
     assert isinstance(operation, BootstrapCluster)
     settings, managers = operation.settings.encode(), operation.managers.encode()
     parts = [_BOOTSTRAP.pack(len(settings), len(managers)), settings, managers]
@@ -425,6 +500,15 @@ def _decode_rare(kind: int, rest: bytes) -> Operation:
         return SetRights(Table.decode(rest))
     if kind == _EVICT_KIND:
         return Evict(rest[:DISK_ID_BYTES], Table.decode(rest[DISK_ID_BYTES:]))
+    if kind in (_FENCE_KIND, _INGEST_KIND):
+        return (Fence if kind == _FENCE_KIND else Ingest)(_EPOCH.unpack_from(rest)[0], rest[_EPOCH.size :])
+    if kind == _PURGE_KIND:
+        return Purge(int.from_bytes(rest[:2]), rest[2:])
+    if kind == _SPREAD_KIND:
+        return SetSpread(_EPOCH.unpack_from(rest)[0], Spread.decode(rest[_EPOCH.size :]))
+    if kind == _REPLICAS_KIND:
+        epoch, partition, voters, standbys = _REPLICAS.unpack(rest)
+        return SetReplicas(epoch, partition, numbers_in(voters), numbers_in(standbys))
     if kind != _BOOTSTRAP_KIND:
         raise ValueError(f"an operation has the unknown kind {kind}")
     settings_bytes, managers_bytes = _BOOTSTRAP.unpack_from(rest)

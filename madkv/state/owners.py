@@ -18,7 +18,7 @@ def owner_of(rights: Rights) -> bytes:
 
 def checked_owner(owner: bytes) -> bytes:
     """Return a stored owner, which may be empty. Raises ValueError if it is malformed."""
-    if owner not in (b"", OPERATORS) and not _program(owner):
+    if owner not in (b"", OPERATORS) and (not _program(owner) or b"\0" in owner):
         raise ValueError(f"the owner {owner[:40]!r} is malformed")
     return owner
 

@@ -15,11 +15,12 @@ import attrs
 from madkv.levels import LEASE_LIMITS
 from madkv.limits import KIB, MIB
 from madkv.state.expiry import look_up_deadline, next_expired
-from madkv.state.operations import Expire, Operation, WriteBatch
+from madkv.state.operations import Expire, Ingest, Operation, Purge, WriteBatch
 from madkv.state.state_machine import StateMachine
 from madkv.storage.journal import Row
 from madkv.storage.overlay import StoredView
 from madkv.storage.snapshot import PAIRS
+from madkv.wire.handover import GONE, PAIR
 from madkv.wire.transactions import decode_number, decode_range_delete
 from madkv.wire.validation import read_write_set
 from madkv.wire.writes import DELETE_RANGE, KEY, KINDS, REVOKE, TRANSACTION, Write
@@ -81,6 +82,10 @@ class Accesses:
                     self._add_write(fsm, write)
         elif isinstance(operation, Expire):
             self.sweep = fsm.expiry.cursor, operation.watermark_ms, operation.deletions
+        elif isinstance(operation, Ingest):
+            self.keys = {record.key: False for record in operation.records if record.kind in (PAIR, GONE)} | self.keys
+        elif isinstance(operation, Purge):
+            self.spans.append(Span(operation.start, None, operation.count + 1, LEASE_LIMITS.bytes_deleted_max))
 
     def _add_write(self, fsm: StateMachine, write: Write) -> None:
         number, _, key, value = write

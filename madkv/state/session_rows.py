@@ -15,6 +15,7 @@ from madkv.state.owners import checked_owner
 TIME_KEY = b"t"
 OWNERSHIP_KEY = b"o"
 RIGHTS_KEY = b"a"
+SPLIT_KEY = b"j"
 _SESSION_KEY = struct.Struct(">cQ")
 _RECORD_KEY = struct.Struct(">cQQ")
 _SESSION = struct.Struct(f">{CLIENT_ID_BYTES}sQQ?")

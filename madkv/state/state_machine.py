@@ -24,14 +24,18 @@ from madkv.model.ranges import EVERYTHING, KeyRange, Ownership
 from madkv.model.rights import OPEN, Table
 from madkv.state.executor import LOCKED, Entry, Executor, not_owned
 from madkv.state.expiry import State, decode_state
+from madkv.state.handover import ingest, purge
 from madkv.state.leases import Leases, is_row
 from madkv.state.operations import (
     AssignRanges,
     CloseSession,
     Expire,
+    Fence,
+    Ingest,
     OpenSession,
     Operation,
     Outcome,
+    Purge,
     RaiseLevel,
     Result,
     SetRights,
@@ -42,18 +46,20 @@ from madkv.state.operations import (
 from madkv.state.owners import loses_sessions
 from madkv.state.pairs import Pairs
 from madkv.state.prepared import PreparedTransactions
-from madkv.state.session_rows import OWNERSHIP_KEY, RIGHTS_KEY, TIME_KEY, decode_time, encode_time
+from madkv.state.session_rows import OWNERSHIP_KEY, RIGHTS_KEY, SPLIT_KEY, TIME_KEY, decode_time, encode_time
 from madkv.state.sessions import RECORD_OVERHEAD_BYTES, Sessions
 from madkv.state.visible import BackupView, ScanView, VisiblePairs
 from madkv.state.watch_history import Change, WatchHistory
 from madkv.storage.records import EXPIRY_KEY
+from madkv.wire.handover import CLOCK
 from madkv.wire.transactions import Verdict, decode_number, encode_verdict
 from madkv.wire.ttls import NO_TTL
 from madkv.wire.two_phase import FORGET, ID_BYTES, QUERY_STATUS, RESOLVE_COMMIT, TransactionId
 from madkv.wire.writes import COMMIT, DELETE, EXPIRE, GRANT, PREPARE, PUT, REFUSE, SWAP, Writes
 
-Decoded = tuple[Sessions, Leases, PreparedTransactions, State, int, Ownership, int, Table]
-"""Sessions, leases, prepared transactions, expiry state, group time, ownership, format level and rights."""
+Decoded = tuple[Sessions, Leases, PreparedTransactions, State, int, Ownership, int, Table, bool]
+"""Sessions, leases, prepared transactions, expiry state, group time, ownership, format level, rights and `is_split`."""
+SUPERSEDED = "the store's layout has changed since this attempt began"
 _FENCED = encode_verdict(Verdict(conflict=b""))
 """The outcome of a COMMIT that was fenced because a participant's status query arrived first."""
 _DONE = encode_verdict(Verdict())[:1]
@@ -95,6 +101,8 @@ class StateMachine:
         self._first_ownership = first_ownership
         self.ownership = first_ownership
         """The ranges that the group owns, as of `last_applied`."""
+        self.is_split = False
+        """Whether the group has been fenced, or has ingested records, in any attempt at a split."""
         self.rights = OPEN
         """The rights table, as of `last_applied`. Applying a write never consults it (`madkv.server.permissions`)."""
         self._rights_changed = False
@@ -160,12 +168,40 @@ class StateMachine:
                 self.rights, self._rights_changed = operation.table, True
                 self.history.added(None)  # waiting watches are checked again
             return None
+        if isinstance(operation, (Fence, Ingest, Purge)):
+            return self._split(operation)
         assert isinstance(operation, AssignRanges)
         if operation.ownership.epoch > self.ownership.epoch:
-            self.ownership = operation.ownership
-            self._ownership_changed = True
-            self.history.added(None)
+            self._own(operation.ownership)
         return None
+
+    def _own(self, ownership: Ownership) -> None:
+        self.ownership, self._ownership_changed = ownership, True
+        self.history.added(None)
+
+    def _split(self, operation: Fence | Ingest | Purge) -> Outcome:
+        """Execute a step of a split (`madkv.server.splitter`)."""
+        owned = self.ownership
+        if isinstance(operation, Purge):
+            if not owned.end or operation.start < owned.end:
+                return Rejected("the group still owns these keys")
+            return purge(operation.start, operation.count, self._pairs, self._executor)
+        if isinstance(operation, Fence):
+            if operation.epoch != owned.epoch:
+                return Rejected(SUPERSEDED)
+            self.is_split = True
+            self._own(owned.before(operation.key))
+            return None
+        if owned.ranges or operation.epoch < owned.epoch:
+            return Rejected(SUPERSEDED)
+        self.is_split = True
+        self._own(Ownership(operation.epoch, ()))
+        rest = None
+        for record in operation.records:
+            if record.kind == CLOCK:
+                self.time_ms = max(self.time_ms, record.numbers[0])
+            rest = ingest(record, self._pairs, self._executor)
+        return rest
 
     def _settle(self, action: int, transaction: TransactionId, owner: bytes) -> bool:
         """Execute one step of a `Settle`. For QUERY_STATUS, return whether the transaction has committed."""
@@ -186,7 +222,7 @@ class StateMachine:
 
     @property
     def _entry(self) -> Entry:
-        return Entry(self.last_applied, self.time_ms, self.ownership, self._changed)
+        return Entry(self.last_applied, self.time_ms, self.ownership, self._changed, self.is_split)
 
     @property
     def tick_due_ms(self) -> int | None:
@@ -198,6 +234,11 @@ class StateMachine:
         if next_expiry_ms is None:
             return self.time_ms + TICK_MS if self.expiry.count else None
         return min(next_expiry_ms, self.time_ms + TICK_MS)
+
+    @property
+    def is_time_stopped(self) -> bool:
+        """Whether the group time must stand still. A split's target continues the source's, so its deadlines hold."""
+        return not self.ownership.ranges
 
     @property
     def visible(self) -> Any:
@@ -269,6 +310,8 @@ class StateMachine:
         if self._ownership_changed:
             rows[OWNERSHIP_KEY] = self.ownership.encode()
             self._ownership_changed = False
+            if self.is_split:
+                rows[SPLIT_KEY] = b"\1"
         if self._rights_changed:
             rows[RIGHTS_KEY] = self.rights.encode()
             self._rights_changed = False
@@ -297,15 +340,17 @@ class StateMachine:
         ownership = self._first_ownership if ownership_row is None else Ownership.decode(ownership_row)
         expiry = decode_state(table.pop(EXPIRY_KEY, None))
         rights = Table.decode(table.pop(RIGHTS_KEY)) if RIGHTS_KEY in table else OPEN
+        is_split = table.pop(SPLIT_KEY, None) is not None
         leases = Leases.of([(key, table.pop(key)) for key in list(filter(is_row, table))])
         prepared_txns = [(key, table.pop(key)) for key in list(filter(PreparedTransactions.is_row, table))]
         sessions = Sessions.of(table.items(), self._session_limits[level])
         prepared = PreparedTransactions.of(prepared_txns, self.prepared.limits)
-        return sessions, leases, prepared, expiry, time_ms, ownership, level, rights
+        return sessions, leases, prepared, expiry, time_ms, ownership, level, rights, is_split
 
     def restore(self, decoded: Decoded, last_applied: int) -> None:
         """Install a decoded state. The pairs must already reflect `last_applied`."""
-        self._sessions, self.leases, prepared_txns, expiry, self.time_ms, self.ownership, level, self.rights = decoded
+        self._sessions, self.leases, prepared_txns, expiry, self.time_ms, self.ownership, level = decoded[:7]
+        self.rights, self.is_split = decoded[7:]
         self._executor.leases = self.leases
         self.prepared.adopt(prepared_txns)
         self._set_level(level)
@@ -318,8 +363,16 @@ class StateMachine:
         """Execute the writes whose keys the group owns.
 
         The others are rejected without a record, so that the owning group can still execute them.
+
+        Sessions stay here when their keys move, and go on answering retries. So after a split, WrongPartition proves
+        that no earlier attempt has executed the write either. A two-phase commit is not rerouted, and gets a conflict.
         """
         refusals = [self.misplaced(key) for _, _, key, _ in writes.writes]
+        if self.is_split and self.ownership.ranges and writes.session:
+            session = self._sessions.get(writes.session)
+            for at, (kind, sequence, _, _) in enumerate(writes.writes):
+                if session is None or sequence in session.records or kind in (PREPARE, COMMIT):
+                    refusals[at] = None
         owned = [write for write, refusal in zip(writes.writes, refusals, strict=True) if refusal is None]
         outcomes = iter(self._execute(Writes(writes.session, writes.floor, owned)) if owned else ())
         return [next(outcomes) if refusal is None else refusal for refusal in refusals]

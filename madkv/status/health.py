@@ -54,6 +54,14 @@ class StatusMap(dict[NodeId, Status | None]):
         if isinstance(reported, str) and reported:
             self.faults[node] = reported
 
+    def without(self, places: Collection[tuple[int, int]]) -> "StatusMap":
+        """Return a copy that lacks the nodes at these places."""
+        copy = StatusMap()
+        copy |= {node: status for node, status in self.items() if node.place not in places}
+        copy.faults = {node: fault for node, fault in self.faults.items() if node in copy}
+        copy.slow, copy.is_forwarded = self.slow & copy.keys(), self.is_forwarded
+        return copy
+
 
 def is_forwarded(statuses: Statuses) -> bool:
     """Return whether these statuses came through a published or forwarded port."""
@@ -256,7 +264,11 @@ def ailments(
         if status and status.get("refuses_writes") and node.group != "m":
             found.append(f"{node.group} refuses writes for lack of disk space: {advice}")
     for name, slot in slots_of(statuses).items():
-        if slot["state"] == "catching up":
+        # A replica that has moved has caught up before it gets its vote.
+        has_moved = "spread" in leading_manager(statuses) and can_vote(
+            statuses.get(node_at(statuses, parse_node(name)))
+        )
+        if slot["state"] == "catching up" and not has_moved:
             found.append(f"{name} is catching up on an empty disk")
         elif slot["state"] == "vacant":
             found.append(f"the disk of {name} was retired: {after_retirement(name, (machines or {}).get(name))}")

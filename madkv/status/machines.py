@@ -9,7 +9,17 @@ from madkv.client.core.detours import FROM_HERE, PARTITION_PORTS
 from madkv.model.addresses import parse_address, show_address
 from madkv.model.node_id import NodeId, parse_node
 from madkv.model.settings import shifted
-from madkv.status.health import Statuses, StatusMap, can_vote, group_of, is_forwarded, leader_of, slow_nodes, voters_in
+from madkv.status.health import (
+    Statuses,
+    StatusMap,
+    can_vote,
+    group_of,
+    is_forwarded,
+    leader_of,
+    leading_manager,
+    slow_nodes,
+    voters_in,
+)
 
 DISASTER = "move the directories of all nodes away, start them as a new cluster, and `madkv restore` a backup"
 
@@ -30,6 +40,23 @@ class Machine:
 def is_partitioned(statuses: Statuses) -> bool:
     """Return whether a manager reports that `--partitions` created the store."""
     return any(status and status.get("partition_ports") for status in statuses.values())
+
+
+def spread_of(statuses: Statuses) -> dict[str, Any] | None:
+    """Return the managers' description of a spread store, preferably their leader's; None for any other store."""
+    managers = [leading_manager(statuses), *filter(None, group_of(statuses, "m").values())]
+    return next((status["spread"] for status in managers if "spread" in status), None)
+
+
+def moving_replicas(statuses: Statuses) -> set[tuple[int, int]]:
+    """Return the places of the replicas that are arriving or leaving. No group relies on them."""
+    spread, slots = spread_of(statuses), _slots(statuses)
+    if spread is None:
+        return set()
+    # With fewer machines than copies, each holds everything, and so a standby is there to stay.
+    has_enough = 0 < spread.get("copies", 0) <= len([place for place in slots if place[0] < 0])
+    states = ("new", "standby") if has_enough else ("new",)
+    return {place for place, slot in slots.items() if place[0] >= 0 and slot["state"] in states}
 
 
 def machines_of(statuses: Statuses) -> list[Machine]:
@@ -60,7 +87,7 @@ def machines_of(statuses: Statuses) -> list[Machine]:
 
 def addresses_by_node(statuses: Statuses) -> dict[str, str]:
     """Return the address of each node's machine, by the node's name. Separate daemons are left out."""
-    addresses, partitioned = _addresses(statuses), is_partitioned(statuses)
+    addresses, partitioned = _addresses(statuses), is_partitioned(statuses) or spread_of(statuses) is not None
     return {
         str(node): machine.address
         for machine in machines_of(statuses)
@@ -137,7 +164,12 @@ def with_outages(statuses: Statuses, ailments: list[str]) -> list[str]:
     if by_machines := [group for group in lost if group not in by_nodes]:
         needed = max(_lacking_voters(statuses, group) for group in by_machines)
         line += f"; the store has no majority: start {_some_of(needed, [each.address for each in down if each.votes])}"
-        line += ". After a permanent loss, stop a surviving machine and start it once with `madkv start --alone`"
+        remedy = "stop a surviving machine and start it once with `madkv start --alone`"
+        if spread_of(statuses) and not any(
+            machine.answers and len(machine.nodes) == len(_groups(statuses)) for machine in machines
+        ):
+            remedy = "restore a backup into a new store, since no machine that responds holds every partition"
+        line += f". After a permanent loss, {remedy}"
     elif spare is not None:
         line += f"; the store survives {spare or 'no'} further loss{'es' * (spare > 1)}"
     return [line, *lines]
@@ -191,7 +223,8 @@ def _voters(statuses: Statuses, group: str) -> set[int]:
     if best and best.get("voters"):
         return voters_in(best)
     slots = _slots(statuses)
-    return {node.place[1] for node in members if node.place in slots and slots[node.place]["state"] != "standby"}
+    states = {node.place[1]: slots[node.place]["state"] for node in members if node.place in slots}
+    return {number for number, state in states.items() if state not in ("standby", "new")}
 
 
 def _silent_voters(statuses: Statuses, group: str) -> list[NodeId]:

@@ -1,12 +1,13 @@
-"""The status of a store that `madkv start --partitions` created: a row per partition, and warnings about imbalance."""
+"""The status of a store of machines with several partitions: who holds what, what is moving, and any imbalance."""
 
 from collections.abc import Mapping
+from typing import Any
 
 from madkv.limits import MIB
 from madkv.model.addresses import parse_address
 from madkv.model.partitions import PartitionMap, group_name
 from madkv.status.health import Statuses, furthest_of, group_of, leader_of, size
-from madkv.status.machines import is_partitioned, machines_of
+from madkv.status.machines import is_partitioned, machines_of, moving_replicas, spread_of
 
 HEADINGS = ("partition", "leader", "copies on", "pairs", "size", "keys from")
 RIGHT_ALIGNED = ("pairs", "size")
@@ -16,7 +17,7 @@ UNEVEN_BYTES_MIN, UNEVEN_REQUESTS_PER_SECOND_MIN = 10 * MIB, 100
 
 def table(statuses: Statuses, partition_map: PartitionMap) -> list[str]:
     """Return a header and a row for each partition. It lists the copies that respond; `-` marks an unknown value."""
-    names, rows = _machine_names(statuses), [HEADINGS]
+    names, rows, moving = _machine_names(statuses), [HEADINGS], moving_replicas(statuses)
     for partition, ranges in enumerate(partition_map.ranges()):
         group = group_of(statuses, group_name(partition))
         where = {node: names.get(node.place[1], str(node)) for node, status in group.items() if status}
@@ -25,7 +26,7 @@ def table(statuses: Statuses, partition_map: PartitionMap) -> list[str]:
             (
                 group_name(partition),
                 "-" if leader is None else where[leader],
-                " ".join(where.values()) or "-",
+                " ".join(name for node, name in where.items() if node.place not in moving) or "-",
                 f"{data['pairs']:,}" if "pairs" in data else "-",
                 size(data["pair_bytes"]) if "pair_bytes" in data else "-",
                 _quoted(ranges[0][0]) if len(ranges) == 1 else f"{len(ranges)} ranges",
@@ -37,6 +38,43 @@ def table(statuses: Statuses, partition_map: PartitionMap) -> list[str]:
         "  ".join(align(text, width) for align, text, width in zip(aligns, row, widths, strict=True)).rstrip()
         for row in rows
     ]
+
+
+def holders(statuses: Statuses) -> dict[int, list[str]]:
+    """Return the names of the machines that hold each partition, whether or not they respond."""
+    names, moving, found = _machine_names(statuses), moving_replicas(statuses), dict[int, list[str]]()
+    for node in statuses:
+        if node.partition is not None and node.place not in moving:
+            found.setdefault(node.partition, []).append(names.get(node.place[1], str(node)))
+    return found
+
+
+def spread_lines(statuses: Statuses) -> list[str]:
+    """Return what each machine of a spread store holds, and what is changing; nothing for any other store."""
+    spread = spread_of(statuses)
+    if spread is None:
+        return []
+    lines, held = [], holders(statuses)
+    if copies := spread.get("copies"):
+        seconds = spread.get("repair_seconds", 0)
+        lines.append(f"{copies} copies of each partition; a machine's are rebuilt once it is silent for {seconds:,} s")
+        for number, name in _machine_names(statuses).items():
+            groups = [group_name(partition) for partition, names in held.items() if name in names]
+            total = sum(furthest_of(statuses, group).get("pair_bytes", 0) for group in groups)
+            leaving = "; `madkv remove` is moving its replicas away" * (number in spread.get("draining", ()))
+            lines.append(
+                f"{name} holds {' '.join(groups) + f' ({size(total)})' if groups else 'no partition'}{leaving}"
+            )
+    return [*lines, *changes(spread)]
+
+
+def changes(spread: Mapping[str, Any]) -> list[str]:
+    """Return a line for each move and split in progress, and for each thing that they wait for."""
+    lines = [f"moving {move}" for move in spread.get("moves", ())]
+    if key := spread.get("splitting"):
+        copied = size(spread.get("copied_bytes", 0))
+        lines.append(f"splitting s{spread.get('source', 0)} at {_quoted(key.encode('latin-1'))}: {copied} copied")
+    return [*lines, *(f"waiting: {why}" for why in spread.get("waits", ()))]
 
 
 def _machine_names(statuses: Statuses) -> dict[int, str]:
@@ -56,7 +94,11 @@ def _quoted(key: bytes) -> str:
 def imbalances(statuses: Statuses) -> list[str]:
     """Return a warning if one partition has most of the data, and one if it has most of the requests."""
     data = {group: furthest_of(statuses, group) for group in {node.group for node in statuses} - {"m"}}
-    if not is_partitioned(statuses) or not data or not all("pair_bytes" in status for status in data.values()):
+    if (
+        not (is_partitioned(statuses) or spread_of(statuses))
+        or len(data) < 2
+        or not all("pair_bytes" in status for status in data.values())
+    ):
         return []
     sizes = {group: status["pair_bytes"] for group, status in data.items()}
     rates = {group: _requests_per_second(group_of(statuses, group)) for group in data}
@@ -80,5 +122,4 @@ def _imbalance(amounts: Mapping[str, float], amount_min: float, what: str) -> li
     group, total = max(amounts, key=amounts.__getitem__), sum(amounts.values())
     if amounts[group] < amount_min or amounts[group] <= total * (1 + 1 / len(amounts)) / 2:
         return []
-    remedy = "to repartition, restore a backup into a new store that has --partitions and --like, or --splits"
-    return [f"{group} has {amounts[group] / total:.0%} of {what}: {remedy}"]
+    return [f"{group} has {amounts[group] / total:.0%} of {what}: `madkv split {group}` proposes where to divide it"]

@@ -48,6 +48,11 @@ _KINDS = {
     "nodes": dict,
 }
 """The types of the status fields that are used here. A later version may report more fields."""
+_SPREAD = {
+    **dict.fromkeys(("copies", "repair_seconds", "partitions", "source", "copied_bytes"), int),
+    **dict.fromkeys(("draining", "used", "moves", "waits"), list),
+    "splitting": str,
+}
 _SLOT = ("disk", "state", "address")
 _MEMBER = re.compile(r"[0-9]{1,5}/.*")
 _AGO_SECONDS_MAX = 1e9
@@ -204,6 +209,22 @@ def _is_status(reported: Status) -> bool:
             name.isprintable() and type(left) is int for name, left in reported.get("expiring_programs", {}).items()
         )
         and all(map(_is_event, reported.get("events", ())))
+        and is_spread_record(reported.get("spread", {}))
+    )
+
+
+def is_spread_record(facts: Any) -> bool:
+    """Return whether the managers' description of a spread store has the expected types, and printable lines."""
+    if type(facts) is not dict or not all(type(facts[name]) is _SPREAD[name] for name in facts.keys() & _SPREAD):
+        return False
+    lines, numbers = (
+        [*facts.get("moves", ()), *facts.get("waits", ())],
+        [*facts.get("draining", ()), *facts.get("used", ())],
+    )
+    return (
+        all(type(line) is str and line.isprintable() for line in lines)
+        and all(type(number) is int for number in numbers)
+        and max(facts.get("splitting", ""), default="") <= "\xff"
     )
 
 

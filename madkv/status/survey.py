@@ -224,8 +224,9 @@ class Survey:
                 if self._map is None and self._is_patient and status.get("epoch"):
                     self._map = ask_map(self._addresses[node.place], self._files, seconds_max=SLOW_SECONDS_MAX)
         pages = {node: page_at(status, self._addresses[node.place]) for node, status in results.items() if status}
+        relied_on = results.without(machines.moving_replicas(results))
         ailments = machines.with_outages(
-            results, health.ailments(results, self._map, machines.addresses_by_node(results))
+            relied_on, health.ailments(relied_on, self._map, machines.addresses_by_node(results))
         )
         warnings = [*health.warnings(results), *partitions.imbalances(results)]
         return ClusterStatus(time.monotonic(), results, self._map, ailments, warnings, pages)

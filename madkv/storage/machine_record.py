@@ -65,6 +65,8 @@ class MachineRecord:
     """Whether each partition's server runs in a child process, on a port of its own."""
     splits: tuple[bytes, ...] = ()
     """The split keys with which this machine bootstrapped its cluster."""
+    is_spread: bool = attrs.field(default=False, validator=instance_of(bool))
+    """Whether the managers decide which partitions the machine holds. `partitions` stays the number at creation."""
 
     @property
     def partition_ports(self) -> int:

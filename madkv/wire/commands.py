@@ -307,10 +307,10 @@ class Status(amp.Command):
 class GetMap(amp.Command):
     """For managers: return the partition map (`madkv.model.partitions`).
 
-    Busy until all servers have registered once.
+    Busy until all servers have registered once. With `latest`, only the leader responds, after a read barrier.
     """
 
-    arguments, response, errors = declare("-> map: Blob")
+    arguments, response, errors = declare("latest: Boolean? -> map: Blob")
 
 
 class Register(amp.Command):
@@ -330,6 +330,9 @@ class Register(amp.Command):
     In a store with a port per partition, the response to a leader has `preferred`: the numbers of the replicas that
     should lead the group, best first. A leader that intends to transfer its leadership names the target as `successor`.
     The managers then probe that replica, and omit it from `preferred` if it is unreachable.
+
+    In a spread store, machines register too, and the steps of moves and splits travel in further fields: see
+    `madkv.manager.register_request.SpreadReport` and `madkv.server.registration.Assignment`.
     """
 
     arguments, response, errors = declare(
@@ -366,12 +369,13 @@ class Join(amp.Command):
     number of its nodes, the number of partitions, and the managers' initial configuration, encoded as in
     `madkv.raft.configuration`. With `replaces`, the disk takes the place of a lost one at the same address.
     `known_level` is the highest format level that the machine supports, by default 4. With `port_per_partition`, the
-    server of partition p is at the port of `address` + 1 + p, where the machine must accept connections too.
+    server of partition p is at the port of `address` + 1 + p, where the machine must accept connections too. With
+    `spread`, the machine starts only its manager, and later the servers that are placed on it.
     """
 
     arguments, response, errors = declare(
         "disk, address, replaces: Boolean?, known_level: Integer? "
-        "-> cluster, replica: Integer, partitions: Integer, first, port_per_partition: Boolean?",
+        "-> cluster, replica: Integer, partitions: Integer, first, port_per_partition: Boolean?, spread: Boolean?",
         errors.Rejected,
         errors.Removed,
     )
@@ -409,6 +413,29 @@ class Remove(amp.Command):
     """
 
     arguments, response, errors = declare("disk, rights: Blob? -> done: Boolean?", errors.Rejected)
+
+
+class Spread(amp.Command):
+    """For managers: commit an operator's wish, which they then carry out. `progress` describes the store, in JSON.
+
+    A wish is one of: the number of `copies` of each partition, a key at which to `split`, to `cancel` that split, or
+    the number of a machine to `drain`. Without a wish, nothing changes. Idempotent.
+    """
+
+    arguments, response, errors = declare(
+        "copies: Integer?, repair_seconds: Integer?, split?, cancel: Boolean?, drain: Integer? -> progress: Blob",
+        errors.Rejected,
+    )
+
+
+class Ingest(amp.Command):
+    """For the leader of a split's target: apply `records` (`madkv.wire.handover`) that the source sends in `epoch`.
+
+    `last` marks the end of the handover. A wipe that has not finished returns the key at which it goes on, as `rest`.
+    Without arguments, the request only asks whether the target is ready.
+    """
+
+    arguments, response, errors = declare("epoch: Integer?, records: Blob?, last: Boolean? -> rest?", errors.Rejected)
 
 
 class MakeCA(amp.Command):

@@ -47,5 +47,7 @@ RIGHTS_LEVEL = 5
 
 JOURNAL_LEVEL = 6
 """A replica may spread a flush over several commits (`madkv.storage.journal`)."""
+SPREAD_LEVEL = 6
+"""A machine may hold only some partitions, a partition may be split, and a lease records its home."""
 SNAPSHOT_WINDOW_LEVEL = 6
 """Several chunks of a snapshot may be in flight (`madkv.replica.snapshot_transfer`)."""

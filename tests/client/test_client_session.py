@@ -201,15 +201,17 @@ class MovedTests(SynchronousTestCase):
         for _ in range(3):
             session.sending(call)
             session.not_executed(call)
-        session.moved(call)
+        self.assertIsNone(call.sent_in)
 
-    def test_after_a_lost_answer_the_outcome_is_unknown(self) -> None:
+    def test_after_a_lost_answer_only_a_final_refusal_rules_out_the_call(self) -> None:
         session = opened_session(7, b"")
         call = session.begin()
         session.sending(call)  # the response is lost
         session.sending(call)
         session.not_executed(call)
-        self.assertRaises(OutcomeUnknown, session.moved, call)
+        self.assertIsNotNone(call.sent_in)
+        session.not_executed(call, by_any_attempt=True)
+        self.assertIsNone(call.sent_in)
 
 
 class ReservedNumberTests(SynchronousTestCase):

@@ -17,6 +17,7 @@ from madkv.model.partitions import MANAGERS, PartitionMap
 from madkv.operate.admin import transfer_to
 from madkv.operate.admin_client import AdminClient
 from madkv.operate.restore import _skip_tokens
+from madkv.state.operations import Fence
 from madkv.status.survey import Survey, survey_cluster
 from madkv.wire import codec
 from madkv.wire.boxes import field
@@ -156,10 +157,10 @@ async def test_a_refused_write_goes_to_the_new_owner(face: str) -> None:
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_a_write_has_an_unknown_outcome_if_its_answer_is_lost_and_its_range_moves(
+async def test_the_old_owner_tells_the_outcome_if_an_answer_is_lost_and_the_range_moves(
     face: str, impatient: None
 ) -> None:
-    """A retry at the new owner could apply the write twice, and the old owner no longer serves the key."""
+    """A retry at the new owner would apply the write twice. This cluster moves no pairs, so that would show."""
     async with Cluster(*THREE) as cluster:
         losing = LoseOnce(b"Put", "reply", Fate.CUT_FOR_LONG)
         with proxy_before(cluster, 0, 0, losing) as proxy:
@@ -167,9 +168,10 @@ async def test_a_write_has_an_unknown_outcome_if_its_answer_is_lost_and_its_rang
             async with ClientOf(face, managers=cluster.managers_text) as store:
                 put = store.put(b"g", b"1").addErrback(lambda failure: failure.value)
                 await wait_in_thread(losing.happened)
+                cluster.groups[0].replica.propose(Fence(cluster.epoch, b"g"), lambda outcome: None)
                 cluster.cut([b"", b"g", b"p"], [0, 1, 2])
                 proxy.refuse.clear()
-                assert isinstance(await put, OutcomeUnknown)
+                assert await put is False
                 assert await store.get(b"g") is None
                 assert await store.put(b"g", b"2") is False
                 proxy.decide = always_pass

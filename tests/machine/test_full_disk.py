@@ -24,7 +24,7 @@ def test_a_full_machine_survives_a_join_and_records_it_later(tmp_path: Path, mon
     file.update()
     machine: Any = SimpleNamespace(file=file, _process=SimpleNamespace(fail=failures.append))
     addresses = {(MANAGERS, number): (f"kv{number}", 1) for number in (0, 1)}
-    state: Any = SimpleNamespace(addresses=addresses, settings=SimpleNamespace(partitions=1))
+    state: Any = SimpleNamespace(addresses=addresses, settings=SimpleNamespace(partitions=1), spread=None)
     with monkeypatch.context() as patch:
         patch.setattr("madkv.storage.machine_record.write_durably", no_room)
         Machine._state_observed(machine, state)

@@ -52,6 +52,7 @@ class Leading:
         server.membership, server._fsm, server._reported = Membership(server.host), fsm, NO_MEMBERS
         server.service = SimpleNamespace(confirm_epoch=lambda epoch: None)
         server._balancer = SimpleNamespace(answered=lambda preferred: None)
+        server._splitter = SimpleNamespace(follow=lambda assignment: None)
         server._reachability = SimpleNamespace(answered=lambda missed, found: None)
         server._node = SimpleNamespace(may_begin_serving=lambda ready: True)
         self.hurries = False

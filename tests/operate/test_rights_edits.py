@@ -30,6 +30,9 @@ from tools.fixtures.managers import Manager
 
 ONE, TWO = b"1" * 16, b"2" * 16
 WEB = Row((b"config/",), (b"web/",))
+WITHOUT_PARTITIONS = SimpleNamespace(
+    map=SimpleNamespace(replicas=[]), cluster_status=SimpleNamespace(statuses={}), has_tls=True
+)
 CLOSED = allowed("web", WEB, [ONE], Table(1, is_closed=True, lists_keys=True))
 UPGRADED = attrs.evolve(CLOSED, is_closed=False)
 
@@ -235,7 +238,7 @@ def test_concurrent_edits_are_both_kept(manager):
 @pytest.mark.parametrize("command", ["invite web --dir .", "certificates --ca tls --clients job,web --dir new"])
 def test_a_revoked_program_gets_no_rights_by_default(command, manager, monkeypatch, tmp_path, capsys):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(rights, "admin_client_in", lambda root: SimpleNamespace(map=SimpleNamespace(replicas=[])))
+    monkeypatch.setattr(rights, "admin_client_in", lambda root: WITHOUT_PARTITIONS)
     monkeypatch.setattr(invite, "_is_running", lambda root: True)
     authority.make(tmp_path / "tls", {"solo": ["127.0.0.1"]}, [], 1, None)
     (tmp_path / ADDRESSES_FILE).write_text("127.0.0.1:1")
@@ -247,7 +250,7 @@ def test_a_revoked_program_gets_no_rights_by_default(command, manager, monkeypat
 
 def test_reissuing_certificates_widens_no_rights(manager, monkeypatch, tmp_path, capsys):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(rights, "admin_client_in", lambda root: SimpleNamespace(map=SimpleNamespace(replicas=[])))
+    monkeypatch.setattr(rights, "admin_client_in", lambda root: WITHOUT_PARTITIONS)
     authority.make(tmp_path / "tls", {"solo": ["127.0.0.1"]}, [], 1, None)
     (tmp_path / ADDRESSES_FILE).write_text("127.0.0.1:1")
     before = rights.commit(None, lambda _: CLOSED)
@@ -291,9 +294,7 @@ def test_no_edit_erases_the_record_of_a_declaration(manager, row):
 
 
 def test_a_name_with_a_space_can_be_limited_and_revoked(manager, monkeypatch):
-    monkeypatch.setattr(
-        access, "AdminClient", lambda _: SimpleNamespace(map=SimpleNamespace(replicas=[]), has_tls=True)
-    )
+    monkeypatch.setattr(access, "AdminClient", lambda _: WITHOUT_PARTITIONS)
     with pytest.raises(Rejected, match="`madkv revoke` 'my app'"):
         _closed(False, Counter({("my app", ONE): 1}), OPEN)
     assert main(["allow", "my app", "--write", "a/", "--address", "127.0.0.1:1"]) == 0

@@ -34,6 +34,8 @@ def test_the_ranges_of_each_partition_are_shown() -> None:
         "nodes": [],
         "partitions": [],
         "machines": [],
+        "copies": None,
+        "changes": [],
         "survives": None,
         "last_backup": None,
         "ailments": ["no map"],

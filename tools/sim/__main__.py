@@ -21,7 +21,17 @@ from tools.sim.group_simulation import Outcome
 from tools.sim.logs import silence_logs
 from tools.sim.machine_simulation import MUST_HAPPEN as MUST_HAPPEN_TO_MACHINES
 from tools.sim.rights import MUST_HAPPEN as MUST_HAPPEN_TO_RIGHTS
-from tools.sim.seeds import CLUSTER_EVERY, KINDS, MACHINES_FIRST, RIGHTS_FIRST, attempt, checks_liveness, replay_seed
+from tools.sim.seeds import (
+    CLUSTER_EVERY,
+    KINDS,
+    MACHINES_FIRST,
+    RIGHTS_FIRST,
+    SPREAD_FIRST,
+    attempt,
+    checks_liveness,
+    replay_seed,
+)
+from tools.sim.spread import MUST_HAPPEN as MUST_HAPPEN_WHILE_SPREADING
 from tools.sim.trace.output import add_options
 
 SEEDS_PER_TASK = 5
@@ -133,6 +143,8 @@ def run(first: int, count: int) -> int:
     must_happen = {*MUST_HAPPEN, *(RARE if count >= 20_000 else ())}
     if first >= RIGHTS_FIRST:
         must_happen = set(MUST_HAPPEN_TO_MACHINES if first >= MACHINES_FIRST else MUST_HAPPEN_TO_RIGHTS)
+    if first >= SPREAD_FIRST:
+        must_happen = set(MUST_HAPPEN_WHILE_SPREADING)
     missing = sorted(must_happen - set(sum((each.counts for each in outcomes), Counter())))
     if count >= 1000 and missing:
         print(f"never happened: {', '.join(missing)}")

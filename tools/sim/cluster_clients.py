@@ -9,7 +9,7 @@ from twisted.python.failure import Failure
 
 from madkv.client.api import TwistedClient
 from madkv.client.core.retry import jitter_of
-from madkv.errors import OutcomeUnknown
+from madkv.errors import OutcomeUnknown, OutOfSpace
 from madkv.model.addresses import Address
 from tools.linearizability.history import Kind, Operation
 from tools.sim.call_loop import CallLoop
@@ -57,6 +57,8 @@ class ClientHost:
         self.reader: Reader | None = None
         """Observers of the store, which carry over to each new client."""
         self.loops: list[HostedCallLoop] = [Caller(self, CALL_LOOPS * number + loop) for loop in range(CALL_LOOPS)]
+        self.disks_fill = False
+        """Whether the store may refuse a write for lack of space."""
         self.on_kill: list[Callable[[], None]] = []
         """Called after a killed client has been replaced, in addition to the loops."""
         self.start_process()
@@ -133,7 +135,13 @@ class HostedCallLoop(CallLoop):
             if call == self._call:
                 handle(result)
 
-        make().addCallbacks(partial(completed, self._answered), partial(completed, self._failed))
+        def failed(why: Failure) -> None:
+            if self._host.disks_fill and why.check(OutOfSpace):  # The write was not executed.
+                self._rest()
+            else:
+                self._failed(why)
+
+        make().addCallbacks(partial(completed, self._answered), partial(completed, failed))
 
     def _answered(self, result: Any) -> None:
         raise NotImplementedError

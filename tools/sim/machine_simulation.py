@@ -19,6 +19,7 @@ from madkv.machine.peer_queries import Peers
 from madkv.model.addresses import Address, show_address
 from madkv.model.partitions import MANAGERS
 from madkv.model.settings import Settings
+from madkv.node.replica_host import ReplicaHost
 from madkv.replica.interfaces import Tuning
 from madkv.storage.directory import Identity
 from madkv.wire import codec
@@ -67,8 +68,10 @@ class MachineSimulation:
     groups = ()
     """Empty, because a trace shows the machines' logs rather than their replicas' state."""
 
+    clock_error = 0.1
+
     def __init__(self, seed: int) -> None:
-        world = self.world = World(seed)
+        world = self.world = World(seed, self.clock_error)
         self.internet = Internet(world)
         self.site = Site(world, self.internet, world.rng.choice(TUNINGS), self._created, self._exited)
         self.hosts: list[Host] = []
@@ -174,13 +177,16 @@ class MachineSimulation:
             if site.current is not None:
                 for each in site.current.place.replicas:
                     if each.leads:
-                        self._raft[each.links.cluster, each.group].check((each.replica.core,))
+                        self._check_leader(each)
                 site.current = None
 
-    def _until(self, why_not: Callable[[], str]) -> None:
-        deadline = self.world.now + HEALED_SECONDS_MAX
+    def _check_leader(self, replica: ReplicaHost) -> None:
+        self._raft[replica.links.cluster, replica.group].check((replica.replica.core,))
+
+    def _until(self, why_not: Callable[[], str], seconds_max: float = HEALED_SECONDS_MAX) -> None:
+        deadline = self.world.now + seconds_max
         while why := why_not():
-            assert self.world.now < deadline, f"{HEALED_SECONDS_MAX:g} s after the last fault, {why}"
+            assert self.world.now < deadline, f"{seconds_max:g} s after the last fault, {why}"
             self._run_for(POLL_SECONDS)
 
     def _recover(self) -> None:

@@ -9,6 +9,7 @@ import shutil
 import signal
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, NoReturn, cast
@@ -30,12 +31,14 @@ from madkv.model.addresses import Address
 from madkv.node.node import Node
 from madkv.node.process import EXIT_REMOVED
 from madkv.node.replica_host import Dependencies, ReplicaHost
-from madkv.raft.configuration import Configuration
+from madkv.raft.configuration import Configuration, Member
 from madkv.replica.disk import Done, Work
 from madkv.replica.interfaces import Tuning
 from madkv.rpc.admission import Admission
 from madkv.storage.directory import IDENTITY_FILE, Directory, Identity, read_identity, write_durably
 from madkv.storage.overlay import OverlaidPairs
+from madkv.storage.records import StoreFailed
+from tools.sim.disk_space import AMPLE
 from tools.sim.fake_storage import FakeDisk, FakeStorage
 from tools.sim.reactor import Internet, ProcessExited, Reactor
 from tools.sim.world import LocalClock, SimulatedDisk, World
@@ -64,6 +67,10 @@ class Site:
     """The process whose code is running, or ran last."""
     retired: list["Process"] = attrs.field(factory=list)
     """All processes ever started, kept alive because garbage-collecting them would run their coroutines."""
+    firsts: dict[tuple[str, Member], Configuration] = attrs.field(factory=dict)
+    """The first configuration with which each replica of each group has created its store."""
+    started: Callable[[ReplicaHost, Configuration], None] = lambda replica, first: None
+    """Called when a replica is about to start."""
 
     @contextmanager
     def opened(self) -> Iterator[None]:
@@ -106,6 +113,7 @@ class Host:
         """The running child processes, by partition. They outlive `process` briefly."""
         self.has_served = False
         """Whether a process has ever become ready on this directory."""
+        self.is_full = False
 
     @property
     def address(self) -> Address:
@@ -136,6 +144,12 @@ class Host:
         """Kill all processes at once."""
         for process in filter(None, (*self.children, self.process)):
             process.kill()
+
+    def fill_disk(self, *, is_full: bool) -> None:
+        """Leave no room for any store, or free the disk again."""
+        self.is_full = is_full
+        for store in self.stores.values():
+            store.free_bytes = 0 if is_full else AMPLE
 
     def wipe(self) -> set[bytes]:
         """Kill the process and empty the directory. Return the disk ids that are lost."""
@@ -171,7 +185,8 @@ class Process:
         site.retired.append(self)
         self.reactor = _Reactor(site.internet, place.ip, LocalClock(site.world, lambda: None), self._enter)
         self.admission = Admission(cast(Any, self.reactor), CONNECTIONS_MAX)
-        self.nodes: Sequence[Node[Any]] = ()
+        self.nodes: list[Node[Any]] = []
+        self._stopping: list[Node[Any]] = []
         self.is_serving = False
         self._directory = DataDirectory(place.root)
         self._disks: list[_Disk] = []
@@ -215,12 +230,40 @@ class Process:
 
     def host(self, nodes: Sequence[Any], tls_files: None, **_: object) -> None:
         """Start these nodes on fake stores."""
-        self.nodes = nodes
         for node in nodes:
-            node.open_dependencies = lambda first, node=node: self._dependencies(node, first)
-        for node in nodes:
-            if self.running:
-                node.startService()
+            self.add(node)
+
+    def add(self, node: Any) -> None:
+        """Start a node on a fake store."""
+        self.nodes.append(node)
+        node.open_dependencies = lambda first: self._dependencies(node, first)
+        node.create_serving = partial(self._create_serving, node.create_serving)
+        if hasattr(node, "driver"):
+            node.driver = partial(self._driver, node.driver)
+        if self.running:
+            node.startService()
+
+    async def remove(self, node: Any) -> None:
+        """Stop a node. It still dies with the process meanwhile."""
+        self.nodes.remove(node)
+        self._stopping.append(node)
+        await node.stopService()
+        self._stopping.remove(node)
+
+    def why_no_more(self) -> str:
+        """Return no reason: files and address space are not simulated."""
+        return ""
+
+    def _create_serving(self, create: Callable[[Dependencies], Any], dependencies: Dependencies) -> Any:
+        serving = create(dependencies)
+        if (first := self._site.firsts.get((serving.host.group, serving.host.member))) is not None:
+            self._site.started(serving.host, first)
+        return serving
+
+    def _driver(self, create: Callable[[], Any]) -> Any:
+        driver = create()
+        driver.now = self.reactor.seconds
+        return driver
 
     def _dependencies(self, node: Node[Any], first: Configuration) -> Dependencies:
         site, store = self._site, _Store(self.place, node.directory, first)
@@ -238,6 +281,7 @@ class Process:
     def kill(self) -> None:
         """Terminate the process immediately, and release its locks."""
         if self.running:
+            self.nodes += self._stopping
             for replica in self.replicas:
                 replica.replica.halt()
             for disk in self._disks:
@@ -377,7 +421,12 @@ class _Store(FakeStorage):
     def __init__(self, host: Host, directory: Directory, first: Configuration) -> None:
         self._directory, is_new = directory, directory.is_new
         if is_new:
+            group, _, number = directory.path.name.partition(".")
+            if host.is_full:
+                host.site.world.note("machines: no room for a store", lambda: f"{host}: {directory.path.name}")
+                raise StoreFailed("the simulated disk is full")
             host.stores[directory.path.name] = FakeDisk()
+            host.site.firsts[group, Member(int(number), directory.identity.disk)] = first
         super().__init__(host.stores[directory.path.name], first)
         if is_new:
             try:

@@ -13,6 +13,7 @@ from tools.sim.liveness import LivenessSimulation
 from tools.sim.logs import silence_logs
 from tools.sim.machine_simulation import MachineSimulation
 from tools.sim.rights import CoordinatedRightsSimulation, RightsSimulation
+from tools.sim.spread import SpreadSimulation
 from tools.sim.trace.output import record, tell
 
 CLUSTER_EVERY = 3
@@ -20,11 +21,14 @@ LIVENESS_EVERY = 9
 RIGHTS_FIRST = 9 * 10**8
 """The seeds from this one up to the next range all simulate clusters with changing rights."""
 MACHINES_FIRST = 10**9
-"""The seeds from this one on simulate machines of `madkv start`."""
+"""The seeds from this one up to the next range simulate machines of `madkv start`."""
+SPREAD_FIRST = 2 * 10**9
+"""The seeds from this one on simulate such machines while they split partitions and move replicas."""
 KINDS = {
     "mixed": range(RIGHTS_FIRST),
     "rights": range(RIGHTS_FIRST, MACHINES_FIRST),
-    "machines": range(MACHINES_FIRST, 2 * MACHINES_FIRST),
+    "machines": range(MACHINES_FIRST, SPREAD_FIRST),
+    "spread": range(SPREAD_FIRST, SPREAD_FIRST + 10**9),
 }
 """The ranges from which a run draws its first seed. `mixed` includes the simulations of `rights`."""
 
@@ -41,6 +45,8 @@ def simulation_for(seed: int) -> GroupSimulation | ClusterSimulation | MachineSi
     machines. One further seed in nine checks liveness under contention. Every other run of nine seeds adds changing
     rights, except to the last two kinds.
     """
+    if seed >= SPREAD_FIRST:
+        return SpreadSimulation(seed)
     if seed >= MACHINES_FIRST:
         return MachineSimulation(seed)
     if seed >= RIGHTS_FIRST:

@@ -175,10 +175,17 @@ class Lease:
 
     async def _put(self, key: bytes | str, value: bytes | str) -> None:
         key, value = check_key(key), check_value(value)
-        grant, ops = await self._grant_for(key)
-        if not (await execute(ops.ordinary, ReadSet(), [Change(key, value, grant.number)])).is_done:
-            self._lose(grant)
-            self.check()
+        while True:
+            grant, ops = await self._grant_for(key)
+            verdict = await execute(ops.ordinary, ReadSet(), [Change(key, value, grant.number)])
+            if verdict.is_done:
+                return
+            if verdict.conflict is not None:  # A split is separating the key from the grant.
+                await ops.pause(RETRY_SECONDS_MIN)
+            elif ops.group_of(key) == ops.group_of(grant.key):  # Otherwise a split has just done so.
+                self._lose(grant)
+                self.check()
+                return
 
     async def number_for(self, key: bytes) -> int:
         """Return this lease's number in the group that owns `key`. Raises LeaseLost or LockLost."""

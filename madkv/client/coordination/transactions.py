@@ -307,6 +307,9 @@ class AsyncTransaction(Transaction):
         else:
             verdict = await _execute_two_phase(self._ops, rw_sets, self._recovery_seconds)
         if verdict.lost_lease:
+            for key, number in leases.items():  # A split may have separated a key from its grant in the meantime.
+                if number == verdict.lost_lease and await _number(self._leases[key], key) != number:
+                    return key
             await self._raise_loss(verdict.lost_lease)
         self.is_executed = verdict.is_done
         return verdict.conflict

@@ -305,6 +305,10 @@ class Groups:
         """
         await self._map_fetch.wait(seconds_max=FIRST_ATTEMPT_SECONDS if self._has_real_map() else None)
 
+    async def fetch_latest_map(self) -> None:
+        """Fetch the map from the managers' leader, which knows of every split that has finished."""
+        await self.with_retries(MANAGERS, lambda: b"", partial(self._request_map, fields=codec.fields(latest=True)))
+
     def _has_real_map(self) -> bool:
         return self.router.map is not None and self.router.map.epoch > 0
 
@@ -382,9 +386,9 @@ class Groups:
         link = self._link(MANAGERS, manager)
         await self._request_map(link.connection if link.connection and link.is_open else await link.connecting.wait())
 
-    async def _request_map(self, connection: Caller) -> None:
+    async def _request_map(self, connection: Caller, fields: bytes = b"") -> None:
         try:
-            self.router.update_map(await connection.call(codec.GET_MAP, b""))
+            self.router.update_map(await connection.call(codec.GET_MAP, fields))
         except Unauthorized as refusal:
             # The fetch may go on to a manager that is silent, and calls that have a map do not wait that long. They
             # would miss the refusal at each retry, so pass it to them now.

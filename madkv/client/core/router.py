@@ -146,9 +146,11 @@ class Router:
             self._suspects.add(partitions.cluster)
             raise ProtocolError("it is a new store on one machine, so the other addresses are tried first")
         self._epoch_needed = partitions.epoch
-        if self._known.sole_address is not None and [len(each) for each in partitions.replicas] == [1]:
+        if self._known.sole_address is not None and all(
+            each == partitions.replicas[0][:1] for each in partitions.replicas
+        ):
             # Keep using the address that worked. The server may not know it, for example if it runs in a container.
-            partitions.replicas[0][0] = self._known.sole_address
+            partitions.replicas = [[self._known.sole_address] for _ in partitions.replicas]
         self.map = partitions
         if self.routing_table.map is None or self.routing_table.map.epoch <= partitions.epoch:
             self.routing_table.map, self.routing_table.managers_at_map = partitions, len(self._managers)
@@ -212,10 +214,14 @@ class Router:
     def detour(self, group: int, replica: int) -> Detour | None:
         """Return the search for a node among the given addresses; None if they cannot lead to it."""
         detours = self.routing_table.detours
-        if self.map is None or not self.map.epoch or len(self.map.replicas) > 1:
+        if self.map is None or not self.map.epoch:
             return None
         machines, address = self.map.replicas[0], self.addresses(group)[replica]
-        if group == MANAGERS:
+        if len(self.map.replicas) > 1:
+            # Only after `madkv split` do several partitions share the ports of the managers.
+            machines = [*dict.fromkeys(at for replicas in self.map.replicas for at in replicas)]
+            is_possible = group != MANAGERS and address in self._managers
+        elif group == MANAGERS:
             # The client tries the given addresses as managers anyway, so it need not search them. A detour helps only
             # if this address is already known to be unreachable, because it avoids waiting for a timeout.
             is_possible = address in detours.in_use and machines.count(address) == 1

@@ -27,11 +27,6 @@ from madkv.limits import SESSION_CALLS_MAX
 
 _UNKNOWN = "the session expired before this call received its response: the call may or may not have taken effect"
 
-_MOVED = (
-    "the key moved to another partition before this call received its response: "
-    "the call may or may not have taken effect"
-)
-
 
 class Call:
     """A write that awaits its response."""
@@ -192,9 +187,9 @@ class Session:
         call.uncertain = call.sent_in is not None
         call.sent_in = self._incarnation
 
-    def not_executed(self, call: Call) -> None:
-        """Record that the server refused the current attempt."""
-        if not call.uncertain:
+    def not_executed(self, call: Call, *, by_any_attempt: bool = False) -> None:
+        """Record that the server refused the current attempt, or has ruled out all of them."""
+        if by_any_attempt or not call.uncertain:
             call.sent_in = None
 
     def lost(self, call: Call, index: int | None) -> None:
@@ -207,14 +202,6 @@ class Session:
         if call.uncertain:
             raise OutcomeUnknown(_UNKNOWN)
         call.sent_in = None
-
-    def moved(self, call: Call) -> None:
-        """Check that a call can be rerouted after its group refused it because the key has moved.
-
-        Call `not_executed` first. Raises OutcomeUnknown if an earlier attempt may have been executed.
-        """
-        if call.sent_in is not None:
-            raise OutcomeUnknown(_MOVED)
 
     def refused(self, call: Call, why: MadKVError) -> None:
         """Handle a call that no server accepts, for example because another cluster's server now has the address.

@@ -26,7 +26,7 @@ from madkv.errors import (
     WriteTimedOut,
     WrongPartition,
 )
-from madkv.limits import VALUE_BYTES_MAX
+from madkv.limits import RETRY_SECONDS_MIN, VALUE_BYTES_MAX
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field
 from madkv.wire.features import EXPIRY_LEVEL
@@ -46,6 +46,10 @@ TWO_PHASE_KINDS = frozenset((PREPARE, COMMIT))
 
 If the group is busy or does not own the keys, the outcome is None, and the client aborts and retries the transaction.
 """
+
+
+class _Announcement(WrongPartition):
+    """A server's refusal of a whole request. Unlike an outcome from its log, it says nothing about earlier attempts."""
 
 
 class Writer(WriteQueue):
@@ -129,7 +133,8 @@ class Writer(WriteQueue):
                     )
                 except WrongPartition:
                     failed = None
-                    self._reroute(writes)
+                    if self._reroute(writes):
+                        await self._groups.pause(RETRY_SECONDS_MIN, note_pause)
         except (Exception, self._driver.cancelled) as error:
             for write in _waiting(writes):
                 self._fail(write, self._final_error(write, error))
@@ -148,24 +153,37 @@ class Writer(WriteQueue):
             return WriteTimedOut(f"{error}; {self._groups.may_still_apply}")
         return self._groups.final_error(error)
 
-    def _reroute(self, writes: list[Write]) -> None:
-        """Reroute the refused writes whose keys now belong to another partition."""
+    def _reroute(self, writes: list[Write]) -> bool:
+        """Reroute the refused writes whose keys now belong to another partition. Return whether one has to stay.
+
+        A write that an earlier attempt may have executed stays, until this group has told its outcome or ruled it out.
+        """
         kept: list[Write] = []
+        is_in_doubt = False
         for write in _waiting(writes):
             if self._groups.router.group_of(write.key) == self._group:
                 kept.append(write)
-                continue
-            try:
-                self.session.moved(write)
-            except OutcomeUnknown as unknown:
-                self._fail(write, unknown)
+            elif write.sent_in is not None:
+                kept.append(write)
+                is_in_doubt = True
+            elif write.kind in TWO_PHASE_KINDS:
+                self._finish_unexecuted(write)
             else:
-                if write.kind in TWO_PHASE_KINDS:
-                    self._finish_unexecuted(write)
-                else:
-                    self.finish(write)
-                    self._route(write)
+                self.finish(write)
+                self._route(write)
         writes[:] = kept
+        return is_in_doubt
+
+    def _has_moved_for_good(self, write: Write, refusal: WrongPartition) -> bool:
+        """Return whether this refusal proves that no attempt of the write has executed here, and that none will.
+
+        After a split, a group answers retries from its sessions before it checks ownership. A refusal from before the
+        client's map proves nothing: the group may have served the key again, between two attempts at the split.
+        """
+        known = self._groups.router.map
+        if known is None or isinstance(refusal, _Announcement):
+            return False
+        return refusal.epoch >= known.epoch and known.partition_of(write.key) != self._group
 
     async def _attempt(self, caller: Caller, writes: list[Write]) -> None:
         """Send the writes, opening a session first if necessary, and remove the finished ones from the list.
@@ -232,7 +250,7 @@ class Writer(WriteQueue):
                         write.give_up()
                 self._driver.succeed(write.waiter, outcome)
             elif isinstance(outcome, WrongPartition):
-                session.not_executed(write)
+                session.not_executed(write, by_any_attempt=self._has_moved_for_good(write, outcome))
                 if write.kind in TWO_PHASE_KINDS and write.sent_in is None:
                     self._finish_unexecuted(write)
                 else:
@@ -339,6 +357,8 @@ class Writer(WriteQueue):
     def _outcomes(self, response: Box | Exception, count: int) -> list[Any]:
         try:
             return take_write_outcomes(codec.raise_if_error(response, codec.WRITE), count)
+        except WrongPartition as error:
+            return [_Announcement(str(error), error.epoch)] * count
         except self._errors as error:
             return [error.with_traceback(None)] * count  # the traceback would form a reference cycle
 

@@ -61,6 +61,9 @@ class OtherPartitions:
         await calls.ensure_map()
         assert calls.router.map is not None
         if partition >= len(calls.router.map.replicas):
+            # A split may have added it. Only the managers' leader can tell that it has not.
+            await calls.fetch_latest_map()
+        if partition >= len(calls.router.map.replicas):
             return bytes(len(steps))  # a partition that does not exist has committed nothing
         fields = blob(b"steps", encode_steps(steps)) + codec.fields(owner=owner or None)
         answer = await calls.with_retries(partition, lambda: b"", lambda caller: caller.call(codec.SETTLE, fields))

@@ -1,5 +1,6 @@
 """The rows with a large store. It starts on modelled disks with cold caches, and keeps running from row to row."""
 
+import math
 import os
 import shutil
 import subprocess
@@ -14,6 +15,10 @@ from twisted.internet import threads
 from twisted.internet.defer import Deferred
 
 from madkv import BlockingClient
+from madkv.operate.admin_client import AdminClient
+from madkv.operate.halving import propose
+from madkv.status.health import furthest_of
+from madkv.status.survey import survey_cluster
 from tools.bench.conditions.load import Calls, Load, batches_of, cells_of
 from tools.bench.conditions.models import IOPS, MACHINES, cloud_disk, reads_of
 from tools.bench.conditions.stores import MadKV, Store
@@ -22,6 +27,7 @@ from tools.harness.service import ServiceError
 PUTS_PER_SECOND = 250
 OPERATION_SECONDS_MAX = 3600
 GET_SECONDS = 20
+PURGE_POLL_SECONDS = 5
 OVERWRITTEN_BYTES_MIN = 3 << 29
 """More than the log that a leader keeps for an absent follower, unless half the data is more."""
 GROWTH_BYTES = 24 << 30
@@ -136,6 +142,15 @@ class LargeStore:
         machine = self._store.leader()[0]
         self._cycle(machine, lambda: _madkv("compact", str(self._store.directories[machine] / "data")))
 
+    def split(self) -> None:
+        """Split s0 at the key that halves it, and wait until it has deleted the keys that have moved."""
+        key = propose(AdminClient(self._address), 0).key
+        _madkv("split", "--address", self._address, "--yes", "--hex", key.hex())
+        before = math.inf
+        while (pairs := furthest_of(survey_cluster(self._address).statuses, "s0")["pairs"]) < before:
+            before = pairs
+            time.sleep(PURGE_POLL_SECONDS)
+
     def _cycle(self, machine: int, meanwhile: Callable[[], None]) -> None:
         self._planned_elections += self._store.leader()[0] == machine
         self._store.stop_machine(machine)
@@ -173,6 +188,7 @@ OPERATIONS: dict[str, tuple[str, Callable[[LargeStore], None] | None]] = {
     "snapshot": ("large, a follower needs a snapshot", LargeStore.catch_up),
     "delete": ("large, half of it deleted", LargeStore.delete_half),
     "compact": ("large, a machine compacted", LargeStore.compact),
+    "split": ("large, split in two", LargeStore.split),
 }
 
 

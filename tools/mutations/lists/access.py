@@ -132,8 +132,8 @@ REVOCATION: list[Mutation] = [
         "server/serving.py",
         [
             (
-                "        self._update_rights(assignment)\n",
-                "        self._fsm.ownership.epoch and self._update_rights(assignment)\n",
+                "has_rights = self._update_rights(assignment)\n",
+                "has_rights = self._fsm.ownership.epoch and self._update_rights(assignment)\n",
             ),
             ("and self._update_rights(assignment)  #", "and True  #"),
         ],

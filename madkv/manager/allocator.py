@@ -1,0 +1,177 @@
+"""Decides which machines hold each partition of a spread store. It counts replicas, and never looks at load. No I/O.
+
+A move keeps no state of its own. The slots and the report of the group's leader always say what comes next:
+
+    1. A standby is added on the new machine.
+    2. Once it has caught up, it exchanges roles with a voter.
+    3. Once the group has committed that change, the former voter's slot is freed.
+
+Votes are exchanged one at a time. If two were, and neither new voter kept up, the group could shrink to one voter.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Collection
+
+import attrs
+
+from madkv.manager.cluster_state import ClusterState
+from madkv.model.partitions import MANAGERS
+from madkv.raft.configuration import Configuration, Member
+from madkv.state.operations import Operation, SetReplicas
+
+Numbers = frozenset[int]
+
+
+@attrs.frozen
+class Conditions:
+    """What the managers' leader knows about the machines."""
+
+    silent: Numbers = frozenset()
+    """The machines that have not registered for a few seconds. They get no new replicas."""
+    lost: Numbers = frozenset()
+    """Those of them that have been silent for so long that their replicas are rebuilt elsewhere."""
+    refused: Collection[tuple[int, int]] = ()
+    """The partitions and machines for which a replica has recently failed to start or to catch up."""
+    has_room: Callable[[int, int], bool] | None = None
+    """Whether a partition fits on a machine. Without this, each does."""
+
+
+class Allocator:
+    """The decisions for one moment of a spread store."""
+
+    def __init__(self, state: ClusterState, conditions: Conditions) -> None:
+        assert state.spread is not None
+        self._state, self._spread, self._conditions = state, state.spread, conditions
+        self._machines = frozenset(state.replicas(MANAGERS))
+        self._leaving = conditions.lost | state.spread.draining
+        self._voters = {partition: state.voters_of(partition) for partition in range(state.partitions)}
+        self.holds_everything = not 0 < state.spread.copies <= len(self._machines - state.spread.draining)
+
+    def next_change(
+        self, partition: int, ready: Configuration, silent: Collection[Member], epoch: int
+    ) -> Operation | None:
+        """Return the next entry for a partition that owns keys, given its leader's report.
+
+        `ready` has the group's voters, and the standbys that have caught up. `epoch` is the last that it has applied.
+        """
+        state, voters = self._state, self._voters[partition]
+        members = frozenset(state.replicas(partition))
+        wanted = self.wanted()[partition]
+        # The epoch shows that the report is not from a deposed leader, whose voters may have changed since.
+        is_settled = epoch >= state.epoch and ready.voters == state.wanted(partition).voters
+        needless = members - voters - wanted
+        if self._is_waiting:  # A move may go on afterwards, so its standby stays.
+            needless = frozenset(each for each in needless if self._must_leave(partition, each))
+        if needless and is_settled:
+            return SetReplicas(state.epoch, partition, voters, members - voters - needless)
+        if wanted - members:
+            return SetReplicas(state.epoch, partition, voters, (members | wanted) - voters)
+        if self.holds_everything:
+            return state.to_change(partition, ready.learners, silent)
+        after = self._next_voters(partition, wanted, ready)
+        return None if after == voters else SetReplicas(state.epoch, partition, after, members - after)
+
+    def wanted(self) -> dict[int, Numbers]:
+        """Return the machines on which each partition should be next."""
+        return {each: self._everywhere(each) for each in self._voters} if self.holds_everything else self._targets()
+
+    def stuck(self) -> list[int]:
+        """Return the partitions that need another machine, and find none."""
+        staying = len(self._machines - self._leaving)
+        count = staying if self.holds_everything else self._spread.copies
+        return [
+            partition
+            for partition, numbers in self.wanted().items()
+            if len([each for each in numbers if not self._must_leave(partition, each)]) < count
+        ]
+
+    def _next_voters(self, partition: int, wanted: Numbers, ready: Configuration) -> Numbers:
+        slots, voters = self._state.slots, self._voters[partition]
+        unconfirmed = {n for n in voters if slots[partition, n].is_vacant or slots[partition, n].is_catching_up}
+        if unconfirmed & wanted and len(voters) % 2 and not unconfirmed - wanted:
+            return voters  # The last change is still under way.
+        incoming = sorted(n for n in wanted - voters if Member(n, slots[partition, n].disk) in ready.members)
+        outgoing = sorted(voters - wanted, key=lambda n: (n not in unconfirmed, n not in self._conditions.silent, n))
+        if len(voters) > len(wanted):
+            return voters.difference(outgoing[: len(voters) - len(wanted)])
+        if len(voters) < len(wanted):
+            count = 1 + len(voters) % 2
+            return voters.union(incoming[:count]) if len(incoming) >= count else voters
+        return voters.difference(outgoing[:1]).union(incoming[:1]) if incoming else voters
+
+    # --- Choosing machines --------------------------------------------------------------------------------------------
+
+    @property
+    def _is_waiting(self) -> bool:
+        """Whether balancing waits: for a machine that may return, or for a split, which any move would abort."""
+        return bool(self._conditions.silent - self._leaving or self._spread.splitting)
+
+    def _must_leave(self, partition: int, number: int) -> bool:
+        return number in self._leaving or (partition, number) in self._conditions.refused
+
+    def _takers(self, partition: int) -> Numbers:
+        """Return the machines that could take a new replica of a partition."""
+        conditions = self._conditions
+        able = [n for n in self._machines - conditions.silent if not self._must_leave(partition, n)]
+        return frozenset(n for n in able if conditions.has_room is None or conditions.has_room(partition, n))
+
+    def _candidates(self, partition: int) -> Numbers:
+        """Return those machines, and the ones that may keep a replica."""
+        return self._takers(partition).union(
+            number for number in self._state.replicas(partition) if not self._must_leave(partition, number)
+        )
+
+    def _everywhere(self, partition: int) -> Numbers:
+        """Return a partition's machines if each should hold everything. A lost one keeps its replica for its return."""
+        members = self._state.replicas(partition)
+        return self._takers(partition).union(
+            self._voters[partition], (n for n in members if (partition, n) not in self._conditions.refused)
+        )
+
+    def _targets(self) -> dict[int, Numbers]:
+        """Return the voters that each partition should have: after all repairs, or else after one balancing move."""
+        load = Counter(number for voters in self._voters.values() for number in voters)
+        targets = {}
+        for partition, voters in self._voters.items():
+            load.subtract(voters)
+            members, silent = self._state.replicas(partition), self._conditions.silent
+            ranks = [
+                (self._must_leave(partition, n), n not in voters, n in silent, n not in members, load[n], n)
+                for n in self._candidates(partition) | voters
+            ]
+            count = min(self._spread.copies, len(ranks))
+            if count % 2 == 0 and count != len(voters):  # The one machine that is available would add no safety.
+                count -= 1
+            targets[partition] = frozenset(rank[-1] for rank in sorted(ranks)[:count])
+            load.update(targets[partition])
+        moves = [
+            ((partition, to) not in self._state.slots, load[to] - load[source], partition, source, to)
+            for partition, voters in self._voters.items()
+            for to in self._candidates(partition) - voters
+            for source in voters
+            if load[source] - load[to] > 1
+        ]
+        if moves and targets == self._voters and not self._is_waiting:
+            *_, partition, source, to = min(moves)
+            targets[partition] = targets[partition] - {source} | {to}
+        return targets
+
+    # --- The target of a split ----------------------------------------------------------------------------------------
+
+    def place_target(self, has_started: bool) -> SetReplicas | None:
+        """Return an entry that creates the target's group, or discards one that may never take the keys.
+
+        The target has no data of its own yet, so it is never repaired. Until it `has_started`, it needs all members.
+        """
+        state, target = self._state, self._state.partitions
+        if members := state.replicas(target):
+            is_stuck = not has_started and not self._conditions.silent.isdisjoint(members)
+            if is_stuck or any(self._must_leave(target, number) for number in state.voters_of(target)):
+                return SetReplicas(state.epoch, target, frozenset())
+            return None
+        takers, voters = self._takers(target), self._voters[state.source]
+        if self.holds_everything:  # The same machines vote in every group, so that one failure costs only one vote.
+            return SetReplicas(state.epoch, target, voters, takers - voters) if voters <= takers else None
+        load = Counter(number for each in self._voters.values() for number in each)
+        chosen = sorted(takers, key=lambda number: (load[number], number))[: self._spread.copies]
+        return SetReplicas(state.epoch, target, frozenset(chosen)) if len(chosen) == self._spread.copies else None

@@ -1,0 +1,91 @@
+"""What the machines and partitions of a spread store have told the managers' leader. It is not replicated. No I/O."""
+
+from collections.abc import Callable
+
+import attrs
+
+from madkv.limits import MIB
+from madkv.manager.allocator import Conditions
+from madkv.manager.cluster_state import ClusterState
+from madkv.manager.register_request import SpreadReport
+from madkv.model.addresses import PORT_MAX, show_address
+from madkv.model.partitions import MANAGERS
+
+SILENT_SECONDS = 7.0
+"""A machine is silent once it has missed three registrations."""
+REFUSED_SECONDS = 30.0
+"""How long a machine is not offered a partition again, after a replica of it has failed there."""
+FREE_BYTES_MIN, SIZE_FACTOR = 48 * MIB, 1.1
+"""A machine takes a replica only if it has this much free space, plus this multiple of the partition's size."""
+
+
+@attrs.define(eq=False, slots=False)
+class Reports:
+    """The reports that one leader has received in one term."""
+
+    _state: ClusterState
+    _seconds: Callable[[], float]
+    term: int
+
+    def __attrs_post_init__(self) -> None:
+        self._began = self._seconds()
+        self._machines: dict[int, tuple[float, SpreadReport]] = {}
+        self._refusals: dict[tuple[int, int], tuple[float, str]] = {}
+        self.partitions: dict[int, SpreadReport] = {}
+        """The last report of each partition's leader."""
+
+    def note_machine(self, number: int, report: SpreadReport) -> None:
+        """Record a machine's own registration."""
+        self._machines[number] = self._seconds(), report
+        for partition, why in report.refused.items():
+            self.note_refusal(partition, number, why)
+
+    def note_refusal(self, partition: int, number: int, why: str) -> None:
+        """Record that a replica cannot run on its machine."""
+        self._refusals[partition, number] = self._seconds() + REFUSED_SECONDS, why
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether every machine has registered with this leader, or has had the time to do so."""
+        has_all = self._machines.keys() >= set(self._state.replicas(MANAGERS))
+        return has_all or self._seconds() - self._began > SILENT_SECONDS
+
+    def conditions(self) -> Conditions:
+        """Return the input for the allocator."""
+        assert self._state.spread is not None
+        now, numbers = self._seconds(), self._state.replicas(MANAGERS)
+        silence = {n: now - (self._machines[n][0] if n in self._machines else self._began) for n in numbers}
+        silent = frozenset(n for n in numbers if silence[n] > SILENT_SECONDS or n not in self._machines)
+        lost = frozenset(n for n in silent if silence[n] > self._state.spread.repair_seconds)
+        self._refusals = {place: each for place, each in self._refusals.items() if each[0] > now}
+        return Conditions(silent, lost, set(self._refusals), lambda *place: not self._why_no_room(*place))
+
+    def note_joined(self, number: int) -> None:
+        """Treat a machine that has just joined as one that has been heard from, but is not ready for replicas yet."""
+        self._machines[number] = self._seconds(), SpreadReport(takes_none="it has just joined")
+        self._refusals = {place: each for place, each in self._refusals.items() if place[1] != number}
+
+    def obstacles(self, partition: int) -> list[str]:
+        """Return why some machines cannot take a replica of a partition."""
+        state, conditions, found = self._state, self.conditions(), []
+        for number in state.replicas(MANAGERS):
+            _, why = self._refusals.get((partition, number), (0, ""))
+            if (partition, number) not in state.slots and not why:
+                why = "it does not respond" if number in conditions.silent else self._why_no_room(partition, number)
+            if why:
+                found.append(f"{show_address(state.addresses[MANAGERS, number])} cannot take s{partition}: {why}")
+        return found
+
+    def _why_no_room(self, partition: int, number: int) -> str:
+        state, report = self._state, self._machines[number][1]
+        if report.takes_none:
+            return report.takes_none
+        # It is not known in advance how much of its source a split's target gets. The copy stops if that is too much.
+        is_target = partition == state.partitions
+        size = self.partitions.get(state.source if is_target else partition, SpreadReport()).size // (1 + is_target)
+        if report.free_bytes < (needed := FREE_BYTES_MIN + SIZE_FACTOR * size):
+            return f"it needs {needed / MIB:,.0f} MiB of disk space, and has {report.free_bytes // MIB:,}"
+        address = state.settings.address_of(partition, state.addresses[MANAGERS, number])
+        if address[1] > PORT_MAX or any(at == address and n != number for (_, n), at in state.addresses.items()):
+            return f"port {address[1]} is not available"
+        return ""

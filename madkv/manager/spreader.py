@@ -1,0 +1,223 @@
+"""A manager's handlers for a spread store: the operator's Spread command, and the steps of moves and splits.
+
+The managers start no step by themselves. Each is their response to a registration, so a new leader continues where the
+last one stopped. `allocator` chooses the steps, and `madkv.server.splitter` describes a split.
+"""
+
+import json
+from contextlib import suppress
+from typing import Any
+
+import attrs
+
+from madkv.errors import Busy, InvalidArgument, Rejected
+from madkv.limits import PARTITIONS_MAX
+from madkv.manager.address_handlers import AddressHandlers
+from madkv.manager.allocator import Allocator
+from madkv.manager.context import ManagerContext
+from madkv.manager.machine_reports import Reports
+from madkv.manager.register_request import RegisterRequest, SpreadReport
+from madkv.model.addresses import show_address, show_nodes
+from madkv.model.arguments import check_key
+from madkv.model.partitions import MANAGERS
+from madkv.model.spread import COPIES, REPAIR_SECONDS_MAX, REPAIR_SECONDS_MIN, Spread
+from madkv.state.operations import Move, Operation, SetSpread
+from madkv.wire import codec
+from madkv.wire.boxes import Box
+from madkv.wire.features import SPREAD_LEVEL
+
+
+class Spreader:
+    """The leader's side of moves and splits. Call its handlers only after a read barrier."""
+
+    def __init__(self, context: ManagerContext, addresses: AddressHandlers) -> None:
+        self._context, self._addresses, self._state = context, addresses, context.fsm
+        self._reports: Reports | None = None
+
+    @property
+    def reports(self) -> Reports:
+        """The reports of the current term. Those of an earlier one would make every machine look lost."""
+        term = self._context.replica.core.term
+        if self._reports is None or self._reports.term != term:
+            self._reports = Reports(self._state, self._context.seconds, term)
+        return self._reports
+
+    # --- Registrations ------------------------------------------------------------------------------------------------
+
+    async def register_machine(self, request: RegisterRequest) -> bytes:
+        """Note a machine's report and address. Return the fields that say which partitions it should hold."""
+        state, number = self._state, request.register.replica
+        place = MANAGERS, number
+        slot = state.slots.get(place)
+        if (
+            slot is None
+            or slot.disk != request.register.disk
+            or request.address is None
+            or place not in state.addresses
+        ):
+            raise Rejected(f"m.{number} is not a machine of this store, or is registered on another disk")
+        self.reports.note_machine(number, request.report)
+        if request.address != state.addresses[place]:
+            await self._addresses.follow_machine(place, request.address)
+        own = {partition: slot for (partition, n), slot in state.slots.items() if n == number and partition != MANAGERS}
+        return codec.fields(
+            vacant=tuple(partition for partition, slot in own.items() if slot.is_vacant),
+            filled=tuple(partition for partition, slot in own.items() if not slot.is_vacant),
+            changing=bool(state.spread and state.spread.splitting) or None,
+        )
+
+    async def steer(self, request: RegisterRequest) -> int | None:
+        """Take the next step for a server's group. Return the epoch of a new attempt, if this request has begun one."""
+        state, reports, report = self._state, self.reports, request.report
+        partition, number, spread = request.register.partition, request.register.replica, state.spread
+        assert spread is not None
+        is_hidden, slot = partition == state.partitions, state.slots.get((partition, number))
+        if report.lacks_room and slot is not None and slot.is_standby:
+            reports.note_refusal(partition, number, "its disk is too full")
+        if request.ready is None:
+            return None
+        reports.partitions[partition] = report
+        if is_hidden:
+            if report.handed_over:  # This is the commit point of a split.
+                published = attrs.evolve(spread, splits=(*spread.splits, spread.splitting), splitting=b"")
+                await self._try(SetSpread(report.handed_over, published))
+            return None
+        if report.attempt and await self._try(SetSpread(report.attempt, spread)):
+            return report.attempt + 1
+        if reports.is_complete and not report.attempt:
+            allocator = Allocator(state, reports.conditions())
+            change = allocator.next_change(partition, request.ready, request.silent, report.epoch)
+            if change is None and spread.splitting and partition == state.source:
+                if state.partitions not in state.first_configurations:
+                    reports.partitions.pop(state.partitions, None)  # That was a discarded target's.
+                change = allocator.place_target(reports.partitions.get(state.partitions, SpreadReport()).epoch > 0)
+            if change is not None:
+                await self._try(change)
+        return None
+
+    async def _try(self, operation: Operation) -> bool:
+        """Propose an operation, and return whether it was applied. If another came first, the sender reports again."""
+        with suppress(Rejected):
+            await self._context.propose(operation)
+            return True
+        return False
+
+    def fields_for(self, partition: int) -> bytes:
+        """Return the fields of the response to a server's registration."""
+        state, spread = self._state, self._state.spread
+        assert spread is not None
+        has_standby = state.group_size(partition) != state.votes(partition)
+        is_changing = has_standby and 0 < spread.copies <= state.group_size(MANAGERS)
+        if not spread.splitting or partition not in (state.source, state.partitions):
+            return codec.fields(spread=True, changing=is_changing or None)
+        fields = codec.fields(spread=True, changing=True)
+        if partition == state.source:
+            target = state.partitions
+            voters = sorted(state.voters_of(target)) if target in state.first_configurations else ()
+            addresses = {f"s{target}.{number}": state.addresses[target, number] for number in voters}
+            fields += codec.fields(split=spread.splitting, target=show_nodes(addresses))
+        return fields
+
+    # --- The operator -------------------------------------------------------------------------------------------------
+
+    async def command(self, box: Box) -> bytes:
+        """Handle Spread, and return the progress. Raises InvalidArgument, Rejected, NotLeader, Busy, Interrupted."""
+        context = self._context
+        await context.require_level(SPREAD_LEVEL, "splitting partitions or moving replicas")
+        await context.read_barrier()
+        state = context.founded()
+        if self._edited(box) != state.spread:
+            await self._publish_machine()
+            after = self._edited(box)
+            if after is not None and not await self._try(SetSpread(state.epoch, after)):
+                raise Busy("the store's layout has just changed")
+            context.machines_changed()
+        return codec.fields(progress=json.dumps(self.facts(for_operator=True)))
+
+    def _edited(self, box: Box) -> Spread | None:
+        """Return the record with the changes that a request asks for. Raises InvalidArgument and Rejected."""
+        state = self._state
+        spread = state.spread or Spread()
+        if b"copies" in box:
+            copies, seconds = codec.take_integer(box, b"copies"), spread.repair_seconds
+            seconds = codec.take_integer(box, b"repair_seconds") if b"repair_seconds" in box else seconds
+            if copies not in COPIES:
+                raise InvalidArgument(f"a partition has 3 or 5 copies, not {copies}")
+            if not REPAIR_SECONDS_MIN <= seconds <= REPAIR_SECONDS_MAX:
+                raise InvalidArgument(f"a repair begins after {REPAIR_SECONDS_MIN} to {REPAIR_SECONDS_MAX:,} s")
+            return attrs.evolve(spread, copies=copies, repair_seconds=seconds, draining=frozenset())
+        if b"split" in box:
+            key = check_key(codec.take_bytes(box, b"split"))
+            if key in (spread.splitting, *spread.splits):
+                return state.spread
+            if spread.splitting:
+                raise Rejected("another split is in progress: wait for it, or run `madkv split --cancel`")
+            if state.partitions >= PARTITIONS_MAX:
+                raise Rejected(f"a store has at most {PARTITIONS_MAX} partitions")
+            if key == state.ownership_of(owner := state.owner_of(key)).ranges[0].start:
+                raise Rejected(f"s{owner} already begins with this key")
+            return attrs.evolve(spread, splitting=key)
+        if b"drain" in box:
+            number, machines = codec.take_integer(box, b"drain"), set(state.replicas(MANAGERS))
+            if number not in machines:
+                raise Rejected("this cluster has no such machine")
+            if not 0 < spread.copies <= len(machines - spread.draining - {number}):
+                raise Rejected("too few machines would be left for the copies: add one, or see `madkv copies`")
+            return attrs.evolve(spread, draining=spread.draining | {number})
+        return attrs.evolve(spread, splitting=b"") if b"cancel" in box and spread.splitting else state.spread
+
+    async def _publish_machine(self) -> None:
+        """Make sure that every manager's address is recorded, and is that of a machine. Raises Rejected."""
+        state, here = self._state, (MANAGERS, self._context.member.replica)
+        if state.spread is not None:
+            return
+        if waiting := state.waiting_message():
+            raise Busy(waiting)
+        machines = state.machine_addresses()
+        if here not in machines and self._context.is_machine and state.group_size(MANAGERS) == 1:
+            await self._context.propose(Move(((*here, machines[0, here[1]]),)))  # A first join would do the same.
+            machines = state.machine_addresses()
+        if not self._context.is_machine or any(
+            machines.get(at) != machines.get((MANAGERS, at[1])) for at in state.slots
+        ):
+            raise Rejected("only a store whose nodes all run in `madkv start` can split partitions or move replicas")
+
+    def facts(self, *, for_operator: bool = False) -> dict[str, Any]:
+        """Describe the moves and the split in progress. Only operators learn of obstacles that name keys."""
+        state, spread = self._state, self._state.spread
+        if spread is None:
+            return {}
+        servers = {place: slot for place, slot in sorted(state.slots.items()) if place[0] < state.partitions}
+        facts: dict[str, Any] = {"copies": spread.copies, "repair_seconds": spread.repair_seconds}
+        facts |= {"partitions": state.partitions, "draining": sorted(spread.draining)}
+        facts["used"] = sorted({number for _, number in servers})
+        if spread.splitting:
+            facts |= {"splitting": spread.splitting.decode("latin-1"), "source": state.source}
+        if not self._context.replica.leads or not (reports := self.reports).is_complete:
+            return facts
+        allocator = Allocator(state, conditions := reports.conditions())
+        wanted = allocator.wanted()
+        facts["at_rest"] = all(wanted[each] == set(state.replicas(each)) for each in wanted) and not any(
+            slot.is_vacant or slot.is_catching_up for slot in servers.values()
+        )
+        # A replica has arrived once it votes. If each machine holds everything, some remain standbys.
+        filled = {place for place, slot in servers.items() if not slot.is_vacant}
+        arrived = filled if allocator.holds_everything else {(p, n) for p in wanted for n in state.voters_of(p)}
+        facts["moves"] = [
+            f"s{partition} to {show_address(state.addresses[MANAGERS, number])}"
+            for partition, numbers in wanted.items()
+            for number in sorted(numbers)
+            if (partition, number) not in arrived
+        ]
+        waits = [line for partition in allocator.stuck() for line in reports.obstacles(partition)]
+        if not facts["at_rest"]:
+            absent = sorted(conditions.silent - conditions.lost - spread.draining)
+            waits += [f"{show_address(state.addresses[MANAGERS, each])} does not respond" for each in absent]
+        if spread.splitting:
+            report = reports.partitions.get(state.source, SpreadReport())
+            facts["copied_bytes"] = report.copied
+            if not state.replicas(state.partitions):
+                waits += reports.obstacles(state.partitions)
+            elif for_operator and report.waits_for:
+                waits.append(report.waits_for)
+        return facts | {"waits": waits}

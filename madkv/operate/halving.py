@@ -1,0 +1,102 @@
+"""Proposes the key at which to split a partition, by reading its pairs once. Memory does not grow with their number."""
+
+import os
+from collections.abc import Iterable
+from contextlib import suppress
+
+import attrs
+
+from madkv.client.core.inflight import CallsInFlight
+from madkv.errors import MadKVError
+from madkv.host.console import show_progress
+from madkv.operate.admin_client import AdminClient
+from madkv.operate.queries import ask_leader
+from madkv.status.health import furthest_of
+from madkv.wire import codec
+from madkv.wire.pages import PageRange
+from madkv.wire.ttls import LEASED, take_ttls
+
+CANDIDATES_MAX = 2048
+SHARE_MIN = 1 / 3
+"""A short key is preferred as long as each side gets at least this share of the bytes."""
+
+
+@attrs.frozen
+class Proposal:
+    """A key, and how it divides the partition."""
+
+    key: bytes
+    bytes_before: int
+    total_bytes: int
+
+
+class Halver:
+    """Finds the shortest key that roughly halves the pairs that it is given. No I/O.
+
+    Neighbours with different prefixes have the shortest key between them, so this prefers to cut between applications.
+    It also reveals least: the key becomes part of the partition map, which every program can read.
+    """
+
+    def __init__(self) -> None:
+        self.total_bytes = 0
+        self._last: tuple[bytes, bool] | None = None
+        self._stretch_bytes = 1
+        self._candidates: dict[int, tuple[bytes, int]] = {}  # the best of each stretch, and the bytes before it
+
+    def add(self, key: bytes, size_bytes: int, is_leased: bool) -> None:
+        """Add the next pair, in key order."""
+        # Two neighbours with leases may be entries of one semaphore, which must stay in one partition.
+        if self._last is not None and not (is_leased and self._last[1]):
+            shared = len(os.path.commonprefix([self._last[0], key]))  # noqa: RUF071
+            self._offer([(key[: shared + 1], self.total_bytes, key)])
+        self._last, self.total_bytes = (key, is_leased), self.total_bytes + size_bytes
+        while len(self._candidates) > CANDIDATES_MAX:
+            old, self._candidates, self._stretch_bytes = self._candidates, {}, 2 * self._stretch_bytes
+            self._offer((each, before, each) for each, before in old.values())
+
+    def _offer(self, candidates: Iterable[tuple[bytes, int, bytes]]) -> None:
+        for separator, before, key in candidates:
+            best = self._candidates.get(stretch := before // self._stretch_bytes)
+            if best is None or len(separator) < len(best[0]):
+                self._candidates[stretch] = _whole_characters(separator, key), before
+
+    def proposal(self) -> Proposal | None:
+        """Return the best key; None if the pairs cannot be divided."""
+
+        def rank(candidate: tuple[bytes, int]) -> tuple[float, float]:
+            share = candidate[1] / self.total_bytes
+            return len(candidate[0]) if SHARE_MIN <= share <= 1 - SHARE_MIN else float("inf"), abs(share - 0.5)
+
+        best = min(self._candidates.values(), key=rank, default=None)
+        return None if best is None else Proposal(*best, self.total_bytes)
+
+
+def _whole_characters(prefix: bytes, key: bytes) -> bytes:
+    """Extend a prefix of a key to the end of a UTF-8 character, if it ends inside one."""
+    for length in range(len(prefix), len(prefix) + 4):
+        with suppress(UnicodeDecodeError):
+            return key[:length].decode().encode()
+    return prefix
+
+
+def propose(admin: AdminClient, partition: int) -> Proposal:
+    """Read a partition, and return where to split it. Raises MadKVError."""
+    halver = Halver()
+    expected = furthest_of(admin.cluster_status.statuses, f"s{partition}").get("pairs", 0)
+
+    async def read(calls: CallsInFlight) -> None:
+        count = 0
+        for start, end in admin.map.ranges()[partition]:
+            rest: PageRange | None = PageRange(start, end)
+            while rest is not None and not rest.is_empty:
+                answer = await ask_leader(calls, rest.start, codec.PAGE, rest.request() + codec.fields(ttls=True))
+                pairs, rest = rest.take(answer)
+                for (key, value), ttl in zip(pairs, take_ttls(answer, len(pairs)) or [0] * len(pairs), strict=True):
+                    halver.add(key, len(key) + len(value), ttl == LEASED)
+                count += len(pairs)
+                show_progress(f"reading s{partition}", min(count, expected), expected)
+
+    admin.run(read)
+    if (proposal := halver.proposal()) is None:
+        raise MadKVError(f"s{partition} has too few pairs to be halved: name the key at which to split it")
+    return proposal
