@@ -18,6 +18,7 @@ from twisted.python.failure import Failure
 from madkv.errors import MadKVError, Rejected
 from madkv.host.local_addresses import LOOPBACK
 from madkv.host.os_errors import explain, explain_write
+from madkv.limits import PARTITIONS_MAX
 from madkv.machine.children import Child, Children
 from madkv.machine.data_directory import DataDirectory, lost_node
 from madkv.machine.decision import LEADERLESS_SECONDS_MAX, Action, Request, have_peers_joined
@@ -209,6 +210,9 @@ class Machine:
                 assert self.manager.mux is not None
                 self.manager.mux.spread()
                 self.manager.client_port.continue_from(self._process.nodes[0].client_port)
+            if self._issuer is not None:  # Peers may dial a new server before this machine hears of it.
+                self._issuer.include([f"s{each}.{self.file.record.number}" for each in range(PARTITIONS_MAX)])
+                self._process.reload_certificates()
             if self._monitor is not None:
                 self._monitor.speak_for(self.manager)
             self._placements = Placements(self, self.manager, self._directory)
@@ -250,8 +254,7 @@ class Machine:
         if self.files is not None:
             from madkv.rpc.tls import Credentials
 
-            if self._issuer is not None:
-                self._issuer.include(node)
+            if self._issuer is not None:  # An earlier attempt to sign it may have met a full disk.
                 self._process.reload_certificates()
             Credentials(self.files, node)
 

@@ -71,6 +71,8 @@ class Placements(Service):
 
     def refuse(self, partition: int, why: str) -> None:
         """Tell the managers that a new server cannot run here, and do not try again for a while."""
+        if partition in self._refused:  # A child first reports its reason, and then exits.
+            return
         self.log.warn("this machine cannot take s{partition}: {why}", partition=partition, why=why)
         self._refused[partition], self._retry_at[partition] = why, self._seconds() + REFUSED_SECONDS
 

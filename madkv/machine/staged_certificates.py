@@ -49,10 +49,9 @@ class _Issuer:
     _nodes: list[str]
     enrol_factory: Factory = attrs.field(kw_only=True)
 
-    def include(self, node: str) -> None:
-        """Name one more node in the next certificates."""
-        if node not in self._nodes:
-            self._nodes.append(node)
+    def include(self, nodes: list[str]) -> None:
+        """Also name these nodes in the next certificates."""
+        self._nodes += [node for node in nodes if node not in self._nodes]
 
     def sign(self) -> None:
         """Write a new certificate, and reserve disk space for the next one."""

@@ -87,8 +87,8 @@ class Issuer(Protocol):
     enrol_factory: Factory
     """The enrolment service: see `Credentials.enrol_factory`."""
 
-    def include(self, node: str) -> None:
-        """Name one more node in the next certificates."""
+    def include(self, nodes: list[str]) -> None:
+        """Also name these nodes in the next certificates."""
 
     def sign(self) -> None:
         """Write a new certificate for this process. Raises MadKVError and OSError."""

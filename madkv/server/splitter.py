@@ -105,8 +105,7 @@ class Splitter:
         try:
             if self._fsm.ownership.epoch == published.epoch and self._fsm.ownership != published:
                 await self._raise_epoch(published.epoch)  # This lifts the fence of a failed attempt.
-            elif self._fsm.is_split and published.end not in (None, self._purged_from):
-                assert published.end is not None
+            elif self._fsm.is_split and published.end and published.end != self._purged_from:
                 await self._purge(published.end)
             elif not assignment.split:
                 self._waits_for = ""

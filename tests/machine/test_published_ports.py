@@ -215,3 +215,16 @@ def test_a_detour_accepts_only_the_expected_node_of_the_expected_cluster(cluster
     assert not detour.is_in_use
     detour.check(given, {b"cluster": b"ours", b"node": b"s0.1"})
     assert detour.is_in_use
+
+
+@pytest.mark.ci
+def test_a_client_reaches_a_new_partition_through_the_published_port(tmp_path: Path, outside: object) -> None:
+    port = free_port_range(1)
+    with start_inside(tmp_path, 0, port, "--new", "--insecure") as machine:
+        machine.wait_for("serving on")
+        with BlockingClient(address := f"127.0.0.1:{port}") as before:
+            before.put_many({"a": "1", "z": "2"})
+            done = madkv("split", "m", "--yes", "--address", address)
+            assert done.returncode == 0, done
+            with BlockingClient(address) as after:
+                assert before.get_many(["a", "z"]) == after.get_many(["a", "z"]) == {b"a": b"1", b"z": b"2"}

@@ -48,7 +48,7 @@ from madkv.wire.transactions import (
 )
 from madkv.wire.two_phase import PreparedTransaction, TransactionId, encode_commit, encode_prepare
 from madkv.wire.writes import COMMIT, GRANT, PREPARE, TRANSACT
-from tests.processes import StoreProcess, madkv, wait_until_it_survives
+from tests.processes import Process, StoreProcess, madkv, madkv_command, wait_until_it_survives
 from tests.released.machines import wait_until
 from tools.fixtures.stores import commit
 from tools.harness import released
@@ -61,6 +61,8 @@ LEFT = HERE / "level4-left.tar.xz"
 """The directories of a machine after a second machine joined and left. Covers every feature added in level 4."""
 FORCED = HERE / "level5-forced.tar.xz"
 """The directory of a machine whose store grew to three voters by joint consensus, and which then went on alone."""
+SPREAD = HERE / "level6-spread.tar.xz"
+"""The directory of a machine that was split at `5`, and killed while a split at `lock` waited for a lease."""
 NODES = ("m", "s0")
 PAIRS = {b"%d" % number: b"value %d" % number for number in range(0, 90, 3)} | {b"long": b"v" * 5000, b"\xff\0": b""}
 
@@ -250,6 +252,27 @@ def force(level: int, scratch: Path) -> None:
                 add_file(archive, root / f"{name}.0" / file, root)
 
 
+def spread(level: int, scratch: Path) -> None:
+    """Split a machine's store, begin a second split that a lease holds up, and pack its directory."""
+    with StoreProcess(scratch) as store, BlockingClient(store.address) as client:
+        client.put_many(PAIRS)
+        client.put(b"put", b"1", seconds=YEAR_MS / 1000)
+        lease = client.lease(LEASE_SECONDS_MAX).__enter__()
+        for key in (b"leased", LOCKED):
+            lease.put(key, b"1")
+        for words in (("copies", "3"), ("split", "5")):
+            assert madkv(*words, "--yes", "--address", store.address).returncode == 0
+        with Process(madkv_command("split", LOCKED.decode(), "--yes", "--address", store.address)) as split:
+            split.wait_for("one lease holds both")
+            store.signal(signal.SIGKILL)
+            store.wait()
+        with tarfile.open(SPREAD, "w:xz") as archive:
+            add_file(archive, scratch / RECORD_FILE, scratch)
+            for name in (*NODES, "s1", "s2"):
+                for file in (IDENTITY_FILE, DATA_FILE):
+                    add_file(archive, scratch / f"{name}.0" / file, scratch)
+
+
 async def _use_all(store: StoreProcess) -> None:
     """Write keys with a TTL, keys attached to a lease, and a prepared transaction that will attach more."""
 
@@ -295,7 +318,7 @@ def main() -> None:
     """Generate the missing archives."""
     missing = [(make, level, archive_of(level)) for level in range(1, LATEST + 1)]
     missing += [(continue_with_second_release, level, archive_of(level, SECOND)) for level in (1, 2, 3)]
-    missing += [(join, 4, JOINED), (leave, 4, LEFT), (force, 5, FORCED)]
+    missing += [(join, 4, JOINED), (leave, 4, LEFT), (force, 5, FORCED), (spread, 6, SPREAD)]
     for how, level, archive in missing:
         if not archive.exists():
             with tempfile.TemporaryDirectory(prefix="madkv-directories-") as scratch:

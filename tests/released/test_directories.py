@@ -34,6 +34,7 @@ from tests.released.directories import (
     OPEN,
     PAIRS,
     SECOND,
+    SPREAD,
     TOGETHER,
     YEAR_MS,
     archive_of,
@@ -156,6 +157,31 @@ def test_a_machine_that_grew_and_went_on_alone(tmp_path: Path) -> None:
             else:
                 assert dict(pairs.pairs(b"", b"\xff" * 9)) == PAIRS
             flushed(store, fsm, pairs)
+
+
+def test_a_machine_between_two_splits(tmp_path: Path) -> None:
+    record = read_record(unpack(SPREAD, tmp_path))
+    assert record is not None and record.is_spread
+    moved = {key: value for key, value in PAIRS.items() if key >= b"5"}
+    for _ in range(2):
+        store, manager, pairs = opened(tmp_path / "m.0")
+        assert isinstance(manager, ClusterFSM) and manager.spread is not None
+        assert (manager.spread.copies, manager.spread.splits, manager.spread.splitting) == (3, (b"5",), LOCKED)
+        flushed(store, manager, pairs)
+        found = []
+        for name in ("s0.0", "s1.0", "s2.0"):
+            store, fsm, pairs = opened(tmp_path / name)
+            assert isinstance(fsm, StateMachine) and fsm.is_split
+            found.append({key: value for key, value in pairs.pairs(b"", b"\xff" * 9) if fsm.ownership.range_of(key)})
+            if name == "s1.0":
+                assert fsm.leases.home_of(fsm.leases.attached[LOCKED]) == b"leased"
+                assert fsm.expiry.stored_deadline(b"put") > YEAR_MS
+            flushed(store, fsm, pairs)
+        assert found == [
+            dict(PAIRS.items() - moved.items()),
+            moved | dict.fromkeys((b"put", b"leased", LOCKED), b"1"),
+            {},
+        ]
 
 
 def test_a_manager(directories: Path, level: int) -> None:

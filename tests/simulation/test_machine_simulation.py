@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from tests.processes import ROOT
-from tools.sim.seeds import MACHINES_FIRST
+from tools.sim.seeds import MACHINES_FIRST, SPREAD_FIRST
 
 pytestmark = pytest.mark.ci
 
@@ -23,6 +23,12 @@ def test_a_seed_is_deterministic_across_processes() -> None:
     first, *others = (replay(MACHINES_FIRST + 3, hash_seed) for hash_seed in (1, 2, 3))
     assert "machines: healthy" in first
     assert others == [first, first]
+
+
+def test_a_seed_with_a_split_is_deterministic_too() -> None:
+    first, second = (replay(SPREAD_FIRST + 103, hash_seed) for hash_seed in (1, 2))
+    assert "machines: published" in first and "no violation" in first
+    assert second == first
 
 
 def test_a_machine_that_crashed_while_joining_still_votes() -> None:

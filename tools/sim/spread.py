@@ -98,7 +98,12 @@ class SpreadSimulation(MachineSimulation):
         self._loops = [*first.loops, *second.loops]
         for loop in self._loops:
             loop.rest_chance = 0.6
-        self._checks.watch(first.client, self._watched, lambda: self.site.root.exists() and not self.errors)
+
+        def watch() -> None:
+            self._checks.watch(first.client, self._watched, lambda: self.site.root.exists() and not self.errors)
+
+        watch()
+        first.on_kill.append(watch)
         operator = Peers(Reactor(self.internet, "10.4.0.1", LocalClock(world, lambda: None), lambda: None), None, "")
         self._operate(operator)
 

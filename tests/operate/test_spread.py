@@ -1,0 +1,119 @@
+"""`madkv split` and `madkv copies` on real processes, and the operator's other commands afterwards."""
+
+import json
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from madkv import BlockingClient
+from madkv.host.ports import free_port_range
+from tests.processes import Process, StoreProcess, madkv, madkv_command, patient_queries, wait_until_it_survives
+from tests.released.machines import wait_until
+
+pytestmark = pytest.mark.ci
+PAIRS = {b"%s/%03d" % (prefix, number): bytes(100) for prefix in (b"jobs", b"web") for number in range(300)}
+
+
+@pytest.fixture(autouse=True)
+def patient() -> Iterator[None]:
+    with patient_queries():
+        yield
+
+
+def run(address: str, *words: str | Path) -> str:
+    done = madkv(*words, "--address", address)
+    assert done.returncode == 0, done
+    return done.stdout
+
+
+def facts(address: str) -> dict:
+    return json.loads(madkv("status", "--json", "--address", address).stdout)
+
+
+def fill(address: str) -> None:
+    with BlockingClient(address) as client:
+        client.put_many(PAIRS)
+
+
+def pairs_at(address: str) -> dict[bytes, bytes]:
+    with BlockingClient(address) as client:
+        return dict(client.scan(b"a", b"z"))
+
+
+def servers_in(root: Path) -> list[str]:
+    return sorted(path.name for path in root.glob("s[0-9]*"))
+
+
+def test_one_machine_is_split_only_after_confirmation(tmp_path: Path) -> None:
+    with StoreProcess(tmp_path / "store") as store:
+        fill(store.address)
+        assert run(store.address, "split").endswith("to split it there: madkv split w\n")
+        unconfirmed = madkv("split", "w", "--address", store.address)
+        assert unconfirmed.returncode == 1 and "add --yes" in unconfirmed.stderr
+        assert "cannot be undone" in unconfirmed.stdout and "published" in unconfirmed.stdout
+        assert servers_in(tmp_path / "store") == ["s0.0"]
+
+        with BlockingClient(store.address) as client, client.lock("web/lock") as lock:
+            client.put("web/session", "1", seconds=3600)
+            assert "s1 owns the keys from w on" in run(store.address, "split", "w", "--yes")
+            assert "s1 owns the keys from w on" in run(store.address, "split", "w"), "a repetition is harmless"
+            assert lock.is_held and client.get("web/lock") is not None and 3000 < client.time_left("web/session") <= 3600
+            client.delete("web/session")
+        run(store.address, "backup", tmp_path / "backup")
+    assert madkv("check", tmp_path / "store").returncode == madkv("compact", tmp_path / "store").returncode == 0
+    with StoreProcess(tmp_path / "store") as store, StoreProcess(tmp_path / "restored") as restored:
+        run(restored.address, "restore", tmp_path / "backup")
+        assert pairs_at(store.address) == pairs_at(restored.address) == PAIRS
+
+
+def test_a_split_waits_for_a_lease_on_both_sides_and_can_be_cancelled(tmp_path: Path) -> None:
+    with StoreProcess(tmp_path) as store, BlockingClient(store.address) as client:
+        command = madkv_command("split", "w", "--yes", "--address", store.address)
+        with client.lease(60) as lease:
+            lease.put("jobs/worker", "1")
+            lease.put("web/worker", "1")
+            with Process(command) as split:
+                split.wait_for("waiting: one lease holds both")
+                assert run(store.address, "split", "--cancel") == "the split is cancelled\n"
+                assert split.wait() == 1 and "cancelled" in split.output
+            wait_until(lambda: servers_in(tmp_path) == ["s0.0"], lambda: servers_in(tmp_path))
+            with Process(command) as interrupted:
+                interrupted.wait_for("waiting: one lease holds both")
+        wait_until(lambda: len(facts(store.address)["partitions"]) == 2, lambda: facts(store.address))
+        assert pairs_at(store.address) == {}
+
+
+def test_a_store_with_a_port_per_partition_gets_one_more_child(tmp_path: Path) -> None:
+    address = f"127.0.0.1:{free_port_range(4)}"
+    command = madkv_command("start", address, "--dir", tmp_path, "--splits", "k")
+    with Process(command) as store:
+        store.wait_for("serving on")
+        fill(address)
+        assert "one more port" in run(address, "split", "web/1", "--yes")
+        assert pairs_at(address) == PAIRS
+    with StoreProcess(tmp_path):
+        assert servers_in(tmp_path) == ["s0.0", "s1.0", "s2.0"] and pairs_at(address) == PAIRS
+
+
+def test_four_machines_share_the_copies_and_one_cannot_go_on_alone(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        first = stack.enter_context(StoreProcess(tmp_path / "0"))
+        fill(first.address)
+        run(first.address, "split", "w", "--yes")
+        machines = [first, *(stack.enter_context(StoreProcess(tmp_path / n, "--join", first.address)) for n in "123")]
+        wait_until_it_survives(first.address)
+        assert run(first.address, "copies", "3", "--yes").endswith("each partition has 3 copies\n")
+
+        def counts() -> list[int]:
+            return sorted(len(servers_in(tmp_path / str(number))) for number in range(4))
+
+        wait_until(lambda: counts() == [1, 1, 2, 2], counts)
+        assert run(first.address, "compare").count("have the same 300 intact pairs") == 2
+        moved = madkv("move", f"m.1={machines[1].address}", "--address", first.address)
+        assert moved.returncode == 1 and "its new address" in moved.stderr, moved
+
+        partial = next(number for number in range(4) if len(servers_in(tmp_path / str(number))) == 1)
+    alone = madkv("start", "--dir", tmp_path / str(partial), "--alone")
+    assert alone.returncode == 1 and "backup" in alone.stderr, alone
