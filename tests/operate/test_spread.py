@@ -60,7 +60,7 @@ def test_one_machine_is_split_only_after_confirmation(tmp_path: Path) -> None:
             assert "s1 owns the keys from w on" in run(store.address, "split", "w", "--yes")
             assert "s1 owns the keys from w on" in run(store.address, "split", "w"), "a repetition is harmless"
             assert lock.is_held and client.get("web/lock") is not None
-            assert 3000 < client.time_left("web/session") <= 3600
+            assert 3000 < client.seconds_left("web/session") <= 3600
             client.delete("web/session")
         run(store.address, "backup", tmp_path / "backup")
     assert madkv("check", tmp_path / "store").returncode == madkv("compact", tmp_path / "store").returncode == 0
