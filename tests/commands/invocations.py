@@ -70,6 +70,8 @@ SERVICES = {
     "madkv start": "serve 'serving on' madkv start",
     "madkv start with HTTP": "serve 'serving on' madkv start --http 9100",
     "a stopped store": "serve 'serving on' madkv start\nmadkv backup pairs.backup\nkill $!\nwait $!",
+    # A proposal needs two pairs in s0, so the documented splits must be at later keys.
+    "madkv start, to be spread": "serve 'serving on' madkv start\nmadkv put a 1\nmadkv put b 2",
     "madkv start with TLS": "serve 'serving on' madkv start kv0:3777 --new\nmadkv invite web",
     "madkv cluster": "cluster madkv cluster up --partitions 1 --managers 1",
     "cluster::up": "cluster ./justw cluster::up",
@@ -148,6 +150,7 @@ INVOCATIONS = {
     "chaos::pods": timed("seconds=0 clients=2 rate=500"),
     "chaos::rolling": timed("partitions=1 clients=2"),
     "chaos::run": timed(f"seconds=3 {SMALL_CLUSTER}"),
+    "chaos::spread": Invocation("--help"),  # Even its smallest run takes minutes.
     "chaos::watch": Invocation("changes=1000"),
     "cluster::down": Invocation(script="./justw cluster::up partitions=1 rf=1 managers=1\n{command}"),
     "cluster::kill-node": Invocation(script="{command}\n./justw cluster::start-node {last}", service="cluster::up"),
@@ -190,6 +193,7 @@ INVOCATIONS = {
     "madkv cluster": Invocation(arguments="--help"),
     "madkv compact": Invocation(arguments="madkv-data", service="a stopped store"),
     "madkv compare": Invocation(service="madkv start"),
+    "madkv copies": Invocation("--yes", "3", service="madkv start, to be spread"),
     "madkv delete": Invocation(arguments="colour", service="madkv start"),
     "madkv du": Invocation(service="madkv start"),
     "madkv expire": Invocation(
@@ -229,6 +233,7 @@ INVOCATIONS = {
     ),
     "madkv revoke": Invocation(arguments="web", service="madkv start with TLS"),
     "madkv shell": Invocation(script="{command} <<<'get k'", service="madkv start"),
+    "madkv split": Invocation("--yes", service="madkv start, to be spread"),
     "madkv start": until("serving on"),
     "madkv status": Invocation(service="madkv start"),
     "madkv top": Invocation("--seconds=0.1", service="madkv start"),
