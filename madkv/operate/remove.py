@@ -119,6 +119,8 @@ def _await_reconfiguration(others: str, disks: Mapping[NodeId, str]) -> ClusterS
         try:
             cluster = survey_cluster(others, require_all=False)
             waiting = [node.group for node, disk in disks.items() if not _is_reconfigured(cluster, node, disk)]
+            if spread_of(cluster.statuses) and spare_machines(cluster.statuses) is None:
+                waiting.append("a partition that has no leader")  # The machine may have held none of its replicas.
         except MadKVError:
             waiting = ["m"]
         if not waiting:

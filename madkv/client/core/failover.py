@@ -81,8 +81,8 @@ class Failover:
     def _abandon_stalled(self) -> None:
         if self._is_over():
             return
-        # A report is current only if its connection is open and has no unread News.
-        current = [link for link in self.replicas if link.is_open and self._driver.is_quiet(link.connection)]
+        # A report is current only if its connection is open and has no unread News. Reading that may add links.
+        current = [link for link in list(self.replicas) if link.is_open and self._driver.is_quiet(link.connection)]
         term, leader = max([link.report for link in current], default=(0, 0))
         if leader >= len(self._router.addresses(self._group)):
             return
