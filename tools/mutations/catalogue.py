@@ -1,6 +1,6 @@
 """All mutations, grouped by the class of bug, and the checks that must catch them."""
 
-from tools.mutations.lists import access, spreading
+from tools.mutations.lists import access, growth, spreading
 from tools.mutations.lists.addresses import MUTATIONS as ADDRESSES
 from tools.mutations.lists.clients import MUTATIONS as CLIENTS
 from tools.mutations.lists.coordination import MUTATIONS as COORDINATION
@@ -126,6 +126,19 @@ LISTS = (
     MutationSuite("children", "madkv", CHILDREN, (tests("tests/machine/test_partitions.py"),)),
     MutationSuite("leaders", "madkv", spreading.LEADERS, (tests("tests/simulation/test_preferred_leaders.py"),)),
     MutationSuite("like", "madkv", spreading.LIKE, (tests("tests/machine/test_like.py"),)),
+    MutationSuite(
+        "moves",
+        "madkv",
+        growth.MOVES,
+        (tests("tests/manager/test_spreader.py"), tests("tests/manager/test_allocator.py", "-m", "not ci")),
+    ),
+    MutationSuite(
+        "split guards",
+        "madkv",
+        growth.GUARDS,
+        (tests("tests/state/test_split.py", "tests/server/test_split_guards.py"),),
+    ),
+    MutationSuite("spread scenes", "madkv", growth.STEPS, (tests("tests/simulation/test_spread_scenes.py"),)),
     MutationSuite(
         "failover",
         "madkv",
@@ -614,6 +627,11 @@ REQUIRED: dict[str, tuple[str, ...]] = {
         "resources: a cancelled watch keeps its place",
     ),
     "a flush that stalls the log, or whose journal is overlooked": tuple(f"journal: {name}" for name, _, _ in JOURNAL),
+    "a move or a split that the managers decide wrongly": tuple(f"moves: {name}" for name, _, _ in growth.MOVES),
+    "a group that mishandles the keys of a split": tuple(f"split guards: {name}" for name, _, _ in growth.GUARDS),
+    "a step of a split or a placement that is skipped or unsafe": tuple(
+        f"spread scenes: {name}" for name, _, _ in growth.STEPS
+    ),
     "LMDB opened with sync=False": ("storage: LMDB with sync off",),
     "LMDB opened with metasync=False": ("storage: LMDB with metasync off",),
 }

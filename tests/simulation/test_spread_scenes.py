@@ -1,0 +1,436 @@
+"""Splits and moves on simulated machines, one interleaving at a time.
+
+A scene holds back a leader's proposal, acts, and then lets it through. The simulation's invariants apply throughout.
+"""
+
+import copy
+import errno
+import shutil
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import pytest
+from twisted.internet.defer import Deferred
+from twisted.internet.error import CannotListenError
+from twisted.python.failure import Failure
+
+from madkv.limits import MIB
+from madkv.machine.data_directory import DataDirectory
+from madkv.machine.peer_queries import Peers
+from madkv.manager.machine_reports import REFUSED_SECONDS
+from madkv.node.replica_host import ReplicaHost
+from madkv.raft.configuration import Configuration
+from madkv.replica.proposals import result_of
+from madkv.state.operations import Fence, OpenSession, Operation, RetireDisk, SetSpread, Settle
+from madkv.wire import codec
+from madkv.wire.transactions import Change, ReadSet, decode_number, decode_verdict, encode_number
+from madkv.wire.two_phase import RESOLVE_COMMIT, PreparedTransaction, TransactionId, encode_commit, encode_prepare
+from madkv.wire.writes import COMMIT, GRANT, PREPARE, RAISE_TOKEN, RENEW, single
+from tools.fixtures.writes import only
+from tools.sim.cluster_clients import ClientHost
+from tools.sim.machines import PORT, Host
+from tools.sim.reactor import Reactor
+from tools.sim.spread import SpreadSimulation
+from tools.sim.world import LocalClock
+
+SEED = 1
+PAIRS = dict.fromkeys((b"a", b"b", b"m", b"n", b"o", b"z"), b"old")
+"""Every scene splits them at `m`."""
+
+
+class Store(SpreadSimulation):
+    """Simulated machines without random faults, and one client."""
+
+    def __init__(self) -> None:
+        super().__init__(SEED)
+        self._is_calm = True
+        self.site.started = self._started
+        self._is_held: Callable[[Any], bool] = lambda operation: False
+        self._held: list[Callable[[], None]] = []
+        self.pause = self._run_for
+
+    def begin(self, machines: int, **options: Any) -> None:
+        self.join(new=True, **options)
+        for _ in range(machines - 1):
+            self.join(join=(self.hosts[0].address,))
+        self.until(lambda: self._is_formed)
+        addresses = [host.address for host in self.hosts]
+        self.client_host = ClientHost(self.world, self.internet, 0, addresses, [], print, self.errors, print)
+        self.client = self.client_host.client
+        reactor = Reactor(self.internet, "10.4.0.1", LocalClock(self.world, lambda: None), lambda: None)
+        self._operator = Peers(reactor, None, "")
+        self.result(self.client.put_many(PAIRS))
+
+    def join(self, **options: Any) -> None:
+        self.hosts.append(host := Host(self.site, f"kv{len(self.hosts)}", self._new_ip(), ""))
+        self.restart(host, **options)
+
+    def restart(self, host: Host, **options: Any) -> None:
+        assert self._start_by_hand(host, **options) is None
+
+    def _exited(self, host: Host, why: BaseException) -> None:
+        self.errors.append(AssertionError(f"{host} has exited: {why}"))
+
+    # --- Waiting ------------------------------------------------------------------------------------------------------
+
+    def until(self, holds: Callable[[], object], seconds: float = 30) -> None:
+        self._until(lambda: "" if holds() else "the scene is stuck", seconds)
+
+    def result(self, work: Awaitable[Any]) -> Any:
+        async def wait() -> Any:
+            return await work
+
+        results: list[Any] = []
+        Deferred.fromCoroutine(wait()).addBoth(results.append)
+        self.until(lambda: results)
+        if isinstance(results[0], Failure):
+            results[0].raiseException()
+        return results[0]
+
+    # --- Proposals ----------------------------------------------------------------------------------------------------
+
+    def _started(self, host: ReplicaHost, first: Configuration) -> None:
+        replica: Any = host.replica
+        propose = replica.propose
+
+        def holding(operation: Operation, *arguments: Any, **options: Any) -> None:
+            if self._is_held(operation):
+                self._held.append(lambda: propose(operation, *arguments, **options))
+            else:
+                propose(operation, *arguments, **options)
+
+        replica.propose = holding
+        self._checks.observe(host, first)
+
+    @contextmanager
+    def split_held_at(self, is_held: Callable[[Any], bool]) -> Iterator[None]:
+        """Begin the split, and run the block while a leader is about to propose such an operation."""
+        self._is_held = is_held
+        self.command(split=b"m")
+        self.until(lambda: self._held)
+        yield
+        self._is_held = lambda operation: False
+        while self._held:
+            self._held.pop(0)()
+
+    def propose(self, group: str, operation: Any) -> Any:
+        return only(self.result(result_of(self.leader(group).replica.propose, operation)))
+
+    def prepare(self, transaction: TransactionId, key: bytes, recovery_seconds: int) -> None:
+        """Prepare a write in s0, for a client that then dies."""
+        value = encode_prepare(PreparedTransaction(transaction, recovery_seconds, ReadSet(), [Change(key, b"new")]))
+        assert decode_verdict(self.propose("s0", single(PREPARE, key, value))).is_done
+
+    # --- The operator -------------------------------------------------------------------------------------------------
+
+    def _leaders(self, group: str) -> list[tuple[Host, ReplicaHost]]:
+        return [(host, each) for host in self.hosts for each in host.replicas if each.group == group and each.leads]
+
+    def leader(self, group: str) -> Any:
+        self.until(lambda: self._leaders(group))
+        return self._leaders(group)[0][1]
+
+    def command(self, **fields: Any) -> None:
+        self.leader("m")
+        address = self._leaders("m")[0][0].address
+        self.result(self._operator.call(address, codec.SPREAD, codec.fields(to="m", **fields), 5))
+
+    def waits(self) -> str:
+        """Return what the operator is told that the split or the moves wait for."""
+        self.leader("m")
+        process = self._leaders("m")[0][0].process
+        assert process is not None
+        (manager,) = [node for node in process.nodes if node.serving is not None and node.serving.host.group == "m"]
+        return ", ".join(manager.serving.service.handlers.spreader.facts(for_operator=True).get("waits", ()))
+
+    @property
+    def is_split(self) -> bool:
+        return b"m" in self._state.spread.splits
+
+    def finish_split(self, seconds: float = 30) -> None:
+        self.until(lambda: self.is_split, seconds)
+        self.until(lambda: self.leader(f"s{self._state.owner_of(b'm')}").fsm.ownership.ranges)
+
+    def split(self) -> None:
+        self.command(split=b"m")
+        self.finish_split()
+
+    def pairs(self) -> dict[bytes, bytes]:
+        return dict(self.result(self.client.scan(b"a", b"zz")))
+
+    def holders(self) -> list[int]:
+        """Return the numbers of the machines that have a store of s0."""
+        return [at for at, host in enumerate(self.hosts) if 0 in DataDirectory(host.root).partitions(with_store=True)]
+
+
+@pytest.fixture(name="store")
+def simulated_store(monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
+    store = Store()
+    monkeypatch.setattr("madkv.server.splitter.BATCH_RECORDS", 2)
+    monkeypatch.setattr("madkv.machine.data_directory.free_bytes", lambda root: 1000 * MIB)
+    with store.site.opened():
+        yield store
+
+
+def is_fence(operation: object) -> bool:
+    return isinstance(operation, Fence)
+
+
+def is_publication(operation: object) -> bool:
+    return isinstance(operation, SetSpread) and bool(operation.spread.splits)
+
+
+# --- The steps of a split ---------------------------------------------------------------------------------------------
+
+
+def test_a_split_moves_the_pairs_and_then_purges_them(store: Store) -> None:
+    store.begin(3)
+    store.split()
+    assert store.pairs() == PAIRS
+    store.until(lambda: [key for key, _ in store.leader("s0").pairs.pairs()] == [b"a", b"b"])
+    assert [key for key, _ in store.leader("s1").pairs.pairs()] == [b"m", b"n", b"o", b"z"]
+
+
+def test_the_last_writes_before_the_fence_reach_the_target(store: Store) -> None:
+    store.begin(1)
+    late = dict.fromkeys((b"m", b"n", b"p", b"q"), b"new")
+    with store.split_held_at(is_fence):
+        store.result(store.client.put_many(late))
+        store.result(store.client.delete(b"z"))
+        store.result(store.client.expire(b"o", 100))
+    store.finish_split()
+    assert store.pairs() == {b"a": b"old", b"b": b"old", b"o": b"old"} | late
+    assert 90 < store.result(store.client.seconds_left(b"o")) <= 100
+
+
+def test_a_key_that_is_deleted_between_two_attempts_does_not_return(store: Store) -> None:
+    store.begin(1)
+    with store.split_held_at(is_fence):
+        store.result(store.client.delete(b"z"))
+        store.command(copies=3)  # This raises the epoch, so the attempt never sends the deletion.
+        store.until(lambda: store.leader("s0").fsm.ownership.epoch == store._state.epoch)
+    store.finish_split()
+    assert b"z" not in store.pairs()
+
+
+def test_the_source_serves_all_its_pairs_again_if_the_handover_is_not_published(store: Store) -> None:
+    store.begin(1)
+    with store.split_held_at(is_publication):
+        assert store.leader("s0").fsm.misplaced(b"m")
+        assert store.result(store.client.swap(b"m", b"new")) == b"old"
+        assert not store.is_split
+    store.finish_split()
+    assert store.pairs() == PAIRS | {b"m": b"new"}
+
+
+def test_a_new_leader_of_the_source_lifts_the_fence_and_begins_again(store: Store) -> None:
+    store.begin(3)
+    with store.split_held_at(is_publication):
+        old, epoch = store.leader("s0"), store._state.epoch
+        store.result(old.transfer_leader((old.member.replica + 1) % 3))
+        store.until(lambda: store._state.epoch > epoch)
+    store.finish_split()
+    assert store.pairs() == PAIRS
+
+
+def test_the_target_continues_the_time_the_watermark_and_the_tokens(store: Store) -> None:
+    store.begin(1)
+    store.propose("s0", single(RAISE_TOKEN, b"a", encode_number(2**60)))  # far ahead of the Unix time
+    store.result(store.client.put(b"p", b"short", 1))
+    store.pause(10)
+    source = store.leader("s0").fsm
+    time_ms, watermark_ms = source.time_ms, source.expiry.watermark_ms
+    store.split()
+    target = store.leader("s1").fsm
+    assert target.time_ms >= time_ms and target.expiry.watermark_ms >= watermark_ms > 0
+    assert decode_number(store.propose("s1", single(GRANT, b"m", encode_number(1000)))) > 2**60
+
+
+# --- Sessions and transactions ----------------------------------------------------------------------------------------
+
+
+def test_a_write_whose_response_is_lost_during_a_split_executes_once(store: Store) -> None:
+    store.begin(1)
+    cut = frozenset((store.client_host.host, store.hosts[0].ip))
+    store.leader("s0").fsm.history.added.append(lambda changes: changes and store.internet.cut.add(cut))
+    added = store.client.add(b"p")
+    store.until(lambda: store.internet.cut)
+    store.split()
+    assert not added.called
+    store.internet.break_connections(store.client_host.host)
+    store.internet.cut.clear()
+    assert store.result(added) == 1
+    assert store.pairs()[b"p"] == b"1"
+
+
+def test_a_transaction_that_a_split_divides_runs_again(store: Store) -> None:
+    store.begin(1)
+    is_split: Deferred[None] = Deferred()
+
+    async def write_both(transaction: Any) -> None:
+        transaction.put(b"a", b"new")
+        transaction.put(b"z", b"new")
+        if not is_split.called:
+            await is_split
+
+    committed = store.client.transact(write_both)
+    store.split()
+    is_split.callback(None)
+    store.result(committed)
+    assert store.pairs() == PAIRS | {b"a": b"new", b"z": b"new"}
+
+
+def test_the_handover_waits_for_a_transaction_that_was_prepared_just_before_the_fence(store: Store) -> None:
+    store.begin(1)
+    transaction = TransactionId(7, 1, 1)
+    with store.split_held_at(is_fence):
+        store.prepare(transaction, b"n", recovery_seconds=60)
+    store.pause(1)
+    assert not store.is_split
+    store.propose("s0", Settle(((RESOLVE_COMMIT, transaction),)))
+    store.finish_split()
+    assert store.pairs() == PAIRS | {b"n": b"new"}
+
+
+def test_recovery_finds_a_coordinator_that_is_newer_than_its_map(store: Store) -> None:
+    store.begin(1)
+    prepared = store.leader("s0").fsm.prepared
+    store.prepare(TransactionId(7, 1, 1), b"b", recovery_seconds=1)  # To abort this, s0 fetches the map.
+    store.until(lambda: not prepared.transactions)
+    store.split()
+    session = store.propose("s1", OpenSession(b"c" * 16))
+    store.prepare(TransactionId(1, session, 1), b"a", recovery_seconds=1)
+    store.propose("s1", single(COMMIT, b"z", encode_commit([0], ReadSet(), [Change(b"z", b"new")]), session, 1, 1))
+    store.until(lambda: not prepared.transactions)
+    assert store.pairs() == PAIRS | {b"a": b"new", b"z": b"new"}
+
+
+# --- Leases -----------------------------------------------------------------------------------------------------------
+
+
+def test_a_lease_moves_with_its_keys(store: Store) -> None:
+    store.begin(1)
+    lease = store.result(store.client.lease(3).acquire())
+    store.result(lease.put(b"p", b"held"))
+    store.split()
+    store.result(lease.put(b"c", b"held"))
+    store.pause(10)
+    assert lease.is_held
+    assert store.pairs() == PAIRS | {b"c": b"held", b"p": b"held"}
+    store.result(lease.release())
+    assert store.pairs() == PAIRS
+
+
+def test_a_split_waits_without_a_fence_while_a_lease_has_keys_on_both_sides(store: Store) -> None:
+    store.begin(1)
+    lease = store.result(store.client.lease().acquire())
+    for key in (b"c", b"p"):
+        store.result(lease.put(key, b"held"))
+    store.command(split=b"m")
+    store.until(lambda: "one lease holds both" in store.waits())
+    assert not store.leader("s0").fsm.is_split
+    store.result(lease.release())
+    store.finish_split()
+    assert store.pairs() == PAIRS
+
+
+def test_a_lease_that_gets_a_key_on_the_other_side_just_before_the_fence_aborts_the_attempt(store: Store) -> None:
+    store.begin(1)
+    lease = store.result(store.client.lease().acquire())
+    store.result(lease.put(b"c", b"held"))
+    with store.split_held_at(is_fence):
+        store.result(lease.put(b"p", b"held"))
+    store.pause(3)
+    assert not store.is_split
+    store.result(lease.release())
+    store.finish_split()
+    assert store.pairs() == PAIRS
+
+
+def test_a_split_waits_for_a_lease_whose_home_is_unknown(store: Store) -> None:
+    store.begin(1)
+    number = store.leader("s0").fsm.leases.grant(60_000, store.leader("s0").fsm.time_ms, False)  # as at level 5
+    store.command(split=b"m")
+    store.until(lambda: "has not been renewed" in store.waits())
+    store.propose("s0", single(RENEW, b"p", encode_number(number)))
+    store.finish_split()
+    assert store.propose("s1", single(RENEW, b"p", encode_number(number))) is True
+
+
+# --- Machines ---------------------------------------------------------------------------------------------------------
+
+
+def drain(store: Store, number: int) -> None:
+    """Move s0 to the other three of four machines."""
+    store.command(copies=3)  # This also ends an earlier draining.
+    store.command(drain=number)
+    store.until(lambda: store.holders() == [each for each in range(4) if each != number])
+
+
+def test_a_replica_that_returns_to_a_machine_has_a_new_disk_id(store: Store) -> None:
+    store.begin(4)
+    before = store._state.slots[0, 2].disk  # The machine's manager has the same one.
+    drain(store, 2)
+    drain(store, 3)
+    assert store._state.slots[0, 2].disk != before
+    assert store.pairs() == PAIRS
+
+
+def test_a_machine_whose_own_manager_is_behind_keeps_its_data(store: Store) -> None:
+    """A manager that lags still sees the epoch in which its machine had no replica."""
+    store.begin(4)
+    host = store.hosts[2]
+    drain(store, 2)
+    store.pause(1)
+    stale = copy.deepcopy(host.replicas[-1].fsm)
+    drain(store, 3)
+    disk = store._state.slots[0, 2].disk
+    assert host.process is not None
+    (manager,) = [node for node in host.process.nodes if node.serving.host.group == "m"]
+    manager.observe_state(stale)
+    store.pause(1)
+    assert [each.member.disk for each in host.replicas if each.group == "s0"] == [disk]
+
+
+def test_a_lost_directory_is_reported_and_rebuilt_only_under_a_new_disk_id(store: Store) -> None:
+    """With the old one, it could vote twice in a term, and would count for entries that it no longer has."""
+    store.begin(3)
+    store.command(copies=3)
+    host, lost = store.hosts[2], store._state.slots[0, 2].disk
+    store.pause(3)
+    host.kill()
+    shutil.rmtree(host.root / "s0.2")
+    host.start()
+    store.until(lambda: "its directory is missing" in store.waits())
+    assert not (host.root / "s0.2").exists()
+    store.propose("m", RetireDisk(0, 2))
+    store.until(lambda: store.holders() == [0, 1, 2], 2 * REFUSED_SECONDS)
+    assert store._state.slots[0, 2].disk != lost
+
+
+def test_a_store_that_cannot_be_created_does_not_end_its_machine(store: Store) -> None:
+    store.begin(1)
+    store.hosts[0].is_full = True
+    store.command(split=b"m")
+    store.until(lambda: "cannot take s1" in store.waits())
+    store.hosts[0].is_full = False
+    store.finish_split(2 * REFUSED_SECONDS)
+
+
+def test_a_taken_port_does_not_end_its_machine(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    store.begin(1, partitions=2, splits=(b"b",))
+    taken, listen = {PORT + 3}, Reactor.listenTCP
+
+    def listen_unless_taken(reactor: Reactor, port: int, *arguments: Any) -> Any:
+        if port in taken:
+            raise CannotListenError("", port, OSError(errno.EADDRINUSE, "Address already in use"))
+        return listen(reactor, port, *arguments)
+
+    monkeypatch.setattr(Reactor, "listenTCP", listen_unless_taken)
+    monkeypatch.setattr("madkv.node.node.holder_of_port", lambda port: "another program")
+    store.command(split=b"m")
+    store.until(lambda: "cannot take s2: cannot listen" in store.waits())
+    taken.clear()
+    store.finish_split(2 * REFUSED_SECONDS)
+    assert store.pairs() == PAIRS

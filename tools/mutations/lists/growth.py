@@ -1,0 +1,221 @@
+"""Mutations of online growth: moving replicas between machines, and splitting partitions."""
+
+from tools.mutations.mutation import Mutation
+
+ALLOCATOR, PLACEMENT, REGISTRAR = "manager/allocator.py", "manager/placement.py", "manager/registrar.py"
+MACHINE, SPLITTER, STATE_MACHINE = "machine/machine.py", "server/splitter.py", "state/state_machine.py"
+EXECUTOR, HANDOVER = "state/executor.py", "state/handover.py"
+
+MOVES: list[Mutation] = [
+    (
+        "an outdated manager drops a replica",
+        REGISTRAR,
+        [("        if is_ahead:\n", "        if False:\n")],
+    ),
+    (
+        "a manager that does not lead drops a replica",
+        REGISTRAR,
+        [("        await self._context.read_barrier()\n        state, register =", "        state, register =")],
+    ),
+    (
+        "a dropped directory takes a new slot",
+        "manager/cluster_state.py",
+        [(" or (has_data and slot is not None and slot.is_new)", "")],
+    ),
+    (
+        "an empty directory takes a voter's slot",
+        "manager/cluster_state.py",
+        [
+            (
+                "        if self.votes(partition) == 1 and not current",
+                "        if self.spread:\n            return claimed\n        if self.votes(partition) == 1 and not current",
+            )
+        ],
+    ),
+    (
+        "a replica is dropped before the move is committed",
+        ALLOCATOR,
+        [(" and ready.voters == state.wanted(partition).voters", "")],
+    ),
+    ("a deposed leader confirms a move", ALLOCATOR, [("epoch >= state.epoch and ", "")]),
+    (
+        "a move bans a shared disk id",
+        PLACEMENT,
+        [("self._free((partition, number), bans=False)", "self._free((partition, number))")],
+    ),
+    (
+        "a lost voter is demoted instead of replaced",
+        ALLOCATOR,
+        [
+            (
+                "        if len(voters) > len(wanted):\n",
+                "        if lost := voters & self._conditions.lost:\n"
+                "            return voters - lost\n"
+                "        if len(voters) > len(wanted):\n",
+            )
+        ],
+    ),
+    (
+        "all votes are exchanged at once",
+        ALLOCATOR,
+        [("outgoing[:1]).union(incoming[:1])", "outgoing[: len(incoming)]).union(incoming)")],
+    ),
+    (
+        "a standby votes before it has caught up",
+        ALLOCATOR,
+        [(" if Member(n, slots[partition, n].disk) in ready.members)", ")")],
+    ),
+    ("balancing aborts a split", ALLOCATOR, [(" or self._spread.splitting)", ")")]),
+    (
+        "a move is applied in another epoch",
+        PLACEMENT,
+        [("case SetSpread() | SetReplicas() if", "case SetSpread() if")],
+    ),
+    (
+        "a split is published in another epoch",
+        "manager/spreader.py",
+        [("SetSpread(report.handed_over, published)", "SetSpread(state.epoch, published)")],
+    ),
+    (
+        "two leaders share an attempt",
+        PLACEMENT,
+        [("case SetSpread() | SetReplicas() if", "case SetReplicas() if")],
+    ),
+    (
+        "a follower's map passes for the latest",
+        "manager/service.py",
+        [('if box.get(b"latest") == b"True":', "if False:")],
+    ),
+]
+"""The managers' tests must catch these."""
+
+GUARDS: list[Mutation] = [
+    ("a retry is refused because its key has moved", STATE_MACHINE, [(" or sequence in session.records", "")]),
+    (
+        "a retry in a lost session is rerouted",
+        STATE_MACHINE,
+        [("if session is None or sequence in session.records", "if (session and sequence in session.records)")],
+    ),
+    (
+        "the new map is announced before a retry's outcome",
+        "server/writing.py",
+        [(" and not self._has_retry(writes)", "")],
+    ),
+    (
+        "a transaction divided by an old map is an error",
+        EXECUTOR,
+        [("if entry.is_split else error", "if False else error")],
+    ),
+    ("a misrouted PREPARE gets no conflict", STATE_MACHINE, [(" or kind in (PREPARE, COMMIT):", ":")]),
+    ("a snapshot forgets the split", STATE_MACHINE, [('rows[SPLIT_KEY] = b"\\1"', "pass")]),
+    ("a lease's row omits its home", "state/leases.py", [(' + (lease.home and b"\\0" + lease.home)', "")]),
+    (
+        "a moved lease takes a new key in the source",
+        EXECUTOR,
+        [("if entry.is_split and (home :=", "if False and (home :=")],
+    ),
+    (
+        "a watch hears of keys that have moved",
+        "server/watches.py",
+        [("fsm.ownership.clamped(request.before)", "request.before")],
+    ),
+    ("a watch continues across a fence", "server/watches.py", [("repr(owned.ranges).encode()", 'b""')]),
+    ("a backup reads keys that have moved", "server/backups.py", [("ownership.clamped(keys.end)", "keys.end")]),
+    ("a fence holds in another epoch", STATE_MACHINE, [("if operation.epoch != owned.epoch:", "if False:")]),
+    ("a batch of an earlier attempt is ingested", STATE_MACHINE, [(" or operation.epoch < owned.epoch:", ":")]),
+    ("a batch is ingested after the publication", STATE_MACHINE, [("if owned.ranges or operation", "if operation")]),
+    ("owned keys are purged", STATE_MACHINE, [(" or operation.start < owned.end:", ":")]),
+    ("a wipe leaves the leases", HANDOVER, [("leases.remove_all()", "pass")]),
+    ("a purge leaves the deadlines", HANDOVER, [("        executor.expiry.replace(key, NO_TTL)\n", "")]),
+    ("the target ignores the time", STATE_MACHINE, [("if record.kind == CLOCK:", "if False:")]),
+    ("the target ignores the watermark", HANDOVER, [("        expiry.sweep(two, 0, 0)\n", "")]),
+    ("the target ignores the token counter", HANDOVER, [("        leases.raise_token(three)\n", "")]),
+    ("the target's clock runs", "replica/group_time.py", [("if self._fsm.is_time_stopped:", "if False:")]),
+]
+"""The tests of one group must catch these."""
+
+STEPS: list[Mutation] = [
+    (
+        "a stale local manager deletes data",
+        MACHINE,
+        [
+            (
+                "                self._epoch = state.epoch\n",
+                "                self._epoch = state.epoch\n"
+                "                for partition in sorted(self._partitions):\n"
+                "                    if (partition, record.number) in state.left:\n"
+                "                        self._drop(partition)\n",
+            )
+        ],
+    ),
+    (
+        "a placed replica reuses its machine's disk id",
+        MACHINE,
+        [
+            (
+                'new_disk=b"" if is_placed else',
+                'new_disk=self.manager.directory.identity.disk if is_placed and hasattr(self, "manager") else',
+            )
+        ],
+    ),
+    (
+        "a lost directory is started empty",
+        "machine/placements.py",
+        [("if is_vacant or partition in begun:", "if True:")],
+    ),
+    (
+        "a taken port ends the machine",
+        "machine/children.py",
+        [("isinstance(message, Exit) and self._refuses(self.setup.partition, message.why)", "False")],
+    ),
+    (
+        "a store that cannot be created ends the machine",
+        MACHINE,
+        [("if not (isinstance(error, MadKVError) and self._refuses(str(error))):", "if True:")],
+    ),
+    ("recovery trusts an old map", "server/txn/recovery.py", [("await calls.fetch_latest_map()", "pass")]),
+    (
+        "the keys are fenced while a lease is torn",
+        SPLITTER,
+        [('why = copy.torn_lease() if len(copy.changed) < BATCH_RECORDS else ""', 'why = ""')],
+    ),
+    ("a lease is torn behind the fence", SPLITTER, [("if why := copy.torn_lease():", 'if why := "":')]),
+    ("a lease without a home is left behind", SPLITTER, [("if not lease.home:", "if False:")]),
+    (
+        "the leases are not handed over",
+        SPLITTER,
+        [("            if lease.home in self.moving:", "            if False:")],
+    ),
+    (
+        "the source purges while it is fenced",
+        SPLITTER,
+        [
+            (
+                "                await self._raise_epoch(published.epoch)",
+                "                await self._purge(self._fsm.ownership.end)\n"
+                "                await self._raise_epoch(published.epoch)",
+            )
+        ],
+    ),
+    ("the target is not wiped", SPLITTER, [('rest: bytes | None = b""', "rest = None")]),
+    (
+        "the last changes are not sent",
+        SPLITTER,
+        [("            records += copy.clock_and_leases()", "            records = copy.clock_and_leases()")],
+    ),
+    (
+        "only one batch of the last changes is sent",
+        SPLITTER,
+        [("            while copy.changed:\n", "            while False:\n")],
+    ),
+    (
+        "prepared transactions are not drained",
+        SPLITTER,
+        [("prepared = set(fsm.prepared.transactions)", "prepared = set()")],
+    ),
+    ("the deadlines are not sent", SPLITTER, [("NO_TTL if deadline == LEASED else deadline", "NO_TTL")]),
+    ("the time is not sent", SPLITTER, [("numbers=(fsm.time_ms, ", "numbers=(0, ")]),
+    ("the watermark is not sent", SPLITTER, [("fsm.expiry.watermark_ms, token", "0, token")]),
+    ("the token counter is not sent", SPLITTER, [("fsm.leases.token + TOKEN_GAP", "0")]),
+]
+"""The scenes on simulated machines must catch these."""
