@@ -382,7 +382,10 @@ class ClusterFSM(ClusterState):
         if self.spread is None:
             self.epoch += 1
         else:
-            self._next_epoch(attrs.evolve(self.spread, draining=self.spread.draining - {number}))
+            draining = self.spread.draining - {number}
+            if self.group_size(MANAGERS) - 1 - len(draining) < self.spread.copies:  # They are needed for the copies.
+                draining = frozenset()
+            self._next_epoch(attrs.evolve(self.spread, draining=draining))
         for place in places:
             self._free(place)
         if any(partition == self.partitions for partition, _ in places):

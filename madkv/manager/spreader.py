@@ -161,9 +161,12 @@ class Spreader:
             number, machines = codec.take_integer(box, b"drain"), set(state.replicas(MANAGERS))
             if number not in machines:
                 raise Rejected("this cluster has no such machine")
-            if not 0 < spread.copies <= len(machines - spread.draining - {number}):
+            if not 0 < spread.copies < len(machines):
                 raise Rejected("too few machines would be left for the copies: add one, or see `madkv copies`")
-            return attrs.evolve(spread, draining=spread.draining | {number})
+            # If not all of them can leave, the latest wish wins: the others may be left over from interrupted commands.
+            draining = spread.draining | {number}
+            is_possible = spread.copies <= len(machines - draining)
+            return attrs.evolve(spread, draining=draining if is_possible else frozenset({number}))
         return attrs.evolve(spread, splitting=b"") if b"cancel" in box and spread.splitting else state.spread
 
     async def _publish_machine(self) -> None:

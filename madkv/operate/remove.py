@@ -75,8 +75,7 @@ def _to_drain(statuses: Statuses, gone: str) -> int | None:
         return None
     machines = machines_of(statuses)
     number = next((machine.number for machine in machines if machine.address == gone), None)
-    staying = {machine.number for machine in machines} - {number, *spread.get("draining", ())}
-    return number if 0 < spread.get("copies", 0) <= len(staying) else None
+    return number if 0 < spread.get("copies", 0) < len(machines) else None
 
 
 def _commit(admin: AdminClient, gone: str, disk: bytes) -> bool:

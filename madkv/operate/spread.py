@@ -84,7 +84,13 @@ def copies(count: int, repair_after: int | None, yes: bool, managers: str) -> in
 
 def drain(admin: AdminClient, number: int) -> None:
     """Move all replicas off a machine, and wait for that. Raises MadKVError."""
-    _watch(admin, request(admin, drain=number), lambda now: number in now.get("draining", ()) and number in now["used"])
+
+    def is_draining(now: Facts) -> bool:
+        if number not in now.get("draining", ()) and number in now["used"]:
+            raise MadKVError("the machine is kept: `madkv copies` or another removal has ended its drain")
+        return number in now["used"]
+
+    _watch(admin, request(admin, drain=number), is_draining)
 
 
 def request(admin: AdminClient, **fields: int | bytes | None) -> Facts:

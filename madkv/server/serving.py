@@ -88,7 +88,8 @@ class ServingServer(Serving):
             last_backup=self._last_backup,
             intake=self._intake,
         )
-        others = OtherPartitions(node.driver(), lambda: [*filter(None, [setup.listen]), *node.known_managers()])
+        own = [setup.listen] if setup.listen else []  # The machine may not reach its manager at the advertised address.
+        others = OtherPartitions(node.driver(), lambda: [*dict.fromkeys((*own, *node.known_managers()))])
         self._recovery = Recovery(
             clock=clock, replica=host.replica, locks=lock_waits, partition=setup.partition, others=others
         )

@@ -7,7 +7,8 @@ import pytest
 from madkv.limits import MIB, REPLICAS_MAX
 from madkv.manager.allocator import Allocator, Conditions
 from madkv.manager.machine_reports import REFUSED_SECONDS
-from madkv.state.operations import SetReplicas
+from madkv.model.partitions import MANAGERS
+from madkv.state.operations import Remove, SetReplicas
 from tests.manager.spread_cluster import SpreadCluster, spread_cluster
 
 LOST_SECONDS = 40
@@ -120,6 +121,25 @@ def test_votes_are_exchanged_one_at_a_time() -> None:
         cluster.round()
         assert len(cluster.voters(0) - before) <= 1
     assert cluster.layout() == [{3, 4, 5}]
+
+
+def test_a_drain_ends_if_a_removal_leaves_too_few_machines_for_the_copies() -> None:
+    """Otherwise the drained machine would stay idle, and the group would shrink to one voter."""
+    cluster = spread_cluster(4)
+    cluster.command(drain=2)
+    cluster.settle()
+    assert cluster.apply(Remove(cluster.fsm.slots[MANAGERS, 3].disk)) is None
+    assert cluster.fsm.spread.draining == set()
+
+
+def test_a_later_drain_replaces_an_earlier_one_if_only_one_machine_can_leave() -> None:
+    cluster = spread_cluster(4)
+    cluster.command(drain=2)
+    cluster.settle()
+    cluster.silent.add(3)
+    cluster.command(drain=3)
+    cluster.rounds(10)
+    assert cluster.voters(0) == {0, 1, 2}
 
 
 def test_a_standby_gets_no_vote_before_it_has_caught_up() -> None:

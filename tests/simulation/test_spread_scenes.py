@@ -293,8 +293,10 @@ def test_the_handover_waits_for_a_transaction_that_was_prepared_just_before_the_
     assert store.pairs() == PAIRS | {b"n": b"new"}
 
 
-def test_recovery_finds_a_coordinator_that_is_newer_than_its_map(store: Store) -> None:
-    store.begin(1)
+@pytest.mark.parametrize("options", [{}, {"listen": ("10.0.0.1", PORT)}], ids=["plain", "listen"])
+def test_recovery_finds_a_coordinator_that_is_newer_than_its_map(store: Store, options: dict[str, Any]) -> None:
+    """With --listen or --peers, a machine knows its own manager under two addresses, which may be equal."""
+    store.begin(1, **options)
     prepared = store.leader("s0").fsm.prepared
     store.prepare(TransactionId(7, 1, 1), b"b", recovery_seconds=1)  # To abort this, s0 fetches the map.
     store.until(lambda: not prepared.transactions)
