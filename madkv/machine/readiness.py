@@ -78,8 +78,8 @@ class Readiness:
         running = manager.links.replicas if self._reactor.seconds() - self._started < CONNECT_SECONDS else connected
         status = manager.service.status()
         nodes = status.get("nodes", {})
-        if status.get("spread", {}).get("copies"):  # A standby is then a replica on the move, and may fill for hours.
-            nodes = {name: slot for name, slot in nodes.items() if name[0] == "m" or slot["state"] != "standby"}
+        if status.get("spread", {}).get("copies"):  # A move may take hours, and leaves its group all its voters.
+            nodes = {name: slot for name, slot in nodes.items() if name[0] == "m"}
         if groups := groups_about_to_promote(nodes, core.member.replica, running):
             reasons.append(f"it is about to become a voter of {', '.join(groups)}")
         return reasons

@@ -41,7 +41,10 @@ def remove(address: str, managers: str) -> int:
         if not slots:
             raise ClusterUnreachable(f"no manager leads: {_way_out(statuses)}")
         machines = {node: slot["address"] for node, slot in slots.items()}
-        if is_partitioned(statuses) or spread_of(statuses):
+        if spread_of(statuses):  # The survey may lack a replica that has just been placed.
+            addresses = {machine.number: machine.address for machine in machines_of(statuses)}
+            machines = {node: addresses.get(node.place[1], "") for node in slots}
+        elif is_partitioned(statuses):
             machines = {node: machine.address for machine in machines_of(statuses) for node in machine.nodes}
         disks = {node: slot["disk"] for node, slot in slots.items() if machines.get(node) == gone}
         others = sorted(set(machines.values()) - {"", gone})

@@ -138,7 +138,7 @@ def test_a_later_drain_replaces_an_earlier_one_if_only_one_machine_can_leave() -
     cluster.settle()
     cluster.silent.add(3)
     cluster.command(drain=3)
-    cluster.rounds(10)
+    cluster.settle()
     assert cluster.voters(0) == {0, 1, 2}
 
 
