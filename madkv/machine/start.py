@@ -76,7 +76,8 @@ def _serving_lines(machine: Machine) -> str:
     line = f"{_HOW.get(machine.action, '')}cluster {machine.cluster}; serving on {where}"
     if count := machine.file.record.partition_ports:
         port = machine.request.address[1]
-        line += f", with {count} partitions on ports {port + 1} to {port + count}"
+        ports = f"{count} partitions on ports {port + 1} to {port + count}"
+        line += f", with {f'each partition P on port {port + 1} + P' if machine.file.record.is_spread else ports}"
     http = machine.manager.client_port.http
     return f"{line}\nstatus page at http://{http}/" if http else line
 

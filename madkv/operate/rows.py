@@ -12,6 +12,7 @@ from madkv.state.prepared import PreparedTransactions
 from madkv.state.session_rows import (
     OWNERSHIP_KEY,
     RIGHTS_KEY,
+    SPLIT_KEY,
     TIME_KEY,
     decode_record,
     decode_session,
@@ -48,6 +49,8 @@ class ServerRows:
             decode_level(row)
         elif key == RIGHTS_KEY:
             Table.decode(row)
+        elif key == SPLIT_KEY:
+            pass  # Only its presence counts.
         elif is_row(key):
             self._leases.append((key, row))
         elif PreparedTransactions.is_row(key):

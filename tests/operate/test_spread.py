@@ -94,7 +94,8 @@ def test_a_store_with_a_port_per_partition_gets_one_more_child(tmp_path: Path) -
         fill(address)
         assert "one more port" in run(address, "split", "web/1", "--yes")
         assert pairs_at(address) == PAIRS
-    with StoreProcess(tmp_path):
+    with StoreProcess(tmp_path) as restarted:
+        assert "each partition P on port" in restarted.output
         assert servers_in(tmp_path) == ["s0.0", "s1.0", "s2.0"] and pairs_at(address) == PAIRS
 
 

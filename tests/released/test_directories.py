@@ -184,6 +184,13 @@ def test_a_machine_between_two_splits(tmp_path: Path) -> None:
         ]
 
 
+def test_check_knows_the_rows_of_a_spread_store(tmp_path: Path) -> None:
+    for directory in sorted(unpack(SPREAD, tmp_path).glob("*.0")):
+        flushed(*opened(directory))
+    done = madkv("check", tmp_path)
+    assert done.returncode == 0 and done.stdout.count(": sound") == 5, done
+
+
 def test_a_manager(directories: Path, level: int) -> None:
     for _ in range(2):
         store, fsm, pairs = opened(directories / "m")
