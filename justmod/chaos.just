@@ -98,3 +98,9 @@ containers *options:
 [positional-arguments]
 gateway *options:
     @exec {{ python }} --with=dev -m tools.faults.gateways "$@"
+
+# upgrade a 0.3.0 store, split it, grow it to six machines and shrink it, under load; options: pairs=60000 kills=no|yes short=yes|no seed=
+[no-exit-message]
+[positional-arguments]
+spread *options:
+    @exec {{ python }} --with=dev -m tools.faults.spreading "$@"

@@ -131,7 +131,7 @@ def run(case: Case, root: Path, out: Transcript) -> bool:
             options.address = cluster.address
             passed = fuzz.fuzz(options, out, nemesis.beside)
             options.run, options.seed = None, options.seed + 1
-        passed = _stop_and_check(cluster, out) and passed
+        passed = stop_and_check(cluster, out) and passed
     if nemesis.faults:
         out.say("")
         for line in table(nemesis.faults):
@@ -143,7 +143,7 @@ def run(case: Case, root: Path, out: Transcript) -> bool:
     return nemesis.is_done and case.judge(nemesis, out) and passed
 
 
-def _stop_and_check(cluster: Cluster, out: Transcript) -> bool:
+def stop_and_check(cluster: Cluster, out: Transcript) -> bool:
     """Stop the cluster. Return False if a node crashed, failed to shut down, or logged an unexpected error."""
     problems = [f"{node} exited unexpectedly:\n{cluster.log_tail(node)}" for node in cluster.fallen()]
     if not cluster.stop():
