@@ -150,7 +150,7 @@ INVOCATIONS = {
     "chaos::pods": timed("seconds=0 clients=2 rate=500"),
     "chaos::rolling": timed("partitions=1 clients=2"),
     "chaos::run": timed(f"seconds=3 {SMALL_CLUSTER}"),
-    "chaos::spread": Invocation("--help"),  # Even its smallest run takes minutes.
+    "chaos::spread": timed("pairs=3000 short=yes")._replace(script=f"{WITH_HISTORY} {{command}}"),
     "chaos::watch": Invocation("changes=1000"),
     "cluster::down": Invocation(script="./justw cluster::up partitions=1 rf=1 managers=1\n{command}"),
     "cluster::kill-node": Invocation(script="{command}\n./justw cluster::start-node {last}", service="cluster::up"),
