@@ -60,7 +60,8 @@ class Allocator:
         # The epoch shows that the report is not from a deposed leader, whose voters may have changed since.
         is_settled = epoch >= state.epoch and ready.voters == state.wanted(partition).voters
         needless = members - voters - wanted
-        if self._is_waiting:  # A move may go on afterwards, so its standby stays.
+        # A standby stays if its move may go on later, or if the group is short of copies.
+        if self._is_waiting or len(voters) < self._spread.copies:
             needless = frozenset(each for each in needless if self._must_leave(partition, each))
         if needless and is_settled:
             return SetReplicas(state.epoch, partition, voters, members - voters - needless)
@@ -142,14 +143,15 @@ class Allocator:
             count = min(self._spread.copies, len(ranks))
             if count % 2 == 0 and count != len(voters):  # The one machine that is available would add no safety.
                 count -= 1
-            targets[partition] = frozenset(rank[-1] for rank in sorted(ranks)[:count])
+            # A sole voter cannot be exchanged, because it would find no successor among the voters.
+            targets[partition] = voters if count == 1 else frozenset(rank[-1] for rank in sorted(ranks)[:count])
             load.update(targets[partition])
         moves = [
             ((partition, to) not in self._state.slots, load[to] - load[source], partition, source, to)
             for partition, voters in self._voters.items()
             for to in self._candidates(partition) - voters
             for source in voters
-            if load[source] - load[to] > 1
+            if load[source] - load[to] > 1 and len(voters) > 1
         ]
         if moves and targets == self._voters and not self._is_waiting:
             *_, partition, source, to = min(moves)

@@ -142,6 +142,18 @@ def test_a_later_drain_replaces_an_earlier_one_if_only_one_machine_can_leave() -
     assert cluster.voters(0) == {0, 1, 2}
 
 
+def test_a_sole_voter_and_its_standby_stay_until_a_third_machine_has_room() -> None:
+    """A group cannot exchange its only voter, and the standby has the only other copy."""
+    cluster = spread_cluster(2, b"m")
+    cluster.full.add(2)
+    cluster.join()
+    cluster.rounds(60)
+    assert (cluster.layout(), cluster.voters(0), cluster.voters(1)) == ([{0, 1}] * 2, {0}, {0})
+    cluster.full.clear()
+    cluster.settle()
+    assert cluster.voters(0) == cluster.voters(1) == {0, 1, 2}
+
+
 def test_a_standby_gets_no_vote_before_it_has_caught_up() -> None:
     cluster = spread_cluster(4)
     cluster.stalled.add(0)
