@@ -29,6 +29,8 @@ NOT_RUN = {
     r"^pip install (\.|'\.\[http\]')$": "this is how the `plain` and `http` sets are installed for these tests",
     r"^pip install '\.\[(django|limits|gateway)\]'$": "in the `dev` set; test_dependencies.py checks what each adds",
     r"^pip (wheel|install '?(madkv|\./madkv|\.\[http,))": "test_quick_start.py installs a wheel and a Git URL",
+    r"^(python3 -m venv env|\. \S+/activate)$": "each package set of these tests has a virtual environment",
+    r"^redis-cli ": "tests/gateway/test_packages.py runs it",
     r"^(pipx|uv|etcdctl) ": "needs a program that CI does not install",
     r"^python -i seats\.py$": "interactive; tests/examples/test_first_application.py runs the program",
     r"^(git checkout|kill|export MADKV_ADDRESS)\b": "not a command of MadKV",

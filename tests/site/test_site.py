@@ -188,8 +188,7 @@ def test_the_site_has_the_licences_of_what_it_distributes(site):
     assert {"MadKV", "Pyodide", "CPython", "@codemirror/view", "Twisted", "attrs", "mkdocs-material"} <= set(titles)
 
 
-@pytest.mark.parametrize(("query", "found"), [("laboratory", "lab"), ("--secret-file", "commands")])
-def test_search_finds_a_page(page, query, found):
+def search(page, query):
     page.visit("")
     page.click(css(".md-search__input"))
     page.wait(f"{css('.md-search-result__meta')}.textContent.includes('Type to start')")
@@ -197,6 +196,29 @@ def test_search_finds_a_page(page, query, found):
     page.call("Input.dispatchKeyEvent", type="keyUp", key="y")
     page.wait(f"{css('.md-search-result__meta')}.textContent.includes('matching')")
     assert page.text(".md-search-result__meta") != "No matching documents"
+
+
+@pytest.mark.parametrize(
+    ("query", "found"),
+    [
+        ("leader election", "coordination"),
+        ("connection refused", "troubleshooting"),
+        ("fastapi", "clients"),
+        ("undo delete", "backups"),
+        ("twistd", "separate-nodes"),
+    ],
+)
+def test_search_finds_a_common_task_among_its_first_three_pages(page, query, found):
+    search(page, query)
+    items = "[...document.querySelectorAll('.md-search-result__item')].slice(0, 3)"
+    page.wait(f"{items}.length")
+    first = page.value(f"{items}.map(item => item.querySelector('a').pathname).join(' ')")
+    assert f"/docs/{found}.html" in first
+
+
+@pytest.mark.parametrize(("query", "found"), [("laboratory", "lab"), ("--secret-file", "commands")])
+def test_search_finds_a_page(page, query, found):
+    search(page, query)
     # The list grows as the reader scrolls.
     scroll = css(".md-search__scrollwrap") + ".scrollBy(0, 1000)"
     page.wait(f"({scroll}, " + css(f".md-search-result__link[href*='/docs/{found}.html']") + ")")

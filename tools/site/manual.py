@@ -24,6 +24,8 @@ HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
 ICON = ROOT / "madkv/monitor/page/icon.svg"
 INDEX = "docs/README.md"
+INTERNALS = "Internals"
+"""The section of the index that is for maintainers."""
 PICTURES = (".png", ".svg", ".jpg", ".gif", ".webp")
 ENTRY = re.compile(r"^## (?P<group>.+)|^[*-] \[(?P<title>[^]]+)\]\((?P<target>[^)]+)\)", re.MULTILINE)
 
@@ -109,8 +111,10 @@ class Manual:
         listed = {INDEX, *(posixpath.normpath(f"docs/{urlsplit(link).path}") for link in links_of(index))}
         if missing := sorted({f"docs/{page.name}" for page in root.glob("docs/*.md")} - listed):
             raise BadSite(f"{INDEX} does not list {', '.join(missing)}")
-        if changelog := self._contents.get("CHANGELOG.md"):  # it mentions every topic, and would outrank the guides
-            self._contents["CHANGELOG.md"] = f"---\nsearch: {{boost: 0.1}}\n---\n\n{changelog!s}"
+        # These pages mention every topic, and would outrank the guides.
+        internals = [page for group in navigation(index) for each in group.get(INTERNALS, ()) for page in each.values()]
+        for page in self._contents.keys() & {"CHANGELOG.md", *internals}:
+            self._contents[page] = f"---\nsearch: {{boost: 0.1}}\n---\n\n{self._contents[page]!s}"
         self.navigation = [{"Home": [{"Overview": "README.md"}, {"All pages": INDEX}]}, *navigation(index)]
         self.licences: str | None = None
         """The file of the site that the footer links to."""
