@@ -66,6 +66,18 @@ def test_a_lost_machine_leaves_a_cluster_that_grew_from_separate_daemons(monkeyp
     assert polled == ["kv0:3666,kv0:3777,kv1:3777"], "the first manager is only known from --managers"
 
 
+def test_a_replica_that_has_just_been_placed_is_no_separate_daemon(monkeypatch: pytest.MonkeyPatch) -> None:
+    statuses = grown(leader=0)
+    manager = statuses[NodeId(None, None)]
+    manager["spread"] = {"copies": 0}
+    manager["nodes"]["s1.2"] = {"state": "new", "address": "kv2:3777", "disk": "00" * 16}
+    statuses[NodeId(1, 0)] = statuses[NodeId(0, None)]
+    statuses[NodeId(1, 1)] = statuses[NodeId(0, 1)]
+    polled = pretend(monkeypatch, statuses)
+    assert remove("kv2:3777", "kv0:3666") == 0
+    assert polled
+
+
 def test_a_removal_right_after_the_leader_stopped_waits_for_the_election(monkeypatch: pytest.MonkeyPatch) -> None:
     electing = {node: status and status | {"role": "follower", "leader": 2} for node, status in grown(0).items()}
     unannounced = {

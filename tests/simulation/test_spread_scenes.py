@@ -19,10 +19,11 @@ from madkv.limits import MIB
 from madkv.machine.data_directory import DataDirectory
 from madkv.machine.peer_queries import Peers
 from madkv.manager.machine_reports import REFUSED_SECONDS
+from madkv.model.rights import Table
 from madkv.node.replica_host import ReplicaHost
 from madkv.raft.configuration import Configuration
 from madkv.replica.proposals import result_of
-from madkv.state.operations import Fence, OpenSession, Operation, RetireDisk, SetSpread, Settle
+from madkv.state.operations import Fence, OpenSession, Operation, RetireDisk, SetRights, SetSpread, Settle
 from madkv.wire import codec
 from madkv.wire.transactions import Change, ReadSet, decode_number, decode_verdict, encode_number
 from madkv.wire.two_phase import RESOLVE_COMMIT, PreparedTransaction, TransactionId, encode_commit, encode_prepare
@@ -106,9 +107,15 @@ class Store(SpreadSimulation):
     @contextmanager
     def split_held_at(self, is_held: Callable[[Any], bool]) -> Iterator[None]:
         """Begin the split, and run the block while a leader is about to propose such an operation."""
+        with self.holding(is_held):
+            self.command(split=b"m")
+            self.until(lambda: self._held)
+            yield
+
+    @contextmanager
+    def holding(self, is_held: Callable[[Any], bool]) -> Iterator[None]:
+        """Hold back such proposals until the block ends."""
         self._is_held = is_held
-        self.command(split=b"m")
-        self.until(lambda: self._held)
         yield
         self._is_held = lambda operation: False
         while self._held:
@@ -245,6 +252,17 @@ def test_the_target_continues_the_time_the_watermark_and_the_tokens(store: Store
     target = store.leader("s1").fsm
     assert target.time_ms >= time_ms and target.expiry.watermark_ms >= watermark_ms > 0
     assert decode_number(store.propose("s1", single(GRANT, b"m", encode_number(1000)))) > 2**60
+
+
+def test_the_target_has_the_newest_rights_before_it_serves(store: Store) -> None:
+    store.begin(1)
+    with store.split_held_at(is_publication):
+        store.result(result_of(store.leader("m").replica.propose, SetRights(Table(version=1))))
+    with store.holding(lambda operation: isinstance(operation, SetRights)):
+        store.pause(2)
+        assert store.is_split and not store.leader("s1").fsm.ownership.ranges
+    store.finish_split()
+    assert store.leader("s1").fsm.rights.version == 1
 
 
 # --- Sessions and transactions ----------------------------------------------------------------------------------------
