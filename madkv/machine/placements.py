@@ -96,8 +96,12 @@ class Placements(Service):
         return assignment.is_changing
 
     def _rejected(self, why: Exception, by_wrong_nodes: bool) -> None:
-        """Leave if the machine was removed. While it has servers, they decide when."""
-        if isinstance(why, Removed) and not self._servers.partitions:
+        """Leave if the machine was removed, after its replicas have had time to hand over their votes.
+
+        Its servers may never hear of the removal, because a new machine can get its number and so their slots.
+        """
+        if isinstance(why, Removed):
             self._removed_at = self._removed_at or self._seconds()
-            if not self._manager.is_outgoing_voter or self._seconds() - self._removed_at >= HANDOVER_SECONDS_MAX:
+            may_vote = self._servers.partitions or self._manager.is_outgoing_voter
+            if not may_vote or self._seconds() - self._removed_at >= HANDOVER_SECONDS_MAX:
                 self._manager.process.leave(str(why))
