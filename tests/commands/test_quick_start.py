@@ -62,4 +62,5 @@ def test_the_quick_start_works_after_installation(package, tmp_path: Path) -> No
         for command, printed in commands:  # `get` adds the newline only on a terminal
             assert output("madkv", *shlex.split(command, comments=True)).splitlines() == printed.splitlines()
         for code in examples:
-            output("python", "-c", code.replace(DEFAULT_ADDRESS, address))
+            port = address.partition(":")[2]  # The AMP script names it apart from the host.
+            output("python", "-c", code.replace(DEFAULT_ADDRESS, address).replace(", 3777)", f", {port})"))
