@@ -39,6 +39,7 @@ def evil() -> dict[str, Any]:
         "well": False,
         "ailments": [EVIL],
         "warnings": [EVIL],
+        "spread": [EVIL],
         "machines": [{"number": 0, "address": EVIL, "nodes": [EVIL], "answers": True, "votes": True}],
         "survives": 0,
         "groups": [group | {"group": name} for name in ("m", "s0", EVIL)],
