@@ -154,7 +154,8 @@ class SpreadSimulation(MachineSimulation):
     @property
     def _is_formed(self) -> bool:
         votes = min(3, len(self.hosts) - 1 | 1)
-        voters = [len(group.voters[1]) for group in self._checks.groups.values()]
+        latest = {group.name: group for group in self._checks.groups.values()}  # without the targets that were replaced
+        voters = [len(group.voters[1]) for group in latest.values()]
         return all(host.has_served for host in self.hosts) and min(voters) == votes
 
     def _operate(self, operator: Peers) -> None:
