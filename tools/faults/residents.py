@@ -187,7 +187,7 @@ def _start(work: Callable[[], None]) -> threading.Thread:
 
 def _wait_until(holds: Callable[[], bool]) -> None:
     while not holds():
-        time.sleep(PAUSE_SECONDS)
+        time.sleep(PAUSE_SECONDS)  # The conditions have no event to wait on.
 
 
 def _exit_with_traceback(event: threading.ExceptHookArgs) -> None:

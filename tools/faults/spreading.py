@@ -113,7 +113,7 @@ class Store(SecureMachines):
         self._host = machine
 
     def _survey(self) -> Statuses:
-        time.sleep(SURVEY_PAUSE_SECONDS)
+        time.sleep(SURVEY_PAUSE_SECONDS)  # Callers poll, and each survey loads every node.
         try:
             return self.all_statuses()
         except ClusterUnreachable:
@@ -179,7 +179,7 @@ class Logs:
                 if found := re.search(step.line, line):
                     return machine, found[1]
             self._store.check(f"before the step {step.name}")
-            time.sleep(LOG_POLL_SECONDS)
+            time.sleep(LOG_POLL_SECONDS)  # The logs are files, which send no notification.
         raise ClusterError(f"no machine has reached the step {step.name}:\n{self._store.said()}")
 
 
@@ -320,6 +320,7 @@ class Run:
     def _kill(self, step: Step, source: str, target: NodeId) -> None:
         """Kill the victim, and start it again once the others have had time for an election."""
         store, leaders = self._store, self._logs.leaders
+        # A random delay spreads the kills over the step.
         time.sleep(self._random.uniform(step.delay_seconds_max / 4, step.delay_seconds_max))
         aims = {"source": [leaders[source]], "target": [target], "managers": [leaders["m"]], "all": store.running}
         store.kill(*(victims := aims[self._victim]))

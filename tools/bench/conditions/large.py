@@ -149,7 +149,7 @@ class LargeStore:
         before = math.inf
         while (pairs := furthest_of(survey_cluster(self._address).statuses, "s0")["pairs"]) < before:
             before = pairs
-            time.sleep(PURGE_POLL_SECONDS)
+            time.sleep(PURGE_POLL_SECONDS)  # Nothing announces the end of a purge.
 
     def _cycle(self, machine: int, meanwhile: Callable[[], None]) -> None:
         self._planned_elections += self._store.leader()[0] == machine
