@@ -10,11 +10,6 @@ SLOW_SECONDS = 1.0
 WINDOW_SECONDS, SATURATED_SHARE = 10.0, 0.3
 """The disk counts as saturated if commits that merge a flush journal are delayed for this share of a window."""
 LOG_EVERY_SECONDS = 600.0
-SLOW = "the disk is slow: a commit took {seconds:.1f} s, and writes wait for it"
-SEARCHING = (
-    "a commit took {seconds:.1f} s, probably to find room for a long value among many free pages: "
-    "stop this machine, and run `madkv compact`"
-)
 
 
 class DiskDelay:
@@ -28,16 +23,13 @@ class DiskDelay:
         self._window_start, self._window_seconds = clock.seconds(), 0.0
         self._logged_slow = self._logged_saturated = -LOG_EVERY_SECONDS
 
-    def add(self, seconds: float, *, is_flush: bool, is_merge: bool, may_search: bool) -> None:
-        """Count a commit that took longer than PROMPT_SECONDS. A flush in one commit may be slow on any disk.
-
-        `may_search` means that the commit may have stored a long value in a fragmented file.
-        """
+    def add(self, seconds: float, *, is_flush: bool, is_merge: bool) -> None:
+        """Count a commit that took longer than PROMPT_SECONDS. A flush in one commit may be slow on any disk."""
         now = self._clock.seconds()
         self.total_seconds += seconds - PROMPT_SECONDS
-        if seconds >= SLOW_SECONDS and (may_search or not is_flush) and now - self._logged_slow >= LOG_EVERY_SECONDS:
+        if seconds >= SLOW_SECONDS and not is_flush and now - self._logged_slow >= LOG_EVERY_SECONDS:
             self._logged_slow = now
-            self.log.warn(SEARCHING if may_search else SLOW, seconds=seconds)
+            self.log.warn("the disk is slow: a commit took {seconds:.1f} s, and writes wait for it", seconds=seconds)
         if not is_merge:
             return
         if now - self._window_start > WINDOW_SECONDS:

@@ -317,9 +317,7 @@ class DiskWork:
     def _written(self, batch: Batch, persist: Persist | None, _: None) -> None:
         seconds = self._clock.seconds() - self._started
         if seconds > PROMPT_SECONDS and (persist is not None or self._idle_ticks < IDLE_TICKS):
-            may_search = batch.is_part_of_flush and self._storage.is_fragmented and self._storage.has_long_values
-            is_flush, is_merge = batch.applied_index is not None, batch.merged_rows > 0
-            self.delay.add(seconds, is_flush=is_flush, is_merge=is_merge, may_search=may_search)
+            self.delay.add(seconds, is_flush=batch.applied_index is not None, is_merge=batch.merged_rows > 0)
         self._storage.written(batch)
         if batch.is_part_of_flush:
             if self._storage.journal is None:

@@ -46,7 +46,9 @@ from madkv.storage.log_table import joined
 from madkv.storage.meta_table import HARD_STATE_KEY, IDENTITY_KEY, META_KEY
 from madkv.storage.overlay import with_changes
 from madkv.storage.pages import commits
+from madkv.storage.pieces import PIECE_TABLES, Pieces
 from madkv.storage.records import Damaged, Meta, decode_entry, decode_hard_state, decode_meta, index_of, unseal
+from madkv.storage.snapshot import PAIRS, SESSIONS
 
 PROGRESS_RECORDS = 2048
 """The number of records read between two progress reports."""
@@ -239,7 +241,7 @@ class _TableChecker:
             report.damaged("meta: unknown record", key_text(key))
         if meta is None:
             report.notes.append("the active tables are unknown: each table was checked separately")
-            for name in [name for name in self._tables if name != "meta"]:
+            for name in [name for name in self._tables if not name.startswith(("meta", "pieces."))]:
                 for _ in self._records(name):
                     pass
             return
@@ -248,7 +250,7 @@ class _TableChecker:
         self._check_sessions(names[1], meta, changed_rows)
         report.pairs = sum(1 for key, _ in self._records(names[2]) if key not in self._changed_pairs)
         report.pairs += sum(value is not None for value in self._changed_pairs.values())
-        for name in [name for name in self._tables if name not in ("meta", *names)]:
+        for name in [name for name in self._tables if name not in ("meta", f"pieces.{meta.generation}", *names)]:
             self._check_inactive(name)
 
     def _check_journal(self, records: dict[bytes, bytes | None]) -> tuple[Table, Table]:
@@ -273,7 +275,6 @@ class _TableChecker:
             pass
 
     def _open_tables(self) -> None:
-        names = [name.decode() for name in TABLES]
         try:
             with self._env.begin() as txn:
                 found = {key for key, _ in txn.cursor()}
@@ -281,9 +282,9 @@ class _TableChecker:
             _raise_if_system_error(error)
             self._report.damaged(f"the list of tables cannot be read: {error}")
             return
-        for key in found - set(TABLES):
+        for key in found - {*TABLES, *PIECE_TABLES}:
             self._report.damaged("unknown table", key_text(key))
-        for name in names:
+        for name in map(bytes.decode, (*TABLES, *sorted(found.intersection(PIECE_TABLES)))):
             try:
                 self._tables[name] = self._env.open_db(name.encode(), create=False)
             except lmdb.NotFoundError:
@@ -312,7 +313,7 @@ class _TableChecker:
             for key, record, found in self._stored(name, self._count(name)):
                 if found != record:
                     damaged(f"{name}: a record is not found by its key", key_text(key))
-                yield key, record
+                yield key, record or self._joined(name, key)
 
         for key, record in joined(rows()) if name.startswith("log.") else rows():
             try:
@@ -322,6 +323,17 @@ class _TableChecker:
                 yield key, None
                 continue
             yield key, record
+
+    def _joined(self, name: str, key: bytes) -> bytes:
+        """Return the record that a table has stored in pieces; empty if LMDB cannot read those."""
+        kind, _, generation = name.partition(".")
+        pieces = Pieces(self._tables.get(f"pieces.{generation}"))
+        try:
+            with self._env.begin() as txn:
+                return pieces.joined(txn, PAIRS if kind == "pairs" else SESSIONS, key)
+        except (lmdb.Error, MemoryError) as error:
+            _raise_if_system_error(error)
+            return b""
 
     def _stored(self, name: str, expected: int) -> Iterator[tuple[bytes, bytes, bytes | None]]:
         """Yield (key, record from the cursor, record from a point look-up) for as much of a table as LMDB can read."""

@@ -12,7 +12,9 @@ from the wanted one by a single bit.
 from collections.abc import Callable, Container, Generator, Iterable
 from typing import Any
 
+from madkv.storage.log_table import PIECE_BYTES
 from madkv.storage.overlay import Walk
+from madkv.storage.pieces import Pieces
 from madkv.storage.records import Damaged, seal, unseal
 
 LONG_RECORD_BYTES, INTACT_KEYS_MAX = 16_384, 1024
@@ -25,14 +27,18 @@ _END = b"\xff" * 512
 class CheckedTable:
     """One table, for one thread at a time. The methods take a transaction, and raise Damaged or lmdb.Error."""
 
-    def __init__(self, handle: Any, has_long_values: bool = False) -> None:
+    def __init__(
+        self, handle: Any, has_long_values: bool = False, pieces: Pieces | None = None, number: int = 0
+    ) -> None:
+        """`pieces` holds the records that were cut, for this table under its `number`."""
         self.handle, self.has_long_values = handle, has_long_values
+        self._pieces, self._number = pieces or Pieces(), number
         self._gap = _NO_GAP  # two intact keys with none between them; an import looks up many keys in one gap
         self._intact: set[bytes] = set()
 
     def copy(self) -> "CheckedTable":
         """Return the same table, for another transaction."""
-        return CheckedTable(self.handle, self.has_long_values)
+        return CheckedTable(self.handle, self.has_long_values, self._pieces, self._number)
 
     def changed(self) -> None:
         """Note that later calls may see a newer commit."""
@@ -42,10 +48,14 @@ class CheckedTable:
         """Return the value of a key, or None."""
         record = txn.get(key, None, self.handle)
         if record is not None:
-            return unseal(key, record)
+            return unseal(key, record or self.joined(txn, key))
         if not self._gap[0] < key < self._gap[1]:
             self._check_absent(txn, key)
         return None
+
+    def joined(self, txn: Any, key: bytes) -> bytes:
+        """Return the record of a key whose own is empty, from its pieces."""
+        return self._pieces.joined(txn, self._number, key)
 
     def exists(self, txn: Any, key: bytes) -> bool:
         """Return whether a key exists. In a table with long values, its value is not read."""
@@ -73,17 +83,18 @@ class CheckedTable:
         with txn.cursor(db=self.handle) as cursor:
             if reverse:
                 previous = _END if before is None else before
-                keys = cursor.iterprev(values=False) if self._seek_before(cursor, before) else ()
+                keys = cursor.iterprev(values=False) if self._seek_before(txn, cursor, before) else ()
             else:
                 previous = b""
-                keys = cursor.iternext(values=False) if self._seek(cursor, start) else ()
+                keys = cursor.iternext(values=False) if self._seek(txn, cursor, start) else ()
             for key in keys:
                 if key >= previous if reverse else key <= previous:
                     raise _out_of_order(key)
                 if key < start or (before is not None and key >= before):
-                    self._check_neighbour(cursor)
+                    self._check_neighbour(txn, cursor)
                     return
-                yield key, None if key in newer or key in older else unseal(key, cursor.value())
+                is_changed = key in newer or key in older
+                yield key, None if is_changed else unseal(key, cursor.value() or self.joined(txn, key))
                 previous = key
 
     def records(
@@ -95,10 +106,10 @@ class CheckedTable:
         """
         count = 0
         with txn.cursor(db=self.handle) as cursor:
-            for key, record in cursor if self._seek(cursor, start) else ():
+            for key, record in cursor if self._seek(txn, cursor, start) else ():
                 count += 1
                 try:
-                    yield key, unseal(key, record)
+                    yield key, unseal(key, record or self.joined(txn, key))
                 except Damaged:
                     if skipped is None:
                         raise
@@ -106,7 +117,15 @@ class CheckedTable:
         if not start:
             self.check_count(txn, count)
 
-    def change(self, txn: Any, changes: Iterable[tuple[bytes, bytes | None]]) -> None:
+    def record_for(self, txn: Any, key: bytes, value: bytes, in_pieces: bool) -> bytes:
+        """Return the record to store in the table. With `in_pieces`, a long one is stored as pieces, and left empty."""
+        record = seal(key, value)
+        if in_pieces and len(record) > PIECE_BYTES:
+            self._pieces.put(txn, self._number, key, record)
+            return b""
+        return record
+
+    def change(self, txn: Any, changes: Iterable[tuple[bytes, bytes | None]], in_pieces: bool = False) -> None:
         """Write these values, in key order. None deletes a key.
 
         A new record may land between a damaged key and the key that it had. A miss of the latter would then have two
@@ -115,33 +134,38 @@ class CheckedTable:
         """
         added = None  # the last record that was added and checked
         count = txn.stat(self.handle)["entries"]
+        pieces = self._pieces
+        pieces.measure(txn)
         with txn.cursor(db=self.handle) as cursor:
             for key, value in changes:
+                if pieces.size_bytes:
+                    pieces.delete(txn, self._number, key)
                 if value is None:
                     added = None
                     if cursor.set_key(key) and cursor.delete():
                         count -= 1
                     else:
                         self._check_absent(txn, key)
-                elif not cursor.put(key, record := seal(key, value), overwrite=False):
+                elif not cursor.put(key, record := self.record_for(txn, key, value, in_pieces), overwrite=False):
                     cursor.put(key, record)
                 else:
-                    self._check_added(cursor, key, added)
+                    self._check_added(txn, cursor, key, added)
                     added, count = key, count + 1
         if count != txn.stat(self.handle)["entries"]:
             raise Damaged("a record is damaged: the keys are out of order")
+        pieces.measure(txn)
         self.changed()
 
-    def _check_added(self, cursor: Any, key: bytes, previous: bytes | None) -> None:
+    def _check_added(self, txn: Any, cursor: Any, key: bytes, previous: bytes | None) -> None:
         low = cursor.key() if cursor.prev() else b""
         if low == previous:  # as in an import: the next record has been checked already
             return
         if low:
-            self._check_neighbour(cursor)
+            self._check_neighbour(txn, cursor)
         cursor.next() if low else cursor.first()
         high = cursor.key() if cursor.next() else _END
         if high is not _END:
-            self._check_neighbour(cursor)
+            self._check_neighbour(txn, cursor)
         if not low < key < high:
             raise _out_of_order(key)
 
@@ -150,7 +174,7 @@ class CheckedTable:
         if count != txn.stat(self.handle)["entries"]:
             raise Damaged("a table has lost records")
 
-    def _seek(self, cursor: Any, start: bytes) -> bool:
+    def _seek(self, txn: Any, cursor: Any, start: bytes) -> bool:
         """Move to the first key from `start` on, and check the one before it. Return whether there is such a key."""
         if not start:
             return bool(cursor.first())
@@ -161,16 +185,16 @@ class CheckedTable:
             return bool(cursor.first())
         if cursor.key() >= start:
             raise _out_of_order(cursor.key())
-        self._check_neighbour(cursor)
+        self._check_neighbour(txn, cursor)
         return bool(cursor.next())
 
-    def _seek_before(self, cursor: Any, before: bytes | None) -> bool:
+    def _seek_before(self, txn: Any, cursor: Any, before: bytes | None) -> bool:
         """Like `_seek`, for a walk in descending order."""
         if before is None or not cursor.set_range(before):
             return bool(cursor.last())
         if cursor.key() < before:
             raise _out_of_order(cursor.key())
-        self._check_neighbour(cursor)
+        self._check_neighbour(txn, cursor)
         return bool(cursor.prev())
 
     def _check_absent(self, txn: Any, key: bytes) -> None:
@@ -180,10 +204,16 @@ class CheckedTable:
         try:
             if cursor.set_range(key):
                 high = cursor.key()
-                self._check_neighbour(cursor, key) if is_long else unseal(high, cursor.value())
+                if is_long:
+                    self._check_neighbour(txn, cursor, key)
+                else:
+                    unseal(high, cursor.value() or self.joined(txn, high))
             if cursor.last() if high is _END else cursor.prev():
                 low = cursor.key()
-                self._check_neighbour(cursor, key) if is_long else unseal(low, cursor.value())
+                if is_long:
+                    self._check_neighbour(txn, cursor, key)
+                else:
+                    unseal(low, cursor.value() or self.joined(txn, low))
         finally:
             cursor.close()
         if not low < key < high:
@@ -191,16 +221,16 @@ class CheckedTable:
         if not is_long:  # Otherwise the check depends on the key.
             self._gap = low, high
 
-    def _check_neighbour(self, cursor: Any, missing: bytes | None = None) -> None:
+    def _check_neighbour(self, txn: Any, cursor: Any, missing: bytes | None = None) -> None:
         """Check the record at the cursor, which borders on a range, on a new record, or on the key `missing`."""
         key = cursor.key()
         if not self.has_long_values:
-            unseal(key, cursor.value())
+            unseal(key, cursor.value() or self.joined(txn, key))
             return
         _check_order(cursor)
         if key in self._intact or (missing is not None and not _differ_by_one_bit(key, missing)):
             return
-        if len(unseal(key, cursor.value())) >= LONG_RECORD_BYTES:
+        if len(unseal(key, cursor.value() or self.joined(txn, key))) >= LONG_RECORD_BYTES:
             if len(self._intact) >= INTACT_KEYS_MAX:
                 self._intact.clear()
             self._intact.add(key)

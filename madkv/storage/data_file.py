@@ -233,6 +233,14 @@ class DataFile:
         except (lmdb.Error, OSError) as failure:
             self._fail(failure)
 
+    def create_table(self, name: bytes) -> Any:
+        """Add a table in a commit of its own, and return its handle. Raises like `commit`."""
+        self.commit()
+        try:
+            return self.environment.open_db(name)
+        except lmdb.Error as error:
+            self._fail(error)
+
     def _fail(self, error: Exception) -> NoReturn:
         """Raise the reason why this commit failed. Unless the disk is full, reject all further ones."""
         # DiskFull promises that nothing was committed. That is certain only for LMDB's errors, which have a `code`: an

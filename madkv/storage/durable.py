@@ -16,7 +16,7 @@ if there is none. The methods that run on other threads read within a write tran
 Tables: `meta` holds the hard state, `Meta`, the directory's identity and any flush journal; `log.N` the entries by
 index; `pairs.N` and `sessions.N` generation N of the replicated state. A snapshot is staged in the inactive generation
 and activated by flipping the number in `Meta`. The log has a separate generation, since it may outlive a snapshot
-installation.
+installation. A file that has been fragmented also has `pieces.N` (see pieces.py).
 """
 
 from collections.abc import Callable, Generator, Iterable, Iterator
@@ -63,6 +63,7 @@ from madkv.storage.log_table import (
 )
 from madkv.storage.meta_table import MetaTable
 from madkv.storage.overlay import Changed, Lookup, StoredView, Walk, with_changes
+from madkv.storage.pieces import PIECE_TABLES, Pieces
 from madkv.storage.reader import Reader
 from madkv.storage.records import (
     EXPIRY_KEY,
@@ -72,7 +73,6 @@ from madkv.storage.records import (
     Meta,
     StoreFailed,
     index_key,
-    seal,
 )
 from madkv.storage.room import MANAGER_RESERVE_BYTES_MIN, RESERVE_BYTES_MIN, Room
 from madkv.storage.scatter import rewritten_pages
@@ -93,7 +93,7 @@ DIRECT_PAGES = 256
 these pages take less than a tenth of a second.
 """
 DROPPED_PAGES_MAX = 1024
-"""An inactive table with up to this many leaf pages is emptied in one commit, even if that has to read them all."""
+"""An inactive table is emptied in one commit if that has to read at most this many pages."""
 FRAGMENTED_BYTES = 256 * MIB
 """With this many bytes of free pages, a file counts as fragmented. With fewer, LMDB's search for adjacent pages costs a
 commit at most 130 page writes and a few milliseconds.
@@ -145,7 +145,7 @@ class DurableStorage(StoredState):
         self.damage = read_damage(directory.path)
         """The damage that has been found in this store, possibly before the last start; empty if there is none."""
         self.is_fragmented = False
-        """Whether the log and the journal are written in pieces of one page (see log_table.py)."""
+        """Whether long records are written in pieces of one page (see log_table.py and pieces.py)."""
         self._meta = Meta()
         self._reader: Reader | None = None
         map_bytes = MANAGER_MAP_BYTES if directory.identity.node.partition(".")[0] == "m" else None
@@ -173,6 +173,8 @@ class DurableStorage(StoredState):
                 if self.file.is_random_access:
                     self._read_ahead_for_start(txn)
                 super().__init__(hard_state, self._meta, self._meta_table.journal(txn))
+                for pieces in self._pieces:
+                    pieces.measure(txn)
                 self._choose_tables()
                 self._first_stored = self._decoded(scan_log, txn, self._log_table, self._meta, self)
             with suppress(DiskFull):
@@ -252,9 +254,9 @@ class DurableStorage(StoredState):
 
     def open_view(self) -> StoredView:
         """Open a view for reading ahead on another thread. Close it on this one. Raises Busy."""
-        was_reading = self._reader is not None
+        was_reading, has_pieces = self._reader is not None, self._pieces[self._meta.generation].size_bytes > 0
         try:
-            return TransactionView(self._open_reader(), self._pairs, self._sessions, self._path)
+            return TransactionView(self._open_reader(), self._pairs, self._sessions, self._path, has_pieces)
         finally:
             if not was_reading:
                 self.release_reader()
@@ -262,7 +264,15 @@ class DurableStorage(StoredState):
     @property
     def data_bytes(self) -> int:
         """Size of the pages that hold pairs and sessions, roughly the size of a snapshot."""
-        return sum(table_bytes(self._read().stat(table)) for table in (self._pairs_table, self._sessions_table))
+        return self._state_bytes(self._read(), self._meta.generation)
+
+    def _state_bytes(self, txn: Reader, generation: int) -> int:
+        tables = self._state_tables[generation]
+        return sum(table_bytes(txn.stat(table)) for table in tables) + self._pieces[generation].size_bytes
+
+    def _table(self, generation: int, number: int, has_long_values: bool = False) -> CheckedTable:
+        """Return the pairs or the sessions table of a generation."""
+        return CheckedTable(self._state_tables[generation][number], has_long_values, self._pieces[generation], number)
 
     def open_pairs(self, start: bytes = b"") -> tuple[Iterator[tuple[bytes, bytes]], Callable[[], None]]:
         """Return the pairs from `start` on as of `applied_index` or later, and a function that closes the transaction.
@@ -272,7 +282,7 @@ class DurableStorage(StoredState):
         transaction can still read them. Raises Busy if no reader slot is free.
         """
         txn = self._open_reader()
-        return self._records(txn, self._pairs_table, start), txn.close
+        return self._records(txn, self._pairs, start), txn.close
 
     def open_intact_pairs(
         self, skipped: Callable[[bytes], None]
@@ -289,15 +299,15 @@ class DurableStorage(StoredState):
     def sessions(self) -> list[tuple[bytes, bytes]]:
         """Return the sessions table without the expiry indexes, for start-up. Raises Damaged."""
         with self._latest() as txn:
-            return self._sessions_in(txn, self._sessions_table, self.journal)
+            return self._sessions_in(txn, self._sessions, self.journal)
 
-    def _sessions_in(self, txn: Any, table: Any, journal: Journal | None = None) -> list[tuple[bytes, bytes]]:
+    def _sessions_in(self, txn: Any, table: CheckedTable, journal: Journal | None = None) -> list[tuple[bytes, bytes]]:
         with closing(self._records(txn, table)) as records:
             changed = with_changes(records, _changes_in(journal)[SESSIONS])
             rows = list(takewhile(lambda row: row[0] < INDEX_START, changed))
             if journal is None:  # Otherwise it is unknown how many rows of the indexes the table has.
                 index_rows = 2 * int.from_bytes(rows[-1][1][:8]) if rows and rows[-1][0] == EXPIRY_KEY else 0
-                self._decoded(CheckedTable(table).check_count, txn, len(rows) + index_rows)
+                self._decoded(table.check_count, txn, len(rows) + index_rows)
         return rows
 
     def row(self, key: bytes) -> bytes | None:
@@ -314,12 +324,12 @@ class DurableStorage(StoredState):
 
     def rows(self, start: bytes) -> Generator[tuple[bytes, bytes], None, None]:
         """Yield the rows of the sessions table from `start` on. Valid until `release_reader`. Raises Damaged."""
-        return self._records(self._read(), self._sessions_table, start)
+        return self._records(self._read(), self._sessions, start)
 
-    def _records(self, txn: Any, table: Any, start: bytes = b"") -> Generator[tuple[bytes, bytes], None, None]:
+    def _records(self, txn: Any, table: CheckedTable, start: bytes = b"") -> Generator[tuple[bytes, bytes], None, None]:
         """Yield the records of a table from `start` on. Raises Damaged."""
         with reading(self._path):
-            yield from CheckedTable(table).records(txn, start)
+            yield from table.copy().records(txn, start)
 
     def release_reader(self) -> None:
         """Close the current read transaction, so that the next read sees later commits."""
@@ -360,7 +370,7 @@ class DurableStorage(StoredState):
         """
         file, used = self.file, self.file.used_bytes
         with reading(self._path), self._latest() as txn:
-            states = [sum(table_bytes(txn.stat(table)) for table in tables) for tables in self._state_tables]
+            states = [self._state_bytes(txn, generation) for generation in (0, 1)]
             others = sum(table_bytes(txn.stat(table)) for table in (self._meta_table.handle, *self._log_tables))
         # LMDB's own pages: the meta pages, the list of tables, and the free list with 8 bytes for each page.
         free_pages = max(0, used - sum(states) - others - COMMIT_PAGES * file.page_bytes - used // 256)
@@ -416,6 +426,7 @@ class DurableStorage(StoredState):
         first_kept = min(self.snapshot_index + 1, self._first_stored + removed_max)
         if (layout := self._layout_for(batch)) > 1:
             self._raise_layout(layout)
+        in_pieces = self._prepare_pieces()
         with self.file.commit(_growth_max(batch, first_kept - self._first_stored, self.file.page_bytes)) as txn:
             if batch.hard_state is not None:
                 self._meta_table.put_hard_state(txn, batch.hard_state)
@@ -427,11 +438,11 @@ class DurableStorage(StoredState):
                     )
                 if batch.entries and batch.entries[0].index <= self.last_index:
                     truncate(cursor, batch.entries[0].index)
-                append_entries(cursor, batch.entries, in_pieces=self.is_fragmented)
+                append_entries(cursor, batch.entries, in_pieces=in_pieces)
             if batch.applied_index is not None:
-                self._flush(txn, batch)
+                self._flush(txn, batch, in_pieces)
             elif batch.merged_rows:
-                self._merge(txn, batch.merged_rows)
+                self._merge(txn, batch.merged_rows, in_pieces)
             if meta is not self._meta:
                 self._meta_table.put_meta(txn, meta)
         self._first_stored = first_kept
@@ -473,30 +484,38 @@ class DurableStorage(StoredState):
             self.file.refuse_commits()
             raise StoreFailed(why) from error
 
+    def _prepare_pieces(self) -> bool:
+        """Return whether the next commit cuts long records into pieces. If so, create any missing table for them."""
+        if not self.is_fragmented:
+            return False
+        for name, pieces in zip(PIECE_TABLES, self._pieces, strict=True):
+            if pieces.handle is None:
+                pieces.handle = self.file.create_table(name)
+        return True
+
     def _step_deadline(self) -> float | None:
         return monotonic() + STEP_SECONDS if self.file.is_random_access else None
 
-    def _flush(self, txn: Any, batch: Batch) -> None:
+    def _flush(self, txn: Any, batch: Batch, in_pieces: bool) -> None:
         """Write a flush to the tables, or as a journal if it is scattered over many of their pages."""
         changed = (self._pairs_table, batch.pairs), (self._sessions_table, batch.sessions)
         pages = accumulate(chain.from_iterable(rewritten_pages(txn, *each) for each in changed), initial=0.0)
         if batch.totals is not None and any(each >= self._direct_pages for each in pages):
             self._prepared_journal = Journal.of(batch.pairs, batch.sessions, batch.totals)
-            record_bytes = PIECE_BYTES if self.is_fragmented else RECORD_BYTES
+            record_bytes = PIECE_BYTES if in_pieces else RECORD_BYTES
             self._meta_table.put_journal(txn, self._prepared_journal, record_bytes)
             return
-        for table, changes in changed:
-            self._change(txn, table, [(key, changes[key]) for key in sorted(changes)])
+        for table, changes in (PAIRS, batch.pairs), (SESSIONS, batch.sessions):
+            self._change(txn, table, [(key, changes[key]) for key in sorted(changes)], in_pieces)
 
-    def _change(self, txn: Any, table: Any, changes: Iterable[tuple[bytes, bytes | None]]) -> None:
-        checked = CheckedTable(table, self.has_long_values and table is self._pairs_table)
-        self._decoded(checked.change, txn, changes)
+    def _change(self, txn: Any, number: int, changes: Iterable[tuple[bytes, bytes | None]], in_pieces: bool) -> None:
+        table = self._table(self._meta.generation, number, self.has_long_values and number == PAIRS)
+        self._decoded(table.change, txn, changes, in_pieces)
 
-    def _merge(self, txn: Any, count: int) -> None:
+    def _merge(self, txn: Any, count: int, in_pieces: bool) -> None:
         assert self.journal is not None
-        tables = self._state_tables[self._meta.generation]
         for table, rows in groupby(self.journal.next_rows(count), itemgetter(0)):
-            self._change(txn, tables[table], [row[1:] for row in rows])
+            self._change(txn, table, [row[1:] for row in rows], in_pieces)
         if self._prepared_journal is None:
             self._meta_table.delete_journal(txn, may_be_cold=self.file.is_random_access)
 
@@ -520,7 +539,7 @@ class DurableStorage(StoredState):
 
     def _snapshot_in(self, txn: Reader, chunk_bytes: int | None) -> SnapshotReader:
         meta = self._meta_table.meta(txn)
-        tables = self._state_tables[meta.generation]
+        tables = [self._table(meta.generation, each) for each in (PAIRS, SESSIONS)]
         term = meta.snapshot_term
         if meta.applied_index > meta.snapshot_index:
             with txn.cursor(db=self._log_tables[meta.log_generation]) as cursor:
@@ -530,7 +549,7 @@ class DurableStorage(StoredState):
         changes = _changes_in(journal or self._meta_table.journal(txn))
         try:
             with reading(self._path):
-                row = changes[SESSIONS].get(LEVEL_KEY) or CheckedTable(tables[SESSIONS]).get(txn, LEVEL_KEY)
+                row = changes[SESSIONS].get(LEVEL_KEY) or tables[SESSIONS].get(txn, LEVEL_KEY)
             level = decode_level(row)
         except ValueError as error:
             raise Damaged(f"{self._path}: {error}") from None
@@ -550,11 +569,14 @@ class DurableStorage(StoredState):
             self._drop_other_generation(inf)
             self._staged_head, self._staged_bytes = head, 0
         if offset == self._staged_bytes:
+            generation, in_pieces = 1 - self._meta.generation, self._prepare_pieces()
+            tables = [self._table(generation, each) for each in (PAIRS, SESSIONS)]
             with self.file.commit() as txn:
-                tables = self._state_tables[1 - self._meta.generation]
-                for table, key, value in records_of(chunk):
-                    if not txn.put(key, seal(key, value), db=tables[table], append=True):
+                for number, key, value in records_of(chunk):
+                    record = tables[number].record_for(txn, key, value, in_pieces)
+                    if not txn.put(key, record, db=tables[number].handle, append=True):
                         raise ProtocolError("a snapshot's keys are not in order")
+                self._pieces[generation].measure(txn)
             self._staged_bytes += len(chunk)
         return self._staged_bytes
 
@@ -570,7 +592,7 @@ class DurableStorage(StoredState):
         with self.file.commit() as txn:
             self._meta_table.put_meta(txn, self._meta_with(head))
             self._meta_table.delete_journal(txn, may_be_cold=self.file.is_random_access)
-            return self._sessions_in(txn, self._state_tables[1 - self._meta.generation][SESSIONS])
+            return self._sessions_in(txn, self._table(1 - self._meta.generation, SESSIONS))
 
     def installed(self, head: SnapshotHead) -> None:
         """Update the in-memory state after `install`, on the reactor thread. The old generation is deleted later."""
@@ -592,19 +614,24 @@ class DurableStorage(StoredState):
         self._meta_table = MetaTable(self._env, meta, self._path)
         self._log_tables = logs
         self._state_tables = (pairs_0, sessions_0), (pairs_1, sessions_1)
+        self._pieces = Pieces(), Pieces()
+        for name, pieces in zip(PIECE_TABLES, self._pieces, strict=True):
+            with suppress(lmdb.NotFoundError):
+                pieces.handle = self._env.open_db(name, create=False)
 
     def _choose_tables(self) -> None:
         """Select the active tables according to `_meta`."""
         self._log_table = self._log_tables[self._meta.log_generation]
         tables = self._state_tables[self._meta.generation]
         self._pairs_table, self._sessions_table = tables[PAIRS], tables[SESSIONS]
-        self._sessions = CheckedTable(self._sessions_table)
+        self._sessions = self._table(self._meta.generation, SESSIONS)
         self._measure_pairs()
 
     def _measure_pairs(self) -> None:
-        stat = self._read().stat(self._pairs_table)
-        self.has_long_values, self.stored_pairs = bool(stat["overflow_pages"]), (stat["entries"], table_bytes(stat))
-        self._pairs = CheckedTable(self._pairs_table, self.has_long_values)
+        stat, piece_bytes = self._read().stat(self._pairs_table), self._pieces[self._meta.generation].size_bytes
+        self.has_long_values = bool(stat["overflow_pages"] or piece_bytes)
+        self.stored_pairs = stat["entries"], table_bytes(stat) + piece_bytes
+        self._pairs = self._table(self._meta.generation, PAIRS, self.has_long_values)
         if self.journal is not None:  # After a restart, it is unknown how much of it the table has.
             self.stored_pairs = self.journal.totals
         self.release_reader()
@@ -628,23 +655,28 @@ class DurableStorage(StoredState):
     def _drop_other_generation(self, seconds: float) -> None:
         """Empty the inactive tables, which hold either replaced data or an incomplete snapshot.
 
-        To drop a table, LMDB reads only its branch pages, unless it has long values: then it reads every leaf page,
-        which can take minutes. If `seconds` is finite, such a table is emptied by later commits, this long each.
+        To drop a table, LMDB reads only its branch pages, unless it has long values: then it reads every leaf page
+        and the first page of each such value, which can take minutes. If `seconds` is finite, such a table is emptied
+        by later commits, this long each.
         """
-        tables = (*self._state_tables[1 - self._meta.generation], self._log_tables[1 - self._meta.log_generation])
+        pieces = self._pieces[1 - self._meta.generation]
+        tables = [*self._state_tables[1 - self._meta.generation], self._log_tables[1 - self._meta.log_generation]]
+        tables += [] if pieces.handle is None else [pieces.handle]
         with self._env.begin(write=True) as txn:
             filled = [(table, stat) for table in tables if (stat := txn.stat(table))["entries"]]
         self._has_old_rows, deadline = False, monotonic() + seconds
         if filled:
             with self.file.commit() as txn:
                 for table, stat in filled:
-                    if seconds == inf or not stat["overflow_pages"] or stat["leaf_pages"] <= DROPPED_PAGES_MAX:
+                    pages_read = stat["leaf_pages"] + min(stat["overflow_pages"], stat["entries"])
+                    if seconds == inf or not stat["overflow_pages"] or pages_read <= DROPPED_PAGES_MAX:
                         txn.drop(table, delete=False)
                         continue
                     self._has_old_rows = True
                     with txn.cursor(db=table) as cursor:
                         while cursor.first() and cursor.delete() and monotonic() < deadline:
                             pass
+                pieces.measure(txn)
 
 
 def _changes_in(journal: Journal | None) -> tuple[Table, Table]:

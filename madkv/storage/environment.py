@@ -30,7 +30,7 @@ process.
 MAP_STEP_BYTES = 1 << 26
 KEPT_BYTES = 1 << 30
 """Address space that is left free for the rest of the process."""
-TABLES_MAX = 8
+TABLES_MAX = 9
 LIBRARY = 0
 """The LMDB major version of all data files. LMDB 1 has a different format, and would report them as corrupt."""
 NO_ADDRESS_SPACE = "this process has too little address space, see ulimit -v"

@@ -22,7 +22,9 @@ T = TypeVar("T")
 class TransactionView:
     """A StoredView of an LMDB read transaction. Its methods raise Damaged."""
 
-    def __init__(self, txn: Reader, pairs: CheckedTable, sessions: CheckedTable, path: Path) -> None:
+    def __init__(self, txn: Reader, pairs: CheckedTable, sessions: CheckedTable, path: Path, has_pieces: bool) -> None:
+        """`has_pieces` may be true only if the table of pieces existed before the transaction began."""
+        self._has_pieces = has_pieces
         self._txn, self._pairs, self._sessions, self._path = txn, pairs.copy(), sessions.copy(), path
         self.close = txn.close
 
@@ -31,7 +33,9 @@ class TransactionView:
         return self._look_up(self._pairs.get, key)
 
     def exists(self, key: bytes) -> bool:
-        """Return whether a key exists."""
+        """Return whether a key exists. Its pieces are read too, since the write that follows will delete them."""
+        if self._has_pieces:
+            self._look_up(self._pairs.joined, key)
         return self._look_up(self._pairs.exists, key)
 
     def walk(self, start: bytes, before: bytes | None, reverse: bool) -> Walk:

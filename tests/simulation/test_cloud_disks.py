@@ -82,20 +82,6 @@ def test_a_fragmented_file_and_a_large_table_get_smaller_flushes(is_fragmented, 
     assert (storage.applied_index > flushed) is (is_fragmented or is_large)
 
 
-@pytest.mark.parametrize("has_long_values", [False, True])
-def test_a_slow_flush_of_long_values_in_a_fragmented_file_advises_compaction(has_long_values):
-    scene = CloudScene()
-    for machine in scene.machines:
-        machine.disk.delay_min = machine.disk.delay_max = 1.05
-    storage = scene.replica(scene.first)._storage
-    storage.is_fragmented, storage.has_long_values = True, has_long_values
-    with capturedLogs() as events:
-        scene.replica(scene.first)._disk_work.is_flush_due = True
-        scene.write()
-        scene.run_for(3)
-    assert any("madkv compact" in each["log_format"] for each in events) is has_long_values
-
-
 def test_an_idle_replica_completes_its_flush():
     scene = CloudScene()
     for _ in range(FLUSH_ROWS):

@@ -9,10 +9,12 @@ from madkv.state.operations import RaiseLevel, encode
 from madkv.storage import durable
 from madkv.storage.batch import Batch
 from madkv.storage.log_table import PIECE_BYTES, PIECES_LEVEL
-from madkv.storage.records import Damaged, encode_entry, index_key
+from madkv.storage.records import CHECKSUM_BYTES, Damaged, encode_entry, index_key
+from madkv.storage.snapshot import SnapshotHead, SnapshotReader
 from tests.storage.test_check import change_table
 from tests.storage.test_journal import report_of
-from tools.fixtures.stores import commit, entry, log_of, opened
+from tests.storage.test_large_file import rows_in
+from tools.fixtures.stores import commit, configuration, entry, install, log_of, opened, pieces_of
 
 KEYS = [b"%06d" % number for number in range(8000)]
 OVERHEAD = len(encode_entry(entry(1, payload=b"")))
@@ -89,3 +91,108 @@ def test_a_lost_or_damaged_piece_stops_the_start_and_fails_the_check(tmp_path, n
     with pytest.raises(Damaged):
         opened(str(tmp_path))
     assert [each for each in report_of(tmp_path).damage if each.startswith("log.0: ")]
+
+
+def long_values(seed):
+    sizes = [0, PIECE_BYTES - CHECKSUM_BYTES, PIECE_BYTES - CHECKSUM_BYTES + 1, 2 * PIECE_BYTES, 1_000_000, 20_000]
+    rng = random.Random(seed)
+    rng.shuffle(sizes)
+    return {b"long/%d" % at: rng.randbytes(size) for at, size in enumerate(sizes)}
+
+
+def flush(store, pairs, sessions=None, *, is_journal=False):
+    index = store.last_index + 1
+    totals = (0, 0) if is_journal else None
+    commit(store, Batch(HardState(1), (entry(index),), pairs, sessions or {}, index, totals=totals))
+    if store.journal is not None:
+        commit(store, Batch(merged_rows=store.journal.rows_left))
+
+
+def snapshot_of(pairs, rows, index):
+    head = SnapshotHead(index, 1, configuration(0))
+    return head, pieces_of(SnapshotReader(head, [iter(pairs.items()), iter(rows.items())], None, lambda: None))
+
+
+@pytest.mark.parametrize(("level", "grows"), [(PIECES_LEVEL, False), (PIECES_LEVEL - 1, True)])
+@pytest.mark.parametrize("way", ["pair", "row", "journal", "snapshot"])
+def test_long_values_use_scattered_pages_once_the_format_level_allows_it(tmp_path, level, grows, way):
+    store, values = fragmented(tmp_path, level), long_values(1)
+    used = store.file.used_bytes
+    if way == "snapshot":
+        install(store, *snapshot_of(values, {}, 9))
+    else:
+        flush(store, *(({}, values) if way == "row" else (values,)), is_journal=way == "journal")
+    assert (store.file.used_bytes > used + 500_000) is grows
+    store.close()
+
+
+def test_values_in_pieces_are_read_in_every_way(tmp_path):
+    store, pairs, rows = fragmented(tmp_path), long_values(1), long_values(2)
+    flush(store, dict.fromkeys(KEYS[1::2]) | pairs, rows)
+    for _ in range(2):  # before and after a restart
+        view, (records, close) = store.open_view(), store.open_pairs()
+        for reader in store, view:
+            assert {key: reader.get(key) for key in pairs} == pairs and all(map(reader.exists, pairs))
+            assert [reader.get(key + b"/absent") for key in pairs] == [None] * len(pairs)
+            assert dict(reader.walk(b"", None, False)) == dict(reader.walk(b"", None, True)) == pairs
+            assert [dict(reader.walk(key, key + b"!", False)) for key in pairs] == [{k: v} for k, v in pairs.items()]
+            assert {key: reader.row(key) for key in rows} == dict(reader.rows(b"")) == rows
+        assert dict(records) == pairs and dict(store.sessions()) == rows
+        assert pieces_of(store.open_snapshot()) == snapshot_of(pairs, rows, 4)[1]
+        assert store.has_long_values and store.data_bytes > 2_000_000 < store.room().data
+        view.close()
+        close()
+        store.close()
+        report = report_of(tmp_path)
+        assert (report.damage, report.notes, report.pairs) == ({}, [], len(pairs))
+        store = opened(str(tmp_path))
+    store.close()
+
+
+@pytest.mark.parametrize("is_still_fragmented", [False, True])
+def test_overwriting_or_deleting_a_value_deletes_its_pieces(tmp_path, is_still_fragmented):
+    store = fragmented(tmp_path)
+    flush(store, long_values(0), rows := long_values(9))
+    store.is_fragmented = is_still_fragmented
+    for seed in range(1, 5):
+        flush(store, long_values(seed), is_journal=seed % 2)
+        assert dict(store.walk(b"long/")) == long_values(seed) and dict(store.sessions()) == rows
+    flush(store, dict.fromkeys(rows), dict.fromkeys(rows))
+    assert rows_in(store, b"pieces.0") == 0
+    store.close()
+
+
+def test_a_snapshot_replaces_the_pieces(tmp_path):
+    store = fragmented(tmp_path)
+    flush(store, long_values(1))
+    for generation, index in (1, 10), (0, 20):
+        install(store, *snapshot_of(long_values(index), long_values(index + 1), index))
+        store.trim_log(0)
+        assert dict(store.walk()) == long_values(index) and dict(store.sessions()) == long_values(index + 1)
+        assert rows_in(store, b"pieces.%d" % (1 - generation)) == 0 < rows_in(store, b"pieces.%d" % generation)
+    store.close()
+
+
+def test_a_view_from_before_the_first_pieces_is_still_readable(tmp_path):
+    store = fragmented(tmp_path)
+    view = store.open_view()
+    flush(store, long_values(1))
+    assert view.exists(KEYS[1]) and not view.exists(b"long/0")
+    view.close()
+    store.close()
+
+
+@pytest.mark.parametrize("at", [0, 1, -1])
+@pytest.mark.parametrize("piece", [None, bytes(PIECE_BYTES)])
+def test_a_lost_or_damaged_piece_of_a_value_is_detected(tmp_path, at, piece):
+    store = fragmented(tmp_path)
+    flush(store, {b"long": b"x" * 20_000})
+    with store.file.environment.begin(db=store.file.environment.open_db(b"pieces.0")) as txn:
+        keys = list(txn.cursor().iternext(values=False))
+    store.close()
+    change_table(tmp_path, b"pieces.0", {keys[at]: piece})
+    assert list(report_of(tmp_path).damage) == ["pairs.0: a record is damaged: its checksum is wrong"]
+    store = opened(str(tmp_path))
+    with pytest.raises(Damaged):
+        store.get(b"long")
+    store.close()

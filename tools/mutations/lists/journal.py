@@ -10,7 +10,7 @@ MUTATIONS: list[Mutation] = [
     (
         "a restart ignores the journal's sessions",
         DURABLE,
-        [("self._sessions_table, self.journal)", "self._sessions_table)")],
+        [("self._sessions, self.journal)", "self._sessions)")],
     ),
     ("a snapshot lacks the journal", DURABLE, [("(journal or self._meta_table.journal(txn))", "(None)")]),
     (
