@@ -67,14 +67,19 @@ class Reports:
 
     def obstacles(self, partition: int) -> list[str]:
         """Return why some machines cannot take a replica of a partition."""
-        state, conditions, found = self._state, self.conditions(), []
-        for number in state.replicas(MANAGERS):
-            _, why = self._refusals.get((partition, number), (0, ""))
-            if (partition, number) not in state.slots and not why:
-                why = "it does not respond" if number in conditions.silent else self._why_no_room(partition, number)
-            if why:
-                found.append(f"{show_address(state.addresses[MANAGERS, number])} cannot take s{partition}: {why}")
-        return found
+        return [line for number in self._state.replicas(MANAGERS) if (line := self.obstacle(partition, number))]
+
+    def obstacle(self, partition: int, number: int) -> str:
+        """Return why a machine cannot take a replica of a partition; empty if it can, or has one."""
+        state, silent = self._state, self.conditions().silent
+        assert state.spread is not None
+        _, why = self._refusals.get((partition, number), (0, ""))
+        if (partition, number) not in state.slots and not why:
+            if number in state.spread.draining:
+                why = "it is being removed; `madkv copies` would keep it"
+            else:
+                why = "it does not respond" if number in silent else self._why_no_room(partition, number)
+        return why and f"{show_address(state.addresses[MANAGERS, number])} cannot take s{partition}: {why}"
 
     def _why_no_room(self, partition: int, number: int) -> str:
         state, report = self._state, self._machines[number][1]

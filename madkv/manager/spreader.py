@@ -213,6 +213,14 @@ class Spreader:
             if (partition, number) not in arrived
         ]
         waits = [line for partition in allocator.stuck() for line in reports.obstacles(partition)]
+        for number in sorted(set(state.replicas(MANAGERS)) - conditions.silent - spread.draining - set(facts["used"])):
+            if all(obstacles := [reports.obstacle(partition, number) for partition in wanted]):
+                waits.append(obstacles[0])
+        waits += [
+            f"{show_address(state.addresses[MANAGERS, each])} is given up, but its manager still votes: "
+            "start it, or remove it"
+            for each in sorted((conditions.lost & state.voters_of(MANAGERS)) - spread.draining - set(facts["used"]))
+        ]
         if not facts["at_rest"]:
             absent = sorted(conditions.silent - conditions.lost - spread.draining)
             waits += [f"{show_address(state.addresses[MANAGERS, each])} does not respond" for each in absent]
@@ -223,4 +231,4 @@ class Spreader:
                 waits += reports.obstacles(state.partitions)
             elif for_operator and report.waits_for:
                 waits.append(report.waits_for)
-        return facts | {"waits": waits}
+        return facts | {"waits": list(dict.fromkeys(waits))}

@@ -280,7 +280,7 @@ class ReplicaHost:
         if to == self.member:
             return core.term
         if to not in core.configuration.voters:
-            raise Rejected(f"replica {number} of group {group} is not a voter yet: it is catching up on a new disk")
+            raise Rejected(f"replica {number} of group {group} is not a voter: it is a standby, or catching up")
         progress = core.progress[to]
         lag = core.log.last_index - progress.match_index
         if progress.flow is Flow.SNAPSHOT or lag > TRANSFER_LAG_ENTRIES_MAX:

@@ -63,7 +63,11 @@ def copies(count: int, repair_after: int | None, yes: bool, managers: str) -> in
 
     def work() -> str:
         admin = AdminClient(managers)
-        facts, machines = _check_ready(admin), len(machines_of(admin.cluster_status.statuses))
+        facts, members = _check_ready(admin), machines_of(admin.cluster_status.statuses)
+        machines, absent = len(members), [machine.address for machine in members if not machine.answers]
+        # The managers notice a crash only after seconds, and could keep that machine's replicas in place of live ones.
+        if absent and count < min(machines, facts.get("copies") or machines):
+            raise MadKVError(f"{absent[0]} does not respond: start or remove it before you reduce the copies")
         voters = min(count, machines - 1 | 1)
         if facts.get("copies") != count:
             plan = [f"Each partition gets {count} copies, spread over all machines.", _survival(voters)]

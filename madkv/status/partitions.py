@@ -61,7 +61,7 @@ def spread_lines(statuses: Statuses) -> list[str]:
         for number, name in _machine_names(statuses).items():
             groups = [group_name(partition) for partition, names in held.items() if name in names]
             total = sum(furthest_of(statuses, group).get("pair_bytes", 0) for group in groups)
-            leaving = "; `madkv remove` is moving its replicas away" * (number in spread.get("draining", ()))
+            leaving = "; it is being drained for `madkv remove`" * (number in spread.get("draining", ()))
             lines.append(
                 f"{name} holds {' '.join(groups) + f' ({size(total)})' if groups else 'no partition'}{leaving}"
             )

@@ -8,7 +8,7 @@ from madkv.limits import MIB, REPLICAS_MAX
 from madkv.manager.allocator import Allocator, Conditions
 from madkv.manager.machine_reports import REFUSED_SECONDS
 from madkv.model.partitions import MANAGERS
-from madkv.state.operations import Remove, SetReplicas
+from madkv.state.operations import Promote, Remove, SetReplicas
 from tests.manager.spread_cluster import SpreadCluster, spread_cluster
 
 LOST_SECONDS = 40
@@ -244,3 +244,34 @@ def test_any_sequence_of_events_ends_in_balance_without_endangering_a_partition(
     spread = cluster.fsm.spread
     assert_balanced(cluster, set(cluster.machines) - spread.draining, spread.copies)
     assert {place for place in cluster.fsm.slots if place[0] < cluster.fsm.partitions} == cluster.servers.keys()
+
+
+def waits_of(cluster: SpreadCluster) -> list[str]:
+    return cluster.handlers.spreader.facts()["waits"]
+
+
+def test_the_operator_learns_why_a_new_machine_gets_no_share() -> None:
+    cluster = spread_cluster(3, b"m")
+    cluster.full.add(3)
+    cluster.join()
+    cluster.settle()
+    assert [why[:46] for why in waits_of(cluster)] == ["10.0.0.3:3777 cannot take s0: it needs 48 MiB "]
+
+
+def test_the_operator_learns_that_a_drain_holds_up_a_repair() -> None:
+    cluster = spread_cluster(4)
+    cluster.command(drain=2)
+    cluster.settle()
+    assert waits_of(cluster) == []
+    cluster.silent.add(3)
+    cluster.rounds(LOST_SECONDS)
+    assert waits_of(cluster) == ["10.0.0.2:3777 cannot take s0: it is being removed; `madkv copies` would keep it"]
+
+
+def test_the_operator_learns_that_a_lost_machine_keeps_its_vote_among_the_managers() -> None:
+    cluster = spread_cluster(4)
+    assert cluster.apply(Promote(MANAGERS, (1, 2))) is None
+    cluster.silent.add(2)
+    cluster.rounds(2 * LOST_SECONDS)
+    assert cluster.layout() == [{0, 1, 3}]
+    assert waits_of(cluster) == ["10.0.0.2:3777 is given up, but its manager still votes: start it, or remove it"]

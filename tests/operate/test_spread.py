@@ -1,6 +1,8 @@
 """`madkv split` and `madkv copies` on real processes, and the operator's other commands afterwards."""
 
 import json
+import os
+import signal
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -106,6 +108,10 @@ def test_four_machines_share_the_copies_and_one_cannot_go_on_alone(tmp_path: Pat
         run(first.address, "split", "w", "--yes")
         machines = [first, *(stack.enter_context(StoreProcess(tmp_path / n, "--join", first.address)) for n in "123")]
         wait_until_it_survives(first.address)
+        os.kill(machines[3].pid, signal.SIGSTOP)
+        refused = madkv("copies", "3", "--yes", "--address", first.address)
+        os.kill(machines[3].pid, signal.SIGCONT)
+        assert refused.returncode == 1 and f"{machines[3].address} does not respond" in refused.stderr, refused
         assert run(first.address, "copies", "3", "--yes").endswith("each partition has 3 copies\n")
 
         def counts() -> list[int]:
