@@ -90,6 +90,7 @@ def test_the_demo_loses_nothing(tmp_path: Path, tls: str) -> None:
     assert done.returncode == 0, done.stdout
     assert re.search(r"killing the first machine .*\n.* the clients continue; the longest wait was ", done.stdout)
     assert done.stdout.endswith("\nDemo result: PASSED\n")
+    assert [line.split()[0] for line in done.stdout.splitlines() if line[0] != " "] == ["Temporary", "Checked", "Demo"]
 
 
 def test_a_cluster_survives_growing_and_losing_machines(tmp_path: Path) -> None:

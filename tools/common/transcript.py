@@ -53,6 +53,7 @@ class Transcript:
             log.parent.mkdir(parents=True, exist_ok=True)
             self._log = log.open("w")
         self._progress = Progress()
+        self._prints_details = True
 
     def __enter__(self) -> Self:
         return self
@@ -67,6 +68,17 @@ class Transcript:
         print_result(text)
         if self._log:
             print(text, file=self._log, flush=True)
+
+    def detail(self, text: str) -> None:
+        """Like `say`, for a line that a newcomer does not need."""
+        if self._prints_details:
+            self.say(text)
+        elif self._log:
+            print(text, file=self._log, flush=True)
+
+    def hide_details(self) -> None:
+        """Write further details only to the log."""
+        self._prints_details = False
 
     def progress(self, text: str) -> None:
         """Print a progress line if one is due."""

@@ -266,9 +266,9 @@ def fuzz(
     shared = "the same keys" if conflict else "keys of its own" if options.nclis == 1 else "keys of their own"
     number = f"{options.nclis} client{'s' * (options.nclis > 1)}"
     each = "for as long as it takes" if beside else f"{calls:,} calls each"
-    out.say(f"Fuzz testing {options.address}: {number} on {shared}, {each}, seed={options.seed}")
-    out.say(f"Clients: {' '.join(command)}")
-    out.say(origin())
+    out.detail(f"Fuzz testing {options.address}: {number} on {shared}, {each}, seed={options.seed}")
+    out.detail(f"Clients: {' '.join(command)}")
+    out.detail(origin())
     about = {"clients": options.nclis, "conflict": options.conflict, "seed": options.seed, "run": run_id}
     failure = None
     with Fleet(command, options.nclis, expected_to_wait=beside is not None) as fleet:
@@ -277,13 +277,15 @@ def fuzz(
             run.ready()
             partition_map = ask_map(options.address)  # fetched only now, since the service may still have been starting
             run.follow(plan())
-            out.say(f"Keys: {len(run.keys)}, {sample(run.keys)}; each holds this run's id {run_id}")
+            out.detail(f"Keys: {len(run.keys)}, {sample(run.keys)}; each holds this run's id {run_id}")
             answered = len(run.history)
             gc.disable()  # the loop creates no reference cycles
             with beside(run) if beside else nullcontext():
                 seconds = run.go()
             answered = len(run.history) - answered
-            out.say(f"{answered:,} calls in {seconds:.1f} s, {answered / seconds:,.0f} a second: {count(run.history)}")
+            out.detail(
+                f"{answered:,} calls in {seconds:.1f} s, {answered / seconds:,.0f} a second: {count(run.history)}"
+            )
             run.finish()
             run.stop()
         except FuzzFailed as error:
@@ -300,7 +302,7 @@ def fuzz(
                 write_history(options.history, about, run.history)
     if partition_map:
         calls_of_each = by_partition(partition_map, run.history)
-        out.say(f"By partition: {calls_of_each} (a Scan counts in each partition that it touches)")
+        out.detail(f"By partition: {calls_of_each} (a Scan counts in each partition that it touches)")
     if options.history:
         out.say(f"History: {options.history}")
     if failure is not None:

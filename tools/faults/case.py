@@ -51,6 +51,7 @@ class Case:
     keys: int | None = None
     """The number of keys that clients use, or None for the fuzzer's default."""
     has_tls = True
+    prints_details = True
     memory_bytes_max = NODE_MEMORY_BYTES
 
     def __init__(self, options: argparse.Namespace) -> None:
@@ -124,6 +125,8 @@ def run(case: Case, root: Path, out: Transcript) -> bool:
     if (root / STATE).exists():
         raise ClusterError(f"there is already a cluster in {root}")
     passed = True
+    if not case.prints_details:
+        out.hide_details()
     with case.cluster(root) as cluster:
         out.say(f"{cluster}; seed={options.seed}")
         nemesis = Nemesis(cluster, cluster.partition_map(), case.act, out.say)
@@ -138,7 +141,8 @@ def run(case: Case, root: Path, out: Transcript) -> bool:
             out.say(line)
     if nemesis.peak_bytes:
         node, peak = max(nemesis.peak_bytes.items(), key=lambda item: item[1])
-        out.say(f"Peak memory: {peak / MIB:.0f} MiB ({node}); allowed: {case.memory_bytes_max / MIB:.0f} MiB")
+        say = out.detail if peak <= case.memory_bytes_max else out.say
+        say(f"Peak memory: {peak / MIB:.0f} MiB ({node}); allowed: {case.memory_bytes_max / MIB:.0f} MiB")
         passed = passed and peak <= case.memory_bytes_max
     return nemesis.is_done and case.judge(nemesis, out) and passed
 

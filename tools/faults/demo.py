@@ -22,6 +22,7 @@ class Demo(Case):
     command = "./justw demo"
     verdict = "Demo result: {}"
     partitions, sizes = 1, ()
+    prints_details = False
 
     def cluster(self, root: Path) -> AbstractContextManager[Cluster]:
         """Return a cluster that starts with one machine."""
@@ -32,6 +33,7 @@ class Demo(Case):
         store = nemesis.cluster
         assert isinstance(store, Machines)
         yield
+        nemesis.report(f"{self.clients} clients read and write the same keys, and every answer is recorded")
         nemesis.wait(SECONDS)
         first, *others = store.machines
         for machine in others:
