@@ -116,6 +116,7 @@ setup(
         "recipes": RECIPES,
         "bench": BENCH,
         "report": REPORT,
+        "site": SITE,
         "dev": DEV,
         "peers": PEERS,
         "fuzz": FUZZ,

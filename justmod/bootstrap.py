@@ -22,6 +22,7 @@ SETS = {
     "recipes": "MadKV and its dependencies (half a minute on a slow machine)",
     "bench": "benchmark dependencies",
     "report": "report dependencies",
+    "site": "the site's generator",
     "dev": "test dependencies (half a minute, or two on a slow machine)",
     "peers": "dependencies for comparisons with other stores",
     "fuzz": "fuzzing dependencies",

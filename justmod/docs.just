@@ -10,7 +10,7 @@ default:
 [no-exit-message]
 [positional-arguments]
 site *options:
-    @exec {{ python }} --with=dev -m tools.site "$@"
+    @exec {{ python }} --with=site -m tools.site "$@"
 
 # measure the time to the laboratory's first picture in the site in DIRECTORY (default: site); needs Chromium
 [no-exit-message]

@@ -113,13 +113,12 @@ TIED = {
     "keys in all turns": (TURNS_MAX, TURN_RANGE_KEYS),
     "watches that wait": (WATCHES_MAX, CALLS_PER_CONNECTION_MAX),
     # Memory
-    "A node takes at most": (NODE_MEMORY_BYTES,),
+    "A node takes at most": (NODE_MEMORY_BYTES + 2 * SESSIONS.record_bytes_max,),
     "[sessions per partition": (SESSIONS.sessions_max,),
     "sessions opened by one": (SESSIONS_PER_CONNECTION_MAX,),
     "session records": (SESSIONS.record_bytes_max, 2 * SESSIONS.record_bytes_max),
     "records of one session": (SESSIONS.own_record_bytes_max,),
     "partial messages, queued": (BUFFERED_BYTES_MAX,),
-    "old values for open scans": (MemoryStore()._undo_bytes_max,),
     "recent changes": (CHANGES_BYTES_MAX, BOX_BYTES_MAX),
     # The gateway
     "connections of Redis clients": (gateway.CONNECTIONS_MAX,),
@@ -168,16 +167,19 @@ QUOTED = {
     ),
     "guarantees": (
         f"at the same speed, to {100 * CLOCK_ERROR:g} %",
-        f"deletes up to {DELETES_MAX / INTERVAL_SECONDS:,.0f} keys per second",
-        f"deletes up to {DELETES_MIN / INTERVAL_SECONDS:,.0f}, plus",
         f"more than {EXPIRY_EVENTS_MAX:,} keys, or {BOX_BYTES_MAX // MIB} MiB of keys, expire",
-        f"That limit is {UNWATCHED_EVENTS_MAX} keys after {IN_USE_SECONDS:g} s",
         f"up to {TURN_SECONDS_MAX} s for the keys of that partition. It can be {2 * TURN_SECONDS_MAX} s",
         f"former leader loses {STALL_SECONDS} s",
         f"up to {PARTITIONS_MAX} partitions",
         f"after {STALLED_TICKS * TICK_SECONDS:g} s, or {FLUSH_TICKS_MAX * TICK_SECONDS:g} s if it was flushing",
     ),
-    "upgrading": (
+    "storage-internals": (
+        f"deletes up to {DELETES_MAX / INTERVAL_SECONDS:,.0f} hidden keys per second",
+        f"deletes up to {DELETES_MIN / INTERVAL_SECONDS:,.0f}, plus",
+        f"for {IN_USE_SECONDS:g} s, it lists at most {UNWATCHED_EVENTS_MAX} keys",
+    ),
+    "course": (f"up to {MemoryStore()._undo_bytes_max // MIB} MiB of old values for open scans",),
+    "older-versions": (
         f"Below format level {EXPIRY_LEVEL}",
         f"A TTL is {LEASE_SECONDS_MIN} second to {LEVEL_4_EXPIRY_SECONDS_MAX // 86_400} days",
         f"at most {LEASES.expiring_keys_max:,} keys with a TTL",

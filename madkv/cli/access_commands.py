@@ -53,7 +53,7 @@ def _allow(commands: Commands) -> argparse.ArgumentParser:
         action="append",
         default=[],
         metavar="FILE",
-        help="also accept the key of this certificate, which the program got without an invitation; may be repeated",
+        help="also accept this certificate, which the program got without an invitation; may be repeated",
     )
     return command
 
@@ -63,9 +63,10 @@ def _revoke(commands: Commands) -> argparse.ArgumentParser:
         commands,
         "revoke",
         "operate.access:revoke",
-        "shut out a program or some of its keys, also on open connections",
-        "All of its keys and invitations stop working. A later invitation needs --read or --write, and admits only "
-        "the new key. With --key or --cert, the program keeps its rights and its other keys, but not its invitations.",
+        "shut out a program or some of its certificates, also on open connections",
+        "All of its certificates and invitations stop working. A later invitation needs --read or --write, and admits "
+        "only the new certificate. With --key or --cert, the program keeps its rights and its other certificates, but "
+        "not its invitations.",
     )
     command.add_argument(
         "--key",
@@ -73,7 +74,7 @@ def _revoke(commands: Commands) -> argparse.ArgumentParser:
         action="append",
         default=[],
         metavar="HASH",
-        help="revoke only this key, as `madkv access --json` shows it; may be repeated",
+        help="revoke only the certificate with this hash, from `madkv access --json`; may be repeated",
     )
     command.add_argument(
         "--cert",
@@ -81,7 +82,7 @@ def _revoke(commands: Commands) -> argparse.ArgumentParser:
         action="append",
         default=[],
         metavar="FILE",
-        help="revoke only the key of this certificate; may be repeated",
+        help="revoke only this certificate; may be repeated",
     )
     return command
 
@@ -107,7 +108,7 @@ def _access(commands: Commands) -> argparse.ArgumentParser:
         "--close",
         action="store_true",
         help="permanently refuse programs that are not in the rights table; every connected program must be in it, "
-        "and its key is recorded",
+        "and its certificate is recorded",
     )
     either.add_argument("--load", type=Path, metavar="FILE", help="restore the rights from a saved output of --json")
     either.add_argument(

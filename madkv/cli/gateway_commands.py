@@ -14,7 +14,7 @@ def add_commands(commands: Commands) -> None:
         "gateway.service:run",
         "serve Redis clients from a store, until Ctrl-C",
         "Run it beside the program that uses it, with that program's certificate. It waits for a store that is not up "
-        "yet. Lua scripts need the extra madkv[gateway].",
+        "yet. For Lua scripts, install MadKV with its extra `gateway`.",
         "0 stopped by a signal; 1 failed to start, with the reason on stderr",
     )
     command.add_argument(

@@ -63,8 +63,8 @@ class TwistedClient(InFlightClient):
 
     The constructor does not connect. It raises InvalidArgument for a missing or invalid address, or unusable TLS files.
 
-    * `server`: the address of a server, or those of any machines of a store, as a list or a comma-separated string. An
-      address is `HOST:PORT`, `madkv://HOST:PORT`, a `(host, port)` pair, or a host, whose port is 3777. By default, the
+    * `server`: the store's address, which names one or more of its machines, as a list or a comma-separated string.
+      Each is `HOST:PORT`, `madkv://HOST:PORT`, a `(host, port)` pair, or a host, whose port is 3777. By default, the
       value of the environment variable MADKV_ADDRESS.
     * `managers`: instead of `server`, the addresses of a cluster's managers, as a list or a comma-separated string. Any
       one node is enough, provided that it is up when the client starts.

@@ -41,7 +41,9 @@ def _address_from_environment() -> str:
     """Return the store's address for a client that was given none. Raises InvalidArgument."""
     address = as_address_list(os.environ.get(ADDRESS_VARIABLE, ""))
     if not address:
-        raise InvalidArgument(f"give the client either a server or the managers, or set {ADDRESS_VARIABLE}")
+        raise InvalidArgument(
+            f"give the client the store's address, such as '127.0.0.1:3777', or set {ADDRESS_VARIABLE}"
+        )
     try:
         parse_addresses(address)
     except InvalidArgument as error:

@@ -205,6 +205,7 @@ def search(page, query):
         ("connection refused", "troubleshooting"),
         ("fastapi", "clients"),
         ("undo delete", "backups"),
+        ("add a machine", "maintenance"),
         ("twistd", "separate-nodes"),
     ],
 )

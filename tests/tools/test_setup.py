@@ -346,7 +346,7 @@ def test_a_legacy_environment_keeps_its_sets(installer: Installer) -> None:
     installer.need("recipes")
     ready = installer._bootstrap.READY
     ready.write_text("".join(ready.read_text().splitlines(keepends=True)[:3]))
-    assert installer.need("recipes") == ".[recipes,bench,report,dev]"
+    assert installer.need("recipes") == ".[recipes,bench,report,site,dev]"
 
 
 @pytest.mark.parametrize(

@@ -33,6 +33,7 @@ Each client has its own classes for transactions, locks and the like, which you 
 | `BlockingLiveCopy` | `AsyncLiveCopy` | `LiveCopy` |
 | `BlockingWatch` | `Watch` | |
 | `PairsIterator` | `AsyncPairs` | |"""
+RETRIED = madkv.InternalError, madkv.ProtocolError, madkv.Refused, madkv.ScanExpired
 
 
 class Family(NamedTuple):
@@ -175,11 +176,16 @@ def _errors() -> Iterator[str]:
     def ancestry(kind: type) -> list[str]:
         return [*ancestry(kind.__bases__[0]), kind.__name__] if kind in errors else []
 
-    rows = []
-    for kind in sorted(errors, key=ancestry):
-        bases = ", ".join(f"`{base.__name__}`" for base in kind.__bases__ if base is not madkv.MadKVError)
-        rows.append((f"`{kind.__name__}`", bases, _text(_public(kind.__name__))))
-    yield from ("## Errors", table(("error", "subclass of", "meaning"), rows))
+    def described(are_retried: bool) -> str:
+        rows = []
+        for kind in sorted(errors, key=ancestry):
+            if issubclass(kind, RETRIED) is are_retried:
+                bases = ", ".join(f"`{base.__name__}`" for base in kind.__bases__ if base is not madkv.MadKVError)
+                rows.append((f"`{kind.__name__}`", bases, _text(_public(kind.__name__))))
+        return table(("error", "subclass of", "meaning"), rows)
+
+    yield from ("## Errors", "A program may have to catch these:", described(False))
+    yield from ("The clients handle these by themselves. You see them in a notice, or in a log:", described(True))
 
 
 def _fixtures() -> Iterator[str]:

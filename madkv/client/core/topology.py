@@ -40,7 +40,7 @@ class KnownAddresses:
         A comma-separated `server` implies a cluster, and is treated as `managers`. Raises InvalidArgument.
         """
         if (server is None) == (managers is None):
-            raise InvalidArgument("give the client either a server or the managers")
+            raise InvalidArgument("give the client the store's address only once: as `server`, or as `managers`")
         if isinstance(server, str) and "," in server:
             server, managers = None, server
         if managers is not None and not isinstance(managers, str):
