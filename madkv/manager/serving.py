@@ -209,8 +209,10 @@ class ServingManager(Serving):
             is_odd, may_grow = len(wanted.voters) % 2 == 1, len(wanted.learners) > 1 and len(wanted.voters) < VOTERS_MAX
             if core.configuration != wanted or may_grow or not is_odd:
                 self._next_reconcile.reset(POLL_SECONDS)
-            elif len(wanted.members) == 1:
-                self._next_reconcile.cancel()  # Nothing changes for a sole manager until a machine joins.
+            elif len(wanted.members) == 1 and self._fsm.spread is None:
+                # Nothing changes for a sole manager until a machine joins. But the machine of a spread store may not
+                # have recorded that state yet, after a crash or on a full disk.
+                self._next_reconcile.cancel()
         if self.membership.step_towards(wanted, self._fsm.numbers_left(MANAGERS)):
             return
         if core.has_stable_configuration:

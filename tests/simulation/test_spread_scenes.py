@@ -9,6 +9,7 @@ import shutil
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
+from unittest import mock
 
 import pytest
 from twisted.internet.defer import Deferred
@@ -197,6 +198,19 @@ def test_a_split_moves_the_pairs_and_then_purges_them(store: Store) -> None:
     assert store.pairs() == PAIRS
     store.until(lambda: [key for key, _ in store.leader("s0").pairs.pairs()] == [b"a", b"b"])
     assert [key for key, _ in store.leader("s1").pairs.pairs()] == [b"m", b"n", b"o", b"z"]
+
+
+@pytest.mark.parametrize("crashes", [False, True])
+def test_a_sole_machine_splits_although_it_could_not_record_that_at_first(store: Store, crashes: bool) -> None:
+    store.begin(1)
+    with mock.patch("madkv.storage.machine_record.write_durably", side_effect=OSError(errno.ENOSPC, "")):
+        store.command(split=b"m")
+        store.pause(2)
+    if crashes:
+        store.hosts[0].kill()
+        store.restart(store.hosts[0])
+    store.finish_split()
+    assert store.pairs() == PAIRS
 
 
 def test_the_last_writes_before_the_fence_reach_the_target(store: Store) -> None:
