@@ -170,7 +170,7 @@ def test_the_annotations_admit_str_and_timedelta() -> None:
         for owner in classes
         for name, method in inspect.getmembers(owner, inspect.isfunction)
         if name[0] != "_"
-        and name not in ("newer_than", "number_for", "range_of")  # these take results, or are internal
+        and name not in ("newer_than", "locate_lease", "number_for", "range_of")  # these take results, or are internal
         for parameter in inspect.signature(method).parameters.values()
         for base, also in (("bytes", "str"), ("float", "timedelta"))
         if base in str(parameter.annotation) and also not in str(parameter.annotation)

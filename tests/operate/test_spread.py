@@ -88,6 +88,22 @@ def test_a_split_waits_for_a_lease_on_both_sides_and_can_be_cancelled(tmp_path: 
         assert pairs_at(store.address) == {}
 
 
+def test_a_blocking_lease_gets_keys_on_the_other_side_before_its_next_renewal(tmp_path: Path) -> None:
+    with StoreProcess(tmp_path) as machine, ExitStack() as stack:
+        attempts = []
+        for number, (home, key) in enumerate([("a", "z"), ("z", "a")] * 2):
+            client = stack.enter_context(BlockingClient(machine.address))
+            lease = stack.enter_context(client.lease(3600))
+            lease.put(f"{home}/home{number}", "")
+            attempts.append((client, lease, f"{key}/other{number}"))
+        run(machine.address, "split", "m", "--yes")
+        for _, lease, key in attempts[:2]:
+            lease.put(key, "")
+        for client, lease, key in attempts[2:]:
+            client.transact(lambda txn, lease=lease, key=key: txn.put(key, "", lease=lease))
+        assert client.count() == 8 and all(lease.is_held for _, lease, _ in attempts)
+
+
 def test_a_store_with_a_port_per_partition_gets_one_more_child(tmp_path: Path) -> None:
     address = f"127.0.0.1:{free_port_range(4)}"
     command = madkv_command("start", address, "--dir", tmp_path, "--splits", "k")

@@ -356,6 +356,28 @@ def test_a_lease_moves_with_its_keys(store: Store) -> None:
     assert store.pairs() == PAIRS
 
 
+@pytest.mark.parametrize("way", ["put", "transaction", "claim"])
+@pytest.mark.parametrize(("home", "key"), [(b"c", b"p"), (b"p", b"c")])
+def test_a_lease_gets_a_key_on_the_other_side_before_its_next_renewal(
+    store: Store, way: str, home: bytes, key: bytes
+) -> None:
+    """A lease has connections and a map of its own, which only its renewals would refresh."""
+
+    async def attach(txn: Any) -> None:
+        if way == "claim":
+            assert await txn.get(key) is None
+        txn.put(key, b"held", lease=lease)
+
+    store.begin(1)
+    lease = store.result(store.client.lease(3600).acquire())
+    store.result(lease.put(home, b"held"))
+    store.split()
+    store.result(lease.put(key, b"held") if way == "put" else store.client.transact(attach))
+    assert lease.is_held and store.pairs() == PAIRS | {home: b"held", key: b"held"}
+    store.result(lease.release())
+    assert store.pairs() == PAIRS
+
+
 def test_a_split_waits_without_a_fence_while_a_lease_has_keys_on_both_sides(store: Store) -> None:
     store.begin(1)
     lease = store.result(store.client.lease().acquire())

@@ -180,9 +180,11 @@ class Lease:
             verdict = await execute(ops.ordinary, ReadSet(), [Change(key, value, grant.number)])
             if verdict.is_done:
                 return
-            if verdict.conflict is not None:  # A split is separating the key from the grant.
+            ops.catch_up()
+            if verdict.conflict is not None:  # A split is moving the grant away. Its renewal finds out where to.
+                await self._renew_once(grant, ops)
                 await ops.pause(RETRY_SECONDS_MIN)
-            elif ops.group_of(key) == ops.group_of(grant.key):  # Otherwise a split has just done so.
+            elif ops.group_of(key) == ops.group_of(grant.key):  # Otherwise a split has just moved the key away.
                 self._lose(grant)
                 self.check()
                 return
@@ -205,6 +207,7 @@ class Lease:
         self.check()
         assert ops is not None
         await ops.ensure_map()
+        ops.catch_up()  # The client's other connections may have learnt of a split.
         group = ops.group_of(key)
         for grant in self._grants:
             if ops.group_of(grant.key) == group:

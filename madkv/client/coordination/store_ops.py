@@ -66,7 +66,7 @@ class StoreOps:
         self.notice = calls.notice
         self.contended = calls.contended
         self.cancelled = calls.driver.cancelled
-        self.ensure_map = calls.ensure_map
+        self.ensure_map, self.catch_up = calls.ensure_map, calls.router.catch_up
         self.driver = calls.driver
         self.get = calls.get
         self.page = calls.page

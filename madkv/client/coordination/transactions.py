@@ -314,6 +314,11 @@ class AsyncTransaction(Transaction):
         self.is_executed = verdict.is_done
         return verdict.conflict
 
+    async def locate_lease(self, key: bytes) -> None:
+        """Renew the lease, if any, to which a key was to be attached. That reveals whether a split has moved it."""
+        if (lease := self._leases.get(key)) is not None:
+            await lease.confirm()
+
     async def _raise_loss(self, number: int) -> None:
         """Raise the appropriate error after a group has reported an unknown lease."""
         if number == KEPT:
@@ -452,6 +457,8 @@ async def transact(ops: StoreOps, function: Callable[[AsyncTransaction], Awaitab
                 if (conflict := await transaction.end()) is None:
                     return result
             conflicts += 1
+            if conflicts > 1:
+                await transaction.locate_lease(conflict)
             if ops.now() >= deadline:  # otherwise a slow disk could make every attempt time out
                 recovery_seconds = min(2 * recovery_seconds, RECOVERY_SECONDS_MAX)
             if conflicts == notice_at:
