@@ -15,7 +15,7 @@ MUTATIONS: list[Mutation] = [
     (
         "applied index written without its pairs",
         "durable.py",
-        [("(self._pairs_table, batch.pairs)", "(self._pairs_table, {})")],
+        [("(PAIRS, batch.pairs)", "(PAIRS, {})")],
     ),
     (
         "applied index written a commit before its pairs",
