@@ -102,8 +102,11 @@ def groups_about_to_promote(nodes: Mapping[str, Any], number: int, running: Coll
 
     def is_promoting(states: dict[int, str]) -> bool:
         standbys = {replica for replica, state in states.items() if state == "standby"}
+        promoted = {replica for replica, state in states.items() if state == "catching up"}
+        if number in promoted:
+            return len(promoted) == 1 or not (promoted - {number}).isdisjoint(running)
         has_room = len(states) - len(standbys) + 2 <= VOTERS_MAX
         has_partner = not standbys.isdisjoint(running)
-        return states.get(number) == "catching up" or (number in standbys and has_room and has_partner)
+        return number in standbys and has_room and has_partner
 
     return [group for group, states in groups.items() if is_promoting(states)]

@@ -30,6 +30,7 @@ from madkv.model.settings import Settings
 from madkv.node.replica_host import Dependencies, Owner
 from madkv.node.serving import Serving
 from madkv.raft.configuration import Configuration
+from madkv.raft.replacement import is_standby
 from madkv.rpc.client_port import ClientPort
 from madkv.state.operations import BootstrapCluster, FillManager, Operation
 from madkv.wire.boxes import Box
@@ -252,7 +253,7 @@ class ServingManager(Serving):
         """Return the manager's state for the Status response."""
         state, host = self._logged.latest(), self.host
         facts = {"cluster": self.service.cluster.decode(), **host.status()}
-        if host.member in state.wanted(MANAGERS).learners:
+        if is_standby(host.member, host.replica.core.configuration, state.wanted(MANAGERS)):
             facts["standby"] = True
         if self._node.setup.address is not None:
             facts["machine"] = True

@@ -15,6 +15,16 @@ from collections.abc import Callable, Collection
 from madkv.raft.configuration import Configuration, Member
 
 
+def is_standby(member: Member, configuration: Configuration, wanted: Configuration) -> bool:
+    """Return whether a group is complete without a member's vote.
+
+    That includes a learner that is to be promoted together with another one, which may be dead.
+    """
+    voters = configuration.voters
+    is_growing = voters < wanted.voters and len(voters) % 2 == 1
+    return member in wanted.learners or (is_growing and member in configuration.learners)
+
+
 def next_step(
     configuration: Configuration,
     wanted: Configuration,

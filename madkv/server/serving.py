@@ -19,6 +19,7 @@ from madkv.node.membership import NO_MEMBERS
 from madkv.node.replica_host import Dependencies, Owner
 from madkv.node.serving import Serving
 from madkv.raft.configuration import Configuration
+from madkv.raft.replacement import is_standby
 from madkv.rpc.client_port import ClientPort
 from madkv.server.backups import Backups
 from madkv.server.balancer import LeaderBalancer
@@ -284,7 +285,8 @@ class ServingServer(Serving):
         host, fsm, service = self.host, self._fsm, self.service
         managers = tuple(map(show_address, self._node.known_managers()))
         facts = {"cluster": service.cluster.decode(), "managers": managers, **host.status()}
-        if self._assignment is not None and host.member in self._assignment.wanted.learners:
+        assignment, configuration = self._assignment, host.replica.core.configuration
+        if assignment is not None and is_standby(host.member, configuration, assignment.wanted):
             facts["standby"] = True
 
         # A gateway waits for the end of a restore, but may have no right to read its marker.

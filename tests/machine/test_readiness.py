@@ -113,3 +113,4 @@ def test_a_machine_awaits_promotion_if_it_is_catching_up_or_one_of_a_promotable_
     nodes = {f"s1.{number}": {"state": names[state]} for number, state in enumerate(states)}
     last = len(states) - 1
     assert groups_about_to_promote(nodes, last, range(last)) == ["s1"] * is_waiting
+    assert groups_about_to_promote(nodes, last, range(last - 1)) == [], "its partner is down"

@@ -20,11 +20,12 @@ from madkv.limits import MIB
 from madkv.machine.data_directory import DataDirectory
 from madkv.machine.peer_queries import Peers
 from madkv.manager.machine_reports import REFUSED_SECONDS
+from madkv.model.partitions import MANAGERS
 from madkv.model.rights import Table
 from madkv.node.replica_host import ReplicaHost
 from madkv.raft.configuration import Configuration
 from madkv.replica.proposals import result_of
-from madkv.state.operations import Fence, OpenSession, Operation, RetireDisk, SetRights, SetSpread, Settle
+from madkv.state.operations import Fence, OpenSession, Operation, Promote, RetireDisk, SetRights, SetSpread, Settle
 from madkv.wire import codec
 from madkv.wire.transactions import Change, ReadSet, decode_number, decode_verdict, encode_number
 from madkv.wire.two_phase import RESOLVE_COMMIT, PreparedTransaction, TransactionId, encode_commit, encode_prepare
@@ -490,3 +491,25 @@ def test_a_taken_port_does_not_end_its_machine(store: Store, monkeypatch: pytest
     taken.clear()
     store.finish_split(2 * REFUSED_SECONDS)
     assert store.pairs() == PAIRS
+
+
+@pytest.mark.parametrize(("machines", "copies"), [(3, 0), (5, 0), (5, 3)])
+def test_a_standby_restarts_although_its_partner_died_during_their_promotion(
+    store: Store, machines: int, copies: int
+) -> None:
+    store.begin(machines - 1)
+    if copies:
+        store.command(copies=copies)
+    with store.holding(lambda operation: isinstance(operation, Promote)):
+        store.join(join=(store.hosts[0].address,))
+        store.until(lambda: store._held)
+        store.hosts[-2].kill()
+        store.pause(5)
+    store.until(lambda: store._state.slots[MANAGERS, machines - 1].is_catching_up)
+    store.pause(1)
+    store.hosts[-1].kill()
+    store.hosts[-1].start()
+    store.until(lambda: store.hosts[-1].process.is_serving)
+    assert len(store.leader("m").replica.core.configuration.voters) == machines - 2
+    store.hosts[-2].start()
+    store.until(lambda: len(store.leader("m").replica.core.configuration.voters) == machines)
