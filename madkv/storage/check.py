@@ -38,7 +38,6 @@ from madkv.storage.directory import (
     parse_disk_id,
     read_damage,
 )
-from madkv.storage.durable import TABLES
 from madkv.storage.environment import Unavailable, is_system_error, largest_map, open_environment
 from madkv.storage.files import length
 from madkv.storage.journal import JOURNAL_PREFIX, decode_journal
@@ -49,6 +48,7 @@ from madkv.storage.pages import commits
 from madkv.storage.pieces import PIECE_TABLES, Pieces
 from madkv.storage.records import Damaged, Meta, decode_entry, decode_hard_state, decode_meta, index_of, unseal
 from madkv.storage.snapshot import PAIRS, SESSIONS
+from madkv.storage.tables import TABLES
 
 PROGRESS_RECORDS = 2048
 """The number of records read between two progress reports."""

@@ -12,11 +12,6 @@ therefore deleted by later commits, and so are the tables that a snapshot has re
 Reader slots: applying an entry cannot fail for lack of one, so the replica's own reader always has a slot. While that
 reader is closed, py-lmdb keeps the slot as a spare transaction. Backups and snapshots need further slots, and get Busy
 if there is none. The methods that run on other threads read within a write transaction, which needs no slot.
-
-Tables: `meta` holds the hard state, `Meta`, the directory's identity and any flush journal; `log.N` the entries by
-index; `pairs.N` and `sessions.N` generation N of the replicated state. A snapshot is staged in the inactive generation
-and activated by flipping the number in `Meta`. The log has a separate generation, since it may outlive a snapshot
-installation. A file that has been fragmented also has `pieces.N` (see pieces.py).
 """
 
 from collections.abc import Callable, Generator, Iterable, Iterator
@@ -63,7 +58,6 @@ from madkv.storage.log_table import (
 )
 from madkv.storage.meta_table import MetaTable
 from madkv.storage.overlay import Changed, Lookup, StoredView, Walk, with_changes
-from madkv.storage.pieces import PIECE_TABLES, Pieces
 from madkv.storage.reader import Reader
 from madkv.storage.records import (
     EXPIRY_KEY,
@@ -78,6 +72,7 @@ from madkv.storage.room import MANAGER_RESERVE_BYTES_MIN, RESERVE_BYTES_MIN, Roo
 from madkv.storage.scatter import rewritten_pages
 from madkv.storage.snapshot import PAIRS, SESSIONS, SnapshotHead, SnapshotReader, records_of
 from madkv.storage.state import StoredState
+from madkv.storage.tables import Tables
 from madkv.storage.views import TransactionView, damage_in, read_numbered, reading
 
 COMMIT_PAGES, RECORD_PAGES = 32, 8
@@ -92,8 +87,6 @@ DIRECT_PAGES = 256
 """A flush that would rewrite at least this many pages is written as a journal, if its batch allows that. At 3,000 IOPS,
 these pages take less than a tenth of a second.
 """
-DROPPED_PAGES_MAX = 1024
-"""An inactive table is emptied in one commit if that has to read at most this many pages."""
 FRAGMENTED_BYTES = 256 * MIB
 """With this many bytes of free pages, a file counts as fragmented. With fewer, LMDB's search for adjacent pages costs a
 commit at most 130 page writes and a few milliseconds.
@@ -102,7 +95,6 @@ STEP_SECONDS = 0.01
 """How long one step of emptying a table may take. In a file that is opened for random access, the same holds for
 reading and for trimming the log.
 """
-TABLES = (b"meta", b"log.0", b"log.1", b"pairs.0", b"sessions.0", b"pairs.1", b"sessions.1")
 
 T = TypeVar("T")
 
@@ -173,7 +165,7 @@ class DurableStorage(StoredState):
                 if self.file.is_random_access:
                     self._read_ahead_for_start(txn)
                 super().__init__(hard_state, self._meta, self._meta_table.journal(txn))
-                for pieces in self._pieces:
+                for pieces in self._tables.pieces:
                     pieces.measure(txn)
                 self._choose_tables()
                 self._first_stored = self._decoded(scan_log, txn, self._log_table, self._meta, self)
@@ -254,7 +246,7 @@ class DurableStorage(StoredState):
 
     def open_view(self) -> StoredView:
         """Open a view for reading ahead on another thread. Close it on this one. Raises Busy."""
-        was_reading, has_pieces = self._reader is not None, self._pieces[self._meta.generation].size_bytes > 0
+        was_reading, has_pieces = self._reader is not None, self._tables.pieces[self._meta.generation].size_bytes > 0
         try:
             return TransactionView(self._open_reader(), self._pairs, self._sessions, self._path, has_pieces)
         finally:
@@ -264,15 +256,7 @@ class DurableStorage(StoredState):
     @property
     def data_bytes(self) -> int:
         """Size of the pages that hold pairs and sessions, roughly the size of a snapshot."""
-        return self._state_bytes(self._read(), self._meta.generation)
-
-    def _state_bytes(self, txn: Reader, generation: int) -> int:
-        tables = self._state_tables[generation]
-        return sum(table_bytes(txn.stat(table)) for table in tables) + self._pieces[generation].size_bytes
-
-    def _table(self, generation: int, number: int, has_long_values: bool = False) -> CheckedTable:
-        """Return the pairs or the sessions table of a generation."""
-        return CheckedTable(self._state_tables[generation][number], has_long_values, self._pieces[generation], number)
+        return self._tables.state_bytes(self._read(), self._meta.generation)
 
     def open_pairs(self, start: bytes = b"") -> tuple[Iterator[tuple[bytes, bytes]], Callable[[], None]]:
         """Return the pairs from `start` on as of `applied_index` or later, and a function that closes the transaction.
@@ -370,8 +354,8 @@ class DurableStorage(StoredState):
         """
         file, used = self.file, self.file.used_bytes
         with reading(self._path), self._latest() as txn:
-            states = [self._state_bytes(txn, generation) for generation in (0, 1)]
-            others = sum(table_bytes(txn.stat(table)) for table in (self._meta_table.handle, *self._log_tables))
+            states = [self._tables.state_bytes(txn, generation) for generation in (0, 1)]
+            others = sum(table_bytes(txn.stat(table)) for table in (self._meta_table.handle, *self._tables.logs))
         # LMDB's own pages: the meta pages, the list of tables, and the free list with 8 bytes for each page.
         free_pages = max(0, used - sum(states) - others - COMMIT_PAGES * file.page_bytes - used // 256)
         self.is_fragmented = free_pages >= FRAGMENTED_BYTES and self.identity.layout >= PIECES_LEVEL
@@ -486,12 +470,9 @@ class DurableStorage(StoredState):
 
     def _prepare_pieces(self) -> bool:
         """Return whether the next commit cuts long records into pieces. If so, create any missing table for them."""
-        if not self.is_fragmented:
-            return False
-        for name, pieces in zip(PIECE_TABLES, self._pieces, strict=True):
-            if pieces.handle is None:
-                pieces.handle = self.file.create_table(name)
-        return True
+        if in_pieces := self.is_fragmented:  # The reactor thread may change it.
+            self._tables.create_pieces()
+        return in_pieces
 
     def _step_deadline(self) -> float | None:
         return monotonic() + STEP_SECONDS if self.file.is_random_access else None
@@ -509,7 +490,7 @@ class DurableStorage(StoredState):
             self._change(txn, table, [(key, changes[key]) for key in sorted(changes)], in_pieces)
 
     def _change(self, txn: Any, number: int, changes: Iterable[tuple[bytes, bytes | None]], in_pieces: bool) -> None:
-        table = self._table(self._meta.generation, number, self.has_long_values and number == PAIRS)
+        table = self._tables.checked(self._meta.generation, number, self.has_long_values and number == PAIRS)
         self._decoded(table.change, txn, changes, in_pieces)
 
     def _merge(self, txn: Any, count: int, in_pieces: bool) -> None:
@@ -539,10 +520,10 @@ class DurableStorage(StoredState):
 
     def _snapshot_in(self, txn: Reader, chunk_bytes: int | None) -> SnapshotReader:
         meta = self._meta_table.meta(txn)
-        tables = [self._table(meta.generation, each) for each in (PAIRS, SESSIONS)]
+        tables = [self._tables.checked(meta.generation, each) for each in (PAIRS, SESSIONS)]
         term = meta.snapshot_term
         if meta.applied_index > meta.snapshot_index:
-            with txn.cursor(db=self._log_tables[meta.log_generation]) as cursor:
+            with txn.cursor(db=self._tables.logs[meta.log_generation]) as cursor:
                 term = self._decoded(read_entries, cursor, meta.applied_index, meta.applied_index, 0, None)[0].term
         # A journal that is not in memory yet has just been written, so its pages are cached.
         journal = self.journal if meta.applied_index == self.applied_index else None
@@ -570,13 +551,13 @@ class DurableStorage(StoredState):
             self._staged_head, self._staged_bytes = head, 0
         if offset == self._staged_bytes:
             generation, in_pieces = 1 - self._meta.generation, self._prepare_pieces()
-            tables = [self._table(generation, each) for each in (PAIRS, SESSIONS)]
+            tables = [self._tables.checked(generation, each) for each in (PAIRS, SESSIONS)]
             with self.file.commit() as txn:
                 for number, key, value in records_of(chunk):
                     record = tables[number].record_for(txn, key, value, in_pieces)
                     if not txn.put(key, record, db=tables[number].handle, append=True):
                         raise ProtocolError("a snapshot's keys are not in order")
-                self._pieces[generation].measure(txn)
+                self._tables.pieces[generation].measure(txn)
             self._staged_bytes += len(chunk)
         return self._staged_bytes
 
@@ -592,7 +573,7 @@ class DurableStorage(StoredState):
         with self.file.commit() as txn:
             self._meta_table.put_meta(txn, self._meta_with(head))
             self._meta_table.delete_journal(txn, may_be_cold=self.file.is_random_access)
-            return self._sessions_in(txn, self._table(1 - self._meta.generation, SESSIONS))
+            return self._sessions_in(txn, self._tables.checked(1 - self._meta.generation, SESSIONS))
 
     def installed(self, head: SnapshotHead) -> None:
         """Update the in-memory state after `install`, on the reactor thread. The old generation is deleted later."""
@@ -605,33 +586,25 @@ class DurableStorage(StoredState):
     # --- Opening ------------------------------------------------------------------------------------------------------
 
     def _open_tables(self) -> None:
-        """Open all tables up front. Opening one takes a transaction, which the reactor must not wait for later."""
         try:
-            tables = [self._env.open_db(name, create=self._directory.is_new) for name in TABLES]
+            self._tables = Tables(self.file, create=self._directory.is_new)
         except lmdb.NotFoundError:
             raise Damaged(f"{self._path} lacks MadKV's tables, so MadKV did not create it") from None
-        meta, *logs, pairs_0, sessions_0, pairs_1, sessions_1 = tables
-        self._meta_table = MetaTable(self._env, meta, self._path)
-        self._log_tables = logs
-        self._state_tables = (pairs_0, sessions_0), (pairs_1, sessions_1)
-        self._pieces = Pieces(), Pieces()
-        for name, pieces in zip(PIECE_TABLES, self._pieces, strict=True):
-            with suppress(lmdb.NotFoundError):
-                pieces.handle = self._env.open_db(name, create=False)
+        self._meta_table = MetaTable(self._env, self._tables.meta, self._path)
 
     def _choose_tables(self) -> None:
         """Select the active tables according to `_meta`."""
-        self._log_table = self._log_tables[self._meta.log_generation]
-        tables = self._state_tables[self._meta.generation]
+        self._log_table = self._tables.logs[self._meta.log_generation]
+        tables = self._tables.states[self._meta.generation]
         self._pairs_table, self._sessions_table = tables[PAIRS], tables[SESSIONS]
-        self._sessions = self._table(self._meta.generation, SESSIONS)
+        self._sessions = self._tables.checked(self._meta.generation, SESSIONS)
         self._measure_pairs()
 
     def _measure_pairs(self) -> None:
-        stat, piece_bytes = self._read().stat(self._pairs_table), self._pieces[self._meta.generation].size_bytes
+        stat, piece_bytes = self._read().stat(self._pairs_table), self._tables.pieces[self._meta.generation].size_bytes
         self.has_long_values = bool(stat["overflow_pages"] or piece_bytes)
         self.stored_pairs = stat["entries"], table_bytes(stat) + piece_bytes
-        self._pairs = self._table(self._meta.generation, PAIRS, self.has_long_values)
+        self._pairs = self._tables.checked(self._meta.generation, PAIRS, self.has_long_values)
         if self.journal is not None:  # After a restart, it is unknown how much of it the table has.
             self.stored_pairs = self.journal.totals
         self.release_reader()
@@ -645,7 +618,7 @@ class DurableStorage(StoredState):
 
     def _read_ahead_for_start(self, txn: Reader) -> None:
         """Read the log and the journal several pages at a time, since a start checks all of them."""
-        log, first = self._log_tables[self._meta.log_generation], self._meta.snapshot_index + 1
+        log, first = self._tables.logs[self._meta.log_generation], self._meta.snapshot_index + 1
         with txn.cursor(db=log) as cursor:  # The table may have many pieces for each entry.
             last = int.from_bytes(cursor.key()[:KEY_BYTES]) if cursor.last() else 0
         count = min(max(0, last + 1 - first), txn.stat(log)["entries"])  # The last key may be damaged.
@@ -653,30 +626,7 @@ class DurableStorage(StoredState):
         self._meta_table.read_ahead(txn, values=True)
 
     def _drop_other_generation(self, seconds: float) -> None:
-        """Empty the inactive tables, which hold either replaced data or an incomplete snapshot.
-
-        To drop a table, LMDB reads only its branch pages, unless it has long values: then it reads every leaf page
-        and the first page of each such value, which can take minutes. If `seconds` is finite, such a table is emptied
-        by later commits, this long each.
-        """
-        pieces = self._pieces[1 - self._meta.generation]
-        tables = [*self._state_tables[1 - self._meta.generation], self._log_tables[1 - self._meta.log_generation]]
-        tables += [] if pieces.handle is None else [pieces.handle]
-        with self._env.begin(write=True) as txn:
-            filled = [(table, stat) for table in tables if (stat := txn.stat(table))["entries"]]
-        self._has_old_rows, deadline = False, monotonic() + seconds
-        if filled:
-            with self.file.commit() as txn:
-                for table, stat in filled:
-                    pages_read = stat["leaf_pages"] + min(stat["overflow_pages"], stat["entries"])
-                    if seconds == inf or not stat["overflow_pages"] or pages_read <= DROPPED_PAGES_MAX:
-                        txn.drop(table, delete=False)
-                        continue
-                    self._has_old_rows = True
-                    with txn.cursor(db=table) as cursor:
-                        while cursor.first() and cursor.delete() and monotonic() < deadline:
-                            pass
-                pieces.measure(txn)
+        self._has_old_rows = self._tables.drop_inactive(self._meta, seconds)
 
 
 def _changes_in(journal: Journal | None) -> tuple[Table, Table]:

@@ -27,10 +27,11 @@ from madkv.storage.directory import (
     WrongDirectory,
     locked_for_reading,
 )
-from madkv.storage.durable import TABLES, DurableStorage
+from madkv.storage.durable import DurableStorage
 from madkv.storage.meta_table import HARD_STATE_KEY, IDENTITY_KEY, META_KEY
 from madkv.storage.records import decode_meta, encode_entry, encode_hard_state, encode_meta, index_key, seal, unseal
 from madkv.storage.snapshot import SnapshotHead
+from madkv.storage.tables import TABLES
 from tests.storage.test_damage import lose_last_record
 from tools.fixtures.stores import (
     DISK,

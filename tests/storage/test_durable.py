@@ -409,7 +409,7 @@ class SnapshotTest(StoreCase):
         self.assertEqual(self.seen(), (HardState(), 0, 0, 0, 0, [(0, configuration(1, 2, 3))], [], [], []))
         self.reopen()
         with self.store._env.begin() as txn:
-            self.assertEqual([txn.stat(table)["entries"] for table in self.store._state_tables[1]], [0, 0])
+            self.assertEqual([txn.stat(table)["entries"] for table in self.store._tables.states[1]], [0, 0])
         self.assertEqual(self.store.stage(self.head, *self.chunks[3]), 0)
         install(self.store, self.head, self.chunks)
         self.assertInstalled()

@@ -7,9 +7,10 @@ import pytest
 from madkv.storage import durable, views
 from madkv.storage.batch import Batch
 from madkv.storage.directory import Directory
-from madkv.storage.durable import DROPPED_PAGES_MAX, DurableStorage
+from madkv.storage.durable import DurableStorage
 from madkv.storage.reader import Reader
 from madkv.storage.snapshot import SnapshotHead, SnapshotReader
+from madkv.storage.tables import DROPPED_PAGES_MAX
 from tools.fixtures.stores import DISK, commit, configuration, entries, install, log_of, pieces_of
 
 
