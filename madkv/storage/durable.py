@@ -46,7 +46,7 @@ from madkv.storage.directory import (
 from madkv.storage.environment import MANAGER_MAP_BYTES, Unavailable, is_system_error
 from madkv.storage.files import is_disk_full, length
 from madkv.storage.journal import RECORD_BYTES, Journal
-from madkv.storage.log_scan import scan_log
+from madkv.storage.log_scan import discard_long_log, scan_log
 from madkv.storage.log_table import (
     KEY_BYTES,
     PIECE_BYTES,
@@ -160,6 +160,10 @@ class DurableStorage(StoredState):
                 directory.made()
             with closing(Reader(self._env)) as txn:
                 self._meta_table.check_identity(txn, directory.identity)
+            if self.file.is_random_access:
+                with suppress(DiskFull):
+                    self._decoded(discard_long_log, self.file, self._tables, self._meta_table)
+            with closing(Reader(self._env)) as txn:
                 self._meta = self._meta_table.meta(txn)
                 hard_state = self._meta_table.hard_state(txn)
                 if self.file.is_random_access:
@@ -416,10 +420,8 @@ class DurableStorage(StoredState):
                 self._meta_table.put_hard_state(txn, batch.hard_state)
             with txn.cursor(db=self._log_table) as cursor:
                 if first_kept > self._first_stored:
-                    count_min = 2 * len(batch.entries)
-                    first_kept = remove_entries(
-                        cursor, self._first_stored, first_kept, count_min, self._step_deadline()
-                    )
+                    rows_min = 2 * sum(len(entry.payload) // PIECE_BYTES + 1 for entry in batch.entries)
+                    first_kept = remove_entries(cursor, self._first_stored, first_kept, rows_min, self._step_deadline())
                 if batch.entries and batch.entries[0].index <= self.last_index:
                     truncate(cursor, batch.entries[0].index)
                 append_entries(cursor, batch.entries, in_pieces=in_pieces)

@@ -1,11 +1,57 @@
 """The scan of the on-disk log at start-up."""
 
+from contextlib import closing
 from typing import Any
 from zlib import crc32
 
+import attrs
+
+from madkv.limits import LOG_BYTES_KEPT
+from madkv.storage.data_file import DataFile, table_bytes
 from madkv.storage.index import LogIndex
-from madkv.storage.log_table import is_further_piece, joined
+from madkv.storage.log_table import is_further_piece, joined, read_entries
+from madkv.storage.meta_table import MetaTable
+from madkv.storage.reader import Reader
 from madkv.storage.records import CHECKSUM_BYTES, Damaged, Meta, decode_entry, index_key, index_of, operation_prefix
+from madkv.storage.tables import Tables
+
+LONG_LOG_BYTES = 4 * LOG_BYTES_KEPT
+"""A log grows this long while a leader holds entries for a lagging peer. At 3,000 IOPS, reading it takes 22 s."""
+
+
+def discard_long_log(file: DataFile, tables: Tables, meta_table: MetaTable) -> None:
+    """If the log is long, and nearly all of it is flushed, replace it with its remainder. Raises Damaged or DiskFull.
+
+    A replica starts as a follower, which holds no entries for its peers. The remainder moves to the other generation's
+    table, so that the old one can be emptied in steps, as after a snapshot.
+    """
+    with closing(Reader(file.environment)) as txn:
+        meta = meta_table.meta(txn)
+        old, new = tables.logs[meta.log_generation], tables.logs[1 - meta.log_generation]
+        is_long = table_bytes(txn.stat(old)) >= LONG_LOG_BYTES
+        if not is_long or txn.stat(new)["entries"] or meta.applied_index == meta.snapshot_index:
+            return
+        with txn.cursor(db=old) as cursor:
+            (last_flushed,) = read_entries(cursor, meta.applied_index, meta.applied_index, 0, None)
+            # The rows are copied as they are, from that intact entry on, so that `scan_log` still finds any damage.
+            rows, size = [], 0
+            cursor.set_key(index_key(last_flushed.index))
+            for key, record in cursor.iternext():
+                rows.append((key, record))
+                size += len(record)
+                if size > LONG_LOG_BYTES // 4:
+                    return
+    shortened = attrs.evolve(
+        meta,
+        snapshot_index=last_flushed.index,
+        snapshot_term=last_flushed.term,
+        configuration=meta.applied_configuration,
+        log_generation=1 - meta.log_generation,
+    )
+    with file.commit() as txn:
+        if not all(txn.put(key, record, db=new, append=True) for key, record in rows):
+            raise Damaged(f"the log's keys are not in order after entry {last_flushed.index}")
+        meta_table.put_meta(txn, shortened)
 
 
 def scan_log(txn: Any, table: Any, meta: Meta, log: LogIndex) -> int:

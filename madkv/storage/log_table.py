@@ -76,17 +76,18 @@ def append_entries(cursor: Any, entries: Sequence[Entry], *, in_pieces: bool) ->
                 cursor.put(key + number.to_bytes(NUMBER_BYTES), record[at : at + PIECE_BYTES], append=True)
 
 
-def remove_entries(cursor: Any, first: int, before: int, count_min: int, deadline: float | None) -> int:
+def remove_entries(cursor: Any, first: int, before: int, rows_min: int, deadline: float | None) -> int:
     """Delete the entries from `first` to just before `before`. Return the first one left.
 
-    This stops early at the deadline, but not before it has deleted `count_min` entries.
+    This stops early at the deadline, but not before it has deleted `rows_min` rows. Each piece is a row, and may
+    cost a read from the disk.
     """
-    removed = cursor.set_key(index_key(first))
+    removed, pieces = cursor.set_key(index_key(first)), 0
     for count in range(1, before - first + 1):
         removed = removed and cursor.delete()
         while is_further_piece(cursor.key()):
-            cursor.delete()
-        if deadline and count >= count_min and monotonic() > deadline:
+            pieces += cursor.delete()
+        if deadline and count + pieces >= rows_min and monotonic() > deadline:
             break
     assert removed, "the log has no gaps"
     return first + count

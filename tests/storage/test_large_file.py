@@ -4,11 +4,13 @@ import attrs
 import lmdb
 import pytest
 
-from madkv.storage import durable, views
+from madkv.raft.messages import EntryKind
+from madkv.storage import durable, log_scan, views
 from madkv.storage.batch import Batch
 from madkv.storage.directory import Directory
 from madkv.storage.durable import DurableStorage
 from madkv.storage.reader import Reader
+from madkv.storage.records import Damaged, index_key
 from madkv.storage.snapshot import SnapshotHead, SnapshotReader
 from madkv.storage.tables import DROPPED_PAGES_MAX
 from tools.fixtures.stores import DISK, commit, configuration, entries, install, log_of, pieces_of
@@ -95,3 +97,60 @@ def test_a_start_divides_the_entries_among_its_threads_however_many_pieces_they_
     monkeypatch.setattr(durable, "read_numbered", lambda env, table, first, count, values: counts.append(count))
     opened(tmp_path).close()
     assert counts == [40]
+
+
+def long_log(path, applied_index):
+    """Store 40 entries of five pieces each, with a new term and configuration at entry 10. Return them."""
+    log = [attrs.evolve(each, payload=bytes(20_000), term=1 + (each.index >= 10)) for each in entries(1, 40)]
+    log[9] = attrs.evolve(log[9], kind=EntryKind.CONFIGURATION, payload=configuration(0, 1, 2).encode())
+    store = opened(path)
+    store.is_fragmented = True
+    commit(store, Batch(entries=log, pairs={b"k": b"v"}, applied_index=applied_index))
+    store.close()
+    return log
+
+
+def test_short_entries_do_not_pay_for_the_removal_of_as_many_long_ones(tmp_path, slow_disk):
+    long_log(tmp_path, 40)
+    store = opened(tmp_path)
+    commit(store, Batch(compact_to=40))
+    before = rows_in(store, b"log.0")
+    commit(store, Batch(entries=entries(41, 45, term=2)))
+    assert rows_in(store, b"log.0") == before + 5 - 2 * 5, "two entries of five pieces"
+    store.close()
+
+
+@pytest.fixture
+def short_limit(monkeypatch):
+    monkeypatch.setattr(log_scan, "LONG_LOG_BYTES", 400_000)
+
+
+@pytest.mark.parametrize(
+    ("applied_index", "random_from_bytes", "discarded"), [(38, 0, 38), (40, 0, 40), (12, 0, 0), (38, 1 << 30, 0)]
+)
+def test_a_start_discards_the_flushed_part_of_a_long_log_unread(
+    tmp_path, short_limit, applied_index, random_from_bytes, discarded
+):
+    log = long_log(tmp_path, applied_index)
+    for _ in range(2):
+        store = opened(tmp_path, random_from_bytes)
+        assert (store.snapshot_index, store.applied_index, store.last_index) == (discarded, applied_index, 40)
+        assert log_of(store) == log[discarded:] and store.term_of(applied_index) == 2
+        assert store.configuration_at(applied_index) == configuration(0, 1, 2) and store.get(b"k") == b"v"
+        store.close()
+    store = opened(tmp_path)
+    commit(store, Batch(entries=entries(41, 41, term=2)))
+    assert log_of(store)[-1].index == 41
+    assert not discarded or rows_in(store, b"log.0") == 0
+    store.close()
+
+
+@pytest.mark.parametrize("flipped_to", [8, 38, 39, 44])
+def test_discarding_a_long_log_does_not_hide_a_damaged_last_key(tmp_path, short_limit, flipped_to):
+    long_log(tmp_path, 38)
+    data = (tmp_path / "data.mdb").read_bytes()
+    node = b"\x08\x00" + index_key(40)  # LMDB stores a key after its length.
+    assert node in data
+    (tmp_path / "data.mdb").write_bytes(data.replace(node, b"\x08\x00" + index_key(flipped_to)))
+    with pytest.raises(Damaged):
+        opened(tmp_path)
