@@ -28,7 +28,7 @@ What each level adds on disk, and since which commit it is complete:
   and Settle entries and in the rows of sessions, leases and prepared transactions; on managers, Evict entries, the
   setting of a port per partition, the addresses of the machines that `--alone` left behind, and the slots that it
   recreates for a removed machine.
-* Level 6 (not complete yet): the flush journal in the `meta` table; log entries in pieces; the tables of pieces of
+* Level 6 (a0040597): the flush journal in the `meta` table; log entries in pieces; the tables of pieces of
   long values; several snapshot chunks in flight; the home in a lease's row; Fence, Ingest and Purge entries, and the
   row `j` of a group that has taken part in a split; on managers, SetSpread and SetReplicas entries, the row `k`, and
   slots that have no disk yet.

@@ -63,6 +63,9 @@ FORCED = HERE / "level5-forced.tar.xz"
 """The directory of a machine whose store grew to three voters by joint consensus, and which then went on alone."""
 SPREAD = HERE / "level6-spread.tar.xz"
 """The directory of a machine that was split at `5`, and killed while a split at `lock` waited for a lease."""
+FRAGMENTED = HERE / "level6-pieces.tar.xz"
+"""The directory of a machine that has LONG_PAIRS in pieces, both in its log and in its tables."""
+LONG_PAIRS = {b"two": bytes(range(256)) * 20, b"many": bytes(range(251)) * 200}
 NODES = ("m", "s0")
 PAIRS = {b"%d" % number: b"value %d" % number for number in range(0, 90, 3)} | {b"long": b"v" * 5000, b"\xff\0": b""}
 
@@ -273,6 +276,23 @@ def spread(level: int, scratch: Path) -> None:
                     add_file(archive, scratch / f"{name}.0" / file, scratch)
 
 
+def fragment(level: int, scratch: Path) -> None:
+    """Write long values, store them again as a fragmented file does, and pack the machine's directory."""
+    with StoreProcess(scratch) as process, BlockingClient(process.address) as client:
+        client.put_many(LONG_PAIRS)
+        process.signal(signal.SIGKILL)
+        process.wait()
+    store, fsm, pairs = opened(scratch / "s0.0")
+    store.is_fragmented = True
+    commit(store, Batch(entries=store.entries(store.applied_index + 1, store.last_index, 1 << 20)))
+    flushed(store, fsm, pairs)
+    with tarfile.open(FRAGMENTED, "w:xz") as archive:
+        add_file(archive, scratch / RECORD_FILE, scratch)
+        for name in NODES:
+            for file in (IDENTITY_FILE, DATA_FILE):
+                add_file(archive, scratch / f"{name}.0" / file, scratch)
+
+
 async def _use_all(store: StoreProcess) -> None:
     """Write keys with a TTL, keys attached to a lease, and a prepared transaction that will attach more."""
 
@@ -319,6 +339,7 @@ def main() -> None:
     missing = [(make, level, archive_of(level)) for level in range(1, LATEST + 1)]
     missing += [(continue_with_second_release, level, archive_of(level, SECOND)) for level in (1, 2, 3)]
     missing += [(join, 4, JOINED), (leave, 4, LEFT), (force, 5, FORCED), (spread, 6, SPREAD)]
+    missing += [(fragment, 6, FRAGMENTED)]
     for how, level, archive in missing:
         if not archive.exists():
             with tempfile.TemporaryDirectory(prefix="madkv-directories-") as scratch:

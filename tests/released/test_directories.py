@@ -26,10 +26,12 @@ from tests.released.directories import (
     EXPIRING,
     FLUSHED,
     FORCED,
+    FRAGMENTED,
     JOINED,
     LEFT,
     LOCKED,
     LOGGED,
+    LONG_PAIRS,
     NODES,
     OPEN,
     PAIRS,
@@ -80,6 +82,15 @@ def test_a_directory_of_level_6_is_in_the_middle_of_a_flush(tmp_path: Path) -> N
     store, _, pairs = opened(unpack(archive_of(6), tmp_path) / "s0")
     assert len(dict(store.walk())) > 0 and pairs.totals[0] == len(list(pairs.pairs()))
     assert store.journal is not None and store.applied_index == store.last_index
+    store.close()
+
+
+def test_long_values_in_pieces_are_read_from_the_tables_and_the_log(tmp_path: Path) -> None:
+    assert madkv("check", unpack(FRAGMENTED, tmp_path)).returncode == 0
+    store, _, _ = opened(tmp_path / "s0.0")
+    assert dict(store.walk()) == LONG_PAIRS
+    log = b"".join(entry.payload for entry in store.entries(1, store.last_index, 1 << 20))
+    assert all(value in log for value in LONG_PAIRS.values())
     store.close()
 
 
