@@ -46,9 +46,8 @@ from madkv.storage.directory import (
 from madkv.storage.environment import MANAGER_MAP_BYTES, Unavailable, is_system_error
 from madkv.storage.files import is_disk_full, length
 from madkv.storage.journal import RECORD_BYTES, Journal
-from madkv.storage.log_scan import discard_long_log, scan_log
+from madkv.storage.log_scan import discard_long_log, read_log_ahead, scan_log
 from madkv.storage.log_table import (
-    KEY_BYTES,
     PIECE_BYTES,
     PIECES_LEVEL,
     append_entries,
@@ -66,14 +65,13 @@ from madkv.storage.records import (
     DiskFull,
     Meta,
     StoreFailed,
-    index_key,
 )
 from madkv.storage.room import MANAGER_RESERVE_BYTES_MIN, RESERVE_BYTES_MIN, Room
 from madkv.storage.scatter import rewritten_pages
 from madkv.storage.snapshot import PAIRS, SESSIONS, SnapshotHead, SnapshotReader, records_of
 from madkv.storage.state import StoredState
 from madkv.storage.tables import Tables
-from madkv.storage.views import TransactionView, damage_in, read_numbered, reading
+from madkv.storage.views import TransactionView, damage_in, reading
 
 COMMIT_PAGES, RECORD_PAGES = 32, 8
 """Upper bounds on the pages that a commit adds: COMMIT_PAGES for the table roots and the free list, and RECORD_PAGES
@@ -166,8 +164,10 @@ class DurableStorage(StoredState):
             with closing(Reader(self._env)) as txn:
                 self._meta = self._meta_table.meta(txn)
                 hard_state = self._meta_table.hard_state(txn)
-                if self.file.is_random_access:
-                    self._read_ahead_for_start(txn)
+                if self.file.is_random_access:  # A start checks the whole log and journal.
+                    log = self._tables.logs[self._meta.log_generation]
+                    read_log_ahead(self.file, txn, log, self._meta.snapshot_index + 1)
+                    self._meta_table.read_ahead(txn, values=True)
                 super().__init__(hard_state, self._meta, self._meta_table.journal(txn))
                 for pieces in self._tables.pieces:
                     pieces.measure(txn)
@@ -617,15 +617,6 @@ class DurableStorage(StoredState):
             return decode(*arguments)
         except Damaged as error:
             raise Damaged(f"{self._path}: {error}") from None
-
-    def _read_ahead_for_start(self, txn: Reader) -> None:
-        """Read the log and the journal several pages at a time, since a start checks all of them."""
-        log, first = self._tables.logs[self._meta.log_generation], self._meta.snapshot_index + 1
-        with txn.cursor(db=log) as cursor:  # The table may have many pieces for each entry.
-            last = int.from_bytes(cursor.key()[:KEY_BYTES]) if cursor.last() else 0
-        count = min(max(0, last + 1 - first), txn.stat(log)["entries"])  # The last key may be damaged.
-        read_numbered(self._env, log, index_key(first), count, values=True)
-        self._meta_table.read_ahead(txn, values=True)
 
     def _drop_other_generation(self, seconds: float) -> None:
         self._has_old_rows = self._tables.drop_inactive(self._meta, seconds)

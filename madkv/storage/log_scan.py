@@ -6,21 +6,30 @@ from zlib import crc32
 
 import attrs
 
-from madkv.limits import LOG_BYTES_KEPT
+from madkv.limits import LOG_BYTES_KEPT, REPLAY_BYTES
 from madkv.storage.data_file import DataFile, table_bytes
 from madkv.storage.index import LogIndex
-from madkv.storage.log_table import is_further_piece, joined, read_entries
+from madkv.storage.log_table import KEY_BYTES, is_further_piece, joined, read_entries
 from madkv.storage.meta_table import MetaTable
 from madkv.storage.reader import Reader
 from madkv.storage.records import CHECKSUM_BYTES, Damaged, Meta, decode_entry, index_key, index_of, operation_prefix
 from madkv.storage.tables import Tables
+from madkv.storage.views import read_numbered
 
-LONG_LOG_BYTES = 4 * LOG_BYTES_KEPT
+LONG_LOG_BYTES = 2 * (LOG_BYTES_KEPT + REPLAY_BYTES)
 """A log grows this long while a leader holds entries for a lagging peer. At 3,000 IOPS, reading it takes 22 s."""
 
 
+def read_log_ahead(file: DataFile, txn: Reader, table: Any, first: int) -> None:
+    """Read the entries from `first` on into the page cache, several pages at a time."""
+    with txn.cursor(db=table) as cursor:  # The table may have many pieces for each entry.
+        last = int.from_bytes(cursor.key()[:KEY_BYTES]) if cursor.last() else 0
+    count = min(max(0, last + 1 - first), txn.stat(table)["entries"])  # The last key may be damaged.
+    read_numbered(file.environment, table, index_key(first), count, values=True)
+
+
 def discard_long_log(file: DataFile, tables: Tables, meta_table: MetaTable) -> None:
-    """If the log is long, and nearly all of it is flushed, replace it with its remainder. Raises Damaged or DiskFull.
+    """If the log is long, and most of it is flushed, replace it with its remainder. Raises Damaged or DiskFull.
 
     A replica starts as a follower, which holds no entries for its peers. The remainder moves to the other generation's
     table, so that the old one can be emptied in steps, as after a snapshot.
@@ -31,6 +40,7 @@ def discard_long_log(file: DataFile, tables: Tables, meta_table: MetaTable) -> N
         is_long = table_bytes(txn.stat(old)) >= LONG_LOG_BYTES
         if not is_long or txn.stat(new)["entries"] or meta.applied_index == meta.snapshot_index:
             return
+        read_log_ahead(file, txn, old, meta.applied_index)
         with txn.cursor(db=old) as cursor:
             (last_flushed,) = read_entries(cursor, meta.applied_index, meta.applied_index, 0, None)
             # The rows are copied as they are, from that intact entry on, so that `scan_log` still finds any damage.
@@ -39,7 +49,7 @@ def discard_long_log(file: DataFile, tables: Tables, meta_table: MetaTable) -> N
             for key, record in cursor.iternext():
                 rows.append((key, record))
                 size += len(record)
-                if size > LONG_LOG_BYTES // 4:
+                if size > LONG_LOG_BYTES // 2:  # REPLAY_BYTES, and as much again during a flush
                     return
     shortened = attrs.evolve(
         meta,

@@ -94,7 +94,7 @@ def test_a_start_divides_the_entries_among_its_threads_however_many_pieces_they_
     commit(store, Batch(entries=[attrs.evolve(each, payload=bytes(20_000)) for each in entries(1, 40)]))
     assert rows_in(store, b"log.0") == 200
     store.close()
-    monkeypatch.setattr(durable, "read_numbered", lambda env, table, first, count, values: counts.append(count))
+    monkeypatch.setattr(log_scan, "read_numbered", lambda env, table, first, count, values: counts.append(count))
     opened(tmp_path).close()
     assert counts == [40]
 
@@ -126,7 +126,7 @@ def short_limit(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("applied_index", "random_from_bytes", "discarded"), [(38, 0, 38), (40, 0, 40), (12, 0, 0), (38, 1 << 30, 0)]
+    ("applied_index", "random_from_bytes", "discarded"), [(32, 0, 32), (40, 0, 40), (12, 0, 0), (38, 1 << 30, 0)]
 )
 def test_a_start_discards_the_flushed_part_of_a_long_log_unread(
     tmp_path, short_limit, applied_index, random_from_bytes, discarded
