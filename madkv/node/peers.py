@@ -34,7 +34,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import attrs
-from twisted.internet.defer import Deferred, DeferredList
+from twisted.internet.defer import Deferred, DeferredList, fail
 from twisted.logger import Logger
 
 from madkv.errors import Busy, InvalidArgument, MadKVError
@@ -274,6 +274,8 @@ class PeerLinks:
 
     def known_level(self, replica: int) -> Deferred[int]:
         """Query a peer's highest supported format level. Fails with a MadKVError if the peer does not respond."""
+        if replica not in self._links:  # It has left, but the group's configuration still has it.
+            return fail(MadKVError("there is no connection to it"))
         return Deferred.fromCoroutine(self._links[replica].known_level())
 
     async def request_dial_back(self, replica: int) -> str | None:

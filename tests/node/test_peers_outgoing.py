@@ -131,6 +131,11 @@ class LinksTest(LogCase):
         self.assertEqual(self.links.connected, {1: False})
         self.failureResultOf(self.links.known_level(1), MadKVError)
 
+    def test_a_peer_that_is_leaving_does_not_answer_for_its_format_level(self) -> None:
+        """Its link ends before the group's configuration has dropped it."""
+        self.links.forget(1)
+        self.failureResultOf(self.links.known_level(1), MadKVError)
+
     def test_peer_hello_carries_the_format_level(self) -> None:
         """The first release then refuses the connection with a message that names both versions."""
         self.events.level = LATEST + 1
