@@ -271,6 +271,9 @@ STORE_WITH_A_PROGRAM = f"{STORE_WITH_TLS}\nmadkv certificates --ca madkv-data/tl
 VARIANTS = {
     r"^madkv export --salvage": Invocation(service="a stopped store"),
     r" --help$": Invocation(),
+    r"madkv status --managers 127\.0\.0\.1:3666,": Invocation(  # The Scan waits until each partition has a leader.
+        script="printf 'SCAN 0 z\\nSTOP\\n' | ./justw p3::client\n{command}", service="p3"
+    ),
     r"^madkv start --tls-ca": until("serving on", before="madkv certificates"),
     r"^madkv shell --tls-ca": Invocation(script=f"madkv certificates\n{TLS_STORE}\n{{command}} <<<'get k'"),
     r"^madkv start --secure --program": until("serving on", before="printf %064d 1 >web.secret"),

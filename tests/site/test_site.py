@@ -207,6 +207,7 @@ def search(page, query):
         ("undo delete", "backups"),
         ("add a machine", "maintenance"),
         ("twistd", "separate-nodes"),
+        ("hot key", "usage"),
     ],
 )
 def test_search_finds_a_common_task_among_its_first_three_pages(page, query, found):

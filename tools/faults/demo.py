@@ -33,7 +33,8 @@ class Demo(Case):
         store = nemesis.cluster
         assert isinstance(store, Machines)
         yield
-        nemesis.report(f"{self.clients} clients read and write the same keys, and every answer is recorded")
+        nemesis.report(f"{self.clients} clients read and write the same keys")
+        nemesis.report("every answer is recorded, to check that no write is lost and no read is stale")
         nemesis.wait(SECONDS)
         first, *others = store.machines
         for machine in others:
