@@ -271,8 +271,10 @@ STORE_WITH_A_PROGRAM = f"{STORE_WITH_TLS}\nmadkv certificates --ca madkv-data/tl
 VARIANTS = {
     r"^madkv export --salvage": Invocation(service="a stopped store"),
     r" --help$": Invocation(),
-    r"madkv status --managers 127\.0\.0\.1:3666,": Invocation(  # The Scan waits until each partition has a leader.
-        script="printf 'SCAN 0 z\\nSTOP\\n' | ./justw p3::client\n{command}", service="p3"
+    # The Scan waits until each partition has a leader. A follower may still be starting, which makes the status 1.
+    r"madkv status --managers 127\.0\.0\.1:3666,": Invocation(
+        script="printf 'SCAN 0 z\\nSTOP\\n' | ./justw p3::client\n({command} || true) | grep -E '^s0.[0-2] +leader'",
+        service="p3",
     ),
     r"^madkv start --tls-ca": until("serving on", before="madkv certificates"),
     r"^madkv shell --tls-ca": Invocation(script=f"madkv certificates\n{TLS_STORE}\n{{command}} <<<'get k'"),
