@@ -239,6 +239,8 @@ class SpreadSimulation(MachineSimulation):
         if isinstance(why, Removed):
             self._gone.add(host)
             self._by_hand[host] = None
+        elif "no response from 10." in str(why) and not any(f" {each.ip}:" in str(why) for each in self.hosts):
+            pass  # Its `--join` named a machine's former address. The next start names the new one.
         elif isinstance(why, MadKVError) and "killed by signal" not in str(why):  # A fault has killed its child.
             self.errors.append(AssertionError(f"{host} has exited: {why}"))
         super()._exited(host, why)
