@@ -118,7 +118,8 @@ class Survey:
         if not found:
             for address, answer in responses.items():
                 if isinstance(answer, dict):
-                    raise InvalidArgument(f"managers: {address} is {answer.get('node')}, not a manager")
+                    remedy = "give the managers' addresses (--managers)"
+                    raise InvalidArgument(f"managers: {address} is {answer.get('node')}, not a manager: {remedy}")
             why = next(filter(None, responses.values()), "")
             if not why and any(isinstance(each, Slow) for each in responses.values()):
                 why = "a connection was accepted, so the store may only be slow or paused"
