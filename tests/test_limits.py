@@ -157,10 +157,9 @@ def test_every_documented_number_matches_the_code():
 QUOTED = {
     "clients": (
         f"Up to {SESSION_CALLS_MAX:,} writes per partition are in flight",
-        f"no response for {STALL_SECONDS} s",
-        f"does not respond within {FIRST_ATTEMPT_SECONDS} s",
         f"in batches of up to {RANGE_DELETE_PAIRS_MAX:,} pairs",
     ),
+    "architecture": (f"no response for {STALL_SECONDS} s", f"does not respond within {FIRST_ATTEMPT_SECONDS} s"),
     "coordination": (
         f"can write {TRANSACTION_BYTES_MAX // MIB} MiB and read {TRANSACTION_READ_BYTES_MAX // MIB} MiB",
         f"({CHANGES_BYTES_MAX // MIB} MiB per partition)",
