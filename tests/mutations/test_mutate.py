@@ -1,6 +1,8 @@
 """The known mutations are complete and apply to the code. `./justw sim::mutations` shows what catches them."""
 
 import re
+import subprocess
+import sys
 import tempfile
 from pathlib import Path
 
@@ -48,6 +50,19 @@ class CatalogueTest(SynchronousTestCase):
                 known = {word for source in sources for word in re.findall(r"\w+", source)}
                 known |= {made for kinds in re.findall(INTRODUCED, text) for made in kinds}
                 self.assertEqual(set(re.findall(r"\bself\.(\w+)", text)) - known, set(), name)
+
+    @pytest.mark.ci
+    def test_no_mutation_has_a_syntax_error_or_an_undefined_name(self) -> None:
+        """Any test that runs such code fails, whether or not it would notice the bug."""
+        with tempfile.TemporaryDirectory() as directory:
+            for title, (suite, (_, file, changes)) in entries().items():
+                text = mutated((ROOT / suite.package / file).read_text(), changes)
+                assert text is not None
+                Path(directory, re.sub(r"\W+", "_", title) + ".py").write_text(text)
+            options = ("--isolated", "--no-cache", "--quiet", "--target-version=py311", "--output-format=concise")
+            command = (sys.executable, "-m", "ruff", "check", *options, "--select=F821,F823")
+            done = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
+        self.assertEqual((done.stdout + done.stderr, done.returncode), ("", 0))
 
 
 @pytest.mark.ci

@@ -4,7 +4,7 @@ from tools.mutations.mutation import Mutation
 
 SHOWN = "    chain = fetch_chain(address, mine)\n"
 SENT = """    write_durably(staging / f"{CA}.pem", chain[-1].public_bytes(Encoding.PEM).decode())
-    _ask(address, mine, codec.fields(password=invitation.password, machine=is_machine))
+    ask_machine(address, mine, codec.CERTIFY, codec.fields(password=invitation.password, machine=is_machine))
 """
 PAST = "self.wrappedProtocol = self._protocol"
 

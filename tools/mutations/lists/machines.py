@@ -26,7 +26,7 @@ MUTATIONS: list[Mutation] = [
     (
         "a parent outlives its child",
         "machine/children.py",
-        [('            process.leave(f"the process of {node} {how}", EXIT_FAILED)\n', "")],
+        [('process.leave(f"the process of {node} {how}", EXIT_FAILED)', "pass")],
     ),
     (
         "a partition's lost directory is not noticed",
