@@ -11,7 +11,8 @@ pytestmark = pytest.mark.ci
 @pytest.mark.parametrize(
     ("victim", "adversary", "seed"),
     [
-        (Calls.put, Calls.read_at_participant, 1),
+        # Only about half of the seeds have readers that overlap without a gap, which is what would starve the Put.
+        *[(Calls.put, Calls.read_at_participant, seed) for seed in range(8)],
         (Calls.long_function, Calls.write_at_coordinator, 0),
         (Calls.long_function, Calls.write_at_coordinator, 2),  # a single adversary
         *[
