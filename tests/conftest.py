@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from twisted.internet import reactor
+from twisted.internet import reactor, tcp
 from twisted.internet.abstract import FileDescriptor
 from twisted.logger import LogEvent, globalLogPublisher
 from twisted.trial.unittest import SynchronousTestCase
@@ -102,7 +102,7 @@ def _freeze_gc() -> None:
 
 
 def _close_aborted_connections(clock: Any) -> None:
-    """Complete each `abortConnection`, which Twisted does in the next iteration of the reactor.
+    """Complete each `abortConnection` and `stopConnecting`, which leave a call for the next iteration of the reactor.
 
     Running that iteration would also fire leaked timers that are due, and so hide them.
     """
@@ -112,6 +112,8 @@ def _close_aborted_connections(clock: Any) -> None:
             arguments = call.args
             call.cancel()
             transport.connectionLost(*arguments)
+        elif isinstance(transport, tcp.Client) and not hasattr(transport, "connector"):
+            call.cancel()  # the attempt was stopped before it began, so its first step would do nothing
 
 
 @pytest.fixture(autouse=True)

@@ -21,6 +21,14 @@ async def test_aborted_connection():
         connection = await endpoints.connectProtocol(endpoint, protocol.Protocol())
     connection.transport.abortConnection()
 
+def test_stopped_connection_attempt():
+    with socket.create_server(("127.0.0.1", 0)) as listening:
+        reactor.connectTCP(*listening.getsockname(), protocol.ClientFactory(), timeout=None).stopConnecting()
+
+def test_running_connection_attempt():
+    with socket.create_server(("127.0.0.1", 0)) as listening:
+        reactor.connectTCP(*listening.getsockname(), protocol.ClientFactory(), timeout=None)
+
 def test_call_that_is_due():
     reactor.callLater(0, print)
 
@@ -52,7 +60,7 @@ def test_leftovers_fail_a_test(pytester: pytest.Pytester) -> None:
     pytester.makeconftest((Path(__file__).parent / "conftest.py").read_text())
     pytester.makepyfile(CULPRITS)
     result = pytester.runpytest_subprocess("-p", "no:cacheprovider")
-    result.assert_outcomes(passed=7, errors=4)
+    result.assert_outcomes(passed=9, errors=5)
     result.stdout.fnmatch_lines(["*left scheduled*", "*nobody looked*", "*in a cycle*"])
 
 
