@@ -26,6 +26,7 @@ WITHOUT_SUBPROCESS_COVERAGE = (
     "tests.bench.",
     "tests.e2e.",
     "tests.fuzzing.",
+    "tests.host.test_init_process",  # coverage's SIGTERM handler would take the place of the one under test
     "tests.tools.test_cluster_runs",
     "tests.tools.test_fuzz",
     "tests.tools.test_testcases",
