@@ -55,8 +55,9 @@ def test_every_documented_directory_is_searched() -> None:
 
 def test_the_guide_says_where_programs_find_the_certificate() -> None:
     (paragraph,) = [each for each in (ROOT / "docs/start-a-store.md").read_text().split("\n\n") if "same user" in each]
-    assert certificates.DIRECTORY_VARIABLE in paragraph
-    assert all(f"{place}`" in paragraph for place in certificates.PLACES if not place.endswith("/madkv-data"))
+    assert certificates.DIRECTORY_VARIABLE in paragraph and "(command-line.md#the-address)" in paragraph
+    section = (ROOT / "docs/command-line.md").read_text().split("## The address\n")[1].split("\n## ")[0]
+    assert all(f"{place}`" in section for place in certificates.PLACES)
 
 
 def test_the_address_and_certificate_come_from_a_documented_directory(root: Path) -> None:
