@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 WITHOUT_SUBPROCESS_COVERAGE = (
     "tests.bench.",
     "tests.e2e.",
+    "tests.exercises.test_exercises",  # its processes simulate for minutes, and several times as long with coverage
     "tests.fuzzing.",
     "tests.host.test_init_process",  # coverage's SIGTERM handler would take the place of the one under test
     "tests.tools.test_cluster_runs",
