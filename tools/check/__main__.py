@@ -194,7 +194,7 @@ def check(steps: Steps, mode: str, pytest_options: Sequence[str]) -> None:
 
 def main(argv: Sequence[str] | None = None) -> int:
     parser = Parser(prog="./justw test", description=__doc__)
-    parser.add_argument("--full", choices=("yes", "no"), default="no", help="all tests, with coverage (up to an hour)")
+    parser.add_argument("--full", choices=("yes", "no"), default="no", help="all tests, with coverage (up to 2 hours)")
     parser.add_argument("--fast", choices=("yes", "no"), default="no", help="run only pytest (default: %(default)s)")
     parser.add_argument("--seed", type=whole, default=0, help="seed of simulations and examples (default: %(default)s)")
     options, pytest_options = parser.parse_known_args(argv)
