@@ -95,10 +95,11 @@ def measure(store: Machines, kind: str, clients: int, in_flight: int, seconds: f
         store.wait_until(lambda: totals(store)["put"] >= loaded, "the clients' keys", LOADING_SECONDS_MAX)
         pids = [process.pid for process in processes]
         before, began, clients_before = totals(store), time.monotonic(), cpu_of(pids)
-        time.sleep(seconds)  # the measured interval
+        time.sleep(seconds)  # the measured interval, which a slow sync can outlast
+        store.wait_until(lambda: totals(store)[kind] > before[kind], "a call to complete")
         after, ended, clients_after = totals(store), time.monotonic(), cpu_of(pids)
         calls = after[kind] - before[kind]
-        if any(process.poll() is not None for process in processes) or after["terms"] != before["terms"] or not calls:
+        if any(process.poll() is not None for process in processes) or after["terms"] != before["terms"]:
             raise MadKVError("a client failed, or a leader changed: this host may be overloaded")
     cpu = {role: after[role] - before[role] for role in ("leader", "follower", "parent")}
     cpu["client"] = clients_after - clients_before
