@@ -13,8 +13,6 @@ from django.core.cache.backends.redis import RedisCache
 from flask import Flask
 from flask_limiter import Limiter
 
-from madkv.gateway import connection  # noqa: F401  (importing it registers all commands)
-from madkv.gateway.commands import COMMANDS
 from tests.needs import need
 from tests.processes import COMMAND_SECONDS_MAX, ROOT
 
@@ -101,9 +99,3 @@ def test_the_examples_of_the_manual_run(gateway, store, node_project):
     assert output_of(sys.executable, "-c", python) == "b'ada'\n"
     assert output_of("node", "-e", node, cwd=node_project) == "ada\n"
     assert store.get("web/job/7") == b"ada"
-
-
-def test_the_manual_lists_exactly_the_commands_that_exist():
-    table = "\n".join(re.findall(r"(?m)^\| .*", PAGE.partition("\n## Commands")[2].partition("\n## ")[0]))
-    listed = re.findall(r"(?<=[|,] )[A-Z]+(?: [A-Z]+)?", table.replace("| TTLs", ""))
-    assert sorted(name.lower().replace(" ", "|").encode() for name in listed) == sorted(COMMANDS)

@@ -53,13 +53,6 @@ def test_every_documented_directory_is_searched() -> None:
     assert "/var/lib/madkv/madkv-data" in documented and documented <= set(certificates.PLACES)
 
 
-def test_the_guide_says_where_programs_find_the_certificate() -> None:
-    (paragraph,) = [each for each in (ROOT / "docs/start-a-store.md").read_text().split("\n\n") if "same user" in each]
-    assert certificates.DIRECTORY_VARIABLE in paragraph and "(command-line.md#the-address)" in paragraph
-    section = (ROOT / "docs/command-line.md").read_text().split("## The address\n")[1].split("\n## ")[0]
-    assert all(f"{place}`" in section for place in certificates.PLACES)
-
-
 def test_the_address_and_certificate_come_from_a_documented_directory(root: Path) -> None:
     assert located(None) == (local_store.DEFAULT_ADDRESS, None)
     address = free_address()

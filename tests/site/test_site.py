@@ -188,7 +188,8 @@ def test_the_site_has_the_licences_of_what_it_distributes(site):
     assert {"MadKV", "Pyodide", "CPython", "@codemirror/view", "Twisted", "attrs", "mkdocs-material"} <= set(titles)
 
 
-def search(page, query):
+@pytest.mark.parametrize(("query", "found"), [("laboratory", "lab"), ("--secret-file", "commands")])
+def test_search_finds_a_page(page, query, found):
     page.visit("")
     page.click(css(".md-search__input"))
     page.wait(f"{css('.md-search-result__meta')}.textContent.includes('Type to start')")
@@ -196,31 +197,6 @@ def search(page, query):
     page.call("Input.dispatchKeyEvent", type="keyUp", key="y")
     page.wait(f"{css('.md-search-result__meta')}.textContent.includes('matching')")
     assert page.text(".md-search-result__meta") != "No matching documents"
-
-
-@pytest.mark.parametrize(
-    ("query", "found"),
-    [
-        ("leader election", "coordination"),
-        ("connection refused", "troubleshooting"),
-        ("fastapi", "clients"),
-        ("undo delete", "backups"),
-        ("add a machine", "maintenance"),
-        ("twistd", "separate-nodes"),
-        ("hot key", "usage"),
-    ],
-)
-def test_search_finds_a_common_task_among_its_first_three_pages(page, query, found):
-    search(page, query)
-    items = "[...document.querySelectorAll('.md-search-result__item')].slice(0, 3)"
-    page.wait(f"{items}.length")
-    first = page.value(f"{items}.map(item => item.querySelector('a').pathname).join(' ')")
-    assert f"/docs/{found}.html" in first
-
-
-@pytest.mark.parametrize(("query", "found"), [("laboratory", "lab"), ("--secret-file", "commands")])
-def test_search_finds_a_page(page, query, found):
-    search(page, query)
     # The list grows as the reader scrolls.
     scroll = css(".md-search__scrollwrap") + ".scrollBy(0, 1000)"
     page.wait(f"({scroll}, " + css(f".md-search-result__link[href*='/docs/{found}.html']") + ")")

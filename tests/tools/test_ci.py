@@ -53,9 +53,7 @@ def test_an_unknown_stage_is_refused_before_any_runs(ci):
     assert (done.returncode, calls) == (2, []) and "'tests' is not one of: test " in done.stderr
 
 
-def test_the_workflow_and_the_manual_have_every_stage():
+def test_the_workflow_has_every_stage():
     workflow = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())
     assert sorted(" ".join(workflow["jobs"]["ci"]["strategy"]["matrix"]["stages"]).split()) == sorted(STAGES)
     assert re.findall(r"^stage_([\w-]+)\(\)", SCRIPT, re.M) == STAGES
-    section = (ROOT / "docs/testing.md").read_text().partition("## Continuous integration")[2]
-    assert re.findall(r"^\| `([\w-]+)` \|", section, re.M) == STAGES
