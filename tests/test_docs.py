@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from madkv.client.blocking import BlockingClient
-from madkv.wire.commands import COMMANDS
 from tests.examples.running import DOCUMENTS, check_program, current_programs
 from tests.processes import ROOT, StoreProcess
 
@@ -42,19 +41,6 @@ def messages() -> list[str]:
             elif isinstance(node, ast.Constant) and isinstance(node.value, str) and id(node) not in comments:
                 found.append(node.value)
     return found
-
-
-def test_the_command_tables_list_all_fields() -> None:
-    """Internal RPCs between nodes are not public, and are excluded."""
-    tables = (ROOT / "docs/wire.md").read_text().partition("\n## Rights\n")[0]
-    rows = dict(re.findall(r"^\| `([A-Z]\w+)` \|(.*)$", tables, re.MULTILINE))
-    private = {"PeerHello", "KnownLevel", "Raft", "Introduce"}
-    assert rows.keys() >= {command.__name__ for command in COMMANDS} - private
-    for command in COMMANDS:
-        if command.__name__ in rows:
-            fields = {name.decode() for name, _ in command.arguments + command.response}
-            missing = fields - {"session", "sequence", "floor"} - set(re.findall(r"`(\w+)`", rows[command.__name__]))
-            assert not missing, command.__name__
 
 
 @pytest.mark.ci

@@ -95,7 +95,7 @@ class _Metrics(Collector):
         yield InfoMetricFamily("madkv_gateway", "The gateway's version.", {"version": __version__})
         yield GaugeMetricFamily("madkv_gateway_connections", "Open Redis connections.", len(gateway.connections))
         for name, label, counts, description in (
-            ("commands", "command", gateway.statistics.commands, "Commands received."),
+            ("commands", "command", gateway.statistics.commands, "Commands received, except those that scripts call."),
             ("failures", "reason", gateway.failures, "Batches that the store refused or did not answer."),
             ("unsupported", "name", gateway.executor.unsupported.counts, "Requests for what the gateway lacks."),
         ):

@@ -1,7 +1,7 @@
 """`/metrics`: a daemon's metrics in the Prometheus text format.
 
 Only garbage collection pauses are measured here. All other values are read at scrape time from plain counters in other
-modules. docs/monitoring.md describes each metric.
+modules. docs/metrics.md is generated from the help texts.
 """
 
 import gc
@@ -42,7 +42,7 @@ SNAPSHOTS = {
 ERRORS = [error.__name__ for error in (*WIRE_ERRORS, Denied, OutOfSpace)]
 """The error classes that a request may fail with."""
 WAITING = {
-    "proposals_waiting": "Proposals whose outcome is not known yet.",
+    "proposals_waiting": "Proposed writes whose outcome is not known yet.",
     "proposal_bytes_waiting": "Bytes of the proposals whose outcome is not known yet.",
     "applied_bytes_waiting": "Bytes of applied writes that are not flushed to disk yet.",
     "snapshots_under_way": "Snapshots that are being sent.",
@@ -273,21 +273,21 @@ def _of_placement(status: Mapping[str, Any]) -> Iterator[Metric]:
         yield _gauge("leases", "Leases of this group.", status["leases"])
     if "expiring_keys" in status:
         yield _gauge("expiring_keys", "Keys of this group that have a TTL.", status["expiring_keys"])
-        yield _gauge("expiring_keys_max", "The limit on them at the group's format level.", status["expiring_keys_max"])
+        yield _gauge("expiring_keys_max", "Limit on keys with a TTL at this format level.", status["expiring_keys_max"])
     if "transactions" in status:
         yield _gauge("transactions_open", "Unresolved cross-partition transactions.", status["transactions"])
-        yield _gauge("transactions_oldest_seconds", "Age of the oldest of them.", status["transaction_seconds"])
-        yield _gauge("transactions_waited_for", "Requests that wait for their locks.", status["transaction_waits"])
+        yield _gauge("transactions_oldest_seconds", "Age of the oldest transaction.", status["transaction_seconds"])
+        yield _gauge("transactions_waited_for", "Requests blocked by a transaction.", status["transaction_waits"])
     if "pairs" in status:
         yield _gauge("pairs", "Pairs of this replica.", status["pairs"])
-        yield _gauge("pair_bytes", "Their size on disk.", status["pair_bytes"])
+        yield _gauge("pair_bytes", "Size of this replica's pairs on disk.", status["pair_bytes"])
     if "damaged" in status:
         yield _gauge("damaged", "1 once damage has been found in this replica's data.", status["damaged"])
     if "scrubs" in status:
         yield _counter("scrubs", "Scrubs that have read all data and found it intact.", status["scrubs"])
     if "space" in status:
         yield _gauge("disk_spare_bytes", "How much the store can grow beyond its reserve.", status["spare_bytes"])
-        yield _gauge("disk_space_low", "1 while that is little or nothing.", status["space"] != "ok")
+        yield _gauge("disk_space_low", "1 while the store has little or no room to grow.", status["space"] != "ok")
         yield _gauge("waits_for_space", "1 while a commit or a snapshot does not fit.", status["waits_for_space"])
         yield _gauge("refuses_writes", "1 while this leader's group is out of disk space.", status["refuses_writes"])
     if "watches" in status:
@@ -305,8 +305,8 @@ def _of_raft(core: RaftCore, leader_changes: int) -> Iterator[Metric]:
     yield _gauge("raft_term", "Current term.", core.term)
     yield _gauge("raft_is_leader", "1 while this replica leads its group.", core.led_term is not None)
     yield _gauge("raft_has_leader", "1 while this replica knows a leader.", core.leader is not None)
-    yield _gauge("raft_is_voter", "1 while this replica is a voter.", core.is_voter and not core.lost_index)
-    yield _counter("raft_leader_changes", "Terms whose leader this replica has seen.", leader_changes)
+    yield _gauge("raft_is_voter", "1 on a voter that has lost no entries.", core.is_voter and not core.lost_index)
+    yield _counter("raft_leader_changes", "Terms with a known leader, including the first since start.", leader_changes)
     yield _counter("raft_campaigns", "Elections that this replica started.", core.campaigns)
     yield _counter("raft_elections_won", "Elections that this replica won.", core.elections_won)
     yield _gauge("raft_commit_index", "The last entry known to be committed.", core.commit_index)
@@ -318,9 +318,11 @@ def _of_raft(core: RaftCore, leader_changes: int) -> Iterator[Metric]:
     yield _gauge("disk_stalled_seconds", "Time for which pending disk writes have made no progress.", stalled)
     if core.led_term is None:
         heard = core.elapsed * TICK_SECONDS
-        yield _gauge("raft_leader_silent_seconds", "Time since this replica heard from its leader or voted.", heard)
+        yield _gauge("raft_leader_silent_seconds", "On a follower: time since it heard from a leader or voted.", heard)
         return
-    lag = GaugeMetricFamily("madkv_raft_peer_lag_entries", "Replication lag of each peer.", labels=["replica"])
+    lag = GaugeMetricFamily(
+        "madkv_raft_peer_lag_entries", "Entries not acknowledged as durable by a peer.", labels=["replica"]
+    )
     silent = GaugeMetricFamily(
         "madkv_raft_peer_silent_seconds", "Time since a leader heard from a peer.", labels=["replica"]
     )

@@ -2,7 +2,6 @@
 
 import codecs
 import json
-import re
 import signal
 import socket
 import ssl
@@ -22,7 +21,7 @@ from madkv.host.ports import free_ports
 from madkv.limits import CONNECTIONS_MIN
 from madkv.pki.authority import Authority, files, words
 from tests.gateway.programs import patient
-from tests.processes import ROOT, Process, ServerProcess, StoreProcess, free_address, madkv, madkv_command, with_files
+from tests.processes import Process, ServerProcess, StoreProcess, free_address, madkv, madkv_command, with_files
 from tests.released.machines import wait_until
 from tools.harness import released
 from tools.harness.gateway import RespClient, request, running_gateway
@@ -157,8 +156,6 @@ def test_the_gateway_serves_probes_and_metrics_limits_connections_and_stops_clea
         for name in ("connections", 'commands_total{command="incr"}', "batch_seconds_count"):
             assert f"madkv_gateway_{name} {CONNECTIONS_MIN}.0" in metrics
         assert b"rejected_connections:1\r\n" in clients[0]("info", "stats")
-        documented = re.findall(r"`(madkv_gateway_\w+)", (ROOT / "docs/monitoring.md").read_text())
-        assert {line.split()[2] for line in metrics if line.startswith("# TYPE madkv_")} == set(documented)
 
         process.signal(signal.SIGHUP)
         backend.signal(signal.SIGSTOP)

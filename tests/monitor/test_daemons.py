@@ -25,6 +25,7 @@ from madkv.server.tap import Options
 from madkv.status.health import owners
 from tests.monitor.daemons import ONLY_WITH_TLS, Samples, get, get_json, samples, value
 from tests.processes import ROOT, ServerProcess, free_address, madkv, patient_queries, server_command
+from tools.docs import metrics
 from tools.harness.cluster import Cluster
 
 pytestmark = pytest.mark.ci
@@ -124,15 +125,13 @@ def test_metrics_reflect_activity_on_all_daemons(cluster: Cluster) -> None:
                if node.partition is None) > 0  # fmt: skip
 
 
-def test_every_metric_is_documented(cluster: Cluster, solo: tuple[ServerProcess, str]) -> None:
-    """Each metric is documented under its exact name, and every documented metric exists."""
-    text = (ROOT / "docs" / "monitoring.md").read_text().partition("## The gateway")[0]  # see tests/gateway
-    told = set(re.findall(r"`(madkv_\w+)(?:\{[\w,]+\})?`", text))
+def test_real_nodes_export_every_metric(cluster: Cluster, solo: tuple[ServerProcess, str]) -> None:
+    """Many metrics depend on a field of the node's status, and would silently disappear with it."""
     found = set(ONLY_WITH_TLS)
     for url in (*cluster.shape.pages().values(), solo[1]):
         _, _, body = get(url, "/metrics")
         found |= {line.split()[2] for line in body.splitlines() if line.startswith("# TYPE madkv_")}
-    assert told == found
+    assert found == set(metrics.of_nodes())
 
 
 def test_alerts_use_only_metrics_exported_from_the_start(cluster: Cluster) -> None:

@@ -1,1 +1,1 @@
-"""Generates parts of the documentation: the two reference pages, and the README's picture."""
+"""Generates parts of the documentation: the reference pages, and the README's picture."""

@@ -1,12 +1,17 @@
-"""Write the reference pages from the docstrings and the argument parsers."""
+"""Write the reference pages from the docstrings, the argument parsers, the metrics and the AMP commands."""
 
 from pathlib import Path
 
 from tools.common.entry_point import run_tool
-from tools.docs import api, commands
+from tools.docs import api, commands, metrics, wire
 
 DIRECTORY = Path(__file__).resolve().parents[2] / "docs"
-PAGES = {DIRECTORY / "api.md": api.page, DIRECTORY / "commands.md": commands.page}
+PAGES = {
+    DIRECTORY / "api.md": api.page,
+    DIRECTORY / "commands.md": commands.page,
+    DIRECTORY / "metrics.md": metrics.page,
+    wire.PATH: wire.page,
+}
 
 
 def main() -> int:

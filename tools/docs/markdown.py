@@ -5,9 +5,13 @@ from collections.abc import Iterable, Sequence
 
 
 def document(title: str, source: str, blocks: Iterable[str]) -> str:
-    """Return a page. `source` tells a contributor what to edit instead of it."""
-    notice = f"<!-- Generated from {source} by ./justw docs::references. Do not edit. -->"
-    return "\n\n".join([notice, f"# {title}", *filter(None, blocks)]) + "\n"
+    """Return a page that is generated from `source`."""
+    return "\n\n".join([notice(source), f"# {title}", *filter(None, blocks)]) + "\n"
+
+
+def notice(source: str, warning: str = "Do not edit.") -> str:
+    """Return the comment above generated text. `source` tells a contributor what to edit instead of it."""
+    return f"<!-- Generated from {source} by ./justw docs::references. {warning} -->"
 
 
 def table(heads: Sequence[str], rows: Iterable[Sequence[str]]) -> str:

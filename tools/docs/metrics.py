@@ -1,0 +1,61 @@
+"""The reference of the Prometheus metrics.
+
+It runs the product's collectors on mocks that have every optional part. tests/monitor/test_daemons.py checks that real
+nodes export the same metrics.
+"""
+
+from collections.abc import Iterable
+from unittest.mock import MagicMock
+
+from prometheus_client.core import Metric
+
+from madkv.gateway.monitor import _Metrics
+from madkv.histogram import Histogram
+from madkv.monitor.metrics import _Daemon, _Pauses
+from tools.docs.markdown import document, table
+
+INTRODUCTION = """\
+With `--http`, machines and gateways serve these metrics at `/metrics`. [Monitoring](monitoring.md#metrics) explains
+how to read them, and when a name has `colocated_` in it. A node exports only the metrics that apply to it."""
+SUFFIXES = {"counter": "_total", "info": "_info"}
+EXPORTED_TYPES = {"info": "gauge"}
+"""The text format of `/metrics` has no info type."""
+
+
+def page() -> str:
+    """Return docs/metrics.md."""
+    blocks = [INTRODUCTION, "## Nodes", _table(of_nodes()), "## The gateway", _table(_of_gateway())]
+    return document("Metrics", "madkv/monitor/metrics.py and madkv/gateway/monitor.py", blocks)
+
+
+def of_nodes() -> dict[str, Metric]:
+    """Return every metric that a manager or a server can export, by its name in `/metrics`."""
+    node = MagicMock()
+    node.service.status.return_value.__contains__.return_value = True
+    node.storage.file.commit_times = node.storage.file.sync_times = node.storage.batch_entries = Histogram()
+    daemon = _Daemon("node", lambda: [node], dict)
+    of_leader = list(daemon.collect())
+    node.replica.core.led_term = None
+    return _by_name([*of_leader, *daemon.collect(), *_Pauses().collect()])
+
+
+def _of_gateway() -> dict[str, Metric]:
+    return _by_name(_Metrics(MagicMock(batch_seconds=Histogram())).collect())
+
+
+def _by_name(metrics: Iterable[Metric]) -> dict[str, Metric]:
+    return {metric.name + SUFFIXES.get(metric.type, ""): metric for metric in metrics}
+
+
+def _table(metrics: dict[str, Metric]) -> str:
+    rows = [
+        (f"`{name}{_labels(each)}`", EXPORTED_TYPES.get(each.type, each.type), each.documentation)
+        for name, each in sorted(metrics.items())
+    ]
+    return table(("metric", "type", "meaning"), rows)
+
+
+def _labels(metric: Metric) -> str:
+    """Return the names of the labels, in braces. An info metric has them only in its sample."""
+    names = metric.samples[0].labels if metric.type == "info" else vars(metric)["_labelnames"]
+    return "{" + ",".join(names) + "}" if names else ""
