@@ -12,6 +12,12 @@ default:
 cpu *options:
     @exec {{ python }} -m tools.bench.cpu --just {{ just }} "$@"
 
+# compare the bytecodes per call with their budget, on CPython 3.11; update=yes records the current counts
+[no-exit-message]
+[positional-arguments]
+budget *options:
+    @exec {{ python }} -m tools.bench.budget "$@"
+
 # compare MadKV with etcd, PySyncObj and Redis (hours; quick=yes takes minutes)
 [no-exit-message]
 [positional-arguments]

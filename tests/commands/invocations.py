@@ -108,6 +108,8 @@ SMALL_CLUSTER = "partitions=1 managers=1 clients=2"
 LINE_CLIENT = "printf 'PUT k v\\nSTOP\\n' | {command} | grep 'PUT k '"
 FIRST_RUN_PASSES = """serve '2 of [0-9]*]' {command}
 if grep FAILED "$output"; then exit 1; fi"""
+PASSES_ONLY_ON_3_11 = """if python -V | grep -F 'Python 3.11.'; then {command}
+else fails 2 'CPython 3.11' {command}; fi"""
 WITH_HISTORY = f"GIT_DIR={quote(str(ROOT / '.git'))}"
 """Lets a command extract a released version, although the clone has no history."""
 STOPPED_STORE = "madkv start kv0:3777 --new --prepare"
@@ -119,6 +121,7 @@ INVOCATIONS = {
     "start": until("serving on"),
     "bench::across": timed("calls=10 seconds=0.2"),
     "bench::backup": Invocation("pairs=100"),
+    "bench::budget": Invocation(script=PASSES_ONLY_ON_3_11),
     "bench::compare": Invocation("systems=madkv-rf3,pysyncobj cells=put-1 repeats=1 seconds=0.5 records=10"),
     "bench::ratios": Invocation(
         "systems=madkv-start,madkv-rf1 cells=a rounds=2 seconds=0.1 warm-up=0.1 records=10 clients=1"
