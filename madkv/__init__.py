@@ -12,7 +12,7 @@ public API; each name is imported on first use, so a program loads only the clie
 PYTEST_DONT_REWRITE: without this marker, pytest warns if the package was imported before its plugin is loaded.
 """
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 
 # Importing `typing` would slow down the start of the line client. Without the annotation, Jedi skips the block.
 TYPE_CHECKING: bool = False
