@@ -25,7 +25,7 @@ from tools.harness import released
 
 pytestmark = pytest.mark.ci
 
-LEVELS = {released.THIRD: 4, released.FOURTH: 5, released.FIFTH: 5}
+LEVELS = {released.THIRD: 4, released.FOURTH: 5, released.FIFTH: 5, released.SIXTH: 6}
 ROUNDS_PER_STEP = 3
 
 
@@ -96,7 +96,9 @@ def check_progress_is_shown(machines: Machines, old: Path, upgraded: set[int]) -
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.parametrize("old", [commit for commit in RELEASES if LEVELS[commit] < LATEST], indirect=True)
 def test_three_machines_are_upgraded_downgraded_and_upgraded_again(old: Path, tmp_path: Path) -> None:
+    """Each release costs a minute of CPU time, so one that has no level to raise gets only the two tests below."""
     with Machines(tmp_path, addresses(3), tls=True) as machines:
         machines.create(old)
         with BlockingClient(machines.managers) as store:
@@ -141,8 +143,8 @@ def test_machines_of_both_versions_join_a_store_of_the_release(old: Path, tmp_pa
             wait_for_progress()
 
 
-@pytest.mark.parametrize("old", [released.FOURTH, released.FIFTH], indirect=True)
-def test_partitions_rights_and_ttls_survive_an_upgrade_and_a_downgrade_at_level_5(old: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("old", [released.FOURTH, released.FIFTH, released.SIXTH], indirect=True)
+def test_partitions_rights_and_ttls_survive_an_upgrade_and_a_downgrade(old: Path, tmp_path: Path) -> None:
     """The machine is killed before each change of version, so each version replays the other's log."""
     address = f"127.0.0.1:{free_port_range(3)}"
     keys = [b"a/spanning", b"z/spanning"]

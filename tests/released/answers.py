@@ -43,6 +43,10 @@ AS_JSON_WHILE_RUNNING = {
     "madkv status of a machine": "status --json --dir {root}/machine",
     "madkv list": "list shell/ --json --address {managers}",
     "madkv export": "export shell/ --address {managers}",
+    "madkv du": "du --json --address {managers}",
+    "madkv holder": "holder shell/text --json --address {managers}",
+    "madkv top": "top --seconds 0.1 --json --address {managers}",
+    "madkv compare": "compare --json --address {managers}",
 }
 COMMANDS = (
     "status --managers {managers}",
@@ -108,6 +112,15 @@ LATER_COMMANDS = (
     "help put",
 )
 """The commands that 0.3.0 added, apart from the gateway and those for access control."""
+INSPECTING_COMMANDS = (
+    "du shell/ --address {managers}",
+    "holder shell/text --address {managers}",
+    "top --seconds 0.1 --address {managers}",
+    "compare --address {managers}",
+    "export --backup {root}/backup",
+    "import {root}/pairs.jsonl --if-absent --address {managers}",
+)
+"""The commands and options that 0.4.0 added, apart from SPREADING_COMMANDS."""
 OWN_PROCESS = ("start", "put", "get", "delete", "list", "export", "import", "increment", "ttl", "expire")
 """`start` runs a reactor, which cannot run twice in one process. The others write directly to file descriptor 1."""
 VARIABLES = ("MADKV_TLS_CA", "MADKV_TLS_CERT", "MADKV_TLS_KEY")
@@ -128,6 +141,13 @@ TLS_COMMANDS = (
     "access --load {root}/nothing --dir {root}/machine",
 )
 """Commands to run against a `madkv start --secure` machine."""
+SPREADING_COMMANDS = (
+    "split m --yes --address {managers}",
+    "copies 4 --yes --dir {root}/machine",
+    "copies 3 --yes --dir {root}/machine",
+    "split m --yes --dir {root}/machine",
+)
+"""They change the names of that machine's metrics, which must be recorded first."""
 PRUNE = "access --prune --dir {root}/machine"
 """It deletes a row whose JSON fields must be recorded first."""
 NEW_CA = "new-ca --dir {root}/machine"
@@ -277,10 +297,11 @@ def record(checkout: Path) -> dict[str, dict[str, Any]]:
 
         found = objects.record(places["managers"])
         missing_files = [f"{variable}=/nothing {COMMANDS[0]}" for variable in VARIABLES]
-        commands = (*COMMANDS, *KEY_COMMANDS, *LATER_COMMANDS, *missing_files, *TLS_COMMANDS)
+        commands = (*COMMANDS, *KEY_COMMANDS, *LATER_COMMANDS, *INSPECTING_COMMANDS, *missing_files, *TLS_COMMANDS)
         statuses = {command: run(command, places)[0] for command in commands}
         told = {name: re.split(r"\n(?=\{)", run(each, places)[1]) for name, each in AS_JSON_WHILE_RUNNING.items()}
-        statuses |= {command: run(command, places)[0] for command in (PRUNE, NEW_CA)}
+        before_split = dict(metrics(get(pages["machine"] + "metrics")[1]))
+        statuses |= {command: run(command, places)[0] for command in (*SPREADING_COMMANDS, PRUNE, NEW_CA)}
         for program in PROGRAMS:
             statuses[f"python -m {program}"] = run_module(program.format(**places).split(), checkout)[0]
         texts = {path: get(pages["s0.0"] + path) for path in PATHS}
@@ -288,6 +309,7 @@ def record(checkout: Path) -> dict[str, dict[str, Any]]:
         found["paths"] |= {f"/{path} of the gateway": get(pages["gateway"] + path)[0] for path in PATHS}
         told["/readyz of the gateway"] = [get(pages["gateway"] + "readyz")[1]]
         found["metrics"] = dict(each for page in pages.values() for each in metrics(get(page + "metrics")[1]))
+        found["metrics"] |= before_split
 
         for node in ("gateway", "s0.2", "machine"):
             nodes[node].terminate()

@@ -50,6 +50,7 @@ TOOLS = (
     *(f"tools.faults.{name}" for name in "full_disk growing partitions pods revoking".split()),
     *(f"tools.{name}" for name in "lab exercises sim.elections mutations mutations.replay".split()),
     *(f"tools.{name}" for name in "fuzzing.processes storage.measure".split()),
+    *(f"tools.{name}" for name in "bench.gateway_limiter faults.spreading".split()),
 )
 SIGNS = {"singular": "", "star": "*", "plus": "+"}
 DAEMONS = ("madkv.server.tap", "madkv.manager.tap")

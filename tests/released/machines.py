@@ -47,6 +47,7 @@ class Machines:
 
     def __init__(self, root: Path, addresses: Sequence[str], tls: bool, partitions: int = 1) -> None:
         self.root, self.addresses, self.tls, self.partitions = root, list(addresses), tls, partitions
+        self.copies: int | None = None
         self.processes: dict[int, Process] = {}
         self._environment = mock.patch.dict(os.environ, {"MADKV_CERTIFICATES": f"{root}/kv0/tls"} if tls else {})
         self._patches = ExitStack()
@@ -119,11 +120,12 @@ class Machines:
 
     def wait_until_healthy(self) -> None:
         """Wait until every node is serving and the store has regained its full fault tolerance."""
+        servers = self.partitions * (self.copies or len(self.addresses))
 
         def is_healthy() -> bool:
             assert all(process.is_running for process in self.processes.values()), self._output()
             status = self.status()
-            return bool(status.get("well")) and len(status["nodes"]) == (1 + self.partitions) * len(self.addresses)
+            return bool(status.get("well")) and len(status["nodes"]) == len(self.addresses) + servers
 
         wait_until(is_healthy, lambda: f"{self.status()}\n{self._output()}")
         if len(self.addresses) >= 3:

@@ -72,6 +72,7 @@ def record(managers: str) -> dict[str, dict[str, Any]]:
             note("blocking", live_copy=copy)
         store.transact(lambda txn: note("blocking", txn=txn))
         note("blocking", pairs=store.pairs(), watch=store.watch(), together=store.watch().together())
+        note("blocking", keys=store.keys())
         note("", change=next(store.watch()), key_info=store.key_info(b"key"))
 
     async def use(kind: str, client: Any) -> None:
@@ -84,7 +85,7 @@ def record(managers: str) -> dict[str, dict[str, Any]]:
             note(kind, live_copy=copy)
         await client.transact(function)
         note(kind, pairs=client.pairs(), watch=client.watch(), together=client.watch().together())
-        note(kind, change=await anext(client.watch()))
+        note(kind, keys=client.keys(), change=await anext(client.watch()))
         await client.close()
 
     async def use_asyncio() -> None:

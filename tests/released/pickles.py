@@ -20,6 +20,7 @@ CALLS = {
     "get_many of text": lambda store: store.get_many(["key", "missing"]),
     "scan": lambda store: store.scan(b"k", b"l"),
     "pairs": lambda store: list(store.pairs(prefix=b"k")),
+    "keys": lambda store: list(store.keys(prefix=b"k")),
     "key_info": lambda store: store.key_info(b"key"),
     "watch": lambda store: [next(watch) for watch in [store.watch(prefix=b"k")] for _ in range(2)],
     "together": lambda store: next(store.watch(prefix=b"k").together()),

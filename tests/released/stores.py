@@ -13,6 +13,7 @@ import subprocess
 import sys
 import tarfile
 import tempfile
+from collections.abc import Iterable
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -29,12 +30,17 @@ from tools.common import namespace
 from tools.harness import released
 
 HERE = Path(__file__).parent
-RELEASES = {released.THIRD: "0.1.0", released.FOURTH: "0.2.0", released.FIFTH: "0.3.0"}
+RELEASES = {released.THIRD: "0.1.0", released.FOURTH: "0.2.0", released.FIFTH: "0.3.0", released.SIXTH: "0.4.0"}
 """The releases that have `madkv start`, with the version that each reports."""
 STORES = {"one": (1, False), "one-tls": (1, True), "three": (3, False), "three-tls": (3, True)}
 """Each store's machine count, and whether it uses TLS."""
-ARCHIVED = [*product((released.THIRD, released.FOURTH), STORES), (released.FIFTH, "one"), (released.FIFTH, "three-tls")]
-"""Each archive's commit and store. For 0.3.0, declared.py has the single machine with TLS."""
+ARCHIVED = [
+    *product((released.THIRD, released.FOURTH), STORES),
+    (released.FIFTH, "one"),
+    (released.FIFTH, "three-tls"),
+    (released.SIXTH, "one"),
+]
+"""Each archive's commit and store. declared.py has 0.3.0's single machine with TLS, and spread.py 0.4.0's machines."""
 ADDRESSES = ("127.0.0.1:3777", "127.0.0.1:3778", "127.0.0.1:3779")
 FLUSHED, LOGGED = "flushed/", "logged/"
 """The same content is written twice: one copy is flushed to the tables, the other is only in the log."""
@@ -60,7 +66,7 @@ plausible clock: certificates are backdated, and those of programs last for 100 
 A machine reissues its own certificate on every start. TTLs, leases and sessions run on group time, which stands still
 in an archive.
 """
-TIMELESS[released.FIFTH] = TIMELESS[released.FOURTH]
+TIMELESS[released.FIFTH] = TIMELESS[released.SIXTH] = TIMELESS[released.FOURTH]
 
 
 def archive_of(commit: str, name: str) -> Path:
@@ -117,16 +123,16 @@ def make(commit: str, name: str, scratch: Path) -> None:
             add_file(archive, machines.root / MANIFEST, machines.root)
 
 
-def with_prefixes(pairs: dict[bytes, bytes]) -> dict[bytes, bytes]:
-    """Return the data under both key prefixes."""
-    return {prefix.encode() + key: value for prefix in (FLUSHED, LOGGED) for key, value in pairs.items()}
+def with_prefixes(pairs: dict[bytes, bytes], prefixes: Iterable[str] = (FLUSHED, LOGGED)) -> dict[bytes, bytes]:
+    """Return the data under each key prefix."""
+    return {prefix.encode() + key: value for prefix in prefixes for key, value in pairs.items()}
 
 
 def verify_content(store: BlockingClient, managers: str, receipts: dict[str, Any]) -> None:
     """Check that the store holds exactly the archived pairs, and that its sessions, locks and leases are still
     valid.
     """
-    expected = with_prefixes(content.PAIRS | content.DERIVED | content.TEMPORARY)
+    expected = with_prefixes(content.PAIRS | content.DERIVED | content.TEMPORARY, receipts)
     for name, receipt in receipts.items():
         prefix = name.encode()
         expected |= {bytes.fromhex(key): bytes.fromhex(value) for key, value in receipt["held"].items()}

@@ -6,24 +6,25 @@ from pathlib import Path
 import pytest
 
 from madkv.cli import _parser
+from tools.harness import released
 
 HERE = Path(__file__).resolve().parent
 
 
-def parser_of(command: str):
-    parser = _parser()
+def parser_of(parser, command: str):
     for word in command.split():
         parser = parser._subparsers._group_actions[0].choices[word]
     return parser
 
 
-@pytest.mark.parametrize("commit", ["846bc90", "b46a8936", "ce8c69e9"])
+@pytest.mark.parametrize("commit", released.COMMITS[2:])
 def test_released_abbreviations_keep_their_meaning(commit):
     commands = json.loads((HERE / f"{commit}.json").read_text())["commands"]
+    root = _parser()
     for command, flags in commands.items():
         if command in ("put", "get", "delete", "list", "export", "import", "ttl", "expire", "increment"):
             continue  # they have never accepted abbreviations
-        parser, names = parser_of(command), [each for each in flags if len(each) > 1 and "=" not in each]
+        parser, names = parser_of(root, command), [each for each in flags if len(each) > 1 and "=" not in each]
         for flag in names:
             for short in (flag[:size] for size in range(1, len(flag))):
                 if [each for each in names if each.startswith(short)] == [flag]:

@@ -72,6 +72,7 @@ def differences(body: list[ast.stmt], today: object) -> Iterator[str]:
             yield from (f"{name}({each.arg})" for each in node.args.args if each.arg not in parameters)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("commit", released.COMMITS)
 def test_the_names_in_a_released_manual_can_be_imported(commit: str) -> None:
     names = {name for text in released.manual(commit).values() for name in dotted_names(text)} - NOT_PYTHON

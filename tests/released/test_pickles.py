@@ -50,7 +50,7 @@ def test_pickled_clients_can_be_used(commit: str, tmp_path, server) -> None:
 
 @pytest.mark.ci
 @pytest.mark.usefixtures("git_history")
-@pytest.mark.parametrize("commit", [released.FOURTH, released.FIFTH])
+@pytest.mark.parametrize("commit", released.COMMITS[3:])
 def test_pickled_backends_can_be_used(commit: str, tmp_path, server) -> None:
     command = released.python(released.install(tmp_path, commit), DUMP_BACKENDS)
     cache, storage = pickle.loads(subprocess.check_output([*command, server.address]))

@@ -10,7 +10,7 @@ import pytest
 from madkv.client.blocking import BlockingClient
 from tests.needs import need
 from tests.processes import ROOT, StoreProcess, madkv
-from tests.released import content, declared, restricted
+from tests.released import content, declared, restricted, spread
 from tests.released.stores import (
     ARCHIVED,
     BACKUP,
@@ -92,3 +92,17 @@ def test_the_gateway_serves_the_values_of_a_restored_backup(tmp_path: Path) -> N
         assert done.returncode == 0, done.stderr
         with declared.gateway(None, machine.address, tmp_path / "gateway.log") as call:
             declared.verify_values(call, FLUSHED, LOGGED)
+
+
+def test_a_spread_store_keeps_its_placement_and_serves_the_keys_that_moved(tmp_path: Path) -> None:
+    need("network namespaces")
+    subprocess.run([sys.executable, "-m", spread.__name__, unpack(spread.ARCHIVE, tmp_path)], cwd=ROOT, check=True)
+
+
+def test_a_backup_of_a_spread_store_is_restored_into_one_partition(tmp_path: Path) -> None:
+    receipts = json.loads((unpack(spread.ARCHIVE, tmp_path) / MANIFEST).read_text())["receipts"]
+    with StoreProcess(tmp_path / "new") as machine, BlockingClient(machine.address) as store:
+        done = madkv("restore", tmp_path / BACKUP, "--age", "0", "--managers", machine.address)
+        assert done.returncode == 0, done.stderr
+        assert store.delete_range(prefix=spread.GATEWAY) == 4 * len(declared.VALUES), "two prefixes in two databases"
+        assert dict(store.pairs()) == with_prefixes(content.PAIRS | content.DERIVED | EXPIRING, receipts)

@@ -22,7 +22,9 @@ FOURTH = "b46a8936"
 """Version 0.2.0, which added access control and supports levels up to 5."""
 FIFTH = "ce8c69e9"
 """Version 0.3.0, which added the gateway and declared programs. It also supports levels up to 5."""
-COMMITS = (RELEASED, SECOND, THIRD, FOURTH, FIFTH)
+SIXTH = "4dd05451"
+"""Version 0.4.0, which added `madkv split` and `madkv copies`, and supports levels up to 6."""
+COMMITS = (RELEASED, SECOND, THIRD, FOURTH, FIFTH, SIXTH)
 
 
 def is_available() -> bool:

@@ -1,0 +1,128 @@
+"""An archived store of 0.4.0 that was split and spread over four machines, and a check that this version serves it.
+
+    python -m tests.released.spread                 creates a missing archive; never regenerate an existing one
+    python -m tests.released.spread DIRECTORY       starts an unpacked store with this version, and verifies it
+
+As in stores.py, both run in a new network namespace, and the archive's private keys are throwaway test keys.
+"""
+
+import json
+import subprocess
+import sys
+import tarfile
+import tempfile
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from madkv.client.blocking import BlockingClient
+from madkv.errors import Denied
+from tests.processes import ROOT, madkv
+from tests.released import content
+from tests.released.declared import gateway, verify_values, write_values
+from tests.released.directories import add_file
+from tests.released.machines import Machines, program, run, wait_until
+from tests.released.restricted import FIRST, FLUSH, client_with, enrol
+from tests.released.stores import BACKUP, FLUSHED, LOGGED, MANIFEST, archive_of, install_timeless, verify_content
+from tools.common import namespace
+from tools.harness import released
+
+ARCHIVE = archive_of(released.SIXTH, "spread")
+ADDRESSES = [f"127.0.0.1:{port}" for port in range(3777, 3781)]
+COPIES = 3
+MOVED = "moved/"
+"""The split key, and the prefix of a copy of the content that the split moved with its TTLs, leases and locks."""
+GATEWAY = "web/"
+"""The prefix of the gateway's values, which is in the new partition. The program `web` may write only there."""
+
+
+def placement(status: dict[str, Any]) -> dict[str, Any]:
+    """Return the store's id, its number of copies, and the ranges and replicas of its partitions."""
+    partitions = [[each["ranges"], sorted(each["replicas"])] for each in status["partitions"]]
+    return {"cluster": status["cluster"], "copies": status["copies"], "partitions": partitions}
+
+
+def populate(machines: Machines, installed: Path) -> dict[str, Any]:
+    """Write to three machines, split, add a fourth, flush, and write again. Return the receipts of the content."""
+
+    def write(prefix: str) -> Any:
+        return json.loads(subprocess.check_output(program(installed, content.__file__, machines.managers, prefix)))
+
+    def write_through_gateway(prefix: str) -> None:
+        with client_with(machines.root / "web"), gateway(installed, FIRST, machines.root.parent / "log") as call:
+            write_values(call, prefix)
+
+    def is_balanced() -> bool:
+        status = machines.status()
+        holders = {address for each in status["partitions"] for address in each["replicas"]}
+        return holders == set(ADDRESSES) and not status["changes"] and not any(each["lag"] for each in status["nodes"])
+
+    machines.create(installed)
+    enrol(installed, machines.root / "web", machines.invite(installed, "web", "--write", GATEWAY))
+    receipts = {prefix: write(prefix) for prefix in (FLUSHED, MOVED)}
+    write_through_gateway(FLUSHED)
+    for words in ("split", MOVED), ("copies", str(COPIES)):
+        run(installed, *words, "--yes", "--address", machines.managers)
+    machines.partitions, machines.copies = 2, COPIES
+    machines.join(ADDRESSES[-1], installed, inviter=installed)
+    wait_until(is_balanced, machines.status)
+    machines.kill(*machines.processes)
+    for node in machines.root.glob("kv*/[ms]*.[0-9]"):
+        subprocess.run([*released.python(installed, FLUSH), node], cwd=ROOT, check=True)
+    machines.start(range(len(ADDRESSES)), installed)
+    machines.wait_until_healthy()
+    write_through_gateway(LOGGED)
+    return receipts | {LOGGED: write(LOGGED)}
+
+
+def make(scratch: Path) -> None:
+    """Populate a store using 0.4.0, kill it, and archive it with the program's certificate and a backup."""
+    installed = install_timeless(scratch / "released", released.SIXTH)
+    with Machines(scratch / "store", ADDRESSES[:COPIES], tls=True) as machines:
+        receipts = populate(machines, installed)
+        run(installed, "backup", machines.root / BACKUP, "--address", machines.managers)
+        status = machines.status()
+        assert {(node["version"], node["level"]) for node in status["nodes"]} == {("0.4.0", 6)}
+        (machines.root / MANIFEST).write_text(json.dumps({"placement": placement(status), "receipts": receipts}))
+    with tarfile.open(ARCHIVE, "w:xz") as archive:
+        # Sorting by name puts similar files next to each other, where they compress better.
+        for path in sorted(filter(Path.is_file, machines.root.rglob("*")), key=lambda path: path.parts[::-1]):
+            add_file(archive, path, machines.root)
+
+
+def verify(root: Path) -> None:
+    """Check that each replica is undamaged and stays where it was, and that both partitions serve their data."""
+    manifest = json.loads((root / MANIFEST).read_text())
+    with Machines(root, ADDRESSES, tls=True, partitions=2) as machines:
+        machines.copies = COPIES
+        for number in range(len(ADDRESSES)):
+            done = madkv("check", machines.directory(number))
+            assert done.returncode == 0, done
+        machines.start(range(len(ADDRESSES)), None)
+        machines.wait_until_healthy()
+        status = machines.status()
+        assert placement(status) == manifest["placement"]
+        assert status["last_backup"] is not None
+        done = madkv("compare", "--address", machines.managers)
+        assert done.returncode == 0, done
+        with client_with(root / "web") as store, gateway(None, FIRST, root / "gateway.log") as call:
+            verify_values(call, FLUSHED, LOGGED)
+            with pytest.raises(Denied):
+                store.get(f"{MOVED}once")
+            store.delete_range(prefix=GATEWAY)
+        with BlockingClient(machines.managers) as store:
+            verify_content(store, machines.managers, manifest["receipts"])
+
+
+def main() -> None:
+    namespace.enter("MADKV_STORES_NAMESPACE", ["--net"], "ip link set lo up")
+    if sys.argv[1:]:
+        verify(Path(sys.argv[1]))
+    elif not ARCHIVE.exists():
+        with tempfile.TemporaryDirectory(prefix="madkv-stores-") as scratch:
+            make(Path(scratch))
+
+
+if __name__ == "__main__":
+    main()
