@@ -104,6 +104,7 @@ def verify(root: Path) -> None:
         status = machines.status()
         assert placement(status) == manifest["placement"]
         assert status["last_backup"] is not None
+        assert " 600 s" in madkv("status", "--address", machines.managers).stdout, "the delay before a repair"
         done = madkv("compare", "--address", machines.managers)
         assert done.returncode == 0, done
         with client_with(root / "web") as store, gateway(None, FIRST, root / "gateway.log") as call:
