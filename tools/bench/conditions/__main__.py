@@ -137,7 +137,7 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     every_row = [*ROWS, *OPERATIONS]
     parser = Parser(prog=COMMAND, description=__doc__)
     parser.add_argument("--rows", type=names, default=every_row, help=f"(default: {','.join(every_row)})")
-    systems_help = f"etcd, madkv, or a released commit such as {released.FIFTH} (default: madkv,etcd)"
+    systems_help = f"etcd, madkv, or a released commit such as {released.SIXTH} (default: madkv,etcd)"
     parser.add_argument("--systems", type=names, default=["madkv", "etcd"], help=systems_help)
     parser.add_argument("--pairs", type=whole, default=300_000, help="of 800 bytes each (default: %(default)s)")
     parser.add_argument("--seconds", type=float, help="of calls in each row (default: 15 to 180)")
@@ -147,8 +147,8 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     options = parser.parse_args(argv)
     if unknown := [name for name in options.rows if name not in every_row]:
         parser.error(f"rows: {unknown[0]!r} is not one of {', '.join(every_row)}")
-    if unknown := [name for name in options.systems if name not in ("madkv", "etcd", *released.COMMITS[-2:])]:
-        parser.error(f"systems: {unknown[0]!r} is not one of etcd, madkv, {', '.join(released.COMMITS[-2:])}")
+    if unknown := [name for name in options.systems if name not in ("madkv", "etcd", *released.COMMITS[3:])]:
+        parser.error(f"systems: {unknown[0]!r} is not one of etcd, madkv, {', '.join(released.COMMITS[3:])}")
     if min(options.pairs, options.large) < 1 or (options.seconds is not None and options.seconds <= 0):
         parser.error("pairs, large and seconds must be more than 0")
     if "etcd" in options.systems and (lack := missing_program("etcd", "etcd-server")):
