@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import threading
+import zlib
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
@@ -64,13 +65,13 @@ class MutationSuite:
         text = mutated(original, changes)
         if text is None:
             return Verdict("", DOES_NOT_FIT)
-        path.write_text(text)
+        rewrite(path, text)
         try:
             caught_by = self.run_tests(copy) or (self.search(copy) if self.search else "")
         except CheckError as error:
             return Verdict("", f"THE CHECK BROKE DOWN: {str(error).strip()[-REASON_CHARACTERS_MAX:]}")
         finally:
-            path.write_text(original)
+            rewrite(path, original)
         return Verdict(caught_by)
 
     def run_tests(self, copy: Path) -> str:
@@ -90,6 +91,13 @@ def mutated(original: str, changes: Iterable[tuple[str, str]]) -> str | None:
             return None
         text = text.replace(old, new)
     return text
+
+
+def rewrite(path: Path, text: str) -> None:
+    """Replace a source file in a copy of the project, so that Python compiles it again."""
+    path.write_text(text)
+    # Bytecode counts as current if its source has the same size and second, as two mutations of one file may.
+    os.utime(path, (0, zlib.crc32(text.encode()) >> 1))
 
 
 def copy_project(to: Path) -> None:
@@ -134,7 +142,7 @@ def search(module: str, what: str, first: int = 0) -> Step:
 
 def _run(copy: Path, *command: str, seconds_max: float) -> str | None:
     """Run a Python module. Return its output if it fails, or None. Raises CheckError on a timeout."""
-    env = {**os.environ, "PYTHONPATH": str(copy), "PYTHONDONTWRITEBYTECODE": "1"}
+    env = {**os.environ, "PYTHONPATH": str(copy), "PYTHONDONTWRITEBYTECODE": ""}
     process = subprocess.Popen(
         [sys.executable, "-m", *command],
         cwd=copy,

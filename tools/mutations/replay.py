@@ -15,7 +15,6 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import zlib
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any, cast
@@ -26,7 +25,7 @@ from tools.common.options import Parser, whole
 from tools.common.preload import NoCompiler
 from tools.mutations.catalogue import entries
 from tools.mutations.lessons import LESSONS, SANDBOX_SCRIPTS, Lesson
-from tools.mutations.mutation import ROOT, copy_project, mutated
+from tools.mutations.mutation import ROOT, copy_project, mutated, rewrite
 from tools.scenes.sandbox import LEGEND as SANDBOX_LEGEND
 from tools.scenes.sandbox import SandboxScript, record_in_sandbox
 from tools.scenes.scene import Scene, Script
@@ -71,9 +70,7 @@ def run_mutated(name: str, argv: Sequence[str], copy: Path) -> int:
     text = mutated((copy / path).read_text(), changes)
     if text is None:
         raise LookupError(f"{name!r} no longer applies to the code")
-    (copy / path).write_text(text)
-    # Bytecode counts as current if its source has the same size and second, as two mutations of one file may.
-    os.utime(copy / path, (0, zlib.crc32(text.encode()) >> 1))
+    rewrite(copy / path, text)
     env = {**os.environ, "PYTHONPATH": str(copy), "PYTHONDONTWRITEBYTECODE": "", APPLIED_MUTATION: name}
     # -P: import from the copy rather than the working directory, where the page is written.
     command = [sys.executable, "-P", "-m", "tools.mutations.replay", *argv]
