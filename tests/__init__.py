@@ -2,6 +2,7 @@
 
 import os
 import sys
+from importlib.machinery import PathFinder
 
 SEED = int(os.environ.get("MADKV_SEED", "0"))
 """Seed for random schedules and simulations. `./justw test seed=N` sets it, and CI passes a random one."""
@@ -14,3 +15,18 @@ if {"pytest", "twisted.trial"} & sys.modules.keys():
     # `./justw test` passes it to pytest.
     settings.register_profile("madkv", deadline=None, derandomize=False, suppress_health_check=[HealthCheck.too_slow])
     settings.load_profile("madkv")
+
+
+class _WithoutRewriting:
+    """Imports the product and the tools as Python does, so that the tests share their bytecode with other processes.
+
+    pytest would compile them again to rewrite their assertions, because MadKV has a pytest plugin.
+    """
+
+    @staticmethod
+    def find_spec(name, path, target=None):
+        return PathFinder.find_spec(name, path) if name.startswith(("madkv.", "tools.")) else None
+
+
+if "pytest" in sys.modules:
+    sys.meta_path.insert(0, _WithoutRewriting)

@@ -4,7 +4,7 @@ import gc
 import re
 import resource
 import signal
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
@@ -16,8 +16,9 @@ from twisted.internet.abstract import FileDescriptor
 from twisted.logger import LogEvent, globalLogPublisher
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests import hangs
+from tests import costs, hangs, leftovers
 from tests.needs import REQUIREMENTS, missing, need
+from tools.harness import forking
 
 if TYPE_CHECKING:
     from tests.processes import ServerProcess, StoreProcess
@@ -67,14 +68,15 @@ def pytest_configure(config: pytest.Config) -> None:
 
     A shell's background jobs ignore some signals, and the tests' child processes would inherit that."""
     config.pluginmanager.register(hangs)
+    config.pluginmanager.register(costs)
     for each in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):
         if signal.getsignal(each) is signal.SIG_IGN:
             signal.signal(each, lambda *_: None)
     _, hard = resource.getrlimit(resource.RLIMIT_DATA)
     soft = MEMORY_BYTES_MAX if hard == resource.RLIM_INFINITY else min(MEMORY_BYTES_MAX, hard)
     resource.setrlimit(resource.RLIMIT_DATA, (soft, hard))
-    if hasattr(config, "workerinput") and not config.option.file_or_dir:
-        _import_tests(config, int(config.workerinput["workerid"].removeprefix("gw")), config.workerinput["workercount"])
+    config.add_cleanup(leftovers.watch())
+    forking.enable()
 
 
 def pytest_report_header() -> list[str]:
@@ -94,6 +96,24 @@ def _import_tests(config: pytest.Config, worker: int, workers: int) -> None:
             import_module(".".join(path.relative_to(here.parent).with_suffix("").parts))
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection(session: pytest.Session) -> Generator[None, Any, Any]:
+    """Imports create little garbage, but many objects, which the garbage collector would visit again and again."""
+    gc.disable()
+    try:
+        if (worker := getattr(session.config, "workerinput", None)) and not session.config.option.file_or_dir:
+            _import_tests(session.config, int(worker["workerid"].removeprefix("gw")), worker["workercount"])
+        return (yield)
+    finally:
+        gc.enable()
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Mix the directories in a short run. The tests of some mostly wait, which would leave the cores idle."""
+    if hasattr(config, "workerinput") and "not ci" in config.option.markexpr:
+        items.sort(key=lambda item: item.path.name)
+
+
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Do not import modules without selected tests. That saves seconds per worker, and some need the `peers` set."""
     if not collection_path.match("test_*.py"):
@@ -107,11 +127,14 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     return None
 
 
-@pytest.fixture(scope="module", autouse=True)
-def _freeze_gc() -> None:
-    """Freeze the objects of imports and earlier modules, to keep the garbage collection after each test cheap."""
-    gc.collect()
-    gc.freeze()
+UNFROZEN_OBJECTS_MAX = 5000
+
+
+def _freeze_survivors() -> None:
+    """Freeze the objects that imports and earlier tests have left, to keep the collection after each test cheap."""
+    if len(gc.get_objects()) > UNFROZEN_OBJECTS_MAX:
+        gc.collect()
+        gc.freeze()
 
 
 def _close_aborted_connections(clock: Any) -> None:
@@ -148,6 +171,7 @@ def logged_failures(request: pytest.FixtureRequest) -> Iterator[list[LogEvent]]:
     before = set(map(id, clock.getDelayedCalls()))
     globalLogPublisher.addObserver(observe)
     try:
+        _freeze_survivors()
         yield failures
         _close_aborted_connections(clock)
         gc.collect()
@@ -185,6 +209,12 @@ def durable_store(tmp_path_factory: pytest.TempPathFactory) -> Iterator["StorePr
 
     with StoreProcess(tmp_path_factory.mktemp("store")) as process:
         yield process
+
+
+@pytest.fixture
+def fresh_interpreters(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Start a new interpreter for each process, for a test of start-up, imports or memory use."""
+    monkeypatch.setenv(forking.VARIABLE, "no")
 
 
 @pytest.fixture

@@ -8,19 +8,16 @@ that timer with one that kills them first.
 import faulthandler
 import os
 import threading
-from contextlib import suppress
 
-import psutil
 import pytest
 from pytest_timeout import Settings, is_debugging
 
-STARTED_BY = "STARTED_BY_PYTEST"
-"""An environment variable with the pid of this process. It identifies daemons, which have lost their parent."""
+from tests.leftovers import kill_started_by
+
 _STDERR, _TIMER = pytest.StashKey[int](), pytest.StashKey[threading.Timer]()
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    os.environ[STARTED_BY] = str(os.getpid())
     config.stash[_STDERR] = os.dup(2)  # While a test runs, pytest captures the original.
 
 
@@ -44,26 +41,6 @@ def _stop(item: pytest.Item, seconds: float) -> None:
         stderr = item.config.stash[_STDERR]
         os.write(stderr, f"\nFAILED {item.nodeid} - still running after {seconds:g} s\n".encode())
         faulthandler.dump_traceback(stderr)
-        for process in _suspend_started_processes():
-            with suppress(psutil.Error):
-                process.kill()
+        kill_started_by(os.getpid())
     finally:
         os._exit(1)
-
-
-def _suspend_started_processes() -> set[psutil.Process]:
-    """Suspend and return all processes that this one has started, so that none of them can start another."""
-    found: set[psutil.Process] = set()
-    while new := {*psutil.Process().children(recursive=True), *filter(_is_marked, psutil.process_iter())} - found:
-        for process in new:
-            with suppress(psutil.Error):
-                process.suspend()
-        found |= new
-    return found
-
-
-def _is_marked(process: psutil.Process) -> bool:
-    try:
-        return process.environ().get(STARTED_BY) == str(os.getpid())
-    except (psutil.Error, OSError):
-        return False

@@ -1,7 +1,8 @@
 """Real processes for tests: started on a free port, awaited by their output, and always terminated by pid.
 
-`Process` runs any command. `ServerProcess` runs `twistd -n madkv-server`. The `server` fixture in conftest.py shares
-one across the session, so tests that use it need their own keys.
+`Process` runs any command, and forks those of MadKV (see `tools.harness.forking`). `ServerProcess` runs
+`twistd -n madkv-server`. The `server` fixture in conftest.py shares one across the session, so tests that use it need
+their own keys.
 """
 
 import os
@@ -23,6 +24,7 @@ import psutil
 from madkv.cli import main
 from madkv.host.ports import free_ports
 from madkv.status import query
+from tools.harness import forking
 
 ROOT = Path(__file__).resolve().parents[1]
 TWISTD = Path(sys.executable).with_name("twistd")
@@ -46,7 +48,7 @@ class Process:
     def __init__(self, command: Sequence[str | Path], env: Mapping[str, str] | None = None) -> None:
         self.lines: dict[str, list[str]] = {"stdout": [], "stderr": []}
         self._said = threading.Condition()
-        self._process = subprocess.Popen(
+        self._process = forking.popen(
             command,
             cwd=ROOT,
             env=env,
@@ -190,7 +192,7 @@ def madkv(*words: str | Path) -> subprocess.CompletedProcess[str]:
     """Run `madkv` to completion, and return its output and exit status."""
     if words[0] in RUN_HERE:
         return _run_here(list(map(str, words)))
-    return subprocess.run(
+    return forking.run(
         madkv_command(*words), cwd=ROOT, capture_output=True, text=True, timeout=COMMAND_SECONDS_MAX, check=False
     )
 

@@ -1,11 +1,16 @@
-"""The suite's own rules: leftovers fail a test, a hung test is stopped, and CI runs every test of the product."""
+"""The suite's own rules: leftovers fail a test, no process outlives a run, and CI runs every test of the product."""
 
 import re
+import signal
+import subprocess
+import sys
+import time
 from pathlib import Path
 
 import psutil
 import pytest
 
+from tests.processes import LOOK_SECONDS, STOP_SECONDS_MAX
 from tools.check.__main__ import ON_TWO_CORES
 
 CULPRITS = """
@@ -97,6 +102,67 @@ def test_a_hung_test_is_stopped_once_and_its_processes_with_it(pytester: pytest.
         psutil.Process(pid).kill()
     assert (result.ret, len(pids), survivors) == (1, 2, [])
     result.stderr.fnmatch_lines(["FAILED *::test_waits_for_the_reactor - still running after 0.5 s"])
+
+
+WAITS = """
+import subprocess, time
+from pathlib import Path
+
+from tests.processes import ServerProcess
+
+def test_waits():
+    daemon = subprocess.check_output("sleep 600 >/dev/null 2>&1 & echo $!", shell=True, start_new_session=True)
+    server = ServerProcess()
+    Path("written").write_text(f"{server.pid} {int(daemon)}")
+    Path("written").rename("pids")
+    time.sleep(600)
+"""
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL], ids=lambda number: number.name)
+@pytest.mark.parametrize("options", [(), (*ON_TWO_CORES, "-n", "1")], ids=["alone", "in a worker"])
+def test_an_interrupted_run_leaves_no_process_behind(pytester: pytest.Pytester, options, number) -> None:
+    pytester.makeconftest((Path(__file__).parent / "conftest.py").read_text())
+    pytester.makepyfile(WAITS)
+    command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", *options]
+    with subprocess.Popen(command, cwd=pytester.path, stdin=subprocess.DEVNULL) as run:
+        while not (pytester.path / "pids").exists():
+            assert run.poll() is None
+            time.sleep(LOOK_SECONDS)
+        started = {*psutil.Process(run.pid).children(recursive=True)}
+        started |= {psutil.Process(int(pid)) for pid in (pytester.path / "pids").read_text().split()}
+        run.send_signal(number)
+    deadline = time.monotonic() + STOP_SECONDS_MAX
+    while (survivors := list(filter(is_alive, started))) and time.monotonic() < deadline:
+        time.sleep(LOOK_SECONDS)
+    assert not survivors
+
+
+def is_alive(process: psutil.Process) -> bool:
+    try:
+        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return False
+
+
+COSTLY = """
+import subprocess, sys
+
+def test_cheap():
+    pass
+
+def test_costly_child():
+    subprocess.run([sys.executable, "-c", "import time\\nwhile time.process_time() < 0.3: pass"], check=True)
+"""
+
+
+@pytest.mark.ci
+def test_a_run_lists_its_costly_tests(pytester: pytest.Pytester) -> None:
+    pytester.makeconftest((Path(__file__).parent / "conftest.py").read_text())
+    pytester.makepyfile(COSTLY)
+    result = pytester.runpytest_subprocess("-p", "no:cacheprovider", *ON_TWO_CORES, "-n", "1")
+    result.stdout.re_match_lines([r"=+ costliest tests, of \d+ s of CPU time", r" +[\d.]+ s  \S+::test_costly_child$"])
 
 
 def is_sleeping(pid: int) -> bool:

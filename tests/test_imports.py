@@ -57,7 +57,7 @@ LAYERS = {
     "madkv.testing": "",
     "tools.common": "attrs",
     "tools.check": "",
-    "tools.docs": "PIL",
+    "tools.docs": "PIL prometheus_client twisted",
     "tools.recipes": "attrs psutil",
     "tools.linearizability": "attrs sortedcontainers",
     "tools.model": "attrs",
@@ -98,9 +98,17 @@ def modules() -> dict[str, Path]:
     return {".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): path for path in paths}
 
 
+def statements(node: ast.AST) -> Iterator[ast.AST]:
+    """Yield the nested statements. Leaving out the expressions makes this several times as fast as `ast.walk`."""
+    for field in ("body", "orelse", "handlers", "finalbody", "cases"):
+        for child in getattr(node, field, ()):
+            yield child
+            yield from statements(child)
+
+
 def imports(source: str) -> Iterator[str]:
     """Yield every module that a source file imports."""
-    for node in ast.walk(ast.parse(source)):
+    for node in statements(ast.parse(source)):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):

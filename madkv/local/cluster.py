@@ -59,6 +59,7 @@ class Cluster:
 
     p2p = False
     """Whether the replicas of a `local` cluster have dedicated peer ports."""
+    _popen: Callable[..., subprocess.Popen[bytes]] = subprocess.Popen
 
     def __init__(self, shape: Topology, root: Path, tls: bool = False) -> None:
         """Describe a cluster in the directory `root`, without starting it.
@@ -170,7 +171,7 @@ class Cluster:
         if not self._is_prepared:
             self.prepare()
         with self.log(node).open("ab") as log:
-            self._processes[node] = subprocess.Popen(
+            self._processes[node] = self._popen(
                 self.command(node),
                 cwd=self.root,
                 stdin=subprocess.DEVNULL,

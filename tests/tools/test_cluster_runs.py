@@ -10,6 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from tests import leftovers
 from tests.needs import need
 from tests.processes import ROOT
 from tests.wrong_clients import just_script
@@ -21,8 +22,8 @@ SECONDS_MAX = 150
 
 def environment(directory: Path) -> dict[str, str]:
     """Return a minimal environment with `directory` as TMPDIR."""
-    checkout = {name: os.environ[name] for name in ("PYTHONPATH",) if name in os.environ}
-    return {"PATH": os.defpath, "TMPDIR": str(directory), **checkout}
+    kept = {name: value for name, value in os.environ.items() if name.startswith(("PYTHONPATH", leftovers.MARK))}
+    return {"PATH": os.defpath, "TMPDIR": str(directory), **kept}
 
 
 def nothing_is_left(directory: Path) -> bool:

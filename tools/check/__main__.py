@@ -28,9 +28,9 @@ NOT_PRODUCTION = "tools/*"
 COVERAGE_PERCENT_MIN = 90
 TRIAL_SAMPLE = ("tests.raft.test_elections", "tests.server.test_service", "tests.server.test_registration")
 """A smoke test that trial can run the suite; pytest runs every test."""
-ON_TWO_CORES = ("-n", "3", "--dist", "loadfile", "--no-loadscope-reorder", "--max-worker-restart=0")
-"""Three workers keep two cores busy, because tests spend half their time waiting for processes. A file's tests may
-share a server, so they run in one worker. File name order starts the slow cluster tests first and the short ones last.
+ON_TWO_CORES = ("-n", "4", "--dist", "loadfile", "--no-loadscope-reorder", "--max-worker-restart=0")
+"""Four workers keep two cores busy, because tests spend half their time waiting for processes. A file's tests may
+share a server, so they run in one worker. Path order starts the slow cluster tests first and the short ones last.
 A test that hangs or crashes takes its worker down. The run then stops, because a new worker would repeat that test.
 """
 SHORT = ("-m", "not ci and not full and not alone", *ON_TWO_CORES)

@@ -10,6 +10,7 @@ from tempfile import TemporaryDirectory
 from typing import Self
 
 from madkv.errors import MadKVError
+from madkv.host.processes import FoundProcess
 from madkv.local import cluster
 from madkv.local.interrupts import interrupt_on_terminate
 from madkv.model.node_id import NodeId
@@ -19,6 +20,7 @@ from madkv.status.health import listed
 from madkv.status.query import ask_map
 from tools.common.checkout import ROOT
 from tools.common.entry_point import complain
+from tools.harness import forking
 from tools.harness.interpreters import node_pythons
 
 
@@ -34,6 +36,7 @@ class Cluster(cluster.Cluster):
     pythons: Sequence[str] = ()
     """The nodes' interpreters, which the replicas of each group take in turn. By default, `node_pythons` decides."""
     _environment: dict[str, str] | None = None
+    _popen = staticmethod(forking.popen)
 
     def __enter__(self) -> Self:
         try:
@@ -86,7 +89,7 @@ class Cluster(cluster.Cluster):
     def process(self, node: NodeId) -> subprocess.Popen[bytes]:
         """Return the process of a node that this object started, even if it has exited."""
         process = self._processes[node]
-        assert isinstance(process, subprocess.Popen)
+        assert not isinstance(process, FoundProcess)
         return process
 
     def terminate(self, *nodes: NodeId) -> bool:

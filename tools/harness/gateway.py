@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, Self
 
 from madkv.host.ports import free_ports
 from madkv.local.cluster import LOOPBACK, START_SECONDS_MAX, ClusterError
+from tools.harness import forking
 
 ANSWER_SECONDS_MAX = 60.0
 MADKV = sys.executable, "-m", "madkv.cli"
@@ -115,7 +116,7 @@ def running_redis(directory: Path, *options: str) -> Iterator[Server]:
 @contextmanager
 def _running(command: Sequence[str | Path], log: Path, ready: str) -> Iterator[int]:
     with log.open("wb") as output:
-        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
+        process = forking.popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
     try:
         deadline = time.monotonic() + START_SECONDS_MAX
         while ready not in (said := log.read_text(errors="replace")):

@@ -1,7 +1,6 @@
 """A growable cluster for tools, in which each machine is a local `madkv start` process."""
 
 import shlex
-import subprocess
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
@@ -20,6 +19,7 @@ from madkv.status.health import group_of, leader_of, slots_of
 from madkv.status.machines import spare_machines
 from madkv.status.query import Status, ask_map
 from madkv.status.survey import survey_cluster
+from tools.harness import forking
 from tools.harness.cluster import Cluster
 
 CERTIFICATE = "machines"
@@ -109,7 +109,7 @@ class Machines(Cluster):
         words = "remove", self.shape.address(machine), "--managers", self.address
         files = () if self.operator is None else certificates.words(self.operator)
         command = [sys.executable, "-m", "madkv.cli", *words, *files]
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        done = forking.run(command, capture_output=True, text=True, check=False)
         if done.returncode:
             raise ClusterError(done.stderr.strip())
         if machine in self._processes:

@@ -16,6 +16,7 @@ from madkv.model.addresses import parse_address
 from madkv.model.node_id import NodeId
 from madkv.pki.authority import files
 from madkv.tls import TLSFiles
+from tools.harness import forking
 from tools.harness.machines import Machines
 
 COMMAND_SECONDS_MAX = 120.0
@@ -25,7 +26,7 @@ def run_madkv(*words: str | Path) -> subprocess.CompletedProcess[str]:
     """Run a `madkv` command to completion. Raises ClusterError if it does not end."""
     command = [sys.executable, "-m", "madkv.cli", *map(str, words)]
     try:
-        return subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_SECONDS_MAX, check=False)
+        return forking.run(command, capture_output=True, text=True, timeout=COMMAND_SECONDS_MAX, check=False)
     except subprocess.TimeoutExpired:
         raise ClusterError(f"madkv {words[0]} did not end within {COMMAND_SECONDS_MAX:.0f} s") from None
 
