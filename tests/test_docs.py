@@ -2,7 +2,6 @@
 
 import ast
 import re
-from functools import cache
 from pathlib import Path
 
 import pytest
@@ -14,6 +13,7 @@ from tests.processes import ROOT, StoreProcess
 EXAMPLES = current_programs()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", EXAMPLES)
 def test_the_examples_do_what_their_comments_say(name: str, durable_store: StoreProcess) -> None:
     """tests/examples also runs them with TLS, and runs those of earlier releases."""
@@ -28,19 +28,20 @@ def words_of(text: str) -> set[str]:
     return set(re.findall(r"(?<![\w/.:-])[a-z']{2,}(?![\w/]|[.:-]\w)", text))
 
 
-@cache
-def messages() -> list[str]:
-    """Return each string in the product, except docstrings and other comments."""
+def messages(pattern: str = "") -> list[str]:
+    """Return each string in the product that has this pattern, except docstrings and other comments."""
     found = []
     for path in (ROOT / "madkv").rglob("*.py"):
-        tree = ast.parse(path.read_text())
+        if not re.search(pattern, source := path.read_text()):
+            continue
+        tree = ast.parse(source)
         comments = {id(node.value) for node in ast.walk(tree) if isinstance(node, ast.Expr)}
         for node in ast.walk(tree):
             if isinstance(node, ast.JoinedStr):
                 found.append("".join(str(p.value) if isinstance(p, ast.Constant) else "…" for p in node.values))
             elif isinstance(node, ast.Constant) and isinstance(node.value, str) and id(node) not in comments:
                 found.append(node.value)
-    return found
+    return [each for each in found if re.search(pattern, each)]
 
 
 @pytest.mark.ci
@@ -87,9 +88,10 @@ def test_pages_that_the_source_names_exist() -> None:
 
 def test_no_message_refers_to_a_file_of_the_checkout() -> None:
     """An installation has neither the manual nor the examples, so messages and help texts name the remedy itself."""
-    assert [each for each in messages() if re.search(r"\b(docs|contrib|examples)/|\w\.md\b", each)] == []
+    assert messages(r"(docs|contrib|examples)/|\.md\b") == []
 
 
+@pytest.mark.ci
 def test_each_rule_of_raft_names_tests_that_exist() -> None:
     """`elections.a_majority_wins` refers to `test_a_majority_wins` in `test_elections.py`."""
     named = re.findall(r"`([a-z_]+)\.(\w{4,})`", (ROOT / "docs/raft-rules.md").read_text())

@@ -15,7 +15,9 @@ from madkv.limits import MIB, VALUE_BYTES_MAX
 from madkv.pki import invitations
 from madkv.shell.jsonl import STRING_CHARACTERS_MAX
 from madkv.shell.prompt import LINE_CHARACTERS_MAX
+from tests.files import copy_directory
 from tests.processes import COMMAND_SECONDS_MAX, ROOT, StoreProcess, free_address, madkv_command
+from tools.harness import forking
 
 ENDLESS = "/dev/zero"
 WIDE = "\N{GRINNING FACE}"
@@ -40,7 +42,7 @@ def stopped(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def capped(*words: str | Path, stdin: str | Path = ENDLESS) -> subprocess.CompletedProcess[str]:
     with open(stdin, "rb") as file:
-        return subprocess.run(
+        return forking.run(
             madkv_command(*words),
             stdin=file,
             capture_output=True,
@@ -94,7 +96,7 @@ def test_an_endless_file_is_refused(command: str, why: str, store: Path, tmp_pat
     ],
 )
 def test_a_huge_record_in_a_data_directory_is_refused(name: str, command: str, stopped: Path, tmp_path: Path) -> None:
-    directory = shutil.copytree(stopped, tmp_path / "data")
+    directory = copy_directory(stopped, tmp_path / "data")
     with (directory / name).open("ab") as file:
         file.truncate(1 << 30)
     why = refusal(*command.split(), "--dir", directory)

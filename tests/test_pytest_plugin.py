@@ -13,6 +13,8 @@ from madkv.client.certificates import DIRECTORY_VARIABLE, VARIABLES
 from tests.processes import ROOT
 from tests.released.machines import wait_until
 
+pytestmark = pytest.mark.ci
+
 PROGRAM = """
 import asyncio
 import multiprocessing
@@ -139,7 +141,6 @@ def pytest_command(directory: Path, program: str, *options: str) -> list[str | P
     return [sys.executable, "-c", main, *words]
 
 
-@pytest.mark.ci
 def test_the_fixtures_work_with_exported_certificates_a_forked_pool_and_warnings_as_errors(tmp_path: Path) -> None:
     environment = os.environ | dict.fromkeys((DIRECTORY_VARIABLE, *VARIABLES), "missing")
     command = pytest_command(tmp_path, PROGRAM)
@@ -149,7 +150,6 @@ def test_the_fixtures_work_with_exported_certificates_a_forked_pool_and_warnings
     assert "A client of an empty MadKV store." in shown.stdout
 
 
-@pytest.mark.ci
 def test_the_other_fixtures_of_a_test_do_not_see_the_real_store(tmp_path: Path) -> None:
     """They run before `madkv_store` and finish after it, and often call `cache.clear()`."""
     command, environment = pytest_command(tmp_path, AUTOUSE), os.environ | {"MADKV_ADDRESS": "real:3777"}
@@ -157,7 +157,6 @@ def test_the_other_fixtures_of_a_test_do_not_see_the_real_store(tmp_path: Path) 
     assert done.returncode == 0 and "4 passed" in done.stdout, done.stdout + done.stderr
 
 
-@pytest.mark.ci
 def test_the_server_ignores_the_modules_of_the_project(tmp_path: Path) -> None:
     (project := tmp_path / "project").mkdir()
     (project / "queue.py").write_text("raise SystemExit('shadowed')")
@@ -166,7 +165,6 @@ def test_the_server_ignores_the_modules_of_the_project(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-@pytest.mark.ci
 def test_the_server_exits_with_a_killed_test_run_whose_forked_child_survives(tmp_path: Path) -> None:
     command = pytest_command(tmp_path, KILLED, "-s")
     with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, start_new_session=True) as run:
@@ -182,7 +180,6 @@ def test_the_server_exits_with_a_killed_test_run_whose_forked_child_survives(tmp
             os.killpg(run.pid, signal.SIGKILL)
 
 
-@pytest.mark.ci
 def test_ctrl_c_in_a_test_restores_the_environment(tmp_path: Path) -> None:
     python, _, _, *words = pytest_command(tmp_path, "def test_it(madkv_store): raise KeyboardInterrupt")
     command = [python, "-c", "import os, pytest; pytest.main(); print(os.environ['MADKV_ADDRESS'])", *words]

@@ -9,8 +9,9 @@ from tools.bench import compare
 from tools.bench.comparison import failover_section
 from tools.bench.failover import longest_gap
 
+pytestmark = pytest.mark.ci
 
-@pytest.mark.ci
+
 def test_the_pause_is_the_longest_gap_even_after_late_acknowledgements() -> None:
     assert longest_gap(10, [11, 12, 17, 18]) == 5
     assert longest_gap(10, [17, 18]) == 7

@@ -10,6 +10,8 @@ from tests.processes import ROOT
 from tools.bench import partitions as benchmark
 from tools.bench.partitions import calculated_rate
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.mark.parametrize(
     ("partitions", "rate"),

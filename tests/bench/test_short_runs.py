@@ -7,8 +7,9 @@ import pytest
 from tests.processes import StoreProcess
 from tools.bench import across, counting
 
+pytestmark = pytest.mark.ci
 
-@pytest.mark.ci
+
 def test_workers_make_a_call_after_the_deadline(tmp_path: Path) -> None:
     with StoreProcess(tmp_path / "store") as store:
         assert across.work(store.address, 2, 10, False, 0)

@@ -143,6 +143,7 @@ def test_the_cases_cover_every_method() -> None:
     assert {name for name in dir(BlockingClient) if name[0] != "_"} - covered == {"close"}
 
 
+@pytest.mark.ci
 @FACES
 @pytest.mark.parametrize(
     ("text", "seconds"), [(str.encode, float), (str, lambda seconds: timedelta(seconds=seconds))], ids=["bytes", "str"]

@@ -710,6 +710,7 @@ def in_children(calls: list[Callable[[], object]]) -> list[str]:
     return results
 
 
+@pytest.mark.ci
 @pytest.mark.filterwarnings("ignore:.*fork")  # forking is safe with these threads
 @pytest.mark.parametrize("has_own_pid", [True, False], ids=["fork", "same pid"])
 def test_forked_workers_elect_one_leader(
@@ -748,6 +749,7 @@ def test_a_child_forked_in_a_transaction_cannot_commit_it(server: ServerProcess)
         assert client.get(b"use.forked") == b"parent"
 
 
+@pytest.mark.ci
 @pytest.mark.filterwarnings("ignore:.*fork")
 def test_clones_of_a_process_image_act_as_separate_clients(
     server: ServerProcess, proxy: Proxy, monkeypatch: pytest.MonkeyPatch

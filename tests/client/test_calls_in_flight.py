@@ -58,6 +58,7 @@ async def test_bounds_are_checked_before_anything_is_sent(face: str) -> None:
         assert await client.scan(b"z", b"a") == []
 
 
+@pytest.mark.ci
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
 async def test_more_calls_in_flight_than_the_window_allows(face: str, server: ServerProcess) -> None:
@@ -71,6 +72,7 @@ async def test_more_calls_in_flight_than_the_window_allows(face: str, server: Se
         assert len(await client.scan(of + b".window.", of + b".window.~")) == number
 
 
+@pytest.mark.ci
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
 async def test_swaps_continue_when_their_answers_fill_the_session(face: str, server: ServerProcess) -> None:
@@ -86,6 +88,7 @@ async def test_swaps_continue_when_their_answers_fill_the_session(face: str, ser
         assert await swaps.addTimeout(60, reactor) == [value] * len(keys)
 
 
+@pytest.mark.ci
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
 async def test_large_requests_and_responses_in_flight_do_not_deadlock(face: str, server: ServerProcess) -> None:

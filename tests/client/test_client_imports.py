@@ -10,6 +10,8 @@ from tests.client.test_client_lifetime import run_bare
 from tests.processes import ROOT, ServerProcess
 from tests.test_imports import imports, loaded_by
 
+pytestmark = pytest.mark.ci
+
 EVERY_METHOD = """
 import madkv
 Client, used = madkv.{client}, set()
@@ -49,7 +51,6 @@ else:
 """
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("client", ["BlockingClient", "AsyncClient"])
 def test_no_method_imports_a_module(server: ServerProcess, tmp_path: Path, client: str) -> None:
     certificates = Certificates(tmp_path, ["s0"])
@@ -60,7 +61,6 @@ def test_no_method_imports_a_module(server: ServerProcess, tmp_path: Path, clien
         run_bare(secure, EVERY_METHOD.format(client=client, is_async=client == "AsyncClient", tls=tls))
 
 
-@pytest.mark.ci
 def test_the_imports_inside_functions_are_loaded_with_the_client() -> None:
     """This covers the paths that only contention or failures reach."""
     late = {
@@ -76,7 +76,6 @@ def test_the_imports_inside_functions_are_loaded_with_the_client() -> None:
         assert {each for each in late if each[1] not in loaded} <= {("leases", "asyncio")}
 
 
-@pytest.mark.ci
 def test_a_client_can_be_created_under_a_lock_that_a_fork_waits_for(server: ServerProcess) -> None:
     program = """
 signal.alarm(30)

@@ -410,6 +410,7 @@ async def test_one_manager_is_down_and_the_others_start_late(face: str, impatien
 # --- Close and cancel -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.ci
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
 async def test_close_abandons_all_waiting_calls(face: str) -> None:

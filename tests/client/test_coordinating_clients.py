@@ -407,6 +407,7 @@ async def test_a_lease_is_revoked_in_healthy_partitions_while_another_is_down(mo
         assert isinstance(await failure_of(leaving), CancelledError)
 
 
+@pytest.mark.ci
 def test_a_blocking_lock_is_exclusive_renewed_and_released_after_an_exception(server: Any) -> None:
     name = b"coordination-lock"
     threads = set(threading.enumerate())  # those of earlier tests may exit at any time

@@ -10,6 +10,8 @@ import pytest
 from tests.needs import need
 from tests.processes import ServerProcess
 
+pytestmark = pytest.mark.ci
+
 PROGRAM = Path(__file__).with_name("copying.py")
 
 

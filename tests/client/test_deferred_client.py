@@ -446,6 +446,7 @@ class TimeTests(OnItsOwnNetwork):
             self.failureResultOf(put, Abandoned)
         self.assertEqual(self.reactor.getDelayedCalls(), [])
 
+    @pytest.mark.ci
     def test_a_write_that_is_refused_for_long_does_not_delay_others(self) -> None:
         """The rejected write is the oldest, and would pin the session floor."""
         client = self.client = TwistedClient(self.reactor, "127.0.0.1:3777", notice=(notices := []).append)
@@ -509,6 +510,7 @@ class TimeTests(OnItsOwnNetwork):
         self.close()
         self.failureResultOf(got, Abandoned)
 
+    @pytest.mark.ci
     def test_a_long_queue_takes_no_more_time_for_each_write(self) -> None:
         def seconds_for(count: int) -> float:
             """Return the CPU time needed to dequeue this many writes."""

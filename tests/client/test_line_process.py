@@ -96,6 +96,7 @@ runpy.run_module("madkv.client", run_name="__main__")
     assert (result.returncode, result.stdout, result.stderr) == (130, b"", b"")
 
 
+@pytest.mark.ci
 def test_ctrl_c_exits_with_status_130_while_idle_or_waiting(server: ServerProcess) -> None:
     with LineClient(server.address) as idle, LineClient(free_address()) as waiting:
         assert idle.ask(b"GET c") == b"GET c null"
@@ -241,6 +242,7 @@ def test_a_server_that_is_killed_and_started_again_is_empty() -> None:
             assert client.wait() == 0
 
 
+@pytest.mark.ci
 def test_the_client_continues_after_a_server_restart_between_two_calls() -> None:
     """The new session can have the same index as the old one. Only the server's boot id differs."""
     with ServerProcess(listen=free_address()) as first, LineClient(first.address) as client:
@@ -299,6 +301,7 @@ def test_the_client_waits_at_a_port_that_speaks_another_protocol_and_says_why() 
         assert client.stderr().count(b"\n") == 1
 
 
+@pytest.mark.ci
 def test_help_in_place_of_an_address_prints_the_usage() -> None:
     """This is how `just p1::client --help` invokes the client."""
     for words in (["--help"], ["--server", "--help"], ["--managers", "-h"]):

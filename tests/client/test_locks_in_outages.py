@@ -45,6 +45,7 @@ async def test_an_attempt_ignores_the_outage_of_another_partition(kind: str) -> 
                 await elected
 
 
+@pytest.mark.ci
 @pytest_twisted.ensureDeferred
 async def test_a_timeout_does_not_blame_another_partition(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store_ops, "LOCK_ATTEMPT_SECONDS", 0.0)

@@ -75,6 +75,7 @@ OTHERS: dict[str, Callable[[Any], Any]] = {
 }
 
 
+@pytest.mark.ci
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
 async def test_every_call_times_out_without_a_store_and_says_that_it_had_no_effect(face: str) -> None:

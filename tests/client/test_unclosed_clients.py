@@ -24,6 +24,7 @@ def connections_to(server: ServerProcess) -> int:
     return sum(each.raddr == at for each in psutil.Process().net_connections("tcp"))
 
 
+@pytest.mark.ci
 def test_a_garbage_collected_asyncio_client_closes_its_connection(server: ServerProcess) -> None:
     async def main() -> None:
         before = connections_to(server)

@@ -79,15 +79,18 @@ def imports_in(node: ast.AST, package: str = "", is_lazy: bool = False) -> Itera
             children = iter(node.orelse)
         case ast.FunctionDef() | ast.AsyncFunctionDef():
             is_lazy = True
-    yield from (name for name in names if not (is_lazy and any(is_within(name, each) for each in OPTIONAL)))
+    for name in names:
+        if not (is_lazy and any(is_within(name, each) for each in OPTIONAL)):
+            yield name
     for child in children:
-        yield from imports_in(child, package, is_lazy)
+        if not isinstance(child, ast.Name):  # These are half of all nodes, and import nothing.
+            yield from imports_in(child, package, is_lazy)
 
 
 @cache
-def imports_of(module: str) -> set[str]:
+def imports_of(module: str) -> list[str]:
     path = SOURCES[module]
-    return set(imports_in(ast.parse(path.read_bytes()), package=module_name(path.with_name("__init__.py"))))
+    return sorted({*imports_in(ast.parse(path.read_bytes()), package=module_name(path.with_name("__init__.py")))})
 
 
 @cache
@@ -116,6 +119,7 @@ def requirements_of(distribution: str) -> list[Requirement]:
 providers = cache(metadata.packages_distributions)
 
 
+@cache
 def is_declared(top: str, package_set: str) -> bool:
     if top in ("tools", "tests"):  # these are in the checkout, not in an installation
         return PACKAGE_SETS.index(package_set) >= PACKAGE_SETS.index("recipes" if top == "tools" else "dev")
@@ -128,7 +132,7 @@ def is_declared(top: str, package_set: str) -> bool:
 def undeclared_imports(roots: Iterable[str], package_set: str) -> list[str]:
     """Return an import chain to each package that the roots may import although the set does not provide it."""
     found: dict[str, str] = {}
-    seen = set()
+    seen, named = set(), set()
     pending = [(name, "") for name in roots]
     for name, chain in pending:
         parts = name.split(".")
@@ -137,7 +141,8 @@ def undeclared_imports(roots: Iterable[str], package_set: str) -> list[str]:
         for module in (".".join(parts[: count + 1]) for count in range(len(parts))):
             if module in SOURCES and module not in seen:
                 seen.add(module)
-                pending += [(imported, f"{chain}{module} -> ") for imported in sorted(imports_of(module))]
+                pending += [(each, f"{chain}{module} -> ") for each in imports_of(module) if each not in named]
+                named.update(imports_of(module))
     return list(found.values())
 
 
@@ -150,6 +155,7 @@ def entry_points() -> list[tuple[str, str]]:
     return sorted(found)
 
 
+@pytest.mark.ci
 def test_commands_import_only_their_declared_packages() -> None:
     found = [
         f"not in the set `{package_set}`: {chain}"

@@ -7,13 +7,24 @@ import shlex
 import subprocess
 import sys
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
-from madkv.cli import _parser, key_commands, main
+from madkv import cli
+from madkv.cli import key_commands, main
 from madkv.cli.help import GROUPS, examples_of
 from tests.processes import COMMAND_SECONDS_MAX, ROOT, ServerProcess
+
+_parser = cache(cli._parser)
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _build_each_parser_once() -> Iterator[None]:
+    with mock.patch.object(cli, "_parser", _parser):
+        yield
 
 
 def commands(parser: argparse.ArgumentParser) -> Iterator[argparse.ArgumentParser]:

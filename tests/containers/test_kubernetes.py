@@ -22,8 +22,9 @@ from tests.containers.manifests import (
 from tests.needs import need
 from tests.processes import ROOT
 
+pytestmark = pytest.mark.ci
 
-@pytest.mark.ci
+
 @pytest.mark.parametrize("version", ["1.29", "1.34"])
 def test_the_manifests_match_the_schemas(version: str) -> None:
     """1.29 is the oldest version that runs sidecars by default."""
@@ -38,7 +39,6 @@ def render(directory: Path) -> str:
     return subprocess.check_output(command, env=os.environ | {"KUBECONFIG": os.devnull}, text=True)
 
 
-@pytest.mark.ci
 def test_machines_share_a_node_only_in_a_trial() -> None:
     """A spread constraint would not do: it lets the machine of a drained node join another."""
     rendered = list(yaml.safe_load_all(render(DIRECTORY)))
@@ -49,7 +49,6 @@ def test_machines_share_a_node_only_in_a_trial() -> None:
     assert list(yaml.safe_load_all(render(ROOT / "contrib/kubernetes-trial"))) == rendered
 
 
-@pytest.mark.ci
 def test_kustomize_renders_every_manifest_and_can_rename_every_image(tmp_path: Path) -> None:
     for path in DIRECTORY.iterdir():
         (tmp_path / path.name).write_text(path.read_text().replace("newTag: local", "newTag: other"))
@@ -111,7 +110,6 @@ def test_an_operator_can_delete_backups_from_a_full_volume() -> None:
     assert reader["volumeMounts"] == [{"name": "backups", "mountPath": "/backups"}]
 
 
-@pytest.mark.ci
 @pytest.mark.timeout(600)
 def test_the_pods_serve_through_an_update_a_lost_volume_and_a_restore(tmp_path: Path) -> None:
     need("network namespaces")

@@ -11,6 +11,7 @@ from madkv.model.node_id import NodeId
 from madkv.status.health import leader_of
 from madkv.status.query import Status
 from tests.processes import ROOT
+from tools.harness import forking
 from tools.harness.cluster import Cluster
 
 REFUSED_SECONDS_MAX = 60.0
@@ -46,7 +47,7 @@ def command(cluster: Cluster, node: str, directory: Path, **changed: object) -> 
 
 def refusal(words: list[str]) -> str:
     """Run a daemon that must exit with status 1 and one line on stderr. Return the line without the program name."""
-    done = subprocess.run(
+    done = forking.run(
         words,
         cwd=ROOT,
         stdin=subprocess.DEVNULL,

@@ -20,6 +20,7 @@ from madkv.operate import rights
 from madkv.operate.admin_client import AdminClient
 from madkv.pki.authority import Authority, files, options_of
 from madkv.pki.rotation import hash_of
+from tests.files import copy_directory
 from tests.processes import StoreProcess, free_address, madkv, madkv_refusal
 from tests.released.machines import Machines, run
 from tools.harness import released
@@ -158,7 +159,7 @@ def test_an_invitation_for_a_stopped_store_works_although_it_is_closed(tmp_path:
 
 @pytest.mark.usefixtures("git_history")
 def test_an_upgraded_store_is_open_until_it_is_closed(tmp_path: Path) -> None:
-    old = released.install(tmp_path / "released", released.THIRD)
+    old = released.shared(released.THIRD)
     with Machines(tmp_path, [address := free_address()], tls=True) as machines:
         machines.create(old)
         root, web = machines.directory(0), machines.certify_program(old)
@@ -226,7 +227,7 @@ def test_forcing_a_new_cluster_keeps_a_revocation_that_only_the_server_has(tmp_p
     root, manager, earlier = tmp_path / "store", tmp_path / "store" / "m.0", tmp_path / "earlier"
     with StoreProcess(root, "--secure"):
         web = enrol(root, tmp_path / "web", "web")
-    shutil.copytree(manager, earlier)
+    copy_directory(manager, earlier)
     with StoreProcess(root) as store:
         succeed("revoke", "web", "--dir", root)
     shutil.rmtree(manager)

@@ -26,6 +26,8 @@ from tests.e2e.clusters import wait_for_leader
 from tests.processes import ROOT, Process, free_address, madkv, madkv_command, madkv_refusal
 from tools.harness.cluster import Cluster
 
+pytestmark = pytest.mark.ci
+
 LAST = b"\xff" * 511
 PAIRS = {b"%c%05d" % (ord("A") + number % 58, number): b"%d" % number * (number % 50) for number in range(12_000)}
 PAIRS |= {b"\xff" * 511: b"the last key", b"large": b"x" * 1_000_000, b"\0": b"", b"a\nb": b"\0\xff"}
@@ -83,7 +85,6 @@ def empty(tmp_path: Path) -> Iterator[Cluster]:
         yield cluster
 
 
-@pytest.mark.ci
 def test_backup_saves_the_whole_cluster(full: Cluster, file: Path) -> None:
     done = madkv("check", file, "--json")
     found = json.loads(done.stdout)
@@ -97,7 +98,6 @@ def test_backup_saves_the_whole_cluster(full: Cluster, file: Path) -> None:
         assert group["pairs"] > 1000, "each has its share"
 
 
-@pytest.mark.ci
 def test_a_backup_replaces_an_existing_file_only_with_force(full: Cluster, file: Path, tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_bytes(b"precious")
@@ -109,7 +109,6 @@ def test_a_backup_replaces_an_existing_file_only_with_force(full: Cluster, file:
     assert os.listdir(tmp_path) == ["file"]
 
 
-@pytest.mark.ci
 def test_backup_replaces_only_regular_files(full: Cluster, tmp_path: Path) -> None:
     pipe, link = tmp_path / "pipe", tmp_path / "link"
     os.mkfifo(pipe)
@@ -129,7 +128,6 @@ def shell(script: str, cluster: Cluster, directory: Path, **streams) -> subproce
     return subprocess.run(["bash", "-c", script], cwd=directory, env=environment, text=True, check=False, **streams)
 
 
-@pytest.mark.ci
 def test_a_backup_streams_into_a_restore(full: Cluster, empty: Cluster, tmp_path: Path) -> None:
     (work := tmp_path / "work").mkdir()
     done = shell(f"madkv backup - | tee copy | madkv restore - --address {empty.address}", full, work)
@@ -140,7 +138,6 @@ def test_a_backup_streams_into_a_restore(full: Cluster, empty: Cluster, tmp_path
     assert (found["backup"], found["pairs"], found["sound"]) == ("stdin", len(PAIRS), True)
 
 
-@pytest.mark.ci
 def test_a_streamed_backup_keeps_its_ttls(empty: Cluster, tmp_path: Path) -> None:
     with BlockingClient(managers=empty.address) as client:
         client.put("k", "v", 3600)
@@ -150,7 +147,6 @@ def test_a_streamed_backup_keeps_its_ttls(empty: Cluster, tmp_path: Path) -> Non
         assert 3000 < client.seconds_left("k") <= 3600
 
 
-@pytest.mark.ci
 def test_a_bad_stream_restores_nothing(file: Path, empty: Cluster, tmp_path: Path) -> None:
     for script, status, words in [
         (f"head -c -1 {file} | madkv restore -", 2, "it is truncated"),
@@ -165,7 +161,6 @@ def test_a_bad_stream_restores_nothing(file: Path, empty: Cluster, tmp_path: Pat
     assert held(empty) == {}
 
 
-@pytest.mark.ci
 def test_a_backup_to_stdout_fails_unless_all_of_it_is_written(full: Cluster, tmp_path: Path) -> None:
     for script, status, words in [
         ("madkv backup - | true", 1, "cannot write to stdout: Broken pipe"),
@@ -178,7 +173,6 @@ def test_a_backup_to_stdout_fails_unless_all_of_it_is_written(full: Cluster, tmp
     assert os.listdir(tmp_path) == []
 
 
-@pytest.mark.ci
 def test_backup_and_restore_refuse_to_stream_through_a_terminal(full: Cluster, tmp_path: Path) -> None:
     ours, theirs = os.openpty()
     try:
@@ -190,14 +184,12 @@ def test_backup_and_restore_refuse_to_stream_through_a_terminal(full: Cluster, t
         os.close(theirs)
 
 
-@pytest.mark.ci
 def test_a_file_can_be_named_dash(full: Cluster, tmp_path: Path) -> None:
     assert shell("madkv backup ./- && madkv check ./- < /dev/null", full, tmp_path).returncode == 0
     assert verify(tmp_path / "-").pairs == len(PAIRS)
 
 
 @pytest.mark.parametrize("redirection", [">/dev/full", "2>/dev/full", "| true", "2>&-", ">&-"])
-@pytest.mark.ci
 def test_a_failed_stdout_does_not_affect_the_result(full: Cluster, tmp_path: Path, redirection: str) -> None:
     """The exit status reflects what was done."""
     path, managers = tmp_path / "file", ("--managers", full.address)
@@ -210,7 +202,6 @@ def test_a_failed_stdout_does_not_affect_the_result(full: Cluster, tmp_path: Pat
     assert verify(path).pairs == len(PAIRS)
 
 
-@pytest.mark.ci
 def test_restore_into_a_different_topology(full: Cluster, file: Path, empty: Cluster) -> None:
     words = ("restore", file, "--managers", empty.address)
     assert madkv_refusal(2, *words, "--resume") == "no restore was interrupted in this cluster: leave out --resume"
@@ -231,7 +222,6 @@ def test_restore_into_a_different_topology(full: Cluster, file: Path, empty: Clu
     )
 
 
-@pytest.mark.ci
 def test_one_pair_is_counted_in_the_singular(empty: Cluster, tmp_path: Path) -> None:
     file = tmp_path / "file"
     with BlockingClient(managers=empty.address) as client:
@@ -264,7 +254,6 @@ def stalled(*words: str | Path) -> Iterator[Process]:
         yield restoring
 
 
-@pytest.mark.ci
 def test_an_interrupted_restore_can_be_resumed(file: Path, empty: Cluster, tmp_path: Path) -> None:
     """An incomplete restore is detected and blocks backups. It can be resumed only with the same file."""
     words = ("restore", file, "--managers", empty.address)
@@ -287,7 +276,6 @@ def test_an_interrupted_restore_can_be_resumed(file: Path, empty: Cluster, tmp_p
     assert held(empty) == PAIRS
 
 
-@pytest.mark.ci
 def test_a_stalled_restore_stops_once_another_has_finished(file: Path, empty: Cluster) -> None:
     """The stalled restore does not overwrite later client writes, except with the few pages that were in flight."""
     words = ("restore", file, "--managers", empty.address)
@@ -317,7 +305,6 @@ def group_of(key: bytes, cluster: Cluster) -> str:
         (b"key", "the cluster is not empty: {group} holds b'key'; restore into an empty one"),
     ],
 )
-@pytest.mark.ci
 def test_a_restore_stops_if_others_write_before_it_has_written_its_marker(
     file: Path,
     empty: Cluster,
@@ -344,7 +331,6 @@ def test_a_restore_stops_if_others_write_before_it_has_written_its_marker(
     assert held(empty) == {key: b"since then"}
 
 
-@pytest.mark.ci
 def test_a_restore_killed_before_confirming_its_marker_cannot_resume_over_newer_writes(
     file: Path, empty: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -371,7 +357,6 @@ def test_a_restore_killed_before_confirming_its_marker_cannot_resume_over_newer_
     assert held(empty) == {b"large": b"since then"}
 
 
-@pytest.mark.ci
 def test_ctrl_c_before_a_restore_has_written_any_pairs_leaves_the_cluster_empty(
     file: Path, empty: Cluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -393,7 +378,6 @@ def test_ctrl_c_before_a_restore_has_written_any_pairs_leaves_the_cluster_empty(
     assert held(empty) == {}
 
 
-@pytest.mark.ci
 def test_at_most_one_of_several_concurrent_restores_succeeds(empty: Cluster, tmp_path: Path) -> None:
     """At most one succeeds, each reports its outcome correctly, and no resumable marker is left."""
     put(empty, {b"%d" % number: b"old" for number in range(100)})
@@ -409,7 +393,6 @@ def test_at_most_one_of_several_concurrent_restores_succeeds(empty: Cluster, tmp
             assert len(list(client.scan(b"", LAST))) == 100 * ended.count(0)
 
 
-@pytest.mark.ci
 def test_a_restore_survives_losing_its_last_response(
     file: Path, empty: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -429,7 +412,6 @@ def test_a_restore_survives_losing_its_last_response(
     assert held(empty) == PAIRS
 
 
-@pytest.mark.ci
 def test_a_damaged_file_changes_nothing(file: Path, empty: Cluster, tmp_path: Path) -> None:
     damaged = tmp_path / "damaged"
     whole = file.read_bytes()
@@ -442,7 +424,6 @@ def test_a_damaged_file_changes_nothing(file: Path, empty: Cluster, tmp_path: Pa
     assert held(empty) == {}
 
 
-@pytest.mark.ci
 def test_backup_survives_a_killed_leader(full: Cluster, tmp_path: Path) -> None:
     """The group is read again from its new leader."""
     path = tmp_path / "file"
@@ -458,7 +439,6 @@ def test_backup_survives_a_killed_leader(full: Cluster, tmp_path: Path) -> None:
         full.wait_until_caught_up(leader)
 
 
-@pytest.mark.ci
 def test_backup_and_restore_report_a_missing_manager_or_an_unusable_file(file: Path, tmp_path: Path) -> None:
     nobody = free_address()
     path = tmp_path / "file"

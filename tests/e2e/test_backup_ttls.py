@@ -67,6 +67,7 @@ def test_a_restore_subtracts_the_age_from_each_ttl(source: Cluster, tmp_path: Pa
         assert "s0 has 2 keys with a TTL, of at most " in madkv("status", "--managers", machine.address).stdout
 
 
+@pytest.mark.ci
 def test_an_import_of_absent_keys_keeps_and_counts_the_others(source: Cluster, tmp_path: Path) -> None:
     (tmp_path / "file").write_text('{"a permanent": "older", "deleted": "back"}')
     done = madkv("import", "--if-absent", tmp_path / "file", "--managers", source.address)
@@ -75,6 +76,7 @@ def test_an_import_of_absent_keys_keeps_and_counts_the_others(source: Cluster, t
     assert done.stdout == "imported 1 pair, and left 1 existing key unchanged\n"
 
 
+@pytest.mark.ci
 def test_an_import_of_absent_keys_writes_nothing_if_a_pair_exceeds_a_transaction(
     source: Cluster, tmp_path: Path
 ) -> None:
@@ -138,7 +140,7 @@ def test_ttls_survive_an_upgrade_and_never_become_permanent_in_the_last_release(
     source: Cluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The release never makes a key with a TTL permanent, and its own such keys survive an upgrade."""
-    old = released.install(tmp_path / "released", released.THIRD)
+    old = released.shared(released.THIRD)
     full, plain, file = tmp_path / "full", tmp_path / "plain", tmp_path / "file"
     assert backup(full, source.address) == 0
     done = madkv("backup", plain, "--without-ttl-keys", "--managers", source.address)

@@ -5,9 +5,12 @@ import sys
 from pathlib import Path
 
 import psutil
+import pytest
 
 from tools.common.checkout import ROOT
 from tools.harness.cluster import Cluster
+
+pytestmark = pytest.mark.ci
 
 OPERATE = [sys.executable, "-m", "tools.recipes.operate"]
 SECONDS_MAX = 120

@@ -294,7 +294,7 @@ def test_enrolment_works_at_any_machine_that_declares_and_after_a_new_ca(tmp_pat
 
 @pytest.mark.usefixtures("git_history")
 def test_an_older_machine_says_that_it_is_too_old_and_preserves_declarations(tmp_path: Path) -> None:
-    old, root, other = released.install(tmp_path / "released", released.FOURTH), tmp_path / "0", tmp_path / "1"
+    old, root, other = released.shared(released.FOURTH), tmp_path / "0", tmp_path / "1"
     address = free_address()
     with Process(released.madkv(old, "start", address, "--secure", "--dir", str(root))) as first:
         first.wait_for("serving on")

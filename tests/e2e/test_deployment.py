@@ -11,6 +11,8 @@ from tests.needs import need
 from tests.processes import ROOT
 from tools.harness import released
 
+pytestmark = pytest.mark.ci
+
 SECONDS_MAX = 200
 
 
@@ -30,13 +32,11 @@ def installation(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return prefix
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("runbook", ["recover", "restore", "rotate_ca", "restrict", "run_out_of_disk"])
 def test_the_documented_commands_work(runbook: str, tmp_path: Path, installation: Path) -> None:
     play(runbook, tmp_path, installation)
 
 
-@pytest.mark.ci
 def test_the_documented_upgrade_works(tmp_path: Path) -> None:
     need("git", "history", "network namespaces")
     old = tmp_path / "released"

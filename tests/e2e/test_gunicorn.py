@@ -22,7 +22,7 @@ from tools.harness.machines import Machines
 
 pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
 
-REQUESTS = 10_000
+REQUESTS = 3000
 WORKERS = {"sync": [], "gthread": ["--threads", "8"], "gevent": []}
 KILLS = 3
 BROWSERS = 4

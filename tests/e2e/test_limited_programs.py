@@ -61,10 +61,10 @@ def test_the_blocking_client_is_limited_to_the_programs_rights(store: Store) -> 
     limited_program.main(store.address, str(store.root / "web"), "Denied")
 
 
-def test_the_last_released_client_gets_denials_as_invalid_argument(store: Store, tmp_path: Path) -> None:
+def test_the_last_released_client_gets_denials_as_invalid_argument(store: Store) -> None:
     need("history")
     code = f"import runpy; runpy.run_path({limited_program.__file__!r}, run_name='__main__')"
-    command = released.python(released.install(tmp_path, released.THIRD), code)
+    command = released.python(released.shared(released.THIRD), code)
     subprocess.run([*command, store.address, store.root / "web", "InvalidArgument"], check=True, timeout=120)
 
 

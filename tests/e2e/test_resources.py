@@ -1,6 +1,6 @@
 """With the garbage collector disabled, no request or command leaves an LMDB reader slot or an open file behind.
 
-Each kind runs RUNS times in this process against a real `madkv start`. Every other run is killed just after one of its
+Each kind runs repeatedly in this process against a real `madkv start`. Every other run is killed just after one of its
 requests, which rotates. A file that only reference counting closes fails the test too, through its ResourceWarning.
 """
 
@@ -30,7 +30,8 @@ from tests.processes import LOOK_SECONDS, Process, free_address, patient_queries
 
 pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("impatient", "signals_as_before")]
 
-RUNS = 200
+RUNS_MIN, ROTATIONS = 20, 3
+"""The slots and files are counted exactly, so a leak shows long before they run out."""
 SETTLE_SECONDS_MAX = 20.0
 """Less than the 30 s after which the server would give up a backup by itself."""
 SERVER = """
@@ -132,7 +133,9 @@ def check(store: Store, killer: Killer, run: Callable[[], object], reset: Callab
     own_files, files, requests = psutil.Process().num_fds(), store.files(), 0
     with warnings.catch_warnings(record=True) as warned:
         warnings.simplefilter("always", ResourceWarning)
-        for number in range(RUNS):
+        for number in count():
+            if number >= max(RUNS_MIN, 2 * ROTATIONS * requests):
+                break
             killer.sent, killer.last = 0, 1 + number // 2 % requests if number % 2 and requests else 0
             with suppress(KeyboardInterrupt) if killer.last else nullcontext():
                 run()

@@ -205,7 +205,7 @@ def test_new_ca_and_remove_prune_revoked_programs_from_a_full_rights_table(tmp_p
 
 @pytest.mark.usefixtures("git_history")
 def test_revoked_rows_are_not_pruned_while_a_machine_cannot_void_its_invitations(tmp_path: Path) -> None:
-    old, root, other = released.install(tmp_path / "released", released.FOURTH), tmp_path / "first", tmp_path / "second"
+    old, root, other = released.shared(released.FOURTH), tmp_path / "first", tmp_path / "second"
     # The old version founds the store, which could otherwise have a format level that it does not know.
     with Process(released.madkv(old, "start", free_address(), "--dir", str(root), "--secure")) as founder:
         founder.wait_for("serving on")

@@ -27,6 +27,7 @@ from tests.monitor.daemons import get, get_json
 from tests.processes import ROOT, ServerProcess, free_address
 from tools.common.options import Parser, add_shared
 from tools.fixtures.dialogue import Dialogue
+from tools.harness import forking
 from tools.harness.cluster import Cluster
 from tools.harness.network import on_hosts
 from tools.recipes.certificates import use_tls
@@ -60,7 +61,7 @@ def madkv(cluster: Cluster, *words: str, certified_as: str = OPERATOR) -> subpro
 
 def bare(*words: str) -> subprocess.CompletedProcess[str]:
     """Run a command without any TLS environment variables."""
-    return subprocess.run(
+    return forking.run(
         [sys.executable, "-m", "madkv.cli", *words],
         cwd=ROOT,
         env={name: value for name, value in os.environ.items() if name not in EVERY},

@@ -15,6 +15,7 @@ from madkv.tls import VARIABLES
 from tests.certified import line_client
 from tests.processes import ROOT, ServerProcess
 from tests.wrong_clients import just_script
+from tools.harness import forking
 from tools.harness.cluster import Cluster
 from tools.recipes import node
 from tools.recipes.node import command, with_certificates
@@ -32,7 +33,7 @@ def _clean_environment(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def operate(*words: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
+    return forking.run(
         [sys.executable, "-m", "tools.recipes.operate", *words],
         cwd=ROOT,
         capture_output=True,
@@ -44,7 +45,7 @@ def operate(*words: str) -> subprocess.CompletedProcess[str]:
 def run(tool: str, directory: Path, *words: str) -> subprocess.CompletedProcess[str]:
     """Run a tool with correct clients and generous timeouts."""
     command = [sys.executable, "-m", f"madkv.testing.{tool}", *words, "--just", just_script(directory, "pauses")]
-    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=SECONDS_MAX)
+    return forking.run(command, cwd=ROOT, capture_output=True, text=True, timeout=SECONDS_MAX)
 
 
 def test_the_recipes_start_operate_and_remove_a_tls_cluster(tmp_path: Path) -> None:
@@ -111,7 +112,7 @@ def test_the_fuzzer_takes_certificates_from_the_environment(tmp_path: Path, monk
 
 def test_a_service_without_certificates_is_a_one_line_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MADKV_TLS", str(tmp_path / "nowhere"))
-    done = subprocess.run(
+    done = forking.run(
         [sys.executable, "-m", "tools.bench.run", "1", "a"], cwd=ROOT, capture_output=True, text=True, timeout=60
     )
     line = f"there are no certificates in {tmp_path}/nowhere; `./justw tls::make p1`, or p2 or p3, creates them"

@@ -22,6 +22,7 @@ from madkv.model.node_id import NodeId
 from madkv.model.ranges import EVERYTHING
 from madkv.operate.backup_file import BackupPoint, BackupWriter
 from madkv.wire.transactions import token_at
+from tests.files import contents
 from tests.processes import (
     LOOK_SECONDS,
     SAY_SECONDS_MAX,
@@ -47,7 +48,7 @@ keys = [b"%d-%s" % (number, sys.argv[2].encode()) for number in range(10)]
 there, count, slowest = dict.fromkeys(keys), 0, 0.0
 with BlockingClient(managers=sys.argv[1]) as store:
     print("begun", flush=True)
-    while not select.select([sys.stdin], [], [], 0)[0]:
+    while not select.select([sys.stdin], [], [], 0.005)[0]:  # The pause leaves CPU time for the restarts.
         key, value = keys[count % len(keys)], b"%d" % count
         began = time.monotonic()
         found = store.swap(key, value)
@@ -59,8 +60,8 @@ print(json.dumps([count, slowest]))
 
 
 @pytest.fixture(scope="module")
-def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return released.install(tmp_path_factory.mktemp("released"))
+def installed() -> Path:
+    return released.shared()
 
 
 @contextmanager
@@ -172,7 +173,7 @@ def test_a_rolling_upgrade_under_load_can_be_rolled_back_until_it_is_finished(in
 @patient_queries()
 def test_nodes_of_the_second_released_version_keep_their_arguments(tmp_path: Path) -> None:
     cluster = released.MixedCluster.local(tmp_path / "cluster", 2, 3, 3)
-    cluster.installed = released.install(tmp_path / "released", released.SECOND)
+    cluster.installed = released.shared(released.SECOND)
     with cluster, BlockingClient(managers=cluster.address) as store:
         for key, value in PAIRS.items():
             store.put(key, value)
@@ -233,13 +234,13 @@ def check_that_rollback_is_refused(cluster: released.MixedCluster, node: NodeId)
     """Check that the released version refuses the directory with a one-line error, and leaves it unchanged."""
     cluster.terminate(node)
     directory = cluster.directory(node)
-    before = released.digests(directory)
+    before = contents(directory)
     command = [*released.twistd(cluster.installed), *cluster.shape.command(node, str(directory))]
     refused = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert refused.returncode == 1
     assert f"{directory} has layout {LATEST}; this version of MadKV knows layout 1" in refused.stderr
     assert len(refused.stderr.splitlines()) == 1
-    assert released.digests(directory) == before
+    assert contents(directory) == before
     cluster.start(node)
     cluster.wait_until_caught_up(node)
 

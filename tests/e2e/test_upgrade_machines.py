@@ -30,10 +30,10 @@ ROUNDS_PER_STEP = 3
 
 
 @pytest.fixture(scope="module", params=RELEASES)
-def old(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
+def old(request: pytest.FixtureRequest) -> Path:
     """An installed release, in a directory that is named after its commit."""
     need("history")
-    return released.install(tmp_path_factory.mktemp("released") / request.param, request.param)
+    return released.shared(request.param)
 
 
 def addresses(count: int) -> list[str]:

@@ -17,6 +17,7 @@ from madkv.model.addresses import parse_address
 from madkv.status.survey import survey_cluster
 from tests.e2e.clusters import REFUSED_SECONDS_MAX, client_refusal, command, out_of_the_way, refusal
 from tests.processes import ROOT, TWISTD, Process, ServerProcess, madkv
+from tools.harness import forking
 from tools.harness.cluster import Cluster
 
 pytestmark = pytest.mark.ci
@@ -82,7 +83,7 @@ def is_healthy(cluster: Cluster) -> bool:
 @contextmanager
 def running(words: list[str]) -> Iterator[None]:
     """Run a daemon for the duration of the block, and check that it shuts down cleanly."""
-    process = subprocess.Popen(words, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
+    process = forking.popen(words, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
     try:
         yield
     finally:
@@ -174,7 +175,7 @@ def test_a_misconfigured_fuzzer_gives_no_verdict(cluster: Cluster, server: Serve
     ):
         log = tmp_path / "fuzz.log"
         words = ["1", "no", "--module", module, "--address", address, "--log", str(log), "--just", "nothing"]
-        done = subprocess.run(
+        done = forking.run(
             [sys.executable, "-m", "tools.course.fuzz", *words], cwd=ROOT, capture_output=True, text=True, check=False
         )
         assert (done.returncode, done.stdout, done.stderr) == (2, "", f"madkv fuzz: {address} {line}\n")

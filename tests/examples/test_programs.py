@@ -14,8 +14,9 @@ from madkv.host.ports import free_ports
 from tests.examples.running import every_version_of, example
 from tests.processes import StoreProcess
 
+pytestmark = pytest.mark.ci
 
-@pytest.mark.ci
+
 @every_version_of("counter")
 def test_no_visit_is_lost(code: str, machine: StoreProcess) -> None:
     with example(code, machine) as one, example(code, machine) as other:
@@ -23,7 +24,6 @@ def test_no_visit_is_lost(code: str, machine: StoreProcess) -> None:
         assert max(int(one.output), int(other.output)) == 200
 
 
-@pytest.mark.ci
 @every_version_of("fencing")
 def test_a_worker_that_was_stopped_does_not_overwrite_a_newer_report(
     code: str, machine: StoreProcess, tmp_path: Path
@@ -44,7 +44,6 @@ def test_a_worker_that_was_stopped_does_not_overwrite_a_newer_report(
     assert report == ("written by Bob",)
 
 
-@pytest.mark.ci
 @every_version_of("web_service")
 def test_a_web_service_counts_elects_a_leader_and_follows_its_configuration(code: str, machine: StoreProcess) -> None:
     ports = [str(port) for port in free_ports(2)]

@@ -17,6 +17,8 @@ from tools.exercises.exercise import HERE, BadExercise, Feedback, exercises
 from tools.mutations.mutation import ROOT, copy_project
 from tools.mutations.replay import SCENES
 
+pytestmark = pytest.mark.ci
+
 EXERCISES = {str(exercise): exercise for exercise in exercises()}
 
 
@@ -214,19 +216,16 @@ def rejected(tmp_path, name, result):
     return done.stdout
 
 
-@pytest.mark.ci
 def test_a_too_permissive_answer_is_shown_with_the_run_that_it_breaks(tmp_path):
     output = rejected(tmp_path, "07-figure-8", "True")
     assert "ALTHOUGH entry 2 is from term 1, and a leader may count replicas only for its current term" in output
     assert "Cause: may_commit(entry_term=1, current_term=3) returns True." in output
 
 
-@pytest.mark.ci
 def test_a_leader_that_never_commits_is_not_reported_as_missing(tmp_path):
     assert re.search(r"r\d leads, but commits no entry of its term", rejected(tmp_path, "07-figure-8", "False"))
 
 
-@pytest.mark.ci
 def test_a_strict_answer_is_rejected_even_if_no_run_fails(tmp_path):
     output = rejected(tmp_path, "01-one-vote", "voted_for is None")
     assert "Cause: may_vote(voted_for=r0, candidate=r0) returns False." in output

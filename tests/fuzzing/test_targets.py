@@ -43,6 +43,7 @@ def test_target_passes_on_its_corpus(target: str) -> None:
         TARGETS[target](data)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("target", TARGETS)
 def test_target_passes_on_mutated_inputs(target: str) -> None:
     inputs = corpus.load(target)

@@ -129,6 +129,7 @@ def test_scan_keys_dbsize_and_flushdb_work_beyond_one_page_and_one_transaction(c
     assert store.scan() == []
 
 
+@pytest.mark.ci
 def test_only_scan_with_a_type_transfers_values_and_large_ones_shorten_a_page(backend, store, tmp_path):
     keys, values = sorted(b"k%d" % number for number in range(40)), []
     store.put_many({b"web/" + key: bytes(SCAN_PAGE_BYTES) for key in keys})

@@ -243,7 +243,7 @@ def test_the_certificate_decides_what_clients_may_do(tmp_path):
 
 @pytest.mark.ci
 def test_a_store_of_an_earlier_format_level_is_refused(git_history, tmp_path):
-    address, installed = free_address(), released.install(tmp_path / "old", released.THIRD)
+    address, installed = free_address(), released.shared(released.THIRD)
     with Process(released.madkv(installed, "start", address, "--dir", str(tmp_path / "store"))) as store:
         store.wait_for("serving on")
         done = madkv(*gateway_words(address))

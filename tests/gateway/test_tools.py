@@ -8,12 +8,13 @@ import pytest
 from tests import SEED
 from tests.processes import ROOT
 
+pytestmark = pytest.mark.ci
+
 
 def run(module, *options):
     return subprocess.run([sys.executable, "-m", module, *options], cwd=ROOT, capture_output=True, text=True)
 
 
-@pytest.mark.ci
 def test_no_write_is_lost_or_repeated_when_leaders_are_killed():
     done = run("tools.faults.gateways", "kills=2", f"seed={SEED}")
     assert done.returncode == 0 and "Kill 2: " in done.stdout, done.stdout + done.stderr

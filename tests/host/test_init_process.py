@@ -6,8 +6,9 @@ import pytest
 from tests.machine.test_volumes import unshare
 from tests.processes import Process, free_address, madkv_command
 
+pytestmark = pytest.mark.ci
 
-@pytest.mark.ci
+
 @pytest.mark.parametrize(
     ("words", "moment", "statuses"),
     [

@@ -6,13 +6,16 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
-from shutil import copytree, rmtree
+from shutil import rmtree
 
 import pytest
 
 from madkv.client.blocking import BlockingClient
 from madkv.node.process import EXIT_REMOVED
+from tests.files import copy_directory
 from tests.processes import ROOT, StoreProcess, free_address, madkv, madkv_refusal, status, wait_until_it_survives
+
+pytestmark = pytest.mark.ci
 
 Start = Callable[..., StoreProcess]
 REJOIN = "on an empty directory, with --join or --peers"
@@ -25,7 +28,6 @@ def start(tmp_path: Path) -> Iterator[Start]:
         yield lambda name, *words: stack.enter_context(StoreProcess(tmp_path / name, *words))
 
 
-@pytest.mark.ci
 def test_a_machine_with_a_changed_secret_keeps_its_ca(
     tmp_path: Path, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -49,7 +51,6 @@ def test_a_machine_with_a_changed_secret_keeps_its_ca(
     assert start("a", "--secret-file", new).cluster == machine.cluster
 
 
-@pytest.mark.ci
 def test_each_remedy_for_a_machines_directory_restores_the_store(tmp_path: Path, start: Start) -> None:
     first = start("a")
     join = "--join", first.address
@@ -73,13 +74,13 @@ def test_each_remedy_for_a_machines_directory_restores_the_store(tmp_path: Path,
     assert line.endswith("If it uses an invitation, it then needs a new one")
 
     # A copy is started while the original runs.
-    copytree(root, tmp_path / "copy")
+    copy_directory(root, tmp_path / "copy")
     third = start("c")
     line = madkv_refusal(1, "start", free_address(), "--dir", tmp_path / "copy")
     assert line.endswith("To move the original here, stop it, and replace this whole data directory with a new copy")
     assert third.stop() == 0
     rmtree(tmp_path / "copy")
-    copytree(root, tmp_path / "copy")
+    copy_directory(root, tmp_path / "copy")
     third = start("copy")
     wait_until_it_survives(first.address)
     assert third.stop() == 0
@@ -98,7 +99,6 @@ def test_each_remedy_for_a_machines_directory_restores_the_store(tmp_path: Path,
         assert client.get(b"k") == b"v"
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize(
     ("module", "program", "needs", "package", "extra"),
     [

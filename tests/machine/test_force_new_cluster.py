@@ -23,6 +23,7 @@ from madkv.storage import durable
 from madkv.storage.batch import Batch
 from madkv.storage.directory import Directory
 from madkv.storage.durable import DurableStorage
+from tests.files import contents
 from tests.processes import StoreProcess, madkv_refusal, wait_until_it_survives
 from tests.released.directories import JOINED
 from tests.released.test_directories import unpack
@@ -183,10 +184,10 @@ def test_an_unusable_copy_is_left_unchanged(
 def test_several_partitions_need_consent_to_partial_transactions(tmp_path: Path) -> None:
     unpack(JOINED, tmp_path)
     (tmp_path / "s1.0").mkdir()
-    before = {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}
+    before = contents(tmp_path)
     with pytest.raises(Rejected, match=r"2 partitions may have stopped .* --allow-partial-transactions"):
         force_new_cluster(tmp_path, 0, ADDRESS)
-    assert {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()} == before
+    assert contents(tmp_path) == before
     with pytest.raises(Rejected, match=r"s1\.0 has no data"):  # the next check
         force_new_cluster(tmp_path, 0, ADDRESS, allow_partial=True)
     (tmp_path / ALONE).write_text("00" * 16)  # An interrupted attempt had the consent.

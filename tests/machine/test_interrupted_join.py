@@ -82,6 +82,7 @@ def test_a_replaced_disk_is_not_admitted_again(hosts: Hosts, ip: str) -> None:
     assert state.slots == slots
 
 
+@pytest.mark.ci
 def test_another_store_at_the_seed_is_ignored(hosts: Hosts) -> None:
     other = Host(hosts.site, "other", "10.0.0.8", "")
     hosts.serve(other, new=True)

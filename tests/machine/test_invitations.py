@@ -5,7 +5,6 @@ import re
 import shlex
 import signal
 import socket
-import subprocess
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -42,6 +41,7 @@ from tests.processes import (
     wait_until_it_survives,
 )
 from tools.fixtures.dialogue import Dialogue
+from tools.harness import forking
 
 pytestmark = pytest.mark.ci
 
@@ -237,7 +237,7 @@ def test_the_secret_is_sent_only_to_the_inviting_store(store: StoreProcess, root
 def run_in(home: Path, *words: str) -> str:
     """Run `madkv` in the service user's home directory, and return its output."""
     home.mkdir(exist_ok=True)
-    done = subprocess.run(
+    done = forking.run(
         madkv_command(*words), cwd=home, capture_output=True, text=True, timeout=COMMAND_SECONDS_MAX, check=False
     )
     assert done.returncode == 0, done

@@ -26,6 +26,7 @@ def directory_of(store: Process) -> Path:
     return Path(store._process.args[-1])  # type: ignore[index, arg-type]
 
 
+@pytest.mark.usefixtures("fresh_interpreters")
 def test_data_survives_a_kill_and_an_address_change(tmp_path: Path) -> None:
     with StoreProcess(tmp_path) as store, BlockingClient(store.address) as client:
         for number in range(100):

@@ -9,6 +9,8 @@ import pytest
 from tests.needs import find_program, unmet
 from tests.processes import COMMAND_SECONDS_MAX, ROOT, StoreProcess, free_address, madkv
 
+pytestmark = pytest.mark.ci
+
 
 def unshare(*options):
     """Return the start of a command line that runs in new namespaces."""
@@ -34,7 +36,6 @@ def on_volumes(root, volumes, script):
     return done.stdout.splitlines()
 
 
-@pytest.mark.ci
 def test_certificates_are_issued_into_mount_points(tmp_path):
     script = """
         madkv certificates --dir all
@@ -45,7 +46,6 @@ def test_certificates_are_issued_into_mount_points(tmp_path):
     assert on_volumes(tmp_path, "all web", script)[-1] == "ca.pem client.key client.pem lost+found 600 600"
 
 
-@pytest.mark.ci
 def test_a_machine_starts_on_mount_points(tmp_path):
     script = f"""
         madkv start {free_address()} --secure --dir data --prepare
@@ -55,7 +55,6 @@ def test_a_machine_starts_on_mount_points(tmp_path):
     assert found == "ADDRESSES MACHINE lost+found m.0 s0.0 tls 600"
 
 
-@pytest.mark.ci
 def test_a_trial_cluster_starts_and_ends_on_a_mount_point(tmp_path):
     script = """
         madkv cluster up --partitions 1 --rf 0 --root trial
@@ -65,7 +64,6 @@ def test_a_trial_cluster_starts_and_ends_on_a_mount_point(tmp_path):
     assert on_volumes(tmp_path, "trial", script)[-2:] == ["ended; files removed", "lost+found"]
 
 
-@pytest.mark.ci
 def test_a_start_makes_an_opened_volume_private_again(tmp_path):
     with StoreProcess(tmp_path, "--secure"):
         assert madkv("invite", "--dir", tmp_path).returncode == 0

@@ -174,6 +174,7 @@ class BootstrapTest(SynchronousTestCase):
         world.run()
         self.assertEqual(world.first_configurations, [group(0, 1, 2)] * 3)
 
+    @pytest.mark.ci
     def test_bootstrap_waits_for_a_late_manager(self) -> None:
         world = self.world()
         world.start(0, 1)

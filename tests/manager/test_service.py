@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import attrs
+import pytest
 from twisted.internet.defer import Deferred
 from twisted.internet.error import ConnectionDone, ConnectionRefusedError, TimeoutError
 from twisted.internet.task import Clock
@@ -538,6 +539,7 @@ class OtherReplicasTest(SynchronousTestCase):
         self.assertEqual(len(self.flushLoggedErrors(RuntimeError)), 1)
         self.assertIn(b"map", manager.client.call(codec.GET_MAP))
 
+    @pytest.mark.ci
     def test_requests_in_flight_are_bounded(self) -> None:
         replica = SilentReplica()
         manager = self.manager(replica)

@@ -1,5 +1,6 @@
 """The partition map: key ownership, scan routing and encoding."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
@@ -35,6 +36,7 @@ class PartitionMapTest(SynchronousTestCase):
         joined = PartitionMap(1, "", [b"", b"d", b"m"], [0, 0, 1], ADDRESSES)
         self.assertEqual(joined.pieces(b"a", b"z"), [(0, b"a", b"m"), (1, b"m", None)])
 
+    @pytest.mark.ci
     @given(maps(), keys, keys, keys)
     def test_every_scanned_key_is_requested_once_from_its_owner(
         self, partitions: PartitionMap, start: bytes, end: bytes, key: bytes

@@ -15,8 +15,9 @@ from tests.monitor.test_alerts import RULES
 from tests.monitor.test_daemons import wait_until
 from tests.processes import Process, StoreProcess, free_address, madkv, madkv_command, status, wait_until_it_survives
 
+pytestmark = pytest.mark.ci
 
-@pytest.mark.ci
+
 def test_metrics_status_and_notices_report_standby_and_dead_machines(tmp_path: Path) -> None:
     http = free_address()
     url = f"http://{http}/"

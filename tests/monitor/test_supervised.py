@@ -10,6 +10,8 @@ from tests.monitor.daemons import get, get_json
 from tests.monitor.test_daemons import wait_until
 from tests.processes import Process, StoreProcess, free_address, madkv_command
 
+pytestmark = pytest.mark.ci
+
 WITH_A_CLOCK = """
 import os, sys, time
 from madkv.cli import main
@@ -26,7 +28,6 @@ def reasons(http):
     return body["reasons"]
 
 
-@pytest.mark.ci
 def test_a_machine_that_waits_for_its_peers_is_alive_and_says_how_to_scale_up(tmp_path):
     with StoreProcess(tmp_path / "0") as sole:
         peers = [sole.address, free_address(), free_address()]
@@ -48,7 +49,6 @@ def test_a_machine_that_waits_for_its_peers_is_alive_and_says_how_to_scale_up(tm
             assert get(f"http://{http}", "/metrics")[0] == 200
 
 
-@pytest.mark.ci
 def test_expired_certificates_fail_readiness_until_their_files_are_renewed(tmp_path):
     certificates, flag = Certificates(tmp_path), tmp_path / "later"
     directory, address, http, gateway_http = certificates.directory, free_address(), free_address(), free_address()

@@ -13,6 +13,8 @@ from tools.mutations.lessons import LESSONS
 from tools.mutations.tour import main, stops, write_tour
 from tools.scenes.simulated import name_of
 
+pytestmark = pytest.mark.ci
+
 FIGURE_8 = 4
 WIDTHS = {"wide": 1600, "narrow": 390}
 OVERFLOWING = """
@@ -112,7 +114,6 @@ def test_a_file_is_rejected_as_the_output_directory(tmp_path, capsys):
     assert "tour is a file, not a directory" in capsys.readouterr().err
 
 
-@pytest.mark.ci
 def test_the_scenes_show_what_the_text_claims(tmp_path):
     write_tour(tmp_path, [attrs.evolve(stop, runs=stop.runs[:1]) for stop in stops()])
     check_claims(tmp_path, "scene")
@@ -125,7 +126,6 @@ def test_all_pages_are_written_and_the_mutations_show_what_the_text_claims(tmp_p
     check_claims(tmp_path, "mistake")
 
 
-@pytest.mark.ci
 def test_the_page_of_figure_8_says_why_entry_2_is_not_committed(tour):
     """`MADKV_PICTURES=DIR` saves screenshots."""
     url = f"file://{tour}/index.html"

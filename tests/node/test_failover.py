@@ -75,6 +75,7 @@ def test_resetting_the_links_one_by_one_changes_no_leader(store: Store) -> None:
     assert [host.replica.leader_changes for host in hosts] == changes
 
 
+@pytest.mark.ci
 def test_calls_watches_and_lock_waiters_leave_a_powered_off_leader_once_it_has_a_successor(store: Store) -> None:
     holder, waiter = client_of(store, "10.1.0.1"), client_of(store, "10.1.0.2")
     lock, watch = holder.lock("lock", seconds=60), waiter.watch(prefix="k")
@@ -103,6 +104,7 @@ def address_of(*machines: Machine) -> str:
     return ",".join(show_address(machine.address) for machine in machines)
 
 
+@pytest.mark.ci
 def test_a_client_that_was_given_one_address_leaves_a_powered_off_leader(store: Store) -> None:
     founder = store.machines[0]
     client = client_of(store, "10.1.0.1", address_of(founder))
@@ -129,6 +131,7 @@ def grown_while_idle(root: Path) -> tuple[Store, Any]:
     return store, client
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("is_silent", [False, True])
 def test_an_idle_client_finds_the_machines_that_joined_when_its_own_fails(tmp_path: Path, is_silent: bool) -> None:
     store, client = grown_while_idle(tmp_path)

@@ -28,6 +28,8 @@ from tests.needs import find_program, need
 from tests.processes import LOOK_SECONDS, ROOT, Process, free_address, server_command
 from tools.harness.cluster import Cluster
 
+pytestmark = pytest.mark.usefixtures("fresh_interpreters")
+
 SECONDS_MAX = 60.0
 
 

@@ -35,6 +35,7 @@ def environment(node: str) -> dict[str, str]:
     return dict(re.findall(r"^(\w+)=(.*)$", (UNITS / f"{node}.env").read_text(), re.M))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["madkv.service", "madkv-server@.service", "madkv-manager@.service"])
 def test_systemd_verifies_the_units(name: str, tmp_path: Path) -> None:
     need("systemd-analyze")

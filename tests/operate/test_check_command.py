@@ -167,6 +167,7 @@ def test_progress_is_shown_on_a_terminal(store: Path) -> None:
     assert b"log.0: 0 of 3" in told
 
 
+@pytest.mark.ci
 def test_an_interrupt_during_start_up_leaves_nothing_behind(store: Path) -> None:
     """The reader process exists, but its interrupted parent does not know of it yet."""
     script = "import os, signal, sys; from madkv import cli; from madkv.operate import check\n"

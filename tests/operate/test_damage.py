@@ -4,7 +4,6 @@ import json
 import mmap
 import re
 import signal
-import subprocess
 import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -33,6 +32,7 @@ from tests.processes import (
     status,
     wait_until_it_survives,
 )
+from tools.harness import forking
 
 pytestmark = pytest.mark.ci
 PAIRS = {b"stock/%05d" % number: b"1000" for number in range(2 * RANGE_PAIRS)}
@@ -211,7 +211,7 @@ def compare_under_faults(root: Path, comparisons: int) -> Counter[int]:
         running = [pool.submit(write), pool.submit(kill)]
         try:
             command = madkv_command("compare", "--address", peers)
-            return Counter(subprocess.run(command, capture_output=True).returncode for _ in range(comparisons))
+            return Counter(forking.run(command, capture_output=True).returncode for _ in range(comparisons))
         finally:
             done.set()
             for each in running:

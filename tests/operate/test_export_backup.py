@@ -10,6 +10,9 @@ import pytest
 from madkv.model.ranges import KeyRange
 from madkv.operate.backup_file import BackupPoint, BackupWriter
 from tests.processes import free_address, madkv_command
+from tools.harness import forking
+
+pytestmark = pytest.mark.ci
 
 HOUR = 3600
 
@@ -35,7 +38,7 @@ def path(tmp_path: Path) -> Path:
 
 def export(*words: str | Path, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
     command = madkv_command("export", "u/", "--address", free_address(), *words)
-    return subprocess.run(command, input=stdin, capture_output=True, check=False)
+    return forking.run(command, input=stdin, capture_output=True, check=False)
 
 
 def test_a_prefix_is_exported_in_order_with_shortened_ttls(path: Path) -> None:

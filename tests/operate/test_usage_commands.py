@@ -137,7 +137,7 @@ def test_the_time_of_a_backup_survives_a_restart_and_a_failed_one_does_not_count
 
 def test_an_older_server_is_named_as_too_old(tmp_path: Path) -> None:
     need("history")
-    installed, address = released.install(tmp_path / "released", released.FIFTH), free_address()
+    installed, address = released.shared(released.FIFTH), free_address()
     with patient_queries(), Process(released.madkv(installed, "start", address, "--dir", str(tmp_path / "old"))) as old:
         old.wait_for("serving on")
         for status, *words in (1, "top"), (1, "du"), (2, "holder", "a"):

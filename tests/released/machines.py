@@ -13,7 +13,7 @@ from typing import Any, Self
 from unittest import mock
 
 from tests.processes import ROOT, Process, madkv, madkv_command, patient_queries, wait_until_it_survives
-from tools.harness import released
+from tools.harness import forking, released
 
 WAIT_SECONDS_MAX = 120.0
 POLL_SECONDS = 0.2
@@ -34,7 +34,7 @@ def command(installed: Path | None, *words: str | Path) -> list[str]:
 
 def run(installed: Path | None, *words: str | Path) -> str:
     """Run a `madkv` command that must succeed, and return its output."""
-    return subprocess.run(command(installed, *words), cwd=ROOT, stdout=subprocess.PIPE, text=True, check=True).stdout
+    return forking.run(command(installed, *words), cwd=ROOT, stdout=subprocess.PIPE, text=True, check=True).stdout
 
 
 def program(installed: Path | None, path: str, *words: str) -> list[str]:

@@ -12,6 +12,7 @@ from madkv.raft.messages import Append, Entry, EntryKind
 from madkv.state.operations import RaiseLevel, encode
 from madkv.storage.batch import Batch
 from madkv.wire import codec
+from tests.files import contents
 from tests.operate.test_backup_file import write as write_backup
 from tools.fixtures.peers import hello_fields, member, raft_box, snapshot_piece
 from tools.fixtures.stores import commit, entries, opened
@@ -49,8 +50,8 @@ HELLO = codec.request(1, codec.PEER_HELLO, hello_fields())
 
 
 @pytest.fixture(scope="module")
-def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return released.install(tmp_path_factory.mktemp("released"))
+def installed() -> Path:
+    return released.shared()
 
 
 def append(kind: EntryKind, payload: bytes) -> bytes:
@@ -59,6 +60,7 @@ def append(kind: EntryKind, payload: bytes) -> bytes:
     return raft_box(Append(sender, to, 1, previous_index=0, previous_term=0, entries=(entry,), commit_index=0))
 
 
+@pytest.mark.ci
 def test_the_first_release_rejects_newer_messages(installed: Path) -> None:
     """Messages above level 1 never reach the replica, while level 1 messages do."""
     piece = snapshot_piece(1, 0, b"")
@@ -95,6 +97,7 @@ except MadKVError as error:
 """
 
 
+@pytest.mark.ci
 def test_the_first_release_opens_level_1_and_leaves_newer_directories_unchanged(
     installed: Path, tmp_path: Path
 ) -> None:
@@ -112,9 +115,9 @@ def test_the_first_release_opens_level_1_and_leaves_newer_directories_unchanged(
     store = opened(str(path))
     commit(store, Batch(entries=(Entry(8, 1, EntryKind.LEVEL, encode(0, RaiseLevel(2))),)))
     store.close()
-    before = released.digests(path)
+    before = contents(path)
     assert output_of_the_first_release() == f"{path} has layout 2; this version of MadKV knows layout 1"
-    assert released.digests(path) == before
+    assert contents(path) == before
 
 
 def test_the_first_release_reads_a_backup_of_this_version(installed: Path, tmp_path: Path) -> None:

@@ -1,7 +1,5 @@
 """`keys`, `count` and `madkv list` work with a released server, which ignores the request to omit the values."""
 
-from pathlib import Path
-
 import pytest
 
 from madkv import BlockingClient
@@ -9,11 +7,12 @@ from madkv.wire.pages import PageRange
 from tests.processes import Process, madkv
 from tools.harness import released
 
+pytestmark = pytest.mark.ci
 
-@pytest.mark.ci
+
 @pytest.mark.usefixtures("git_history")
-def test_an_older_server_lists_and_counts_keys(tmp_path: Path) -> None:
-    twistd = released.twistd(released.install(tmp_path, released.FIFTH))
+def test_an_older_server_lists_and_counts_keys() -> None:
+    twistd = released.twistd(released.shared(released.FIFTH))
     with Process([*twistd, "madkv-server", "--listen", "127.0.0.1:0"]) as server:
         address = server.wait_for(r"serving clients on (\S+:\d+)")[1]
         with BlockingClient(address) as store:

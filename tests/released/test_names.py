@@ -94,8 +94,9 @@ def test_the_modules_that_define_a_documented_encoding_keep_their_names_and_para
     assert not lost, "\n".join(lost)
 
 
-def test_a_script_with_the_names_of_846bc90_encodes_as_it_did_in_that_release(tmp_path) -> None:
-    roots = released.install(tmp_path, released.THIRD), ROOT
+@pytest.mark.ci
+def test_a_script_with_the_names_of_846bc90_encodes_as_it_did_in_that_release() -> None:
+    roots = released.shared(released.THIRD), ROOT
     old, new = (subprocess.check_output(released.python(root, TWO_PHASE_SCRIPT), text=True) for root in roots)
     assert new == old != ""
 

@@ -33,8 +33,8 @@ def test_pickled_results_and_errors_have_the_same_contents(commit: str) -> None:
 @pytest.mark.ci
 @pytest.mark.usefixtures("git_history")
 @pytest.mark.parametrize("commit", released.COMMITS[1:])
-def test_pickled_clients_can_be_used(commit: str, tmp_path, server) -> None:
-    pickled = subprocess.check_output([*released.python(released.install(tmp_path, commit), DUMP), server.address])
+def test_pickled_clients_can_be_used(commit: str, server) -> None:
+    pickled = subprocess.check_output([*released.python(released.shared(commit), DUMP), server.address])
     store, async_store = pickle.loads(pickled)
     assert isinstance(store, BlockingClient) and isinstance(async_store, AsyncClient)
     with store:
@@ -51,8 +51,8 @@ def test_pickled_clients_can_be_used(commit: str, tmp_path, server) -> None:
 @pytest.mark.ci
 @pytest.mark.usefixtures("git_history")
 @pytest.mark.parametrize("commit", released.COMMITS[3:])
-def test_pickled_backends_can_be_used(commit: str, tmp_path, server) -> None:
-    command = released.python(released.install(tmp_path, commit), DUMP_BACKENDS)
+def test_pickled_backends_can_be_used(commit: str, server) -> None:
+    command = released.python(released.shared(commit), DUMP_BACKENDS)
     cache, storage = pickle.loads(subprocess.check_output([*command, server.address]))
     with cache.store, storage.store:
         cache.set(commit, [1])

@@ -2,7 +2,6 @@
 
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 
@@ -10,6 +9,8 @@ from madkv import BlockingClient, LockTaken
 from tests.processes import ServerProcess
 from tests.released.machines import wait_until
 from tools.harness import released
+
+pytestmark = pytest.mark.ci
 
 OLD_CLIENT = """
 import madkv
@@ -30,10 +31,9 @@ with BlockingClient(sys.argv[1]) as store:
 """
 
 
-@pytest.mark.ci
 @pytest.mark.usefixtures("git_history")
-def test_old_and_new_clients_share_the_permits_and_the_queue(server: ServerProcess, tmp_path: Path) -> None:
-    command = [*released.python(released.install(tmp_path, released.THIRD), OLD_CLIENT), server.address]
+def test_old_and_new_clients_share_the_permits_and_the_queue(server: ServerProcess) -> None:
+    command = [*released.python(released.shared(released.THIRD), OLD_CLIENT), server.address]
     with (
         ThreadPoolExecutor(1) as pool,
         BlockingClient(server.address) as store,

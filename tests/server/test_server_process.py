@@ -28,6 +28,7 @@ from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field, parse_boxes
 from tests.needs import need
 from tests.processes import TWISTD, Process, ServerProcess, free_address, server_command
+from tools.harness import forking
 
 SECONDS_MAX = 60.0
 
@@ -183,6 +184,7 @@ def test_stalled_partial_boxes_do_not_affect_other_clients(server: ServerProcess
 
 
 @pytest.mark.ci
+@pytest.mark.usefixtures("fresh_interpreters")
 def test_a_client_that_reads_nothing_leaves_memory_flat() -> None:
     with ServerProcess() as server, witness(server), raw(server) as connection:
         load(server, [(b"big", b"v" * MIB)])
@@ -225,6 +227,7 @@ def test_a_script_with_stock_amp_works(server: ServerProcess) -> None:
         assert process.wait() == 0
 
 
+@pytest.mark.ci
 def test_a_scan_of_10000_records_is_a_snapshot_under_concurrent_writes(server: ServerProcess) -> None:
     """The n-th write goes to pair n modulo the pair count, so the state at any point in time is known exactly."""
     count = 10_000
@@ -336,7 +339,7 @@ def test_a_failed_replica_exits_the_process_without_responding() -> None:
 
 
 def run(*options: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(server_command(*options), capture_output=True, text=True, timeout=SECONDS_MAX)
+    return forking.run(server_command(*options), capture_output=True, text=True, timeout=SECONDS_MAX)
 
 
 @pytest.mark.ci

@@ -384,6 +384,7 @@ class ServerProtocolTest(SynchronousTestCase):
         self.client.protocol.connectionLost()
         self.assertEqual((len(self.factory.cursors), len(self.store._views)), (0, 0))
 
+    @pytest.mark.ci
     def test_no_page_is_encoded_for_a_scan_without_a_free_cursor(self) -> None:
         """Encoding it would take time from the scans in progress, until they started evicting each other."""
         for number in range(SCAN_PAGE_PAIRS + 1):
@@ -519,6 +520,7 @@ class InFlightTest(SynchronousTestCase):
         self.assertEqual(len(client.answers()), 20)
         self.assertEqual(client.transport.producerState, "producing")
 
+    @pytest.mark.ci
     def test_the_server_is_busy_for_requests_beyond_its_byte_limit(self) -> None:
         while CALL_BYTES_MAX - self.factory.in_flight.size_bytes > MIB:
             self.flood(codec.PUT, LARGE_PUT, 2)

@@ -2,6 +2,7 @@
 
 from typing import Any
 
+import pytest
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -232,6 +233,7 @@ class DeletionTest(WithExpiringKeys):
         self.wait(QUIET_SECONDS + 3 * INTERVAL_SECONDS)
         self.assertEqual(self.fsm.expiring_keys, 0)
 
+    @pytest.mark.ci
     def test_deletion_keeps_up_with_large_transactions(self) -> None:
         left = len(self.hide(100))
         for number in range(3):

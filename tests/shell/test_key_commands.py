@@ -27,6 +27,7 @@ from tests.certified import Certificates
 from tests.client.proxy import Fate, Proxy
 from tests.processes import ROOT, ServerProcess, StoreProcess, free_address, madkv_command
 from tests.shell.test_shell import SECONDS_MAX, Terminal
+from tools.harness import forking
 from tools.harness.cluster import Cluster
 
 ALL_BYTES = bytes(range(256)) + b"\r\n\n"
@@ -125,6 +126,7 @@ def test_put_honours_if_absent_and_a_ttl(madkv: Script, store: BlockingClient) -
     assert store.get("k") == b"1" and 600 < (store.seconds_left("k") or 0) <= 900
 
 
+@pytest.mark.ci
 def test_a_refused_command_changes_nothing(madkv: Script, store: BlockingClient) -> None:
     store.put("k", "v")
     for words, message in [
@@ -407,11 +409,12 @@ def test_a_closed_pipe_ends_the_command_quietly(store: BlockingClient) -> None:
     store.put("k", "v")
     reader, writer = os.pipe()
     os.close(reader)
-    done = subprocess.run(madkv_command("list"), stdout=writer, stderr=subprocess.PIPE, cwd=ROOT, timeout=SECONDS_MAX)
+    done = forking.run(madkv_command("list"), stdout=writer, stderr=subprocess.PIPE, cwd=ROOT, timeout=SECONDS_MAX)
     os.close(writer)
     assert (done.returncode, done.stderr) == (141, b"")
 
 
+@pytest.mark.ci
 def test_a_terminal_gets_escapes_and_a_newline(store: BlockingClient, tmp_path: Path) -> None:
     store.put("k", 'é "C:\\x" \x1b[2J\n')
     with Terminal(madkv_command("get", "k"), tmp_path) as terminal:

@@ -17,6 +17,7 @@ from madkv.shell.descendants import _listed_by_linux, _listed_by_ps
 from tests.needs import need
 from tests.processes import ROOT, Process, ServerProcess, free_address, madkv_command
 from tests.shell.test_shell import Terminal
+from tools.harness import forking
 
 pytestmark = pytest.mark.ci
 
@@ -67,7 +68,7 @@ def command(server: ServerProcess, *words: str) -> list[str]:
 
 
 def run(server: ServerProcess, *words: str) -> "subprocess.CompletedProcess[str]":
-    return subprocess.run(command(server, *words), cwd=ROOT, capture_output=True, text=True, timeout=60, check=False)
+    return forking.run(command(server, *words), cwd=ROOT, capture_output=True, text=True, timeout=60, check=False)
 
 
 def test_a_command_runs_with_the_lock_and_returns_its_status(server: ServerProcess, store: BlockingClient) -> None:

@@ -26,6 +26,7 @@ from madkv.wire.boxes import COMMAND, Box
 from tests.client.proxy import Fate, Proxy
 from tests.needs import need
 from tests.processes import ROOT, ServerProcess
+from tools.harness import forking
 
 SECONDS_MAX = 60.0
 
@@ -105,7 +106,7 @@ def shell_command(address: str) -> list[str]:
 
 def piped(address: str, text: str) -> "subprocess.CompletedProcess[str]":
     """Pipe input to the shell, and return its output."""
-    return subprocess.run(
+    return forking.run(
         shell_command(address), input=text, capture_output=True, text=True, cwd=ROOT, timeout=SECONDS_MAX, check=False
     )
 
@@ -244,6 +245,7 @@ def test_scripts_for_the_posix_quoting_of_the_first_version_work_or_get_one_warn
     assert values == [b"O'Brien", b"dark green", b"1", rb"O\'Brien", rb"C:\\tmp"]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("first", ["note", "it's a note", ""])
 def test_the_lines_of_a_quoted_value_are_not_run_as_commands(empty_store: str, first: str) -> None:
     value = shlex.quote(f"{first}\ndelete kept\n# Ada's\ndelete kept\n")
@@ -255,6 +257,7 @@ def test_the_lines_of_a_quoted_value_are_not_run_as_commands(empty_store: str, f
     assert (done.returncode, last.split(": ")[1]) == (1, "line 8")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("key", "quote"), [("note", '"'), ("O'Brien", '"'), ("O'Brien", "'")])
 def test_a_multiline_value_is_not_run_with_either_kind_of_quotes(empty_store: str, key: str, quote: str) -> None:
     done = piped(empty_store, f'put kept 1\nput {key} {quote}{{\n"a": 1\ndelete kept\n}}{quote}\nput after 2\n')
@@ -263,6 +266,7 @@ def test_a_multiline_value_is_not_run_with_either_kind_of_quotes(empty_store: st
     assert "line 2: its quoted text goes on to line 5" in done.stderr
 
 
+@pytest.mark.ci
 def test_the_lines_after_a_stray_apostrophe_are_run(empty_store: str) -> None:
     done = piped(empty_store, "# 'tis a comment\nput a it's late\nput b it's\nput c 'open\nput d 'x y'\nfetch\n")
     with BlockingClient(empty_store) as client:
@@ -270,6 +274,7 @@ def test_the_lines_after_a_stray_apostrophe_are_run(empty_store: str) -> None:
     assert re.findall(r"line (\d+)", done.stderr) == ["2", "4", "6"]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("stray", "quote"), ["\"'", "'\""])
 def test_a_quote_that_is_never_closed_does_not_let_a_later_value_run(empty_store: str, stray: str, quote: str) -> None:
     done = piped(empty_store, f"put kept 1\nput a {stray}open\nput b {quote}x\ndelete kept\ny{quote}\nput after 2\n")
@@ -287,7 +292,7 @@ def test_nothing_is_run_after_quoted_text_that_is_too_long(empty_store: str) -> 
 
 def test_a_script_in_utf_16_is_refused_with_the_reason(own_server: ServerProcess) -> None:
     script = "get a\r\nget b\r\n".encode("utf-16")
-    done = subprocess.run(shell_command(own_server.address), input=script, capture_output=True, timeout=SECONDS_MAX)
+    done = forking.run(shell_command(own_server.address), input=script, capture_output=True, timeout=SECONDS_MAX)
     assert (done.returncode, done.stderr) == (1, b"madkv shell: line 1: the input is in UTF-16: save it as UTF-8\n")
 
 
@@ -322,7 +327,7 @@ def test_non_ascii_input_works_with_a_strict_terminal_encoding(own_server: Serve
     for encoding, value, shown in (("utf-8", b"\xff", b"\\xff"), ("latin-1", b"\xe9", b"\xe9")):
         env = {**os.environ, "PYTHONIOENCODING": f"{encoding}:strict"}
         lines = b"put odd %b\nget odd\n" % value
-        done = subprocess.run(command, input=lines, capture_output=True, env=env, cwd=ROOT, timeout=SECONDS_MAX)
+        done = forking.run(command, input=lines, capture_output=True, env=env, cwd=ROOT, timeout=SECONDS_MAX)
         assert (done.returncode, done.stderr) == (0, b"")
         assert done.stdout.splitlines()[1] == shown
 
@@ -360,6 +365,7 @@ def test_a_terminal_has_completion_and_a_persistent_history(own_server: ServerPr
         assert terminal.process.wait(SECONDS_MAX) == 0
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("lacking", ["home", "readline", "write permission"])
 def test_the_shell_works_without_readline_or_a_home(own_server: ServerProcess, tmp_path: Path, lacking: str) -> None:
     """In a container, the UID may lack a passwd entry, or $HOME may be another user's. Some platforms lack readline."""
@@ -417,6 +423,7 @@ def test_ctrl_c_cancels_a_waiting_call_and_keeps_the_prompt(tmp_path: Path) -> N
         assert terminal.process.wait(SECONDS_MAX) == 0
 
 
+@pytest.mark.ci
 def test_a_long_line_that_is_pasted_during_a_call_is_not_truncated(own_server: ServerProcess, tmp_path: Path) -> None:
     value = "0123456789" * 600
     with Terminal(shell_command(own_server.address), tmp_path) as terminal:
@@ -434,6 +441,7 @@ def test_a_long_line_that_is_pasted_during_a_call_is_not_truncated(own_server: S
         assert client.get("pasted") == value.encode()
 
 
+@pytest.mark.ci
 def test_a_pasted_tab_does_not_complete_the_key_of_a_write(own_server: ServerProcess, tmp_path: Path) -> None:
     with Terminal(shell_command(own_server.address), tmp_path) as terminal:
         terminal.wait_for("madkv> ")
@@ -468,6 +476,7 @@ def test_the_terminal_edits_lines_if_the_output_is_piped(own_server: ServerProce
     assert piped(own_server.address, "get edited\nEXIT\nget edited\n").stdout == "green\n"
 
 
+@pytest.mark.ci
 def test_put_refuses_a_line_that_the_terminal_has_truncated(own_server: ServerProcess, tmp_path: Path) -> None:
     """It leaves none of the paste for the user's shell to execute."""
     put = shlex.join([sys.executable, "-m", "madkv.cli", "put", "cut", "--address", own_server.address])
@@ -515,13 +524,14 @@ def test_an_invalid_address_is_refused() -> None:
     assert done.stderr == "madkv: 'nowhere' is not an address; write HOST:PORT, such as 127.0.0.1:3777\n"
 
 
+@pytest.mark.ci
 def test_the_address_does_not_need_an_option(own_server: ServerProcess) -> None:
     """This holds for both `madkv shell` and the line client."""
     for subcommand, line, answer in (
         ("shell", "get cli", "(the key does not exist)\n\n"),
         ("client", "GET cli", "GET cli null\n"),
     ):
-        done = subprocess.run(
+        done = forking.run(
             [sys.executable, "-m", "madkv.cli", subcommand, own_server.address],
             input=f"{line}\n",
             capture_output=True,
@@ -543,6 +553,7 @@ def test_ctrl_c_without_a_prompt_ends_the_shell_without_a_traceback(monkeypatch:
     assert main(["shell", "127.0.0.1:1"]) == 130
 
 
+@pytest.mark.ci
 def test_ctrl_c_cancels_a_get_that_finds_no_server(tmp_path: Path) -> None:
     """The shell prints one line without a traceback, and then the prompt."""
     with Terminal(shell_command("127.0.0.1:1"), tmp_path) as terminal:

@@ -59,6 +59,7 @@ def test_text_that_may_have_been_pasted_loses_no_character_without_a_warning(lin
     assert words == [word] and "single quotes" in warning
 
 
+@pytest.mark.ci
 def test_the_number_of_words_is_limited() -> None:
     with pytest.raises(ValueError, match="at most 100,000 words"):
         read_arguments("a " * (WORDS_MAX + 1), bool)

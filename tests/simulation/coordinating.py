@@ -29,8 +29,8 @@ def _read_on(self: Any, keys: Any, began: Any, tag: Any, get: Any, fields: Any =
     return _answer(self, keys, began, tag, get, fields)
 
 
-async def _settle_without_asking(self: Any, partition: int, steps: Any) -> bytes:
-    return bytes(len(steps)) if steps[0][0] == QUERY_STATUS else await _settle(self, partition, steps)
+async def _settle_without_asking(self: Any, partition: int, steps: Any, owner: bytes = b"") -> bytes:
+    return bytes(len(steps)) if steps[0][0] == QUERY_STATUS else await _settle(self, partition, steps, owner)
 
 
 class Bank(CoordinationSimulation):

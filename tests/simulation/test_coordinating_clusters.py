@@ -8,13 +8,17 @@ import pytest
 from tests import SEED
 from tests.processes import ROOT
 from tests.simulation.coordinating import MUTATIONS
+from tools.harness import forking
 
 pytestmark = pytest.mark.ci
+
+RARE_SEEDS = {"no commit record is kept": 296, "participants abort unilaterally": 169}
+"""Only about one seed in 100 or 200 exposes these. If a change moves it, search with a larger count."""
 
 
 def simulate(*arguments: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "tests.simulation.coordinating", *arguments]
-    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    return forking.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
 
 
 def test_money_neither_appears_nor_disappears() -> None:
@@ -26,7 +30,6 @@ def test_money_neither_appears_nor_disappears() -> None:
 
 @pytest.mark.parametrize("mutation", MUTATIONS)
 def test_a_mutation_is_caught(mutation: str) -> None:
-    # Only about one seed in 200 exposes a missing commit record. If a change moves it, search with a larger count.
-    done = simulate("296" if mutation == "no commit record is kept" else "100", "100", mutation)
+    done = simulate(str(RARE_SEEDS.get(mutation, 100)), "100", mutation)
     assert done.returncode == 1
-    assert "FAILED: AssertionError: " in done.stdout, done.stderr
+    assert "FAILED: AssertionError: " in done.stdout and "TypeError" not in done.stdout, done.stdout + done.stderr

@@ -6,8 +6,9 @@ from tools.scenes import failover
 from tools.scenes.scene import Scene
 from tools.sim import elections
 
+pytestmark = pytest.mark.ci
 
-@pytest.mark.ci
+
 @pytest.mark.parametrize("script", failover.SCRIPTS)
 def test_the_failover_scenes_pass_for_many_seeds(script) -> None:
     for seed in range(20):

@@ -2,6 +2,7 @@
 
 from itertools import count
 
+import pytest
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -10,6 +11,8 @@ from madkv.model.rights import Table
 from madkv.replica.group_level import INITIALISE_SECONDS_MAX
 from madkv.state.operations import SetRights
 from tools.sim.cluster_simulation import ClusterSimulation
+
+pytestmark = pytest.mark.ci
 
 OLD_LEVEL = 2
 

@@ -79,6 +79,7 @@ class MachinesTestCase(SynchronousTestCase):
 class LeavingMachinesTest(MachinesTestCase):
     """A removal must not wait for other machines that were lost at the same time."""
 
+    @pytest.mark.ci
     def test_leadership_is_transferred_to_a_live_replica(self) -> None:
         """The leaders must be demoted, and the first candidate to succeed them is dead."""
         self.begin(0)
@@ -93,6 +94,7 @@ class LeavingMachinesTest(MachinesTestCase):
         for number in (0, 1):
             self.remove(number)
 
+    @pytest.mark.ci
     def test_a_dead_learner_is_not_promoted(self) -> None:
         self.begin(0)
         self.grow(4)
@@ -102,6 +104,7 @@ class LeavingMachinesTest(MachinesTestCase):
         self.assertEqual(self.votes(), [{0}, {0}])
         self.remove(3)
 
+    @pytest.mark.ci
     def test_a_newly_joined_learner_is_promoted(self) -> None:
         self.begin(0)
         self.grow(3)
@@ -111,6 +114,7 @@ class LeavingMachinesTest(MachinesTestCase):
         self.assertEqual(self.votes(), [{0, 1, 3}] * 2)
         self.assertEqual(self.simulation.world.counts["growth: 3 to 1 votes"], 0)
 
+    @pytest.mark.ci
     def test_a_removed_machine_votes_until_it_is_replaced(self) -> None:
         """Machine 1 dies just after the removal of 2, so the transition to 0, 1 and 3 needs the votes of 2."""
         self.begin(0)

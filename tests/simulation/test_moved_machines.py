@@ -10,6 +10,8 @@ from twisted.trial.unittest import SynchronousTestCase
 from tools.sim.cluster_simulation import ClusterSimulation
 from tools.sim.nodes import API_PORT, Node
 
+pytestmark = pytest.mark.ci
+
 
 class MovedMachinesTest(SynchronousTestCase):
     """A leader whose new address clients do not know yet, and a cluster that restarts at new addresses."""
@@ -51,7 +53,6 @@ class MovedMachinesTest(SynchronousTestCase):
         self.wait(is_over, seconds + 1)
         return led
 
-    @pytest.mark.ci
     def test_a_moved_leader_transfers_leadership_to_a_reachable_replica(self) -> None:
         node = self.begin(3)
         self.move(node)
@@ -77,7 +78,6 @@ class MovedMachinesTest(SynchronousTestCase):
             loop.resume()
         self.wait(lambda: all(loop.is_done for loop in loops), 60)
 
-    @pytest.mark.ci
     def test_clients_find_servers_after_a_restart_at_new_addresses(self) -> None:
         """The managers restart with the new addresses in --servers, while the clients keep running."""
         for replicas in (1, 3):
@@ -104,7 +104,6 @@ class MovedMachinesTest(SynchronousTestCase):
         self.wait(lambda: self.group.leader is node)
         self.assertGreater(self.seconds_led(node, 20), 19)
 
-    @pytest.mark.ci
     def test_a_moved_leader_stays_if_no_replica_is_reachable(self) -> None:
         self.begin(3)
         for node in self.group.nodes:

@@ -146,6 +146,7 @@ class SnapshotTest(SynchronousTestCase):
         scene.run_for(600)
         self.assertEqual(leader.counted["snapshots_given_up"], 1)
 
+    @pytest.mark.ci
     def test_the_leader_waits_for_a_slow_chunk(self) -> None:
         scene = LoadedScene(flush_writes=40, log_entries_kept=50, chunk_bytes=4000)
         scene.miss_writes(380)

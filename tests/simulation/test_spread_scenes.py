@@ -246,6 +246,7 @@ def test_the_source_serves_all_its_pairs_again_if_the_handover_is_not_published(
     assert store.pairs() == PAIRS | {b"m": b"new"}
 
 
+@pytest.mark.ci
 def test_a_new_leader_of_the_source_lifts_the_fence_and_begins_again(store: Store) -> None:
     store.begin(3)
     with store.split_held_at(is_publication):
@@ -425,6 +426,7 @@ def drain(store: Store, number: int) -> None:
     store.until(lambda: store.holders() == [each for each in range(4) if each != number])
 
 
+@pytest.mark.ci
 def test_a_replica_that_returns_to_a_machine_has_a_new_disk_id(store: Store) -> None:
     store.begin(4)
     before = store._state.slots[0, 2].disk  # The machine's manager has the same one.
@@ -434,6 +436,7 @@ def test_a_replica_that_returns_to_a_machine_has_a_new_disk_id(store: Store) -> 
     assert store.pairs() == PAIRS
 
 
+@pytest.mark.ci
 def test_a_machine_whose_own_manager_is_behind_keeps_its_data(store: Store) -> None:
     """A manager that lags still sees the epoch in which its machine had no replica."""
     store.begin(4)
@@ -450,6 +453,7 @@ def test_a_machine_whose_own_manager_is_behind_keeps_its_data(store: Store) -> N
     assert [each.member.disk for each in host.replicas if each.group == "s0"] == [disk]
 
 
+@pytest.mark.ci
 def test_a_lost_directory_is_reported_and_rebuilt_only_under_a_new_disk_id(store: Store) -> None:
     """With the old one, it could vote twice in a term, and would count for entries that it no longer has."""
     store.begin(3)
@@ -466,6 +470,7 @@ def test_a_lost_directory_is_reported_and_rebuilt_only_under_a_new_disk_id(store
     assert store._state.slots[0, 2].disk != lost
 
 
+@pytest.mark.ci
 def test_a_store_that_cannot_be_created_does_not_end_its_machine(store: Store) -> None:
     store.begin(1)
     store.hosts[0].is_full = True
@@ -475,6 +480,7 @@ def test_a_store_that_cannot_be_created_does_not_end_its_machine(store: Store) -
     store.finish_split(2 * REFUSED_SECONDS)
 
 
+@pytest.mark.ci
 def test_a_taken_port_does_not_end_its_machine(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     store.begin(1, partitions=2, splits=(b"b",))
     taken, listen = {PORT + 3}, Reactor.listenTCP
@@ -493,6 +499,7 @@ def test_a_taken_port_does_not_end_its_machine(store: Store, monkeypatch: pytest
     assert store.pairs() == PAIRS
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("machines", "copies"), [(3, 0), (5, 0), (5, 3)])
 def test_a_standby_restarts_although_its_partner_died_during_their_promotion(
     store: Store, machines: int, copies: int

@@ -7,6 +7,8 @@ from tools.site.__main__ import MARK, main, replace
 from tools.site.links import faults_of
 from tools.site.manual import BadSite, Manual, navigation
 
+pytestmark = pytest.mark.ci
+
 INDEX = """# Manual
 
 See the [quick start](../README.md#quick-start).
@@ -68,7 +70,6 @@ def test_a_page_that_the_index_omits_is_reported(checkout):
         Manual(checkout)
 
 
-@pytest.mark.ci
 def test_pages_are_rendered_as_commonmark_and_linked_source_files_become_pages(checkout):
     site = checkout / "site"
     Manual(checkout).write(site)
@@ -80,7 +81,6 @@ def test_pages_are_rendered_as_commonmark_and_linked_source_files_become_pages(c
     assert list(faults_of(site)) == []
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("target", ["gone.md", "../README.md#gone", "../examples/gone.py"])
 def test_a_broken_link_fails_the_build(checkout, caplog, target):
     (checkout / "docs/guide.md").write_text(f"{GUIDE}\n[link]({target})\n")

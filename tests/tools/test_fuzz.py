@@ -19,6 +19,7 @@ from madkv.model.partitions import PartitionMap
 from tests.processes import ROOT, Process, ServerProcess
 from tests.wrong_clients import just_script
 from tools.course.calls import Plan
+from tools.harness import forking
 from tools.linearizability.history import read_history
 from tools.linearizability.lines import Call, MalformedReply, line, parse
 
@@ -41,7 +42,7 @@ def server() -> Iterator[ServerProcess]:
 
 
 def fuzz(*arguments: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(command(*arguments), cwd=ROOT, capture_output=True, text=True, timeout=SECONDS_MAX)
+    return forking.run(command(*arguments), cwd=ROOT, capture_output=True, text=True, timeout=SECONDS_MAX)
 
 
 def with_lie(server: ServerProcess, directory: Path, lie: str, *arguments: str) -> subprocess.CompletedProcess[str]:

@@ -52,12 +52,15 @@ def test_the_teaching_recipes_are_listed_under_learning(module, names):
     assert listed(just(*module.split()).partition("[learning]\n")[2].partition("\n\n")[0]) >= names
 
 
-@pytest.mark.parametrize("recipe", ["p1::test1 {address}", "p2::test1", "p3::test1"])
+@pytest.mark.parametrize(
+    "recipe", ["p1::test1 {address}", "p2::test1", pytest.param("p3::test1", marks=pytest.mark.ci)]
+)
 def test_a_course_testcase_passes_on_real_processes(recipe, server):
     done = subprocess.run([*JUST, *recipe.format(address=server.address).split()], capture_output=True, text=True)
     assert (done.returncode, done.stdout.splitlines()[-1:]) == (0, ["Testcase 1: PASSED"]), done.stdout + done.stderr
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("command", "ready"),
     [

@@ -8,6 +8,7 @@ import pytest
 
 from tests.processes import ROOT, ServerProcess
 from tests.wrong_clients import just_script
+from tools.harness import forking
 
 pytestmark = pytest.mark.full
 
@@ -19,7 +20,7 @@ def testcase(
 ) -> subprocess.CompletedProcess[str]:
     words = [str(number), "--address", server.address, "--just", just_script(directory, lie), *more]
     command = [sys.executable, "-m", "tools.course.testcase", *words]
-    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=SECONDS_MAX)
+    return forking.run(command, cwd=ROOT, capture_output=True, text=True, timeout=SECONDS_MAX)
 
 
 testcase.__test__ = False  # type: ignore[attr-defined]

@@ -101,6 +101,7 @@ def test_boxes_parse_one_byte_at_a_time() -> None:
     assert found == sent and rest == b""
 
 
+@pytest.mark.ci
 @settings(max_examples=500)
 @given(st.binary(max_size=400))
 @example(b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03")
@@ -380,6 +381,7 @@ def test_value_responses_match_their_declarations(value: bytes | None) -> None:
     assert join_blob(parsed_whole(answer), b"value") == value
 
 
+@pytest.mark.ci
 @given(st.binary(max_size=40), st.binary(max_size=40), st.none() | numbers, pair_lists)
 def test_scan_matches_its_declaration(
     start: bytes, end: bytes, cursor: int | None, pairs: list[tuple[bytes, bytes]]

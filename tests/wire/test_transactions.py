@@ -89,6 +89,7 @@ def test_a_value_check_holds_only_for_that_value(read: bytes | None, found: byte
     assert checks[0].holds_for(found) is (read == found)
 
 
+@pytest.mark.ci
 @settings(max_examples=50)
 @given(PAIRS, PAIRS)
 def test_a_range_check_holds_only_for_those_pairs(read: list[Pair], found: list[Pair]) -> None:

@@ -1,12 +1,13 @@
 """Installs released versions from the Git history, for compatibility tests."""
 
-import hashlib
 import subprocess
 import sys
 import tarfile
+from contextlib import suppress
 from functools import cache
 from io import BytesIO
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from madkv.model.node_id import NodeId
 from tools.common.checkout import ROOT
@@ -25,6 +26,7 @@ FIFTH = "ce8c69e9"
 SIXTH = "4dd05451"
 """Version 0.4.0, which added `madkv split` and `madkv copies`, and supports levels up to 6."""
 COMMITS = (RELEASED, SECOND, THIRD, FOURTH, FIFTH, SIXTH)
+SHARED = ROOT / ".released"
 
 
 def is_available() -> bool:
@@ -42,6 +44,20 @@ def install(root: Path, commit: str = RELEASED) -> Path:
     archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=True).stdout
     subprocess.run(["tar", "-x", "-C", root], input=archive, check=True)
     return root
+
+
+def shared(commit: str = RELEASED) -> Path:
+    """Return an installation that all tests share, and so must not change. It is named after its commit.
+
+    Compiling a release takes seconds, so it stays in the checkout with its bytecode.
+    """
+    if not (SHARED / commit).exists():
+        SHARED.mkdir(exist_ok=True)
+        with TemporaryDirectory(dir=SHARED) as scratch:
+            installed = install(Path(scratch, commit), commit)
+            with suppress(OSError):  # Another process was faster.
+                installed.rename(SHARED / commit)
+    return SHARED / commit
 
 
 def texts(commit: str, *paths: str) -> dict[str, str]:
@@ -74,15 +90,6 @@ def madkv(installed: Path, *words: str) -> list[str]:
 def twistd(installed: Path) -> list[str]:
     """Return the command prefix that starts a daemon of an installed release."""
     return [*python(installed, "from twisted.scripts.twistd import run; run()"), "-n", "--pidfile="]
-
-
-def digests(directory: Path) -> dict[str, str]:
-    """Return each file's digest, to check that a release leaves a directory that it rejects unchanged."""
-    found = {}
-    for path in sorted(directory.iterdir()):
-        with path.open("rb") as file:
-            found[path.name] = hashlib.file_digest(file, "sha256").hexdigest()
-    return found
 
 
 class MixedCluster(Cluster):
