@@ -18,7 +18,7 @@ jobs:
       matrix:
         stages:
           - test slow
-          - commands image-python lowest
+          - commands lowest
           - faults simulations pypy containers
     container:
       image: debian:12

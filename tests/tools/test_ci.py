@@ -38,7 +38,7 @@ def ci(tmp_path):
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("stage", sorted({*STAGES} - {"image-python", "lowest"}))  # those two install a Python
+@pytest.mark.parametrize("stage", sorted({*STAGES} - {"lowest"}))  # That one installs packages.
 def test_each_command_of_a_stage_can_fail_the_run_and_later_stages_still_run(ci, stage):
     done, calls = ci(stage)
     assert done.returncode == 0 and calls, done.stdout + done.stderr
