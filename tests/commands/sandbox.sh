@@ -1,15 +1,15 @@
-# Usage: unshare --net --mount --pid --fork --mount-proc bash sandbox.sh CLONE SANDBOX SCRIPT
-# Runs SCRIPT in a private overlay of CLONE, at CLONE's own path, to which its .venv is tied. The network has only loopback,
+# Usage: unshare --net --mount --pid --fork --mount-proc bash sandbox.sh SNAPSHOT CLONE SANDBOX SCRIPT
+# Runs SCRIPT in a private overlay of SNAPSHOT, at CLONE's path, to which its .venv is tied. The network has only loopback,
 # so commands keep their default ports and can neither install packages nor reach other hosts. This shell is PID 1:
 # when it exits, the kernel kills all remaining processes.
 set -euo pipefail
-clone=$1 sandbox=$2
+snapshot=$1 clone=$2 sandbox=$3
 
 mkdir "$sandbox"/{overlay,tmp,output}
 # In a container, SANDBOX is itself on an overlay, which cannot hold the changes of another.
 mount -t tmpfs none "$sandbox/overlay"
 mkdir "$sandbox"/overlay/{changes,work}
-mount -t overlay none -o "lowerdir=$clone,upperdir=$sandbox/overlay/changes,workdir=$sandbox/overlay/work" "$clone"
+mount -t overlay none -o "lowerdir=$snapshot,upperdir=$sandbox/overlay/changes,workdir=$sandbox/overlay/work" "$clone"
 cd "$clone"
 for logs in /tmp/madkv-p{1,2,3}; do
     mkdir -p "$logs" && mount -t tmpfs none "$logs"
@@ -50,4 +50,4 @@ fails() {
 }
 
 set -x
-eval "$3"
+eval "$4"

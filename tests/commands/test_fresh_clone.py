@@ -8,7 +8,7 @@ import shutil
 import subprocess
 import tempfile
 from collections.abc import Iterator
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+from concurrent.futures import Executor, Future, ThreadPoolExecutor, wait
 from pathlib import Path
 
 import pytest
@@ -22,35 +22,39 @@ from tools.common.checkout import copy_checkout
 # The first test of a package set also waits for its installation.
 pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
 
-CONCURRENCY = 3
+CONCURRENCY = 4
 SECONDS_MAX = 600
+SANDBOX = Path(__file__).with_name("sandbox.sh")
 UNSHARE = ("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
 
 
 class Runner:
-    """Installs successive package sets into one clone. Each set's cases run concurrently before the next is
-    installed.
+    """Installs successive package sets into one clone. Each set's cases run in a snapshot of the clone, while the next
+    set is installed.
     """
 
-    def __init__(self, root: Path, selected: list[Case], pool: ThreadPoolExecutor) -> None:
+    def __init__(self, root: Path, selected: list[Case], installer: Executor, pool: Executor) -> None:
         self._root = root
         self._clone = root / "clone"
         self._selected = selected
         self._pool = pool
         self._results: dict[Case, Future[subprocess.CompletedProcess[str]]] = {}
-        self._attempted: set[str] = set()
         copy_checkout(self._clone)
+        package_sets = dict.fromkeys(case.package_set for case in selected)
+        self._started = {name: installer.submit(self._start, name) for name in package_sets}
 
     def result(self, case: Case) -> subprocess.CompletedProcess[str]:
-        if case.package_set not in self._attempted:
-            self._attempted.add(case.package_set)
-            wait(self._results.values())
-            prefix = self._install(case.package_set)
-            for each in self._selected:
-                if each.package_set == case.package_set:
-                    self._results[each] = self._pool.submit(self._run, each, prefix)
-        assert case in self._results, f"the installation of {case.package_set} has failed"
+        self._started[case.package_set].result()
         return self._results[case].result()
+
+    def _start(self, package_set: str) -> None:
+        if package_set not in SETS:  # These share an environment outside the clone.
+            wait(self._results.values())
+        prefix = self._install(package_set)
+        run("cp", "--archive", "--link", self._clone, snapshot := self._root / f"with-{package_set}", cwd=self._root)
+        for case in self._selected:
+            if case.package_set == package_set:
+                self._results[case] = self._pool.submit(self._run, case, prefix, snapshot)
 
     def _install(self, package_set: str) -> Path:
         if package_set not in SETS:
@@ -62,7 +66,7 @@ class Runner:
         assert installed == package_set, "the cases must run in the order of their package sets"
         return self._clone / ".venv"
 
-    def _run(self, case: Case, prefix: Path) -> subprocess.CompletedProcess[str]:
+    def _run(self, case: Case, prefix: Path, snapshot: Path) -> subprocess.CompletedProcess[str]:
         environment = user_environment()
         environment["PATH"] = f"{prefix}/bin:{environment['PATH']}"
         # Without a shared bytecode cache, each sandbox would compile the project again.
@@ -71,7 +75,7 @@ class Runner:
             environment["PYTHONSAFEPATH"] = "1"  # import the installed MadKV, not the working directory's
         with tempfile.TemporaryDirectory(prefix="madkv-") as sandbox:
             return subprocess.run(
-                [*UNSHARE, "bash", Path(__file__).with_name("sandbox.sh"), self._clone, sandbox, case.script],
+                [*UNSHARE, "bash", SANDBOX, snapshot, self._clone, sandbox, case.script],
                 env=environment,
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
@@ -88,10 +92,11 @@ def runner(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
     need("git", "network namespaces", "compiler")
     root = tmp_path_factory.mktemp("commands")
     selected = [item.callspec.params["case"] for item in request.session.items if item.path == Path(__file__)]
-    pool = ThreadPoolExecutor(CONCURRENCY)
+    installer, pool = ThreadPoolExecutor(1), ThreadPoolExecutor(CONCURRENCY)
     try:
-        yield Runner(root, selected, pool)
+        yield Runner(root, selected, installer, pool)
     finally:
+        installer.shutdown(cancel_futures=True)
         pool.shutdown(cancel_futures=True)
         shutil.rmtree(root)
 
