@@ -50,10 +50,10 @@ def make(path: Path) -> None:
         options += [f"--dpkgopt=path-exclude=/usr/share/{name}/*" for name in ("doc", "man", "locale")]
         # mmdebstrap mounts /dev and /proc in the new root. In a namespace, those mounts cannot outlive it.
         _run("unshare", "--mount", "mmdebstrap", "--quiet", *options, _release(), root)
-        version = (root / "usr/bin/python3").readlink().name.removeprefix("python")
-        download = ["download", "--quiet", "--only-binary=:all:", f"--python-version={version}"]
-        download += [f"--constraint={CONSTRAINTS}"]
-        _run(sys.executable, "-m", "pip", *download, "--dest", root / "wheels", *_requirements())
+        # Some requirements depend on the version of Python, and pip takes that of the interpreter that it runs on.
+        pip = [sys.executable, "-m", "pip", f"--python={root}/usr/bin/python3"]
+        download = ["download", "--quiet", "--only-binary=:all:", f"--constraint={CONSTRAINTS}"]
+        _run(*pip, *download, "--dest", root / "wheels", *_requirements())
         (root / "etc/pip.conf").write_text("[global]\nno-index = true\nfind-links = /wheels\n")
         # Like the default base image, this one has no bytecode.
         _run("tar", "--create", "--exclude=__pycache__", "--file", archive, "--directory", root, ".")
