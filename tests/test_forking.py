@@ -31,9 +31,9 @@ def probe(*words, **options):
 
 @pytest.mark.parametrize("start_new_session", [False, True])
 def test_a_fork_gets_what_a_new_process_gets(tmp_path, monkeypatch, start_new_session):
-    monkeypatch.setenv("INHERITED", "by the fork server, if this test starts it")
-    probe("first")
-    monkeypatch.delenv("INHERITED")
+    for _ in range(forking.SERVERS):  # They must not inherit the following changes.
+        probe()
+    monkeypatch.delenv("PATH")
     umask, limits = os.umask(0o027), resource.getrlimit(resource.RLIMIT_MSGQUEUE)
     resource.setrlimit(resource.RLIMIT_MSGQUEUE, (limits[0] // 2, limits[1]))
     options = {"cwd": tmp_path, "env": os.environ | {"COLOUR": "green"}, "start_new_session": start_new_session}
