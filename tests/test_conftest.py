@@ -115,7 +115,7 @@ def test_waits():
     server = ServerProcess()
     Path("written").write_text(f"{server.pid} {int(daemon)}")
     Path("written").rename("pids")
-    time.sleep(600)
+    time.sleep(600)  # until the run is interrupted
 """
 
 
@@ -129,13 +129,13 @@ def test_an_interrupted_run_leaves_no_process_behind(pytester: pytest.Pytester, 
     with subprocess.Popen(command, cwd=pytester.path, stdin=subprocess.DEVNULL) as run:
         while not (pytester.path / "pids").exists():
             assert run.poll() is None
-            time.sleep(LOOK_SECONDS)
+            time.sleep(LOOK_SECONDS)  # A file has no event to wait for.
         started = {*psutil.Process(run.pid).children(recursive=True)}
         started |= {psutil.Process(int(pid)) for pid in (pytester.path / "pids").read_text().split()}
         run.send_signal(number)
     deadline = time.monotonic() + STOP_SECONDS_MAX
     while (survivors := list(filter(is_alive, started))) and time.monotonic() < deadline:
-        time.sleep(LOOK_SECONDS)
+        time.sleep(LOOK_SECONDS)  # They are not our children, so we cannot wait for them.
     assert not survivors
 
 
