@@ -7,6 +7,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.testing import MemoryReactorClock, StringTransport
 
 from madkv.errors import Busy, Rejected
+from madkv.levels import LATEST
 from madkv.limits import (
     BOX_BYTES_MAX,
     BOX_SECONDS_MAX,
@@ -111,7 +112,7 @@ class IncomingTest(LogCase):
             ({"ports": "1000,1001,x"}, b"INVALID_ARGUMENT", "the argument 'ports' is not a list of ports"),
             ({"ports": "1000,1001,65536"}, b"INVALID_ARGUMENT", "the argument 'ports' is not a list of ports"),
             ({"ports": None}, b"INVALID_ARGUMENT", "'ports' is missing"),
-            ({"version": 7}, b"VERSION_MISMATCH", "knows format levels up to 6, the other one is at level 7"),
+            ({"version": LATEST + 1}, b"VERSION_MISMATCH", f"up to {LATEST}, the other one is at level {LATEST + 1}"),
             ({"disk": b"short"}, b"INVALID_ARGUMENT", "a disk id has 16 bytes"),
             ({"disk": None}, b"INVALID_ARGUMENT", "'disk' is missing"),
             ({"group": b"\xff" * 1000}, Rejected.code, "\\xff"),

@@ -16,7 +16,7 @@ from tools.sim.group import Group, Machine
 
 ANSWER_SECONDS_MAX = 2.0
 UPGRADE_CHANCE = 0.7
-OLD_LEVELS = 1, 2, 3, 4, 5
+OLD_LEVELS = range(1, LATEST)
 """The highest format level of each older version."""
 
 
