@@ -424,6 +424,14 @@ class HelloTests(SynchronousTestCase):
         line = "m0:1 is m of cluster beef; the managers are of c0ffee. After a recovery or restore, restart the program"
         self.assert_refused(cluster, MANAGERS, self.hello(b"manager", b"m", b"beef"), line)
 
+    def test_a_node_of_another_cluster_is_refused_as_such_whatever_its_role_and_name(self) -> None:
+        """For example, a store was restored with other partitions, and so has other nodes on the same ports."""
+        for group, where in ((0, "s0:1"), (MANAGERS, "m0:1")):
+            for role, node in ((b"manager", "m.0"), (b"server", "s1.0")):
+                line = f"{where} is {node} of cluster beef; the managers are of c0ffee. "
+                line += "After a recovery or restore, restart the program"
+                self.assert_refused(router_of_a_cluster(), group, self.hello(role, node.encode(), b"beef"), line)
+
     def test_a_cluster_node_given_as_the_server_is_asked_for_the_managers(self) -> None:
         for role, node in ((b"manager", b"m.0"), (b"server", b"s1.0")):
             router = Router("s:1", None)
