@@ -29,9 +29,17 @@ from madkv.storage.directory import (
 )
 from madkv.storage.durable import DurableStorage
 from madkv.storage.meta_table import HARD_STATE_KEY, IDENTITY_KEY, META_KEY
-from madkv.storage.records import decode_meta, encode_entry, encode_hard_state, encode_meta, index_key, seal, unseal
+from madkv.storage.records import (
+    TABLES,
+    decode_meta,
+    encode_entry,
+    encode_hard_state,
+    encode_meta,
+    index_key,
+    seal,
+    unseal,
+)
 from madkv.storage.snapshot import SnapshotHead
-from madkv.storage.tables import TABLES
 from tests.storage.test_damage import lose_last_record
 from tools.fixtures.stores import (
     DISK,

@@ -139,7 +139,7 @@ def test_a_page_that_has_lost_records_is_noticed(tmp_path: Path) -> None:
 def test_an_inconsistent_log_is_rejected(tmp_path: Path, key: int, record: bytes | None, line: str) -> None:
     """Each record is individually intact, as it would be after a bug rather than a disk fault."""
     store = opened(str(tmp_path / "store"))
-    commit(store, Batch(entries=entries(1, 9), applied_index=9))
+    commit(store, Batch(entries=entries(1, 9), applied_index=9 if key == 9 else 0))
     with store._env.begin(write=True) as txn:
         if record is None:
             txn.delete(index_key(key), db=store._log_table)
