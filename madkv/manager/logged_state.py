@@ -17,6 +17,7 @@ from madkv.node.replica_host import ReplicaHost
 from madkv.raft.configuration import Configuration
 from madkv.raft.messages import Entry, EntryKind
 from madkv.state.operations import decode
+from madkv.storage.directory import has_crashed, read_damage
 from madkv.storage.read_only import read_stopped_manager
 from madkv.storage.records import Damaged
 
@@ -35,6 +36,8 @@ def state_in(store: Any) -> ClusterFSM:
 def stopped_state(directory: Path) -> tuple[ClusterFSM, Configuration]:
     """Return a stopped manager's state and configuration. No file is modified. Raises MadKVError and OSError."""
     fsm = ClusterFSM()
+    if has_crashed(directory):
+        raise Damaged(f"{directory} cannot be read: {read_damage(directory)}")
     try:
         meta, sessions, entries = read_stopped_manager(directory)
         fsm.restore(sessions, meta.applied_index)

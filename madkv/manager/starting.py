@@ -17,6 +17,7 @@ class StartingManagerProtocol(StartingProtocol):
     refused = (
         *(codec.GET_MAP, codec.REGISTER, codec.REPLACE_DISK, codec.MOVE, codec.JOIN, codec.REMOVE, codec.SPREAD),
         *(codec.GET_RIGHTS, codec.SET_RIGHTS, codec.MAKE_CA, codec.GET_CA_KEY, codec.GET_CA, codec.VOID_INVITATIONS),
+        codec.REBUILD,
     )
 
     def refusal(self) -> Busy:
@@ -31,6 +32,10 @@ class StartingManager(ManagerService):
 
     def __init__(self, port: ClientPort, node: bytes, status: Callable[[], dict[str, Any]]) -> None:
         super().__init__(port, node, NoGroup(self.kind, status), cluster=b"", boot=b"")
+
+    def hello_fields(self) -> bytes:
+        """Return the other managers' addresses, if this one has lost its store to damage."""
+        return codec.fields(managers=",".join(self.status().get("managers", ())) or None)
 
     def table(self) -> Table:
         """Admit every certificate of the store's CA. This manager has no rights table yet, and no state to protect."""

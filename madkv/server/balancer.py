@@ -73,16 +73,18 @@ class LeaderBalancer:
 
     def _is_due(self) -> bool:
         is_steady = self._clock.seconds() >= self._steady_at
-        return is_steady and self._clock.seconds() >= self._pinned_until and not len(self._backups)
+        is_sending = len(self._backups) or self._host.replica.counted["snapshots_under_way"]
+        return is_steady and self._clock.seconds() >= self._pinned_until and not is_sending
 
     def _best(self, preferred: Sequence[int]) -> _Candidate | None:
-        """Return the best voter that ranks above this one, has disk space, and has kept up since the last check."""
+        """Return the best voter that ranks above this one, is intact, has disk space, and has kept up."""
         core = self._host.replica.core
         if core.member.replica not in preferred or not core.has_stable_configuration:
             return None
         voters = {member.replica: member for member in core.configuration.voters}
         for number in preferred[: preferred.index(core.member.replica)]:
-            if (member := voters.get(number)) is not None and not self._host.replica.space.is_full(member):
+            member = voters.get(number)
+            if member is not None and member not in core.damaged_peers and not self._host.replica.space.is_full(member):
                 progress = core.progress[member]
                 if core.ticks - progress.heard_tick <= ELECTION_TICKS and progress.match_index >= self._committed:
                     return _Candidate(member, core.term, self._host.links.incoming.get(member))

@@ -11,7 +11,7 @@ from madkv.state.operations import Tick
 from tests.node.simulated_machines import Store
 
 
-def test_an_old_copy_logs_the_way_out_once_and_is_not_ready(tmp_path: Path) -> None:
+def test_an_old_copy_counts_as_damaged_and_is_not_ready(tmp_path: Path) -> None:
     store = Store(tmp_path, 3)
     first, _, third = store.machines
     store.run(1)
@@ -24,8 +24,8 @@ def test_an_old_copy_logs_the_way_out_once_and_is_not_ready(tmp_path: Path) -> N
         third.start()
         store.run(5)
     (line,) = [line for line in map(formatEvent, events) if "has lost entries" in line]
-    assert line.endswith("and start it on an empty directory, with --join or --peers")
-    assert line.startswith("s0.2 ") and "`madkv remove 10.0.0.3:3777`" in line
+    assert "an old copy of its directory may have been restored" in line
+    assert third.hosts[0].status()["damage"] == "it has lost entries that it had acknowledged"
     assert "has lost entries" in process_not_ready([node.internals() for node in third.nodes])[0]
     metrics = {metric.name: metric for metric in _of_raft(third.hosts[0].replica.core, 0)}
     assert metrics["madkv_raft_is_voter"].samples[0].value == 0

@@ -112,7 +112,7 @@ def formats() -> dict[str, str]:
     found = {f"entry {number}": operations.encode(1234, each) for number, each in enumerate(OPERATIONS)}
     kinds = [kind for kind in vars(messages).values() if isinstance(kind, type) and issubclass(kind, messages.Message)]
     for kind in kinds:
-        if kind.__name__ not in ("Message", "SpaceReport"):  # the latter is only sent from level 5 on
+        if kind.__name__ not in ("Message", "SpaceReport", "DamageReport"):  # The reports came with later levels.
             name = "SnapshotPiece" if kind is SnapshotChunk else kind.__name__  # the name used in level1.json
             found[f"message {name}"] = Encoder().encode(message_of(kind))
     servers, managers = rows_after(StateMachine(MemoryStore()), SERVERS), rows_after(ClusterFSM(), MANAGERS)

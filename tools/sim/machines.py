@@ -250,6 +250,9 @@ class Process:
         await node.stopService()
         self._stopping.remove(node)
 
+    def watch_for_crashes(self, note: object) -> None:
+        """Do nothing: a simulated process cannot abort."""
+
     def why_no_more(self) -> str:
         """Return no reason: files and address space are not simulated."""
         return ""

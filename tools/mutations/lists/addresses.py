@@ -38,6 +38,6 @@ MUTATIONS: list[Mutation] = [
     (
         "an old copy may take over at a new address",
         "node/node.py",
-        [("is_suspect=has_moved", "is_suspect=False")],
+        [("is_suspect=self.setup.moved_from is not None", "is_suspect=False")],
     ),
 ]

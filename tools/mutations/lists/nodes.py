@@ -15,7 +15,7 @@ MUTATIONS: list[Mutation] = [
         "node/replica_host.py",
         [
             (
-                "failed = node.setup, node.process.fail",
+                "failed = node.setup, node.replica_failed",
                 "failed = node.setup, lambda why: node.client_port.stopFactory()",
             )
         ],

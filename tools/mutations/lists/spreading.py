@@ -15,7 +15,7 @@ LEADERS: list[Mutation] = [
         [("is_steady = self._clock.seconds() >= self._steady_at", "is_steady = True")],
     ),
     ("a restart between two checks is missed", BALANCER, [("self._host.links.incoming.get(member)", "None")]),
-    ("a leader hands over during a backup", BALANCER, [(" and not len(self._backups)", "")]),
+    ("a leader hands over during a backup", BALANCER, [("len(self._backups) or ", "")]),
     ("a full disk takes over", BALANCER, [(" and not self._host.replica.space.is_full(member)", "")]),
     ("the operator's choice is undone", BALANCER, [(" + PINNED_SECONDS", "")]),
     (
