@@ -6,8 +6,12 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 
+from madkv.limits import KIB
 from madkv.replica.disk import Done, Work, outcome_of
 from madkv.replica.interfaces import READER_THREADS
+
+STACK_BYTES = 512 * KIB
+"""A reader's calls are shallow. The usual 8 MiB for each would use up the address space under `ulimit -v`."""
 
 
 class ReaderThreads:
@@ -25,10 +29,12 @@ class ReaderThreads:
         """Queue a job. If there can be no thread for it, it runs here."""
         self._pending += 1
         if len(self._threads) < min(self._pending, READER_THREADS) and not self._is_closed:
+            usual_bytes = threading.stack_size(STACK_BYTES)
             with suppress(RuntimeError):  # The process has reached its limit of threads.
                 thread = threading.Thread(target=self._run, name="madkv-reader", daemon=True)
                 thread.start()
                 self._threads.append(thread)
+            threading.stack_size(usual_bytes)
         if self._threads and not self._is_closed:
             self._work.put((work, done))
         else:

@@ -32,6 +32,17 @@ store = opened(sys.argv[1])
 commit(store, Batch(HardState(1), entries(store.last_index + 1, store.last_index + 3)))
 print(store.last_index, store.file.map_bytes)
 """
+READ_AHEAD = """
+import threading
+from madkv.replica.readers import READER_THREADS, ReaderThreads
+finish = threading.Event()
+for _ in range(10):
+    readers = ReaderThreads(lambda *call: None)
+    for _ in range(READER_THREADS):
+        readers.run(lambda: threading.current_thread().daemon and finish.wait(), print)
+assert threading.active_count() > 10 * READER_THREADS
+bytes(800 << 20)
+"""
 
 
 def with_addresses(size: int, command: Sequence[str]) -> subprocess.CompletedProcess[str]:
@@ -171,6 +182,13 @@ def test_a_machine_starts_and_restarts_with_little_address_space(tmp_path: Path)
     done = with_addresses(3 * GIB // 2, command)
     assert done.returncode == 1
     assert done.stderr.endswith("cannot be opened: this process has too little address space, see ulimit -v\n")
+
+
+@pytest.mark.ci
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux enforces ulimit -v")
+def test_the_reader_threads_of_many_servers_leave_most_of_the_kept_address_space(path: Path) -> None:
+    done = with_addresses(4 * GIB, [sys.executable, "-c", WRITE + READ_AHEAD, str(path)])
+    assert done.returncode == 0, done.stderr
 
 
 def test_the_stores_of_one_process_share_its_address_space(monkeypatch: pytest.MonkeyPatch) -> None:
