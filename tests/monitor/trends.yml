@@ -2,15 +2,19 @@
 rule_files: [madkv.rules.yml]
 evaluation_interval: 1m
 tests:
-  - name: a new node is filled for a minute, which is no trend, and another one for hours
+  - name: a new node is filled for a minute, which is no trend, and another one for hours; a machine's partitions share its disk
     interval: 1m
     input_series:
       - series: madkv_store_bytes{job="madkv", instance="new:1"}
         values: _x360 0+1000000000x10
       - series: madkv_store_bytes{job="madkv", instance="old:1"}
-        values: 0+10000000x370
+        values: 0+5000000x370
+      - series: madkv_colocated_store_bytes{job="madkv", instance="old:1", group="s1"}
+        values: 0+5000000x370
       - series: madkv_store_bytes{job="madkv", instance="full:1"}
-        values: _x360 95000000000x10
+        values: _x360 45000000000x10
+      - series: madkv_colocated_store_bytes{job="madkv", instance="full:1", group="s1"}
+        values: _x360 50000000000x10
     alert_rule_test:
       - eval_time: 365m
         alertname: MadKVDiskFills
