@@ -148,7 +148,8 @@ def test_a_sole_copy_serves_its_intact_pairs_and_they_can_be_saved(tmp_path):
         assert machine.wait(30) == 1
     done = madkv("export", "--salvage", root)
     saved = {each["key"].encode(): each for each in map(json.loads, done.stdout.splitlines())}
-    assert done.returncode == 1 and "stock/1234u is damaged" in done.stderr and "stock/12345 is left out" in done.stderr
+    assert done.returncode == 1 and "the pairs between stock/12344 and stock/12346 are damaged" in done.stderr
+    assert "stock/12345 is left out" in done.stderr
     assert saved.keys() == PAIRS.keys() - {KEY} | {b"ttl"}
     assert saved[b"stock/00002"]["value"] == "1001" and 3500 < saved[b"ttl"]["seconds"] <= 3600
 
