@@ -200,21 +200,47 @@ tests:
       - eval_time: 20s
         alertname: MadKVOutOfDisk
 
-  - name: a replica is damaged
-    interval: 5s
+  - name: one damaged replica is rebuilt within five minutes, and another is not
+    interval: 1m
     input_series:
       - series: madkv_damaged{job="madkv", instance="a:1"}
-        values: 0x2
+        values: 1x4 0x6
       - series: madkv_colocated_damaged{job="madkv", instance="a:1", group="s1"}
-        values: 0 1
+        values: 1x11
     alert_rule_test:
-      - eval_time: 0s
+      - eval_time: 4m
         alertname: MadKVReplicaDamaged
-      - eval_time: 5s
+      - eval_time: 11m
         alertname: MadKVReplicaDamaged
         exp_alerts:
           - exp_labels: {severity: critical, job: madkv, instance: "a:1", group: s1}
-            exp_annotations: {summary: "The data of a:1 is damaged. Replace that machine; `madkv status` has the steps."}
+            exp_annotations: {summary: "The data of a:1 is still damaged. See `madkv status` for why it has not been rebuilt."}
+
+  - name: a rebuild, a bad disk and copies that disagree are reported at once
+    interval: 5s
+    input_series:
+      - series: madkv_colocated_rebuilt{job="madkv", instance="a:1", group="s1"}
+        values: 0 1
+      - series: madkv_colocated_bad_disk{job="madkv", instance="a:1", group="s1"}
+        values: 0 1
+      - series: madkv_colocated_copies_disagree{job="madkv", instance="a:1", group="s1"}
+        values: 0 1
+    alert_rule_test:
+      - eval_time: 5s
+        alertname: MadKVReplicaRebuilt
+        exp_alerts:
+          - exp_labels: {severity: warning, job: madkv, instance: "a:1", group: s1}
+            exp_annotations: {summary: "A damaged replica on a:1 was rebuilt within the last day. Check that machine's disk."}
+      - eval_time: 5s
+        alertname: MadKVBadDisk
+        exp_alerts:
+          - exp_labels: {severity: critical, job: madkv, instance: "a:1", group: s1}
+            exp_annotations: {summary: "The data of a:1 was damaged twice within a day, and is not rebuilt again. Replace that machine."}
+      - eval_time: 5s
+        alertname: MadKVCopiesDisagree
+        exp_alerts:
+          - exp_labels: {severity: critical, job: madkv, instance: "a:1", group: s1}
+            exp_annotations: {summary: "The copies of a partition on a:1 differ, and no majority agrees. See `madkv status`."}
 
   - name: a replica waits for disk space
     interval: 5s
