@@ -81,6 +81,6 @@ def _compare(commands: Commands) -> argparse.ArgumentParser:
         "compare",
         "operate.compare:compare managers json",
         "check that all replicas of a running store hold the same intact pairs",
-        "Every replica reads all its pairs. One that is damaged, or differs from a majority, stays marked as damaged.",
+        "Every replica reads all its pairs. A machine then rebuilds one that is damaged, or differs from a majority.",
         "0 all are equal; 1 a replica is damaged or differs; 2 not all could be compared",
     )

@@ -61,7 +61,7 @@ class CrashNote:
                     os.pwrite(self._file, _BLANK, 0)
 
     def write(self, error: BaseException) -> None:
-        """Note an exception that no code has expected."""
+        """Note an exception that damage may have caused."""
         if self._file is not None:
             with suppress(OSError):
                 os.pwrite(self._file, f"{type(error).__name__}\n".encode(), 0)

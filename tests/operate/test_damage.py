@@ -90,7 +90,7 @@ def change_value(root):
 
 
 @pytest.mark.parametrize(("spoil", "kind"), [(flip_key, "damaged"), (change_value, "differs")])
-def test_compare_names_the_replica_and_the_store_remembers(tmp_path, spoil, kind):
+def test_compare_names_the_replica_and_the_store_rebuilds_it(tmp_path, spoil, kind):
     addresses, http = [free_address() for _ in range(3)], free_address()
     peers = ",".join(addresses)
     with patient_queries(), ExitStack() as stack:
@@ -119,15 +119,14 @@ def test_compare_names_the_replica_and_the_store_remembers(tmp_path, spoil, kind
         assert (done.returncode, len(partition["equal"]), partition["pairs"]) == (1, 2, 20_001), done
         assert partition["findings"] == [{"kind": kind, "nodes": [node], "start": "stock/10000", "before": "ttl"}]
 
-        machines[2].stop()
-        assert "records an earlier finding" in madkv("check", tmp_path / "2").stdout
-        start(2)
-        wait_until(lambda: f"{node} has damaged data: run `madkv remove {addresses[2]}`" in status(peers))
-        assert "survives no loss" in status(peers)
-        shown = madkv("status", "--address", peers, "--json").stdout + (metrics := get(f"http://{http}", "/metrics")[2])
-        assert re.search(r"^madkv_(colocated_)?damaged\S* 1", metrics, re.MULTILINE) and "stock/" not in shown
-        madkv("transfer-leader", node, "--address", peers)
-        wait_until(lambda: re.search(rf"^{node} +follower", status(peers), re.MULTILINE))
+        wait_until(lambda: f"{node} was rebuilt" in status(peers))
+        shown = madkv("status", "--address", peers, "--json").stdout + get(f"http://{http}", "/metrics")[2]
+        assert "stock/" not in shown
+        assert madkv("compare", "--address", peers).returncode == 0
+        if kind == "differs":  # Only a majority says that this copy is wrong, so it is kept.
+            kept = re.search(rf"is kept in ({node}/damaged-\w+)", status(peers))[1]
+            assert '{"key": "stock/12345", "value": "1"}' in madkv("export", "--salvage", tmp_path / "2" / kept).stdout
+        assert madkv("transfer-leader", node, "--address", peers).returncode == 0
         assert madkv("increment", KEY.decode(), "--address", peers).stdout.strip() == "1001"
         assert madkv("backup", tmp_path / "backup", "--address", peers).returncode == 0
 
@@ -140,7 +139,7 @@ def test_a_sole_copy_serves_its_intact_pairs_and_they_can_be_saved(tmp_path):
         with pytest.raises(Rejected, match="is damaged"):
             client.get(KEY)
         assert client.get("stock/00001") == b"1000" and client.add("stock/00002") == 1001
-        assert "has damaged data, and no replica is intact: stop it" in status(machine.address)
+        assert "damaged page or record), and no replica is intact: stop it" in status(machine.address)
         done = madkv("backup", tmp_path / "backup", "--address", machine.address)
         assert done.returncode and "is damaged" in done.stderr
         assert "is in use" in madkv("export", "--salvage", root).stderr

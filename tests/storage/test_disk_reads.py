@@ -19,6 +19,7 @@ from madkv.storage.snapshot import PAIRS, SESSIONS
 from tests import SEED
 from tests.storage.pages import read_pages
 from tools.fixtures.stores import commit, entries, opened
+from tools.storage import page_damage
 
 SHORT = {b"pair/%04d" % number: b"short/%04d" % number + bytes(200) for number in range(500)}
 
@@ -51,6 +52,19 @@ def test_the_scrub_finds_a_write_that_reached_only_the_cache(store, monkeypatch,
 
     monkeypatch.setattr(os, "preadv", lossy_read)
     with closing(store.open_view()) as view, pytest.raises(Damaged, match="on the disk differs"):
+        scrub(view)
+
+
+@pytest.mark.parametrize("kind", ["zeroed", "out of range"])
+def test_the_scrub_checks_the_free_list(store, tmp_path, kind):
+    file = tmp_path / DATA_FILE
+    (number,) = page_damage.live_pages(page_damage.image_of(file))["free list"]
+    with file.open("r+b") as data:  # The page ends with the number of a free page.
+        data.seek((number + 1) * page_damage.PAGE_BYTES - 2)
+        data.write(b"\1")
+    if kind == "zeroed":
+        page_damage.zero_page(file, number)
+    with closing(store.open_view()) as view, pytest.raises(Damaged, match=r"free pages|page \d+ is damaged"):
         scrub(view)
 
 

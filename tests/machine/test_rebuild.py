@@ -1,0 +1,149 @@
+"""Real machines rebuild their damaged replicas, and keep running meanwhile."""
+
+import json
+import re
+import signal
+from contextlib import ExitStack, contextmanager
+
+import pytest
+
+from madkv import BlockingClient
+from madkv.host.ports import free_port_range
+from tests.monitor.daemons import get
+from tests.monitor.test_daemons import wait_until
+from tests.processes import (
+    Process,
+    free_address,
+    madkv,
+    madkv_command,
+    patient_queries,
+    status,
+    wait_until_it_survives,
+)
+from tools.storage import page_damage
+
+pytestmark = pytest.mark.ci
+PAIRS = {b"%c/%d" % (letter, number): b"value" for letter in b"az" for number in range(50)}
+
+
+class Store:
+    """Three machines. The last has a status page."""
+
+    def __init__(self, root, stack, *founding):
+        first = free_port_range(12)
+        self.root, self._stack, self.http = root, stack, free_address()
+        self.addresses = [f"127.0.0.1:{first + 4 * number}" for number in range(3)]
+        self.address, self.machines = ",".join(self.addresses), {}
+        self.start(0, *founding).wait_for("serving on")
+        for number in 1, 2:
+            self.start(number, "--join", self.addresses[0]).wait_for("serving on")
+        wait_until_it_survives(self.address)
+        with BlockingClient(self.address) as client:
+            client.put_many(PAIRS)
+
+    def start(self, number, *words):
+        words += ("--http", self.http) if number == 2 else ()
+        command = madkv_command("start", self.addresses[number], "--dir", self.root / str(number), *words)
+        self.machines[number] = self._stack.enter_context(Process(command))
+        return self.machines[number]
+
+    def directory(self, node):
+        return self.root / node[-1] / node
+
+    def disk(self, node):
+        return json.loads((self.directory(node) / "IDENTITY").read_text())["disk"]
+
+    def restart_damaged(self, node):
+        """Restart a machine, with a replica whose store cannot be opened."""
+        self.machines[number := int(node[-1])].stop()
+        file = self.directory(node) / "data.mdb"
+        page_damage.zero_page(file, *page_damage.live_pages(page_damage.image_of(file))["catalogue"])
+        return self.start(number)
+
+    def wait_for_rebuild(self, node):
+        wait_until(lambda: f"warning: {node} was rebuilt" in status(self.address))
+        wait_until(lambda: madkv("status", "--address", self.address).returncode == 0)
+
+    def assert_intact(self):
+        assert all(machine.is_running and "Traceback" not in machine.output for machine in self.machines.values())
+        assert madkv("compare", "--address", self.address).returncode == 0
+        with BlockingClient(self.address) as client:
+            assert dict(client.pairs()) == PAIRS
+
+
+@contextmanager
+def three_machines(root, *founding):
+    with patient_queries(), ExitStack() as stack:
+        yield Store(root, stack, *founding)
+
+
+@pytest.mark.parametrize("layout", ["one port", "a port per partition", "spread"])
+def test_a_manager_and_a_server_are_rebuilt(tmp_path, layout):
+    with three_machines(tmp_path, *["--partitions=2", "--splits=m"] * (layout == "a port per partition")) as store:
+        if layout == "spread":
+            assert madkv("split", "m", "--yes", "--address", store.address).returncode == 0
+        for node in "m.0", "s0.2":  # The founder's empty manager must not found another store.
+            old = store.disk(node)
+            store.restart_damaged(node).wait_for("serving on")
+            store.wait_for_rebuild(node)
+            assert store.disk(node) != old
+            wait_until(lambda node=node: not list(store.directory(node).glob("damaged-*")))
+        store.assert_intact()
+        wait_until(lambda: re.search(r"^madkv_(colocated_)?rebuilt\S* 1", metrics_of(store), re.MULTILINE))
+        store.machines[1].stop()  # Both new replicas have a vote.
+        assert madkv("put", "a/0", "value", "--address", store.address).returncode == 0
+        wait_until(lambda: "the store survives no further loss" in status(store.address))
+
+
+def metrics_of(store):
+    return get(f"http://{store.http}", "/metrics")[2]
+
+
+def test_a_second_damage_within_a_day_means_a_bad_disk(tmp_path):
+    with three_machines(tmp_path) as store:
+        store.restart_damaged("s0.2")
+        store.wait_for_rebuild("s0.2")
+        old, machine = store.disk("m.2"), store.restart_damaged("m.2")
+        wait_until(lambda: f"so replace its disk: run `madkv remove {store.addresses[2]}`" in status(store.address))
+        assert re.search(r"^m\.2 +damaged", status(store.address), re.MULTILINE)
+        assert re.search(r"^madkv_(colocated_)?bad_disk\S* 1", metrics_of(store), re.MULTILINE)
+        assert machine.is_running and store.disk("m.2") == old
+        with BlockingClient(store.addresses[2]) as client:  # It finds the other managers.
+            assert client.get("a/0") == b"value"
+        assert madkv("remove", store.addresses[2], "--address", store.address).returncode == 0
+        assert machine.wait(30) == 3
+
+
+def test_a_replica_waits_while_its_group_needs_it(tmp_path):
+    with three_machines(tmp_path) as store:
+        store.machines[2].stop()
+        store.machines[1].stop()
+        (store.directory("s0.1") / "DAMAGED").write_text("the scrub has found damage: in the key 'secret'\n")
+        old, _ = store.disk("s0.1"), store.start(1)
+        wait_until(lambda: "its rebuild waits: its group needs it: 2 replicas must be able" in status(store.address))
+        assert "(the scrub has found damage)" in status(store.address) and "secret" not in status(store.address)
+        assert madkv("put", "a/0", "value", "--address", store.address).returncode == 0  # It still votes.
+        assert store.disk("s0.1") == old
+        assert "has damaged data" in madkv("transfer-leader", "s0.1", "--address", store.address).stderr
+        store.start(2)
+        store.wait_for_rebuild("s0.1")
+        store.assert_intact()
+
+
+def test_the_start_after_an_abort_checks_the_files(tmp_path):
+    with three_machines(tmp_path) as store:
+        store.machines[1].signal(signal.SIGABRT)
+        assert store.machines[1].wait() == -signal.SIGABRT
+        store.start(1).wait_for("serving on")
+        assert "is checked first" in store.machines[1].output and "damage" not in store.machines[1].output
+        store.machines[1].stop()
+        assert store.start(1).wait_for("serving on") and "is checked first" not in store.machines[1].output
+
+        store.machines[1].signal(signal.SIGABRT)
+        store.machines[1].wait()
+        file = store.directory("s0.1") / "data.mdb"  # Nothing but a check reads the free list before it is used.
+        page_damage.zero_page(file, page_damage.live_pages(page_damage.image_of(file))["free list"][0])
+        store.start(1)
+        store.wait_for_rebuild("s0.1")
+        assert "(the check after a crash has found damage)" in status(store.address)
+        store.assert_intact()
