@@ -34,6 +34,9 @@ FILES = {
     b"/page.js": ("page.js", b"text/javascript; charset=utf-8"),
 }
 
+SHUTTING_DOWN = Response(TEXT, b"it is shutting down\n", http.SERVICE_UNAVAILABLE)
+"""The response to a request that was waiting when the shutdown began. The stores may have been closed meanwhile."""
+
 
 class MonitorService(Service):
     """Serves the HTTP routes for a node and any other nodes in the same process or its children."""
@@ -123,7 +126,7 @@ class MonitorService(Service):
     async def _scrape(self) -> Response:
         if self._children is not None:
             self._metrics.of_children = await self._children.metrics()
-        return Response(CONTENT_TYPE, self._metrics.text())
+        return Response(CONTENT_TYPE, self._metrics.text()) if self.running else SHUTTING_DOWN
 
     async def _healthz(self) -> Response:
         return self._probe(process_unhealthy(self._internals(), self._children))
@@ -131,8 +134,8 @@ class MonitorService(Service):
     async def _readyz(self) -> Response:
         if self._machine is not None:
             await self._machine.refresh()
-        if not self.running:  # The stores may have been closed meanwhile.
-            return Response(TEXT, b"it is shutting down\n", http.SERVICE_UNAVAILABLE)
+        if not self.running:
+            return SHUTTING_DOWN
         reasons = process_not_ready(self._internals(), self._children)
         if self._machine is not None:
             reasons += self._machine.not_ready()
