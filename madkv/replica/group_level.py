@@ -50,6 +50,9 @@ class LevelPolicy(Protocol):
         It then waits for unreachable or older members however long they take, instead of starting at a lower level.
         """
 
+    def initial_level_max(self) -> int:
+        """Return the highest level at which a new group may start."""
+
     def following(self, level: int) -> Writes | None:
         """Return the writes to append directly after the entry that raises the group to this level."""
 
@@ -215,7 +218,7 @@ class GroupLevel:
         try:
             while True:
                 try:
-                    await self.raise_to(LATEST, or_at_least=RIGHTS_LEVEL)
+                    await self.raise_to(self._policy.initial_level_max(), or_at_least=RIGHTS_LEVEL)
                     return
                 except MadKVError as error:
                     if not (self._replica.leads and self._replica.is_running):

@@ -32,6 +32,9 @@ class _Policy:
     def needs_rights_level(self) -> bool:
         return False
 
+    def initial_level_max(self) -> int:
+        return LATEST
+
     def following(self, level: int) -> Writes | None:
         return single(RAISE_TOKEN, b"k", encode_number(level)) if self._has_tokens and level >= LEASE_LEVEL else None
 
