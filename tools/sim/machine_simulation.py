@@ -33,11 +33,9 @@ from tools.sim.machines import Host, Site
 from tools.sim.reactor import Internet, ProcessExited, Reactor
 from tools.sim.world import LocalClock, World
 
-MACHINE_COUNTS = (3, 3, 3, 3, 4)
 SPLITS = ((), (b"0b",), (), (b"0b", b"~2"), ())
 """The split keys by seed. A store with any runs each server in a child process."""
 VOTERS = 3
-FAULT_COUNTS = range(2, 7)
 PAUSES_SECONDS = (0.01, 0.1, 0.3, 1.0, 2.0)
 RESTART_SECONDS = 1.0
 """A supervisor's delay before it restarts a process that has exited on its own."""
@@ -60,6 +58,8 @@ MUST_HAPPEN = tuple(
         *("majority lost", "majority cut off", "disks shuffled", "child killed", "parent killed", "directory lost"),
     )
 )
+Faults = dict[Callable[[], None], float]
+"""Faults and their weights."""
 
 
 class MachineSimulation:
@@ -69,6 +69,8 @@ class MachineSimulation:
     """Empty, because a trace shows the machines' logs rather than their replicas' state."""
 
     clock_error = 0.1
+    machine_counts: tuple[int, ...] = (3, 3, 3, 3, 4)
+    fault_counts = range(2, 7)
 
     def __init__(self, seed: int) -> None:
         world = self.world = World(seed, self.clock_error)
@@ -114,18 +116,18 @@ class MachineSimulation:
     def _run(self) -> None:
         rng = self.world.rng
         self._set_up()
-        faults = {self._crash: 5, self._crash_all: 1, self._cut_off: 3, self._move: 2, self._swap: 2, self._move_all: 2}
-        faults |= {self._heal: 2, self._wipe: 3, self._clone: 1, self._alone_by_mistake: 1, self._lose_majority: 1}
-        faults |= {self._wipe_and_shuffle: 2}
+        faults: Faults = {self._crash: 5, self._crash_all: 1, self._cut_off: 3, self._move: 2, self._swap: 2}
+        faults |= {self._move_all: 2, self._heal: 2, self._wipe: 3, self._clone: 1, self._alone_by_mistake: 1}
+        faults |= {self._lose_majority: 1, self._wipe_and_shuffle: 2}
         if self._splits:
             faults |= {self._kill_process: 8, self._lose_directory: 2}
         self._run_for(rng.uniform(0, 4))
         if rng.random() < 0.2:
             self._lose_disk(rng.choice(self.hosts[1:]))  # The founder may still have the only copy.
-        for _ in range(rng.choice(FAULT_COUNTS)):
+        for _ in range(rng.choice(self.fault_counts)):
             self._call(1)
             self._run_for(rng.uniform(0, 0.01))
-            rng.choices(list(faults), list(faults.values()))[0]()
+            self._inject(faults)
             self._is_calm = False
             self._run_for(rng.choice(PAUSES_SECONDS))
         self._recover()
@@ -136,7 +138,7 @@ class MachineSimulation:
 
     def _set_up(self) -> None:
         world, rng = self.world, self.world.rng
-        for number in range(rng.choice(MACHINE_COUNTS)):
+        for number in range(rng.choice(self.machine_counts)):
             host = Host(self.site, f"kv{number}", self._new_ip(), f"kv{number}" * self._has_names)
             self.hosts.append(host)
             world.later(rng.uniform(0, 2), self._start, host)
@@ -176,9 +178,12 @@ class MachineSimulation:
                 raise self.errors[0]
             if site.current is not None:
                 for each in site.current.place.replicas:
-                    if each.leads:
-                        self._check_leader(each)
+                    self._check_replica(each)
                 site.current = None
+
+    def _check_replica(self, replica: ReplicaHost) -> None:
+        if replica.leads:
+            self._check_leader(replica)
 
     def _check_leader(self, replica: ReplicaHost) -> None:
         self._raft[replica.links.cluster, replica.group].check((replica.replica.core,))
@@ -212,7 +217,7 @@ class MachineSimulation:
                 core, connected = each.replica.core, each.links.connected
                 if each.links.cluster != self._cluster or core.leader is None:
                     return f"{host} follows no leader of {each.group} in cluster {self._cluster}"
-                wanted = core.configuration.members == members and len(core.configuration.voters) == VOTERS
+                wanted = core.configuration.members == members and len(core.configuration.voters) == len(group) - 1 | 1
                 if not wanted or not core.has_stable_configuration:
                     return f"{host} has {core.configuration} for {each.group}"
                 if not all(connected.get(other.replica) for other in members - {each.member}):
@@ -326,6 +331,9 @@ class MachineSimulation:
             client.kill()
 
     # --- Faults that can be injected at any time ----------------------------------------------------------------------
+
+    def _inject(self, faults: Faults) -> None:
+        self.world.rng.choices(list(faults), list(faults.values()))[0]()
 
     def _fault(self, kind: str, text: object) -> None:
         self._faults += 1

@@ -17,6 +17,7 @@ from unittest.mock import patch
 
 import attrs
 from twisted.internet.defer import Deferred
+from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
 from madkv.errors import MadKVError, Rejected, Removed
@@ -32,16 +33,15 @@ from madkv.node.node import Node
 from madkv.node.process import EXIT_REMOVED
 from madkv.node.replica_host import Dependencies, ReplicaHost
 from madkv.raft.configuration import Configuration, Member
-from madkv.replica.disk import Done, Work
 from madkv.replica.interfaces import Tuning
 from madkv.rpc.admission import Admission
-from madkv.storage.directory import IDENTITY_FILE, Directory, Identity, read_identity, write_durably
+from madkv.storage.directory import IDENTITY_FILE, Directory, Identity, read_identity
 from madkv.storage.overlay import OverlaidPairs
 from madkv.storage.records import StoreFailed
 from tools.sim.disk_space import AMPLE
-from tools.sim.fake_storage import FakeDisk, FakeStorage
+from tools.sim.machine_storage import DiskThread, MachineDisk, MachineReaders, MachineStore
 from tools.sim.reactor import Internet, ProcessExited, Reactor
-from tools.sim.world import LocalClock, SimulatedDisk, World
+from tools.sim.world import LocalClock, World
 
 PORT = 3777
 MEMORY = Path("/dev/shm")
@@ -49,6 +49,8 @@ PIPE_SECONDS = 0.001
 CHILD_START_SECONDS = (0.01, 0.2, 0.2, 1.0)
 CHILD_SYNCS_MAX = 8
 """The approximate number of syncs during a child's first start."""
+JOIN_THREADS_SECONDS = 0.05
+"""How long a store with readers takes to close. No job takes longer."""
 
 
 @attrs.define(eq=False)
@@ -71,6 +73,13 @@ class Site:
     """The first configuration with which each replica of each group has created its store."""
     started: Callable[[ReplicaHost, Configuration], None] = lambda replica, first: None
     """Called when a replica is about to start."""
+    serving: Callable[[ReplicaHost], None] = lambda replica: None
+    """The same, but also for the replicas of a forced new cluster, which have no first configuration."""
+    origins: dict[tuple[str, bytes], object] = attrs.field(factory=dict)
+    """The origin of the store that each disk id of each group stands for."""
+    has_readers: bool = False
+    """Whether replicas have reader threads, which they need to compare their copies."""
+    is_scrubbed: bool = False
 
     @contextmanager
     def opened(self) -> Iterator[None]:
@@ -94,8 +103,8 @@ class Site:
         assert self.current is not None
         return self.current
 
-    def _open_store(self, directory: Directory, first: Configuration, shares: int) -> "_Store":
-        return _Store(self._process.place, directory, first)
+    def _open_store(self, directory: Directory, first: Configuration, shares: int) -> MachineStore:
+        return self._process.place.open_store(directory, first)
 
 
 class Host:
@@ -106,7 +115,7 @@ class Host:
         self.site, self.label, self.ip, self.name = site, label, ip, name
         self.root = site.root / label
         self.root.mkdir()
-        self.stores: dict[str, FakeDisk] = {}
+        self.stores: dict[str, MachineDisk] = {}
         """The contents of the LMDB files, by node."""
         self.process: Process | None = None
         self.children: list[ChildProcess] = []
@@ -139,6 +148,27 @@ class Host:
         self.site.internet.dark.discard(self.ip)
         self.process = Process(self, crash_at_sync)
         self.process.start(Request(self.address, self.address, "" if self.name else self.ip, insecure=True, **options))
+
+    def open_store(self, directory: Directory, first: Configuration) -> MachineStore:
+        """Open a node's store, or create it. Raises Damaged and StoreFailed."""
+        site, node, is_new = self.site, directory.path.name, directory.is_new
+        (group, _, number), disk = node.partition("."), directory.identity.disk
+        if is_new:
+            if self.is_full:
+                site.world.note("machines: no room for a store", lambda: f"{self}: {node}")
+                raise StoreFailed("the simulated disk is full")
+            self.stores[node] = MachineDisk((self.label, site.world.now))
+            site.firsts[group, Member(int(number), disk)] = first
+        store = MachineStore(self.stores[node], directory, first)
+        if is_new:
+            try:
+                directory.made()
+            finally:  # The process may crash just after the store has been created.
+                if (directory.path / IDENTITY_FILE).exists():
+                    site.created(self, directory.identity)
+        origin = store.disk.origin
+        assert site.origins.setdefault((group, disk), origin) == origin, f"{node} has the disk id of another store"
+        return store
 
     def kill(self) -> None:
         """Kill all processes at once."""
@@ -189,7 +219,7 @@ class Process:
         self._stopping: list[Node[Any]] = []
         self.is_serving = False
         self._directory = DataDirectory(place.root)
-        self._disks: list[_Disk] = []
+        self._disks: list[DiskThread] = []
         self.pipe_ends: list[_PipeEnd] = []
 
     @property
@@ -259,6 +289,7 @@ class Process:
 
     def _create_serving(self, create: Callable[[Dependencies], Any], dependencies: Dependencies) -> Any:
         serving = create(dependencies)
+        self._site.serving(serving.host)
         if (first := self._site.firsts.get((serving.host.group, serving.host.member))) is not None:
             self._site.started(serving.host, first)
         return serving
@@ -269,9 +300,14 @@ class Process:
         return driver
 
     def _dependencies(self, node: Node[Any], first: Configuration) -> Dependencies:
-        site, store = self._site, _Store(self.place, node.directory, first)
-        self._disks.append(_Disk(site.world, self.reactor))
-        return Dependencies(store, OverlaidPairs(store), self._disks[-1], site.world.rng.randrange, site.tuning)
+        site, store = self._site, self.place.open_store(node.directory, first)
+        self._disks.append(DiskThread(site.world, self.reactor))
+        plain = Dependencies(store, OverlaidPairs(store), self._disks[-1], site.world.rng.randrange, site.tuning)
+        if not site.has_readers:
+            return plain
+        readers = MachineReaders(site.world, self.reactor.run)
+        join_threads = partial(deferLater, cast(Any, self.reactor), JOIN_THREADS_SECONDS)
+        return attrs.evolve(plain, readers=readers, close_disk=join_threads, is_scrubbed=site.is_scrubbed)
 
     def sync(self) -> None:
         """Crash if this sync is the chosen crash point. Raise ProcessExited if dead, to prevent further writes."""
@@ -405,48 +441,3 @@ class _Reactor(Reactor):
     def connectTCP(self, host: str, port: int, factory: Any, timeout: float = 30, bindAddress: Any = None) -> Any:
         """Connect as Reactor does, but route the loopback address to this host."""
         return super().connectTCP(self.host if host == LOOPBACK else host, port, factory, timeout)
-
-
-class _Disk(SimulatedDisk):
-    def __init__(self, world: World, reactor: Reactor) -> None:
-        super().__init__(world, lambda: None)
-        self._reactor = reactor
-
-    def run(self, work: Work, done: Done, *, is_short: bool = False) -> None:
-        """Run a job, and deliver its result on the process's reactor. Jobs are dropped once it has exited."""
-        if self._reactor.is_alive:
-            super().run(work, lambda result: self._reactor.run(done, result), is_short=is_short)
-
-
-class _Store(FakeStorage):
-    """A fake store in a real node directory."""
-
-    def __init__(self, host: Host, directory: Directory, first: Configuration) -> None:
-        self._directory, is_new = directory, directory.is_new
-        if is_new:
-            group, _, number = directory.path.name.partition(".")
-            if host.is_full:
-                host.site.world.note("machines: no room for a store", lambda: f"{host}: {directory.path.name}")
-                raise StoreFailed("the simulated disk is full")
-            host.stores[directory.path.name] = FakeDisk()
-            host.site.firsts[group, Member(int(number), directory.identity.disk)] = first
-        super().__init__(host.stores[directory.path.name], first)
-        if is_new:
-            try:
-                directory.made()
-            finally:  # The process may crash just after the store has been created.
-                if (directory.path / IDENTITY_FILE).exists():
-                    host.site.created(host, directory.identity)
-
-    @property
-    def identity(self) -> Identity:
-        """The identity of the node that owns the directory."""
-        return self._directory.identity
-
-    def change_identity(self, identity: Identity) -> None:
-        """Overwrite the directory's identity."""
-        write_durably(self._directory.path / IDENTITY_FILE, identity.to_json())
-
-    def close(self) -> None:
-        """Unlock the directory."""
-        self._directory.close()

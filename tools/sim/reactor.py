@@ -151,9 +151,9 @@ class Reactor:
         """Schedule a call that runs only if the process is still alive."""
         return self._clock.callLater(delay, self.run, work)
 
-    def callInThread(self, work: Callable[[], None]) -> None:
+    def callInThread(self, work: Callable[..., None], *arguments: Any) -> None:
         """Run blocking work, which takes no simulated time."""
-        self.callLater(0, work)
+        self.callLater(0, work, *arguments)
 
     def getDelayedCalls(self) -> list[Any]:
         """Return an empty list. The daemons only check that nothing is scheduled before they replace the clock."""

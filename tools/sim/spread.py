@@ -24,7 +24,7 @@ from madkv.wire.handover import CLOCK
 from tools.sim import coordination
 from tools.sim.cluster_clients import ClientHost
 from tools.sim.ledger import Ledger
-from tools.sim.machine_simulation import MachineSimulation
+from tools.sim.machine_simulation import Faults, MachineSimulation
 from tools.sim.machines import Host
 from tools.sim.reactor import Reactor
 from tools.sim.spread_checks import SpreadChecks
@@ -116,23 +116,26 @@ class SpreadSimulation(MachineSimulation):
     def _grow(self) -> None:
         """Make a few wishes, with faults in between."""
         rng = self.world.rng
-        wishes = {self._split: 6, self._copies: 3, self._join: 1, self._drain: 2, self._lose_for_good: 1}
-        faults = {self._crash: 3.0, self._crash_all: 1, self._cut_off: 3, self._heal: 3, self._fill_disk: 2}
+        wishes: Faults = {self._split: 6, self._copies: 3, self._join: 1, self._drain: 2, self._lose_for_good: 1}
+        faults: Faults = {self._crash: 3, self._crash_all: 1, self._cut_off: 3, self._heal: 3, self._fill_disk: 2}
         faults |= {self._cancel: 1, self._move: 0.3}
         for _ in range(rng.choice((1, 2, 2, 3))):
-            rng.choices(list(wishes), list(wishes.values()))[0]()
+            self._inject(wishes)
             for _ in range(rng.choice((1, 2, 3))):
                 self._run_for(rng.uniform(0.5, 3))
                 if len(self.hosts) > 1 and rng.random() < 0.4:
-                    rng.choices(list(faults), list(faults.values()))[0]()
+                    self._inject(faults)
 
-    def _finish(self) -> None:
+    def _calm_down(self) -> None:
         self._is_calm = True
         for process in filter(None, [host.process for host in self.hosts]):
             process.crash_at_sync = 0  # or else it would pass a crash on to its new children
         self._heal()
         for host in sorted(self._full, key=str):
             self._free_disk(host)
+
+    def _finish(self) -> None:
+        self._calm_down()
         self._run_for(1)
         self._call(1)
         self._until(lambda: ", ".join(f"{each.waits_for} waits" for each in self._loops if not each.is_done))

@@ -48,6 +48,8 @@ class SpreadChecks:
         self._owners: list[tuple[KeyRange, GroupRecord]] = []  # the latest comes first
         self.values: dict[bytes, bytes | None] = {}
         """The last value that each key's owner has given it."""
+        self.damaged: set[tuple[str, Member]] = set()
+        """The replicas that their groups may remove before they have a successor."""
         self._expired_in_fence: dict[bytes, bytes | None] = {}  # the target may still have these values
 
     def observe(self, host: ReplicaHost, first: Configuration) -> None:
@@ -131,6 +133,7 @@ class SpreadChecks:
         core, group = host.replica.core, self.groups[host.group, first]
         if core.has_stable_configuration and core.commit_index > group.voters[0]:
             before, group.voters = group.voters[1], (core.commit_index, core.configuration.voters)
+            before = frozenset(each for each in before if (group.name, each) not in self.damaged)
             is_enough = len(core.configuration.voters) >= min(3, len(before))
             assert may_shrink or is_enough, f"{group.name} has shrunk from {set(before)} to {core.configuration}"
 

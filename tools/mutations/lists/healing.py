@@ -1,0 +1,28 @@
+"""Mutations of the rebuild of a damaged replica. Scenes on simulated machines must catch them."""
+
+from tools.mutations.mutation import Mutation
+
+HEALER, REBUILDS, STATE = "node/healer.py", "manager/rebuilds.py", "manager/cluster_state.py"
+MUTATIONS: list[Mutation] = [
+    ("a store is discarded before its group has removed it", REBUILDS, [("first if has_left else None", "first")]),
+    (
+        "the new store has the old disk id",
+        "storage/rebuild_record.py",
+        [("directory.renew(record.new)", "directory.renew(record.old)")],
+    ),
+    (
+        "two replicas are rebuilt at once",
+        STATE,
+        [("        self.check_one_at_a_time(partition, rebuild.replica)\n", "")],
+    ),
+    ("a slot that holds another disk id is retired", STATE, [(" or slot.disk != rebuild.disk:", ":")]),
+    ("the other copies are not compared", HEALER, [("while self._compared_to is not None:", "while False:")]),
+    ("a replica that its group needs is retired", REBUILDS, [("needed = why_needed(node, intact)", "needed = None")]),
+    ("a second rebuild within a day", HEALER, [("abs(found_at - record.at) < REBUILD_SECONDS", "False")]),
+    ("leadership is offered to a damaged replica", "raft/leadership.py", [(" - self._state.damaged_peers", "")]),
+    (
+        "a leader hands over during a snapshot",
+        "server/balancer.py",
+        [(' or self._host.replica.counted["snapshots_under_way"]', "")],
+    ),
+]
