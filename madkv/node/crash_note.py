@@ -51,6 +51,14 @@ class CrashNote:
         except OSError:
             return False
 
+    @property
+    def started_at(self) -> int:
+        """The Unix time at which a machine has last started, since it then clears the note; 0 if there is no note."""
+        try:
+            return int(self._path.stat().st_mtime)
+        except OSError:
+            return 0
+
     def watch(self) -> None:
         """From now on, write to the note if this process aborts. The directory may refuse that."""
         if self._file is None:

@@ -25,7 +25,7 @@ from madkv.storage.directory import (
     write_durably,
 )
 
-REBUILD_FILE = "REBUILD"
+REBUILD_FILE, KEPT_PREFIX = "REBUILD", "damaged-"
 _IN_HEX = "old", "new", "first"
 
 
@@ -51,7 +51,7 @@ class RebuildRecord:
     @property
     def kept_name(self) -> str:
         """The name of the subdirectory for the old replica's files."""
-        return f"damaged-{self.old.hex()[:8]}"
+        return KEPT_PREFIX + self.old.hex()[:8]
 
     def write(self, directory: Path) -> None:
         """Write the record durably. Raises OSError."""

@@ -53,11 +53,11 @@ class Store:
     def disk(self, node):
         return json.loads((self.directory(node) / "IDENTITY").read_text())["disk"]
 
-    def restart_damaged(self, node):
-        """Restart a machine, with a replica whose store cannot be opened."""
-        self.machines[number := int(node[-1])].stop()
-        file = self.directory(node) / "data.mdb"
-        page_damage.zero_page(file, *page_damage.live_pages(page_damage.image_of(file))["catalogue"])
+    def restart_damaged(self, *nodes):
+        """Restart a machine, with replicas whose stores cannot be opened."""
+        self.machines[number := int(nodes[0][-1])].stop()
+        for file in (self.directory(node) / "data.mdb" for node in nodes):
+            page_damage.zero_page(file, *page_damage.live_pages(page_damage.image_of(file))["catalogue"])
         return self.start(number)
 
     def wait_for_rebuild(self, node):
@@ -99,6 +99,18 @@ def metrics_of(store):
     return get(f"http://{store.http}", "/metrics")[2]
 
 
+def test_one_incident_may_damage_all_replicas_of_a_machine(tmp_path):
+    with three_machines(tmp_path, "--partitions=2", "--splits=m") as store:
+        store.restart_damaged("m.2", "s0.2", "s1.2")
+        wait_until(lambda: "replace its disk" in (text := status(store.address)) or text.count("was rebuilt") == 3)
+        assert "replace its disk" not in status(store.address)
+        store.wait_for_rebuild("s1.2")
+        store.assert_intact()
+        store.machines[2].stop()
+        checked = madkv("check", tmp_path / "2")
+        assert checked.returncode == 0 and "does not use" not in checked.stdout
+
+
 def test_a_second_damage_within_a_day_means_a_bad_disk(tmp_path):
     with three_machines(tmp_path) as store:
         store.restart_damaged("s0.2")
@@ -119,12 +131,14 @@ def test_a_replica_waits_while_its_group_needs_it(tmp_path):
         store.machines[2].stop()
         store.machines[1].stop()
         (store.directory("s0.1") / "DAMAGED").write_text("the scrub has found damage: in the key 'secret'\n")
-        old, _ = store.disk("s0.1"), store.start(1)
+        old, _ = store.disk("s0.1"), store.start(1, "--http", store.http)
         wait_until(lambda: "its rebuild waits: its group needs it: 2 replicas must be able" in status(store.address))
         assert "(the scrub has found damage)" in status(store.address) and "secret" not in status(store.address)
         assert madkv("put", "a/0", "value", "--address", store.address).returncode == 0  # It still votes.
         assert store.disk("s0.1") == old
+        assert "its data is damaged" in get(f"http://{store.http}", "/readyz")[2]
         assert "has damaged data" in madkv("transfer-leader", "s0.1", "--address", store.address).stderr
+        store.http = free_address()
         store.start(2)
         store.wait_for_rebuild("s0.1")
         store.assert_intact()

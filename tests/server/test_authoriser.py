@@ -28,7 +28,7 @@ def test_a_server_with_tls_closes_a_connection_without_a_certificate() -> None:
     """The TLS layer lets no such connection through. If it ever did, the client must not get unlimited rights."""
     clock: Any = Clock()
     factory: Any = serve(clock, Alone(clock, StateMachine).replica)
-    factory.port = SimpleNamespace(credentials=SimpleNamespace())
+    factory.port = SimpleNamespace(credentials=SimpleNamespace(), is_closed=False)
     anonymous, operator = Client(factory), Client(factory, OPERATOR)
     anonymous.send(codec.PUT, field(b"key", b"a") + field(b"value", b"1"))
     assert anonymous.transport.disconnected and not anonymous.answers()
