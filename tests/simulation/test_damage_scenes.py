@@ -134,12 +134,11 @@ def test_balancing_waits_for_a_snapshot(store: DamagedStore) -> None:
     store.result(store.client.put_many({b"~%d" % number: b"" for number in range(1000)}))
     for _ in range(10):  # The log is then compacted.
         store.result(store.client.put_many(PAIRS))
-    store.pause(STEADY_SECONDS - 25)
-    store.internet.distance[store.hosts[3].ip] = 0.2
+    store.internet.distance[store.hosts[3].ip] = 0.3
     store.damage("s1", 3)
     leader = store.replica("s1", 0).replica
     store.until(lambda: leader.counted["snapshots_under_way"])
-    store.pause(40)
+    store.pause(STEADY_SECONDS + 15)
     assert leader.leads and leader.counted["snapshots_under_way"]
     store.internet.distance.clear()
     store.until(lambda: store.replica("s1", 1).leads)
