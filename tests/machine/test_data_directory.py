@@ -16,6 +16,7 @@ from madkv.raft.configuration import Configuration, Member
 from madkv.state.operations import Join, Remove
 from madkv.storage.directory import DATA_FILE, Directory
 from madkv.storage.machine_record import RECORD_FILE, MachineRecord, TLSMode, read_record
+from madkv.storage.rebuild_record import RebuildRecord
 from tests.machine.test_force_new_cluster import ADMITTED, FOUNDER, JOIN, Log, write_joiner
 
 RECORD = MachineRecord(
@@ -235,3 +236,14 @@ def test_a_machine_keeps_its_disk_id_until_it_has_joined(directory: DataDirector
     assert directory.begin_join() == first != b"\xab" * 16
     directory.end_join()
     assert directory.begin_join() != first
+
+
+@pytest.mark.parametrize("is_outvoted", [False, True])
+def test_only_the_file_of_an_outvoted_replica_outlives_a_move(tmp_path: Path, is_outvoted: bool) -> None:
+    record = RebuildRecord(b"o" * 16, b"n" * 16, "", 0, 0, is_outvoted)
+    (tmp_path / "s0.1" / record.kept_name).mkdir(parents=True)
+    record.write(tmp_path / "s0.1")
+    directory = DataDirectory(tmp_path)
+    directory.drop("s0.1")
+    directory.delete_dropped()
+    assert [path.name for path in tmp_path.iterdir()] == [record.kept_name] * is_outvoted
