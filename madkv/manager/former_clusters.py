@@ -33,7 +33,7 @@ class FormerClusters:
     log = Logger()
 
     _reactor: Any
-    _state: ClusterState
+    state: ClusterState
     _probe: Callable[[Address], Deferred[Any]]
     """A function that sends Hello to an address, and passes the cluster id in the response to `recognise`."""
     _seen_at: dict[str, float] = attrs.field(init=False, factory=dict)
@@ -44,7 +44,7 @@ class FormerClusters:
         """Return whether `cluster` is a former cluster of this store. If so, record that one of its nodes is running at
         `where`.
         """
-        if cluster not in self._state.former:
+        if cluster not in self.state.former:
             return False
         self._seen_at = {each: self._seen_at[each] for each in self.running[:REPLICAS_MAX]}
         if where not in self._seen_at:
@@ -61,7 +61,7 @@ class FormerClusters:
 
     def start_polling(self) -> None:
         """Poll the former addresses from now on, if there are any. This is idempotent."""
-        if self._next_poll is None and self._state.former_addresses:
+        if self._next_poll is None and self.state.former_addresses:
             self._poll()
 
     def stop(self) -> None:
@@ -73,7 +73,7 @@ class FormerClusters:
 
     def _poll(self) -> None:
         self._next_poll = self._reactor.callLater(POLL_SECONDS, self._poll)
-        unused = self._state.former_addresses - set(self._state.addresses.values())
+        unused = self.state.former_addresses - set(self.state.addresses.values())
         self._probes = [self._probe(address) for address in sorted(unused)]
         for probe in self._probes:
             probe.addErrback(lambda failure: failure.trap(CancelledError))

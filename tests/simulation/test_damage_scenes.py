@@ -189,3 +189,13 @@ def test_a_manager_without_a_store_finds_a_leader_that_has_moved(store: DamagedS
     store.result(store.leader("m").transfer_leader(0))
     store.restart(damaged)
     store.heal(case)
+
+
+def test_a_transfer_does_not_complete_once_its_target_has_reported_damage(store: DamagedStore) -> None:
+    store.begin(3)
+    store.internet.distance[store.hosts[1].ip] = 0.05
+    store.result(store.client.put(b"a", b"old"))
+    store.client.put(b"a", b"old")  # The target lacks this entry when the transfer begins.
+    store.pause(0.02)
+    assert store.replica("s0", 0).replica.transfer_leadership(store.replica("s0", 1).member)
+    store.heal(store.damage("s0", 1))

@@ -5,7 +5,6 @@ damage must not be rebuilt, such as that of two replicas out of three. Then the 
 repairs it by hand, so that every run ends with a healthy store.
 """
 
-import copy
 import json
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -340,12 +339,6 @@ class SpreadDamageSimulation(DamageSimulation, SpreadSimulation):
 
     def _group_of(self, replica: ReplicaHost) -> Hashable:
         return replica.group, self.site.firsts[replica.group, replica.member]
-
-    def _discarding(self, case: Case) -> None:
-        super()._discarding(case)
-        for group in self._checks.groups.values():
-            if group.name == case.group == "m":  # A manager empties its state machine, and uses it again.
-                group.fsm = copy.copy(group.fsm)
 
     def _spoil(self, case: Case) -> None:
         self._checks.damaged.add((case.group, case.member))
