@@ -71,6 +71,13 @@ def test_a_leader_a_follower_and_a_standby_are_rebuilt_after_each_kind_of_damage
         store.heal(store.damage(group, number, flaw))
 
 
+def test_a_pass_of_the_scrub_begins_with_a_flush(store: DamagedStore) -> None:
+    """It reads only the tables."""
+    store.site.is_scrubbed, store.site.tuning = True, TUNINGS[0]
+    store.begin(1)
+    store.until(lambda: store.replica("s0", 0).storage.stored_pairs[0] == len(PAIRS))
+
+
 def test_two_of_five_voters_are_rebuilt_one_after_the_other(store: DamagedStore) -> None:
     store.begin(4)
     store.join(join=(store.hosts[0].address,))
