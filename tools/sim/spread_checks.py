@@ -19,6 +19,7 @@ from madkv.node.replica_host import ReplicaHost
 from madkv.raft.configuration import Configuration, Member
 from madkv.state.operations import Fence, Operation
 from madkv.state.state_machine import StateMachine
+from madkv.storage.records import Damaged
 
 
 @attrs.define(eq=False)
@@ -112,7 +113,10 @@ class SpreadChecks:
             f"time, watermark or token go back from {source.fenced} to {began} in {name}"
         )
         assert fsm.time_ms <= source.time_ms, f"the time jumps from {source.time_ms} to {fsm.time_ms} in {name}"
-        stored = dict(fsm.visible.pairs())
+        try:
+            stored = dict(fsm.visible.pairs())
+        except Damaged:  # The simulation has damaged this replica, so only the checks at the end see the pairs.
+            return
         for key in sorted({*stored, *filter(owns, self.values)}):
             value, expected = stored.get(key), self.values.get(key)
             # Either group may have expired a key first.
