@@ -15,6 +15,7 @@ from madkv.state.owners import checked_owner
 TIME_KEY = b"t"
 OWNERSHIP_KEY = b"o"
 RIGHTS_KEY = b"a"
+_SPLIT = struct.Struct(">QQ")
 SPLIT_KEY = b"j"
 _SESSION_KEY = struct.Struct(">cQ")
 _RECORD_KEY = struct.Struct(">cQQ")
@@ -105,3 +106,14 @@ def decode_time(row: bytes) -> int:
     if len(row) != _TIME.size:
         raise ValueError("the group time row has an invalid length")
     return int(_TIME.unpack(row)[0])
+
+
+def encode_split(copy: int, next_batch: int) -> bytes:
+    """Encode the row of a group that has taken part in a split. Without a numbered copy, it has the level 6 format."""
+    return b"\1" + (_SPLIT.pack(copy, next_batch) if copy else b"")
+
+
+def decode_split(row: bytes) -> tuple[int, int]:
+    """Return the id of the copy, and the number of its next batch. Both are 0 if there is no numbered copy."""
+    copy, next_batch = _SPLIT.unpack(row[1:]) if len(row) == 1 + _SPLIT.size else (0, 0)
+    return copy, next_batch

@@ -80,7 +80,7 @@ def test_balancing_waits_for_a_silent_machine() -> None:
 
 
 def test_balancing_waits_for_a_split() -> None:
-    """A move raises the epoch, which would abort the attempt."""
+    """A move would compete with the copy, and lift its fence."""
     cluster = spread_cluster(3, b"m")
     cluster.command(split=b"t")
     cluster.settle()

@@ -5,7 +5,7 @@ from collections.abc import Collection, Mapping
 
 import pytest
 
-from madkv.operate.halving import CANDIDATES_MAX, SHARE_MIN, Halver, Proposal
+from madkv.operate.halving import CANDIDATES_MAX, TOLERANCE, Halver, Proposal
 
 
 def halver_of(sizes: Mapping[bytes, int], leased: Collection[bytes] = ()) -> Halver:
@@ -80,4 +80,11 @@ def test_each_side_gets_a_fair_share_of_random_pairs(seed: int) -> None:
     prefixes = [rng.randbytes(rng.randrange(4)) for _ in range(rng.randint(1, 5))]
     count = rng.choice((100, 2 * CANDIDATES_MAX))
     proposal = proposed({rng.choice(prefixes) + rng.randbytes(8): rng.randint(10, 500) for _ in range(count)})
-    assert SHARE_MIN <= proposal.bytes_before / proposal.total_bytes <= 1 - SHARE_MIN
+    assert 1 / 3 <= proposal.bytes_before / proposal.total_bytes <= 2 / 3
+
+
+def test_less_than_half_moves_if_the_disks_have_no_room_for_more() -> None:
+    halver = halver_of(numbered(b"jobs/", 500) | numbered(b"web/", 500))
+    room = halver.total_bytes / 10
+    proposal = halver.proposal(room)
+    assert room * (1 - TOLERANCE) / (1 + TOLERANCE) <= proposal.total_bytes - proposal.bytes_before <= room
