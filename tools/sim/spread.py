@@ -47,6 +47,7 @@ class SpreadSimulation(MachineSimulation):
     """One simulated run."""
 
     clock_error = coordination.CoordinationSimulation.clock_error
+    founding_counts: tuple[int, ...] = (1, 3, 3, 3, 3, 4)
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed)
@@ -83,7 +84,7 @@ class SpreadSimulation(MachineSimulation):
 
     def _set_up(self) -> None:
         world, rng = self.world, self.world.rng
-        for _ in range(rng.choice((1, 3, 3, 3, 3, 4))):
+        for _ in range(rng.choice(self.founding_counts)):
             self._add_host()
         host = partial(ClientHost, world, self.internet)
         self._clients = [
@@ -159,7 +160,7 @@ class SpreadSimulation(MachineSimulation):
         votes = min(3, len(self.hosts) - 1 | 1)
         latest = {group.name: group for group in self._checks.groups.values()}  # without the targets that were replaced
         voters = [len(group.voters[1]) for group in latest.values()]
-        return all(host.has_served for host in self.hosts) and min(voters) == votes
+        return all(host.has_served for host in self.hosts) and min(voters) >= votes
 
     def _operate(self, operator: Peers) -> None:
         """Keep sending the oldest wish to the managers' leader, and remove the machines that are drained."""
@@ -311,9 +312,12 @@ class SpreadSimulation(MachineSimulation):
     # --- Checks -------------------------------------------------------------------------------------------------------
 
     def _check_leader(self, replica: ReplicaHost) -> None:
+        self._check_group(replica, may_shrink=replica.group == "m")
+
+    def _check_group(self, replica: ReplicaHost, *, may_shrink: bool) -> None:
         first = self.site.firsts[replica.group, replica.member]
         self._raft[first.encode().hex(), replica.group].check((replica.replica.core,))
-        self._checks.check_voters(replica, first, may_shrink=replica.group == "m")
+        self._checks.check_voters(replica, first, may_shrink=may_shrink)
 
     def _check_drop(self, directory: DataDirectory, node: str) -> None:
         self._note("dropped", node)
