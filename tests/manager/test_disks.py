@@ -62,6 +62,29 @@ def test_equal_counts_do_not_undo_a_relief():
     assert cluster.load()[0] == 1 and cluster.moves == 2
 
 
+@pytest.mark.ci
+def test_fewer_copies_keep_the_replicas_that_have_room():
+    cluster = Cluster([500, 5000, 500, 5000, 5000])
+    cluster.command(copies=5)
+    cluster.settle()
+    cluster.sizes, cluster.moves = {0: 400}, 0
+    cluster.settle()
+    cluster.command(copies=3)
+    cluster.settle()
+    assert cluster.layout() == [{1, 3, 4}] and cluster.moves == 0
+
+
+@pytest.mark.ci
+def test_machines_are_not_given_up_for_their_silence_before_the_store_was_spread():
+    cluster = SpreadCluster(5)
+    cluster.now += 3600
+    cluster.command(copies=3)
+    cluster.register_machine(4)
+    assert not cluster.handlers.spreader.reports.conditions().lost
+    cluster.register_leader(0)
+    assert len(cluster.fsm.voters_of(0)) == 5, "the disks of the others are not known yet"
+
+
 def test_repairs_count_the_room_that_earlier_ones_will_take():
     cluster = Cluster([9000] * 3, b"g", b"m")
     cluster.sizes, cluster.is_filling, cluster.stalled = dict.fromkeys(range(3), 400), False, {0, 1, 2}
