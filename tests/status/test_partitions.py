@@ -70,6 +70,26 @@ def test_the_page_shows_the_sizes_and_the_warning(monkeypatch: pytest.MonkeyPatc
     assert [group["pair_bytes"] for group in shown["groups"]] == [None, 20 * MIB, 0]
 
 
+@pytest.mark.parametrize(
+    ("count", "spread", "advice"),
+    [
+        (3, None, "run `madkv copies 3`, and grow the store to more than 3 machines"),
+        (4, None, "run `madkv copies 3`"),
+        (3, {"copies": 3}, "fewer than 3 machines have ample disk space: add a machine"),
+        (4, {"copies": 3, "to_split": 0}, "`madkv split s0` proposes where to divide it"),
+        (4, {"copies": 3}, ""),
+        (3, {"copies": 3, "moves": ["s0 to kv2:1"]}, ""),
+    ],
+)
+def test_a_low_disk_gets_advice_on_the_next_step(count: int, spread: dict[str, Any] | None, advice: str) -> None:
+    store = Store(count, 3)
+    assert not partitions.advice_on_space(store.poll().statuses)
+    store.change("s0@kv1:1", space="low", spare_bytes=100 * MIB)
+    store.change("m@kv0:1", **({"spread": spread} if spread else {}))
+    lines = [line for line in store.poll().warnings if "disk space is low" not in line]
+    assert [line.endswith(advice) for line in lines] == [True] * bool(advice)
+
+
 def test_a_store_without_partition_ports_gets_no_imbalance_warning() -> None:
     store = store_of([20 * MIB, 0])
     for number in range(3):
