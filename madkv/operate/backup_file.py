@@ -3,7 +3,7 @@
 A file starts with MAGIC, which includes the version. Each frame that follows has a kind (1 byte), a body length (4
 bytes, big-endian), the body, and a CRC-32 of those three. Frames appear in this order:
 
-    HEAD        JSON: `cluster`, `epoch`, `began`, `version`
+    HEAD        JSON: `cluster`, `epoch`, `began`, `version`, and `copies` if the store limited them
     GROUP       for each group; JSON: `group`, `ranges`, `index`, `term`, `time`, and `token` unless it is 0. All groups
                 have the same time, except in files from older versions, which read each group separately
     TTLS        before a PAGE that has keys with a TTL: for each pair, the milliseconds left at the group's `time`, or 0
@@ -113,6 +113,8 @@ class Summary:
     sha256: str = ""
     expiring_keys: int = 0
     """The number of pairs that have a TTL."""
+    copies: int = 0
+    """The store's number of copies; 0 if it had no limit, or if version 0.4.0 or older wrote the file."""
 
     @property
     def pairs(self) -> int:
@@ -180,11 +182,12 @@ class BackupEncoder:
         self._last_key = b""
         self._begin_file()
 
-    def begin(self, cluster: str, epoch: int, began: str, version: str) -> None:
+    def begin(self, cluster: str, epoch: int, began: str, version: str, copies: int = 0) -> None:
         """Write the header, discarding anything written before."""
         self._begin_file()
-        self.summary = Summary(cluster, epoch, began, version)
-        self._json(HEAD, {"cluster": cluster, "epoch": epoch, "began": began, "version": version})
+        self.summary = Summary(cluster, epoch, began, version, copies=copies)
+        head = {"cluster": cluster, "epoch": epoch, "began": began, "version": version}
+        self._json(HEAD, head | {"copies": copies} if copies else head)
 
     def begin_group(self, point: BackupPoint) -> None:
         """Start a group."""
@@ -384,6 +387,7 @@ class BackupReader:
         head = _object(body)
         summary.cluster, summary.epoch = _text(head, "cluster"), _number(head, "epoch")
         summary.began, summary.version = _text(head, "began"), _text(head, "version")
+        summary.copies = _number({"copies": 0} | head, "copies")
         while True:
             summary.sha256 = self._digest.hexdigest()
             kind, body = self._frame()
