@@ -108,6 +108,18 @@ def test_a_split_is_advised_and_placed_although_half_of_its_source_fits_nowhere(
     assert cluster.to_split is None
 
 
+def test_a_split_that_cannot_begin_does_not_keep_its_source_on_full_disks():
+    cluster = Cluster([500] * 3)
+    cluster.sizes = {0: 490}
+    cluster.settle()
+    cluster.command(split=b"m")
+    for _ in range(2):
+        cluster.disks.append(5000)
+        cluster.join()
+    cluster.settle()
+    assert cluster.voters(0) & {3, 4} and cluster.fsm.replicas(1)
+
+
 @pytest.mark.ci
 @pytest.mark.parametrize("seed", range(12))
 def test_nothing_moves_back_and_forth(seed):

@@ -141,3 +141,25 @@ def test_four_machines_share_the_copies_and_one_cannot_go_on_alone(tmp_path: Pat
         partial = next(number for number in range(4) if len(servers_in(tmp_path / str(number))) == 1)
     alone = madkv("start", "--dir", tmp_path / str(partial), "--alone")
     assert alone.returncode == 1 and "backup" in alone.stderr, alone
+
+
+def test_a_lost_machine_is_removed_although_no_other_can_take_its_replica(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        first = stack.enter_context(StoreProcess(tmp_path / "0"))
+        machines = [first, *(stack.enter_context(StoreProcess(tmp_path / n, "--join", first.address)) for n in "123")]
+        wait_until_it_survives(first.address)
+        fill(first.address)
+        run(first.address, "copies", "3", "--yes")
+
+        def holders() -> list[int]:
+            return [number for number in range(5) if servers_in(tmp_path / str(number))]
+
+        wait_until(lambda: len(holders()) == 3, holders)
+        (spare,), lost = {1, 2, 3} - set(holders()), holders()[-1]
+        (tmp_path / str(spare) / f"s0.{spare}").touch()  # It cannot create that directory.
+        machines[lost].stop()
+        assert "is removed" in run(first.address, "remove", machines[lost].address)
+        stack.enter_context(StoreProcess(tmp_path / "4", "--join", first.address))
+        wait_until(lambda: 4 in holders(), holders)
+        wait_until_it_survives(first.address)
+        assert pairs_at(first.address) == PAIRS

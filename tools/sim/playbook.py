@@ -109,7 +109,7 @@ class PlaybookSimulation(SpreadSimulation):
                 self._remove()
 
     async def _drain_and_remove(self, host: Host) -> None:
-        number = self._number_of(host)
+        number, self._may_shrink = self._number_of(host), True
         disk = self._state.slots[MANAGERS, number].disk
 
         def needs_drain() -> bool:
@@ -117,10 +117,11 @@ class PlaybookSimulation(SpreadSimulation):
             is_used = any(group < state.partitions and each == number for group, each in state.slots)
             return is_used and state.spread is not None and 0 < state.spread.copies < state.group_size(MANAGERS)
 
+        await self._send(codec.SPREAD, needs_drain, drain=number)
         while needs_drain():
-            await self._send(
-                codec.SPREAD, lambda: needs_drain() and number not in self._state.spread.draining, drain=number
-            )
+            if number not in self._state.spread.draining:  # Another command has ended the drain, so this one fails.
+                self._leaving.discard(host)
+                return
             await self._pause()
         await self._send(codec.REMOVE, disk=disk)
         self._lost.discard(host)
@@ -160,7 +161,7 @@ class PlaybookSimulation(SpreadSimulation):
     # --- Checks -------------------------------------------------------------------------------------------------------
 
     def _check_leader(self, replica: ReplicaHost) -> None:
-        self._check_group(replica, may_shrink=replica.group == "m" or bool(self._leaving or self._gone))
+        self._check_group(replica, may_shrink=replica.group == "m" or self._may_shrink)
 
     def _why_unsettled(self) -> str:
         state, live = self._state, self._live
