@@ -81,6 +81,17 @@ def test_interleaved_partitions_become_contiguous_ones_of_similar_size() -> None
     assert layout._split_keys(summary, ranges, {b"": 0, b"b": 1, b"c": 0, b"d": 1}) == []
 
 
+def test_a_store_with_the_same_interleaved_ranges_gets_only_the_later_splits() -> None:
+    groups = [
+        (KeyRange(b"", b"b"), KeyRange(b"c", b"d")),
+        (KeyRange(b"b", b"c"), KeyRange(b"d", b"f")),
+        (KeyRange(b"f"),),
+    ]
+    summary = Summary(points=[(BackupPoint("", each, 1, 1, TIME), 0, 0) for each in groups])
+    ranges = layout._measure([b"", b"b", b"c", b"d", b"f"], [(b"%c" % key, b"", 0) for key in b"abcdef"])
+    assert layout._split_keys(summary, ranges, {b"": 0, b"b": 1, b"c": 0, b"d": 1}) == [b"f"]
+
+
 def test_the_load_waits_while_a_replica_moves(monkeypatch: pytest.MonkeyPatch) -> None:
     answers = [{"moves": ["s0 to kv3"]}, {"moves": ["s0 to kv3"]}, {"moves": []}]
     monkeypatch.setattr(spread, "request", lambda admin: answers.pop(0))

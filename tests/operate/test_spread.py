@@ -152,14 +152,14 @@ def test_a_lost_machine_is_removed_although_no_other_can_take_its_replica(tmp_pa
         run(first.address, "copies", "3", "--yes")
 
         def holders() -> list[int]:
-            return [number for number in range(5) if servers_in(tmp_path / str(number))]
+            return [number for number in range(4) if servers_in(tmp_path / str(number))]
 
         wait_until(lambda: len(holders()) == 3, holders)
         (spare,), lost = {1, 2, 3} - set(holders()), holders()[-1]
-        (tmp_path / str(spare) / f"s0.{spare}").touch()  # It cannot create that directory.
+        machines[spare].stop()
         machines[lost].stop()
         assert "is removed" in run(first.address, "remove", machines[lost].address)
-        stack.enter_context(StoreProcess(tmp_path / "4", "--join", first.address))
-        wait_until(lambda: 4 in holders(), holders)
+        stack.enter_context(StoreProcess(tmp_path / str(spare)))
+        wait_until(lambda: spare in holders(), holders)
         wait_until_it_survives(first.address)
         assert pairs_at(first.address) == PAIRS

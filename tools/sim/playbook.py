@@ -114,6 +114,8 @@ class PlaybookSimulation(SpreadSimulation):
 
         def needs_drain() -> bool:
             state = self._state
+            if host in self._lost and state.spread is not None and len(self._live) < state.spread.copies:
+                return False  # The removal of a machine that is down does not wait for moves that are held up.
             is_used = any(group < state.partitions and each == number for group, each in state.slots)
             return is_used and state.spread is not None and 0 < state.spread.copies < state.group_size(MANAGERS)
 
@@ -183,6 +185,7 @@ class PlaybookSimulation(SpreadSimulation):
                 spare = len(voters & members) - len(voters) // 2 - 1
                 if spare < allowed or not core.has_stable_configuration or not members <= core.configuration.members:
                     return f"{name} survives {spare} losses, not {allowed}: it has {core.configuration} on {members}"
-                if voters != state.wanted(MANAGERS if name == "m" else int(name[1:])).voters:
+                wanted = state.wanted(MANAGERS if name == "m" else int(name[1:])).voters
+                if voters != wanted and len(wanted) % 2:  # Otherwise the group waits for another machine.
                     return f"{name} has not followed the managers: it has {core.configuration}"
         return ""
