@@ -172,7 +172,7 @@ class ComparisonPass:
         self._digests.range_read.append(self._range_read)
 
     def _range_read(self, start: bytes, rest: bytes | None) -> None:
-        """Count a range that this replica has contributed a digest for, whoever has asked."""
+        """Count a range that this replica has hashed, whichever replica requested the digest."""
         if not start and self._host.scrub is not None and self._host.scrub.begin_soon():
             self._compared_to, self._is_joining = start, True
         if self._compared_to is not None and start <= self._compared_to:
