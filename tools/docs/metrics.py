@@ -15,15 +15,15 @@ from madkv.monitor.metrics import _Daemon, _Pauses
 from tools.docs.markdown import document, table
 
 INTRODUCTION = """\
-With `--http`, machines and gateways serve these metrics at `/metrics`. [Monitoring](monitoring.md#metrics) explains
-how to read them, and when a name has `colocated_` in it. A node exports only the metrics that apply to it."""
+With `--http`, machines and gateways serve these metrics at `/metrics`. [Monitoring](../operate/monitoring.md#metrics)
+explains how to read them, and when a name has `colocated_` in it. A node exports only the metrics that apply to it."""
 SUFFIXES = {"counter": "_total", "info": "_info"}
 EXPORTED_TYPES = {"info": "gauge"}
 """The text format of `/metrics` has no info type."""
 
 
 def page() -> str:
-    """Return docs/metrics.md."""
+    """Return docs/reference/metrics.md."""
     blocks = [INTRODUCTION, "## Nodes", _table(of_nodes()), "## The gateway", _table(_of_gateway())]
     return document("Metrics", "madkv/monitor/metrics.py and madkv/gateway/monitor.py", blocks)
 

@@ -1,4 +1,4 @@
-"""The tables of AMP commands in docs/wire.md. The rest of that page is written by hand."""
+"""The tables of AMP commands in docs/reference/wire.md. The rest of that page is written by hand."""
 
 import re
 from collections.abc import Iterable
@@ -9,7 +9,7 @@ from twisted.protocols import amp
 from madkv.wire.commands import COMMANDS, Blob, Introduce, KnownLevel, Pairs, PeerHello, Raft
 from tools.docs.markdown import notice, table
 
-PATH = Path(__file__).resolve().parents[2] / "docs/wire.md"
+PATH = Path(__file__).resolve().parents[2] / "docs/reference/wire.md"
 PRIVATE = PeerHello, KnownLevel, Raft, Introduce
 """The commands between nodes, which are not a public interface."""
 FOR_MANAGERS = re.compile(r"For (managers|the managers'|(any|the) machine)")
@@ -20,7 +20,7 @@ TYPES = {Pairs: " (pairs)", Blob: " (blob)", amp.Integer: " (integer)", amp.Bool
 
 
 def page() -> str:
-    """Return docs/wire.md, with a current table below each of its two notices."""
+    """Return docs/reference/wire.md, with a current table below each of its two notices."""
     public = [each for each in COMMANDS if each not in PRIVATE]
     of_managers = [each for each in public if FOR_MANAGERS.match(each.__doc__ or "")]
     of_servers = [each for each in public if each not in of_managers]
