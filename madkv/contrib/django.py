@@ -43,6 +43,23 @@ class MadKVCache(Backend, BaseCache):
     `LOCATION` is the store's address, or a list of addresses. `OPTIONS` may contain the client's `timeout` and `tls`,
     `fail_fast=False` to make every call wait during an outage, and `ignore_outages=True` to treat an outage as a miss.
     Calls raise the client's errors, such as TimedOut, or InvalidArgument for a pickle of more than about 1 MiB.
+
+    `LOCATION` may also be separated by semicolons. `TIMEOUT`, `KEY_PREFIX`, `VERSION` and `KEY_FUNCTION` apply, a key
+    may have any length, and a timeout keeps its fraction of a second. `clear` deletes only the keys of this
+    `KEY_PREFIX`. The asynchronous methods are atomic too. `incr`, `decr` and the changes of version keep the entry's
+    timeout.
+
+    If `set` or `set_many` cannot store a value, because of its length or a full disk, it deletes the key's old entry
+    before it raises the error, so that the outdated value is not served.
+
+    With `ignore_outages`, during an outage `get` returns its default, `add`, `touch` and `delete` return `False`,
+    `set_many` returns the keys that failed, and `incr` raises `ValueError`. Other errors still propagate, such as
+    `Denied`. So does `Rejected`, which every call raises if the store was created anew, until the program is restarted.
+
+    A TTL does not count the time without a leader, so each entry also has a wall-clock deadline, and the TTL only frees
+    the space. A machine whose clock is a second ahead ends entries a second early.
+
+    If you assign your own client to `store`, the cache uses that one, without the circuit breaker.
     """
 
     def __init__(self, location: str | Iterable[str] | None, params: dict[str, Any]) -> None:
@@ -278,6 +295,9 @@ class SessionStore(cache_sessions.SessionStore):
     """Django's cache sessions, except that a request fails if the store cannot be read, even with `ignore_outages`.
 
     Django's own engine takes any error for a missing session and deletes the cookie, so an outage would log users out.
+
+    In this engine and Django's, a session that can no longer be unpickled starts afresh, and one that outgrows the
+    limit on values is deleted. The `cached_db` engine logs a session that is too long, and reads it from the database.
     """
 
     _cache: BaseCache

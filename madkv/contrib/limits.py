@@ -36,6 +36,16 @@ class MadKVStorage(Backend, Storage, MovingWindowSupport, SlidingWindowCounterSu
     `key_prefix` separates applications that share a store. `timeout` and `tls` are those of the client. With
     `fail_fast=False`, every call waits for the timeout during an outage. Calls raise the client's errors, or
     `limits.errors.StorageError` with `wrap_exceptions`.
+
+    `limits.storage.storage_from_string` takes the same address and options. `reset` deletes only the keys of this
+    `key_prefix`, and returns their number. Windows end by the wall clock, even after an outage.
+
+    With `fixed-window`, each hit costs a read and a write. With `sliding-window-counter`, a refused hit costs only a
+    read, and the periods are aligned to the clock, as in the memcached storage; in Redis they start at the first hit.
+    With both, concurrent hits do not wait for each other.
+
+    `moving-window` admits hits one at a time, each in a transaction that rewrites 16 bytes for each hit in the window.
+    A refused hit only reads them. With more than about 65,000 hits in a window, it raises `InvalidArgument`.
     """
 
     STORAGE_SCHEME = ["madkv"]
