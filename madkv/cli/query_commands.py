@@ -24,7 +24,10 @@ def _top(commands: Commands) -> argparse.ArgumentParser:
         "top",
         "operate.top:top managers seconds limit json",
         "show the programs and keys with the most calls",
-        "The servers count calls by key only while this command runs.",
+        "The servers count calls by key only while this command runs. A page of a scan, or a response to a watch, is "
+        "one read of the range's first key. A transaction is one write of its program, and one of each key that it "
+        "changes. Each server tracks up to 4,096 keys and forgets the rarest, so the rates of rare keys may be too "
+        "low.",
         _STATUSES,
     )
     command.add_argument(
@@ -46,7 +49,8 @@ def _du(commands: Commands) -> argparse.ArgumentParser:
         "du",
         "operate.usage:du managers prefix separator depth limit json",
         "show the number and size of the pairs by prefix, the largest first",
-        "The leaders read all these pairs, a page at a time, so the sums are not those of one moment.",
+        "The leaders read all these pairs, a page at a time, so the sums are not those of one moment. Each pair is in "
+        "one row; a key with fewer parts than --depth counts under the longest prefix that it has.",
         _STATUSES,
     )
     command.add_argument(
@@ -68,7 +72,8 @@ def _holder(commands: Commands) -> argparse.ArgumentParser:
         "holder",
         "operate.holder:holder managers key json",
         "show which program holds a lock, and at which address",
-        "It works for any key that is attached to a lease. A new leader learns the holder at the next renewal.",
+        "It works for any key that is attached to a lease. The address is that of the last renewal, as the server sees "
+        "it. A new leader learns the holder at the next renewal.",
         "0 it is held; 1 it is not held; 2 failed, with the reason on stderr",
     )
     command.add_argument("key", type=os.fsencode, metavar="KEY", help="the lock's name")
