@@ -3,7 +3,11 @@
 Start with `service`, a client's connection. It passes requests to `reading` and `writing`, which leave every access
 check to `authoriser`. All connections share `context`.
 
-`tap` starts either `clustered` or `in_memory`. A cluster server answers with `starting` until it has a store, and then
-builds `serving`. `txn` has the leader's side of transactions, including their recovery. `expirer` proposes the entries
-that expire keys.
+Access checks fail closed, so that forgetting one refuses a request instead of allowing it. A command cannot be served
+until `madkv.rpc.needs` says what it needs, and a read needs the right to its key unless its handler supplies another
+check. A node with TLS closes a connection without a certificate. Without TLS, the authoriser allows everything.
+
+`tap` starts either `clustered` or `in_memory`. A cluster server answers with `madkv.rpc.starting` until it has a store,
+and then builds `serving`. `txn` has the leader's side of transactions, including their recovery. `expirer` proposes the
+entries that expire keys.
 """
