@@ -12,7 +12,7 @@ from madkv.wire.two_phase import check_participant, decode_commit, decode_prepar
 from madkv.wire.writes import COMMIT, PREPARE, Write
 
 
-class Admission(NamedTuple):
+class Clearance(NamedTuple):
     """The decision for one write."""
 
     write: Write
@@ -26,28 +26,28 @@ class Admission(NamedTuple):
     """The keys and ranges that a write blocked by a turn would modify."""
 
 
-def admit(write: Write, owner: Owner, turns: TurnQueue, locks: LockWaits) -> Admission:
+def admit(write: Write, owner: Owner, turns: TurnQueue, locks: LockWaits) -> Clearance:
     """Decide whether to admit a write. `owner` identifies the write's own turn, if it has one."""
     footprint = locks.footprint(write)
     if write[0] == PREPARE:
         try:
             check_participant(decode_prepare(write[3]).checks)
         except InvalidArgument as error:  # the state machine would answer Busy forever
-            return Admission(write, error)
+            return Clearance(write, error)
         # A PREPARE never waits, because other requests may be waiting for its transaction's locks in other groups. Keys
         # covered by its own turn are exempt from claims: the turn has already waited for earlier claims, and takes
         # priority over later ones.
         uncovered = turns.uncovered(footprint, owner)
         found = turns.blocking(uncovered, owner)
         key = found[0] if found else locks.claimed(uncovered) or locks.overdue(footprint)
-        return Admission(write, None if key is None else encode_verdict(Verdict(conflict=key)))
+        return Clearance(write, None if key is None else encode_verdict(Verdict(conflict=key)))
     modified = {each: True for each, is_written in footprint.items() if is_written}
     found = turns.blocking(modified, owner)
     if found is None:
-        return Admission(write, waits=locks.holder_for(write) is not None)
+        return Clearance(write, waits=locks.holder_for(write) is not None)
     if write[0] == COMMIT:
-        return Admission(_conflicting(write, found[0]))
-    return Admission(write, waits=True, turn=found[1], modified=modified)
+        return Clearance(_conflicting(write, found[0]))
+    return Clearance(write, waits=True, turn=found[1], modified=modified)
 
 
 def _conflicting(commit: Write, key: bytes) -> Write:

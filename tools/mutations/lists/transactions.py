@@ -44,7 +44,7 @@ MUTATIONS: list[Mutation] = [
     (
         "a commit refused outside the log",
         "server/txn/admission.py",
-        [("Admission(_conflicting(write, found[0]))", "Admission(write, encode_verdict(Verdict(conflict=found[0])))")],
+        [("Clearance(_conflicting(write, found[0]))", "Clearance(write, encode_verdict(Verdict(conflict=found[0])))")],
     ),
     # --- A lost write, or a history that is not linearizable ----------------------------------------------------------
     (
@@ -99,7 +99,7 @@ STARVATION: list[Mutation] = [
     (
         "a commit that bypasses turns",
         "server/txn/admission.py",
-        [("Admission(_conflicting(write, found[0]))", "Admission(write)")],
+        [("Clearance(_conflicting(write, found[0]))", "Clearance(write)")],
     ),
     ("an expiry that bypasses turns", "server/expirer.py", [("if found is None:", "if True:")]),
 ]
