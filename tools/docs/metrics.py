@@ -5,6 +5,7 @@ nodes export the same metrics.
 """
 
 from collections.abc import Iterable
+from pathlib import Path
 from unittest.mock import MagicMock
 
 from prometheus_client.core import Metric
@@ -14,9 +15,8 @@ from madkv.histogram import Histogram
 from madkv.monitor.metrics import _Daemon, _Pauses
 from tools.docs.markdown import document, table
 
-INTRODUCTION = """\
-With `--http`, machines and gateways serve these metrics at `/metrics`. [Monitoring](../operate/monitoring.md#metrics)
-explains how to read them, and when a name has `colocated_` in it. A node exports only the metrics that apply to it."""
+TEXT = Path(__file__).with_suffix(".md")
+"""The page's prose, with a placeholder for each table."""
 SUFFIXES = {"counter": "_total", "info": "_info"}
 EXPORTED_TYPES = {"info": "gauge"}
 """The text format of `/metrics` has no info type."""
@@ -24,8 +24,11 @@ EXPORTED_TYPES = {"info": "gauge"}
 
 def page() -> str:
     """Return docs/reference/metrics.md."""
-    blocks = [INTRODUCTION, "## Nodes", _table(of_nodes()), "## The gateway", _table(_of_gateway())]
-    return document("Metrics", "madkv/monitor/metrics.py and madkv/gateway/monitor.py", blocks)
+    text = TEXT.read_text(encoding="utf-8").strip()
+    blocks = [text.replace("{nodes}", _table(of_nodes())).replace("{gateway}", _table(_of_gateway()))]
+    return document(
+        "Metrics", "madkv/monitor/metrics.py, madkv/gateway/monitor.py and metrics.md in tools/docs", blocks
+    )
 
 
 def of_nodes() -> dict[str, Metric]:
