@@ -31,9 +31,20 @@ def _client(commands: Commands) -> None:
         "3 the outcome of a write is unknown; 4 the input is UTF-16 or UTF-32, or with --exit-on-error a line was "
         "rejected"
     )
-    command = add_command(commands, "client", "", summary, "It waits for the store without a time limit.", statuses)
+    handler = "cli.client_commands:run_line_client"
+    command = add_command(
+        commands, "client", handler, summary, "It waits for the store without a time limit.", statuses
+    )
     _add_positional_store(command)
     command.add_argument("-e", "--exit-on-error", action="store_true", help="exit with 4 at the first rejected line")
+
+
+def run_line_client(options: argparse.Namespace) -> int:
+    """Run `madkv client`."""
+    from madkv.client.__main__ import main
+
+    where = ["--server", options.server] if options.managers is None else ["--managers", options.managers]
+    return main(["--exit-on-error", *where] if options.exit_on_error else where)
 
 
 def _lock(commands: Commands) -> None:
@@ -49,6 +60,7 @@ def _lock(commands: Commands) -> None:
         "that of the command; 124 another client held the lock for --wait seconds; 125 the store did not respond for "
         "--wait seconds, the lock was lost, or an error occurred; 126 or 127 the command cannot be run",
     )
+    command.set_defaults(advice_on=lambda words: "; write -- before COMMAND")
     command.add_argument("name", metavar="NAME", help="the lock, which is a key of the store")
     command.add_argument("words", nargs="+", metavar="COMMAND", help="the command with its arguments")
     command.usage = "%(prog)s NAME [--seconds N] [--wait N] [--address HOST:PORT] [--dir DIR] -- COMMAND ..."

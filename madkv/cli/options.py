@@ -26,6 +26,9 @@ def add_command(
 
     `handler` is `module:function` within `madkv`, followed by the names of the options to pass as arguments. If no
     options are listed, the function receives the whole namespace. `statuses` documents the exit statuses.
+
+    With `set_defaults`, a command can add two hooks. `check_options(options)` checks those that depend on each other,
+    and may choose another handler. `advice_on(words)` returns an addition to the error about unrecognised words.
     """
     command = commands.add_parser(
         name,
@@ -35,6 +38,7 @@ def add_command(
     )
     # With `parser`, a usage error shows this command's usage, not `madkv`'s.
     command.set_defaults(handler=handler, summary=summary, parser=command)
+    command.set_defaults(check_options=lambda options: None, advice_on=lambda words: "")
     return command
 
 

@@ -37,23 +37,13 @@ def free_ports(count: int) -> list[int]:
 
     Without reservations, a second cluster could take the port of a killed node and serve its clients.
     """
-    ports = list(islice(filter(_claim, candidates()), count))
+    ports = list(islice(filter(claim, candidates()), count))
     if len(ports) < count:
         raise OSError(f"fewer than {count} ports are free")
     return ports
 
 
-def free_port_range(count: int) -> int:
-    """Return the first of `count` consecutive ports, all of which are free as for `free_ports`. Raises OSError."""
-    allowed = candidates()
-    for first in allowed:
-        ports = range(first, first + count)
-        if ports[-1] < PORT_MIN + len(allowed) and all(map(_claim, ports)):
-            return first
-    raise OSError(f"there are no {count} consecutive free ports")
-
-
-def _claim(port: int) -> bool:
+def claim(port: int) -> bool:
     """Reserve a port. Return False if it is in use or reserved."""
     if port in _allocated or not _reserve(port):
         return False

@@ -1,5 +1,6 @@
 """The managed certificates of a starting machine, staged in `tls.new` until the start-up decision is final."""
 
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -8,6 +9,7 @@ from shutil import rmtree
 from typing import Any, TypeVar
 
 import attrs
+from twisted.application.internet import TimerService
 from twisted.internet.defer import Deferred
 from twisted.internet.protocol import Factory
 from twisted.internet.threads import deferToThreadPool
@@ -15,7 +17,6 @@ from twisted.internet.threads import deferToThreadPool
 from madkv.errors import MadKVError
 from madkv.limits import REPLICAS_MAX
 from madkv.machine.ca_keeper import CAKeeper
-from madkv.machine.certificate_renewal import Renewal
 from madkv.machine.decision import Request, Source
 from madkv.machine.enrol import redeem, release
 from madkv.machine.enrol_service import EnrolmentFactory
@@ -35,9 +36,13 @@ from madkv.storage.files import is_disk_full
 from madkv.storage.machine_record import RecordFile
 from madkv.storage.mount_points import is_vacant, make_private, move_files
 from madkv.storage.spare import create_spare
-from madkv.tls import TLSFiles
+from madkv.tls import DAY_SECONDS, TLSFiles
 
 T = TypeVar("T")
+
+
+POLL_SECONDS = 1.0
+"""The wall clock is polled because it can jump at any time, without notification, past the certificate's expiry."""
 
 
 @attrs.define
@@ -141,3 +146,19 @@ class StagedCertificates:
         keeper = CAKeeper(process, self._directory, lambda: file.record.peers.values())
         keeper.setServiceParent(process)
         return OwnCA(issuer, keeper)
+
+
+class Renewal(TimerService):
+    """Reissues the certificate whenever the wall clock has moved by a day. New connections use it without a restart."""
+
+    def __init__(self, process: Process, now: Callable[[], float] = time.time) -> None:
+        super().__init__(POLL_SECONDS, self._renew_if_due)
+        self.clock = process.reactor
+        self._process = process
+        self._now = now
+        self._issued_at = now()
+
+    def _renew_if_due(self) -> None:
+        if abs(self._now() - self._issued_at) >= DAY_SECONDS:
+            self._issued_at = self._now()
+            self._process.reload_certificates()

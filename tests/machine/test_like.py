@@ -12,13 +12,13 @@ from twisted.internet.defer import Deferred, succeed
 from madkv import cli
 from madkv.client.blocking import BlockingClient
 from madkv.errors import InvalidArgument, Rejected
-from madkv.host.ports import free_port_range
 from madkv.machine import backup_splits
 from madkv.machine.command_line import request_of
 from madkv.model.ranges import RESTORING_PREFIX, KeyRange
 from madkv.model.settings import Settings
 from madkv.operate.backup_file import BackupPoint, BackupWriter
 from tests.processes import Process, madkv, madkv_command, madkv_refusal
+from tools.harness.ports import free_port_range
 
 PAGE_KEYS = 37
 ONE_GROUP = ((KeyRange(b"", None),),)

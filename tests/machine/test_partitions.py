@@ -20,11 +20,11 @@ import pytest
 from madkv import cli
 from madkv.client.blocking import BlockingClient
 from madkv.errors import Denied, InvalidArgument
-from madkv.host.ports import free_port_range
 from madkv.machine.command_line import request_of
 from madkv.model.addresses import parse_address
 from madkv.storage.machine_record import RECORD_FILE
 from tests.processes import Process, madkv, madkv_command, madkv_refusal, wait_until_it_survives
+from tools.harness.ports import free_port_range
 
 WAIT_SECONDS_MAX = 60.0
 POLL_SECONDS = 0.02

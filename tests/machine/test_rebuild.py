@@ -8,7 +8,6 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from madkv import BlockingClient
-from madkv.host.ports import free_port_range
 from tests.monitor.daemons import get
 from tests.monitor.test_daemons import wait_until
 from tests.processes import (
@@ -20,6 +19,7 @@ from tests.processes import (
     status,
     wait_until_it_survives,
 )
+from tools.harness.ports import free_port_range
 from tools.storage import page_damage
 
 pytestmark = pytest.mark.ci

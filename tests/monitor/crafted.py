@@ -20,6 +20,7 @@ from madkv.monitor.view import HISTORY_POINTS, STEP_SECONDS, View
 from madkv.status import health
 from madkv.status.query import Status
 from madkv.status.survey import ClusterStatus
+from madkv.status.warnings import warnings as warnings_of
 
 EVIL = "<img src=x onerror=\"document.body.dataset.evil='yes'\"><script>document.body.dataset.evil='yes'</script>&amp;"
 EVENTS = ("leader", "no leader", "lost", "back", "snapshot begun", "snapshot sent", "snapshot given up", EVIL)
@@ -72,7 +73,7 @@ def cluster(days: int = 300, down: tuple[NodeId, ...] = ()) -> dict[str, Any]:
         [[("h", 1)] * 3, [("h", 2)] * 3],
     )
     pages = {node: f"http://127.0.0.1:{9100 + node.place[1]}/" for node, status in statuses.items() if status}
-    ailments, warnings = health.ailments(statuses, partition_map), health.warnings(statuses)
+    ailments, warnings = health.ailments(statuses, partition_map), warnings_of(statuses)
     found = View("m.0").update(ClusterStatus(0.0, statuses, partition_map, ailments, warnings, pages))
     for number in range(HISTORY_POINTS):
         calls = round(800 + 300 * math.sin(number / 9), 1)

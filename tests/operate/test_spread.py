@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from madkv import BlockingClient
-from madkv.host.ports import free_port_range
 from tests.processes import Process, StoreProcess, madkv, madkv_command, patient_queries, wait_until_it_survives
 from tests.released.machines import wait_until
+from tools.harness.ports import free_port_range
 
 pytestmark = pytest.mark.ci
 PAIRS = {b"%s/%03d" % (prefix, number): bytes(100) for prefix in (b"jobs", b"web") for number in range(300)}

@@ -9,7 +9,6 @@ status is 1 if a flip in a key or a value gave a wrong answer or crashed.
 
 import os
 import re
-import shutil
 import signal
 import sys
 import tempfile
@@ -28,13 +27,13 @@ from madkv.raft.configuration import Configuration
 from madkv.state.operations import RaiseLevel
 from madkv.state.state_machine import StateMachine
 from madkv.storage import data_file
-from madkv.storage.directory import DATA_FILE, IDENTITY_FILE, Directory
+from madkv.storage.directory import DATA_FILE, Directory
 from madkv.storage.durable import DurableStorage
 from madkv.storage.records import CHECKSUM_BYTES, Damaged, seal
 from madkv.wire.transactions import encode_addition, encode_expiring
 from madkv.wire.writes import ADD, DELETE, PUT, PUT_FOR, single
 from tools.fixtures.replicas import ME, Alone
-from tools.storage.recording import write_image
+from tools.storage.flips import flipped
 from tools.storage.writer import FILE_AHEAD_BYTES
 
 KEYS = [b"stock/%04d" % number for number in range(600)]
@@ -145,19 +144,14 @@ def main(flips: int, seed: int) -> int:
     random, counts = Random(seed), Counter[tuple[bool, str]]()
     for has_long_values in False, True:
         with tempfile.TemporaryDirectory(prefix="madkv-answers-") as name:
-            path, copy = Path(name, "store"), Path(name, "copy")
+            path = Path(name, "store")
             in_records = make(path, has_long_values)
-            data = bytearray((path / DATA_FILE).read_bytes())
+            data = (path / DATA_FILE).read_bytes()
             expected = list(results(path))
             for _ in range((flips + has_long_values) // 2):
                 at, bit = random.randrange(len(data)), 1 << random.randrange(8)
-                copy.mkdir()
-                shutil.copy(path / IDENTITY_FILE, copy)
-                data[at] ^= bit
-                write_image(copy / DATA_FILE, data, len(data) + FILE_AHEAD_BYTES)
-                data[at] ^= bit
-                counts[at in in_records, outcome(copy, expected)] += 1
-                shutil.rmtree(copy)
+                with flipped(path, data, len(data) + FILE_AHEAD_BYTES, at, bit) as copy:
+                    counts[at in in_records, outcome(copy, expected)] += 1
     for in_record, title in (True, "in a key or value:"), (False, "elsewhere:"):
         print(title, *(f"{each}={counts[in_record, each]}" for each in (*OUTCOMES, "crashed")))
     return 1 if counts[True, "wrong"] or counts[True, "crashed"] else 0

@@ -20,6 +20,8 @@ import shutil
 import sys
 import tempfile
 from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from random import Random
 
@@ -49,6 +51,17 @@ def make(path: Path) -> Facts:
     return found
 
 
+@contextmanager
+def flipped(store: Path, data: bytes, file_bytes: int, at: int, bit: int) -> Iterator[Path]:
+    """Yield a temporary copy of a store, whose data file begins with `data`, with one bit flipped."""
+    copy = store.with_name("copy")
+    copy.mkdir()
+    shutil.copy(store / IDENTITY_FILE, copy)
+    write_image(copy / DATA_FILE, data[:at] + bytes([data[at] ^ bit]) + data[at + 1 :], file_bytes)
+    yield copy
+    shutil.rmtree(copy)
+
+
 def outcome(path: Path, expected: Facts) -> str:
     """Read the store in a child process and classify the outcome."""
     child = os.fork()
@@ -74,26 +87,20 @@ def main(flips: int, seed: int) -> int:
     data_file.FILE_AHEAD_BYTES = FILE_AHEAD_BYTES
     random, counts = Random(seed), Counter[str]()
     with tempfile.TemporaryDirectory(prefix="madkv-flips-") as name:
-        path, copy = Path(name, "store"), Path(name, "copy")
-        expected = make(path)
+        expected = make(path := Path(name, "store"))
         assert not examine(path, lambda table, done, total: None).damage
-        data = bytearray((path / DATA_FILE).read_bytes())
+        data = (path / DATA_FILE).read_bytes()
         used = len(data.rstrip(b"\0"))
         for _ in range(flips):
             at, bit = random.randrange(used), 1 << random.randrange(8)
             if random.random() < 0.5:  # aim at an LMDB page header
                 at = at // PAGE_BYTES * PAGE_BYTES + random.randrange(PAGE_HEAD_BYTES)
-            copy.mkdir()
-            shutil.copy(path / IDENTITY_FILE, copy)
-            data[at] ^= bit
-            write_image(copy / DATA_FILE, data[:used], len(data))
-            data[at] ^= bit
-            is_damaged = bool(examine(copy, lambda table, done, total: None).damage)
-            result = outcome(copy, expected)
+            with flipped(path, data[: max(used, at + 1)], len(data), at, bit) as copy:
+                is_damaged = bool(examine(copy, lambda table, done, total: None).damage)
+                result = outcome(copy, expected)
             counts[result] += 1
             counts["found"] += is_damaged
             counts["missed"] += result != "same" and not is_damaged
-            shutil.rmtree(copy)
     print(*(f"{result}={counts[result]}" for result in (*OUTCOMES, "signal", "found", "missed")))
     return 1 if counts["different"] or counts["error"] or counts["missed"] else 0
 
