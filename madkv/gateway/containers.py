@@ -127,5 +127,5 @@ def pop_from_first(
         count = at_least(1, options[1], "ERR count should be greater than 0")
     if len(options) not in (0, 2):
         raise Error(SYNTAX_ERROR)
-    key = next(filter(view.exists, keys), None)
+    key = next((key for key in keys if view.value(key) is not None), None)
     return NULL_ARRAY if key is None else [key, pop(view, key, end, count)]

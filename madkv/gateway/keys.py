@@ -5,11 +5,11 @@ from functools import partial
 from itertools import islice, takewhile
 
 from madkv.gateway.commands import Kind, command
+from madkv.gateway.limits import LONG_KEY_BYTES_MAX
 from madkv.gateway.numbers import INTEGER_MAX, INTEGER_MIN, integer
 from madkv.gateway.resp import Error, Reply, as_text
 from madkv.gateway.values import type_of
 from madkv.gateway.view import LEASED, PERMANENT, View
-from madkv.limits import KEY_BYTES_MAX
 
 SECONDS, MILLISECONDS = 1000, 1
 """The units of times in arguments and replies, in ms."""
@@ -26,7 +26,7 @@ class Glob:
         # Each token except a run of stars matches one byte, and two such runs are never adjacent. So a pattern with
         # this many tokens cannot match any key, and the rest of it can be ignored. A member can be longer than a key,
         # but its pattern is limited to PATTERN_BYTES_MAX, so nothing of that is ignored.
-        tokens = list(islice(_GLOB_TOKEN.finditer(pattern), 2 * KEY_BYTES_MAX + 2))
+        tokens = list(islice(_GLOB_TOKEN.finditer(pattern), 2 * LONG_KEY_BYTES_MAX + 2))
         self.start = b"".join([each[0][-1:] for each in takewhile(lambda each: each[0][:1] not in b"*?[", tokens)])
         """The bytes that every match starts with."""
         parts = [b""]  # the expressions between the stars
@@ -65,7 +65,7 @@ def delete(view: View, *keys: bytes) -> Reply:
     return count
 
 
-@command("exists touch", -2, Kind.READ)
+@command("exists touch", -2, Kind.INSPECT)
 def exists(view: View, *keys: bytes) -> Reply:
     return sum(map(view.exists, keys))
 
@@ -83,10 +83,10 @@ def keys(view: View, pattern: bytes) -> Reply:
 
 @command("rename", 3, Kind.WRITE)
 def rename(view: View, source: bytes, target: bytes) -> Reply:
+    value = view.value(source)
     if (ttl_ms := changeable_ttl_ms(view, source)) is None:
         raise Error("ERR no such key")
     if source != target:
-        value = view.value(source)
         view.put(source, None)
         view.put(target, value, ttl_ms)
     return "OK"
@@ -133,7 +133,10 @@ def expire(name: str, unit_ms: int, view: View, key: bytes, time: bytes, *option
         holds = {b"nx": False, b"xx": True, b"gt": new_ms > old_ms, b"lt": new_ms < old_ms}
     if not all(holds[flag] for flag in flags):
         return 0
-    view.put(key, view.value(key) if new_ms > 0 else None, new_ms)
+    if new_ms > 0:
+        view.set_ttl(key, new_ms)
+    else:
+        view.put(key, None)
     return 1
 
 
@@ -159,5 +162,5 @@ for _name in ("ttl", "pttl", "expiretime", "pexpiretime"):
 def persist(view: View, key: bytes) -> Reply:
     if changeable_ttl_ms(view, key) in (None, PERMANENT):
         return 0
-    view.put(key, view.value(key))
+    view.set_ttl(key, PERMANENT)
     return 1

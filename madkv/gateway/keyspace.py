@@ -10,9 +10,11 @@ from madkv.gateway.commands import SYNTAX_ERROR, Kind, command
 from madkv.gateway.execute import Executor
 from madkv.gateway.keys import Glob
 from madkv.gateway.limits import CURSORS_MAX
+from madkv.gateway.names import RESERVED, range_prefix, unpack
 from madkv.gateway.numbers import integer
 from madkv.gateway.resp import Error, Reply, check_reply_size
 from madkv.gateway.session import is_flush_mode
+from madkv.gateway.store_access import names_of
 from madkv.gateway.values import type_of
 from madkv.gateway.view import Session
 from madkv.limits import KEY_BYTES_MAX
@@ -61,7 +63,6 @@ class Keyspace:
 
         The values may be empty, unless `with_values` is true.
         """
-        prefix = prefix[:KEY_BYTES_MAX]
         start, end = max(prefix, start[:KEY_BYTES_MAX]), prefix.ljust(KEY_BYTES_MAX, b"\xff")
 
         async def read() -> tuple[Page, bytes | None]:
@@ -78,13 +79,18 @@ class Keyspace:
 
         return self.executor.limit(Deferred.fromCoroutine(read()))
 
-    async def pages(self, prefix: bytes) -> AsyncIterator[list[bytes]]:
-        """Yield all keys with this prefix, in pages that are not empty."""
+    async def pages(self, prefix: bytes, begin: bytes = b"") -> AsyncIterator[list[bytes]]:
+        """Yield the store's keys for a database, in pages that are not empty. See `range_prefix` for `begin`."""
         start: bytes | None = prefix
         while start is not None:
-            page, start = await self.page(prefix, start)
-            if page:
-                yield [key for key, _ in page]
+            page, start = await self.page(range_prefix(prefix, begin), start)
+            if keys := [key for key, _ in page if not key.startswith(RESERVED, len(prefix))]:
+                yield keys
+
+    async def redis_keys(self, prefix: bytes, keys: list[bytes]) -> list[bytes]:
+        """Return the Redis keys for these keys of the store."""
+        names = await names_of(lambda some: self.executor.limit(self.executor.store.get_many(some)), keys)
+        return [name[len(prefix) :] for name in names.values() if not name.startswith(RESERVED, len(prefix))]
 
 
 def _remember(cursors: dict[int, bytes], number: int, key: bytes) -> None:
@@ -107,8 +113,9 @@ async def scan(keyspace: Keyspace, session: Session, cursor: bytes, *words: byte
             raise Error(SYNTAX_ERROR)
     glob = Glob(pattern)
     pairs_max, with_values = min(pairs_max, PAGE_PAIRS), wanted_type is not None
-    page, following = await keyspace.page(prefix + glob.start, prefix + start, pairs_max, with_values)
-    found = [key[len(prefix) :] for key, value in page if wanted_type is None or type_of(value) == wanted_type]
+    page, following = await keyspace.page(range_prefix(prefix, glob.start), prefix + start, pairs_max, with_values)
+    wanted = [key for key, value in page if wanted_type is None or type_of(unpack(key, value)[1]) == wanted_type]
+    found = await keyspace.redis_keys(prefix, wanted)
     number = 0 if following is None else keyspace.new_cursor(following[len(prefix) :])
     return [b"%d" % number, list(filter(glob.matches, found))]
 
@@ -116,8 +123,8 @@ async def scan(keyspace: Keyspace, session: Session, cursor: bytes, *words: byte
 async def keys(keyspace: Keyspace, session: Session, pattern: bytes) -> Reply:
     """Implement a lone KEYS, which must work in a database that is too large for a transaction to read."""
     glob, found, size_bytes = Glob(pattern), [], 0
-    async for page in keyspace.pages(session.prefix + glob.start):
-        matches = list(filter(glob.matches, [key[len(session.prefix) :] for key in page]))
+    async for page in keyspace.pages(session.prefix, glob.start):
+        matches = list(filter(glob.matches, await keyspace.redis_keys(session.prefix, page)))
         found += matches
         check_reply_size(size_bytes := size_bytes + sum(map(len, matches)))
     return found

@@ -32,12 +32,12 @@ def rpush(view: View, key: bytes, *new: bytes) -> Reply:
 
 @command("lpushx", -3, Kind.WRITE)
 def lpushx(view: View, key: bytes, *new: bytes) -> Reply:
-    return lpush(view, key, *new) if view.exists(key) else 0
+    return 0 if view.value(key) is None else lpush(view, key, *new)
 
 
 @command("rpushx", -3, Kind.WRITE)
 def rpushx(view: View, key: bytes, *new: bytes) -> Reply:
-    return rpush(view, key, *new) if view.exists(key) else 0
+    return 0 if view.value(key) is None else rpush(view, key, *new)
 
 
 @command("lpop", -2, Kind.WRITE)
@@ -54,7 +54,7 @@ def _pop_command(name: str, end: bytes, view: View, key: bytes, words: tuple[byt
     if len(words) > 1:
         raise wrong_arity(name)
     count = at_least(0, words[0]) if words else 1
-    if not view.exists(key):
+    if view.value(key) is None:
         return NULL_ARRAY if words else None
     popped = _pop(view, key, end, count)
     return popped if words else popped[0]
@@ -112,7 +112,7 @@ def lrange(view: View, key: bytes, start: bytes, stop: bytes) -> Reply:
 @command("ltrim", 4, Kind.WRITE)
 def ltrim(view: View, key: bytes, start: bytes, stop: bytes) -> Reply:
     kept = lrange(view, key, start, stop)
-    if view.exists(key):
+    if view.value(key) is not None:
         view.update(key, List(kept))
     return "OK"
 

@@ -106,8 +106,11 @@ def getex(view: View, key: bytes, *words: bytes) -> Reply:
     options = parse_options(words, [b"persist"])
     if (string := view.string(key)) is not None and options:
         ttl_ms = ttl_in(options, "getex", view.now_ms)
-        if changeable_ttl_ms(view, key) != PERMANENT or ttl_ms is not None:
-            _set(view, key, string, ttl_ms)
+        old_ms = changeable_ttl_ms(view, key)
+        if ttl_ms is not None and ttl_ms <= 0:
+            view.put(key, None)
+        elif ttl_ms is not None or old_ms != PERMANENT:
+            view.set_ttl(key, ttl_ms or PERMANENT)
     return string
 
 

@@ -169,8 +169,12 @@ class MemoryStore:
         live = self._live
         return ((key, live[key]) for key in self._keys.irange(start, before, (True, False), reverse))
 
-    pairs = walk
-    """Identical to `walk` here, whereas `OverlaidPairs.walk` also yields deleted keys."""
+    def pairs(
+        self, start: bytes = b"", before: bytes | None = None, keys_only: bool = False
+    ) -> Generator[Pair, None, None]:
+        """Like `walk`. With `keys_only`, the values are empty."""
+        pairs = self.walk(start, before)
+        return ((key, b"") for key, _ in pairs) if keys_only else pairs
 
     def read_view(self, start: bytes, end: bytes) -> ReadView:
         """Open a view of the current pairs with start <= key <= end."""

@@ -199,7 +199,7 @@ def test_exec_fails_if_a_command_ran_while_a_watched_key_briefly_differed(call, 
 
 
 def test_exec_fails_if_its_watch_failed(call):
-    refusal, *replies = call.pipeline([["watch", "k", "long" * 200], ["multi"], ["incr", "k"], ["exec"], ["get", "k"]])
+    refusal, *replies = call.pipeline([["watch", "k", "long" * 2000], ["multi"], ["incr", "k"], ["exec"], ["get", "k"]])
     assert "a key has at most" in refusal.text and replies[2:] == [ABORTED, None]
 
 
@@ -237,14 +237,14 @@ def test_a_refused_command_does_not_affect_its_neighbours_in_a_pipeline(call):
     large, too_large = bytes(VALUE_BYTES_MAX), bytes(VALUE_BYTES_MAX + 1)
     commands = [
         ["incr", "n"],
-        ["get", "k" * 508],
+        ["get", "k" * 4097],
         ["setrange", "s", 10**8, "x"],
         ["incr", "n"],
         ["set", "v", too_large],
     ]
     replies = call.pipeline([*commands, ["set", "v", large], ["append", "v", "x"], ["sadd", "t", large], ["get", "v"]])
     assert [reply for reply in replies if not isinstance(reply, ErrorReply)] == [1, 2, "OK", large]
-    assert replies[1].text == "REFUSED a key has at most 507 bytes after the prefix; this has 508"
+    assert replies[1].text == "REFUSED a key has at most 4,096 bytes; this one has 4,097"
     assert all("at most 1,048,576 bytes" in replies[at].text for at in (2, 4, 6, 7))
 
 

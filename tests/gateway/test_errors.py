@@ -24,9 +24,9 @@ def test_errors_that_redis_would_not_give_have_their_own_codes(call, store):
         lease.put("web/leased", "holder")
         assert code(call("expire", "leased", 1)) == "LEASED"
     assert code(call("get", "malformed")) == "MALFORMED"
-    assert code(call("get", "long" * 200)) == code(call("eval", "while true do end", 0)) == "REFUSED"
+    assert code(call("get", "long" * 2000)) == code(call("eval", "while true do end", 0)) == "REFUSED"
     assert code(call("eval", bytes(SCRIPT_BYTES_MAX + 1), 0)) == code(call("get", bytes(BUFFER_BYTES_MAX))) == "REFUSED"
-    assert code(call.pipeline([["multi"], ["get", "long" * 200], ["exec"]])[-1]) == "REFUSED"
+    assert code(call.pipeline([["multi"], ["get", "long" * 2000], ["exec"]])[-1]) == "REFUSED"
     assert [code(reply) for reply in call.pipeline([["select", 9], ["get", "k"]])] == ["ERR", "REFUSED"]
 
 

@@ -10,7 +10,7 @@ from madkv.gateway import connection  # noqa: F401  (importing it registers all 
 from madkv.gateway.commands import COMMANDS, Kind
 from tests import SEED
 from tests.gateway.programs import patient
-from tests.gateway.random_commands import CONNECTION_TEMPLATES, TEMPLATES, TTL_STEP_SECONDS, RandomCommands
+from tests.gateway.random_commands import CONNECTION_TEMPLATES, TEMPLATES, TTL_STEP_SECONDS, WORDS, RandomCommands
 from tests.processes import StoreProcess
 from tools.harness.gateway import RespClient, running_gateway
 
@@ -111,6 +111,21 @@ def test_random_commands_match_redis_alone_pipelined_in_multi_and_in_scripts(req
                     both.compare(words)
             if draw.random() < 0.03:
                 both.compare(["flushdb"])
+
+
+@pytest.mark.parametrize("which", ["gateway", "partitioned_gateway"])
+def test_random_commands_on_long_keys_match_redis(request, redis, which, monkeypatch):
+    for kind in "SKHTZL":
+        monkeypatch.setitem(
+            WORDS, kind, [key.ljust(4096 if at % 2 else 508, "-") for at, key in enumerate(WORDS[kind])]
+        )
+    commands = RandomCommands(f"{SEED} long {which}")
+    with Both(redis, request.getfixturevalue(which), 2) as both:
+        for _ in range(ROUNDS):
+            some = [commands.command() for _ in range(20)]
+            for words in some[:8]:
+                both.compare(words)
+            both.compare(*some[8:14], ["multi"], *some[14:19], ["exec"], ["eval", FORWARD % b"pcall", "0", *some[19]])
 
 
 FILLING = {

@@ -69,7 +69,7 @@ def test_a_script_leaves_no_state_behind(call, attempt):
         ("local t = {1} for i = 1, 60 do t = {t, t} end pcall(cjson.encode, t)", "the script needs more"),
         ("pcall(cjson.decode, '[' .. ('1,'):rep(2^10):rep(2^12) .. '1]')", "the script needs more"),
         ("local t = {('x'):rep(2^19)} for i = 2, 200 do t[i] = t[1] end cjson.encode(t)", "needs more"),
-        ("redis.pcall('get', ('k'):rep(600))", "a key has at most"),
+        ("redis.pcall('get', ('k'):rep(5000))", "a key has at most"),
     ],
 )
 def test_a_script_beyond_a_limit_writes_nothing_and_spares_its_neighbours(call, store, body, limit):
@@ -138,7 +138,7 @@ def test_scripts_of_many_connections_on_one_key_each_get_their_own_result(gatewa
         clients = [stack.enter_context(RespClient(gateway.port)) for _ in range(150)]
         clients[-1]("hello", 3)
         for number, client in enumerate(clients):
-            client.socket.sendall(request("eval", script, 1, "n", "too long" * 100 if number == 20 else number))
+            client.socket.sendall(request("eval", script, 1, "n", "too long" * 600 if number == 20 else number))
         replies = [client.read() for client in clients]
     assert "a key has at most" in replies.pop(20).text
     assert sorted(count for count, _, _ in replies) == list(range(1, 150)) and call("get", "n") == b"149"

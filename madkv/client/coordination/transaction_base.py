@@ -21,6 +21,9 @@ class Transaction(ABC):
 
     Reads are repeatable: reading a key or range twice gives the same result. Like the client's own methods, they return
     a value, a coroutine or a Deferred. `put` and `delete` are buffered until the commit, and are never awaited.
+
+    Below format level 7, `exists`, `keys`, `key_info` and `expire` may read values after all, and `expire` writes the
+    value again.
     """
 
     @abstractmethod
@@ -35,6 +38,14 @@ class Transaction(ABC):
     @abstractmethod
     def scan(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> Any:
         """Return all pairs with `start <= key <= end`, or whose keys start with `prefix`, in key order."""
+
+    def exists(self, key: bytes | str) -> Any:  # not abstract, because subclasses written for 0.4.0 lack it
+        """Return whether a key exists. Its value is not read, so a change of the value causes no conflict."""
+        raise NotImplementedError
+
+    def keys(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> Any:  # likewise
+        """Return the keys that `scan` would. Their values are not read, and do not count towards the limit on reads."""
+        raise NotImplementedError
 
     @abstractmethod
     def put(
@@ -68,8 +79,7 @@ class Transaction(ABC):
     def key_info(self, key: bytes | str) -> Any:  # not abstract, because subclasses written for 0.2.0 lack it
         """Return a KeyInfo: whether a key exists, its remaining time, its deadline, and whether it is leased.
 
-        The transaction is retried if the result no longer holds at the commit, apart from the passing of time. For a
-        key that has neither a TTL nor a lease, this also reads the value, as `get` does.
+        The transaction is retried if the result no longer holds at the commit, apart from the passing of time.
         """
         raise NotImplementedError
 
@@ -77,6 +87,5 @@ class Transaction(ABC):
     def expire(self, key: bytes | str, seconds: float | timedelta | None) -> Any:
         """Give a key a new TTL at the commit, or none if `seconds` is None. Return whether the key exists.
 
-        This is a read, followed by a `put` of the same value, which counts towards the transaction's size. Raises
-        InvalidArgument if the key is attached to a lease.
+        Its value is neither read nor written. Raises InvalidArgument if the key is attached to a lease.
         """

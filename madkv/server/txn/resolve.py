@@ -12,6 +12,7 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 from madkv.state.operations import Settle
 from madkv.state.prepared import PreparedTransactions
+from madkv.wire.transactions import SAME_VALUE
 from madkv.wire.two_phase import RESOLVE_COMMIT, Step, TransactionId
 
 PIGGYBACK_SECONDS = 0.01
@@ -47,7 +48,8 @@ class Resolver:
         self._values = {each: values for each, values in self._values.items() if each in transactions}
         for _, each in steps:
             changes = transactions[each].changes
-            if not any(change.lease for change in changes):  # otherwise the values depend on the resolving entry
+            # Otherwise the values depend on the resolving entry, or are not part of the transaction.
+            if not any(change.lease or change.value is SAME_VALUE for change in changes):
                 self._values[each] = {change.key: change.value for change in changes}
             self.waiting[each] = owner
         self._propose = propose

@@ -19,6 +19,21 @@ MUTATIONS: list[Mutation] = [
         [("holds = check.holds_for_deadline(self.deadline_of(check.key))", "holds = True")],
     ),
     (
+        "replicas do not validate that a key exists",
+        "state/executor.py",
+        [("holds = self._exists(check.key)", "holds = True")],
+    ),
+    (
+        "replicas do not validate the keys of a range",
+        "state/executor.py",
+        [("holds = check.holds_for_pairs(pairs)", "holds = check.is_keys_only or check.holds_for_pairs(pairs)")],
+    ),
+    (
+        "a change of only the TTL empties the value",
+        "state/executor.py",
+        [("            if value is SAME_VALUE:\n", "            if False:\n")],
+    ),
+    (
         "the client omits a TTL from the read set",
         "client/coordination/transactions.py",
         [("rw_sets[group_of(key)][0].deadline_check(key, encoded_deadline(info))", "pass")],
