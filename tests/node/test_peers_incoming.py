@@ -1,5 +1,6 @@
 """Incoming peer connections: which are accepted, and which are refused or closed."""
 
+from random import Random
 from typing import Any
 
 import attrs
@@ -89,6 +90,23 @@ class IncomingTest(LogCase):
         self.assertEqual(transport.value(), b"")
         self.clock.advance(UNIDENTIFIED_SECONDS_MAX * 10)
         self.assertFalse(transport.disconnecting, "an idle peer is not an error")
+
+    def test_a_message_in_one_read_is_handled_like_one_in_two(self) -> None:
+        """Only the former takes the fast path. Most of the messages have a flipped bit."""
+        rng = Random(0)
+        for number in range(150):
+            data = bytearray(raft_box(heartbeat(1, 0, number)))
+            if number % 5:
+                data[rng.randrange(len(data))] ^= 1 << rng.randrange(8)
+            outcomes = []
+            for reads in [data], [data[:1], data[1:]]:
+                protocol, transport = self.peer()
+                for each in reads:
+                    protocol.dataReceived(bytes(each))
+                outcomes.append((self.received[:], transport.disconnecting, transport.value()))
+                self.received.clear()
+                protocol.connectionLost()
+            self.assertEqual(outcomes[0], outcomes[1], data)
 
     def test_the_progress_of_a_slow_message_is_reported_while_bytes_arrive(self) -> None:
         protocol, _ = self.peer()

@@ -1,6 +1,7 @@
 """Outgoing peer connections: message delivery, reconnection and address discovery."""
 
 from itertools import pairwise
+from random import Random
 from typing import Any
 
 import attrs
@@ -91,6 +92,16 @@ class LinksTest(LogCase):
         self.links.send([message])
         assert self.pump is not None
         self.pump.flush()
+
+    def test_messages_sent_singly_arrive_like_a_batch(self) -> None:
+        pump, rng = self.connect(), Random(0)
+        messages = [heartbeat(0, 1, rng.getrandbits(30)) for _ in range(20)]
+        self.links.send(messages)
+        pump.flush()
+        for message in messages:
+            self.links.send([message])
+            pump.flush()
+        self.assertEqual(self.received, 2 * messages)
 
     def test_disconnects_and_reconnects_are_reported(self) -> None:
         events = self.events.outgoing
