@@ -106,4 +106,6 @@ def run_call(view: View, call: Call) -> Reply:
     try:
         return call[0].function(view, *call[1])
     except Error as error:
+        if str(error).startswith(("LEASED", "MALFORMED", "REFUSED")):
+            view.refused.append((call, str(error)))
         return error.with_traceback(None)

@@ -54,6 +54,10 @@ class Glob:
         """Return whether the whole key matches."""
         return self._regex.fullmatch(key) is not None if key else self._pattern in (b"", b"*")
 
+    def matches_channel(self, channel: bytes) -> bool:
+        """Like `matches`, except that in Redis `*` does not match the empty channel."""
+        return self.matches(channel) if channel else not self._pattern
+
 
 @command("del unlink", -2, Kind.WRITE)
 def delete(view: View, *keys: bytes) -> Reply:

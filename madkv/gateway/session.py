@@ -18,6 +18,8 @@ _SPECIAL_CHARACTERS = "cannot contain spaces, newlines or special characters."
 def ping(view: View, *words: bytes) -> Reply:
     if len(words) > 1:
         raise wrong_arity("ping")
+    if view.session.subscriptions and view.session.protocol == 2:
+        return [b"pong", b"".join(words)]
     return words[0] if words else "PONG"
 
 

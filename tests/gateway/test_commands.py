@@ -9,7 +9,7 @@ import psutil
 import pytest
 
 from madkv.errors import OutOfSpace
-from madkv.gateway.connection import Gateway
+from madkv.gateway.factory import Gateway
 from madkv.gateway.keys import Glob
 from madkv.gateway.keyspace import PAGE_REQUESTS
 from madkv.gateway.limits import BUFFER_BYTES_MAX, CURSORS_MAX
@@ -223,9 +223,9 @@ def test_multi_and_scripts_refuse_commands_that_page(call, name):
     assert "not allowed from script" in call("eval", "return redis.call(unpack(ARGV))", 0, *name.split()).text
 
 
-@pytest.mark.parametrize("words", ["blpop l 0", "publish c m", "client list", "script kill", "expire k 1 soon"])
+@pytest.mark.parametrize("words", ["blpop l 0", "spublish c m", "client list", "script kill", "expire k 1 soon"])
 def test_an_unsupported_command_or_option_is_refused_by_name(call, words):
-    name = {"blpop": "blpop", "publish": "publish"}.get(words.split()[0], words.split()[-1])
+    name = {"blpop": "blpop", "spublish": "spublish"}.get(words.split()[0], words.split()[-1])
     refusal, pong = call.pipeline([words.split(), ["ping"]])
     assert name in refusal.text.lower() and pong == "PONG"
 

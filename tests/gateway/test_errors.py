@@ -6,7 +6,7 @@ import pytest
 
 from madkv.errors import OutcomeUnknown, Rejected
 from madkv.gateway.commands import COMMANDS
-from madkv.gateway.connection import Gateway
+from madkv.gateway.factory import Gateway
 from madkv.gateway.limits import BUFFER_BYTES_MAX, SCRIPT_BYTES_MAX
 from madkv.gateway.unsupported import COMMAND_NAMES, LUA_NAMES, NOT_IN_SCRIPTS
 from tests.gateway.programs import patient
@@ -60,7 +60,7 @@ def test_the_watch_after_an_exec_of_unknown_outcome_fails_too(backend, store, tm
     ("step", "name"),
     [
         ("redis.call('PFADD', 'p', 1)", "pfadd"),
-        ("return redis.pcall('publish', 'c', 1)", "publish"),
+        ("return redis.pcall('spublish', 'c', 1)", "spublish"),
         ("error('failed: ' .. select(2, pcall(redis.call, 'xlen', 'x')))", "xlen"),
         ("redis.call('JSON.GET', 'j')", "json.get"),
         ("redis.call('scan', 0)", "scan"),
@@ -100,13 +100,13 @@ def test_the_operator_learns_once_per_request_what_was_missing(backend, store):
         http = process.wait_for(r"metrics at http://127.0.0.1:(\d+)/metrics")[1]
         with RespClient(port) as call:
             scripts = [
-                "redis.call('get', 'k') redis.pcall('publish')",
+                "redis.call('get', 'k') redis.pcall('spublish')",
                 "if not redis.call('get', 'k') then redis.call('xadd') end",  # only a discarded run gets there
                 *("return bit", "redis.call('made up')", "redis.call('made up too')"),
             ]
             call.pipeline([*(["eval", script, 0] for script in scripts), ["pfadd", "p"], ["config", "get", "x"]])
         counts = [line for line in fetch(http, "/metrics")[1].splitlines() if line.startswith("madkv_gateway_unsup")]
-        expected = {"bit": 1, "other": 2, "pfadd": 1, "publish": 1}
+        expected = {"bit": 1, "other": 2, "pfadd": 1, "spublish": 1}
         assert counts == [f'madkv_gateway_unsupported_total{{name="{name}"}} {n}.0' for name, n in expected.items()]
         process.wait_for("a script asked for 'bit'")
         process.wait_for("a client asked for 'pfadd'")

@@ -3,6 +3,7 @@
 import os
 import re
 from contextlib import ExitStack
+from random import Random
 
 import pytest
 
@@ -13,6 +14,7 @@ from tests.gateway.programs import patient
 from tests.gateway.random_commands import CONNECTION_TEMPLATES, TEMPLATES, TTL_STEP_SECONDS, WORDS, RandomCommands
 from tests.processes import StoreProcess
 from tools.harness.gateway import RespClient, running_gateway
+from tools.harness.gateway import request as encoded
 
 pytestmark = pytest.mark.ci
 
@@ -154,9 +156,16 @@ def test_commands_on_filled_containers_match_redis(redis, gateway, letter, proto
 
 
 def test_every_command_on_keys_is_compared():
+    """MEMORY USAGE has the store's sizes, and publishing has tests of its own."""
     kinds = Kind.READ, Kind.INSPECT, Kind.WRITE
     names = {each.name for each in COMMANDS.values() if each.kind in kinds and each.arity not in (1, -1)}
-    assert names - {each.split()[0] for each in TEMPLATES} == {"memory|usage"}  # its sizes are the store's
+    assert names - {each.split()[0] for each in TEMPLATES} == {
+        "memory|usage",
+        "publish",
+        "pubsub|channels",
+        "pubsub|numsub",
+        "pubsub|numpat",
+    }
 
 
 DIGEST = "63143b6f8007b98c53ca2149822777b3566f9241"
@@ -270,3 +279,90 @@ def test_replies_to_malformed_and_empty_requests_match_redis(redis, gateway, dat
             client.socket.sendall(data)
         theirs, ours = (client.read() for client in both.clients)
         assert ours == theirs
+
+
+# --- The fast path and the general one --------------------------------------------------------------------------------
+
+COUNT_FAST_CALLS = """
+from madkv.gateway.commands import Kind, command
+from madkv.gateway.plain import PlainCall
+start, started = PlainCall.start, []
+PlainCall.start = lambda *arguments: {is_fast} and start(*arguments) and not started.append(1)
+command("fastcalls", 1, Kind.READ)(lambda view: len(started))
+"""
+
+
+@pytest.mark.parametrize("is_fast", [False, True])
+def test_lone_commands_match_redis_with_and_without_the_fast_path(redis, backend, tmp_path, is_fast):
+    draw, program = Random(SEED), patient(COUNT_FAST_CALLS.format(is_fast=is_fast))
+    choices = {
+        "K": ["a", "b", "", "k" * 506, "k" * 507, "k\r\n"],
+        "V": ["1", "-1", "01", "+1", " 1", "", "text", "a\r\nb", str(2**63 - 1), b"\xffmadkv:hash\n", "v" * 5000],
+        "T": ["5000000", "9000000", "0", "-1", "05", "x", "9" * 19],
+    }
+    templates = "get K,GET K,set K V,set K V EX T,set K V px T,set K V xx T,setex K T V,incr K,incr K,get K K,rpush K V"
+    with running_gateway(backend.address, tmp_path / "log", "--prefix=web/", program=program) as server:
+        for protocol in 2, 3:
+            with Both(redis, server, protocol) as both:
+                for template in draw.choices([*templates.split(","), "del K"], k=5 * ROUNDS):
+                    both.compare(words := [draw.choice(choices.get(each, [each])) for each in template.split()])
+                    both.compare(["ttl", words[1]])
+                fast_calls = both.clients[1]("fastcalls")
+    assert fast_calls > ROUNDS if is_fast else fast_calls == 0
+
+
+# --- Publish and subscribe --------------------------------------------------------------------------------------------
+
+SUBSCRIBER = f"""
+    unsubscribe; punsubscribe; unsubscribe a b; subscribe; psubscribe; publish a; pubsub; pubsub x; pubsub channels a b
+    subscribe a a b; ping; ping x; ping x y; get k; set k 1; incr k; client id x; client getname; multi; exec; nonsense
+    psubscribe * a* [a-c]; punsubscribe * [a-c]; punsubscribe; unsubscribe a x; pubsub numpat; unsubscribe; get k; ping
+    select 1; client setname n; subscribe  {"c" * 9000}; psubscribe ; select 0; hello 2; get k; reset; get k
+    client getname; reset x; watch k; set k 2; multi; reset; exec; multi; exec
+    multi; subscribe a b; ping; psubscribe a; unsubscribe b; get k; exec; get k; unsubscribe; punsubscribe; get k
+    multi; subscribe a; discard; get k; watch k; set k 3; multi; subscribe a; exec; get k
+    watch k; multi; subscribe a; exec; get k; reset; eval redis.call('subscribe','a') 0; eval redis.call('reset') 0
+    subscribe a; quit
+"""
+
+
+def everything_until_closed(server, commands, is_pipelined):
+    """Return the raw replies. A command may have several, so only the end of the stream delimits them."""
+    with RespClient(server.port) as client:
+        client("flushall")
+        data = [encoded(*words) for words in commands]
+        for each in [b"".join(data)] if is_pipelined else data:
+            client.socket.sendall(each)
+            if not is_pipelined:
+                yield client.socket.recv(100_000)
+        yield from iter(lambda: client.socket.recv(100_000), b"")
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+@pytest.mark.parametrize("is_pipelined", [False, True])
+def test_the_replies_to_a_subscriber_match_redis(redis, gateway, protocol, is_pipelined):
+    commands = [["hello", protocol]]
+    for text in re.split(r"; |\n +", SUBSCRIBER.strip()):
+        commands.append(text.split(" "))
+        if text == "reset":
+            commands.append(["hello", protocol])
+    commands[-2:-2] = [["eval", "#!lua flags=no-writes\nredis.call('publish', 'a', 1)", 0]]
+    replies = (b"".join(everything_until_closed(server, commands, is_pipelined)) for server in (redis, gateway))
+    theirs, ours = (re.sub(rb"\$\d+\r\n7\.0\.\d+|id\r\n:\d+", b"", each) for each in replies)  # those of HELLO
+    assert ours.split(b"\r\n") == theirs.split(b"\r\n")
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_messages_and_counts_match_redis(redis, gateway, protocol):
+    channels = ["a", "", "b", "c" * 9000, "ab", "a\r\n"]
+    for pattern in "*", "a*", "", "[^a]", "a?":
+        with Both(redis, gateway, protocol) as subscribers, Both(redis, gateway, 2) as publishers:
+            subscribers.compare(*(["subscribe", each] for each in channels[:4]), ["psubscribe", pattern])
+            publishers.compare(["select", "1"], ["pubsub", "numsub", *channels], ["pubsub", "numsub"])
+            publishers.compare(["pubsub", "numpat"], ["pubsub", "channels", "[a]"])
+            for channel in channels:
+                theirs, ours = (client("publish", channel, "text") for client in publishers.clients)
+                assert ours == theirs
+                for _ in range(theirs):
+                    assert subscribers.clients[1].read() == subscribers.clients[0].read()
+            subscribers.compare(["reset"])

@@ -154,10 +154,10 @@ def run_together(*scripts):
 
 def test_a_refused_script_is_left_out_of_its_group_without_a_trace():
     """Splitting the group instead would take several transactions for each such script, and time out the others."""
-    push = "local n = redis.call('rpush', 'l', {0}) if {0} % 2 == 1 then redis.call('publish', 'c', 1) end return n"
+    push = "local n = redis.call('rpush', 'l', {0}) if {0} % 2 == 1 then redis.call('spublish', 'c', 1) end return n"
     run = run_together(*map(push.format, range(5)))
     assert run.replies == [b":1\r\n", b"", b":2\r\n", b"", b":3\r\n"]
-    assert {position: each.value.names for position, each in run.refusals.items()} == {1: ["publish"], 3: ["publish"]}
+    assert {position: each.value.names for position, each in run.refusals.items()} == {1: ["spublish"], 3: ["spublish"]}
     assert run.view.written[b"web/l"][0] == [b"0", b"2", b"4"]
 
 

@@ -27,8 +27,8 @@ from twisted.internet.testing import StringTransport
 
 import madkv
 from madkv.client.certificates import DIRECTORY_VARIABLE, VARIABLES
-from madkv.gateway.connection import Gateway
 from madkv.gateway.execute import Executor
+from madkv.gateway.factory import Gateway
 from madkv.gateway.limits import TIMEOUT_SECONDS
 from madkv.gateway.resp import encode
 from madkv.gateway.service import _Store as GatewayStore  # Unlike a plain TwistedClient, it coalesces its requests.

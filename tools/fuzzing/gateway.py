@@ -1,6 +1,7 @@
 """Fuzz targets for what Redis clients send to the gateway: the RESP stream, and the arguments of commands."""
 
 from madkv.gateway import connection  # noqa: F401  (importing it registers all commands)
+from madkv.gateway.bus import Bus
 from madkv.gateway.commands import COMMANDS, Kind, look_up, run_call
 from madkv.gateway.info import Statistics
 from madkv.gateway.replay import Clock, Random, Recording
@@ -60,7 +61,9 @@ def redis_commands(data: bytes) -> None:
     """Commands with any arguments, on a key with any stored value. One that fails must have changed nothing."""
     draw = Draw(data)
     fetched: dict[Need, object] = {(Item.VALUE, b"web/a"): draw.choice(HEADS) + draw.text()}
-    view = View(Session(1, (b"web/",), b"web/", statistics=Statistics()), None, fetched, _FixedRecording(Clock()))
+    bus = Bus(None, None, b"web/")  # type: ignore[arg-type]  # nothing subscribes, so it needs no executor
+    session = Session(1, (b"web/",), b"web/", statistics=Statistics(), bus=bus)
+    view = View(session, None, fetched, _FixedRecording(Clock()))
     view.now_ms = NOW_US // 1000
     while draw.more:
         words = [
