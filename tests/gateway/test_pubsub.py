@@ -12,7 +12,9 @@ from madkv.gateway.bus import MESSAGES
 from madkv.gateway.limits import PATTERN_BYTES_MAX, UNREAD_BYTES_MAX
 from madkv.limits import VALUE_BYTES_MAX
 from madkv.pki.authority import files, words
+from madkv.status import query
 from tests.gateway.programs import patient
+from tests.gateway.test_service import gateway_words, serving
 from tests.machine.test_rebuild import three_machines
 from tests.monitor.test_daemons import wait_until
 from tests.processes import StoreProcess, madkv
@@ -198,3 +200,18 @@ def test_subscribers_of_two_gateways_miss_nothing_unnoticed_in_a_split_and_a_fai
         publish_during(kill_leader)
         assert publish_during(lambda: None) == [True, True]
     assert not any("Traceback" in (tmp_path / log).read_text() for log in "ab")
+
+
+@pytest.mark.ci
+def test_the_watch_ends_with_the_last_subscription_and_at_shutdown(backend, store):
+    def watches():
+        return query.ask_status(backend.address)["watches"]
+
+    with serving([*patient(), *gateway_words(backend.address)]) as (process, port):
+        with subscribed(port) as client:
+            wait_until(lambda: watches() == 1)
+            client("unsubscribe")
+            wait_until(lambda: watches() == 0)
+            assert client("subscribe", "c")[-1] == 1
+            assert process.stop() == 0 and until_closed(client) == []
+        assert "Traceback" not in process.output and "Unhandled" not in process.output
