@@ -195,7 +195,7 @@ def test_subscribers_of_two_gateways_miss_nothing_unnoticed_in_a_split_and_a_fai
             )
             store.machines[int(leader[-1])].signal(signal.SIGKILL)
 
-        assert publish_during(split, ["ping"]) == [False, False]
+        assert publish_during(split) == [False, False]
         assert publish_during(lambda: None) == [True, True]
         publish_during(kill_leader)
         assert publish_during(lambda: None) == [True, True]

@@ -163,3 +163,20 @@ def test_a_lost_machine_is_removed_although_no_other_can_take_its_replica(tmp_pa
         wait_until(lambda: spare in holders(), holders)
         wait_until_it_survives(first.address)
         assert pairs_at(first.address) == PAIRS
+
+
+@pytest.mark.ci
+def test_a_transaction_finds_a_moved_key_that_it_only_writes(tmp_path: Path) -> None:
+    attempts = []
+
+    def function(txn):
+        attempts.append(None)
+        assert len(attempts) < 20, "the client does not fetch the new map"
+        txn.put("a", (txn.get("a") or b"") + b".")
+        txn.put("z", "1")
+
+    with StoreProcess(tmp_path) as store, BlockingClient(store.address) as client:
+        client.transact(function)
+        assert madkv("split", "m", "--yes", "--address", store.address).returncode == 0
+        client.transact(function)
+        assert client.scan() == [(b"a", b".."), (b"z", b"1")]
