@@ -36,6 +36,10 @@ def until(is_so: Callable[[], bool]) -> None:
         time.sleep(0.05)
 
 
+def unfinished(store: BlockingClient) -> int:
+    return store.transact(lambda txn: len(txn.keys(prefix="jobs/body/")) - len(txn.keys(prefix="jobs/failed/")))
+
+
 @every_version_of("job_queue")
 def test_no_job_is_lost_if_workers_are_killed(
     code: str, machine: StoreProcess, store: BlockingClient, tmp_path: Path
@@ -47,8 +51,10 @@ def test_no_job_is_lost_if_workers_are_killed(
         with example(code, machine, "add", *words) as adding:
             assert adding.wait() == 0, adding.output
 
-    def left() -> list[tuple[bytes, bytes]]:
-        return list(store.pairs(prefix=b"jobs/waiting/"))
+    is_by_hand = "store.queue" not in code  # as in the releases before 0.5.0
+
+    def left() -> int:
+        return store.count(prefix=b"jobs/waiting/") if is_by_hand else unfinished(store)
 
     add(f"date +%s > {late}", "7")
     for number in range(8):
@@ -63,7 +69,8 @@ def test_no_job_is_lost_if_workers_are_killed(
     assert set(map(str, range(8))) == set(lines)
     assert len(lines) <= 9, "only the job of the killed worker can have been done twice"
     assert int(late.read_text()) + 1 > began + 7
-    assert [command for _, command in store.pairs(prefix=b"jobs/failed/")] == [b"false"]
+    failed = store.scan(prefix=b"jobs/failed/") if is_by_hand else store.queue("jobs").failed()
+    assert [each[1] for each in failed] == [b"false"]
 
 
 @every_version_of("scheduler")
@@ -131,7 +138,7 @@ def test_the_examples_keep_their_guarantees_while_their_processes_and_the_leader
                 cluster.kill(leader)
                 cluster.start(leader)
                 killed["leader"] += 1
-        until(lambda: not list(store.pairs(prefix=b"jobs/waiting/")))
+        until(lambda: not unfinished(store))
         failed = len(list(store.pairs(prefix=b"jobs/failed/")))
         for process in (*workers, *schedulers):
             process.end()
