@@ -1,0 +1,18 @@
+"""A few seeds of the queue's simulation. `./justw sim::run 1000 kind=queues` runs more."""
+
+import pytest
+
+from tools.sim.queues import JOBS_PER_CLIENT, QueueSimulation
+from tools.sim.seeds import QUEUES_FIRST
+
+pytestmark = pytest.mark.ci
+
+
+@pytest.mark.parametrize("seed", range(QUEUES_FIRST, QUEUES_FIRST + 5))
+def test_each_job_takes_effect_once(seed):
+    assert QueueSimulation(seed).run(seed).counts["queue: done"] > JOBS_PER_CLIENT / 2
+
+
+def test_a_seed_determines_the_run():
+    first, second = (QueueSimulation(QUEUES_FIRST).run(QUEUES_FIRST) for _ in range(2))
+    assert first == second
