@@ -30,6 +30,7 @@ from tests.commands.invocations import INVOCATIONS, NOT_RUN, all_commands, cases
 from tests.processes import ROOT
 
 OPTIONAL = {
+    "madkv.contrib.celery": "celery",
     "madkv.contrib.django": "django",
     "madkv.contrib.django_testing": "django",
     "madkv.contrib.limits": "limits",
@@ -174,7 +175,8 @@ def test_the_modules_that_commands_run_exist() -> None:
 def test_the_product_imports_only_the_plain_installation() -> None:
     """Every module is a root, because the CLI and twistd load modules by computed names."""
     product = {module for module in SOURCES if module.startswith(("madkv", "twisted"))}
-    assert undeclared_imports(sorted(product - OPTIONAL.keys() - PYTEST_PLUGIN), "plain") == []
+    optional = {module for module in product if any(is_within(module, name) for name in OPTIONAL)}
+    assert undeclared_imports(sorted(product - optional - PYTEST_PLUGIN), "plain") == []
 
 
 @pytest.mark.parametrize(("name", "package_set"), OPTIONAL.items())

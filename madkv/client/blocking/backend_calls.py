@@ -1,5 +1,6 @@
 """What the backends in `madkv.contrib` need from a blocking client beyond its public methods."""
 
+import sys
 import time
 from collections import Counter
 from collections.abc import Collection
@@ -7,7 +8,9 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from madkv.client.blocking.background import Background
 from madkv.client.blocking.client import BlockingClient
+from madkv.client.blocking.green import polls_with_gevent
 from madkv.client.coordination.operations import delete_range
 from madkv.client.coordination.store_ops import StoreOps
 from madkv.client.io.fast_path import FastPath
@@ -24,6 +27,17 @@ The loop does not run between probes, so a connection may have failed unnoticed.
 def partition_map(client: BlockingClient) -> PartitionMap | None:
     """Return the client's partition map; None if it has not received one, or if the server has no managers."""
     return client._process_state.partition_map
+
+
+def background_of(client: BlockingClient) -> Background:
+    """Return the client's background thread. If this call starts it, it is a native thread even under gevent.
+
+    As a greenlet, it could not renew a lease while another greenlet computes. See `start_daemon`.
+    """
+    if polls_with_gevent():
+        background: Background = sys.modules["gevent"].get_hub().threadpool.apply(client._in_background)
+        return background
+    return client._in_background()
 
 
 def delete_prefix(client: BlockingClient, prefix: bytes) -> int:

@@ -1,0 +1,73 @@
+"""The stored form of a message: kombu's envelope as one line of JSON, and then the body as it is.
+
+The envelope's field `madkv` is VERSION. This format is part of users' data.
+"""
+
+import time
+from datetime import datetime
+from typing import Any
+
+from kombu.exceptions import EncodeError
+from kombu.utils.json import dumps, loads
+
+from madkv.errors import InvalidArgument, MadKVError
+from madkv.limits import JOB_BYTES_MAX, JOB_PRIORITY_MAX
+
+VERSION = 1
+
+Envelope = dict[str, Any]
+"""A message as kombu's virtual transports pass it around."""
+
+
+class TooLarge(InvalidArgument, EncodeError):
+    """A task's arguments or its result exceed about 1 MiB. In a worker, Celery fails the task with this error."""
+
+
+class TaskSetAside(MadKVError):
+    """The result of a task that has killed its worker, or was requeued, too often. `madkv queue` can requeue it."""
+
+
+def check_size(what: str, value: bytes) -> bytes:
+    """Return a value that is to be stored. Raises TooLarge."""
+    if len(value) > JOB_BYTES_MAX:
+        raise TooLarge(
+            f"{what} has {len(value):,} bytes, but MadKV takes at most {JOB_BYTES_MAX:,}: "
+            "store the data elsewhere, and pass a reference to it"
+        )
+    return value
+
+
+def encode(message: Envelope) -> bytes:
+    """Return the stored form of a message. Raises TooLarge."""
+    envelope = {"madkv": VERSION, **message}
+    body, task = envelope.pop("body") or b"", message["headers"].get("task")
+    value = b"%b\n%b" % (dumps(envelope).encode(), body.encode() if isinstance(body, str) else body)
+    return check_size(f"the task {task} with its arguments" if task else "the message", value)
+
+
+def decode(value: bytes) -> Envelope | None:
+    """Return the message in a stored value; None if it is none that this version knows."""
+    line, _, body = value.partition(b"\n")
+    try:
+        envelope = loads(line)
+    except (ValueError, TypeError):
+        return None
+    match envelope:
+        case {"madkv": version, "headers": {}, "properties": {"delivery_info": {}, "delivery_tag": str()}}:
+            return {**envelope, "body": body} if version == VERSION else None
+    return None
+
+
+def delay_of(message: Envelope) -> float:
+    """Return the seconds until a task's ETA. It waits in the store, so that it occupies no worker meanwhile."""
+    try:
+        eta = datetime.fromisoformat(message["headers"]["eta"])
+    except (KeyError, TypeError, ValueError):
+        return 0
+    # Only the worker knows the time zone of a naive ETA, and Celery then holds the task there.
+    return 0 if eta.tzinfo is None else max(0, eta.timestamp() - time.time())
+
+
+def priority_of(message: Envelope) -> int:
+    """Return a message's priority. As on Redis, 0 is the most urgent, and others are brought into the range."""
+    return min(max(int(message["properties"].get("priority") or 0), 0), JOB_PRIORITY_MAX)

@@ -1,0 +1,118 @@
+"""What needs no worker: URLs, refusals, limits, and a producer during an outage."""
+
+import time
+from pathlib import Path
+
+import pytest
+from celery import Celery
+from celery.app.task import Context
+from kombu import Exchange, Queue
+from kombu.exceptions import OperationalError
+
+from madkv import BlockingClient, InvalidArgument
+from madkv.contrib import common
+from madkv.contrib.celery import TooLarge
+from madkv.contrib.celery.access import parse_url
+from tests.certified import Certificates
+from tests.processes import ServerProcess
+
+QUEUE = "celery/shop/queues/celery"
+
+
+@pytest.fixture(autouse=True)
+def _own_clients(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep an open circuit from affecting a later test that gets the same port."""
+    monkeypatch.setattr(common, "_clients", {})
+
+
+def app_at(url: str = "madkv:///shop", **settings: object) -> Celery:
+    app = Celery(broker=url, backend=url, set_as_current=False)
+    app.conf.update(settings)
+    return app
+
+
+@pytest.mark.parametrize(
+    ("url", "address", "name"),
+    [
+        ("madkv://kv0,kv1,kv2/shop", "kv0,kv1,kv2", "shop"),
+        ("madkv://kv0:1,kv1,kv2:3/shop/", "kv0:1,kv1,kv2:3", "shop"),
+        ("madkv://[::1]:3777/my%20shop", "[::1]:3777", "my shop"),
+        ("madkv://", "", "default"),
+    ],
+)
+def test_celery_passes_a_url_on_unchanged(url: str, address: str, name: str) -> None:
+    app = app_at(url)
+    assert parse_url(url) == (address, name)
+    assert app.connection().clone().as_uri() == app.backend.as_uri() == url
+    assert "transport:madkv" in app.bugreport()
+
+
+def test_a_task_is_a_job_of_the_store_that_the_fixture_provides(madkv_store: BlockingClient) -> None:
+    app = app_at()
+    app.send_task("now", priority=200)
+    app.send_task("later", countdown=60)
+    assert madkv_store.queue(QUEUE).counts()[:2] == (1, 1)
+    with app.connection() as connection:
+        assert connection.default_channel.queue_declare("celery", passive=True).message_count == 2
+    assert app.control.purge() == 2
+
+
+def test_an_oversized_argument_is_refused_at_the_caller(madkv_store: BlockingClient) -> None:
+    with pytest.raises(TooLarge, match=r"the task resize with its arguments has 2,00\d,\d+ bytes"):
+        app_at().send_task("resize", ["x" * 2_000_000])
+    assert not any(madkv_store.queue(QUEUE).counts())
+
+
+def test_a_part_of_a_chord_that_runs_twice_counts_once(madkv_store: BlockingClient) -> None:
+    app, ready = app_at(), []
+    app.backend.set_chord_size("chord", 2)
+    for index in 0, 0, 1, 1:
+        request = Context(id=f"part{index}", group="chord", group_index=index, chord=app.signature("body"))
+        app.backend.mark_as_done(request.id, index, request)
+        ready.append(madkv_store.queue(QUEUE).counts().ready)
+    assert ready == [0, 0, 1, 1]
+
+
+@pytest.mark.parametrize(
+    ("settings", "named"),
+    [
+        ({"broker_transport_options": {"visibility_timeout": 1}}, "visibility_timeout in broker_transport_options"),
+        ({"broker_transport_options": {"lease_seconds": 0}}, "lease_seconds"),
+        ({"broker_transport_options": {"failures_max": "3"}}, "failures_max"),
+        ({"broker_transport_options": {"tls": "tls/"}}, "TLSFiles"),
+        ({"result_backend_transport_options": {"master_name": "a"}}, "master_name"),
+        ({"broker_use_ssl": True}, "broker_use_ssl"),
+        ({"broker_url": "madkv://a/shop;madkv://b/shop"}, "several broker URLs"),
+        ({"broker_url": "madkv://:secret@a/shop"}, "^(?!.*secret).*password"),
+        ({"broker_url": "madkv://a/shop?timeout=1"}, "not of the form"),
+        ({"task_queues": [Queue("celery", Exchange("by-header", "headers"))]}, "headers exchange"),
+        ({"task_queues": [Queue("celery", message_ttl=5)]}, "x-message-ttl"),
+    ],
+)
+def test_what_does_not_work_is_refused_by_name(madkv_address: str, settings: dict, named: str) -> None:
+    with pytest.raises(InvalidArgument, match=named):
+        app_at(**settings).send_task("any")
+
+
+@pytest.mark.ci
+def test_delay_fails_within_its_timeout_during_an_outage_and_then_at_once() -> None:
+    with ServerProcess() as server:
+        app = app_at(f"madkv://{server.address}/shop", broker_transport_options={"timeout": 2})
+        app.send_task("before")
+    began = time.monotonic()
+    with pytest.raises(OperationalError, match=r"^(?!.*an earlier call).*no answer in time"):
+        app.send_task("during")
+    assert time.monotonic() - began < 6  # kombu's retries would take 8 s.
+    with pytest.raises(OperationalError, match="since an earlier call timed out"):
+        app.send_task("later")
+
+
+@pytest.mark.ci
+def test_the_broker_and_the_backend_connect_with_the_tls_option(tmp_path: Path) -> None:
+    certificates = Certificates(tmp_path, ["s0"])
+    options = {"tls": certificates.of("client")}
+    with ServerProcess(*certificates.words("s0")) as server:
+        url = f"madkv://{server.address}/shop"
+        app = app_at(url, broker_transport_options=options, result_backend_transport_options=options)
+        assert app.send_task("any").state == "PENDING"
+        assert app.control.purge() == 1
