@@ -3,6 +3,7 @@
 import json
 import re
 import signal
+import time
 from contextlib import ExitStack, contextmanager
 
 import pytest
@@ -115,6 +116,9 @@ def test_a_second_damage_within_a_day_means_a_bad_disk(tmp_path):
     with three_machines(tmp_path) as store:
         store.restart_damaged("s0.2")
         store.wait_for_rebuild("s0.2")
+        # Rebuilds and starts are dated in whole seconds, and this start must have a later date than the rebuild.
+        rebuilt_at = time.time()
+        wait_until(lambda: time.time() > rebuilt_at + 2)
         old, machine = store.disk("m.2"), store.restart_damaged("m.2")
         wait_until(lambda: f"so replace its disk: run `madkv remove {store.addresses[2]}`" in status(store.address))
         assert re.search(r"^m\.2 +damaged", status(store.address), re.MULTILINE)

@@ -7,6 +7,7 @@ only when it can start at once, and its lease is certainly held.
 import logging
 import select
 import socket
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, NamedTuple
@@ -46,7 +47,7 @@ class Bell:
 
     def wait(self, seconds: float | None) -> None:
         """Wait for a ring, and clear it."""
-        if hasattr(select, "poll"):  # `select` fails for high file descriptors.
+        if sys.platform != "win32" and hasattr(select, "poll"):  # `select` fails for high file descriptors.
             poll = select.poll()
             poll.register(self.fileno(), select.POLLIN)
             poll.poll(None if seconds is None else seconds * 1000)
