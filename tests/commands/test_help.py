@@ -89,7 +89,7 @@ def test_help_for_an_unknown_command_is_an_error(capsys: pytest.CaptureFixture[s
 
 @pytest.mark.ci
 def test_the_examples_for_keys_run(tmp_path: Path) -> None:
-    order = "put get ttl expire increment lock export import list delete client".split()
+    order = "put get ttl expire increment lock queue export import list delete client".split()
     assert set(order) >= set(key_commands.NAMES)
     (tmp_path / "logo.png").write_bytes(b"\x89PNG")
     for name, text in ("madkv", f'{shlex.quote(sys.executable)} -m madkv.cli "$@"'), ("report.sh", "true"):
