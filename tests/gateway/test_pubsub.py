@@ -176,7 +176,7 @@ def test_subscribers_of_two_gateways_miss_nothing_unnoticed_in_a_split_and_a_fai
                 assert type(call.pipeline(multi)[-1]) is list and type(call("publish", "c", numbers[1])) is int
                 happening = happening or pool.submit(event)
                 left -= happening.done()
-                time.sleep(0.01)
+                time.sleep(0.01)  # Paces the publisher while the event lasts.
             happening.result()
             call("publish", "c", "last")
             received, sent = [each.result() for each in reading], [*sent, b"last"]
