@@ -9,10 +9,8 @@ pytestmark = pytest.mark.ci
 
 
 def test_each_job_takes_effect_once(logged_failures):
-    # A run raises at a violation. A sole worker that poison jobs keep killing finishes few jobs, so count all seeds'.
-    seeds = range(QUEUES_FIRST, QUEUES_FIRST + 5)
-    done = sum(QueueSimulation(seed).run(seed).counts["queue: done"] for seed in seeds)
-    assert done > len(seeds) * JOBS_PER_CLIENT / 2
+    for seed in range(QUEUES_FIRST, QUEUES_FIRST + 5):
+        assert QueueSimulation(seed).run(seed).counts["queue: done"] > JOBS_PER_CLIENT / 2  # It raises at a violation.
     logged_failures.clear()  # A simulated exit is logged as a failure. The runs themselves raise any other.
 
 
