@@ -13,7 +13,7 @@ from tests.client.cluster_in_process import FACES, THREE, ClientOf, Cluster, net
 from tests.client.test_argument_types import entered
 
 OWN = "this client itself holds it, and it is not reentrant"
-DROPPED = "is released, because the program has dropped it: use `with`, or keep what `acquire` returns"
+DROPPED = "is released, because the program has dropped it: use `with`, or keep a reference to it"
 
 
 def client_of(face: str, cluster: Cluster, notices: list[str]) -> ClientOf:

@@ -51,10 +51,12 @@ class Roster:
         return max(0, len(self._living) - 1)
 
     async def register(self, lease: WorkerLease) -> None:
-        """Write this worker's keys, and begin to follow the others'."""
+        """Write this worker's keys, return the jobs of dead workers, and begin to follow the others."""
         await lease._put(self.alive, b"")
         await commit(self._ops, {}, {self._queue.workers + self.worker: b""})
         self._note(await anext(self._watch))
+        for worker in sorted(self._marked - self._living):  # now, because a script may leave once the queue is empty
+            await self._bury(worker)
         self._stop = self._ops.driver.start(self._follow(), ignore_result).cancel
 
     def _note(self, changes: list[Change]) -> None:

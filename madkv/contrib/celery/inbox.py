@@ -16,7 +16,7 @@ from madkv.client.blocking.green import socket_class
 from madkv.client.queues.stored import Job
 from madkv.contrib.celery.broadcasts import Subscription
 from madkv.contrib.celery.feed import Feed
-from madkv.contrib.celery.messages import Envelope, TaskSetAside, decode
+from madkv.contrib.celery.messages import REVOKED, Envelope, TaskSetAside, decode
 from madkv.contrib.celery.pool import Pool
 from madkv.limits import JOBS_TAKEN_MAX
 
@@ -80,6 +80,7 @@ class Inbox:
         self.pool: Pool | None = None
         self.prefetch_count = 0
         self._unacknowledged: dict[str, tuple[Feed, Job]] = {}
+        self._suspect: str | None = None  # the tag of the last suspect; nothing starts while it runs
         self._free_slots = 0  # as of the last `poll`, for the background thread
 
     def room(self, prefetched: int) -> int:
@@ -90,7 +91,7 @@ class Inbox:
         return limit - prefetched if prefetched <= limit // 2 else 0  # Batches save reads of the queue.
 
     def _has_slot(self) -> bool:
-        if 0 < self.prefetch_count <= len(self._unacknowledged):
+        if self._suspect in self._unacknowledged or 0 < self.prefetch_count <= len(self._unacknowledged):
             return False
         return self.pool is None or self.pool.free_slots() > 0
 
@@ -137,10 +138,15 @@ class Inbox:
         message = self._message(envelope)
         if feed.is_hopeless(job):
             if self.pool is not None:
-                why = f"{job.failures} failures, {job.crashes} of which were deaths of its worker"
+                others = f"{job.failures - job.crashes} rejections or deaths of its pool's process"
+                why = f"{job.failures} failures: {job.crashes} deaths of its whole worker, and {others}"
                 self.pool.fail(message, TaskSetAside(f"the task was set aside as the job {job.id} after {why}"))
             feed.set_aside(job)
             return
+        if envelope.get(REVOKED) and self.pool is not None:
+            self.pool.revoke(message)
+        if feed.is_suspect(job):
+            self._suspect = tag
         if consumer.no_ack:
             feed.acknowledge(job)
         else:

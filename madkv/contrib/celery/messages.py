@@ -14,6 +14,8 @@ from madkv.errors import InvalidArgument, MadKVError
 from madkv.limits import JOB_BYTES_MAX, JOB_PRIORITY_MAX
 
 VERSION = 1
+REVOKED = "revoked"
+"""The field of an envelope that is true if its task was revoked while it waited for its ETA."""
 
 Envelope = dict[str, Any]
 """A message as kombu's virtual transports pass it around."""
@@ -27,22 +29,22 @@ class TaskSetAside(MadKVError):
     """The result of a task that has killed its worker, or was requeued, too often. `madkv queue` can requeue it."""
 
 
-def check_size(what: str, value: bytes) -> bytes:
+def check_size(what: str, value: bytes, bytes_max: int = JOB_BYTES_MAX) -> bytes:
     """Return a value that is to be stored. Raises TooLarge."""
-    if len(value) > JOB_BYTES_MAX:
+    if len(value) > bytes_max:
         raise TooLarge(
-            f"{what} has {len(value):,} bytes, but MadKV takes at most {JOB_BYTES_MAX:,}: "
+            f"{what} has {len(value):,} bytes, but MadKV takes at most {bytes_max:,}: "
             "store the data elsewhere, and pass a reference to it"
         )
     return value
 
 
-def encode(message: Envelope) -> bytes:
+def encode(message: Envelope, bytes_max: int = JOB_BYTES_MAX) -> bytes:
     """Return the stored form of a message. Raises TooLarge."""
-    envelope = {"madkv": VERSION, **message}
+    envelope = {"madkv": VERSION, "headers": None, **message}  # `madkv queue` shows the start: the task's name and id
     body, task = envelope.pop("body") or b"", message["headers"].get("task")
     value = b"%b\n%b" % (dumps(envelope).encode(), body.encode() if isinstance(body, str) else body)
-    return check_size(f"the task {task} with its arguments" if task else "the message", value)
+    return check_size(f"the task {task} with its arguments" if task else "the message", value, bytes_max)
 
 
 def decode(value: bytes) -> Envelope | None:

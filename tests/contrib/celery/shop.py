@@ -111,6 +111,12 @@ def rejected(name: str) -> None:
     raise Reject(requeue=True)
 
 
+@app.task(name="announce", bind=True)
+def announce(self) -> None:
+    self.send_event("task-announced")
+    os._exit(0)
+
+
 @app.task(name="lethal", acks_late=True)
 def lethal() -> None:
     os.kill(os.getpid(), signal.SIGKILL)

@@ -73,6 +73,20 @@ def test_a_part_of_a_chord_that_runs_twice_counts_once(madkv_store: BlockingClie
     assert ready == [0, 0, 1, 1]
 
 
+def test_a_chord_may_take_longer_than_results_are_kept(madkv_store: BlockingClient) -> None:
+    app = app_at(result_expires=60)
+    app.backend.set_chord_size("chord", 2)
+    app.backend.mark_as_done("part", 0, Context(id="part", group="chord", group_index=0, chord=app.signature("body")))
+    seconds = [madkv_store.seconds_left(key) for key in madkv_store.keys(prefix="celery/shop/chords/")]
+    assert len(seconds) == 3 and min(seconds) > 29 * 86400
+
+
+def test_the_start_of_a_job_names_its_task(madkv_store: BlockingClient) -> None:
+    app_at().send_task("shop.tasks.resize")
+    with madkv_store.queue(QUEUE) as queue:
+        assert b"shop.tasks.resize" in queue.take()[0].value[:100]
+
+
 @pytest.mark.parametrize(
     ("settings", "named"),
     [
