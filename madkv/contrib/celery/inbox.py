@@ -145,14 +145,18 @@ class Inbox:
             return
         if envelope.get(REVOKED) and self.pool is not None:
             self.pool.revoke(message)
-        if feed.is_suspect(job):
-            self._suspect = tag
         if consumer.no_ack:
             feed.acknowledge(job)
         else:
             self._unacknowledged[tag] = feed, job
         feed.refill()  # now, because the solo pool runs the task inside the callback
         consumer.callback(message)
+        if feed.is_suspect(job) and tag in self._unacknowledged:
+            if self.pool is None or self.pool.has_started(message):
+                log.warning("the job %s runs alone, because %d of its workers have died", job.id, job.crashes)
+                self._suspect = tag
+            else:
+                feed.stop_isolating(job)
 
     def _message(self, envelope: Envelope) -> Any:
         return self._channel.Message(envelope, channel=self._channel)

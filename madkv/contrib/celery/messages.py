@@ -4,7 +4,7 @@ The envelope's field `madkv` is VERSION. This format is part of users' data.
 """
 
 import time
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any
 
 from kombu.exceptions import EncodeError
@@ -66,8 +66,7 @@ def delay_of(message: Envelope) -> float:
         eta = datetime.fromisoformat(message["headers"]["eta"])
     except (KeyError, TypeError, ValueError):
         return 0
-    # Only the worker knows the time zone of a naive ETA, and Celery then holds the task there.
-    return 0 if eta.tzinfo is None else max(0, eta.timestamp() - time.time())
+    return max(0, eta.replace(tzinfo=eta.tzinfo or UTC).timestamp() - time.time())  # as Celery's worker reads it
 
 
 def priority_of(message: Envelope) -> int:

@@ -1,6 +1,7 @@
 """What needs no worker: URLs, refusals, limits, and a producer during an outage."""
 
 import time
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -9,9 +10,9 @@ from celery.app.task import Context
 from kombu import Exchange, Queue
 from kombu.exceptions import OperationalError
 
-from madkv import BlockingClient, InvalidArgument
+from madkv import BlockingClient, InvalidArgument, OutOfSpace
 from madkv.contrib import common
-from madkv.contrib.celery import TooLarge
+from madkv.contrib.celery import TooLarge, access
 from madkv.contrib.celery.access import parse_url
 from tests.certified import Certificates
 from tests.processes import ServerProcess
@@ -55,6 +56,28 @@ def test_a_task_is_a_job_of_the_store_that_the_fixture_provides(madkv_store: Blo
     with app.connection() as connection:
         assert connection.default_channel.queue_declare("celery", passive=True).message_count == 2
     assert app.control.purge() == 2
+
+
+def test_a_naive_eta_is_in_utc_and_waits_in_the_store(madkv_store: BlockingClient) -> None:
+    app, now = app_at(timezone="Asia/Tokyo"), datetime.now(UTC).replace(tzinfo=None)
+    for minutes in -10, 10:
+        app.send_task("naive", eta=now + timedelta(minutes=minutes))
+    assert madkv_store.queue(QUEUE).counts()[:2] == (1, 1)
+
+
+def test_a_worker_waits_while_the_disks_are_full_but_a_producer_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refused_once(_: BlockingClient) -> str:
+        if errors:
+            raise errors.pop()
+        return "stored"
+
+    monkeypatch.setattr(access, "ERROR_PAUSE_SECONDS", 0)
+    with ServerProcess() as server:
+        calls, errors = access.Access(f"madkv://{server.address}/shop", {}), [OutOfSpace("full"), OutOfSpace("full")]
+        with pytest.raises(OutOfSpace):
+            calls.call(b"key", refused_once)
+        monkeypatch.setattr(access, "_workers", {"beat"})
+        assert calls.call(b"key", refused_once) == "stored"
 
 
 def test_an_oversized_argument_is_refused_at_the_caller(madkv_store: BlockingClient) -> None:
