@@ -108,7 +108,7 @@ def test_connections_that_share_a_transaction_publish_in_the_order_of_their_effe
 
 
 @pytest.mark.ci
-def test_only_the_subscriber_that_does_not_read_is_disconnected(gateway, call, subscriber):
+def test_only_the_subscriber_that_does_not_read_is_disconnected(gateway, gateway_log, call, subscriber):
     """The concurrent large messages must also fit into the store's watch history."""
 
     def publish(_):
@@ -122,6 +122,7 @@ def test_only_the_subscriber_that_does_not_read_is_disconnected(gateway, call, s
             assert messages(subscriber, 4) == [message] * 4
             list(running)
         assert call("pubsub", "numsub", "c") == [b"c", 1] and len(until_closed(idle)) < 4 * rounds
+    assert "disconnected a subscriber that does not read" in gateway_log.read_text()
 
 
 @pytest.mark.ci
