@@ -60,6 +60,20 @@ def test_one_del_removes_many_large_values(call):
     assert call("del", *PAGES, "absent") == 200 and call("keys", "*") == []
 
 
+def test_a_script_that_once_read_all_its_keys_can_still_delete_many_large_ones(call):
+    script = "return redis.call('get', KEYS[1]) and redis.call('del', unpack(KEYS))"
+    assert call("eval", script, 1, "owner") is None
+    call.pipeline([["set", key, PAGE] for key in ("owner", *PAGES)])
+    assert call("eval", script, 201, "owner", *PAGES) == 201
+
+
+@pytest.mark.parametrize(("command", "value"), [("get", "1"), ("exists", PAGE)], ids=["get", "exists"])
+def test_a_script_that_stops_at_the_first_absent_key_needs_no_round_for_each(call, command, value):
+    script = "for _, key in ipairs(KEYS) do assert(tonumber(redis.call(ARGV[1], key)) == 1) end return #KEYS"
+    call.pipeline([["set", page, value] for page in PAGES])
+    assert call("eval", script, len(PAGES), *PAGES, command) == 200
+
+
 def test_a_value_is_still_readable_after_its_ttl_has_changed_in_the_same_multi(call):
     call("hset", "h", "f", 1)
     commands = (
