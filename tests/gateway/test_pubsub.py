@@ -132,7 +132,9 @@ def test_an_outage_disconnects_subscribers_and_the_next_subscribe_works(backend,
         with subscribed(server.port) as first, RespClient(server.port) as second:
             backend.signal(signal.SIGSTOP)
             try:
-                assert until_closed(first) == [] and second("subscribe", "c").text.startswith("TIMEOUT")
+                assert until_closed(first) == []
+                with pytest.raises(ConnectionError):  # After an error reply, clients would not subscribe again.
+                    second("subscribe", "c")
             finally:
                 backend.signal(signal.SIGCONT)
         with RespClient(server.port) as call:
