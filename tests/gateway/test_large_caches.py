@@ -67,9 +67,11 @@ def test_a_script_that_once_read_all_its_keys_can_still_delete_many_large_ones(c
     assert call("eval", script, 201, "owner", *PAGES) == 201
 
 
-@pytest.mark.parametrize(("command", "value"), [("get", "1"), ("exists", PAGE)], ids=["get", "exists"])
+@pytest.mark.parametrize(
+    ("command", "value"), [("get", "1"), ("exists", PAGE), ("ttl", 1)], ids=["get", "exists", "ttl"]
+)
 def test_a_script_that_stops_at_the_first_absent_key_needs_no_round_for_each(call, command, value):
-    script = "for _, key in ipairs(KEYS) do assert(tonumber(redis.call(ARGV[1], key)) == 1) end return #KEYS"
+    script = "for _, key in ipairs(KEYS) do assert(math.abs(redis.call(ARGV[1], key)) == 1) end return #KEYS"
     call.pipeline([["set", page, value] for page in PAGES])
     assert call("eval", script, len(PAGES), *PAGES, command) == 200
 
