@@ -1,11 +1,12 @@
 """Whatever meets a damaged page raises Damaged, on which a replica is rebuilt."""
 
-from contextlib import closing
+from contextlib import closing, suppress
 
 import lmdb
 import pytest
 
 from madkv.storage.batch import Batch
+from madkv.storage.directory import CRASHED_FILE, record_damage
 from madkv.storage.records import Damaged, index_key
 from tests.storage.pages import spoil
 from tools.fixtures.stores import commit, entries, entry, opened
@@ -18,6 +19,35 @@ def store(tmp_path):
     with closing(opened(str(tmp_path))) as store:
         commit(store, Batch(entries=entries(1, 600), pairs=PAIRS, applied_index=600))
         yield store
+
+
+@pytest.mark.parametrize("number", [0, 300, 599])
+def test_after_a_crash_no_read_steps_into_the_zeroed_page_again(tmp_path, number):
+    """If one does, LMDB aborts this process."""
+    with closing(opened(str(tmp_path))) as store:
+        commit(store, Batch(entries=entries(1, 600), pairs=PAIRS, applied_index=600))
+    spoil(tmp_path, b"value/%04d" % number, "zeroed")
+    record_damage(tmp_path, "a zeroed page")
+    (tmp_path / CRASHED_FILE).touch()
+    with closing(opened(str(tmp_path))) as store, closing(store.open_view()) as view:
+        assert store.run(b"", None, 1000) is None
+        pairs, close = store.open_pairs()
+        for walk in store.walk(), store.walk(reverse=True), view.walk(b"", None, False), pairs:
+            with pytest.raises(Damaged):
+                list(walk)
+            store.release_reader()
+        close()
+        served = 0
+        for key, value in PAIRS.items():
+            for reverse in False, True:
+                with suppress(Damaged):
+                    assert list(store.walk(key, key + b"\0", reverse)) == [(key, value)]
+                    served += 1
+                store.release_reader()
+            with suppress(Damaged):
+                assert store.get(key + b"\0") is None
+            store.release_reader()
+        assert 1100 < served < 1200
 
 
 def test_a_flush_into_a_zeroed_page_raises_damaged(store, tmp_path):
