@@ -17,7 +17,7 @@ from madkv.storage.files import file_system
 from madkv.storage.records import Damaged
 from madkv.storage.snapshot import PAIRS, SESSIONS
 from tests import SEED
-from tests.storage.pages import read_pages
+from tests.storage.pages import pages_with, read_pages, write_page
 from tools.fixtures.stores import commit, entries, opened
 from tools.storage import page_damage
 
@@ -65,6 +65,17 @@ def test_the_scrub_checks_the_free_list(store, tmp_path, kind):
     if kind == "zeroed":
         page_damage.zero_page(file, number)
     with closing(store.open_view()) as view, pytest.raises(Damaged, match=r"free pages|page \d+ is damaged"):
+        scrub(view)
+
+
+@pytest.mark.parametrize("table", [b"pairs.0", b"pairs.1"], ids=["filled", "empty"])
+@pytest.mark.parametrize("at", [6, 8, 16, 24, 32], ids=["depth", "branches", "leaves", "overflow pages", "records"])
+def test_the_scrub_checks_the_counters_of_a_small_table(store, tmp_path, table, at):
+    for number, page in pages_with(tmp_path, table).items():
+        flipped = bytearray(page)
+        flipped[page.rindex(table) + len(table) + at] ^= 8
+        write_page(tmp_path, number, flipped)
+    with closing(store.open_view()) as view, pytest.raises(Damaged, match="counters"):
         scrub(view)
 
 
