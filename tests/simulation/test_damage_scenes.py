@@ -133,6 +133,7 @@ def test_a_damaged_leader_does_not_hand_over_to_a_damaged_follower(store: Damage
     store.damage("s0", 0)
     store.pause(2)
     assert store.replica("s0", 0).leads
+    assert not store.replica("s0", 0).replica.core.transfer_leadership(None)  # Even an attempt would pause the writes.
 
 
 def test_balancing_waits_for_a_snapshot(store: DamagedStore) -> None:
