@@ -59,7 +59,7 @@ class DamageSimulation(MachineSimulation):
         self._damage_checks = DamageChecks(self.errors)
         self._cases = self._damage_checks.cases
         self._damages_left = self.world.rng.choice((1, 1, 1, 2))
-        self._rebuilt_today: dict[Host, Case] = {}
+        self._rebuilt_today: dict[Host, tuple[Case, bytes]] = {}  # with the new disk id
         self.site.has_readers, self.site.is_scrubbed = True, self.world.rng.random() < 0.25
         self.site.serving = self._damage_checks.follow_messages
 
@@ -103,17 +103,17 @@ class DamageSimulation(MachineSimulation):
         if case is None:
             self.errors.append(AssertionError(f"{directory.path.name} is discarded, although it is intact"))
         elif not case.is_discarded:
-            self._discarding(case)
+            self._discarding(case, record.new)
         set_aside(directory, record, keeps_file=keeps_file)
 
-    def _discarding(self, case: Case) -> None:
+    def _discarding(self, case: Case, new_disk: bytes) -> None:
         self._count("discarded", case)
         self._damage_checks.discarding(case, self.hosts)
-        earlier = self._rebuilt_today.get(case.host)
-        # The machine forgets a rebuild with the node's directory.
-        if earlier is not None and (earlier.node == case.node or read_rebuild(earlier.path)):
+        earlier, disk = self._rebuilt_today.get(case.host, (None, b""))
+        # The machine forgets a rebuild with the node's directory, such as when its disk is replaced.
+        if earlier and (case.member.disk == disk if earlier.node == case.node else read_rebuild(earlier.path)):
             self.errors.append(AssertionError(f"{case} is rebuilt within a day of {earlier}"))
-        case.is_discarded, self._rebuilt_today[case.host] = True, case
+        case.is_discarded, self._rebuilt_today[case.host] = True, (case, new_disk)
 
     def _exited(self, host: Host, why: BaseException) -> None:
         is_own = isinstance(why, MadKVError) and not isinstance(why, Removed) and "killed by signal" not in str(why)
