@@ -44,6 +44,7 @@ def test_every_option_in_the_help_is_described(capsys: pytest.CaptureFixture[str
         options = set(re.findall(r"^  (?:-\w, )?(--[\w-]+)", help_text, re.M))
         assert options - set(re.findall(r"(?:\| |, |\[)`(--[\w-]+)", section)) == {"--help"}, name
     assert "|  |" not in page, "an argument has no help text"
+    assert "| `None` |" not in page, "an argument has no name"
 
 
 @pytest.mark.full
