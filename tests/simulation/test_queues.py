@@ -17,3 +17,14 @@ def test_each_job_takes_effect_once(logged_failures):
 def test_a_seed_determines_the_run():
     first, second = (QueueSimulation(QUEUES_FIRST).run(QUEUES_FIRST) for _ in range(2))
     assert first == second
+
+
+def test_the_probes_of_a_killed_client_do_not_count_as_blocked(logged_failures):
+    class Killing(QueueSimulation):
+        def _probe(self, alive):
+            super()._probe(alive)
+            self.clients[0].kill()  # as a poisonous job may
+
+    seed = 4465725886
+    assert Killing(seed).run(seed).counts["probes"] > 0
+    logged_failures.clear()
