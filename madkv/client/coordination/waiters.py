@@ -19,7 +19,7 @@ class Waiters:
     async def wait(
         self, driver: Driver, seconds: float | None = None, on_waiting: Callable[[], object] = lambda: None
     ) -> None:
-        """Wait up to `seconds` for `wake_all`. `on_waiting` is called once the waiter is registered."""
+        """Wait up to `seconds` to be woken. `on_waiting` is called once the waiter is registered."""
         waiter = driver.waiter()
         self._waiting[waiter] = None
         on_waiting()
@@ -30,6 +30,12 @@ class Waiters:
             self._waiting.pop(waiter, None)
             if stop is not None:
                 stop()
+
+    def wake_first(self, driver: Driver) -> None:
+        """Wake the coroutine that has waited longest, if there is one."""
+        if (waiter := next(iter(self._waiting), None)) is not None:
+            del self._waiting[waiter]
+            driver.succeed(waiter, None)
 
     def wake_all(self, driver: Driver) -> None:
         """Wake all waiting coroutines."""
