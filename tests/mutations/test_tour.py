@@ -134,7 +134,9 @@ def test_the_page_of_figure_8_says_why_entry_2_is_not_committed(tour):
         browser.wait_for(f"location.href === '{url}' && !!document.querySelector('a')", START_SECONDS_MAX)
         browser.value("document.querySelector('a').click()")
         browser.wait_for("!!document.querySelector('#moment h2')", START_SECONDS_MAX)
-        browser.value("location.hash = '#t=3.06'")
+        # The page writes its own position into the URL after a delay, which may end just before the event arrives.
+        change = "location.hash = '#t=3.06'; history.replaceState(null, '', '#t=0')"
+        browser.value(f"new Promise((done) => {{ addEventListener('hashchange', () => done()); {change} }})")
         for name, width in WIDTHS.items():
             browser.look(width, 844, "light")
             browser.wait_for(f"innerWidth === {width} && page.width === scroller.clientWidth", START_SECONDS_MAX)

@@ -146,8 +146,8 @@ function step(direction, fits = () => true) {
   if (page.layout.rows[row]) choose(page.layout.rows[row]);
 }
 
-function followLink() {
-  const time = /^#t=([0-9.]+)$/.exec(location.hash);
+function followLink(url) {
+  const time = /^#t=([0-9.]+)$/.exec(new URL(url).hash);
   if (time) choose(events[Math.min(eventAt(Math.round(time[1] * 1e6)), events.length - 1)]);
 }
 
@@ -201,12 +201,12 @@ function begin() {
   scroller.addEventListener("scroll", () => requestAnimationFrame(paintIfNeeded), { passive: true });
   document.addEventListener("keydown", pressed);
   window.addEventListener("resize", () => (scroller.clientWidth === page.width ? paint() : layOut()));
-  window.addEventListener("hashchange", followLink);
+  window.addEventListener("hashchange", ({ newURL }) => followLink(newURL)); // page.timer may have replaced the URL since.
   matchMedia("(prefers-color-scheme: dark)").addEventListener("change", layOut);
   element("violation").replaceChildren(...violationPanel(choose));
   if (trace.violation) page.cursor = [...chain].pop() ?? events[events.length - 1];
   layOut();
-  followLink();
+  followLink(location.href);
 }
 
 begin();
