@@ -45,6 +45,11 @@ class SimulationTest(SynchronousTestCase):
         self.assertEqual(notes, same)
         self.assertNotEqual(notes, others)
 
+    def test_ttls_are_probed_only_after_the_level_is_raised(self) -> None:
+        """In this run, an isolated replica holds the upgrade up until just before the probes."""
+        simulation, _ = simulate(152381794)
+        self.assertEqual(simulation.world.counts["expiry: probed on a healthy store"], 1)
+
     def test_a_crash_loses_the_commit_that_a_full_disk_refuses(self) -> None:
         image = FakeDisk()
         storage, disk = FakeStorage(image, Configuration(frozenset())), SimulatedDisk(World(0), lambda: None)
