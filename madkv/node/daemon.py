@@ -1,19 +1,62 @@
 """Wiring for a single node that runs as its own twistd daemon."""
 
+import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 from twisted.application.service import Service
 
 from madkv.monitor.option import http_port
 from madkv.node.crash_note import CrashNote
-from madkv.node.logs import observer_of
+from madkv.node.launcher import Launcher, remove_pid_file
+from madkv.node.logs import last_line, observer_of, twistd_options
 from madkv.node.node import Node
 from madkv.node.options import NodeOptions, Setup
 from madkv.node.process import Process
 from madkv.node.reactor import installed_reactor
 from madkv.storage.directory import IDENTITY_FILE
+
+START_SECONDS = 1.0
+"""How long a node of a cluster must run before `twistd` returns. Its managers or peers may reject it meanwhile."""
+
+
+class _Daemon(Process):
+    """A process under twistd. If it fails, it tells the launcher why, and removes its pid file."""
+
+    def __init__(self, options: NodeOptions, setup: Setup) -> None:
+        super().__init__(options.program, installed_reactor(), observer_of(options, setup.node))
+        self.log = Process.log  # Its lines name the same source as those of `madkv start`.
+        twistd = twistd_options(options)
+        self._start_seconds = 0 if setup.p2p_port is None else START_SECONDS
+        self._pid_file = Path(twistd["pidfile"]) if twistd.get("pidfile") else None
+        self._launcher = None
+        if not twistd.get("nodaemon", True):
+            crash_message = last_line(self.program, "the daemon has exited during start-up: see its log")
+            self._launcher = Launcher(crash_message, self._pid_file)
+
+    def privilegedStartService(self) -> None:
+        if self._launcher is not None:
+            self._launcher.starting()
+        super().privilegedStartService()
+
+    def startService(self) -> None:
+        super().startService()
+        if self._launcher is not None:
+            self.reactor.callLater(self._start_seconds, self._launcher.started)
+
+    def refuse(self, why: str) -> NoReturn:
+        remove_pid_file(self._pid_file, os.getpid())
+        super().refuse(why)
+
+    def exit_now(self, status: int) -> None:
+        remove_pid_file(self._pid_file, os.getpid())
+        super().exit_now(status)
+
+    def _print_fatal(self, why: str) -> None:
+        super()._print_fatal(why)
+        if self._launcher is not None:
+            self._launcher.failed(last_line(self.program, why))
 
 
 class _CrashCheck(Service):
@@ -34,7 +77,7 @@ class _CrashCheck(Service):
 
 def daemon(options: NodeOptions, setup: Setup, create: Callable[[Process], Node[Any]]) -> Process:
     """Return the process for a single node under twistd. `create` returns the node that `setup` describes."""
-    process = Process(options.program, installed_reactor(), observer_of(options, setup.node))
+    process = _Daemon(options, setup)
     node = create(process)
     if setup.p2p_port is not None:  # Otherwise the server is in memory.
         _CrashCheck(process, setup.backer).setServiceParent(process)

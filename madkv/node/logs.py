@@ -55,7 +55,7 @@ def check_log_options(options: usage.Options) -> None:
     for name, known in (("log-level", LEVELS), ("log-format", FORMATS)):
         if options[name] not in known:
             raise usage.UsageError(f"--{name}: {options[name]!r} is not one of {', '.join(known)}")
-    twistd = _twistd(options)
+    twistd = twistd_options(options)
     for name in ("syslog", "logger"):
         if twistd.get(name):
             if _is_default(options):
@@ -77,7 +77,7 @@ def check_log_options(options: usage.Options) -> None:
 def observer_of(options: usage.Options, node: str) -> ILogObserver | None:
     """Return a node's log observer, or None if twistd's default observer satisfies the options."""
     global _json_node
-    twistd = _twistd(options)
+    twistd = twistd_options(options)
     path = _file_of(twistd)
     if _is_default(options) and (path is None or twistd.get("syslog") or twistd.get("logger")):
         _json_node = None
@@ -170,7 +170,7 @@ def _is_default(options: usage.Options) -> bool:
     return (options["log-level"], options["log-format"]) == (LEVEL, FORMAT)
 
 
-def _twistd(options: usage.Options) -> Mapping[str, Any]:
+def twistd_options(options: usage.Options) -> Mapping[str, Any]:
     """Return twistd's own options, which precede the daemon's name. They are empty under any other launcher."""
     parent: Mapping[str, Any] | None = options.parent
     return {} if parent is None else parent
