@@ -28,6 +28,7 @@ OVERFLOWING = """
 CLAIMS = {
     "1-scene": {
         "candidates in the same term": "r0 becomes a candidate in term 2 .* r2 becomes a candidate in term 2",
+        "It persisted its vote": "r1 starts; its disk holds term 2, a vote for r0 and ",
         "refuses the second candidate": "r1 votes for r0 in term 2 .* r1 loses power.* r1 refuses to vote for r2",
     },
     "1-mistake": {"two leaders of that term": r"r0 (is the leader of term \d).* r2 loses power.* r1 \1"},
@@ -39,17 +40,20 @@ CLAIMS = {
     "2-mistake": {"its commit index before their logs": "r2 learns that entry 4 is committed, but its log ends at"},
     "3-scene": {
         "the client have to wait": "PUT k new and never learns the outcome .* r0 appends entry 3, PUT k new",
-        "has indeed lost the entry": "r1 loses power.* r1 starts; its disk holds term 1 and a log up to entry 2 ",
+        "has indeed lost the entry": "r1 loses power.* r1 starts; its disk holds term 1[^|]* a log up to entry 2 ",
     },
     "3-mistake": {
         "the client gets its response": "PUT k new → found .* r1 loses power",
         "the next leader does not have the entry": "is the leader of term 2.* does not have the committed entry 3",
     },
     "4-scene": {
-        "it refuses to vote for the other": "r1 would not vote for r0 in term 4: its own log is more up-to-date",
-        "first PreVote is rejected": "r0 would not vote for r1 in term 2.* r1 is the leader of term 4",
+        "the client gets its response": "r2 commits entry 3.* PUT k new → found .* r2 loses power",
+        "refuses a candidate": "r1 would not vote for r0 in term 2: its own log is more up-to-date.* GET k → new",
     },
-    "4-mistake": {"campaigning for the stale term": "healed (.* r1 PreVote[^|]* term 2){2}.* no leader is"},
+    "4-mistake": {
+        "both others replace the write": "r0 is the leader of term 2(?=.* r1 removes entry 3)(?=.* r2 removes entry 3)",
+        "The committed write is lost": "PUT k new, was committed.* received its response.* No replica has it now",
+    },
     "5-scene": {
         "its own entry 2 in term 2": "r1 is the leader of term 2.* r1 appends entry 2.* r1 loses power",
         "re-elected in term 3": "r2 is the leader of term 3.* r2 does not commit entry 2, although 2 of 3",

@@ -72,6 +72,11 @@ def test_a_mutation_is_traced_up_to_the_violation():
     assert last == "Violated guarantee: Leader Completeness: each new leader has every committed entry (5.4)"
 
 
+def test_a_committed_write_is_lost_without_the_election_restriction():
+    done = replay("mistake=no election restriction")
+    assert "PUT k new, was committed.\nClient c1 received its response.\nNo replica has it now." in done.stdout
+
+
 def test_a_power_loss_trace_names_the_lost_entry():
     need("compiler")
     done = replay("mistake=LMDB with metasync off")

@@ -1,7 +1,7 @@
 """Scenes that each depend on one Raft rule, about logs, majorities or membership changes."""
 
 from madkv.raft.configuration import Configuration
-from madkv.raft.messages import PreVote
+from madkv.raft.messages import AppendReply, PreVote
 from madkv.state.operations import OpenSession
 from tools.scenes.raft import two_entries_at_one_index
 from tools.scenes.scene import CLIENT_ID, ELECTION_SECONDS_MAX, SOON_SECONDS, Scene, core_of, with_settings
@@ -33,6 +33,32 @@ def longer_log_is_older(scene: Scene) -> None:
     scene.heal()
     scene.network.holds = lambda message: isinstance(message, PreVote) and message.sender != former.member
     scene.run_for(3.0)
+    scene.network.holds = lambda message: False
+    scene.run_for(SOON_SECONDS, scene.read(scene.elect()))
+
+
+def stale_follower_campaigns(scene: Scene) -> None:
+    """An isolated follower misses a committed write. The leader restarts, and that follower campaigns."""
+    leader = scene.elect()
+    scene.run_for(SOON_SECONDS, scene.write(b"old", leader))
+    scene.run_for(SOON_SECONDS)
+    term = core_of(leader).term
+    stale = next(machine for machine in scene.machines if machine is not leader)
+    scene.cut(stale)
+    scene.run_for(SOON_SECONDS, scene.write(b"new", leader))
+    scene.run_for(0.01)  # so that the trace shows the response before the power loss
+    scene.lose_power(leader)
+    scene.heal()
+    leader.start()
+    scene.network.holds = lambda message: (
+        isinstance(message, AppendReply) or (isinstance(message, PreVote) and message.sender != stale.member)
+    )
+    # If the stale follower wins, the trace should show what becomes of the write before a check ends the run. So the
+    # check of leaders waits, and the held replies keep the winner from committing.
+    scene.group.checks_leaders = False
+    scene.run_for(1.5, lambda: all(core_of(each).log.last_term > term for each in scene.machines))
+    scene.group.checks_leaders = True
+    scene.group.check_changed(core_of(stale))
     scene.network.holds = lambda message: False
     scene.run_for(SOON_SECONDS, scene.read(scene.elect()))
 

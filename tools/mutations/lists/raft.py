@@ -87,6 +87,11 @@ MUTATIONS: list[Mutation] = [
         ],
     ),
     (
+        "no election restriction",
+        "log.py",
+        [("return (last_term, last_index) >= (self.last_term, self.last_index)", "return True")],
+    ),
+    (
         "PreVote ignores lower terms silently",
         "core.py",
         [

@@ -229,7 +229,8 @@ class ReplicaRecorder:
 
     def _emit_start(self, core: RaftCore, state: State) -> None:
         log = f"a log up to entry {state.last_index}" if state.last_index else "an empty log"
-        has = f"its disk holds term {core.term} and {log}"
+        vote = f"a vote for {state.voted_for}" if state.voted_for else "no vote"
+        has = f"its disk holds term {core.term}, {vote} and {log}"
         self._emit(Kind.ROLE, f"starts; {has if core.term else 'its disk is empty'}")
 
     def _emit_log_changes(self, core: RaftCore, before: State, after: State) -> None:
