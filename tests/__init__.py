@@ -5,7 +5,7 @@ import sys
 from importlib.machinery import PathFinder
 
 SEED = int(os.environ.get("MADKV_SEED", "0"))
-"""Seed for random schedules and simulations. `./justw test seed=N` sets it, and CI passes a random one."""
+"""Seed for random schedules and simulations. `./justw test seed=N` sets it."""
 
 # Skip this in the many subprocesses that tests start from this package: the import takes a quarter of a second.
 if {"pytest", "twisted.trial"} & sys.modules.keys():

@@ -353,7 +353,7 @@ def recheck(options: argparse.Namespace, out: Transcript) -> bool:
 
 def add_options(parser: argparse.ArgumentParser) -> None:
     """Add the options for the clients and the check."""
-    add_seed(parser, "seed for reproducing the calls (default: random)")
+    add_seed(parser, "seed for reproducing the calls")
     parser.add_argument("--run", help="numeric run id embedded in all keys (default: random)")
     parser.add_argument("--keys", type=whole, help="number of keys (default: 12 per client, or at least 48 if shared)")
     parser.add_argument("--history", type=Path, help="where to write the history (default: beside the log)")
