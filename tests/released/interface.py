@@ -51,6 +51,8 @@ TOOLS = (
     *(f"tools.{name}" for name in "lab exercises sim.elections mutations mutations.replay".split()),
     *(f"tools.{name}" for name in "fuzzing.processes storage.measure".split()),
     *(f"tools.{name}" for name in "bench.gateway_limiter faults.spreading".split()),
+    *(f"tools.{name}" for name in "bench.budget bench.queues".split()),
+    *(f"tools.faults.{name}" for name in "capacity celery_tasks damage".split()),
 )
 SIGNS = {"singular": "", "star": "*", "plus": "+"}
 DAEMONS = ("madkv.server.tap", "madkv.manager.tap")

@@ -74,6 +74,12 @@ def record(managers: str) -> dict[str, dict[str, Any]]:
         note("blocking", pairs=store.pairs(), watch=store.watch(), together=store.watch().together())
         note("blocking", keys=store.keys())
         note("", change=next(store.watch()), key_info=store.key_info(b"key"))
+        with store.queue("jobs", failures_max=1) as queue:
+            queue.put(b"value")
+            [job] = queue.take()
+            note("blocking", queue=queue)
+            note("", job=job, counts=queue.counts())
+            queue.retry(job)  # sets it aside, for `madkv queue` to list
 
     async def use(kind: str, client: Any) -> None:
         async def function(txn: object) -> None:
@@ -83,6 +89,8 @@ def record(managers: str) -> dict[str, dict[str, Any]]:
             note(kind, lock=lock, lease=lease, semaphore=place)
         async with client.live_copy() as copy:
             note(kind, live_copy=copy)
+        async with client.queue("jobs") as queue:
+            note(kind, queue=queue)
         await client.transact(function)
         note(kind, pairs=client.pairs(), watch=client.watch(), together=client.watch().together())
         note(kind, keys=client.keys(), change=await anext(client.watch()))

@@ -25,6 +25,8 @@ CALLS = {
     "watch": lambda store: [next(watch) for watch in [store.watch(prefix=b"k")] for _ in range(2)],
     "together": lambda store: next(store.watch(prefix=b"k").together()),
     "get_many in a transaction": lambda store: store.transact(lambda txn: txn.get_many(["key"])),
+    "take": lambda store: [queue.take() for queue in [store.queue("jobs")] if queue.put(b"value")],
+    "counts": lambda store: store.queue("jobs").counts(),
 }
 
 

@@ -22,7 +22,7 @@ def test_released_abbreviations_keep_their_meaning(commit):
     commands = json.loads((HERE / f"{commit}.json").read_text())["commands"]
     root = _parser()
     for command, flags in commands.items():
-        if command in ("put", "get", "delete", "list", "export", "import", "ttl", "expire", "increment"):
+        if command in ("put", "get", "delete", "list", "export", "import", "ttl", "expire", "increment", "queue"):
             continue  # they have never accepted abbreviations
         parser, names = parser_of(root, command), [each for each in flags if len(each) > 1 and "=" not in each]
         for flag in names:

@@ -20,8 +20,8 @@ from tools.harness import released
 
 pytestmark = pytest.mark.usefixtures("git_history")
 
-NOT_PYTHON = {"madkv.rules.yml", "madkv.server.host.ReplicaHost", "madkv.server.node.ReplicaHost"}
-"""A file name, and values of the `source` field in sample logs."""
+NOT_PYTHON = {"madkv.json", "madkv.rules.yml", "madkv.server.host.ReplicaHost", "madkv.server.node.ReplicaHost"}
+"""File names, and values of the `source` field in sample logs."""
 PEER_PROTOCOL = {"madkv/wire/peer.py", "madkv/server/peers.py"}
 """wire.md names these files, but for the protocol between replicas, which is not a public interface."""
 INTERNAL = {"check_values", "fromBytes", "toBytes"}
@@ -83,7 +83,8 @@ def test_the_names_in_a_released_manual_can_be_imported(commit: str) -> None:
 
 @pytest.mark.parametrize("commit", released.COMMITS)
 def test_the_modules_that_define_a_documented_encoding_keep_their_names_and_parameters(commit: str) -> None:
-    named = re.findall(r"`((?:madkv/[\w/]+|\w+)\.py)`", released.manual(commit)["docs/wire.md"])
+    [page] = (text for path, text in released.manual(commit).items() if path.endswith("/wire.md"))
+    named = re.findall(r"`((?:madkv/[\w/]+|\w+)\.py)`", page)
     paths = {name if "/" in name else f"madkv/wire/{name}" for name in named} - PEER_PROTOCOL
     assert "madkv/wire/commands.py" in paths
     lost = [

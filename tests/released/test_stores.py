@@ -10,7 +10,7 @@ import pytest
 from madkv.client.blocking import BlockingClient
 from tests.needs import need
 from tests.processes import ROOT, StoreProcess, madkv
-from tests.released import content, declared, restricted, spread
+from tests.released import content, declared, queued, restricted, spread
 from tests.released.stores import (
     ARCHIVED,
     BACKUP,
@@ -106,3 +106,16 @@ def test_a_backup_of_a_spread_store_is_restored_into_one_partition(tmp_path: Pat
         assert done.returncode == 0, done.stderr
         assert store.delete_range(prefix=spread.GATEWAY) == 4 * len(declared.VALUES), "two prefixes in two databases"
         assert dict(store.pairs()) == with_prefixes(content.PAIRS | content.DERIVED | EXPIRING, receipts)
+
+
+def test_a_store_keeps_its_jobs_celery_tasks_and_long_redis_keys(tmp_path: Path) -> None:
+    need("network namespaces")
+    subprocess.run([sys.executable, "-m", queued.__name__, unpack(queued.ARCHIVE, tmp_path)], cwd=ROOT, check=True)
+
+
+def test_a_backup_is_restored_with_its_jobs_celery_tasks_and_long_redis_keys(tmp_path: Path) -> None:
+    file = unpack(queued.ARCHIVE, tmp_path) / BACKUP
+    with StoreProcess(tmp_path / "new") as machine:
+        done = madkv("restore", file, "--age", "0", "--managers", machine.address)
+        assert done.returncode == 0, done.stderr
+        queued.verify(machine.address, tmp_path)

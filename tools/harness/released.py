@@ -25,7 +25,9 @@ FIFTH = "ce8c69e9"
 """Version 0.3.0, which added the gateway and declared programs. It also supports levels up to 5."""
 SIXTH = "4dd05451"
 """Version 0.4.0, which added `madkv split` and `madkv copies`, and supports levels up to 6."""
-COMMITS = (RELEASED, SECOND, THIRD, FOURTH, FIFTH, SIXTH)
+SEVENTH = "92fc89e3"
+"""Version 0.5.0, which added work queues and Celery, and supports levels up to 7."""
+COMMITS = (RELEASED, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH)
 SHARED = ROOT / ".released"
 
 
