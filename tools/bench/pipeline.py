@@ -67,6 +67,8 @@ class Pipeline:
     def end_early(self, passed_on: Any) -> Any:
         """Start no calls that are due from now on. This can be a callback, since it returns its argument."""
         self._deadline_ns = min(self._deadline_ns, self._now_ns())
+        if self._drain_timer is not None:
+            self._drain_timer.reset(DRAIN_SECONDS)
         return passed_on
 
     def _begin(self, seconds: float) -> None:

@@ -4,7 +4,8 @@
  *
  * The kernel's page cache sits above it, so only written-back pages arrive here. Adjacent pages count as one I/O, up to
  * 256 KiB. An O_DSYNC write arrives as a write and a sync. A sync returns when the model has completed its file's
- * writes; nothing is really synced. A read counts as one I/O, and then takes READ_SECONDS; if that is 0, reads are free.
+ * writes; nothing is really synced. A read counts as one I/O per 256 KiB, and then takes READ_SECONDS; if that is 0,
+ * reads are free. Those of the parent process are always free, so that it can prepare the page cache quickly.
  * statfs reports the number of reads so far as f_files.
  *
  * The model is generous: 0.1 s of I/O may come as a burst, and reads and each file always get half of the disk.
@@ -61,13 +62,14 @@ static double charge(struct stream *stream, double ios, size_t size) {
 }
 
 static int on_read(const char *path, char *data, size_t size, off_t at, file_info *file) {
+    int is_free = !read_seconds || fuse_get_context()->pid == getppid();
     pthread_mutex_lock(&lock);
-    reads++;
-    double done_at = read_seconds ? charge(&reading, 1, size) + read_seconds : 0;
+    reads += ios_for(size);
+    double done_at = is_free ? 0 : charge(&reading, ios_for(size), size) + read_seconds;
     pthread_mutex_unlock(&lock);
     int count = result(pread(file->fh, data, size, at));
     posix_fadvise(file->fh, at, size, POSIX_FADV_DONTNEED); /* It is cached above this file system. */
-    sleep_until(done_at);
+    if (!is_free) sleep_until(done_at);
     return count;
 }
 

@@ -4,6 +4,7 @@ import fcntl
 import os
 import struct
 import subprocess
+import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -64,6 +65,17 @@ def cloud_disk(directory: Path, scratch: Path, *, is_cold: bool = False) -> Iter
             yield
         finally:
             run("umount", "--lazy", str(directory))
+
+
+@contextmanager
+def in_memory(scratch: Path) -> Iterator[Path]:
+    """Create a temporary directory whose files are in memory, so that the real disk's speed does not matter."""
+    with tempfile.TemporaryDirectory(dir=scratch) as directory:
+        run("mount", "-t", "tmpfs", "tmpfs", directory)
+        try:
+            yield Path(directory)
+        finally:
+            run("umount", "--lazy", directory)
 
 
 def reads_of(directory: Path) -> int:
