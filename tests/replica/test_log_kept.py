@@ -1,6 +1,10 @@
 """Log retention for followers that are behind."""
 
+from madkv.limits import MIB
+from madkv.replica import disk_work
+from madkv.storage.room import RESERVE_BYTES_MIN
 from tests.replica.stepped import ELECTION_TICKS_MAX, Group, Machine, ReplicaTestCase, put
+from tools.sim.disk_space import AMPLE
 
 
 class LogKeptTest(ReplicaTestCase):
@@ -44,6 +48,66 @@ class LogKeptTest(ReplicaTestCase):
             self.write(group, leader, 3)
         disk.is_fast = True
         self.assertEqual(self.snapshots_after(group, leader), 1)
+
+    def transferring(self) -> tuple[Group, Machine]:
+        """Return a group whose leader has ample space, and has begun a snapshot for replica 2, whose disk waits."""
+        group, leader = self.filled(data_bytes=20_000, log_bytes_held_max=2000, restart_ticks=0)
+        leader.disk_image.free_bytes = AMPLE
+        group.isolated = {2}
+        self.write(group, leader, 150)
+        group.isolated = set()
+        group.machines[2].disk.is_fast = False
+        self.write(group, leader, 30)
+        self.assertEqual(leader.replica.counted["snapshots_under_way"], 1)
+        return group, leader
+
+    def installed(self) -> tuple[Group, Machine]:
+        """Like `transferring`, but replica 2 has slowly received the snapshot, and still lacks the writes since."""
+        group, leader = self.transferring()
+        for _ in range(20):
+            group.machines[2].disk.advance()
+            self.write(group, leader, 45)
+            if leader.replica.counted["snapshots_sent"]:
+                return group, leader
+        raise AssertionError("the transfer does not finish")
+
+    def speed_up(self, group: Group) -> None:
+        disk = group.machines[2].disk
+        disk.is_fast = True
+        while disk.waiting:
+            disk.advance()
+
+    def test_a_transfer_and_its_catch_up_may_exceed_the_fixed_limit(self) -> None:
+        group, leader = self.installed()
+        group.isolated = {2}
+        self.write(group, leader, 300)
+        self.speed_up(group)
+        self.assertEqual(self.snapshots_after(group, leader), 1)
+
+    def test_the_fixed_limit_returns_after_the_catch_up(self) -> None:
+        group, leader = self.installed()
+        self.speed_up(group)
+        self.write(group, leader, 150)
+        group.isolated = {2}
+        self.write(group, leader, 300)
+        self.assertEqual(self.snapshots_after(group, leader), 2)
+
+    def test_the_fixed_limit_returns_if_the_catch_up_stalls(self) -> None:
+        self.patch(disk_work, "NO_PROGRESS_TICKS_MAX", 50)
+        group, leader = self.installed()
+        needed = leader.storage.snapshot_index
+        self.write(group, leader, 180)
+        self.assertGreater(leader.storage.snapshot_index, needed + 180)
+
+    def test_a_transfer_is_given_up_before_its_log_fills_the_disk(self) -> None:
+        group, leader = self.transferring()
+        disk = leader.disk_image
+        for _ in range(200):
+            disk.free_bytes = RESERVE_BYTES_MIN + 32 * MIB - sum(entry.size_bytes for entry in disk.log)
+            leader.propose(put(b"key", bytes(MIB // 4)))
+            group.settle()
+            self.assertFalse(leader.replica.space.facts["refuses_writes"])
+        self.assertGreater(leader.replica.counted["snapshots_given_up"], 0)
 
     def test_a_restart_needs_no_snapshot(self) -> None:
         group, leader = self.filled()
