@@ -5,11 +5,12 @@ from random import Random
 
 import pytest
 
-from madkv.state.operations import WriteBatch
-from madkv.state.read_plans import BULK_BYTES, Accesses, Span, read_rows
+from madkv.state.operations import Ingest, WriteBatch
+from madkv.state.read_plans import BULK_BYTES, MANY_KEYS, Accesses, Span, read_rows
 from madkv.state.state_machine import StateMachine
 from madkv.storage.memory import MemoryStore
 from madkv.storage.snapshot import PAIRS, SESSIONS
+from madkv.wire.handover import PAIR, Record
 from madkv.wire.transactions import encode_range_delete
 from madkv.wire.writes import DELETE_RANGE, PUT, SWAP, single
 from tests import SEED
@@ -99,3 +100,14 @@ def test_the_rows_of_a_journal_are_looked_up_in_their_tables():
     view, keys = RecordingView(), [b"%d" % number for number in range(100)]
     assert view.run(read_rows([*((PAIRS, key, None) for key in keys), (SESSIONS, b"s", b"row")])) < 10
     assert (view.visited, view.rows_visited) == (set(keys), {b"s"})
+
+
+def test_a_split_reads_ahead_for_each_changed_key_but_not_for_appended_ones():
+    view = RecordingView([b"a", b"b", b"c", b"d"])
+    keys = [b"a", b"c", *[b"new/%03d" % number for number in range(MANY_KEYS)]]
+    records = b"".join(Record(PAIR, key, VALUE).encode() for key in keys)
+    accesses = Accesses()
+    accesses.add_entry(StateMachine(MemoryStore()), 0, Ingest(1, records))
+    for plan in accesses.plans(has_deadlines=False):
+        view.run(plan)
+    assert view.visited == {b"a", b"c", b"d"}
