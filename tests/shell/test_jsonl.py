@@ -141,3 +141,8 @@ def test_the_fast_path_for_exported_lines_changes_no_result(monkeypatch: pytest.
     lines += [format_line(b"k", b"v" * size).decode() for size in (VALUE_BYTES_MAX, VALUE_BYTES_MAX + 1)]
     for data in (GOOD * 3 + line.encode() + GOOD * 3 for line in lines):
         assert result(data, 2) == result(data, 0)
+
+
+def test_ascii_is_spelt_the_same_with_and_without_a_ttl() -> None:
+    text = bytes(range(128))
+    assert format_line(text, text) == format_line(text, text, 1500).replace(b', "seconds": 1.5', b"")
