@@ -98,13 +98,14 @@ def formatting_observer(out: IO[str], log_format: str, node: str) -> FileLogObse
 def log_to_stderr(level: str | None, log_format: str, node: str, logs_elections: Callable[[], bool]) -> None:
     """Begin the log of a process of `madkv start`.
 
-    Without a `level`, it has warnings, and elections while `logs_elections` returns true.
+    Without a `level`, it has warnings, progress, and elections while `logs_elections` returns true.
     """
     output, least = formatting_observer(sys.stderr, log_format, node), LogLevel.levelWithName(level or "warn")
 
     def observer(event: LogEvent) -> None:
         is_election = level is None and {"leader", "term"} <= event.keys()
-        if event.get("log_level", LogLevel.info) >= least or (is_election and logs_elections()):
+        is_progress = level is None and "progress" in event
+        if event.get("log_level", LogLevel.info) >= least or is_progress or (is_election and logs_elections()):
             output(event)
 
     globalLogBeginner.beginLoggingTo([observer], redirectStandardIO=False)  # type: ignore[list-item]

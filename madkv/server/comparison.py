@@ -71,8 +71,10 @@ class Comparer:
         """The fields for Status."""
         return {"copies_disagree": self._disputed is not None}
 
-    async def compare(self, start: bytes, replicas: Collection[int]) -> Verdict[int]:
+    async def compare(self, start: bytes, replicas: Collection[int], *, is_bulk: bool = False) -> Verdict[int]:
         """Compare the range from `start` on, and blame the replicas that differ from a majority.
+
+        `is_bulk` announces that the other ranges follow without pauses.
 
         Raises Busy unless a majority of the voters, including the leader, has compared equal.
         """
@@ -80,15 +82,15 @@ class Comparer:
             if self._closing is not None and self._closing.active():
                 self._closing.cancel()
             try:
-                return await self._compare(start, replicas)
+                return await self._compare(start, replicas, is_bulk)
             finally:
                 if self._connections:
                     self._closing = self._clock.callLater(IDLE_SECONDS, self._close)
 
-    async def _compare(self, start: bytes, replicas: Collection[int]) -> Verdict[int]:
+    async def _compare(self, start: bytes, replicas: Collection[int], is_bulk: bool) -> Verdict[int]:
         mark, now = MARK_MIN + int.from_bytes(os.urandom(7)), self._clock.seconds()
         asked = [number for number in sorted(replicas) if self._left_out.get(number, -inf) <= now]
-        expecting = await self._ask_each(asked, step="expect_small", mark=mark, start=start)
+        expecting = await self._ask_each(asked, step="expect_small", mark=mark, start=start, bulk=is_bulk or None)
         for leader in sorted(expecting, key=lambda number: number != self._leader):
             if await self._ask_each([leader], step="mark", mark=mark):
                 self._leader = leader

@@ -216,7 +216,7 @@ function show(view) {
   setAttribute(health, "class", `health ${view.well ? "well" : "unwell"}`);
   showLines(byId("ailments"), view.ailments);
   showLines(byId("warnings"), view.warnings);
-  showLines(byId("spread"), view.spread);
+  showLines(byId("spread"), [...view.spread, ...(view.transfers ?? [])]);
   showMachines(view);
   sync(byId("groups"), view.groups, (group) => group.group, "group", (card, parts, group) => showGroup(view, card, parts, group));
   byId("no-events").hidden = view.events.length > 0;

@@ -1,0 +1,41 @@
+"""Describes the snapshots in transfer, as their senders report them. No I/O."""
+
+from typing import Any
+
+from madkv.model.node_id import NodeId
+from madkv.status.health import Statuses, group_of, leader_of, size
+from madkv.tls import span
+
+Transfer = dict[str, Any]
+
+
+def transfer_to(node: NodeId, statuses: Statuses) -> Transfer | None:
+    """Return the progress of the snapshot that a node is receiving, if its leader reports one."""
+    leader = leader_of(group_of(statuses, node.group))
+    status = (statuses[leader] if leader else None) or {}
+    transfers: dict[str, Transfer] = status.get("transfers", {})
+    return transfers.get(str(node.place[1]))
+
+
+def transfer_lines(statuses: Statuses) -> list[str]:
+    """Return a line for each transfer, also if its receiver is not listed yet."""
+    return [
+        f"{node.group}.{replica} is receiving a snapshot: {describe(transfer)}"
+        for node, status in statuses.items()
+        for replica, transfer in (status or {}).get("transfers", {}).items()
+    ]
+
+
+def describe(transfer: Transfer) -> str:
+    """Return a phrase such as `40% of about 2.0 GiB, 30.0 MiB/s, about 41 s left`."""
+    done = f"{transfer['percent']}% of about {size(transfer['total_bytes'])}"
+    rate = transfer["bytes_per_second"]
+    seconds = transfer["remaining_seconds"]
+    if transfer["preloading"]:
+        return f"{done}, slowly until the leader has read its file into memory"
+    if rate is None:
+        return done
+    if seconds is None:
+        return f"{done}, no progress at the moment"
+    left = f"{seconds} s" if seconds < 120 else span(seconds)
+    return f"{done}, {size(rate)}/s, about {left} left"
