@@ -7,6 +7,7 @@ for its estimate. Without one, as from an older version, the line gives a lower 
 from contextlib import suppress
 
 from twisted.internet.defer import CancelledError, Deferred, succeed
+from twisted.internet.error import ConnectingCancelledError
 from twisted.logger import Logger
 
 from madkv.errors import MadKVError
@@ -54,7 +55,7 @@ class TransferLog:
         if now >= self._due and self._reporting.called:
             self._due = now + LOG_SECONDS
             self._reporting = Deferred.fromCoroutine(self._report(chunk))
-            self._reporting.addErrback(lambda failure: failure.trap(CancelledError))
+            self._reporting.addErrback(lambda failure: failure.trap(CancelledError, ConnectingCancelledError))
 
     def stop(self) -> None:
         """Cancel the query, and begin no other."""
