@@ -11,6 +11,8 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+from madkv.host.small_files import read_text
+
 STARTED = b"\0"
 
 
@@ -70,5 +72,5 @@ class Launcher:
 def remove_pid_file(path: Path | None, pid: int) -> None:
     """Remove a pid file, unless another process has taken it over."""
     with suppress(OSError, ValueError):
-        if path is not None and int(path.read_bytes()) == pid:
+        if path is not None and int(read_text(path)) == pid:
             path.unlink()
