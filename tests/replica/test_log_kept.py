@@ -1,5 +1,7 @@
 """Log retention for followers that are behind."""
 
+from twisted.logger import capturedLogs, formatEvent
+
 from madkv.limits import MIB
 from madkv.replica import disk_work
 from madkv.storage.room import RESERVE_BYTES_MIN
@@ -102,12 +104,14 @@ class LogKeptTest(ReplicaTestCase):
     def test_a_transfer_is_given_up_before_its_log_fills_the_disk(self) -> None:
         group, leader = self.transferring()
         disk = leader.disk_image
+        events = self.enterContext(capturedLogs())
         for _ in range(200):
             disk.free_bytes = RESERVE_BYTES_MIN + 32 * MIB - sum(entry.size_bytes for entry in disk.log)
             leader.propose(put(b"key", bytes(MIB // 4)))
             group.settle()
             self.assertFalse(leader.replica.space.facts["refuses_writes"])
         self.assertGreater(leader.replica.counted["snapshots_given_up"], 0)
+        self.assertIn("the snapshot for replica 2 starts over", " ".join(map(formatEvent, events)))
 
     def test_a_restart_needs_no_snapshot(self) -> None:
         group, leader = self.filled()
