@@ -1,8 +1,9 @@
 """The leaders of a store with `--partitions` spread evenly over its machines, in virtual time."""
 
 from collections import Counter
-from collections.abc import Callable, Iterator
-from itertools import combinations
+from collections.abc import Callable, Iterable, Iterator
+from itertools import combinations, product
+from random import Random
 from typing import Any
 
 import pytest
@@ -111,6 +112,21 @@ def test_the_ranking_is_even_with_any_minority_down(voters: tuple[int, ...]) -> 
             leaders = Counter(next(number for number in each if number not in down) for each in ranked)
             shares = [leaders[number] for number in voters if number not in down]
             assert max(shares) - min(shares) <= max(1, len(down)), (partitions, down, shares)
+
+
+def test_no_choice_of_leaders_is_more_even_than_the_first_choices() -> None:
+    def shares(leaders: Iterable[int]) -> list[int]:
+        return sorted(Counter(leaders).values(), reverse=True)
+
+    random = Random(1)
+    for _ in range(300):
+        machines = range(random.randint(3, 9))
+        voters = tuple(
+            tuple(sorted(random.sample(machines, random.randint(1, 3)))) for _ in range(random.randint(2, 9))
+        )
+        ranked = rankings(voters)
+        assert tuple(tuple(sorted(each)) for each in ranked) == voters
+        assert shares(each[0] for each in ranked) == min(map(shares, product(*voters))), voters
 
 
 @pytest.mark.ci
