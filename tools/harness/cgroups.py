@@ -13,6 +13,10 @@ import attrs
 from tools.harness.service import POLL_SECONDS, ServiceError
 
 MOUNTS = Path("/sys/fs/cgroup")
+CPU_PERIOD_US = 10_000
+"""A process that has used up its quota waits for the next period. A short period thus resembles a slow core."""
+CORES_MIN = 1000 / CPU_PERIOD_US
+"""The kernel refuses a quota of less than a millisecond."""
 LEAF = "madkv-unlimited"
 """In v2, a cgroup that limits its children must be empty. Its processes stay in this child meanwhile."""
 
@@ -31,6 +35,15 @@ class Cgroup:
     def limit_memory(self, size_bytes: int) -> None:
         """Limit the processes' memory, including their page cache."""
         (self.path / ("memory.max" if self.is_v2 else "memory.limit_in_bytes")).write_text(str(size_bytes))
+
+    def limit_cpu(self, cores: float | None) -> None:
+        """Limit the processes' CPU time. None lifts the limit."""
+        quota_us = None if cores is None else round(cores * CPU_PERIOD_US)
+        if self.is_v2:
+            (self.path / "cpu.max").write_text(f"{quota_us or 'max'} {CPU_PERIOD_US}")
+        else:
+            (self.path / "cpu.cfs_period_us").write_text(str(CPU_PERIOD_US))
+            (self.path / "cpu.cfs_quota_us").write_text(str(quota_us or -1))
 
     def killed(self) -> int:
         """Return how many processes the kernel has killed for lack of memory."""
