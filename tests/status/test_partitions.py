@@ -63,6 +63,11 @@ def test_an_imbalance_is_a_warning(sizes: list[int], requests: list[int], warned
     assert not cluster.ailments
 
 
+def test_a_large_partition_leads_to_split_and_a_busy_one_to_top() -> None:
+    warnings = store_of([MIB, 19 * MIB], [30_000, 0]).poll().warnings
+    assert [line.split("`")[1] for line in warnings] == ["madkv split s1", "madkv top"]
+
+
 def test_the_page_shows_the_sizes_and_the_warning(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tests.status.test_machines.MAP", PartitionMap(1, "c", [b""], [0], [[("kv0", 1)]] * 2))
     shown = View("m.0").update(store_of([20 * MIB, 0]).poll())
