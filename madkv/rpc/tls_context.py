@@ -113,6 +113,8 @@ def read_context(
         if "mismatch" in why:
             raise InvalidArgument(f"--tls-key: {files.key} does not match {files.certificate}") from None
         raise InvalidArgument(f"--tls-cert, --tls-key: OpenSSL refuses {files.certificate}: {why}") from None
+    # Twisted's callback raises an exception unless the connection uses Twisted's own TLS transport.
+    context.set_alpn_select_callback(lambda connection, offered: SSL.NO_OVERLAPPING_PROTOCOLS)
     store = context.get_cert_store()
     assert store is not None
     store.set_flags(crypto.X509StoreFlags.PARTIAL_CHAIN)  # trust an intermediate CA without its root

@@ -7,7 +7,7 @@ from madkv.client.io.interrupts import is_from_signal_handler
 from madkv.errors import TLSError
 from madkv.model.roles import NODES, identities_among, role_mismatch
 from madkv.rpc.alternative_names import URI, alternative_names, texts
-from madkv.tls import NO_TLS, certificate_error, explain
+from madkv.tls import NO_TLS, certificate_error, explain, with_priority
 
 RECORD_BYTES = 1 << 14
 """The most plaintext in one TLS record."""
@@ -47,7 +47,7 @@ class Cipher:
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self.tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=host.removesuffix("."))
 
-    def handshake(self, sock: socket.socket, received: bytes) -> bool:
+    def handshake(self, sock: socket.socket, received: bytes, has_priority: bool = False) -> bool:
         """Advance the handshake, and return whether it is complete. Raises TLSError, or OSError from `send`."""
         if received:
             self._incoming.write(received)
@@ -60,7 +60,10 @@ class Cipher:
         except ssl.SSLError as error:
             self._send_alert(sock)
             raise TLSError(why_failed(error)) from None
-        sock.send(self._outgoing.read())  # the send buffer of a new connection has room for all of it
+        data = self._outgoing.read()
+        if has_priority and not received:
+            data = with_priority(data)
+        sock.send(data)  # the send buffer of a new connection has room for all of it
         return is_complete
 
     def _send_alert(self, sock: socket.socket) -> None:
