@@ -25,13 +25,20 @@ def hot_key(percentiles: Sequence[bytes]) -> tuple[bytes, float] | None:
 def candidates(percentiles: Sequence[bytes]) -> list[tuple[bytes, float]]:
     """Return the keys that divide the calls, best first, each with the share that would move. No I/O."""
     # A semaphore's entries may be gone by now. But each of its clients has read the queue, starting at entry 0.
-    semaphores = sorted({key.removesuffix(SUFFIX % 0) + b"/" for key in percentiles if key.endswith(SUFFIX % 0)})
-    calls = Counter(next(filter(key.startswith, semaphores), key) for key in percentiles)
+    semaphores = {key.removesuffix(SUFFIX % 0) + b"/" for key in percentiles if key.endswith(SUFFIX % 0)}
+    # Inside a work queue, a split would make each call a two-phase commit.
+    queues = _prefixes_of(b"/body/", percentiles) & _prefixes_of(b"/ready/", percentiles)
+    indivisible = sorted(semaphores | queues)
+    calls = Counter(next(filter(key.startswith, indivisible), key) for key in percentiles)
     halver = Halver()
     for key, count in sorted(calls.items()):
         halver.add(key, count, is_leased=False)
     shares = [(each.key, 1 - each.bytes_before / each.total_bytes) for each in halver.proposals()]
     return [(key, share) for key, share in shares if SHARE_MIN <= share <= 1 - SHARE_MIN]
+
+
+def _prefixes_of(part: bytes, keys: Sequence[bytes]) -> set[bytes]:
+    return {key.rpartition(part)[0] + b"/" for key in keys if part in key}
 
 
 def propose_by_load(admin: AdminClient, partition: int, percentiles: Sequence[bytes]) -> tuple[bytes, float] | None:

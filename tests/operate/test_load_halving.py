@@ -96,3 +96,10 @@ def test_a_proposal_belongs_to_its_partition_even_if_that_has_several_ranges(tmp
         assert found is not None
         assert first < found[0] <= longest
         assert admin.map.partition_of(found[0]) == 1
+
+
+def test_no_candidate_is_inside_a_work_queue():
+    """Each of its calls would need a two-phase commit."""
+    queue = [b"q/%s/%d" % (part, number) for part in (b"body", b"ready", b"taken") for number in range(20)]
+    assert candidates(queue) == []
+    assert [key for key, _ in candidates([*queue, *[b"z"] * 40])] == [b"z"]
