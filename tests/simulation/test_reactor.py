@@ -106,6 +106,14 @@ class ReactorTest(SynchronousTestCase):
         self.run_for(1)
         self.assertEqual((ours.why, theirs.why), (ConnectionAborted, ConnectionLost))
 
+    def test_an_abort_ends_a_close_that_waits_for_an_unreachable_peer(self) -> None:
+        ours, _ = self.pair()
+        self.cut()
+        ours.transport.loseConnection()
+        ours.transport.abortConnection()
+        self.run_for(1)
+        self.assertEqual(ours.why, ConnectionAborted)
+
     def test_killing_a_process_resets_its_connections(self) -> None:
         ours, theirs = self.pair()
         later: list[bool] = []

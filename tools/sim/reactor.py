@@ -305,7 +305,7 @@ class Transport:
         self.protocol: Any = None
         self._is_open = True
         self._is_paused = False
-        self._is_closing = False
+        self._is_closing = self._is_aborted = False
         self._sent: deque[bytes | None] = deque()  # data in flight; None stands for FIN
         self._is_transmitting = False
         self._resend_seconds = RESEND_SECONDS_MIN
@@ -350,9 +350,9 @@ class Transport:
             self._transmit()
 
     def abortConnection(self) -> None:
-        """Close the connection immediately."""
-        if self._is_open and not self._is_closing:
-            self._is_closing = True
+        """Close the connection immediately, even if `loseConnection` is still waiting for an unreachable peer."""
+        if self._is_open and not self._is_aborted:
+            self._is_closing = self._is_aborted = True
             self._sent.clear()
             self._send_reset()
             self._reactor.callLater(0, lambda: self._lose(ConnectionAborted()))
