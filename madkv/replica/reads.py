@@ -63,6 +63,7 @@ class Reads:
         """Reads that wait for their read index to be applied, in index order."""
         self.due: RoundRobin[Read] = RoundRobin()
         """Reads that can be served now."""
+        self._served: set[Hashable] = set()  # the readers that have had their turn in the first round
 
     def answer_some(self) -> bool:
         """Serve the reads that are due. Return whether the time budget ran out.
@@ -70,11 +71,20 @@ class Reads:
         One connection may have requested a thousand large scans, and other requests must not wait for all of them.
         """
         applied, released, due = self._fsm.last_applied, self.released, self.due
+        deadline = self._clock.seconds() + self._slice_seconds
+        is_first_round = not due or bool(self._served)
+        served = self._served
         while released and released[0].index <= applied:
             read = released.popleft().request
             assert isinstance(read, Read)
-            due.add(read.reader, read)
-        deadline = self._clock.seconds() + self._slice_seconds
+            if not is_first_round or read.reader in served:
+                due.add(read.reader, read)
+                continue
+            served.add(read.reader)  # Most readers have a single read, which then needs no queue.
+            self.answer(read.key, read.released)
+            if self._clock.seconds() >= deadline:
+                return True
+        served.clear()
         while due:
             read = due.take()
             self.answer(read.key, read.released)
@@ -96,4 +106,5 @@ class Reads:
         """Remove and return all pending reads."""
         reads: list[Any] = [each.request for each in self.released]
         self.released.clear()
+        self._served.clear()
         return reads + self.due.take_all()
