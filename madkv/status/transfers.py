@@ -3,7 +3,8 @@
 from typing import Any
 
 from madkv.model.node_id import NodeId
-from madkv.status.health import Statuses, group_of, leader_of, size
+from madkv.model.wording import size
+from madkv.status.statuses import Statuses, group_of, leader_of
 from madkv.tls import span
 
 Transfer = dict[str, Any]
