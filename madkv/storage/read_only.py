@@ -13,9 +13,9 @@ from madkv.storage.journal import JOURNAL_PREFIX, decode_journal
 from madkv.storage.log_table import joined
 from madkv.storage.meta_table import META_KEY
 from madkv.storage.overlay import with_changes
-from madkv.storage.pages import used_bytes
 from madkv.storage.records import Damaged, Meta, decode_entry, decode_meta, index_key, unseal
 from madkv.storage.snapshot import SESSIONS
+from madkv.storage.trees import used_bytes
 
 
 def read_stopped_manager(directory: Path) -> tuple[Meta, list[tuple[bytes, bytes]], list[Entry]]:

@@ -4,7 +4,7 @@ import mmap
 import os
 
 from madkv.storage.directory import DATA_FILE
-from madkv.storage.pages import used_bytes
+from madkv.storage.trees import used_bytes
 
 PAGE_BYTES = mmap.PAGESIZE
 BRANCH, LEAF, OVERFLOW = 1, 2, 4

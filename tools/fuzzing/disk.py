@@ -14,7 +14,8 @@ from madkv.storage.batch import Batch
 from madkv.storage.check import Report, check_pages
 from madkv.storage.directory import DATA_FILE, Identity, WrongDirectory, parse_disk_id
 from madkv.storage.index import LogIndex
-from madkv.storage.pages import used_bytes
+from madkv.storage.records import Damaged
+from madkv.storage.trees import used_bytes
 from tools.fixtures.stores import commit, entries, entry, opened
 from tools.fuzzing.draw import accepted, refused
 
@@ -97,7 +98,7 @@ def pages(data: bytes) -> None:
     try:
         if used_bytes(data_file) > len(image):
             return  # `check_data` detects truncation first, and then skips the page check
-    except struct.error:  # LMDB would not open this file either
+    except Damaged:  # LMDB would not open this file either
         assert not is_same
         return
     report = Report()

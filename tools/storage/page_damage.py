@@ -10,8 +10,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from random import Random
 
-from madkv.storage.pages import used_bytes
 from madkv.storage.records import INDEX_START
+from madkv.storage.trees import used_bytes
 
 PAGE_BYTES = mmap.PAGESIZE
 _PAGE = struct.Struct("=10xHHH")  # flags, and the start and end of the unused space

@@ -18,7 +18,7 @@ import psutil
 from twisted.internet import task, threads
 
 from madkv import BlockingClient, MadKVError
-from madkv.storage.pages import used_bytes
+from madkv.storage.trees import used_bytes
 from tools.bench.conditions.load import Calls, Load, batches_of, cells_of
 from tools.bench.conditions.models import cloud_disk, in_memory
 from tools.bench.conditions.stores import Etcd, MadKV, Replica, Store, System
