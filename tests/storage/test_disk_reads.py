@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from madkv.replica.scrub import check_step
+from madkv.replica.scrub import LOG, META, check_step
 from madkv.storage.batch import Batch
 from madkv.storage.check import Report, check_data
 from madkv.storage.directory import DATA_FILE
@@ -37,13 +37,15 @@ def store(tmp_path):
 
 
 def scrub(view):
-    for table in PAIRS, SESSIONS:
+    for table in PAIRS, SESSIONS, META, LOG:
         start = b""
         while start is not None:
             start, _ = check_step(view, table, start)
 
 
-@pytest.mark.parametrize("text", [b"short/0000", b"short/0499", b"end of long", b"last piece", b"content"])
+@pytest.mark.parametrize(
+    "text", [b"short/0000", b"short/0499", b"end of long", b"last piece", b"content", b"identity", b"e1.1"]
+)
 def test_the_scrub_finds_a_write_that_reached_only_the_cache(store, monkeypatch, text):
     def lossy_read(file, buffers, offset, read=os.preadv):
         count = read(file, buffers, offset)
