@@ -1,27 +1,22 @@
 """Real machines with a flipped bit: `madkv compare`, `madkv status`, and saving the pairs of a sole copy."""
 
 import json
-import mmap
 import re
 import signal
 import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from itertools import cycle
 from pathlib import Path
 from random import Random
 
-import lmdb
 import pytest
 
 from madkv import BlockingClient, Rejected
-from madkv.server.digests import RANGE_PAIRS
-from madkv.storage.journal import JOURNAL_PREFIX
-from madkv.storage.records import seal
 from tests import SEED
 from tests.monitor.daemons import get
 from tests.monitor.test_daemons import wait_until
+from tests.operate.damaged import KEY, PAIRS, change_value, data_of, fill, flip_key
 from tests.processes import (
     Process,
     StoreProcess,
@@ -35,58 +30,6 @@ from tests.processes import (
 from tools.harness import forking
 
 pytestmark = pytest.mark.ci
-PAIRS = {b"stock/%05d" % number: b"1000" for number in range(2 * RANGE_PAIRS)}
-KEY = b"stock/12345"
-PAIR_TABLES = b"pairs.0", b"pairs.1"
-
-
-def fill(address, root):
-    """Write the pairs. Then overwrite other keys until the machine in `root` has moved KEY into its table.
-
-    When that happens depends on the machine's batches, and on whether it has caught up from a snapshot.
-    """
-    with BlockingClient(address) as client:
-        keys = list(PAIRS)
-        batches = [dict.fromkeys(keys[first : first + 1000], b"1000") for first in range(0, len(keys), 1000)]
-        for batch in batches:
-            client.put_many(batch)
-        client.put("ttl", "v", 3600)
-        others = cycle(batch for batch in batches if KEY not in batch)
-
-        def write_more():
-            client.put_many(next(others))
-            return False
-
-        wait_until(lambda: is_flushed(root) or write_more())
-
-
-def is_flushed(root):
-    with lmdb.open(str(data_of(root).parent), max_dbs=8, readonly=True) as environment:
-        meta, *tables = (environment.open_db(name, create=False) for name in (b"meta", *PAIR_TABLES))
-        with environment.begin() as txn:
-            has_journal = any(key.startswith(JOURNAL_PREFIX) for key, _ in txn.cursor(meta))
-            return not has_journal and any(txn.get(KEY, db=table) for table in tables)
-
-
-def data_of(root: Path) -> Path:
-    (path,) = root.glob("s0*/data.mdb")
-    return path
-
-
-def flip_key(root):
-    with data_of(root).open("r+b") as file, mmap.mmap(file.fileno(), 1 << 24) as data:
-        places = [each.start() for each in re.finditer(KEY + b".?" + re.escape(seal(KEY, b"1000")), data, re.DOTALL)]
-        assert places
-        for place in places:
-            data[place + len(KEY) - 1] ^= 0x40
-
-
-def change_value(root):
-    """Store another value with a valid checksum, as a bug or faulty memory could."""
-    with lmdb.open(str(data_of(root).parent), max_dbs=8, map_size=1 << 30) as environment:
-        tables = [environment.open_db(name, create=False) for name in PAIR_TABLES]
-        with environment.begin(write=True) as txn:
-            assert [txn.put(KEY, seal(KEY, b"1"), db=table) for table in tables if txn.get(KEY, db=table)]
 
 
 @pytest.mark.parametrize(("spoil", "kind"), [(flip_key, "damaged"), (change_value, "differs")])

@@ -40,6 +40,7 @@ def test_removal_does_not_wait_for_a_dead_machine() -> None:
 def pretend(monkeypatch: pytest.MonkeyPatch, *statuses: dict[NodeId, Any]) -> list[str]:
     """Let `remove` find these statuses, one per poll. Return the address lists at which it awaits the new votes."""
     polls, polled = [ClusterStatus(0.0, each, None, []) for each in statuses], []
+    polls.append(polls[-1])  # after the comparison
     monkeypatch.setattr(admin_client, "survey_cluster", lambda *args, **options: polls.pop(0))
     monkeypatch.setattr(admin_client.AdminClient, "call", lambda *request: {})
     monkeypatch.setattr(removing, "_await_reconfiguration", lambda others, disks: polled.append(others))
