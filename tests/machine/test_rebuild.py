@@ -9,6 +9,8 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from madkv import BlockingClient
+from madkv.status.quorum import voters_of
+from madkv.status.survey import survey_cluster
 from tests.monitor.daemons import get
 from tests.monitor.test_daemons import wait_until
 from tests.processes import (
@@ -47,6 +49,27 @@ class Store:
         command = madkv_command("start", self.addresses[number], "--dir", self.root / str(number), *words)
         self.machines[number] = self._stack.enter_context(Process(command))
         return self.machines[number]
+
+    def add(self):
+        self.addresses.append(free_address())
+        self.start(3, "--join", self.addresses[0]).wait_for("serving on")
+        wait_until(lambda: has_no_lag(self, "m.3") and has_no_lag(self, "s0.3"))
+
+    def remove(self, number):
+        done = madkv("remove", self.addresses[number], "--address", self.address)
+        assert done.returncode == 0, done.stderr
+        del self.machines[number]
+
+    def restart_marked(self, *numbers):
+        """Restart machines together, with servers that are damaged but still vote."""
+        for number in numbers:
+            self.machines[number].stop()
+            (self.directory(f"s0.{number}") / "DAMAGED").touch()
+        for number in numbers:
+            self.start(number)
+
+    def wait_for_advice(self, advice):
+        wait_until(lambda: f"To repair s0, {advice}" in status(self.address))
 
     def directory(self, node):
         return self.root / node[-1] / node
@@ -120,14 +143,17 @@ def test_a_second_damage_within_a_day_means_a_bad_disk(tmp_path):
         rebuilt_at = time.time()
         wait_until(lambda: time.time() > rebuilt_at + 2)
         old, machine = store.disk("m.2"), store.restart_damaged("m.2")
-        wait_until(lambda: f"so replace its disk: run `madkv remove {store.addresses[2]}`" in status(store.address))
+        advice = f"so replace its disk: add a machine, then run `madkv remove {store.addresses[2]}`"
+        wait_until(lambda: advice in status(store.address))
         assert re.search(r"^m\.2 +damaged", status(store.address), re.MULTILINE)
         assert re.search(r"^madkv_(colocated_)?bad_disk\S* 1", metrics_of(store), re.MULTILINE)
         assert machine.is_running and store.disk("m.2") == old
         with BlockingClient(store.addresses[2]) as client:  # It finds the other managers.
             assert client.get("a/0") == b"value"
-        assert madkv("remove", store.addresses[2], "--address", store.address).returncode == 0
+        store.add()
+        store.remove(2)
         assert machine.wait(30) == 3
+        wait_until_it_survives(store.address)
 
 
 def test_a_replica_waits_while_its_group_needs_it(tmp_path):
@@ -137,6 +163,7 @@ def test_a_replica_waits_while_its_group_needs_it(tmp_path):
         (store.directory("s0.1") / "DAMAGED").write_text("the scrub has found damage: in the key 'secret'\n")
         old, _ = store.disk("s0.1"), store.start(1, "--http", store.http)
         wait_until(lambda: "its rebuild waits: its group needs it: 2 replicas must be able" in status(store.address))
+        store.wait_for_advice(f"start {store.addresses[2]}.")
         assert "(the scrub has found damage)" in status(store.address) and "secret" not in status(store.address)
         assert madkv("put", "a/0", "value", "--address", store.address).returncode == 0  # It still votes.
         assert store.disk("s0.1") == old
@@ -165,3 +192,75 @@ def test_the_start_after_an_abort_checks_the_files(tmp_path):
         store.wait_for_rebuild("s0.1")
         assert "(the check after a crash has found damage)" in status(store.address)
         store.assert_intact()
+
+
+# --- Following the advice for a group without a majority of intact voters ---------------------------------------------
+
+
+def test_advice_to_replace_a_lost_machine_beside_a_damaged_one(tmp_path):
+    with three_machines(tmp_path) as store:
+        lost = store.addresses[2]
+        store.machines[2].stop()
+        store.restart_marked(0)
+        store.wait_for_advice(f"start {lost}. After a permanent loss, add a machine, then run `madkv remove {lost}`")
+        store.add()
+        store.remove(2)
+        store.wait_for_rebuild("s0.0")
+        store.assert_intact()
+
+
+def test_advice_to_start_the_intact_machine_and_replace_a_damaged_one_keeps_the_writes_that_it_missed(tmp_path):
+    with three_machines(tmp_path) as store:
+        assert madkv("put", "a/0", "old", "--address", store.address).returncode == 0
+        store.machines[2].stop()
+        assert madkv("put", "a/0", "value", "--address", store.address).returncode == 0
+        store.restart_marked(0, 1)
+        store.wait_for_advice(f"start {store.addresses[2]}. After a permanent loss, stop")
+        assert "--alone" not in status(store.address)
+        store.start(2)
+        store.wait_for_advice(f"add a machine, then run `madkv remove {store.addresses[0]}`")
+        store.add()
+        store.wait_for_advice(f"run `madkv remove {store.addresses[0]}`")
+        store.remove(0)
+        store.wait_for_rebuild("s0.1")
+        store.assert_intact()
+
+
+def test_advice_to_give_a_vote_to_the_only_intact_copy(tmp_path):
+    with three_machines(tmp_path) as store:
+        store.add()
+        store.restart_marked(0, 1, 2)
+        wait_until(lambda: status(store.address).count(f"s0, run `madkv remove {store.addresses[0]}`") == 3)
+        store.remove(0)
+        store.wait_for_advice(f"add a machine, then run `madkv remove {store.addresses[1]}`")
+        wait_until(lambda: re.search(r"^s0\.3 +leader", status(store.address), re.MULTILINE))
+
+
+def has_no_lag(store, node):
+    nodes = json.loads(madkv("status", "--json", "--address", store.address).stdout)["nodes"]
+    return any(each["node"] == node and each.get("lag") == 0 for each in nodes)
+
+
+@pytest.mark.parametrize("is_serving", [True, False], ids=["serving", "closed"])
+def test_advice_to_go_on_alone_beside_a_damaged_sole_voter(tmp_path, is_serving):
+    with three_machines(tmp_path) as store:
+        store.remove(2)
+        nodes = survey_cluster(store.address, require_all=False).statuses
+        (voter,) = voters_of(nodes, "s0")
+        other = 1 - voter
+        alone = f"stop all machines, and start {store.addresses[other]} once with `madkv start --alone`"
+        if is_serving:
+            store.restart_marked(voter)
+            store.wait_for_advice(f"stop the programs, and wait until s0.{other} has no lag. Then {alone}")
+        wait_until(lambda: has_no_lag(store, f"s0.{other}"))
+        if not is_serving:
+            store.restart_damaged(f"s0.{voter}")
+            store.wait_for_advice(f"{alone}. It may lack the latest writes")
+        for machine in store.machines.values():
+            machine.stop()
+        if is_serving:
+            salvaged = madkv("export", "--salvage", tmp_path / str(voter)).stdout
+            assert all(f'"{key.decode()}"' in salvaged for key in PAIRS)
+        store.start(other, "--alone").wait_for("serving on")
+        with BlockingClient(store.addresses[other]) as client:
+            assert dict(client.pairs()) == PAIRS
