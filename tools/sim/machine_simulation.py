@@ -130,6 +130,9 @@ class MachineSimulation:
             self._inject(faults)
             self._is_calm = False
             self._run_for(rng.choice(PAUSES_SECONDS))
+        self._finish()
+
+    def _finish(self) -> None:
         self._recover()
         self._call(2)
         self._until(lambda: ", ".join(f"{each.waits_for} waits" for each in self._loops if not each.is_done))
@@ -247,7 +250,6 @@ class MachineSimulation:
     def _check_history(self) -> None:
         finding = check(self.history[self._checked :])
         assert finding.verdict is Verdict.OK, f"the history is {finding.verdict.value}: {finding.why}"
-        self._checked = len(self.history)
 
     def _created(self, host: Host, identity: Identity) -> None:
         self._cluster = self._cluster or identity.cluster
@@ -496,6 +498,7 @@ class MachineSimulation:
         self._restart_clients()
         self._ledger.acknowledged &= applied.keys()
         self._check_history()
+        self._checked = len(self.history)
         self._keys[:] = [b"%d%c" % (self._faults, key[-1]) for key in self._keys]
         why = self._start_by_hand(survivor, self._crash_point(0.7), alone=True, allow_partial=True)
         if isinstance(why, ProcessExited) or "was killed" in str(why):
