@@ -8,6 +8,7 @@ from madkv.model.node_id import NodeId
 from madkv.operate import admin_client
 from madkv.operate import remove as removing
 from madkv.operate.remove import remove
+from madkv.status.quorum import why_no_sole_voter
 from madkv.status.survey import ClusterStatus
 
 GONE, GONE_DISK = NodeId(0, 1), "22" * 16
@@ -112,3 +113,11 @@ def test_separate_daemons_cannot_be_removed(
         "madkv remove: s0.1 at 10.0.0.2:3777 runs as a process of its own, and cannot be removed. If its disk is lost: "
         "`madkv replace-disk s0.1 --managers …`, then start it on an empty directory\n"
     )
+
+
+def test_a_standby_that_is_down_does_not_prevent_a_sole_voter() -> None:
+    statuses: dict[NodeId, Any] = {NodeId(0, number): {"role": "follower"} for number in range(4)}
+    statuses[NodeId(0, 0)]["damaged"] = True
+    assert why_no_sole_voter(statuses, [GONE]) is None
+    statuses[NodeId(0, 3)] = None
+    assert why_no_sole_voter(statuses, [GONE]) == "s0.0 is damaged, and not rebuilt yet"
