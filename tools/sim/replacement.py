@@ -70,7 +70,7 @@ class ReplacementSimulation(DamageSimulation):
         self._run_for(rng.choice((*PAUSES_SECONDS, 4, 4)))
         if rng.random() < 0.7 and not self._try_to_remove(number):
             self._step("remove first", old)
-            self._join_new_machine()
+            self._join_after_removal(number)
         else:
             self._step("join first", old)
             self._join_new_machine()
@@ -81,6 +81,9 @@ class ReplacementSimulation(DamageSimulation):
 
     def _step(self, kind: str, text: object) -> None:
         self.world.note(f"replacement: {kind}", lambda: str(text))
+
+    def _join_after_removal(self, number: int) -> None:
+        self._join_new_machine()
 
     def _join_new_machine(self) -> None:
         self._run_for(self.world.rng.choice(PAUSES_SECONDS))
@@ -159,6 +162,14 @@ class SpreadReplacementSimulation(ReplacementSimulation, SpreadDamageSimulation)
     def _operate(self, operator: Peers) -> None:
         if not self._is_replacing:  # It would remove the drained machine without asking whether it is needed.
             super()._operate(operator)
+
+    def _join_after_removal(self, number: int) -> None:
+        # The new machine may get this number. A group that has not exchanged the old voter yet then drops it as it
+        # drops a lost disk, before it promotes the standby.
+        for replica in [each for host in self.hosts for each in host.replicas]:
+            voters = replica.replica.core.configuration.voters
+            self._checks.damaged |= {(replica.group, voter) for voter in voters if voter.replica == number}
+        super()._join_after_removal(number)
 
     def _check_leader(self, replica: ReplicaHost) -> None:
         # If a rebuild and the removal overlap, the third replica may be the sole voter until the others have caught up.
