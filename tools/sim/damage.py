@@ -191,6 +191,12 @@ class DamageSimulation(MachineSimulation):
 
     # --- Faults -------------------------------------------------------------------------------------------------------
 
+    def _move_all(self) -> None:
+        """A machine whose stores are closed introduces no peers, so the manual then has the operator list them all."""
+        super()._move_all()
+        if self._cases and not self._has_names:
+            self._joins = {host: self._others(host) for host in self.hosts}
+
     def _inject(self, faults: Faults) -> None:
         """Sometimes damage a replica just before another fault."""
         rng = self.world.rng
