@@ -55,7 +55,7 @@ def answers_after_a_wait(server: ServerProcess, hellos: list[bytes]) -> list[byt
         server.signal(signal.SIGSTOP)
         stack.callback(server.signal, signal.SIGCONT)
         while "(stopped)" not in Path(f"/proc/{server.pid}/status").read_text():
-            time.sleep(0.01)
+            time.sleep(0.01)  # A signal takes effect later, and nothing announces that.
         sockets = []
         for hello in hellos:
             sockets.append(stack.enter_context(socket.create_connection((server.host, server.port), SECONDS_MAX)))

@@ -102,5 +102,5 @@ def _remove(path: Path) -> None:
         for pid in pids:
             with suppress(ProcessLookupError):
                 os.kill(int(pid), signal.SIGKILL)
-        time.sleep(POLL_SECONDS)
+        time.sleep(POLL_SECONDS)  # These need not be our children, so there is no exit to wait for.
     path.rmdir()
