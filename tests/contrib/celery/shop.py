@@ -5,7 +5,7 @@ import signal
 import time
 from pathlib import Path
 
-from celery import Celery, group
+from celery import Celery, group, uuid
 from celery.exceptions import Reject
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
@@ -103,6 +103,16 @@ def progress(self, gate: str) -> str:
     for step in 1, 2, 3:
         self.update_state(state="STEP", meta=step)
     return "done"
+
+
+@app.task(name="nightly", bind=True)
+def nightly(self, customers: int) -> int:
+    """Record a child for each customer, as `delay()` does, and report the progress."""
+    for done in range(customers):
+        self.add_trail(app.AsyncResult(uuid()))
+        if done % 5000 == 0:
+            self.update_state(state="STEP", meta=done)
+    return customers
 
 
 @app.task(name="rejected", acks_late=True)

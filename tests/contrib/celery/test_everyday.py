@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
-from celery import chain, chord, group
+from celery import VERSION, chain, chord, group
 from celery.exceptions import ChordError, TaskRevokedError
 from celery.exceptions import TimeoutError as ResultTimeout
 
@@ -95,6 +95,7 @@ def test_a_failed_part_fails_its_chord(store: BlockingClient) -> None:
     assert store.get("runs/errback") == b"1"
 
 
+@pytest.mark.skipif(VERSION < (5, 6), reason="Celery 5.5 leaves the members pending, with any result backend")
 def test_a_failed_part_fails_each_member_of_a_body_that_is_a_group() -> None:
     result = chord([add.s(1, 1), fail.s()], group(total.s(), echo.s()))()
     inspect = app.control.inspect(limit=1, timeout=WAIT)
@@ -161,7 +162,7 @@ def test_an_oversized_result_or_error_fails_its_task() -> None:
         with pytest.raises(TooLarge, match="store the data elsewhere"):
             signature.delay().get(WAIT)
     result = chord([shop.text.s(600_000), shop.text.s(600_000)], echo.s())()
-    with pytest.raises(ChordError, match="TooLarge"):
+    with pytest.raises(ChordError, match=r"TooLarge.*results of all 2 tasks"):
         result.get(WAIT)
 
 

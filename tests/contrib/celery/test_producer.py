@@ -5,10 +5,11 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
-from celery import Celery
+from celery import VERSION, Celery, chain, uuid
 from celery.app.task import Context
 from kombu import Exchange, Queue
 from kombu.exceptions import OperationalError
+from kombu.transport import redis
 
 from madkv import BlockingClient, InvalidArgument, OutOfSpace
 from madkv.contrib import common
@@ -45,6 +46,8 @@ def test_celery_passes_a_url_on_unchanged(url: str, address: str, name: str) -> 
     app = app_at(url)
     assert parse_url(url) == (address, name)
     assert app.connection().clone().as_uri() == app.backend.as_uri() == url
+    if VERSION < (5, 7) and ":1," in url:
+        pytest.skip("this Celery's report cannot parse a URL with several ports")
     assert "transport:madkv" in app.bugreport()
 
 
@@ -54,8 +57,16 @@ def test_a_task_is_a_job_of_the_store_that_the_fixture_provides(madkv_store: Blo
     app.send_task("later", countdown=60)
     assert madkv_store.queue(QUEUE).counts()[:2] == (1, 1)
     with app.connection() as connection:
-        assert connection.default_channel.queue_declare("celery", passive=True).message_count == 2
+        assert connection.default_channel.queue_declare("celery", passive=True).message_count == 1
     assert app.control.purge() == 2
+
+
+def test_a_queue_with_a_delayed_task_is_not_deleted_as_empty(madkv_store: BlockingClient) -> None:
+    app = app_at()
+    app.send_task("later", countdown=600)
+    with app.connection() as connection:
+        connection.default_channel.queue_delete("celery", if_empty=True)
+    assert madkv_store.queue(QUEUE).counts().delayed == 1
 
 
 def test_a_naive_eta_is_in_utc_and_waits_in_the_store(madkv_store: BlockingClient) -> None:
@@ -86,6 +97,32 @@ def test_an_oversized_argument_is_refused_at_the_caller(madkv_store: BlockingCli
     assert not any(madkv_store.queue(QUEUE).counts())
 
 
+def test_an_error_names_celerys_own_data_if_that_is_too_large(madkv_store: BlockingClient) -> None:
+    app = app_at(result_extended=True)
+    half = "x" * 600_000
+    with pytest.raises(TooLarge, match="the chain, chord or callbacks that follow it"):
+        chain(app.signature("first"), app.signature("second", [half]), app.signature("third", [half])).delay()
+    members = app.GroupResult(uuid(), [app.AsyncResult(uuid()) for _ in range(20_000)])
+    with pytest.raises(TooLarge, match="list of a group's tasks"):
+        members.save()
+    with pytest.raises(TooLarge, match="list of a chord's tasks"):
+        app.backend.fallback_chord_unlock(members, app.signature("body"))
+    with pytest.raises(TooLarge, match="result_extended"):
+        app.backend.mark_as_done("extended", half, Context(args=[half]))
+    app.backend.mark_as_failure("deep", ValueError(), traceback=2 * half)
+    assert "traceback" in str(app.AsyncResult("deep").result)
+
+
+@pytest.mark.parametrize(("sent", "listed"), [(18_000, 18_000), (20_000, 0)])
+def test_a_result_lists_its_children_if_they_fit(madkv_store: BlockingClient, sent: int, listed: int) -> None:
+    app = app_at()
+    request = Context()
+    request.children.extend(app.AsyncResult(uuid()) for _ in range(sent))
+    app.backend.mark_as_done("parent", "sent", request)
+    result = app.AsyncResult("parent")
+    assert (result.result, len(result.children)) == ("sent", listed)
+
+
 def test_a_part_of_a_chord_that_runs_twice_counts_once(madkv_store: BlockingClient) -> None:
     app, ready = app_at(), []
     app.backend.set_chord_size("chord", 2)
@@ -110,14 +147,34 @@ def test_the_start_of_a_job_names_its_task(madkv_store: BlockingClient) -> None:
         assert b"shop.tasks.resize" in queue.take()[0].value[:100]
 
 
+def test_options_that_nobody_would_miss_are_accepted(madkv_store: BlockingClient) -> None:
+    options = dict.fromkeys(redis.SentinelChannel.from_transport_options, 1)
+    options.update(global_keyprefix="", tls="", lease_seconds=None, priority_steps=range(10), body_encoding="utf-8")
+    options.update(confirm_publish=True, retry_policy={"timeout": 5}, result_chord_ordered=True)
+    app = app_at(broker_transport_options=options, result_backend_transport_options=options)
+    assert app.send_task("any").state == "PENDING"
+    assert madkv_store.queue(QUEUE).counts().ready == 1
+
+
+def test_the_retry_policy_that_kombu_adds_to_the_options_is_accepted(madkv_store: BlockingClient) -> None:
+    app = app_at(task_publish_retry_policy={"retry_errors": (OSError,), "errback": print, "on_revive": print})
+    with app.connection_for_write() as connection:
+        app.send_task("any", connection=connection)
+        with connection.clone() as clone:
+            app.send_task("any", connection=clone)
+    assert madkv_store.queue(QUEUE).counts().ready == 2
+
+
 @pytest.mark.parametrize(
     ("settings", "named"),
     [
-        ({"broker_transport_options": {"visibility_timeout": 1}}, "visibility_timeout in broker_transport_options"),
+        ({"broker_transport_options": {"global_keyprefix": "a"}}, "global_keyprefix in broker_transport_options"),
+        ({"broker_transport_options": {"priority_steps": [0, 50, 100]}}, "priority_steps"),
+        ({"broker_transport_options": {"lease_secs": 5}}, "lease_secs in .* lease_seconds"),
         ({"broker_transport_options": {"lease_seconds": 0}}, "lease_seconds"),
         ({"broker_transport_options": {"failures_max": "3"}}, "failures_max"),
         ({"broker_transport_options": {"tls": "tls/"}}, "TLSFiles"),
-        ({"result_backend_transport_options": {"master_name": "a"}}, "master_name"),
+        ({"result_backend_transport_options": {"failfast": False}}, "failfast in result_backend_transport_options"),
         ({"broker_use_ssl": True}, "broker_use_ssl"),
         ({"broker_url": "madkv://a/shop;madkv://b/shop"}, "several broker URLs"),
         ({"broker_url": "madkv://:secret@a/shop"}, "^(?!.*secret).*password"),
@@ -153,3 +210,18 @@ def test_the_broker_and_the_backend_connect_with_the_tls_option(tmp_path: Path) 
         app = app_at(url, broker_transport_options=options, result_backend_transport_options=options)
         assert app.send_task("any").state == "PENDING"
         assert app.control.purge() == 1
+
+
+@pytest.mark.ci
+def test_a_finished_chord_is_deleted_without_a_line_in_the_stores_log() -> None:
+    with ServerProcess() as server, BlockingClient(server.address) as store:
+        app = app_at(f"madkv://{server.address}/shop")
+        app.backend.set_chord_size("chord", 300)
+        for index in range(300):
+            request = Context(id=f"part{index}", group="chord", group_index=index, chord=app.signature("body"))
+            app.backend.mark_as_done(request.id, index, request)
+        assert store.count(prefix="celery/shop/chords/") == 0
+        store.put("users/ada", "")
+        store.delete_range(prefix="users/")
+        server.wait_for("users/")
+        assert "chords/" not in server.output
