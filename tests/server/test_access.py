@@ -130,6 +130,39 @@ class OneReplicaTest(SynchronousTestCase):
             [f"{who} at {peer} deleted all keys from '{prefix}/' up to '{prefix}0'" for who, prefix in logged],
         )
 
+    def logged_deletes(self, *ranges: tuple[bytes, bytes | None]) -> list[str]:
+        """Delete a pair in each range, all at one moment. Return the start of each range that is logged."""
+        events: list[Any] = []
+        self.patch(self.factory.range_deletes, "_log", Logger(observer=events.append))
+        for start, before in ranges:
+            self.operator.write(PUT, start + b"1")
+            self.operator.write(DELETE_RANGE, start, encode_range_delete(before))
+        return [formatEvent(each).split("'")[1] for each in events]
+
+    def test_an_old_workers_clean_up_of_a_chord_is_not_logged_and_hides_no_other_delete(self) -> None:
+        chord = b"celery/shop/chords/5f-3a"
+        first_batch = chord + b"/", chord + b"0"
+        later_batch = chord + b"/parts/1000", chord + b"0"
+        self.assertEqual(self.logged_deletes(first_batch, later_batch, (b"users/", b"users0")), ["users/"])
+
+    def test_a_delete_of_more_than_one_chord_is_logged(self) -> None:
+        for start, before in (
+            (b"celery/shop/chords/", b"celery/shop/chords0"),
+            (b"celery/shop/chords/a/", b"celery/shop/chords/b0"),
+            (b"celery/shop/chords/a/", None),
+            (b"celery/shop/queues/chords/", b"celery/shop/queues/chords0"),
+            (b"songs/celery/shop/chords/a/", b"songs/celery/shop/chords/a0"),
+        ):
+            self.clock.advance(LOG_THROTTLE_SECONDS)
+            self.assertEqual(self.logged_deletes((start, before)), [start.decode()])
+
+    def test_clearing_a_cache_or_rate_limits_hides_no_other_delete(self) -> None:
+        for cleared in b"django/shop", b"django/", b"limits/LIMITS":
+            for mistake in b"users", b"django":
+                self.clock.advance(LOG_THROTTLE_SECONDS)
+                ranges = [(prefix + b"/", prefix + b"0") for prefix in (cleared, cleared, mistake)]
+                self.assertEqual(self.logged_deletes(*ranges), [f"{cleared.decode()}/", f"{mistake.decode()}/"])
+
     def test_many_denied_programs_are_logged_at_a_bounded_rate(self) -> None:
         events: list[Any] = []
         self.patch(self.factory.denials, "_log", Logger(observer=events.append))
