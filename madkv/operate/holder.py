@@ -7,7 +7,8 @@ from madkv.errors import MadKVError, shown
 from madkv.host.console import fail, say
 from madkv.model.arguments import check_key
 from madkv.operate.admin_client import AdminClient
-from madkv.operate.queries import ask_leader, key_field, key_text
+from madkv.operate.queries import ask_leader, key_text
+from madkv.shell.jsonl import bytes_field
 from madkv.wire import codec
 from madkv.wire.boxes import Box
 
@@ -23,7 +24,7 @@ def holder(managers: str, key: bytes, as_json: bool) -> int:
         facts = _facts(admin.run(lambda calls: ask_leader(calls, key, codec.HOLDER, codec.fields(key=key))))
     except (MadKVError, OSError) as error:
         return fail("holder", error, FAILED)
-    output = json.dumps(key_field("key", key) | facts, indent=2) if as_json else f"{key_text(key)} {_text(facts)}"
+    output = json.dumps(bytes_field("key", key) | facts, indent=2) if as_json else f"{key_text(key)} {_text(facts)}"
     return FAILED if not say(output) else HELD if facts["held"] else FREE
 
 

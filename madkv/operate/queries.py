@@ -1,6 +1,5 @@
 """What `madkv top`, `madkv du` and `madkv holder` share: requests that older servers lack, and their output."""
 
-import base64
 from collections.abc import Sequence
 
 from madkv.client.core.inflight import CallsInFlight
@@ -30,14 +29,6 @@ async def ask_leader(calls: CallsInFlight, key: bytes, command: bytes, fields: b
 def key_text(key: bytes) -> str:
     """Format a key or a prefix for a terminal."""
     return shown(key, KEY_BYTES_MAX)
-
-
-def key_field(name: str, key: bytes) -> dict[str, str]:
-    """Return a key or a prefix as a JSON field. As in `madkv export`, one that is not UTF-8 is in base64."""
-    try:
-        return {name: key.decode()}
-    except UnicodeDecodeError:
-        return {f"{name}_base64": base64.b64encode(key).decode()}
 
 
 def columns(rows: Sequence[Sequence[str]]) -> list[str]:

@@ -11,6 +11,7 @@ from madkv.client.core.inflight import CallsInFlight
 from madkv.client.queues.stored import Job, StoredQueue
 from madkv.errors import InvalidArgument, shown
 from madkv.host.console import tell
+from madkv.shell.jsonl import bytes_field
 from madkv.shell.keys import DONE, UNMET, command, run_long
 
 VALUE_BYTES_SHOWN = 100
@@ -62,7 +63,8 @@ def queue(options: Namespace, client: BlockingClient, output: BinaryIO) -> int:
 def _facts(job: Job) -> dict[str, Any]:
     facts = job._asdict()
     del facts["key"]
-    return facts | {"value": job.value.decode(errors="backslashreplace")}
+    facts["value"] = job.value.decode(errors="backslashreplace")  # as in version 0.5.0, also beside `value_base64`
+    return facts | bytes_field("value", job.value)
 
 
 def _line(job: Job) -> str:
