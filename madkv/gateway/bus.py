@@ -6,10 +6,13 @@ channel and message. Subscribers get the writes from the store's watch history, 
 One key for each connection keeps a publisher's messages in order. However the store is split, they are in one log, and
 a two-phase commit keeps the key locked until its messages are applied. And since no other connection uses the key,
 publishers neither conflict nor wait for each other.
+
+The watch needs a round trip to start, and clients publish without awaiting the reply to SUBSCRIBE. So this gateway's
+publishers do not commit while a member waits for the watch.
 """
 
 import secrets
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from itertools import count
 from typing import Any, Protocol
@@ -67,6 +70,7 @@ class Bus:
         self._joining: dict[int, Deferred[None]] = {}  # the members that wait for the watch to start
         self._checks = LoopingCall(self._check_silence)  # runs from then on
         self._checks.clock = reactor
+        self._publishers: list[Deferred[None]] = []  # those that wait until no member is joining
         self._lines = ThrottledLog(reactor, self.log, LogLevel.warn)
 
     def key_of(self, number: int) -> bytes:
@@ -78,6 +82,20 @@ class Bus:
     def next_sequence(self) -> bytes:
         """Return a number that sorts after all earlier ones."""
         return next(self._sequence).to_bytes(ID_BYTES)
+
+    def would_miss(self, written: Iterable[bytes]) -> bool:
+        """Return whether writing these keys now would publish a message that a joining member may miss."""
+        return bool(self._joining) and any(key.startswith(self._prefix) for key in written)
+
+    def wait_for_joins(self) -> Deferred[None]:
+        """Wait until the joining members have subscribed or given up. Call it only if `would_miss` is true."""
+        waiting: Deferred[None] = Deferred(self._publishers.remove)
+        self._publishers.append(waiting)
+        return waiting
+
+    def _resume_publishers(self) -> None:
+        while self._publishers and not self._joining:
+            self._publishers.pop(0).callback(None)
 
     # --- Subscriptions ------------------------------------------------------------------------------------------------
 
@@ -91,16 +109,21 @@ class Bus:
         matching = [pattern for pattern, glob in self._globs.items() if glob.matches_channel(channel)]
         return found + [([b"pmessage", pattern], self.patterns[pattern]) for pattern in matching]
 
-    async def join(self, number: int, subscriber: Subscriber) -> None:
-        """Add a member, and wait until the watch sees every later message. Raises the errors of the executor."""
+    async def join(self, number: int, subscriber: Subscriber) -> bool:
+        """Add a member, and wait until the watch sees every later message.
+
+        Return whether it had to wait. Raises the errors of the executor.
+        """
         self.key_of(number)
         self._members.setdefault(number, (subscriber, {}))
-        if not self._checks.running:
-            started = self._joining[number] = self._executor.limit(Deferred())
-            if self._watch is None:
-                self._watch = self._executor.store.watch(prefix=self._prefix).together()
-                Deferred.fromCoroutine(self._follow(self._watch))
-            await started
+        if self._checks.running:
+            return False
+        started = self._joining[number] = self._executor.limit(Deferred())
+        if self._watch is None:
+            self._watch = self._executor.store.watch(prefix=self._prefix).together()
+            Deferred.fromCoroutine(self._follow(self._watch))
+        await started
+        return True
 
     def update(self, number: int, changes: Mapping[Subscription, bool]) -> None:
         """Add and remove a member's subscriptions. A member that has none afterwards leaves."""
@@ -125,8 +148,10 @@ class Bus:
             joining = self._joining.pop(number, None)
             if not self._members:
                 self._stop()
-            if joining is not None and not joining.called:
-                joining.callback(None)  # its connection has closed
+            if joining is not None:
+                if not joining.called:
+                    joining.callback(None)  # its connection has closed
+                self._resume_publishers()
 
     def leave(self, number: int) -> None:
         """Remove all subscriptions of a connection."""
@@ -169,6 +194,7 @@ class Bus:
             for each in joining.values():
                 if not each.called:
                     each.callback(None)
+            self._resume_publishers()
 
     def _deliver(self, channel: bytes, message: bytes) -> None:
         for words, subscribers in self.receivers(channel):
@@ -195,6 +221,7 @@ class Bus:
         for each in joining.values():
             if not each.called:
                 each.errback(error or CancelledError())
+        self._resume_publishers()
 
     def _stop(self) -> None:
         reading, self._reading, self._watch = self._reading, None, None
