@@ -131,7 +131,7 @@ class OneReplicaTest(SynchronousTestCase):
         )
 
     def logged_deletes(self, *ranges: tuple[bytes, bytes | None]) -> list[str]:
-        """Delete a pair in each range, all at one moment. Return the start of each range that is logged."""
+        """Delete a pair in each range, all at one moment. Return the start of each range that causes a warning."""
         events: list[Any] = []
         self.patch(self.factory.range_deletes, "_log", Logger(observer=events.append))
         for start, before in ranges:
@@ -156,12 +156,15 @@ class OneReplicaTest(SynchronousTestCase):
             self.clock.advance(LOG_THROTTLE_SECONDS)
             self.assertEqual(self.logged_deletes((start, before)), [start.decode()])
 
-    def test_clearing_a_cache_or_rate_limits_hides_no_other_delete(self) -> None:
+    def test_clearing_a_cache_or_rate_limits_is_no_warning_and_hides_no_other_delete(self) -> None:
+        events: list[Any] = []
+        self.patch(self.factory.cache_clears, "_log", Logger(observer=events.append))
         for cleared in b"django/shop", b"django/", b"limits/LIMITS":
             for mistake in b"users", b"django":
                 self.clock.advance(LOG_THROTTLE_SECONDS)
                 ranges = [(prefix + b"/", prefix + b"0") for prefix in (cleared, cleared, mistake)]
-                self.assertEqual(self.logged_deletes(*ranges), [f"{cleared.decode()}/", f"{mistake.decode()}/"])
+                self.assertEqual(self.logged_deletes(*ranges), [f"{mistake.decode()}/"])
+        self.assertEqual([each["log_level"].name for each in events], ["info"] * 6)
 
     def test_many_denied_programs_are_logged_at_a_bounded_rate(self) -> None:
         events: list[Any] = []
