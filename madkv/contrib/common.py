@@ -4,10 +4,12 @@ TTLs run on group time, which stops while a partition has no leader. So the back
 deadlines of their own, and use TTLs only to free the space.
 """
 
+import re
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from hashlib import sha256
+from importlib import import_module
 from urllib.parse import quote
 
 from madkv import BlockingClient, TLSFiles
@@ -17,17 +19,36 @@ from madkv.model.advice import missing_package
 TIMEOUT_SECONDS = 10.0
 """The default timeout of a call: much longer than a leader election, and shorter than gunicorn's worker timeout."""
 
+SUPPORTED = {"celery": "celery>=5.5,<6", "django": "Django>=4.0,<7", "limits": "limits>=4.1,<6"}
+"""The requirement of each extra, as in setup.py. MadKV's own metadata can be stale in an editable installation."""
+
 _clients: dict[object, BlockingClient] = {}
 
 
 @contextmanager
 def needs_extra(extra: str, package: str) -> Iterator[None]:
-    """Wrap a backend's imports of its framework, so that a failure names the extra that installs it."""
+    """Wrap a backend's imports of its framework, so that a failure names the extra that installs it.
+
+    The extra has the name of the framework's module. Raises ImportError if the framework is older than SUPPORTED, which
+    pip does not notice if MadKV was installed without the extra. A newer or unknown version is accepted.
+    """
     try:
+        installed = str(getattr(import_module(extra), "__version__", ""))
+        release = _major_and_minor(installed)
+        if release and release < _major_and_minor(SUPPORTED[extra]):
+            raise ImportError(
+                f"madkv.contrib.{extra}: {package} {installed} is too old: run `pip install '{SUPPORTED[extra]}'`"
+            )
         yield
     except ModuleNotFoundError as error:
         message = f"madkv.contrib.{extra}: {missing_package(package, extra)}"
         raise ModuleNotFoundError(message, name=error.name) from error
+
+
+def _major_and_minor(text: str) -> tuple[int, ...]:
+    """Return the first two numbers of the first version in a text, or () if it has none."""
+    found = re.search(r"(\d+)\.(\d+)", text)
+    return tuple(map(int, found.groups())) if found else ()
 
 
 def shared_client(address: str, timeout: float | None = TIMEOUT_SECONDS, tls: TLSFiles | None = None) -> BlockingClient:

@@ -12,7 +12,7 @@ import struct
 import time
 from contextlib import AbstractContextManager
 
-from madkv import BlockingClient, BlockingTransaction, MadKVError, TLSFiles
+from madkv import BlockingClient, BlockingTransaction, InvalidArgument, MadKVError, TLSFiles
 from madkv.contrib.common import TIMEOUT_SECONDS, Namespace, needs_extra, ttl_until
 from madkv.contrib.connection import Backend
 
@@ -106,7 +106,9 @@ class MadKVStorage(Backend, Storage, MovingWindowSupport, SlidingWindowCounterSu
     # One key holds the current window's deadline, and that deadline is part of the key of the window's counter. A hit
     # increments the counter with `add`, so concurrent hits never conflict.
 
-    def incr(self, key: str, expiry: int, amount: int = 1) -> int:
+    def incr(self, key: str, expiry: int, amount: int = 1, *, elastic_expiry: bool = False) -> int:
+        if elastic_expiry:  # limits 4 passes this argument; version 5 has dropped it, with its strategy
+            raise InvalidArgument("the strategy fixed-window-elastic-expiry is not supported: use fixed-window")
         name = self._key(key, "fixed")
         with self._calling(key) as store:
             while (deadline := float((stored := store.get(name)) or 0)) <= time.time():
@@ -223,8 +225,8 @@ class AsyncMadKVStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindowC
     async def clear(self, key: str) -> None:
         await asyncio.to_thread(self._blocking.clear, key)
 
-    async def incr(self, key: str, expiry: int, amount: int = 1) -> int:
-        return await asyncio.to_thread(self._blocking.incr, key, expiry, amount)
+    async def incr(self, key: str, expiry: int, amount: int = 1, *, elastic_expiry: bool = False) -> int:
+        return await asyncio.to_thread(self._blocking.incr, key, expiry, amount, elastic_expiry=elastic_expiry)
 
     async def get(self, key: str) -> int:
         return await asyncio.to_thread(self._blocking.get, key)

@@ -237,8 +237,14 @@ def visit(session_key: str) -> tuple[int, str]:
         request.session["visits"] = request.session.get("visits", 0) + 1
         return HttpResponse(request.session["visits"])
 
-    response = SessionMiddleware(view)(RequestFactory().get("/", headers={"Cookie": f"sessionid={session_key}"}))
+    response = SessionMiddleware(view)(RequestFactory().get("/", HTTP_COOKIE=f"sessionid={session_key}"))
     return int(response.content), response.cookies["sessionid"].value
+
+
+def read_asynchronously(session: SessionStore, name: str) -> Any:
+    if hasattr(session, "aget"):  # since Django 5.1
+        return asyncio.run(session.aget(name))
+    return asyncio.run(session.aload()).get(name)
 
 
 def test_a_session_lasts_for_its_age(cache: MadKVCache, clock: WallClock) -> None:
@@ -246,7 +252,7 @@ def test_a_session_lasts_for_its_age(cache: MadKVCache, clock: WallClock) -> Non
     assert visits == 1 and key != "madeupbythebrowser"
     clock.now += 89 * DAY
     assert visit(key) == (2, key)
-    assert asyncio.run(SessionStore(key).aget("visits")) == 2
+    assert read_asynchronously(SessionStore(key), "visits") == 2
     clock.now += 90 * DAY
     visits, new_key = visit(key)
     assert visits == 1 and new_key != key
@@ -255,7 +261,7 @@ def test_a_session_lasts_for_its_age(cache: MadKVCache, clock: WallClock) -> Non
 def test_a_session_that_cannot_be_unpickled_starts_afresh(cache: MadKVCache) -> None:
     _, key = visit("")
     cache.set(SessionStore(key).cache_key, {"visits": 5, "basket": Removed()})
-    assert asyncio.run(SessionStore(key).aget("visits")) is None
+    assert read_asynchronously(SessionStore(key), "visits") is None
     visits, new_key = visit(key)
     assert visits == 1 and new_key != key
 
@@ -266,5 +272,5 @@ def test_an_outage_logs_nobody_out(silent_address: str) -> None:
         with pytest.raises(TimedOut):
             session.get("user")
         with pytest.raises(TimedOut):
-            asyncio.run(session.aget("user"))
+            read_asynchronously(session, "user")
         assert not session.is_empty(), "the middleware would delete the cookie"

@@ -9,16 +9,19 @@ from flask_limiter import Limiter
 from limits import parse
 from limits.aio.strategies import STRATEGIES as ASYNC_STRATEGIES
 from limits.errors import StorageError
-from limits.storage import storage_from_string
-from limits.strategies import STRATEGIES, RateLimiter
+from limits.storage import SlidingWindowCounterSupport, storage_from_string
+from limits.strategies import RateLimiter
 
-from madkv import BlockingClient, TimedOut
+from madkv import BlockingClient, InvalidArgument, TimedOut
 from madkv.contrib.limits import GRACE_SECONDS, MadKVStorage
 from tests.contrib.conftest import WallClock
+from tests.contrib.strategies import STRATEGIES
 
 HOUR = 3600
 LIMIT = parse("10/hour")
 """The clock starts at the full hour."""
+CLEARS_SLIDING_WINDOWS = hasattr(SlidingWindowCounterSupport, "clear_sliding_window")
+"""Whether a limiter's `clear` calls that method. With an older `limits`, the application has to."""
 
 pytestmark = pytest.mark.usefixtures("clock")
 
@@ -48,6 +51,8 @@ def test_costs_count_until_the_limit_is_cleared(limiter: RateLimiter, clock: Wal
     assert limiter.test(LIMIT, "ada", cost=3) and not limiter.test(LIMIT, "ada", cost=4)
     assert not limiter.hit(LIMIT, "ada", cost=4)
     limiter.clear(LIMIT, "ada")
+    if not CLEARS_SLIDING_WINDOWS:
+        limiter.storage.clear_sliding_window(LIMIT.key_for("ada"), HOUR)
     assert (admitted(limiter, 11), admitted(limiter, 1, "bob")) == (10, 0)
 
 
@@ -126,6 +131,8 @@ def test_the_asynchronous_storage_shares_the_limits_of_the_blocking_one(madkv_ad
         assert not await limiter.test(LIMIT, "ada")
         assert await limiter.get_window_stats(LIMIT, "ada") == blocking.get_window_stats(LIMIT, "ada")
         await limiter.clear(LIMIT, "ada")
+        if not CLEARS_SLIDING_WINDOWS:
+            await storage.clear_sliding_window(LIMIT.key_for("ada"), HOUR)
         assert await limiter.hit(LIMIT, "ada", cost=10) and await storage.reset() > 0
 
     for _ in range(2):  # in two event loops
@@ -137,6 +144,13 @@ def test_the_asynchronous_storage_wraps_errors_once(silent_address: str) -> None
     with pytest.raises(StorageError) as raised:
         asyncio.run(storage.incr("key", 1))
     assert isinstance(raised.value.storage_error, TimedOut) and not asyncio.run(storage.check())
+
+
+def test_the_elastic_expiry_of_limits_4_is_refused(madkv_address: str) -> None:
+    storage = storage_from_string(f"async+madkv://{madkv_address}")
+    with pytest.raises(InvalidArgument, match="fixed-window-elastic-expiry is not supported"):
+        asyncio.run(storage.incr("key", HOUR, elastic_expiry=True))
+    assert asyncio.run(storage.incr("key", HOUR, elastic_expiry=False, amount=2)) == 2
 
 
 def test_an_unused_sliding_window_has_no_time_left(madkv_address: str) -> None:

@@ -13,9 +13,9 @@ from itertools import count
 from pathlib import Path
 
 import pytest
-from limits.strategies import STRATEGIES
 
 from madkv import BlockingClient
+from tests.contrib.strategies import STRATEGIES
 from tests.needs import need
 from tests.processes import Process, StoreProcess, wait_until_it_survives
 from tools.harness.machines import Machines
