@@ -66,3 +66,11 @@ def test_a_worker_refuses_to_serve_several_queues_in_a_strict_order(variables: d
     with celery(variables, "worker", "-P", "solo", "-Q", "urgent,bulk", "--without-mingle") as worker:
         worker.wait_for("does not support queue_order_strategy.*one worker for each queue")
         assert worker.wait() != 0
+
+
+def test_such_a_worker_survives_a_queue_that_is_added_later(variables: dict[str, str]) -> None:
+    program = "import packaged as p; p.app.control.add_consumer('bulk'); p.echo.apply_async(['added'], queue='bulk')"
+    with celery(variables, "worker", "-P", "solo", "--without-mingle") as worker:
+        worker.wait_for(r" ready\.")
+        python(variables | {"CELERY_BROKER_URL": URL, "CELERY_RESULT_BACKEND": URL}, "-c", program)
+        worker.wait_for("succeeded.*added")
