@@ -15,7 +15,7 @@ from types import FrameType
 from typing import Any, Protocol, TypeVar
 from weakref import WeakKeyDictionary
 
-from madkv.client.blocking.green import Opener, join, socket_class, start_daemon
+from madkv.client.blocking.green import Opener, has_own_hub, join, socket_class, start_daemon
 from madkv.client.blocking.inherited import close_in_children
 from madkv.client.blocking.pool import next_serial
 from madkv.client.coordination.leases import warn_of_drops
@@ -390,7 +390,8 @@ def close_all() -> None:
     others = other_threads()
     for background in list(_running):
         # A client without locks or leases has nothing to release, so the exit does not wait for its store.
-        if background.calls.at_close:
+        # But a hub that wakes up while the interpreter exits can crash the process.
+        if background.calls.at_close or has_own_hub(background._thread):
             background.close(lambda _, user: user._is_block and user._opener.thread in others)
 
 

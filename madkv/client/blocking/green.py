@@ -117,6 +117,11 @@ def _run_hub(thread: threading.Thread) -> None:
         _with_own_hub.discard(thread)
 
 
+def has_own_hub(thread: threading.Thread | None) -> bool:
+    """Return whether a thread of `start_daemon` is a greenlet in a native thread of its own."""
+    return thread in _with_own_hub
+
+
 def join(thread: threading.Thread, seconds: float) -> None:
     """Wait up to `seconds` for a thread of `start_daemon` to exit.
 
