@@ -12,7 +12,7 @@ import pytest
 from madkv import BlockingClient
 from madkv.cli import ON_WINDOWS
 from madkv.client.io.system import WRITABLE, SelectPoll
-from madkv.operate.backup_file import verify
+from madkv.operate.backups.backup_file import verify
 from tests.processes import ROOT, StoreProcess, free_address
 
 LIKE_WINDOWS = """
@@ -64,7 +64,7 @@ for line in sys.argv[1:]:
     print("status", main(line.split()), flush=True)
 """
 BACKUP = """
-import tempfile, madkv.operate.backup
+import tempfile, madkv.operate.backups.backup
 from madkv.cli import main
 
 del os.O_DIRECTORY, os.O_TMPFILE
@@ -81,7 +81,8 @@ PORTABLE = (
     "-p madkv.client -p madkv.contrib -p madkv.cli -p madkv.status -m madkv.pytest_plugin -m madkv.host.console "
     "-m madkv.host.lookups -m madkv.host.os_errors -m madkv.rpc.client -m madkv.rpc.tls -m madkv.tls "
     "-m madkv.shell.keys -m madkv.shell.prompt -m madkv.shell.terminal -m madkv.operate.status "
-    "-m madkv.host.sync -m madkv.operate.backup -m madkv.operate.backup_file -m madkv.operate.backup_stream"
+    "-m madkv.host.sync -m madkv.operate.backups.backup -m madkv.operate.backups.backup_file "
+    "-m madkv.operate.backups.backup_stream"
 ).split()
 """The code that runs on Windows and uses the operating system."""
 ON_MACOS = ["--exclude", "node/epoll.py|storage/files.py", "-p", "madkv"]

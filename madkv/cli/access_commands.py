@@ -1,4 +1,4 @@
-"""The subcommands for access control: `allow`, `revoke` and `access`. `madkv.operate.access` implements them."""
+"""The subcommands for access control: `allow`, `revoke` and `access`. `madkv.operate.security` implements them."""
 
 import argparse
 import os
@@ -42,7 +42,7 @@ def _allow(commands: Commands) -> argparse.ArgumentParser:
     command = _add_change(
         commands,
         "allow",
-        "operate.access:allow",
+        "operate.security.access:allow",
         "replace the rights of a program, also while it runs",
         "A change closes its sessions, and its clients open new ones.",
     )
@@ -62,7 +62,7 @@ def _revoke(commands: Commands) -> argparse.ArgumentParser:
     command = _add_change(
         commands,
         "revoke",
-        "operate.access:revoke",
+        "operate.security.access:revoke",
         "shut out a program or some of its certificates, also on open connections",
         "All of its certificates and invitations stop working. A later invitation needs --read or --write, and admits "
         "only the new certificate. With --key or --cert, the program keeps its rights and its other certificates, but "
@@ -97,7 +97,7 @@ def _access(commands: Commands) -> argparse.ArgumentParser:
     command = add_command(
         commands,
         "access",
-        "operate.access:access",
+        "operate.security.access:access",
         "show which program may do what, and which programs are connected",
         "Backups do not contain the rights: keep the output of --json with them.",
         f"0 done; {_STATUSES}",

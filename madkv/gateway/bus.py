@@ -23,8 +23,8 @@ from twisted.logger import Logger, LogLevel
 
 from madkv.client.coordination.watches import Change, Watch
 from madkv.errors import MadKVError
+from madkv.gateway.commands.keys import Glob
 from madkv.gateway.execute import Executor
-from madkv.gateway.keys import Glob
 from madkv.gateway.limits import WATCH_SILENCE_SECONDS_MAX
 from madkv.gateway.names import RESERVED
 from madkv.gateway.resp import Error, Pushes, Refusal, encode

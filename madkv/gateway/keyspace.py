@@ -6,14 +6,14 @@ from itertools import count
 
 from twisted.internet.defer import Deferred
 
-from madkv.gateway.commands import SYNTAX_ERROR, Kind, command
+from madkv.gateway.commands.keys import Glob
+from madkv.gateway.commands.session import is_flush_mode
+from madkv.gateway.commands.table import SYNTAX_ERROR, Kind, command
 from madkv.gateway.execute import Executor
-from madkv.gateway.keys import Glob
 from madkv.gateway.limits import CURSORS_MAX
 from madkv.gateway.names import RESERVED, range_prefix, unpack
 from madkv.gateway.numbers import integer
 from madkv.gateway.resp import Error, Reply, check_reply_size
-from madkv.gateway.session import is_flush_mode
 from madkv.gateway.store_access import names_of
 from madkv.gateway.values import type_of
 from madkv.gateway.view import Session

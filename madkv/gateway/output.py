@@ -8,7 +8,7 @@ from twisted.internet.interfaces import IPushProducer
 from twisted.internet.protocol import Protocol
 from zope.interface import implementer
 
-from madkv.gateway.info import Statistics
+from madkv.gateway.commands.info import Statistics
 from madkv.gateway.limits import UNREAD_BYTES_MAX
 from madkv.rpc.protocol import send_now
 

@@ -6,8 +6,8 @@ from functools import partial
 import attrs
 
 from madkv.gateway.bus import MESSAGE_TTL_MS, Bus, Subscription
-from madkv.gateway.commands import Kind, command
-from madkv.gateway.keys import Glob
+from madkv.gateway.commands.keys import Glob
+from madkv.gateway.commands.table import Kind, command
 from madkv.gateway.limits import PATTERN_BYTES_MAX, SUBSCRIPTIONS_MAX
 from madkv.gateway.resp import Error, Pushes, Refusal, Reply, flattened
 from madkv.gateway.view import Session, View

@@ -6,7 +6,7 @@ from typing import Any
 from twisted.logger import Logger, LogLevel
 
 from madkv.errors import shown
-from madkv.gateway.commands import COMMANDS, Call, Kind
+from madkv.gateway.commands.table import COMMANDS, Call, Kind
 from madkv.gateway.resp import Words, as_bytes
 from madkv.rpc.log_throttle import ThrottledLog
 

@@ -20,8 +20,8 @@ from madkv.errors import Busy, MadKVError, Rejected, Removed
 from madkv.host.small_files import read_bytes
 from madkv.model.rights import key_hash
 from madkv.model.roles import CLIENT, SCHEME
-from madkv.operate.declare import declare
-from madkv.operate.rights import admit
+from madkv.operate.security.declare import declare
+from madkv.operate.security.rights import admit
 from madkv.pki.authority import CA, EPOCH, Authority
 from madkv.pki.declarations import MACHINE, PROGRAM, Declaration
 from madkv.pki.invitations import has_pending_row, restore, use

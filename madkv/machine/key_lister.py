@@ -1,6 +1,6 @@
 """Adds programs' public keys to the rights table, once the machine is serving.
 
-The keys come from `madkv start --program` (see `madkv.operate.declare`), and from the files that `madkv certificates
+The keys come from `madkv start --program` (see `operate.security.declare`), and from the files that `madkv certificates
 --ca` leaves when it cannot reach the store (see `madkv.pki.unlisted_keys`).
 """
 
@@ -17,9 +17,9 @@ from twisted.logger import Logger
 
 from madkv.errors import MadKVError, Rejected, Unauthorized
 from madkv.model.rights import Table
-from madkv.operate.access import describe
-from madkv.operate.declare import declare, difference
-from madkv.operate.rights import WAIT_SECONDS_MAX, admit
+from madkv.operate.security.access import describe
+from madkv.operate.security.declare import declare, difference
+from madkv.operate.security.rights import WAIT_SECONDS_MAX, admit
 from madkv.pki import unlisted_keys
 from madkv.pki.authority import DIRECTORY
 from madkv.pki.declarations import Declaration

@@ -34,7 +34,7 @@ OPTIONAL = {
     "madkv.contrib.django": "django",
     "madkv.contrib.django_testing": "django",
     "madkv.contrib.limits": "limits",
-    "madkv.gateway.lua": "gateway",
+    "madkv.gateway.commands.lua": "gateway",
     "madkv.gateway.migration": "dev",  # The user installs `redis`.
     "madkv.gateway.monitor": "http",
     "madkv.monitor.metrics": "http",

@@ -16,8 +16,8 @@ from madkv.local.cluster import Cluster
 from madkv.machine.force_new_cluster import force_new_cluster
 from madkv.model.addresses import parse_address
 from madkv.model.node_id import parse_node
-from madkv.operate import rights
 from madkv.operate.admin_client import AdminClient
+from madkv.operate.security import rights
 from madkv.pki.authority import Authority, files, options_of
 from madkv.pki.rotation import hash_of
 from tests.files import copy_directory

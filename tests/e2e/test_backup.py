@@ -18,8 +18,8 @@ from madkv.client.aio import AsyncClient
 from madkv.client.blocking import BlockingClient
 from madkv.errors import OutcomeUnknown
 from madkv.model.ranges import RESTORING_PREFIX
-from madkv.operate.backup_file import verify
-from madkv.operate.restore import restore
+from madkv.operate.backups.backup_file import verify
+from madkv.operate.backups.restore import restore
 from madkv.wire.transactions import Change, ReadSet, decode_number, encode_number, encode_transaction
 from madkv.wire.writes import GRANT, TRANSACT
 from tests.e2e.clusters import wait_for_leader
@@ -237,7 +237,7 @@ def test_one_pair_is_counted_in_the_singular(empty: Cluster, tmp_path: Path) -> 
 STALLING = """
 import signal, sys
 from madkv import cli
-from madkv.operate import restore
+from madkv.operate.backups import restore
 def stop_once(*_):
     restore.show_progress = lambda *_: None
     signal.raise_signal(signal.SIGSTOP)

@@ -12,7 +12,7 @@ import pytest
 
 from madkv.client.aio import AsyncClient
 from madkv.model.partitions import PartitionMap
-from madkv.operate.backup_file import BackupReader, Summary
+from madkv.operate.backups.backup_file import BackupReader, Summary
 from tests.processes import ROOT
 from tools.harness.cluster import Cluster
 from tools.linearizability.checker import Verdict, check

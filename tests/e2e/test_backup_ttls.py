@@ -18,11 +18,11 @@ from madkv.limits import VALUE_BYTES_MAX
 from madkv.model.ranges import KeyRange
 from madkv.operate import export_import
 from madkv.operate.admin_client import AdminClient
-from madkv.operate.backup import backup
-from madkv.operate.backup_file import Record, verify
-from madkv.operate.bulk_write import Precheck
-from madkv.operate.consistent_read import read_all
-from madkv.operate.restore import restore
+from madkv.operate.backups.backup import backup
+from madkv.operate.backups.backup_file import Record, verify
+from madkv.operate.backups.bulk_write import Precheck
+from madkv.operate.backups.consistent_read import read_all
+from madkv.operate.backups.restore import restore
 from madkv.shell.jsonl import format_line
 from madkv.shell.keys import run_long
 from tests.needs import need

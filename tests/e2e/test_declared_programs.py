@@ -19,8 +19,8 @@ from madkv.errors import Busy, Denied, Rejected
 from madkv.machine import enrol_program
 from madkv.machine.enrol import write_self_signed
 from madkv.model.addresses import parse_address
-from madkv.operate import rights
-from madkv.operate.declare import declare
+from madkv.operate.security import rights
+from madkv.operate.security.declare import declare
 from madkv.pki.authority import Authority, files
 from madkv.pki.declarations import PROGRAM, ProgramSecret, read_declarations, read_secret
 from madkv.pki.identity import identity_in

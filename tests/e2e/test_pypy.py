@@ -15,7 +15,7 @@ from madkv import BlockingClient
 from madkv.limits import KIB, NODE_MEMORY_BYTES
 from madkv.model.node_id import NodeId
 from madkv.operate.admin_client import AdminClient
-from madkv.operate.consistent_read import read_all
+from madkv.operate.backups.consistent_read import read_all
 from madkv.storage.data_file import READERS_MAX
 from madkv.storage.directory import DATA_FILE
 from madkv.storage.environment import LIBRARY

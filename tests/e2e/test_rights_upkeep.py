@@ -10,7 +10,7 @@ import attrs
 import pytest
 
 from madkv.model.rights import Row, Table
-from madkv.operate import rights
+from madkv.operate.security import rights
 from madkv.pki import unlisted_keys
 from madkv.pki.authority import Authority
 from madkv.pki.identity import identity_in

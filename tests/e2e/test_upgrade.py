@@ -20,7 +20,7 @@ from madkv.levels import LATEST
 from madkv.local.restart import restart_all
 from madkv.model.node_id import NodeId
 from madkv.model.ranges import EVERYTHING
-from madkv.operate.backup_file import BackupPoint, BackupWriter
+from madkv.operate.backups.backup_file import BackupPoint, BackupWriter
 from madkv.wire.transactions import token_at
 from tests.files import contents
 from tests.processes import (

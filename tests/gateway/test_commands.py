@@ -9,8 +9,8 @@ import psutil
 import pytest
 
 from madkv.errors import OutOfSpace
+from madkv.gateway.commands.keys import Glob
 from madkv.gateway.factory import Gateway
-from madkv.gateway.keys import Glob
 from madkv.gateway.keyspace import PAGE_REQUESTS
 from madkv.gateway.limits import BUFFER_BYTES_MAX, CURSORS_MAX
 from madkv.limits import EXPIRY_SECONDS_MAX, MIB, SCAN_PAGE_BYTES, VALUE_BYTES_MAX

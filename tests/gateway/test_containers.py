@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 
 from madkv.gateway import connection  # noqa: F401  (importing it registers all commands)
-from madkv.gateway.commands import COMMANDS
+from madkv.gateway.commands.table import COMMANDS
 from madkv.gateway.limits import PATTERN_BYTES_MAX
 from tests.processes import ROOT
 

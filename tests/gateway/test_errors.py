@@ -5,7 +5,7 @@ import signal
 import pytest
 
 from madkv.errors import OutcomeUnknown, Rejected
-from madkv.gateway.commands import COMMANDS
+from madkv.gateway.commands.table import COMMANDS
 from madkv.gateway.factory import Gateway
 from madkv.gateway.limits import BUFFER_BYTES_MAX, SCRIPT_BYTES_MAX
 from madkv.gateway.unsupported import COMMAND_NAMES, LUA_NAMES, NOT_IN_SCRIPTS

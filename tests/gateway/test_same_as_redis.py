@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from madkv.gateway import connection  # noqa: F401  (importing it registers all commands)
-from madkv.gateway.commands import COMMANDS, Kind
+from madkv.gateway.commands.table import COMMANDS, Kind
 from tests import SEED
 from tests.gateway.programs import patient
 from tests.gateway.random_commands import CONNECTION_TEMPLATES, TEMPLATES, TTL_STEP_SECONDS, WORDS, RandomCommands
@@ -284,7 +284,7 @@ def test_replies_to_malformed_and_empty_requests_match_redis(redis, gateway, dat
 # --- The fast path and the general one --------------------------------------------------------------------------------
 
 COUNT_FAST_CALLS = """
-from madkv.gateway.commands import Kind, command
+from madkv.gateway.commands.table import Kind, command
 from madkv.gateway.plain import PlainCall
 start, started = PlainCall.start, []
 PlainCall.start = lambda *arguments: {is_fast} and start(*arguments) and not started.append(1)

@@ -7,7 +7,7 @@ import pytest
 from twisted.internet.task import Clock
 
 from madkv.gateway import connection  # noqa: F401 (registers the commands)
-from madkv.gateway.commands import look_up
+from madkv.gateway.commands.table import look_up
 from madkv.gateway.execute import Executor
 from madkv.gateway.limits import ROUNDS_MAX, SCRIPTS_MAX
 from madkv.gateway.resp import Refusal

@@ -13,7 +13,7 @@ from twisted.python.usage import UsageError
 from madkv.errors import MadKVError
 from madkv.host.os_errors import explain
 from madkv.node.logs import check_log_options
-from madkv.operate.backup_file import BackupWriter
+from madkv.operate.backups.backup_file import BackupWriter
 from madkv.server.tap import Options
 from madkv.storage.directory import CREATING_FILE, DATA_FILE, IDENTITY_FILE, READERS_FILE
 from madkv.tls import read_pem

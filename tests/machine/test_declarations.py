@@ -9,9 +9,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from madkv.errors import InvalidArgument, Rejected
 from madkv.model.rights import Row, Table
-from madkv.operate import rights, rights_file
-from madkv.operate.declare import declared, refusal
-from madkv.operate.prune import pruned
+from madkv.operate.security import rights, rights_file
+from madkv.operate.security.declare import declared, refusal
+from madkv.operate.security.prune import pruned
 from madkv.pki.declarations import MACHINE, PROGRAM, ProgramSecret, read_declarations, read_secret
 
 SECRET = "0123456789abcdef" * 4

@@ -10,7 +10,7 @@ import pytest
 
 from madkv.machine.machine import Machine
 from madkv.model.partitions import MANAGERS
-from madkv.operate.invite import invite
+from madkv.operate.security.invite import invite
 from madkv.pki.machine_certificates import make_authority
 from madkv.storage import spare
 from madkv.storage.machine_record import MachineRecord, RecordFile, TLSMode, read_record

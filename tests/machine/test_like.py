@@ -16,7 +16,7 @@ from madkv.machine import backup_splits
 from madkv.machine.command_line import request_of
 from madkv.model.ranges import RESTORING_PREFIX, KeyRange
 from madkv.model.settings import Settings
-from madkv.operate.backup_file import BackupPoint, BackupWriter
+from madkv.operate.backups.backup_file import BackupPoint, BackupWriter
 from tests.processes import Process, madkv, madkv_command, madkv_refusal
 from tools.harness.ports import free_port_range
 

@@ -11,9 +11,10 @@ from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.task import deferLater
 from twisted.internet.threads import deferToThread
 
-from madkv.operate import admin_client, consistent_read
-from madkv.operate.backup import backup
-from madkv.operate.backup_file import BackupReader, Summary
+from madkv.operate import admin_client
+from madkv.operate.backups import consistent_read
+from madkv.operate.backups.backup import backup
+from madkv.operate.backups.backup_file import BackupReader, Summary
 from madkv.server.backups import Backups
 from madkv.wire.boxes import field
 from tests.client.cluster_in_process import THREE, ClientOf, Cluster, Group, network, turn

@@ -15,9 +15,9 @@ import pytest
 from madkv.errors import MadKVError
 from madkv.host import console
 from madkv.model.ranges import KeyRange
-from madkv.operate import backup_file
-from madkv.operate.backup import check_backup
-from madkv.operate.backup_file import (
+from madkv.operate.backups import backup_file
+from madkv.operate.backups.backup import check_backup
+from madkv.operate.backups.backup_file import (
     MAGIC,
     MAGIC_WITH_TTLS,
     BackupPoint,
@@ -276,7 +276,7 @@ def test_a_file_created_during_the_backup_is_not_replaced(path: Path) -> None:
 BEGIN = """
 import sys
 from pathlib import Path
-from madkv.operate.backup_file import BackupWriter
+from madkv.operate.backups.backup_file import BackupWriter
 
 with BackupWriter(Path(sys.argv[1]), force=False) as writer:
     writer.begin("c0ffee", 4, "2026-01-02T03:04:05.000+00:00", "0.1.0")

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from madkv.model.ranges import KeyRange
-from madkv.operate.backup_file import BackupPoint, BackupWriter
+from madkv.operate.backups.backup_file import BackupPoint, BackupWriter
 from tests.processes import free_address, madkv_command
 from tools.harness import forking
 

@@ -12,10 +12,11 @@ import pytest
 from madkv.errors import MadKVError
 from madkv.limits import MIB
 from madkv.model.ranges import KeyRange
-from madkv.operate import layout, spread
-from madkv.operate.backup_file import BackupPoint, BackupWriter, Summary, verify
-from madkv.operate.capacity import Fit, Footprint
-from madkv.operate.restore import DONE, FAILED, NOT_STARTED, restore
+from madkv.operate import spread
+from madkv.operate.backups import layout
+from madkv.operate.backups.backup_file import BackupPoint, BackupWriter, Summary, verify
+from madkv.operate.backups.capacity import Fit, Footprint
+from madkv.operate.backups.restore import DONE, FAILED, NOT_STARTED, restore
 from tests.operate.test_spread import PAIRS, pairs_at, patient, run, servers_in  # noqa: F401
 from tests.processes import ROOT, StoreProcess, madkv, madkv_command, wait_until_it_survives
 from tests.released.machines import wait_until

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from madkv.model.ranges import KeyRange
-from madkv.operate import restore as restoring
-from madkv.operate.backup_file import BackupPoint, BackupReader, BackupWriter, verify
-from madkv.operate.restore import NOT_STARTED, _Age, _age_by_clock, _unexpired, restore
+from madkv.operate.backups import restore as restoring
+from madkv.operate.backups.backup_file import BackupPoint, BackupReader, BackupWriter, verify
+from madkv.operate.backups.restore import NOT_STARTED, _Age, _age_by_clock, _unexpired, restore
 from tests.processes import free_address
 
 TAKEN = "2026-01-02T03:04:05.000+00:00"

@@ -16,10 +16,10 @@ from madkv.errors import InvalidArgument, Rejected
 from madkv.levels import LATEST
 from madkv.manager.placement import ClusterFSM
 from madkv.model.rights import OPEN, Row, Table
-from madkv.operate import access, invite, rights, rights_file
-from madkv.operate.access import _closed, _lines
-from madkv.operate.prune import pruned
-from madkv.operate.rights import _redeemed, allowed, revoked, without_keys
+from madkv.operate.security import access, invite, rights, rights_file
+from madkv.operate.security.access import _closed, _lines
+from madkv.operate.security.prune import pruned
+from madkv.operate.security.rights import _redeemed, allowed, revoked, without_keys
 from madkv.pki import authority
 from madkv.state.operations import RaiseLevel, SetRights
 from madkv.storage.directory import ADDRESSES_FILE

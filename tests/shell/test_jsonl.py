@@ -8,7 +8,7 @@ from itertools import chain, islice, repeat
 import pytest
 
 from madkv.limits import VALUE_BYTES_MAX
-from madkv.operate.backup_file import MAGIC
+from madkv.operate.backups.backup_file import MAGIC
 from madkv.shell import jsonl
 from madkv.shell.jsonl import InvalidLine, Row, format_line, parse
 from madkv.wire.ttls import LEASED

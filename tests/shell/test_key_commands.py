@@ -18,7 +18,8 @@ from madkv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from madkv.model.addresses import show_address
 from madkv.model.node_id import NodeId
 from madkv.model.ranges import KeyRange
-from madkv.operate import bulk_write, export_import
+from madkv.operate import export_import
+from madkv.operate.backups import bulk_write
 from madkv.shell.jsonl import format_line
 from madkv.shell.keys import run_long
 from madkv.status.query import status_in

@@ -13,11 +13,11 @@ from madkv.server.balancer import STEADY_SECONDS
 from madkv.state.operations import Rebuild
 from madkv.storage.directory import DATA_FILE, new_disk_id
 from tests.simulation.test_spread_scenes import PAIRS, Store
-from tools.sim.damage import NOTICED, REBUILD_SYNCS_MAX, WATCH_SECONDS, SpreadDamageSimulation
-from tools.sim.damage_checks import Case
-from tools.sim.machine_simulation import TUNINGS
-from tools.sim.machine_storage import Flaw
-from tools.sim.machines import Host
+from tools.sim.machines.damage import NOTICED, REBUILD_SYNCS_MAX, WATCH_SECONDS, SpreadDamageSimulation
+from tools.sim.machines.damage_checks import Case
+from tools.sim.machines.hosts import Host
+from tools.sim.machines.simulation import TUNINGS
+from tools.sim.machines.storage import Flaw
 from tools.sim.reactor import ProcessExited
 
 pytestmark = pytest.mark.ci

@@ -17,8 +17,8 @@ from madkv.rpc.client import RPCClientProtocol
 from madkv.rpc.endpoint import connect, endpoint_to
 from madkv.server.balancer import PINNED_SECONDS, STEADY_SECONDS
 from madkv.wire import codec
-from tools.sim.machine_simulation import MachineSimulation
-from tools.sim.machines import Host
+from tools.sim.machines.hosts import Host
+from tools.sim.machines.simulation import MachineSimulation
 from tools.sim.reactor import Reactor
 from tools.sim.world import LocalClock
 

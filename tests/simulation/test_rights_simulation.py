@@ -3,7 +3,7 @@
 import pytest
 
 from madkv.model.rights import Row, Table
-from madkv.operate.rights import allowed, revoked
+from madkv.operate.security.rights import allowed, revoked
 from tools.sim.group_rights import GroupRightsSimulation
 from tools.sim.rights import RightsSimulation
 from tools.sim.rights_model import Grant, Holder, Need, RightsModel

@@ -20,7 +20,7 @@ from madkv.errors import MadKVError
 from madkv.limits import MIB, VALUE_BYTES_MAX
 from madkv.local.interrupts import interrupt_on_terminate
 from madkv.model.node_id import NodeId
-from madkv.operate.backup_file import verify
+from madkv.operate.backups.backup_file import verify
 from madkv.shell.jsonl import format_line
 from tools.bench.cells import cpu_of
 from tools.bench.comparison import table

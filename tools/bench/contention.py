@@ -25,7 +25,7 @@ from madkv.client.blocking import BlockingClient
 from madkv.client.blocking.transactions import BlockingTransaction
 from madkv.client.coordination.transactions import AsyncTransaction
 from madkv.errors import MadKVError
-from madkv.operate.backup import backup
+from madkv.operate.backups.backup import backup
 from tools.bench.across import timed
 from tools.bench.distant import delay_connections
 from tools.common.entry_point import run_tool

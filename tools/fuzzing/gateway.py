@@ -2,8 +2,8 @@
 
 from madkv.gateway import connection  # noqa: F401  (importing it registers all commands)
 from madkv.gateway.bus import Bus
-from madkv.gateway.commands import COMMANDS, Kind, look_up, run_call
-from madkv.gateway.info import Statistics
+from madkv.gateway.commands.info import Statistics
+from madkv.gateway.commands.table import COMMANDS, Kind, look_up, run_call
 from madkv.gateway.replay import Clock, Random, Recording
 from madkv.gateway.resp import Error, MalformedRequest, Parser, Refusal, Words, encode
 from madkv.gateway.values import MARKER, decode_container, encode_value

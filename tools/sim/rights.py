@@ -24,8 +24,8 @@ from madkv.levels import LATEST
 from madkv.model.partitions import MANAGERS
 from madkv.model.rights import Identity, Row, Table, key_hash
 from madkv.model.roles import CLIENT, OPERATOR, SCHEME, name_of
-from madkv.operate import rights as edits
 from madkv.operate.admin_client import at_leader
+from madkv.operate.security import rights as edits
 from madkv.wire import codec
 from madkv.wire.boxes import Box
 from tools.linearizability.checker import Verdict, check

@@ -8,17 +8,17 @@ MUTATIONS: list[Mutation] = [
     ("one secret for two programs", "pki/declarations.py", [('        holders[text] = f"program {name}"\n', "")]),
     (
         "a revoked key listed again",
-        "operate/declare.py",
+        "operate/security/declare.py",
         [("if name in table.declared or key in table.declared.values():", "if False:")],
     ),
     (
         "a declaration that replaces rights",
-        "operate/declare.py",
+        "operate/security/declare.py",
         [("rights.allowed(name, row, [key], table)", "rights.allowed(name, given, [key], table)")],
     ),
     (
         "a declared row deleted",
-        "operate/prune.py",
+        "operate/security/prune.py",
         [("if declared := set(names).intersection(table.declared):", "if declared := set():")],
     ),
     (

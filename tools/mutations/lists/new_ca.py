@@ -35,18 +35,18 @@ MUTATIONS: list[Mutation] = [
     ),
     (
         "the new key created on the machine that is removed",
-        "operate/new_ca.py",
+        "operate/security/new_ca.py",
         [("_ready_table(admin, disk)", '_ready_table(admin, b"")')],
     ),
     (
         "a new CA unlists a machine that has just joined",
-        "operate/new_ca.py",
+        "operate/security/new_ca.py",
         [("admin.survey().statuses", "admin.cluster_status.statuses")],
     ),
-    ("a machine that is off is not named", "operate/new_ca.py", [("in sorted(off - warned):", "in ():")]),
+    ("a machine that is off is not named", "operate/security/new_ca.py", [("in sorted(off - warned):", "in ():")]),
     (
         "a CA whose key is lost cannot be replaced",
-        "operate/new_ca.py",
+        "operate/security/new_ca.py",
         [("    if not held:", "    if known and known[-1] not in held.values():")],
     ),
 ]

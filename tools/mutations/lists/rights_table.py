@@ -3,16 +3,20 @@
 from tools.mutations.mutation import Mutation
 
 MUTATIONS: list[Mutation] = [
-    ("an open store deletes revoked rows", "operate/prune.py", [("if not table.is_closed:", "if False:")]),
-    ("a deleted row leaves its invitations", "operate/prune.py", [("in machines if names else ():", "in ():")]),
+    ("an open store deletes revoked rows", "operate/security/prune.py", [("if not table.is_closed:", "if False:")]),
+    (
+        "a deleted row leaves its invitations",
+        "operate/security/prune.py",
+        [("in machines if names else ():", "in ():")],
+    ),
     (
         "a revoked key redeems its invitation again",
-        "operate/rights.py",
+        "operate/security/rights.py",
         [("row.keys.difference(keys), revocations=row.revocations + 1)", "row.keys.difference(keys))")],
     ),
     (
         "a revocation keeps the keys for the next invitation",
-        "operate/rights.py",
+        "operate/security/rights.py",
         [("Row(revocations=row.revocations + 1)", "Row(keys=row.keys, revocations=row.revocations + 1)")],
     ),
     (
@@ -22,17 +26,17 @@ MUTATIONS: list[Mutation] = [
     ),
     (
         "an invitation outlives a revocation",
-        "operate/rights.py",
+        "operate/security/rights.py",
         [("if row.is_revoked or row.revocations != (revocations or 0):", "if row.is_revoked:")],
     ),
     (
         "an old file undoes a revocation",
-        "operate/rights_file.py",
+        "operate/security/rights_file.py",
         [("if row.revocations >= current.revocations:", "if True:")],
     ),
     (
         "closing lists a revoked key that is still connected",
-        "operate/access.py",
+        "operate/security/access.py",
         [(" if not table.rights_of_program(name, key).refusal]", "]")],
     ),
     (
@@ -42,7 +46,7 @@ MUTATIONS: list[Mutation] = [
     ),
     (
         "a further invitation gives all keys",
-        "operate/rights.py",
+        "operate/security/rights.py",
         [("table.programs.get(name, ALL_KEYS)", "ALL_KEYS")],
     ),
     (

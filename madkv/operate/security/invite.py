@@ -1,0 +1,214 @@
+"""`madkv invite` and `madkv certificates`: the two ways in which a program gets a certificate and a row in the rights
+table.
+"""
+
+import argparse
+import os
+from functools import partial
+from pathlib import Path
+
+import attrs
+
+from madkv.client.certificates import PLACES
+from madkv.errors import InvalidArgument, MadKVError, Rejected
+from madkv.host.console import fail, say, tell
+from madkv.host.local_addresses import advertised
+from madkv.host.os_errors import explain_write
+from madkv.host.small_files import read_text
+from madkv.model.addresses import parse_address, show_address
+from madkv.model.rights import OPEN, Row, Table
+from madkv.operate.security import rights
+from madkv.operate.security.access import describe, rights_given
+from madkv.pki import authority, invitations, unlisted_keys
+from madkv.pki.authority import DIRECTORY, check_client_name
+from madkv.pki.identity import identity_in
+from madkv.storage.directory import ADDRESSES_FILE, DATA_FILE, READERS_FILE
+from madkv.storage.files import is_disk_full, is_locked
+from madkv.storage.mount_points import remove_directory
+
+
+def invite(options: argparse.Namespace) -> int:
+    """Run `madkv invite`, and return the exit status."""
+    places = [options.dir] if options.dir else [Path(place) for place in PLACES]
+    root = next((place for place in places if (place / ADDRESSES_FILE).exists()), places[0])
+    try:
+        given = rights_given(options)
+        if options.program:
+            check_client_name(options.program)
+        elif given is not None:
+            raise InvalidArgument("--read and --write are for a program: give its name. A machine may do everything")
+        if not (root / ADDRESSES_FILE).exists():
+            raise Rejected(f"there is no store in {root}: run this on one of the store's machines, and pass its --dir")
+        if not (root / DIRECTORY).exists():
+            raise Rejected(
+                f"the store in {root} does not issue its own certificates, so it has no invitations. Without TLS, "
+                "machines and programs need only its address. With your own CA, issue their certificates yourself"
+            )
+        if (root / DIRECTORY).stat().st_uid != os.geteuid():
+            raise Rejected(f"{root} belongs to another user: run this as the user of the store")
+        here = show_address(advertised(parse_address(read_text(root / ADDRESSES_FILE, errors="replace"))))
+        row, is_pending = _make_row(root, options.program, given) if options.program else (None, False)
+        revocations = row.revocations if row else None
+        secret = invitations.invite(root / DIRECTORY, options.program, revocations, is_row_pending=is_pending)
+    except MadKVError as error:
+        return fail("invite", error, 1)
+    except OSError as error:
+        advice = ", or run this on another of the store's machines" if is_disk_full(error) else ""
+        return fail("invite", explain_write(error, root / DIRECTORY) + advice, 1)
+    if not _is_running(root):
+        tell(f"warning: the machine in {root} is not running: start it before using this invitation")
+    if row is not None:
+        tell(describe(options.program, row))
+    elif is_pending:
+        tell(f"{options.program} keeps its rights or, if it has none yet, may write all keys")
+    what = "certificates" if options.program else "start ADDRESS"
+    tell(
+        f"valid for an hour, for one {'program' if options.program else 'machine (replace ADDRESS with its address)'}:"
+    )
+    say(f"madkv {what} --join {here} --secret {secret}")
+    return 0
+
+
+def _is_running(root: Path) -> bool:
+    return any(map(is_locked, root.glob(f"m.*/{READERS_FILE}")))
+
+
+def _make_row(root: Path, name: str, given: Row | None) -> tuple[Row | None, bool]:
+    """Give an invited program its row, if the store has a table. Raises MadKVError.
+
+    Return the row, and whether it is left to the enrolment: an invitation without prefixes needs no running store.
+    """
+    before = OPEN
+
+    def edit(table: Table) -> Table:
+        nonlocal before
+        before = table
+        return attrs.evolve(rights.allowed(name, given, (), table), lists_keys=True)
+
+    if given is not None:
+        table = rights.commit(admin := rights.admin_client_in(root), edit)
+        _warn_if_changed(name, before, table)  # also if a partition turns out to be behind
+        rights.await_groups(admin, table.version)
+        return table.programs[name], False
+    try:
+        if _is_running(root):
+            is_supported = rights.read(admin := rights.admin_client_in(root)).is_supported
+            return rights.commit(admin, edit).programs[name] if is_supported else None, False
+    except rights.WasRevoked:
+        raise
+    except MadKVError as error:
+        tell(f"warning: this invitation works only once the managers do: {error}")
+    return None, True
+
+
+def _warn_if_changed(name: str, before: Table, after: Table) -> None:
+    """Warn if an invitation has changed what the existing certificates with this name may do."""
+    had, has = before.rights_of_program(name), after.rights_of_program(name)
+    if not had.refusal and (had.readable, had.writable) != (has.readable, has.writable):
+        old = describe(name, before.programs.get(name, rights.ALL_KEYS))
+        tell(
+            f"warning: this has changed the rights of every program named {name}, also if it is running. Before: "
+            f"{old}. Now: {describe(name, after.programs[name])}. If you meant another program, restore the rights "
+            f"with `madkv allow {name}` and its former --read and --write, and invite the other under a new name"
+        )
+
+
+# --- madkv certificates -----------------------------------------------------------------------------------------------
+
+
+def certificates(options: argparse.Namespace) -> int:
+    """Run `madkv certificates`, and return the exit status. If --ca belongs to a store, list the programs there."""
+    try:
+        files = _programs_in(options)
+        root = _store_of(options.ca) if files else None
+        done = _issue(options) if root is None else _issue_and_list(options, root, files)
+    except (MadKVError, OSError) as error:
+        return fail("certificates", error, 1)
+    if options.ca and files and options.program is None:
+        tell(
+            f"warning: {options.dir} also has the keys of an operator and of nodes, which may do everything, even "
+            "after `madkv revoke`: do not give it to a program. `--program NAME` issues only that program's certificate"
+        )
+    say(done)
+    return 0
+
+
+def _programs_in(options: argparse.Namespace) -> dict[str, Path]:
+    """Return the programs that the options name, each with its future certificate file. Raises InvalidArgument."""
+    if options.program is None:
+        return {name: options.dir / f"{name}.pem" for name in authority.clients_in(options)}
+    if options.ca is None:
+        raise InvalidArgument("--program needs --ca, the directory of the CA that the store trusts")
+    if options.managers or options.servers or options.clients != authority.DEFAULT_CLIENT:
+        raise InvalidArgument("--program issues only one certificate: omit --clients, --managers and --servers")
+    return {options.program: options.dir / f"{authority.DEFAULT_CLIENT}.pem"}
+
+
+def _store_of(ca: Path | None) -> Path | None:
+    """Return the data directory whose `tls` directory this is, if any."""
+    if ca is None:
+        return None
+    root = ca.resolve().parent
+    return root if (root / ADDRESSES_FILE).exists() and (root / DIRECTORY).resolve() == ca.resolve() else None
+
+
+def _issue(options: argparse.Namespace) -> str:
+    if options.program is None:
+        return authority.issue_all(options)
+    authority.make_for_program(options.dir, options.program, options.days, options.ca)
+    return authority.describe_program_certificate(options.dir)
+
+
+def _issue_and_list(options: argparse.Namespace, root: Path, files: dict[str, Path]) -> str:
+    """Issue the certificates, and list the programs' keys in the store. Raises MadKVError and OSError.
+
+    If the store does not respond, its machine lists them later. If that cannot be arranged, no certificate remains.
+    """
+    try:
+        current = rights.read(admin := rights.admin_client_in(root))
+        table, why = current.table, ""
+    except (MadKVError, OSError) as error:
+        is_running = _is_running(root)
+        table = OPEN if is_running else _stopped_table(root)
+        why = f"the store does not respond ({error})" if is_running else f"the machine in {root} is not running"
+    for name in files:  # before any file is written
+        rights.check_not_revoked(name, table)
+    done, is_new = _issue(options), authority.DEFAULT_CLIENT not in table.programs
+    try:
+        keys = {name: identity_in(path).key for name, path in files.items()}
+        if why:
+            for name, key in keys.items():
+                row = table.programs.get(name)
+                unlisted_keys.add(root / DIRECTORY, name, key, row.revocations if row else None)
+            tell(
+                f"{why}, so it will list {', '.join(keys)} once it serves, unless revoked. A program keeps its rights "
+                "or, if it has none yet, may write all keys"
+            )
+            return done
+        if not current.is_supported:
+            return done
+        table = rights.commit(admin, partial(_with_keys, keys))
+    except (MadKVError, OSError):
+        remove_directory(options.dir)
+        raise
+    try:
+        rights.await_groups(admin, table.version)
+    except MadKVError as error:
+        tell(f"warning: {error}")
+    tell("\n".join(describe(name, table.programs[name]) for name in keys))
+    if is_new and options.program is None and [*keys] == [authority.DEFAULT_CLIENT]:
+        tell("if you need only the operator's, run `madkv revoke client`, and next time pass --clients ''")
+    return done
+
+
+def _stopped_table(root: Path) -> Table:
+    """Return the rights table as a stopped machine knows it. Raises MadKVError and OSError."""
+    from madkv.manager.logged_state import stopped_state  # It imports Twisted, which the other cases do not need.
+
+    return next((stopped_state(path.parent)[0].rights for path in root.glob(f"m.*/{DATA_FILE}")), OPEN)
+
+
+def _with_keys(keys: dict[str, bytes], table: Table) -> Table:
+    for name, key in keys.items():
+        table = rights.allowed(name, None, [key], table)
+    return table
