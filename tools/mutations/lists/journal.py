@@ -10,9 +10,9 @@ MUTATIONS: list[Mutation] = [
     (
         "a restart ignores the journal's sessions",
         DURABLE,
-        [("self._sessions, self.journal)", "self._sessions)")],
+        [("self._path, self.journal)", "self._path)")],
     ),
-    ("a snapshot lacks the journal", DURABLE, [("(journal or self._meta_table.journal(txn))", "(None)")]),
+    ("a snapshot lacks the journal", DURABLE, [("journal or self._meta_table.journal(txn)", "None")]),
     (
         "the journal outlives a snapshot",
         DURABLE,

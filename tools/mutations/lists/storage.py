@@ -14,7 +14,7 @@ MUTATIONS: list[Mutation] = [
     ("LMDB with metasync off", "data_file.py", [("metasync=sync", "metasync=False")]),
     (
         "applied index written without its pairs",
-        "durable.py",
+        "flush.py",
         [("(PAIRS, batch.pairs)", "(PAIRS, {})")],
     ),
     (

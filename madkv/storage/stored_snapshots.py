@@ -1,0 +1,74 @@
+"""Reads the replicated state from LMDB's tables and the journal, and writes a snapshot's chunks into tables."""
+
+from collections.abc import Generator
+from contextlib import closing
+from itertools import groupby, takewhile
+from operator import itemgetter
+from pathlib import Path
+from typing import Any
+
+from madkv.errors import ProtocolError
+from madkv.levels import LEVEL_KEY, decode_level
+from madkv.storage.batch import NO_CHANGES, Table
+from madkv.storage.checked_table import CheckedTable
+from madkv.storage.journal import Journal
+from madkv.storage.log_table import read_entries
+from madkv.storage.overlay import with_changes
+from madkv.storage.reader import Reader
+from madkv.storage.records import EXPIRY_KEY, INDEX_START, Damaged, Meta
+from madkv.storage.snapshot import PAIRS, SESSIONS, SnapshotHead, SnapshotReader, records_of
+from madkv.storage.tables import Tables
+from madkv.storage.views import reading
+
+
+def snapshot_in(
+    txn: Reader, tables: Tables, meta: Meta, journal: Journal | None, path: Path, chunk_bytes: int | None
+) -> SnapshotReader:
+    """Return the snapshot that a transaction sees, given its Meta and its journal. The snapshot then owns `txn`."""
+    state = [tables.checked(meta.generation, each) for each in (PAIRS, SESSIONS)]
+    term = meta.snapshot_term
+    if meta.applied_index > meta.snapshot_index:
+        with txn.cursor(db=tables.logs[meta.log_generation]) as cursor:
+            term = read_entries(cursor, meta.applied_index, meta.applied_index, 0, None)[0].term
+    changes = _changes_in(journal)
+    try:
+        level = decode_level(changes[SESSIONS].get(LEVEL_KEY) or state[SESSIONS].get(txn, LEVEL_KEY))
+    except ValueError as error:
+        raise Damaged(str(error)) from None
+    head = SnapshotHead(meta.applied_index, term, meta.applied_configuration, level=level)
+    records = [with_changes(records_in(txn, state[each], path), changes[each]) for each in (PAIRS, SESSIONS)]
+    return SnapshotReader(head, records, chunk_bytes, txn.close)
+
+
+def stage_chunk(txn: Any, tables: Tables, generation: int, chunk: bytes, in_pieces: bool) -> None:
+    """Append a chunk's records to the tables of a generation. Raises ProtocolError."""
+    state = [tables.checked(generation, each) for each in (PAIRS, SESSIONS)]
+    for number, records in groupby(records_of(chunk), itemgetter(0)):
+        rows = [(key, state[number].record_for(txn, key, value, in_pieces)) for _, key, value in records]
+        with txn.cursor(db=state[number].handle) as cursor:
+            if cursor.putmulti(rows, append=True)[1] != len(rows):
+                raise ProtocolError("a snapshot's keys are not in order")
+    tables.pieces[generation].measure(txn)
+
+
+def sessions_in(txn: Any, table: CheckedTable, path: Path, journal: Journal | None = None) -> list[tuple[bytes, bytes]]:
+    """Return a sessions table without the expiry indexes. Raises Damaged."""
+    with closing(records_in(txn, table, path)) as records:
+        changed = with_changes(records, _changes_in(journal)[SESSIONS])
+        rows = list(takewhile(lambda row: row[0] < INDEX_START, changed))
+        if journal is None:  # Otherwise it is unknown how many rows of the indexes the table has.
+            index_rows = 2 * int.from_bytes(rows[-1][1][:8]) if rows and rows[-1][0] == EXPIRY_KEY else 0
+            table.check_count(txn, len(rows) + index_rows)
+    return rows
+
+
+def records_in(
+    txn: Any, table: CheckedTable, path: Path, start: bytes = b""
+) -> Generator[tuple[bytes, bytes], None, None]:
+    """Yield the records of a table from `start` on. Raises Damaged."""
+    with reading(path):
+        yield from table.copy().records(txn, start)
+
+
+def _changes_in(journal: Journal | None) -> tuple[Table, Table]:
+    return (NO_CHANGES, NO_CHANGES) if journal is None else journal.tables
