@@ -1,5 +1,5 @@
 """Deterministic simulation testing: production code on a simulated clock, network and disk, driven by one seed.
 
 Start with `world.py`, then `group_simulation.py` (one Raft group) and `cluster_simulation.py` (a whole cluster).
-`machines/` simulates the machines of `madkv start`, and `trace/` explains a run.
+`faults/` injects their faults, `machines/` simulates the machines of `madkv start`, and `trace/` explains a run.
 """

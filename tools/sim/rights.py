@@ -32,8 +32,9 @@ from tools.linearizability.checker import Verdict, check
 from tools.linearizability.history import Operation
 from tools.sim import cluster_simulation
 from tools.sim.cluster_clients import ClientHost
-from tools.sim.cluster_simulation import CLIENTS, HEALED_SECONDS_MAX, STRIKE_SECONDS_MAX, ClusterSimulation
+from tools.sim.cluster_simulation import CLIENTS, HEALED_SECONDS_MAX, ClusterSimulation
 from tools.sim.coordination import CoordinationSimulation
+from tools.sim.faults.cluster import STRIKE_SECONDS_MAX
 from tools.sim.programs import PREFIXES, Program, WatchingProgram
 from tools.sim.reactor import Transport
 from tools.sim.rights_model import Grant, Holder, RightsModel
@@ -220,7 +221,7 @@ class RightsSimulation(ClusterSimulation):
             self._due_at = self.world.now + rng.choice((0.1, 1.0, 2.0, 3.0))
             while self.world.now < self._due_at and not self._urgent:
                 await self._sleep(0.1)
-            if self._is_healed:
+            if self.nemesis.is_healed:
                 self._is_changing = False
                 return
             name, self._urgent = self._urgent or rng.choice(NAMES), ""
@@ -260,7 +261,7 @@ class RightsSimulation(ClusterSimulation):
         model, rng = self.model, self.world.rng
         self._syncing.add(partition)
         if rng.random() < 0.2:
-            self.world.later(rng.uniform(0, 2 * STRIKE_SECONDS_MAX), self.faults[1 + partition].strike_leader)
+            self.world.later(rng.uniform(0, 2 * STRIKE_SECONDS_MAX), self.nemesis.strike_leader, partition)
         while model.acknowledged[partition] < (version := self._table.version):
             await self._ask(partition, codec.SYNC_RIGHTS, codec.fields(version=version))
             model.acknowledged[partition] = version
@@ -270,7 +271,7 @@ class RightsSimulation(ClusterSimulation):
     def writing(self, host: ClientHost) -> None:
         """Sometimes lose the response to the write that a program is about to send."""
         rng = self.world.rng
-        if self.holders[host.host].name in NAMES and not self.is_calm and rng.random() < LOST_RESPONSE_CHANCE:
+        if self.holders[host.host].name in NAMES and not self.nemesis.is_calm and rng.random() < LOST_RESPONSE_CHANCE:
             self.world.later(rng.uniform(0, STRIKE_SECONDS_MAX), self._change_before_retry, host.host)
 
     def _change_before_retry(self, host: str) -> None:
