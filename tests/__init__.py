@@ -29,4 +29,18 @@ class _WithoutRewriting:
 
 
 if "pytest" in sys.modules:
+    import pytest
+
     sys.meta_path.insert(0, _WithoutRewriting)
+    # These support modules have assertions without messages, so pytest should show the values.
+    pytest.register_assert_rewrite(
+        "tests.client.programs",
+        "tests.machine.rebuilding",
+        "tests.manager.daemons",
+        "tests.manager.driven_fsm",
+        "tests.server.counterparts",
+        "tests.server.traffic",
+        "tests.simulation.scenes",
+        "tests.status.canned",
+        "tests.storage.tables",
+    )

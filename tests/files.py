@@ -1,9 +1,12 @@
-"""Compares and copies data directories, whose files are large and sparse."""
+"""Compares, copies and unpacks data directories, whose files are large and sparse."""
 
 import errno
 import os
 import subprocess
+import tarfile
 from pathlib import Path
+
+from tests.needs import need
 
 BLOCK_BYTES = 4096
 
@@ -33,3 +36,11 @@ def copy_directory(source: Path, target: Path) -> Path:
     """Copy a data directory to a new path, and return that. `shutil` would fill the holes of its files."""
     subprocess.run(["cp", "-Rp", source, target], check=True)
     return target
+
+
+def unpack(archive: Path, directory: Path) -> Path:
+    need("xz")
+    with tarfile.open(archive) as packed:  # `tar` would need `xz` installed
+        packed.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
+        packed.extractall(directory)
+    return directory

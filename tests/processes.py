@@ -24,6 +24,7 @@ import psutil
 from madkv.cli import main
 from madkv.host.ports import free_ports
 from madkv.status import query
+from tests.waiting import wait_until
 from tools.harness import forking
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -237,10 +238,12 @@ def status(address: str) -> str:
 
 def wait_until_it_survives(address: str, machines: int = 1) -> None:
     """Wait until the store tolerates the loss of any `machines` machines."""
-    ends = time.monotonic() + SAY_SECONDS_MAX
-    while f"survives the loss of {machines} machine" not in (found := status(address)) or "unwell" in found:
-        assert time.monotonic() < ends, found
-        time.sleep(LOOK_SECONDS)
+
+    def survives() -> bool:
+        found = status(address)
+        return f"survives the loss of {machines} machine" in found and "unwell" not in found
+
+    wait_until(survives, lambda: status(address))
 
 
 def server_command(*options: str) -> list[str]:
@@ -263,3 +266,13 @@ def just_script(path: Path, *command: str) -> str:
     path.write_text(f'#!/bin/sh\nexec {shlex.join(command)} "$@"\n')
     path.chmod(0o700)
     return str(path)
+
+
+def pytest_command(directory: Path, program: str, *options: str) -> list[str | Path]:
+    """Return a command that runs a test file with warnings as errors, from a program that has imported MadKV."""
+    (directory / "test_program.py").write_text(program)
+    main = "import sys, madkv, pytest; sys.exit(pytest.main())"
+    plugin = ["-p", "no:madkv", "-p", "madkv.pytest_plugin"]  # this checkout may have been installed without it
+    warnings = ["-W", "error", "-W", "ignore:This process:DeprecationWarning"]  # Python 3.12 warns about forks
+    words = ["-p", "no:cacheprovider", *plugin, *warnings, *options, "--rootdir", directory, directory]
+    return [sys.executable, "-c", main, *words]

@@ -4,13 +4,13 @@ import re
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import psutil
 import pytest
 
-from tests.processes import LOOK_SECONDS, STOP_SECONDS_MAX
+from tests.processes import STOP_SECONDS_MAX
+from tests.waiting import wait_until
 from tools.check.__main__ import ON_TWO_CORES
 
 CULPRITS = """
@@ -127,16 +127,19 @@ def test_an_interrupted_run_leaves_no_process_behind(pytester: pytest.Pytester, 
     pytester.makepyfile(WAITS)
     command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", *options]
     with subprocess.Popen(command, cwd=pytester.path, stdin=subprocess.DEVNULL) as run:
-        while not (pytester.path / "pids").exists():
+
+        def has_started() -> bool:
             assert run.poll() is None
-            time.sleep(LOOK_SECONDS)  # A file has no event to wait for.
+            return (pytester.path / "pids").exists()
+
+        wait_until(has_started)
         started = {*psutil.Process(run.pid).children(recursive=True)}
         started |= {psutil.Process(int(pid)) for pid in (pytester.path / "pids").read_text().split()}
         run.send_signal(number)
-    deadline = time.monotonic() + STOP_SECONDS_MAX
-    while (survivors := list(filter(is_alive, started))) and time.monotonic() < deadline:
-        time.sleep(LOOK_SECONDS)  # They are not our children, so we cannot wait for them.
-    assert not survivors
+    # They are not our children, so we can only poll.
+    wait_until(
+        lambda: not any(map(is_alive, started)), lambda: list(filter(is_alive, started)), seconds=STOP_SECONDS_MAX
+    )
 
 
 def is_alive(process: psutil.Process) -> bool:

@@ -4,14 +4,13 @@ import os
 import signal
 import socket
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 from madkv.client.certificates import DIRECTORY_VARIABLE, VARIABLES
-from tests.processes import ROOT
-from tests.released.machines import wait_until
+from tests.processes import ROOT, pytest_command
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.ci
 
@@ -129,16 +128,6 @@ def test_killed(madkv_address):
         os.kill(os.getpid(), signal.SIGKILL)
     signal.pause()
 """
-
-
-def pytest_command(directory: Path, program: str, *options: str) -> list[str | Path]:
-    """Return a command that runs a test file with warnings as errors, from a program that has imported MadKV."""
-    (directory / "test_program.py").write_text(program)
-    main = "import sys, madkv, pytest; sys.exit(pytest.main())"
-    plugin = ["-p", "no:madkv", "-p", "madkv.pytest_plugin"]  # this checkout may have been installed without it
-    warnings = ["-W", "error", "-W", "ignore:This process:DeprecationWarning"]  # Python 3.12 warns about forks
-    words = ["-p", "no:cacheprovider", *plugin, *warnings, *options, "--rootdir", directory, directory]
-    return [sys.executable, "-c", main, *words]
 
 
 def test_the_fixtures_work_with_exported_certificates_a_forked_pool_and_warnings_as_errors(tmp_path: Path) -> None:

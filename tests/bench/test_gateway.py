@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.gateway.test_tools import run
+from tests.gateway.running import run
 from tests.needs import need
 
 

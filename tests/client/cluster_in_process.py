@@ -34,8 +34,10 @@ from madkv.server.expirer import Expirer
 from madkv.server.txn.lock_waits import LockWaits
 from madkv.server.watches import Watches
 from madkv.state.operations import AssignRanges, CloseSession, OpenSession, Operation, RaiseLevel
+from madkv.wire.writes import PUT, single
 from tests.client.coroutines import finished
 from tests.client.proxy import Proxy, always_pass
+from tests.waiting import wait_in_reactor
 from tools.fixtures.replicas import Alone
 from tools.fixtures.servers import manager_factory, server_factory
 
@@ -48,6 +50,7 @@ IN_FLIGHT = pytest.mark.parametrize("face", ["deferred", "asyncio"])
 THREE: Any = [b"", b"h", b"p"], [0, 1, 2]
 MANY: Any = [b"", b"c", b"f", b"k", b"r"], [0, 1, 0, 2, 1]
 """Some partitions own several ranges."""
+ONE: Any = [b""], [0]
 
 
 class Listening:
@@ -421,3 +424,30 @@ def proxy_before(cluster: Cluster, partition: int, replica: int, decide: Any = a
 async def failure_of(deferred: Deferred[Any]) -> Any:
     """Return the exception that a Deferred fails with."""
     return await deferred.addCallbacks(lambda result: pytest.fail(f"it gave {result!r}"), lambda failed: failed.value)
+
+
+def before_next_read(group: Group, do: Callable[[], Awaitable[object]]) -> None:
+    """Run `do` between the arrival of the group's next read and its response."""
+    replica: Any = group.replica
+    original = replica.read
+
+    def late(*arguments: Any) -> None:
+        replica.read = original
+
+        async def work() -> None:
+            await do()
+            original(*arguments)
+
+        Deferred.fromCoroutine(work())
+
+    replica.read = late
+
+
+async def settled(cluster: Cluster) -> None:
+    """Wait until no prepared transaction is left. These groups run no recovery of their own."""
+    await wait_in_reactor(network, lambda: not any(group.fsm.prepared.transactions for group in cluster.groups))
+
+
+def put(group: Group, key: bytes, value: bytes) -> None:
+    """Change a key, as another client would."""
+    group.replica.propose(single(PUT, key, value), lambda outcome: None)

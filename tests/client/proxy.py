@@ -8,10 +8,14 @@ from contextlib import contextmanager
 from enum import Enum
 from typing import Self
 
+from madkv.errors import MadKVError
 from madkv.model.addresses import parse_address
 from madkv.wire import codec
-from madkv.wire.boxes import COMMAND, Box, parse_boxes
+from madkv.wire.boxes import COMMAND, ERROR_CODE, Box, join_blob, parse_boxes
+from madkv.wire.outcomes import decode_outcomes
+from madkv.wire.writes import take_writes
 from tests.hosts import port_that
+from tests.processes import ServerProcess
 
 
 class Fate(Enum):
@@ -248,3 +252,28 @@ class SlowLink(Relay):
             sink.shutdown(socket.SHUT_WR)
         except OSError:
             pass
+
+
+def hold_writes(direction: str, box: Box) -> Fate:
+    return Fate.HOLD if is_write(box) else Fate.PASS
+
+
+def late_duplicates(server: ServerProcess, requests: list[bytes]) -> list[bytes]:
+    """Resend each write on a new connection. Return the server's error codes, with b"" for success."""
+    codes = []
+    with socket.create_connection((server.host, server.port)) as connection:
+        for raw in requests:
+            connection.sendall(raw)
+            received = b""
+            while not (boxes := split_boxes(received)[0]):
+                data = connection.recv(1 << 18)
+                assert data, "the server closed the connection"
+                received += data
+            answer = boxes[0][1]
+            if b"outcomes" in answer:  # use the first write's outcome
+                count = take_writes(join_blob(split_boxes(raw)[0][0][1], b"writes")).writes
+                outcome = decode_outcomes(answer[b"outcomes"], len(count))[0]
+                codes.append(outcome.code if isinstance(outcome, MadKVError) else b"")
+            else:
+                codes.append(answer.get(ERROR_CODE, b""))
+    return codes

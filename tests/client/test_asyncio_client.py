@@ -27,6 +27,7 @@ from madkv.wire.boxes import COMMAND, Box, blob, field, parse_boxes
 from tests.client.proxy import Fate, LoseOnce, Proxy, is_written
 from tests.hosts import LACKING, TWO, resolve, silent_address
 from tests.processes import ServerProcess, free_address
+from tests.waiting import wait_in_asyncio
 
 HELLO_FIELDS = codec.integer(b"version", codec.PROTOCOL_VERSION) + field(b"node", b"s0") + field(b"boot", b"boot")
 
@@ -415,8 +416,7 @@ async def test_a_cancelled_write_frees_its_window_slot(server: ServerProcess) ->
             assert writer.session.full and len(writer.queue) == 3
             # In one iteration, the oldest write is cancelled, and the first queued one is admitted and cancelled.
             in_flight[0].cancel()
-            while len(writer.queue) == 3:
-                await asyncio.sleep(0)
+            await wait_in_asyncio(lambda: len(writer.queue) != 3, poll_seconds=0)
             waiting[0].cancel()
             with pytest.raises(asyncio.CancelledError):
                 await waiting[0]
@@ -427,8 +427,7 @@ async def test_a_cancelled_write_frees_its_window_slot(server: ServerProcess) ->
                 await waiting[2]
             assert len(writer.queue) == 1
             in_flight[1].cancel()
-            while writer.queue:
-                await asyncio.sleep(0)
+            await wait_in_asyncio(lambda: not writer.queue, poll_seconds=0)
             # The client retains none of the cancelled writes.
             assert writer.session.floor == 3
             assert len(writer.session._waiting) == SESSION_CALLS_MAX - 2 + 1

@@ -35,10 +35,11 @@ from madkv.errors import (
 )
 from madkv.model.addresses import parse_address
 from madkv.wire.boxes import Box
-from tests.client.proxy import Fate, Proxy, always_pass, is_write
-from tests.client.test_exactly_once import late_duplicates
+from tests.client.programs import in_children
+from tests.client.proxy import Fate, Proxy, always_pass, hold_writes, late_duplicates
 from tests.hosts import LACKING, TWO, resolve, silent_address
 from tests.processes import ServerProcess, free_address
+from tests.waiting import wait_until
 from tools.fixtures.dialogue import Dialogue
 
 SECONDS = 0.1
@@ -60,10 +61,6 @@ def cut(proxy: Proxy) -> None:
 
 def hold_requests(direction: str, box: Box) -> Fate:
     return Fate.HOLD if direction == "request" else Fate.PASS
-
-
-def hold_writes(direction: str, box: Box) -> Fate:
-    return Fate.HOLD if is_write(box) else Fate.PASS
 
 
 # --- Timeouts ---------------------------------------------------------------------------------------------------------
@@ -270,8 +267,8 @@ def test_closing_waits_for_the_calls_of_other_threads(server: ServerProcess, pro
     idle = client._process_state.pool.idle
 
     def hold_until_closing(direction: str, box: Box) -> Fate:
-        while client._process_state.pool.idle is idle and direction == "reply":
-            time.sleep(0.001)
+        if direction == "reply":
+            wait_until(lambda: client._process_state.pool.idle is not idle, poll_seconds=0.001)
         return Fate.PASS
 
     with ThreadPoolExecutor(1) as pool:
@@ -566,8 +563,7 @@ def test_a_release_that_times_out_completes_in_the_background(server: ServerProc
         assert other.lock_holder(b"use.lock") is not None
         proxy.decide = always_pass
         cut(proxy)
-        while other.lock_holder(b"use.lock") is not None:
-            pass
+        wait_until(lambda: other.lock_holder(b"use.lock") is None, poll_seconds=0)
 
 
 @pytest.mark.ci
@@ -585,8 +581,7 @@ def test_a_release_that_times_out_completes_while_another_thread_uses_the_client
             proxy.decide = always_pass
             cut(proxy)
             assert waiting.result(20) is None
-        while other.lock_holder(b"use.lock") is not None:
-            pass
+        wait_until(lambda: other.lock_holder(b"use.lock") is None, poll_seconds=0)
 
 
 def test_another_thread_gives_up_the_wait_for_a_lock(server: ServerProcess) -> None:
@@ -686,28 +681,6 @@ def test_a_signal_handler_cannot_make_a_call_during_another(
 
 
 # --- Copies -----------------------------------------------------------------------------------------------------------
-
-
-def in_children(calls: list[Callable[[], object]]) -> list[str]:
-    """Run each call concurrently in its own forked process. Return the results as text."""
-    pipes = []
-    for call in calls:
-        reading, writing = os.pipe()
-        if os.fork() == 0:
-            result = "failed"
-            try:
-                result = repr(call())
-            finally:
-                os.write(writing, result.encode())
-                os._exit(0)
-        os.close(writing)
-        pipes.append(reading)
-    results = []
-    for reading in pipes:
-        with open(reading) as file:
-            results.append(file.read())
-        os.wait()
-    return results
 
 
 @pytest.mark.ci

@@ -14,10 +14,11 @@ from madkv.errors import Abandoned, InvalidArgument, OutOfFiles, VersionMismatch
 from madkv.limits import AMP_VALUE_BYTES_MAX, KEY_BYTES_MAX, SCAN_PAGE_BYTES, SESSION_CALLS_MAX, VALUE_BYTES_MAX
 from madkv.wire import codec
 from madkv.wire.boxes import Box
-from tests.client.cluster_in_process import FACES, IN_FLIGHT, ClientOf, failure_of, turn
+from tests.client.cluster_in_process import FACES, IN_FLIGHT, ClientOf, failure_of, network
 from tests.client.proxy import Fate, Proxy, is_written
 from tests.hosts import port_that
 from tests.processes import ServerProcess, free_address
+from tests.waiting import wait_in_reactor
 
 SIZES = AMP_VALUE_BYTES_MAX - 1, AMP_VALUE_BYTES_MAX, AMP_VALUE_BYTES_MAX + 1, VALUE_BYTES_MAX
 
@@ -152,8 +153,7 @@ async def test_close_abandons_waiting_calls(face: str, server: ServerProcess) ->
         async with ClientOf(face, server=proxy.address) as client:
             puts = [client.put(of + b".close.%d" % number, b"") for number in range(SESSION_CALLS_MAX + 50)]
             outcomes = [put.addErrback(lambda failure: failure.value) for put in puts]
-            while not proxy.holds.is_set():
-                await turn()
+            await wait_in_reactor(network, proxy.holds.is_set)
             await client.close()
             assert {type(outcome) for outcome in await gatherResults(outcomes)} == {Abandoned}
 
@@ -208,8 +208,7 @@ async def test_a_call_keeps_retrying_at_a_port_that_speaks_another_protocol(face
     with port_that(answer) as address:
         async with ClientOf(face, server=address) as client:
             got = client.get(b"k").addErrback(lambda failure: failure.value)
-            while len(heard) < 3:
-                await turn()
+            await wait_in_reactor(network, lambda: len(heard) >= 3)
             assert not got.called
             await client.close()
             assert isinstance(await got, Abandoned)

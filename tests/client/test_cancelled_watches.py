@@ -1,6 +1,6 @@
 """A watch that is cancelled or closed frees its place on the server at once, in every client."""
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from types import SimpleNamespace
 from typing import Any
@@ -11,6 +11,7 @@ from twisted.internet.defer import CancelledError, Deferred
 from madkv.client.blocking import BlockingClient
 from madkv.errors import Abandoned
 from madkv.wire import codec
+from tests.client.any_client import Watcher
 from tests.client.cluster_in_process import (
     FACES,
     IN_FLIGHT,
@@ -21,9 +22,8 @@ from tests.client.cluster_in_process import (
     network,
     result_of,
     run_program,
-    turn,
 )
-from tests.client.test_watching import Watcher
+from tests.waiting import wait_in_reactor
 
 SECONDS_MAX = 9
 """Less than a client waits for a silent server, after which it would close the connection and so free the places."""
@@ -41,15 +41,10 @@ async def patient_cluster() -> AsyncIterator[Cluster]:
         yield cluster
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    deadline = network.seconds() + SECONDS_MAX
-    while not condition():
-        assert network.seconds() < deadline
-        await turn()
-
-
 async def until_waiting(cluster: Cluster, *counts: int) -> None:
-    await until(lambda: tuple(group.watches.waiting for group in cluster.groups) == counts)
+    await wait_in_reactor(
+        network, lambda: tuple(group.watches.waiting for group in cluster.groups) == counts, seconds=SECONDS_MAX
+    )
 
 
 async def cancel(wait: Deferred[Any]) -> None:

@@ -2,7 +2,6 @@
 
 import pickle
 import signal
-import subprocess
 import sys
 import threading
 import weakref
@@ -15,11 +14,9 @@ from madkv.client.blocking import BlockingClient, plain
 from madkv.client.io.interrupts import is_in_signal_handler
 from madkv.client.io.tls import secure
 from madkv.errors import Abandoned
-from tests.client.test_shared_client import other, pool, run_program, store
+from tests.client.programs import run_bare, run_program
 from tests.needs import need
-from tests.processes import ROOT, ServerProcess
-
-__all__ = ["other", "pool", "store"]
+from tests.processes import ServerProcess
 
 PATCH = "import gevent.monkey, os; gevent.monkey.patch_all()\n"
 BURST = "calls = [gevent.spawn(store.get, b'shared.none') for _ in range(5)]\n"
@@ -115,14 +112,6 @@ assert threads == {{get_native_id()}}, threads"""
 def test_the_client_may_connect_while_another_thread_imports_gevent(server: ServerProcess) -> None:
     half_imported = "import sys, types; sys.modules['gevent.monkey'] = types.ModuleType('gevent.monkey')\n"
     run_program(server, f"{half_imported}{LOCK}store.close()")
-
-
-def run_bare(server: ServerProcess, program: str) -> None:
-    """Run a program that, unlike those of `run_program`, has imported no client yet."""
-    prelude = "import os, signal, sys, threading; address = sys.argv[1]\n"
-    command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", prelude + program, server.address]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60)
-    assert (done.returncode, done.stderr.strip()) == (0, "")
 
 
 @pytest.mark.ci

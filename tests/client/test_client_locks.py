@@ -12,7 +12,7 @@ from madkv.client.coordination.semaphores import AsyncSemaphore
 from madkv.errors import Abandoned, InUse, InvalidArgument, LeaseLost, LockLost, LockTaken, TimedOut
 from madkv.wire.writes import GRANT, PUT, RENEW, TRANSACT
 from tests.client.coroutines import finished
-from tests.client.played_group import Group, Played
+from tests.client.played_group import Group, Played, enter, leave, renew
 from tools.fixtures.writes import entry
 
 
@@ -21,36 +21,8 @@ def steps() -> Played:
     return Played(Group())
 
 
-class Enough(Exception):
-    """Stops the background renewals."""
-
-
 def lock_of(steps: Played, wait: float | None = 0, value: bytes = b"me") -> AsyncLock:
     return AsyncLock(lambda: steps, b"lock", 10, value, wait)
-
-
-def enter(lock: Any) -> Any:
-    return finished(lock.__aenter__())
-
-
-def leave(lock: Any) -> None:
-    finished(lock.__aexit__())
-
-
-def renew(steps: Played, seconds: float) -> None:
-    """Run the sole lease's renewal loop for this many seconds, or until it stops."""
-    end = steps.group.time + seconds
-
-    def look() -> None:
-        if steps.group.time >= end:
-            raise Enough
-
-    steps.on_pause = look
-    (work,) = steps.background
-    try:
-        finished(work(steps))
-    except Enough:
-        pass
 
 
 def test_one_client_at_a_time_holds_a_lock(steps: Played) -> None:

@@ -15,16 +15,12 @@ from madkv.limits import CONTENDED_SECONDS, PREPARE_RANGES_MAX, READ_KEYS_MAX, T
 from madkv.wire.pages import PageRange
 from madkv.wire.turns import key_range
 from tests.client.coroutines import finished
-from tests.client.played_group import PAGE_PAIRS, Group, Played
+from tests.client.played_group import PAGE_PAIRS, Group, Played, run
 
 
 @pytest.fixture
 def steps() -> Played:
     return Played(Group())
-
-
-def run(steps: Played, function: Callable[[BlockingTransaction], Any]) -> Any:
-    return finished(transact(steps, lambda transaction: function(BlockingTransaction(transaction, finished))))
 
 
 # --- Transactions -----------------------------------------------------------------------------------------------------

@@ -30,6 +30,7 @@ from tests.client.cluster_in_process import (
     wait_in_thread,
 )
 from tests.client.proxy import Fate, LoseOnce, always_pass, at_random
+from tests.waiting import wait_in_reactor
 from tools.fixtures.writes import Model, calls
 
 # --- Without faults ---------------------------------------------------------------------------------------------------
@@ -325,8 +326,7 @@ async def test_a_failed_partition_does_not_affect_the_others(face: str, impatien
         waiting = store.swap(b"i", b"2")
         for _ in range(20):
             await turn()
-        while face != "deferred" and not store.notices:
-            await turn()
+        await wait_in_reactor(network, lambda: face == "deferred" or store.notices)
         assert not waiting.called
         if face != "deferred":
             assert store.notices[0].startswith(f"waiting for s1 at {show_address(dead.address)}: ")
@@ -364,8 +364,7 @@ async def test_a_scan_waits_once_for_a_failed_partition_with_several_ranges(impa
         [dead] = cluster.groups[1].servers
         await dead.down()
         scanned = store.scan(b"", b"z")
-        while not store.notices:
-            await turn()
+        await wait_in_reactor(network, lambda: store.notices)
         for _ in range(50):  # further retries must add no notice
             await turn()
         dead.up()
@@ -396,8 +395,7 @@ async def test_one_manager_is_down_and_the_others_start_late(face: str, impatien
         for manager in cluster.managers:
             manager.map = None
         got = store.get(b"a")
-        while sum(manager.asked for manager in cluster.managers) < 10:
-            await turn()
+        await wait_in_reactor(network, lambda: sum(manager.asked for manager in cluster.managers) >= 10)
         assert not got.called
         cluster.managers[2].map = known
         assert await got is None

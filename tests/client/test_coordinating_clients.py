@@ -12,26 +12,25 @@ from typing import Any
 import pytest
 import pytest_twisted  # type: ignore[import-untyped]
 from twisted.internet.defer import CancelledError, Deferred, gatherResults, inlineCallbacks
-from twisted.internet.threads import blockingCallFromThread, deferToThread
+from twisted.internet.threads import blockingCallFromThread
 
 from madkv.client.api import TwistedClient
 from madkv.client.blocking import BlockingClient
 from madkv.client.coordination import store_ops
 from madkv.errors import Interrupted, InvalidArgument, LockTaken, LockTimedOut, Rejected, TimedOut
 from madkv.wire import codec
+from tests.client.any_client import run
 from tests.client.cluster_in_process import (
     FACES,
     IN_FLIGHT,
+    ONE,
     ClientOf,
     Cluster,
-    InLoop,
-    Threaded,
     failure_of,
     network,
     turn,
 )
-
-ONE: Any = [b""], [0]
+from tests.waiting import wait_in_reactor
 
 
 def adding(face: str, key: bytes = b"n") -> Callable[[Any], Any]:
@@ -48,13 +47,6 @@ def adding(face: str, key: bytes = b"n") -> Callable[[Any], Any]:
         return value
 
     return add if face == "blocking" else add_later
-
-
-async def run(store: Any, program: Callable[[Any], Any]) -> Any:
-    """Run a program with this client: in the event loop, or in a thread if the client blocks."""
-    if isinstance(store, Threaded):
-        return await deferToThread(program, store._client)
-    return await (store._run(program(store._client)) if isinstance(store, InLoop) else program(store))
 
 
 def join_threads() -> None:
@@ -353,8 +345,7 @@ async def test_a_lock_goes_to_a_client_that_waits(face: str) -> None:
         watches = cluster.groups[0].servers[0].factory.watches
         async with first.lock(b"lock") as lock:
             waiting = Deferred.fromCoroutine(run(second, wait if face == "blocking" else wait_in_loop))
-            while not watches.waiting:
-                await turn()
+            await wait_in_reactor(network, lambda: watches.waiting)
         assert await waiting > lock.token
 
 

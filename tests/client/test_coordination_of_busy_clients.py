@@ -14,22 +14,24 @@ from madkv.client.blocking import BlockingClient
 from madkv.errors import InvalidArgument
 from madkv.limits import SESSION_CALLS_MAX
 from madkv.wire.boxes import Box, join_blob
-from tests.client.cluster_in_process import FACES, IN_FLIGHT, ClientOf, Cluster, InLoop, network, proxy_before, turn
+from tests.client.any_client import run
+from tests.client.cluster_in_process import (
+    FACES,
+    IN_FLIGHT,
+    ONE,
+    ClientOf,
+    Cluster,
+    InLoop,
+    network,
+    proxy_before,
+)
 from tests.client.proxy import Fate
-from tests.client.test_coordinating_clients import ONE, run
 from tests.processes import ServerProcess
+from tests.waiting import wait_in_reactor, wait_until
 
 pytestmark = pytest.mark.ci
 
 SECONDS_MAX = 20
-
-
-async def until(is_so: Callable[[], bool]) -> None:
-    """Run the reactor until a condition holds."""
-    ends = time.monotonic() + SECONDS_MAX
-    while not is_so():
-        assert time.monotonic() < ends
-        await turn()
 
 
 @IN_FLIGHT
@@ -51,7 +53,7 @@ async def test_a_lock_does_not_wait_for_other_writes(face: str) -> None:
                 puts = gatherResults(
                     [store.put(b"bulk", b"") for _ in range(2 * SESSION_CALLS_MAX)], consumeErrors=True
                 )
-                await until(proxy.holds.is_set)
+                await wait_in_reactor(network, proxy.holds.is_set, seconds=SECONDS_MAX)
                 await Deferred.fromCoroutine(run(store, use)).addTimeout(SECONDS_MAX, network)
                 assert not puts.called
                 puts.addErrback(lambda failure: None).cancel()
@@ -92,7 +94,7 @@ async def test_a_lock_that_is_cancelled_at_any_step_leaves_nothing(face: str, wa
                         await using
                     except CancelledError:
                         cancelled += 1
-                    await until(lambda: not len(fsm.leases))
+                    await wait_in_reactor(network, lambda: not len(fsm.leases), seconds=SECONDS_MAX)
                     assert await store.get(b"lock") is None
             assert cancelled >= 8, "Hello, Get, OpenSession, a grant, and their answers"
 
@@ -117,7 +119,7 @@ async def test_a_lease_is_revoked_if_its_task_is_cancelled_just_after_the_grant(
     async with Cluster(*ONE) as cluster, ClientOf("asyncio", managers=cluster.managers_text) as store:
         await run(store, use)
         assert cluster.groups[0].fsm.leases.token, "there was a lease"
-        await until(lambda: not len(cluster.groups[0].fsm.leases))
+        await wait_in_reactor(network, lambda: not len(cluster.groups[0].fsm.leases), seconds=SECONDS_MAX)
 
 
 @FACES
@@ -227,10 +229,7 @@ async def test_a_blocking_client_renews_a_lock_over_a_slow_line() -> None:
             grant = lock._grants[0]
             due = grant.expires_at = grant.expires_at - 500
             lock._background.soon(lambda: (lock._renewals.pop(grant)(), lock._renew(grant)))
-            ends = time.monotonic() + SECONDS_MAX
-            while grant.expires_at == due:
-                assert time.monotonic() < ends
-                time.sleep(0.01)
+            wait_until(lambda: grant.expires_at != due, seconds=SECONDS_MAX, poll_seconds=0.01)
 
     async with Cluster(*ONE) as cluster:
         with proxy_before(cluster, 0, 0, delay):
@@ -246,10 +245,7 @@ def test_a_holder_notices_that_the_only_server_has_ended(is_blocking: bool) -> N
     def wait(lock: Any) -> None:
         assert lock.is_held
         server.end()
-        ends = time.monotonic() + SECONDS_MAX
-        while lock.is_held:
-            assert time.monotonic() < ends
-            time.sleep(0.01)
+        wait_until(lambda: not lock.is_held, seconds=SECONDS_MAX, poll_seconds=0.01)
 
     async def use() -> None:
         async with AsyncClient(server.address) as store, store.lock(b"lock", 1000) as lock:

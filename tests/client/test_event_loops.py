@@ -11,11 +11,9 @@ import pytest
 
 from madkv import Abandoned, AsyncClient, BlockingClient, InUse, LockLost
 from madkv.client.coordination import aio
-from tests.client.test_client_lifetime import run_bare
-from tests.client.test_shared_client import other, until
+from tests.client.programs import run_bare
 from tests.processes import ServerProcess
-
-__all__ = ["other"]
+from tests.waiting import wait_in_asyncio, wait_until
 
 KINDS = pytest.mark.parametrize("kind", ["lock", "semaphore", "lease"])
 
@@ -95,8 +93,7 @@ def test_renewals_resume_in_the_next_loop(store: AsyncClient, other: BlockingCli
 
     async def wait_for_renewal() -> None:
         await store.get("loops/none")
-        while lock.seconds_left < 300:
-            await asyncio.sleep(0.01)
+        await wait_in_asyncio(lambda: lock.seconds_left >= 300)
 
     asyncio.run(asyncio.wait_for(wait_for_renewal(), 60))
 
@@ -114,14 +111,13 @@ def test_a_loop_with_one_short_call_completes_a_renewal_that_is_due(store: Async
 def test_a_lock_expires_between_loops(store: AsyncClient, other: BlockingClient) -> None:
     lost = []
     lock = asyncio.run(take(store, seconds=1, on_lost=lambda: lost.append(True)))
-    until(lambda: not is_taken(other))
+    wait_until(lambda: not is_taken(other), seconds=30, poll_seconds=0.001)
     assert not lock.is_held
 
     async def use() -> None:
         with pytest.raises(LockLost):
             await lock.set_value("late")
-        while not lost:
-            await asyncio.sleep(0)
+        await wait_in_asyncio(lambda: lost, poll_seconds=0)
 
     with other.lock(lock.name, 600) as successor:
         asyncio.run(asyncio.wait_for(use(), 60))
@@ -153,7 +149,7 @@ def test_a_dropped_client_lives_until_it_has_released_its_lock(server: ServerPro
             gc.collect()
 
     asyncio.run(asyncio.wait_for(main(), 60))
-    until(lambda: not is_taken(other))
+    wait_until(lambda: not is_taken(other), seconds=30, poll_seconds=0.001)
 
 
 def test_a_block_that_the_end_of_the_loop_cancels_releases_its_lock(store: AsyncClient, other: BlockingClient) -> None:
@@ -243,8 +239,7 @@ def test_a_close_in_progress_spares_the_reopened_client(store: AsyncClient) -> N
     async def main() -> None:
         await store.put("loops.reopened", "1")
         closing = asyncio.create_task(store.close())
-        while not store._calls.closed:
-            await asyncio.sleep(0)
+        await wait_in_asyncio(lambda: store._calls.closed, poll_seconds=0)
         async with store:
             await store.get("loops.reopened")
             await closing

@@ -1,10 +1,8 @@
 """Results stay correct when connections break before, during and after calls."""
 
 import signal
-import socket
 import sys
 import threading
-import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -13,39 +11,28 @@ import pytest_twisted  # type: ignore[import-untyped]
 from twisted.internet.defer import CancelledError, Deferred, gatherResults
 
 from madkv.client.blocking import BlockingClient
-from madkv.errors import MadKVError, OutcomeUnknown
+from madkv.errors import OutcomeUnknown
 from madkv.wire import codec
-from madkv.wire.boxes import ANSWER, ASK, ERROR_CODE, Box, field, join_blob
-from madkv.wire.outcomes import decode_outcomes
+from madkv.wire.boxes import ANSWER, ASK, Box, field, join_blob
 from madkv.wire.writes import take_writes
 from tests.client.cluster_in_process import FACES, IN_FLIGHT, ClientOf, wait_in_thread
 from tests.client.line_client import LineClient, run
-from tests.client.proxy import Fate, LoseOnce, Proxy, at_random, is_write, is_written, split_boxes, stranger
+from tests.client.proxy import (
+    Fate,
+    LoseOnce,
+    Proxy,
+    at_random,
+    is_write,
+    is_written,
+    late_duplicates,
+    split_boxes,
+    stranger,
+)
 from tests.processes import Process, ServerProcess
+from tests.waiting import wait_until
 from tools.fixtures.writes import Model, calls
 
 SHARE = 0.2
-
-
-def late_duplicates(server: ServerProcess, requests: list[bytes]) -> list[bytes]:
-    """Resend each write on a new connection. Return the server's error codes, with b"" for success."""
-    codes = []
-    with socket.create_connection((server.host, server.port)) as connection:
-        for raw in requests:
-            connection.sendall(raw)
-            received = b""
-            while not (boxes := split_boxes(received)[0]):
-                data = connection.recv(1 << 18)
-                assert data, "the server closed the connection"
-                received += data
-            answer = boxes[0][1]
-            if b"outcomes" in answer:  # use the first write's outcome
-                count = take_writes(join_blob(split_boxes(raw)[0][0][1], b"writes")).writes
-                outcome = decode_outcomes(answer[b"outcomes"], len(count))[0]
-                codes.append(outcome.code if isinstance(outcome, MadKVError) else b"")
-            else:
-                codes.append(answer.get(ERROR_CODE, b""))
-    return codes
 
 
 def breaks(seed: int, share: float, calls_made: int) -> int:
@@ -273,8 +260,7 @@ def test_a_write_is_not_sent_on_a_closed_connection(timed: Process) -> None:
     with Proxy("127.0.0.1", port_of(timed), losing) as proxy, BlockingClient(proxy.address) as client:
         assert not client.put(b"quiet", b"1")
         (connection,) = client._process_state.pool.idle[0].loop.files.values()
-        while connection.is_quiet():
-            time.sleep(0.01)  # until EOF arrives
+        wait_until(lambda: not connection.is_quiet())  # until EOF arrives
         two_hours_pass(timed)
         assert client.swap(b"quiet", b"2") == b"1"
 

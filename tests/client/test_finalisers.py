@@ -19,10 +19,9 @@ from madkv.client.io.connection import Connection
 from madkv.errors import InUse
 from madkv.host import small_files
 from tests.certified import Certificates
-from tests.client.test_shared_client import other, run_program, store, time_out, until
+from tests.client.programs import run_program, time_out
 from tests.processes import ServerProcess
-
-__all__ = ["other", "store"]
+from tests.waiting import wait_until
 
 
 def in_background(lock: Any, call: Callable[[], object]) -> object:
@@ -46,7 +45,7 @@ def test_the_background_thread_releases_without_waiting_for_itself(
     monkeypatch.setattr("madkv.client.blocking.watches.RELEASE_SECONDS_MAX", 600)
     lock, live = store.lock(b"shared.final", 600).acquire(), store.live_copy(prefix=b"shared.none").start()
     assert in_background(lock, lambda: (lock.release(), live.close())) == (None, None)
-    until(lambda: other.lock_holder(lock.name) is None and live._watch is None)
+    wait_until(lambda: other.lock_holder(lock.name) is None and live._watch is None, seconds=30, poll_seconds=0.001)
 
 
 def test_the_background_thread_refuses_to_wait_for_itself(store: BlockingClient) -> None:
@@ -76,7 +75,7 @@ def test_a_dropped_live_copy_does_not_keep_its_client(server: ServerProcess) -> 
     thread = live._background._thread
     del live
     assert thread is not None
-    until(lambda: (gc.collect(), thread.join(0.1)) and not thread.is_alive())
+    wait_until(lambda: (gc.collect(), thread.join(0.1)) and not thread.is_alive(), seconds=30, poll_seconds=0.001)
 
 
 def test_a_dropped_live_copy_stops_polling(store: BlockingClient, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -84,7 +83,11 @@ def test_a_dropped_live_copy_stops_polling(store: BlockingClient, monkeypatch: p
     live = store.live_copy(prefix=b"shared.none").start()
     watch = weakref.ref(live._watch)
     del live
-    until(lambda: (each := watch()) is None or (each._reader is None and not each._in_flight))
+    wait_until(
+        lambda: (each := watch()) is None or (each._reader is None and not each._in_flight),
+        seconds=30,
+        poll_seconds=0.001,
+    )
 
 
 def interrupt(*_: object) -> None:

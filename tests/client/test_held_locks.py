@@ -4,7 +4,6 @@ import asyncio
 import gc
 import threading
 import weakref
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -13,22 +12,11 @@ import pytest_twisted  # type: ignore[import-untyped]
 from madkv.client.blocking import BlockingClient
 from madkv.client.coordination.store_ops import StoreOps
 from madkv.errors import InUse, InvalidArgument, LockLost
-from tests.client.cluster_in_process import FACES, ClientOf, Cluster
-from tests.client.coroutines import finished
-from tests.client.test_coordinating_clients import run
-from tests.client.test_coordination_of_busy_clients import until
+from tests.client.any_client import of, play, run
+from tests.client.cluster_in_process import FACES, ClientOf, Cluster, network
+from tests.waiting import wait_in_reactor
 
 ONE: Any = [b""], [0]
-
-
-async def of(result: Any) -> Any:
-    """Return the result of a call, awaiting it unless the client is blocking."""
-    return await result if hasattr(result, "__await__") else result
-
-
-async def play(face: str, store: Any, program: Callable[[Any], Any]) -> None:
-    """Run a program that wraps each call in `of`, with any client."""
-    await run(store, program if face != "blocking" else lambda store: finished(program(store)))
 
 
 @FACES
@@ -71,7 +59,7 @@ async def test_an_unreferenced_lock_is_released(face: str) -> None:
         await play(face, store, use)
         leases = cluster.groups[0].fsm.leases
         renewals = len(leases)
-        await until(lambda: not len(leases))
+        await wait_in_reactor(network, lambda: not len(leases), seconds=20)
         assert renewals == 1
         assert await store.get(b"lock") is None
 
@@ -97,7 +85,7 @@ async def test_the_loss_of_a_lock_is_reported(face: str) -> None:
 
     async with Cluster(*ONE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         await play(face, store, use)
-        await until(told.is_set)
+        await wait_in_reactor(network, told.is_set, seconds=20)
 
 
 def test_a_release_wakes_other_threads(server: Any, monkeypatch: pytest.MonkeyPatch) -> None:

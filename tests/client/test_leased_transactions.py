@@ -11,12 +11,10 @@ from madkv.client.coordination.locks import AsyncLock
 from madkv.errors import InvalidArgument, LeaseLost, LockLost, Rejected
 from madkv.state.operations import RaiseLevel
 from madkv.state.state_machine import StateMachine
+from tests.client.any_client import of, play
 from tests.client.cluster_in_process import FACES, THREE, ClientOf, Cluster
 from tests.client.coroutines import finished
-from tests.client.played_group import Group, Played
-from tests.client.test_client_locks import enter, leave
-from tests.client.test_client_transactions import run
-from tests.client.test_held_locks import of, play
+from tests.client.played_group import Group, Played, enter, leave, run
 
 
 @FACES

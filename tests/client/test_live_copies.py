@@ -15,9 +15,8 @@ from madkv.errors import Abandoned, InUse, InvalidArgument, TimedOut
 from madkv.state.operations import Expire
 from madkv.wire.transactions import encode_expiring
 from madkv.wire.writes import PUT_FOR
-from tests.client.cluster_in_process import FACES, THREE, ClientOf, Cluster, failure_of, network
-from tests.client.test_held_locks import of, play
-from tests.client.test_two_phase import put
+from tests.client.any_client import of, play
+from tests.client.cluster_in_process import FACES, THREE, ClientOf, Cluster, failure_of, network, put
 
 KEYS = [b"a", b"b"]
 

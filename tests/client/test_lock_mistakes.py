@@ -9,8 +9,8 @@ from twisted.internet.threads import deferToThread
 
 from madkv import BlockingClient, InUse, LockTaken, TwistedClient
 from madkv.client.coordination import locks
+from tests.client.any_client import entered
 from tests.client.cluster_in_process import FACES, THREE, ClientOf, Cluster, network, result_of, run_program, turn
-from tests.client.test_argument_types import entered
 
 OWN = "this client itself holds it, and it is not reentrant"
 DROPPED = "is released, because the program has dropped it: use `with`, or keep a reference to it"

@@ -9,6 +9,7 @@ import pytest_twisted  # type: ignore[import-untyped]
 
 from madkv.wire import codec
 from madkv.wire.boxes import COMMAND, Box
+from tests.client.any_client import first
 from tests.client.cluster_in_process import (
     FACES,
     THREE,
@@ -20,7 +21,6 @@ from tests.client.cluster_in_process import (
     transact,
 )
 from tests.client.proxy import Fate
-from tests.client.test_argument_types import first
 
 PAIRS = [(b"a/1", b"x"), (b"jobs/1", b"x"), (b"jobs/2", b"x"), (b"users/1", b"x")]
 

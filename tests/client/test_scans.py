@@ -1,6 +1,5 @@
 """`scan` and `get_many` in every client: consistent multi-key reads."""
 
-from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
@@ -16,7 +15,19 @@ from madkv.wire.boxes import Box, blob, field
 from madkv.wire.changes import Change, encode_changes
 from madkv.wire.keys import encode_keys
 from madkv.wire.outcomes import ASK_AGAIN, encode_outcomes
-from tests.client.cluster_in_process import FACES, IN_FLIGHT, MANY, THREE, ClientOf, Cluster, Group, failure_of, turn
+from tests.client.cluster_in_process import (
+    FACES,
+    IN_FLIGHT,
+    MANY,
+    THREE,
+    ClientOf,
+    Cluster,
+    Group,
+    before_next_read,
+    failure_of,
+    network,
+)
+from tests.waiting import wait_in_reactor
 
 READS: Any = pytest.mark.parametrize("method", ["scan", "get_many"])
 KEYS = [b"a", b"i", b"q"]
@@ -27,23 +38,6 @@ async def read(store: Any, method: str, keys: list[bytes] = KEYS) -> dict[bytes,
     if method == "get_many":
         return {key: value for key, value in (await store.get_many(keys)).items() if value is not None}
     return dict(await store.scan(min(keys), max(keys)))
-
-
-def before_next_read(group: Group, do: Callable[[], Awaitable[object]]) -> None:
-    """Run `do` between the arrival of the group's next read and its response."""
-    replica: Any = group.replica
-    original = replica.read
-
-    def late(*arguments: Any) -> None:
-        replica.read = original
-
-        async def work() -> None:
-            await do()
-            original(*arguments)
-
-        Deferred.fromCoroutine(work())
-
-    replica.read = late
 
 
 def reads_of(group: Group) -> int:
@@ -71,8 +65,7 @@ async def test_no_change_is_seen_without_the_one_before_it(face: str, method: st
         answered = reads_of(first)
 
         async def change() -> None:
-            while reads_of(first) == answered:
-                await turn()
+            await wait_in_reactor(network, lambda: reads_of(first) != answered)
             await writer.put(b"a", b"new")
             await writer.put(b"q", b"new")
 
@@ -136,15 +129,15 @@ async def test_a_read_ends_while_others_write_without_a_pause(face: str, method:
                 await writer.put(key, b"%d" % writes)
 
         busy = [Deferred.fromCoroutine(work) for work in (count(), *map(disturb, (b"b", b"i", b"i2", b"p2")))]
-        while not writes:
-            await turn()
+        await wait_in_reactor(network, lambda: writes)
         for _ in range(20):
             found = await read(store, method, [b"a", b"b", b"i", b"p2", b"q"])
             assert int(found.get(b"a", b"0")) - int(found.get(b"q", b"0")) in (0, 1)
         is_over = True
         await gatherResults(busy)
-        while any(group.servers[0].factory.turn_queue.turns for group in cluster.groups):
-            await turn()  # the keys are briefly open to other writes
+        await wait_in_reactor(
+            network, lambda: not any(group.servers[0].factory.turn_queue.turns for group in cluster.groups)
+        )  # the keys are briefly open to other writes
 
 
 @pytest_twisted.ensureDeferred
@@ -157,8 +150,7 @@ async def test_a_scan_and_a_transaction_do_not_wait_for_each_other(monkeypatch: 
         gates[0].request(transaction, {(b"a", b"b"): True}, lambda may_try: None)
         before_next_read(cluster.groups[2], lambda: store.put(b"c", b"a change in the first group"))
         scanning = store.scan(b"", b"z")
-        while len(gates[0].turns) < 2:
-            await turn()
+        await wait_in_reactor(network, lambda: len(gates[0].turns) >= 2)
         await store.get_many([b"i", b"q"])  # queued behind the scan's requests
         assert [len(gate.turns) for gate in gates] == [2, 0, 0]
         gates[0].release(transaction)

@@ -11,10 +11,10 @@ from madkv.client.coordination.locks import AsyncLock
 from madkv.client.coordination.semaphores import AsyncSemaphore
 from madkv.errors import InvalidArgument, LockTaken
 from madkv.wire.writes import GRANT
-from tests.client.cluster_in_process import FACES, ClientOf, Cluster, turn
-from tests.client.played_group import Group, Played
-from tests.client.test_client_locks import enter, leave, renew
-from tests.client.test_held_locks import of, play
+from tests.client.any_client import of, play
+from tests.client.cluster_in_process import FACES, ClientOf, Cluster, network
+from tests.client.played_group import Group, Played, enter, leave, renew
+from tests.waiting import wait_in_reactor
 
 ONE: Any = [b""], [0]
 
@@ -212,8 +212,7 @@ async def test_permits_are_granted_in_arrival_order(face: str) -> None:
             working = []
             for number in range(6):
                 working.append(Deferred.fromCoroutine(work(number)))
-                while len(group.fsm.leases.attached) < 3 + number:
-                    await turn()
+                await wait_in_reactor(network, lambda number=number: len(group.fsm.leases.attached) >= 3 + number)
             assert not order
             for each in held:
                 await each.release()

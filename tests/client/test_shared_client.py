@@ -3,11 +3,8 @@
 import asyncio
 import queue
 import signal
-import subprocess
 import sys
 import threading
-import time
-from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from copy import copy
@@ -26,7 +23,7 @@ from madkv.client.api import TwistedClient
 from madkv.client.blocking import BlockingClient, background, process_state
 from madkv.client.blocking.client import _notify
 from madkv.client.blocking.pool import Pool
-from madkv.client.core import groups, inflight
+from madkv.client.core import groups
 from madkv.client.io import event_loop
 from madkv.client.io.connection import Connection
 from madkv.errors import Abandoned
@@ -34,45 +31,16 @@ from madkv.limits import POOL_IDLE_MIN
 from madkv.model.addresses import show_address
 from tests.certified import Certificates
 from tests.client.cluster_in_process import FACES, THREE, ClientOf, Cluster
-from tests.client.proxy import Proxy, always_pass
-from tests.client.test_blocking_use import hold_writes, in_children
-from tests.client.test_exactly_once import late_duplicates
-from tests.client.test_unclosed_clients import connections_to
+from tests.client.programs import connections_to, in_children, run_program, time_out
+from tests.client.proxy import Proxy, always_pass, hold_writes, late_duplicates
 from tests.needs import need
-from tests.processes import ROOT, ServerProcess
+from tests.processes import ServerProcess
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork")
 
 
-@pytest.fixture
-def other(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> Iterator[BlockingClient]:
-    """A second client, for observing the store. Also extends the lock release timeouts for loaded machines."""
-    monkeypatch.setattr(inflight, "CLOSE_SECONDS_MAX", 30)
-    monkeypatch.setattr(background, "RELEASE_SECONDS_MAX", 30)
-    with BlockingClient(server.address) as client:
-        yield client
-        client.delete_range(prefix=b"shared.")
-
-
-@pytest.fixture
-def store(server: ServerProcess, other: BlockingClient) -> Iterator[BlockingClient]:
-    client = BlockingClient(server.address)
-    yield client
-    client.close()
-
-
-@pytest.fixture
-def pool() -> Iterator[ThreadPoolExecutor]:
-    executor = ThreadPoolExecutor(8)
-    yield executor
-    executor.shutdown(wait=False)
-
-
-def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 30
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.001)  # poll interval: another thread makes the condition true
+# poll interval: another thread makes the condition true
 
 
 def meet_in(monkeypatch: pytest.MonkeyPatch, kind: type, threads: int) -> None:
@@ -84,18 +52,6 @@ def meet_in(monkeypatch: pytest.MonkeyPatch, kind: type, threads: int) -> None:
         construct(*arguments)
 
     monkeypatch.setattr(kind, "__init__", init)
-
-
-def run_program(server: ServerProcess, text: str) -> str:
-    """Run a program with a predefined blocking client, `store`, and return its output."""
-    start = (
-        "from madkv import limits; limits.RELEASE_SECONDS_MAX = 30\n"
-        "from madkv import *; from madkv.client.core import inflight; inflight.CLOSE_SECONDS_MAX = 30\n"
-        f"address = {server.address!r}; store = BlockingClient(address)\n"
-    )
-    done = subprocess.run([sys.executable, "-c", start + text], cwd=ROOT, capture_output=True, text=True, timeout=60)
-    assert (done.returncode, done.stderr) == (0, "")
-    return done.stdout
 
 
 # --- Threads and forks ------------------------------------------------------------------------------------------------
@@ -305,7 +261,11 @@ def test_closing_stops_the_reader_of_a_watch(store: BlockingClient, pool: Thread
     with store:
         reading = pool.submit(follow)
         assert started.wait(30)
-        until(lambda: not is_waiting or any(each.taken for each in store._process_state._watches.values()))
+        wait_until(
+            lambda: not is_waiting or any(each.taken for each in store._process_state._watches.values()),
+            seconds=30,
+            poll_seconds=0.001,
+        )
     closed.set()
     with pytest.raises(Abandoned):
         reading.result(30)
@@ -329,7 +289,9 @@ def test_closing_aborts_a_call_over_tls_without_a_notice(tmp_path: Path, pool: T
         watch = client.watch()
         assert next(watch).is_start
         waiting = pool.submit(next, watch)
-        until(lambda: any(each.taken for each in client._process_state._watches.values()))
+        wait_until(
+            lambda: any(each.taken for each in client._process_state._watches.values()), seconds=30, poll_seconds=0.001
+        )
         watch.close()
         with pytest.raises(Abandoned):
             waiting.result(30)
@@ -414,11 +376,6 @@ def exit_once(number: int, frame: object) -> None:
     sys.exit()
 
 
-def time_out(number: int, frame: object) -> None:
-    del number, frame
-    raise TimeoutError
-
-
 @pytest.mark.parametrize("where", ["function", "read", "caught read"])
 @pytest.mark.parametrize(("handler", "kind"), [(exit_once, SystemExit), (time_out, TimeoutError)])
 def test_a_signal_handlers_exception_ends_a_conflicting_transaction(
@@ -499,6 +456,6 @@ def test_callbacks_do_not_inherit_blocked_signals(server: ServerProcess, other: 
         client.lock(b"shared.mask", 1, on_lost=partial(record, "on_lost")),
     ):
         other.delete(b"shared.mask")
-        until(lambda: len(masks) == 2)
+        wait_until(lambda: len(masks) == 2, seconds=30, poll_seconds=0.001)
     record("main")
     assert masks["notice"] == masks["on_lost"] == masks["main"]

@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 import pytest_twisted
 from twisted.internet.defer import ensureDeferred
-from twisted.internet.task import deferLater
 
 from madkv.client.core import link, retry
 from madkv.client.io import connection
@@ -16,6 +15,7 @@ from madkv.wire import pending_calls
 from madkv.wire.boxes import Box
 from tests.client.cluster_in_process import FACES, THREE, ClientOf, Cluster, network, proxy_before
 from tests.client.proxy import Fate, always_pass
+from tests.waiting import wait_in_reactor
 
 STALL_SECONDS = 0.03
 
@@ -45,8 +45,7 @@ def elect(group: Any, term: int, leader: int) -> None:
 
 
 async def subscribed(group: Any) -> None:
-    while not all(server.factory.leader_news._subscribers for server in group.servers[1:]):
-        await deferLater(network, 0.005)
+    await wait_in_reactor(network, lambda: all(server.factory.leader_news._subscribers for server in group.servers[1:]))
 
 
 async def awaited(call: Any) -> Any:
@@ -89,8 +88,8 @@ async def test_a_slow_leader_keeps_its_call_and_a_stale_report_costs_one_retry(
         await store.put(b"a", b"1")
         proxy.decide = delay
         got = ensureDeferred(awaited(store.get(b"a")))
-        while not reads:  # Otherwise the retry could overtake the first attempt, and be held in its place.
-            await deferLater(network, 0.005)
+        # Otherwise the retry could overtake the first attempt, and be held in its place.
+        await wait_in_reactor(network, lambda: reads)
         elect(group, 2, reported)
         group.leader = 0
         assert await got == b"1"

@@ -21,9 +21,9 @@ from tests.client.cluster_in_process import (
     failure_of,
     result_of,
     run_program,
+    settled,
     transact,
 )
-from tests.client.test_two_phase import settled
 
 HOUR = 3600
 PARTITIONS = pytest.mark.parametrize("other", ["b", "z"], ids=["one partition", "two partitions"])

@@ -33,8 +33,10 @@ from tests.client.cluster_in_process import (
     Group,
     failure_of,
     network,
-    turn,
+    put,
+    settled,
 )
+from tests.waiting import wait_in_reactor
 
 ACCOUNTS = [b"a", b"q"]
 
@@ -55,12 +57,6 @@ def moving(face: str, one: bytes = b"a", other: bytes = b"q") -> Callable[[Any],
         return balances[1] + 1
 
     return move if face == "blocking" else move_later
-
-
-async def settled(cluster: Cluster) -> None:
-    """Wait until no prepared transaction is left. These groups run no recovery of their own."""
-    while any(group.fsm.prepared.transactions for group in cluster.groups):
-        await turn()
 
 
 def on_write(group: Group, kind: int, do: Callable[[], object]) -> list[int]:
@@ -85,11 +81,6 @@ def on_write(group: Group, kind: int, do: Callable[[], object]) -> list[int]:
 
     replica.propose = propose
     return happened
-
-
-def put(group: Group, key: bytes, value: bytes) -> None:
-    """Change a key, as another client would."""
-    group.replica.propose(single(PUT, key, value), lambda outcome: None)
 
 
 @FACES
@@ -198,8 +189,7 @@ async def test_a_cancelled_transaction_leaves_no_locks(face: str) -> None:
                 txn.put(key, b"never")
 
         running = store.transact(three)
-        while not cluster.groups[1].fsm.prepared.transactions:
-            await turn()
+        await wait_in_reactor(network, lambda: cluster.groups[1].fsm.prepared.transactions)
         running.cancel()
         await failure_of(running)
         await settled(cluster)
@@ -218,8 +208,7 @@ async def test_a_closed_client_aborts_its_transaction(face: str) -> None:
         async with ClientOf(face, managers=cluster.managers_text) as store:
             happened = on_write(cluster.groups[2], PREPARE, fail)
             error = failure_of(store.transact(moving(face)))
-            while not happened:
-                await turn()
+            await wait_in_reactor(network, lambda: happened)
         assert isinstance(await error, Abandoned)
         assert [group.fsm.prepared.commit_records for group in cluster.groups] == [{}, {}, {}]
 
@@ -397,8 +386,9 @@ async def test_concurrent_reads_share_one_turn(monkeypatch: pytest.MonkeyPatch) 
         client._calls.contended.update(dict.fromkeys(ranges, (math.inf, ranges)))
         assert await client.transact(read) == [None, None]
         await client.close()
-        while any(group.servers[0].factory.turn_queue.turns for group in cluster.groups):
-            await turn()
+        await wait_in_reactor(
+            network, lambda: not any(group.servers[0].factory.turn_queue.turns for group in cluster.groups)
+        )
         await settled(cluster)
     assert taken == [[0, 2]]
 
@@ -428,8 +418,9 @@ async def turns_taken(
         client = TwistedClient(network, managers=cluster.managers_text)
         await client.transact(update)
         await client.close()
-        while any(group.servers[0].factory.turn_queue.turns for group in cluster.groups):
-            await turn()
+        await wait_in_reactor(
+            network, lambda: not any(group.servers[0].factory.turn_queue.turns for group in cluster.groups)
+        )
         await settled(cluster)
     return taken
 
@@ -475,14 +466,14 @@ async def test_no_turn_is_held_while_another_group_is_unreachable(monkeypatch: p
         ranges = dict.fromkeys(map(key_range, ACCOUNTS), True)
         client._calls.contended.update(dict.fromkeys(ranges, (math.inf, ranges)))
         moved = client.transact(moving("deferred"))
-        while not released:
-            await turn()
+        await wait_in_reactor(network, lambda: released)
         extensions = len(extended)
         cluster.groups[2].servers[0].up()
         assert await moved == 1
         await client.close()
-        while any(group.servers[0].factory.turn_queue.turns for group in cluster.groups):
-            await turn()
+        await wait_in_reactor(
+            network, lambda: not any(group.servers[0].factory.turn_queue.turns for group in cluster.groups)
+        )
         await settled(cluster)
     assert extensions == 0
 

@@ -5,7 +5,6 @@ import gc
 from contextlib import ExitStack, closing, suppress
 from typing import Any
 
-import psutil
 import pytest
 import pytest_twisted  # type: ignore[import-untyped]
 from twisted.internet import reactor
@@ -13,15 +12,11 @@ from twisted.internet import reactor
 from madkv.client.aio import AsyncClient
 from madkv.client.api import TwistedClient
 from madkv.errors import InUse
-from tests.client.cluster_in_process import turn
+from tests.client.cluster_in_process import network
+from tests.client.programs import connections_to
 from tests.client.proxy import Proxy
 from tests.processes import ServerProcess
-
-
-def connections_to(server: ServerProcess) -> int:
-    """Return how many connections this process has to a server."""
-    at = server.host, int(server.port)
-    return sum(each.raddr == at for each in psutil.Process().net_connections("tcp"))
+from tests.waiting import wait_in_asyncio, wait_in_reactor
 
 
 @pytest.mark.ci
@@ -32,8 +27,7 @@ def test_a_garbage_collected_asyncio_client_closes_its_connection(server: Server
         await store.put(b"unclosed", b"1")
         assert connections_to(server) == before + 1
         del store
-        while connections_to(server) > before:
-            await asyncio.sleep(0)
+        await wait_in_asyncio(lambda: connections_to(server) <= before, poll_seconds=0)
 
     asyncio.run(asyncio.wait_for(main(), 20))
 
@@ -104,5 +98,4 @@ async def test_a_garbage_collected_twisted_client_closes_its_connection(server: 
     assert await waits == b"1", "a call keeps its client alive"
     del waits
     gc.collect()
-    while connections_to(server) > before:
-        await turn()
+    await wait_in_reactor(network, lambda: connections_to(server) <= before)

@@ -15,12 +15,8 @@ from madkv.client.core.write_queue import Write
 from madkv.client.io.system import READABLE, SelectPoll
 from madkv.errors import InvalidArgument, LockLost, TimedOut, WriteTimedOut
 from madkv.wire.writes import PUT
-from tests.client.proxy import Fate, LoseOnce, Proxy, always_pass
-from tests.client.test_blocking_use import hold_writes
-from tests.client.test_shared_client import other, pool, store
+from tests.client.proxy import Fate, LoseOnce, Proxy, always_pass, hold_writes
 from tests.processes import ServerProcess
-
-__all__ = ["other", "pool", "store"]
 
 
 def test_leaving_a_block_spares_what_another_thread_began_during_it(

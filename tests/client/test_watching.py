@@ -13,7 +13,6 @@ import pytest_twisted  # type: ignore[import-untyped]
 from twisted.internet import reactor
 from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.task import deferLater
-from twisted.internet.threads import deferToThread
 
 from madkv.client.aio import AsyncClient
 from madkv.client.blocking import BlockingClient
@@ -23,6 +22,7 @@ from madkv.client.core import retry
 from madkv.client.io import connection
 from madkv.errors import Abandoned, InUse, InvalidArgument, Rejected, TimedOut
 from madkv.wire import codec
+from tests.client.any_client import KEYS, Watcher
 from tests.client.cluster_in_process import (
     FACES,
     IN_FLIGHT,
@@ -30,57 +30,13 @@ from tests.client.cluster_in_process import (
     THREE,
     ClientOf,
     Cluster,
-    InLoop,
-    Threaded,
     failure_of,
+    network,
     proxy_before,
-    turn,
 )
 from tests.client.proxy import Fate, Proxy, always_pass
 from tests.processes import ServerProcess
-
-KEYS = [b"%c%d" % (first, number) for first in b"adgms" for number in range(4)]
-
-
-class Watcher:
-    """A common interface to any client's watch."""
-
-    def __init__(self, store: Any, *arguments: Any, **named: Any) -> None:
-        self._store = store
-        client = store._client if isinstance(store, (Threaded, InLoop)) else store
-        self._watch = client.watch(*arguments, **named)
-
-    def together(self) -> "Watcher":
-        self._watch = self._watch.together()
-        return self
-
-    def next(self) -> Deferred[Any]:
-        if isinstance(self._store, Threaded):
-            return deferToThread(next, self._watch)
-        if isinstance(self._store, InLoop):
-            return self._store._run(self._watch.__anext__())
-        return Deferred.fromCoroutine(self._watch.__anext__())
-
-    def until(self, key: bytes) -> Deferred[list[Any]]:
-        """Read changes up to the next one for this key. Reading them individually could be slower than the writer."""
-
-        def read() -> list[Any]:
-            found = [next(self._watch)]
-            while found[-1].key != key:
-                found.append(next(self._watch))
-            return found
-
-        async def read_in_loop() -> list[Any]:
-            found = [await self._watch.__anext__()]
-            while found[-1].key != key:
-                found.append(await self._watch.__anext__())
-            return found
-
-        if isinstance(self._store, Threaded):
-            return deferToThread(read)
-        if isinstance(self._store, InLoop):
-            return self._store._run(read_in_loop())
-        return Deferred.fromCoroutine(read_in_loop())
+from tests.waiting import wait_in_reactor
 
 
 class Copy:
@@ -226,8 +182,7 @@ async def test_a_wait_can_be_cancelled(face: str) -> None:
         assert (await watcher.next()).is_start
         for number in range(3):
             waiting = watcher.next()
-            while not cluster.groups[0].watches.waiting:
-                await turn()
+            await wait_in_reactor(network, lambda: cluster.groups[0].watches.waiting)
             assert isinstance(await failure_of(watcher.next()), InUse)
             waiting.cancel()
             await waiting.addErrback(lambda failure: None)
@@ -243,8 +198,7 @@ async def test_closing_the_client_abandons_a_waiting_watch(face: str) -> None:
         watcher = Watcher(store)
         assert (await watcher.next()).is_start
         waiting = watcher.next()
-        while not all(group.watches.waiting for group in cluster.groups):
-            await turn()
+        await wait_in_reactor(network, lambda: all(group.watches.waiting for group in cluster.groups))
         await store.close()
         assert isinstance(await failure_of(waiting), Abandoned)
         if face == "blocking":

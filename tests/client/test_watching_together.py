@@ -9,8 +9,9 @@ import pytest_twisted  # type: ignore[import-untyped]
 from twisted.internet.defer import Deferred
 
 from madkv.client.coordination.watches import START
-from tests.client.cluster_in_process import FACES, MANY, THREE, ClientOf, Cluster, turn
-from tests.client.test_watching import KEYS, Watcher
+from tests.client.any_client import KEYS, Watcher
+from tests.client.cluster_in_process import FACES, MANY, THREE, ClientOf, Cluster, network
+from tests.waiting import wait_in_reactor
 
 OWNED = [[key for key in KEYS if key[:1] in owned] for owned in (b"ag", b"ds", b"m")]
 """The keys of each partition. Two of the partitions own two ranges each."""
@@ -59,11 +60,9 @@ async def force_restart(group: Any) -> None:
     done twice: a request that arrives later than the first time is already too old.
     """
     for _ in range(2):
-        while group.watches.waiting:
-            await turn()
+        await wait_in_reactor(network, lambda: not group.watches.waiting)
         later = group.fsm.last_applied + 5
-        while group.fsm.last_applied < later:
-            await turn()
+        await wait_in_reactor(network, lambda later=later: group.fsm.last_applied >= later)
         group.fsm.history.clear(group.fsm.last_applied)
 
 

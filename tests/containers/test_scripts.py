@@ -5,12 +5,12 @@ import re
 import shutil
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
 
 from tests.processes import COMMAND_SECONDS_MAX, ROOT, StoreProcess
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.ci
 
@@ -93,9 +93,11 @@ def test_the_nightly_loop_makes_up_for_a_missed_backup_and_obeys_sigterm(
 ) -> None:
     command = [SCRIPTS / "madkv-backups", "--nightly", backups, "3"]
     with subprocess.Popen(command, env=environment(MADKV_ADDRESS=durable_store.address)) as loop:
-        deadline = time.monotonic() + 2 * COMMAND_SECONDS_MAX
-        while (backups / OLD[0]).exists() and loop.poll() is None and time.monotonic() < deadline:
-            time.sleep(0.05)
-        loop.terminate()
+        try:
+            wait_until(
+                lambda: not (backups / OLD[0]).exists() or loop.poll() is not None, seconds=2 * COMMAND_SECONDS_MAX
+            )
+        finally:
+            loop.terminate()
     assert loop.returncode == 0
     assert names_in(backups)[:-1] == OLD[1:]

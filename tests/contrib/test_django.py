@@ -8,27 +8,19 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from django import conf  # not `settings` itself, which fails when trial inspects this module
 from django.contrib.sessions.backends import cached_db
 from django.contrib.sessions.middleware import SessionMiddleware
 from django.core.cache import InvalidCacheBackendError, caches
 from django.http import HttpRequest, HttpResponse
-from django.test import RequestFactory, override_settings
+from django.test import RequestFactory
 
 from madkv import BlockingClient, InvalidArgument, OutOfSpace, TimedOut
 from madkv.contrib.django import DELETE_KEYS_MAX, MadKVCache, SessionStore
 from madkv.limits import VALUE_BYTES_MAX
 from tests.contrib.conftest import WallClock
+from tests.contrib.django_settings import DAY, configured
 
-DAY = 86_400
 THREADS = 4
-
-
-def configured(address: str, **options: Any) -> override_settings:
-    if not conf.settings.configured:
-        conf.settings.configure(SECRET_KEY="test", SESSION_ENGINE="madkv.contrib.django", SESSION_COOKIE_AGE=90 * DAY)
-    default = {"BACKEND": "madkv.contrib.django.MadKVCache", "LOCATION": address, "OPTIONS": options}
-    return override_settings(CACHES={"default": default})
 
 
 @pytest.fixture

@@ -18,8 +18,7 @@ from madkv.client.certificates import VARIABLES
 from madkv.client.isolation import as_default
 from tests.certified import Certificates
 from tests.client.cluster_in_process import FACES, ClientOf
-from tests.processes import ROOT, ServerProcess
-from tests.test_pytest_plugin import pytest_command
+from tests.processes import ROOT, ServerProcess, pytest_command
 
 SHOP = """
 import atexit, madkv

@@ -1,7 +1,6 @@
 """`madkv invite`, `allow`, `revoke` and `access` on real stores: new, restored, upgraded, and of separate nodes."""
 
 import json
-import shlex
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -10,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from madkv import BlockingClient, Denied
+from madkv import Denied
 from madkv.errors import MadKVError, Rejected
 from madkv.local.cluster import Cluster
 from madkv.machine.force_new_cluster import force_new_cluster
@@ -18,38 +17,15 @@ from madkv.model.addresses import parse_address
 from madkv.model.node_id import parse_node
 from madkv.operate.admin_client import AdminClient
 from madkv.operate.security import rights
-from madkv.pki.authority import Authority, files, options_of
+from madkv.pki.authority import Authority, options_of
 from madkv.pki.rotation import hash_of
+from tests.e2e.access import assert_shut_out, client, enrol, invitation, succeed
 from tests.files import copy_directory
 from tests.processes import StoreProcess, free_address, madkv, madkv_refusal
 from tests.released.machines import Machines, run
 from tools.harness import released
 
 pytestmark = pytest.mark.ci
-
-
-def succeed(*words: str | Path) -> str:
-    done = madkv(*words)
-    assert done.returncode == 0, done
-    return done.stdout
-
-
-def invitation(root: Path, *words: str) -> list[str]:
-    return shlex.split(succeed("invite", *words, "--dir", root))[1:]
-
-
-def enrol(root: Path, directory: Path, *words: str) -> Path:
-    succeed(*invitation(root, *words), "--dir", directory)
-    return directory
-
-
-def client(address: str, directory: Path, name: str = "client") -> BlockingClient:
-    return BlockingClient(address, tls=files(directory, name))
-
-
-def assert_shut_out(address: str, directory: Path, why: str) -> None:
-    with client(address, directory) as program, pytest.raises(Denied, match=why):
-        program.get("web/a")
 
 
 @pytest.fixture(scope="module")

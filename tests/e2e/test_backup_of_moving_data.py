@@ -14,6 +14,7 @@ from madkv.client.aio import AsyncClient
 from madkv.model.partitions import PartitionMap
 from madkv.operate.backups.backup_file import BackupReader, Summary
 from tests.processes import ROOT
+from tests.waiting import wait_in_asyncio
 from tools.harness.cluster import Cluster
 from tools.linearizability.checker import Verdict, check
 from tools.linearizability.history import Kind, Operation
@@ -80,8 +81,9 @@ async def back_up_meanwhile(cluster: Cluster, directory: Path) -> tuple[list[Ope
     try:
         for number in range(BACKUPS):
             goal = len(clients.history) + CALLS_BEFORE
-            while len(clients.history) < goal and not any(each.done() for each in running):
-                await asyncio.sleep(0.01)
+            await wait_in_asyncio(
+                lambda goal=goal: len(clients.history) >= goal or any(each.done() for each in running)
+            )
             path = directory / f"{number}.backup"
             backing_up = madkv("backup", str(path), "--managers", cluster.address)
             if number == BACKUPS - 1:  # during a leader change

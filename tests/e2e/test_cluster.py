@@ -21,6 +21,7 @@ from madkv.model.node_id import NodeId
 from madkv.wire import codec
 from tests.e2e.clusters import command, refusal, wait_for_leader
 from tests.processes import free_address, madkv, patient_queries
+from tests.waiting import wait_in_asyncio, wait_until
 from tools.harness.cluster import Cluster
 
 pytestmark = pytest.mark.ci
@@ -75,11 +76,13 @@ class Worker:
 
     def wait_for_progress(self) -> None:
         """Wait until a new call has completed on every partition."""
-        enough, deadline = self.calls + 2 * len(PREFIXES), time.monotonic() + PROGRESS_SECONDS_MAX
-        while self.calls < enough:
+        enough = self.calls + 2 * len(PREFIXES)
+
+        def has_progressed() -> bool:
             assert not self._wrong, self._wrong
-            assert time.monotonic() < deadline, "no call is answered"
-            time.sleep(0.01)  # poll interval
+            return self.calls >= enough
+
+        wait_until(has_progressed, seconds=PROGRESS_SECONDS_MAX, poll_seconds=0.01)
 
     def __enter__(self) -> "Worker":
         self._thread.start()
@@ -419,11 +422,14 @@ class Swaps:
     async def wait_for_progress(self) -> None:
         """Wait until a new call has completed on each partition."""
         enough = {place: len(found) + 2 * CALL_LOOPS for place, found in self._found.items()}
+
+        def has_progressed() -> bool:
+            failed = [task for task in self._tasks if task.done()]
+            assert not failed, failed
+            return all(len(self._found[place]) >= enough[place] for place in ENDS)
+
         async with asyncio.timeout(PROGRESS_SECONDS_MAX):
-            while any(len(self._found[place]) < enough[place] for place in ENDS):
-                failed = [task for task in self._tasks if task.done()]
-                assert not failed, failed
-                await asyncio.sleep(0.01)  # poll interval
+            await wait_in_asyncio(has_progressed)
 
     async def end(self) -> None:
         """Check that every written value, except the final one, was returned by exactly one later swap."""
@@ -460,8 +466,7 @@ def test_a_program_that_starts_before_its_cluster_waits_and_says_why(tmp_path: P
     async def main() -> None:
         async with AsyncClient(managers=cluster.address, notice=notices.append) as store:
             swaps = asyncio.gather(*(store.swap(place, b"1") for place in ENDS))
-            while not notices:
-                await asyncio.sleep(0.01)  # poll interval
+            await wait_in_asyncio(lambda: notices)
             await asyncio.to_thread(cluster.start_all)
             async with asyncio.timeout(PROGRESS_SECONDS_MAX):
                 assert await swaps == [None] * len(ENDS)

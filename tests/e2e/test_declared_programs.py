@@ -28,10 +28,8 @@ from madkv.pki.machine_certificates import own_key
 from madkv.rpc.unverified import UnverifiedConnection
 from madkv.wire import codec
 from madkv.wire.boxes import Box, parse_boxes
-from tests.e2e.test_access_commands import assert_shut_out, client, enrol, invitation, succeed
-from tests.e2e.test_rights_upkeep import await_machines, table_of
-from tests.machine.test_invitations import new_certificates
-from tests.monitor.test_daemons import wait_until
+from tests.e2e.access import assert_shut_out, await_machines, client, enrol, invitation, succeed, table_of
+from tests.machine.joiners import new_certificates
 from tests.processes import (
     COMMAND_SECONDS_MAX,
     RUN_HERE,
@@ -43,6 +41,7 @@ from tests.processes import (
     madkv_refusal,
     patient_queries,
 )
+from tests.waiting import wait_until
 from tools.harness import released
 
 pytestmark = pytest.mark.ci

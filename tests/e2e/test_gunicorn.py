@@ -1,14 +1,10 @@
 """Web applications under real gunicorn workers, while machines of `madkv start` are killed."""
 
-import os
 import signal
-import sys
 import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
-from functools import cached_property
-from http.client import HTTPConnection, HTTPResponse
+from contextlib import ExitStack
 from itertools import count
 from pathlib import Path
 
@@ -16,8 +12,9 @@ import pytest
 
 from madkv import BlockingClient
 from tests.contrib.strategies import STRATEGIES
+from tests.e2e.web_server import Gunicorn
 from tests.needs import need
-from tests.processes import Process, StoreProcess, wait_until_it_survives
+from tests.processes import StoreProcess, wait_until_it_survives
 from tools.harness.machines import Machines
 
 pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
@@ -29,27 +26,6 @@ BROWSERS = 4
 LIMIT = 5
 LIMIT_SECONDS = 10**8
 """Three years, so that a sliding window's period hardly ever ends during the test."""
-
-
-class Gunicorn(Process):
-    """gunicorn with a preloaded application from this directory. `variables` are added to its environment."""
-
-    def __init__(self, module: str, home: Path, *options: str, **variables: str) -> None:
-        options = "--preload", "--bind", "127.0.0.1:0", "--timeout", "120", *options
-        # Some versions of gunicorn create a control socket in the home or runtime directory.
-        (home := home / module).mkdir()
-        env = {**os.environ, **variables, "HOME": str(home), "XDG_RUNTIME_DIR": str(home)}
-        super().__init__([sys.executable, "-m", "gunicorn", *options, f"tests.e2e.{module}:application"], env)
-
-    @cached_property
-    def address(self) -> str:
-        return self.wait_for(r"Listening at: http://(\S+)")[1]
-
-    def get(self, path: str, cookie: str = "") -> tuple[HTTPResponse, bytes]:
-        with closing(HTTPConnection(self.address, timeout=120)) as connection:
-            connection.request("GET", path, headers={"Cookie": cookie})
-            response = connection.getresponse()
-            return response, response.read()
 
 
 @pytest.mark.parametrize("kind", WORKERS)

@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from madkv.limits import KEY_BYTES_MAX
+from tests.isolation import environment, nothing_is_left
 from tests.needs import need, unmet
 from tests.processes import ROOT, ServerProcess
-from tests.tools.test_cluster_runs import environment, nothing_is_left
 from tests.wrong_clients import just_script
 from tools.common import preload
 from tools.common.preload import NoCompiler

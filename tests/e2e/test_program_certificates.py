@@ -16,7 +16,7 @@ from madkv import AsyncClient, BlockingClient, Denied, TwistedClient
 from madkv.pki.authority import Authority, files
 from madkv.pki.identity import identity_in
 from madkv.tls import TLSFiles
-from tests.e2e.test_access_commands import enrol, invitation, succeed
+from tests.e2e.access import enrol, invitation, succeed
 from tests.processes import StoreProcess, patient_queries
 
 pytestmark = pytest.mark.ci

@@ -10,7 +10,6 @@ import os
 import signal
 import sys
 import threading
-import time
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, nullcontext, suppress
@@ -26,7 +25,8 @@ import pytest
 from madkv import BlockingClient, cli
 from madkv.client.io.connection import Connection
 from madkv.wire.pending_calls import Caller
-from tests.processes import LOOK_SECONDS, Process, free_address, patient_queries
+from tests.processes import Process, free_address, patient_queries
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("impatient", "signals_as_before")]
 
@@ -145,14 +145,18 @@ def check(store: Store, killer: Killer, run: Callable[[], object], reset: Callab
             reset()
         assert psutil.Process().num_fds() <= own_files
     assert [str(each.message) for each in warned if each.category is ResourceWarning] == []
-    deadline = time.monotonic() + SETTLE_SECONDS_MAX
-    while True:  # The server may not have seen the last connections close yet.
+
+    def has_settled() -> bool:
         slots, views = store.slots_and_views()
         # A node keeps its own reader, and py-lmdb one spare transaction.
-        if store.files() <= files and slots <= 2 and views == 0:
-            break
-        assert time.monotonic() < deadline, f"{store.files() - files} more files, {slots} slots, {views} read views"
-        time.sleep(10 * LOOK_SECONDS)
+        return store.files() <= files and slots <= 2 and views == 0
+
+    def describe() -> str:
+        slots, views = store.slots_and_views()
+        return f"{store.files() - files} more files, {slots} slots, {views} read views"
+
+    # The server may not have seen the last connections close yet.
+    wait_until(has_settled, describe, seconds=SETTLE_SECONDS_MAX, poll_seconds=0.2)
     assert "ResourceWarning" not in store.output
 
 

@@ -15,9 +15,8 @@ from madkv.pki import unlisted_keys
 from madkv.pki.authority import Authority
 from madkv.pki.identity import identity_in
 from madkv.pki.rotation import hash_of
-from tests.e2e.test_access_commands import assert_shut_out, client, enrol, invitation, succeed
+from tests.e2e.access import assert_shut_out, await_machines, client, enrol, invitation, succeed, table_of
 from tests.processes import Process, StoreProcess, free_address, madkv, madkv_refusal, patient_queries
-from tests.released.machines import wait_until
 from tools.harness import released
 
 pytestmark = pytest.mark.ci
@@ -59,10 +58,6 @@ def store(root: Path) -> Iterator[StoreProcess]:
         yield store
 
 
-def table_of(root: Path) -> Table:
-    return rights.read(rights.admin_client_in(root)).table
-
-
 def fill(root: Path, row: Row) -> None:
     """Add copies of a row until fewer than 40 bytes are free."""
 
@@ -75,13 +70,6 @@ def fill(root: Path, row: Row) -> None:
         return table
 
     rights.change(rights.admin_client_in(root), edit)
-
-
-def await_machines(root: Path, count: int) -> None:
-    def is_ready() -> bool:
-        return len(table_of(root).machines) == count and madkv("status", "--dir", root).returncode == 0
-
-    wait_until(is_ready, lambda: madkv("status", "--dir", root))
 
 
 def test_one_key_is_revoked_and_the_others_keep_working(store: StoreProcess, root: Path, tmp_path: Path) -> None:

@@ -29,6 +29,7 @@ from madkv.status.query import ask_status
 from madkv.tls import NO_TLS, OVERLOADED
 from tests.certified import LOOPBACK, Certificates
 from tests.processes import ServerProcess
+from tests.waiting import wait_in_asyncio, wait_until
 from tools.harness.cluster import Cluster
 
 pytestmark = [pytest.mark.ci, pytest.mark.skipif(sys.platform != "linux", reason="only Linux sheds handshakes")]
@@ -54,8 +55,8 @@ def answers_after_a_wait(server: ServerProcess, hellos: list[bytes]) -> list[byt
     with ExitStack() as stack:
         server.signal(signal.SIGSTOP)
         stack.callback(server.signal, signal.SIGCONT)
-        while "(stopped)" not in Path(f"/proc/{server.pid}/status").read_text():
-            time.sleep(0.01)  # A signal takes effect later, and nothing announces that.
+        # A signal takes effect later, and nothing announces that.
+        wait_until(lambda: "(stopped)" in Path(f"/proc/{server.pid}/status").read_text())
         sockets = []
         for hello in hellos:
             sockets.append(stack.enter_context(socket.create_connection((server.host, server.port), SECONDS_MAX)))
@@ -168,8 +169,7 @@ def test_a_holder_connects_to_every_replica_in_advance(tmp_path: Path, kind: str
                 await queue.take()
             calls = client._lock_ops()._calls
             async with asyncio.timeout(SECONDS_MAX):
-                while len(calls.reached_addresses(0)) < 3:
-                    await asyncio.sleep(0.01)
+                await wait_in_asyncio(lambda: len(calls.reached_addresses(0)) >= 3)
 
     with Cluster.local(tmp_path, 1, 3, 1, tls=True) as cluster, ThreadPoolExecutor() as pool:
         pool.submit(asyncio.run, hold(cluster)).result()

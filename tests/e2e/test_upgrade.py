@@ -24,14 +24,13 @@ from madkv.operate.backups.backup_file import BackupPoint, BackupWriter
 from madkv.wire.transactions import token_at
 from tests.files import contents
 from tests.processes import (
-    LOOK_SECONDS,
-    SAY_SECONDS_MAX,
     StoreProcess,
     madkv,
     madkv_refusal,
     patient_queries,
     wait_until_it_survives,
 )
+from tests.waiting import wait_until
 from tools.common.checkout import ROOT
 from tools.faults.coordinators import ACCOUNTS, FIRST_BALANCE, counted, total
 from tools.harness import released
@@ -92,11 +91,14 @@ def clients(installed: Path, managers: str) -> Iterator[None]:
 
 def status(cluster: Cluster) -> list[str]:
     """Return the lines about levels once the cluster is healthy. Under load, a node may lag or miss a poll."""
-    deadline = time.monotonic() + SAY_SECONDS_MAX
-    while (done := madkv("status", "--managers", cluster.address)).returncode:
-        assert time.monotonic() < deadline, done
-        time.sleep(LOOK_SECONDS)
-    return [line for line in done.stdout.splitlines() if "level" in line]
+    polls = []
+
+    def is_healthy() -> bool:
+        polls.append(madkv("status", "--managers", cluster.address))
+        return polls[-1].returncode == 0
+
+    wait_until(is_healthy, lambda: polls[-1])
+    return [line for line in polls[-1].stdout.splitlines() if "level" in line]
 
 
 @contextmanager

@@ -17,7 +17,7 @@ from typing import NamedTuple
 import pytest
 
 from madkv.contrib.common import TIMEOUT_SECONDS
-from tests.e2e.test_gunicorn import Gunicorn
+from tests.e2e.web_server import Gunicorn
 from tests.needs import need
 from tools.harness.machines import Machines
 

@@ -4,7 +4,7 @@ import re
 import signal
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -14,11 +14,11 @@ import pytest
 from madkv.client.blocking import BlockingClient
 from tests.examples.running import every_version_of, example, source_of
 from tests.processes import Process, StoreProcess
+from tests.waiting import wait_until
 from tools.harness.cluster import Cluster
 
 pytestmark = pytest.mark.ci
 
-SECONDS_MAX = 60
 ROUNDS, ROUND_SECONDS = 12, 5
 """Each round ends by killing a partition leader and two example processes."""
 
@@ -27,13 +27,6 @@ ROUNDS, ROUND_SECONDS = 12, 5
 def store(machine: StoreProcess) -> Iterator[BlockingClient]:
     with BlockingClient(machine.address) as client:
         yield client
-
-
-def until(is_so: Callable[[], bool]) -> None:
-    ends = time.monotonic() + SECONDS_MAX
-    while not is_so():
-        assert time.monotonic() < ends
-        time.sleep(0.05)
 
 
 def unfinished(store: BlockingClient) -> int:
@@ -62,9 +55,9 @@ def test_no_job_is_lost_if_workers_are_killed(
     add("false")
     with ExitStack() as stack:
         workers = [stack.enter_context(example(code, machine, "work")) for _ in range(3)]
-        until(lambda: len(done.read_text().split()) >= 2)
+        wait_until(lambda: len(done.read_text().split()) >= 2)
         workers.pop().signal(signal.SIGKILL)
-        until(lambda: not left())
+        wait_until(lambda: not left())
     lines = done.read_text().split()
     assert set(map(str, range(8))) == set(lines)
     assert len(lines) <= 9, "only the job of the killed worker can have been done twice"
@@ -80,14 +73,14 @@ def test_a_schedule_continues_if_its_leader_is_killed(code: str, machine: StoreP
         return [int(due) for each in processes for due in re.findall(rf"^{job} (\d+)$", each.output, re.M)]
 
     with example(code, machine) as first, example(code, machine) as second:
-        until(lambda: bool(runs("report", first, second)))
+        wait_until(lambda: bool(runs("report", first, second)))
         leader, other = (first, second) if runs("report", first) else (second, first)
         other.signal(signal.SIGSTOP)  # until two runs have been missed; the lock alone may expire after one
         leader.signal(signal.SIGKILL)
         leader.wait()
-        until(lambda: time.time() >= runs("report", leader)[-1] + 3)
+        wait_until(lambda: time.time() >= runs("report", leader)[-1] + 3)
         other.signal(signal.SIGCONT)
-        until(lambda: len(runs("report", other)) >= 3)
+        wait_until(lambda: len(runs("report", other)) >= 3)
     counts, reports = runs("count", leader, other), runs("report", leader, other)
     assert len(set(counts)) == len(counts) >= counts[-1] - counts[0], "only a run that was started can be missing"
     assert len(set(reports)) == len(reports) < reports[-1] - reports[0], "runs without a leader are skipped"
@@ -138,7 +131,7 @@ def test_the_examples_keep_their_guarantees_while_their_processes_and_the_leader
                 cluster.kill(leader)
                 cluster.start(leader)
                 killed["leader"] += 1
-        until(lambda: not unfinished(store))
+        wait_until(lambda: not unfinished(store))
         failed = len(list(store.pairs(prefix=b"jobs/failed/")))
         for process in (*workers, *schedulers):
             process.end()

@@ -2,7 +2,6 @@
 
 import signal
 import sqlite3
-import time
 from pathlib import Path
 from urllib.request import urlopen
 
@@ -13,6 +12,7 @@ from madkv.client.blocking import BlockingClient
 from madkv.host.ports import free_ports
 from tests.examples.running import every_version_of, example
 from tests.processes import StoreProcess
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.ci
 
@@ -30,9 +30,12 @@ def test_a_worker_that_was_stopped_does_not_overwrite_a_newer_report(
 ) -> None:
     path = str(tmp_path / "report.db")
     with example(code, machine, path, "Ada", "pause") as first:
-        while psutil.Process(first.pid).status() != psutil.STATUS_STOPPED:
+
+        def has_stopped() -> bool:
             assert first.is_running, first.output
-            time.sleep(0.01)
+            return psutil.Process(first.pid).status() == psutil.STATUS_STOPPED
+
+        wait_until(has_stopped, poll_seconds=0.01)
         with example(code, machine, path, "Bob") as second:
             second.wait()
             assert second.output == "saved"
@@ -55,13 +58,12 @@ def test_a_web_service_counts_elects_a_leader_and_follows_its_configuration(code
     with example(code, machine, ports[0]) as first:
         first.wait_for("leads")
         with example(code, machine, ports[1]) as second, BlockingClient(machine.address) as store:
-            while True:
-                try:
-                    seen = visit(ports[1])
-                    break
-                except OSError:
-                    assert second.is_running, second.output
-                    time.sleep(0.01)
+
+            def visit_second():
+                assert second.is_running, second.output
+                return visit(ports[1])
+
+            seen = wait_until(visit_second, ignoring=(OSError,))
             assert seen == f"Hello, visitor 1. The leader is {ports[0]}.\n"
             store.put(b"web/conf/greeting", b"Welcome")
             while not (seen := visit(ports[0])).startswith("Welcome, visitor "):

@@ -17,6 +17,7 @@ from madkv.limits import EXPIRY_SECONDS_MAX, MIB, SCAN_PAGE_BYTES, VALUE_BYTES_M
 from madkv.wire.codec import take_page
 from tests.client.proxy import Fate, Proxy
 from tests.gateway.programs import patient
+from tests.waiting import wait_until
 from tools.harness.gateway import ErrorReply, RespClient, request, running_gateway
 
 ABORTED = ("*", None)
@@ -26,13 +27,6 @@ ABORTED = ("*", None)
 def other(gateway):
     with RespClient(gateway.port) as client:
         yield client
-
-
-def wait_until(holds):
-    deadline = time.monotonic() + 60
-    while not holds():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
 
 
 # --- Data -------------------------------------------------------------------------------------------------------------

@@ -10,7 +10,7 @@ from madkv.gateway.factory import Gateway
 from madkv.gateway.limits import BUFFER_BYTES_MAX, SCRIPT_BYTES_MAX
 from madkv.gateway.unsupported import COMMAND_NAMES, LUA_NAMES, NOT_IN_SCRIPTS
 from tests.gateway.programs import patient
-from tests.gateway.test_service import fetch, gateway_words, serving
+from tests.gateway.running import fetch, gateway_words, serving
 from tools.harness.gateway import RespClient, running_gateway
 
 

@@ -4,7 +4,7 @@ import psutil
 import pytest
 
 from tests.gateway.programs import patient
-from tests.released.machines import wait_until
+from tests.waiting import wait_until
 from tools.harness.gateway import RespClient, request, running_gateway
 
 

@@ -14,10 +14,10 @@ from madkv.limits import VALUE_BYTES_MAX
 from madkv.pki.authority import files, words
 from madkv.status import query
 from tests.gateway.programs import patient
-from tests.gateway.test_service import gateway_words, serving
-from tests.machine.test_rebuild import three_machines
-from tests.monitor.test_daemons import wait_until
+from tests.gateway.running import gateway_words, serving
+from tests.machine.rebuilding import three_machines
 from tests.processes import StoreProcess, madkv
+from tests.waiting import wait_until
 from tools.harness.gateway import RespClient, running_gateway
 
 PREFIX = b"web/" + MESSAGES

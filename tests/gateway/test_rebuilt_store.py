@@ -10,9 +10,9 @@ from madkv.gateway.execute import Executor
 from madkv.gateway.rebuilt import RebuiltStoreCheck
 from madkv.model.ranges import RESTORING_PREFIX
 from tests.gateway.programs import patient
-from tests.gateway.test_service import fetch, gateway_words, serving
+from tests.gateway.running import fetch, gateway_words, serving
 from tests.processes import Process, StoreProcess, madkv, madkv_command
-from tests.released.machines import wait_until
+from tests.waiting import wait_until
 from tools.harness.gateway import RespClient
 
 pytestmark = pytest.mark.ci

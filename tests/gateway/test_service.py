@@ -5,10 +5,7 @@ import json
 import signal
 import socket
 import ssl
-import time
-import urllib.error
-import urllib.request
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 
 import pytest
 
@@ -21,8 +18,9 @@ from madkv.host.ports import free_ports
 from madkv.limits import CONNECTIONS_MIN
 from madkv.pki.authority import Authority, files, words
 from tests.gateway.programs import patient
+from tests.gateway.running import fetch, gateway_words, serving
 from tests.processes import Process, ServerProcess, StoreProcess, free_address, madkv, madkv_command, with_files
-from tests.released.machines import wait_until
+from tests.waiting import wait_until
 from tools.harness import released
 from tools.harness.gateway import RespClient, request, running_gateway
 
@@ -31,27 +29,6 @@ TIMED_OUT = timed_out(TIMEOUT_SECONDS)
 
 def options(*given):
     return options_of(_parser().parse_args(["gateway", *map(str, given)]))
-
-
-def gateway_words(address, *more, listen="0"):
-    return ["gateway", "--address", address, "--prefix", "web/", "--listen", str(listen), *map(str, more)]
-
-
-@contextmanager
-def serving(command):
-    """Run a gateway, and yield its process and its port."""
-    with Process(command) as process:
-        yield process, int(process.wait_for(r"serving on 127\.0\.0\.1:(\d+)")[1])
-
-
-def fetch(port, path):
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    try:
-        with opener.open(f"http://127.0.0.1:{port}{path}", timeout=60) as response:
-            return response.status, response.read().decode()
-    except urllib.error.HTTPError as error:
-        with error:
-            return error.code, error.read().decode()
 
 
 @pytest.fixture
@@ -161,8 +138,7 @@ def test_the_gateway_serves_probes_and_metrics_limits_connections_and_stops_clea
         backend.signal(signal.SIGSTOP)
         try:
             clients[0].socket.sendall(request("decr", "n"))
-            while 'command="decr"' not in fetch(http, "/metrics")[1]:
-                time.sleep(0.01)
+            wait_until(lambda: 'command="decr"' in fetch(http, "/metrics")[1])
             process.signal(signal.SIGTERM)
             with pytest.raises(ConnectionError):  # an idle connection is closed at once
                 clients[1].read()

@@ -1,18 +1,11 @@
 """A short run of `chaos::gateway`."""
 
-import subprocess
-import sys
-
 import pytest
 
 from tests import SEED
-from tests.processes import ROOT
+from tests.gateway.running import run
 
 pytestmark = pytest.mark.ci
-
-
-def run(module, *options):
-    return subprocess.run([sys.executable, "-m", module, *options], cwd=ROOT, capture_output=True, text=True)
 
 
 def test_no_write_is_lost_or_repeated_when_leaders_are_killed():

@@ -3,7 +3,7 @@
 import psutil
 import pytest
 
-from tests.machine.test_volumes import unshare
+from tests.isolation import unshare
 from tests.processes import Process, free_address, madkv_command
 
 pytestmark = pytest.mark.ci

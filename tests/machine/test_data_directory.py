@@ -17,7 +17,7 @@ from madkv.state.operations import Join, Remove
 from madkv.storage.directory import DATA_FILE, Directory
 from madkv.storage.machine_record import RECORD_FILE, MachineRecord, TLSMode, read_record
 from madkv.storage.rebuild_record import RebuildRecord
-from tests.machine.test_force_new_cluster import ADMITTED, FOUNDER, JOIN, Log, write_joiner
+from tests.machine.joiners import ADMITTED, FOUNDER, JOIN, Log, write_joiner
 
 RECORD = MachineRecord(
     ("kv1", 3777), TLSMode.PROVIDED, "ours", 1, 2, {0: ("::1", 1)}, ("0.0.0.0", 1), ("kv",), False, (("kv0", 1),)

@@ -14,19 +14,15 @@ from madkv.errors import Rejected
 from madkv.machine import force_new_cluster as module
 from madkv.machine.force_new_cluster import ALONE, force_new_cluster
 from madkv.model.partitions import MANAGERS
-from madkv.model.settings import Settings
 from madkv.node.process import EXIT_REMOVED
 from madkv.raft.configuration import Configuration, Member
-from madkv.raft.messages import Entry, EntryKind, HardState
-from madkv.state.operations import BootstrapCluster, Join, Operation, RaiseLevel, Register, Remove, Tick, encode
 from madkv.storage import durable
-from madkv.storage.batch import Batch
 from madkv.storage.directory import Directory
 from madkv.storage.durable import DurableStorage
-from tests.files import contents
+from tests.files import contents, unpack
+from tests.machine.joiners import ADMITTED, FIRST, JOIN, REMOVE, Log, write_joiner
 from tests.processes import StoreProcess, madkv_refusal, wait_until_it_survives
 from tests.released.directories import JOINED
-from tests.released.test_directories import unpack
 
 pytestmark = pytest.mark.ci
 
@@ -107,38 +103,6 @@ def test_a_machine_that_was_still_joining_cannot_force_a_new_cluster(tmp_path: P
     with pytest.raises(Rejected, match="was still joining"):
         force_new_cluster(tmp_path, 0, ADDRESS)
     assert not (tmp_path / ALONE).exists()
-
-
-FOUNDER, JOINER = Member(0, b"0" * 16), Member(1, b"1" * 16)
-FIRST = Configuration(frozenset((FOUNDER,)))
-ADMITTED = Configuration(FIRST.voters, frozenset((JOINER,)))
-JOIN, REMOVE = Join(JOINER.disk, ("kv1", 3777)), Remove(JOINER.disk)
-Log = list[Operation | Configuration]
-
-
-def write_joiner(root: Path, manager: Log, server: Log, level: int = 5, partitions: int = 1) -> None:
-    """Create the stores m.1 and s0.1, whose logs end with these entries after those of the bootstrap."""
-    settings = Settings(1, tuple(("kv0", 3777 + each) for each in range(partitions)))
-    ranges = tuple((b"k" * each, each) for each in range(partitions))
-    registered = [Register(each, *FOUNDER, ()) for each in range(partitions)]
-    logs = {
-        "m.1": [RaiseLevel(level), BootstrapCluster(settings, FIRST, ranges), *registered, *manager],
-        "s0.1": [Tick(), *server],
-    }
-    for name, log in logs.items():
-        directory = Directory(root / name, None, name, JOINER.disk)
-        directory.join("c" * 16)
-        store = DurableStorage(directory, FIRST)
-        entries = tuple(
-            Entry(index, 1, EntryKind.CONFIGURATION, each.encode())
-            if isinstance(each, Configuration)
-            else Entry(index, 1, EntryKind.OPERATION, encode(0, each, level))
-            for index, each in enumerate(log, 1)
-        )
-        batch = Batch(HardState(1, None), entries)
-        store.write(batch)
-        store.written(batch)
-        store.close()
 
 
 @pytest.mark.parametrize("server", [[ADMITTED], [ADMITTED, FIRST]])

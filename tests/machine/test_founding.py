@@ -19,14 +19,10 @@ from madkv.state.operations import Join
 from madkv.status.query import Status
 from madkv.storage.machine_record import MachineRecord, RecordFile, TLSMode
 from madkv.tls import NO_TLS
+from tests.machine.joiners import join
 from tests.node.simulated_machines import PORT, Machine, Store
 from tools.sim.reactor import Reactor
 from tools.sim.world import LocalClock
-
-
-def join(store: Store, number: int) -> None:
-    store.machines.append(Machine(store, number, f"10.0.0.{number + 1}"))
-    store.join(store.machines[-1], store.machines[0])
 
 
 @pytest.mark.parametrize(("count", "voters"), [(1, 1), (2, 1), (3, 3), (4, 3)])

@@ -2,8 +2,7 @@
 
 import shlex
 import threading
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from shutil import copytree, ignore_patterns, rmtree
@@ -22,8 +21,6 @@ from madkv.storage.spare import SPARE_BYTES, SPARE_FILE
 from madkv.tls import TLSFiles
 from madkv.wire import codec
 from tests.processes import (
-    LOOK_SECONDS,
-    SAY_SECONDS_MAX,
     Process,
     StoreProcess,
     free_address,
@@ -32,6 +29,7 @@ from tests.processes import (
     madkv_refusal,
 )
 from tests.processes import wait_until_it_survives as survives
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.ci
 
@@ -122,11 +120,7 @@ def load(client: BlockingClient) -> Iterator[None]:
     assert set(outcomes) == {True}
 
 
-def wait_until(is_so: Callable[[], bool], what: str) -> None:
-    deadline = time.monotonic() + SAY_SECONDS_MAX
-    while not is_so():
-        assert time.monotonic() < deadline, f"still waiting for {what}"
-        time.sleep(LOOK_SECONDS)  # Other processes send no notification.
+# Other processes send no notification.
 
 
 def refuses(machine: StoreProcess, tls: TLSFiles, error: type[MadKVError]) -> None:
@@ -145,7 +139,7 @@ def test_a_removed_leader_that_ran_the_command_is_shut_out(store: Store) -> None
         assert f"{first.address} is removed" in said and "this command no longer counts" in said
         assert "is not running" not in said
         assert first.wait() == EXIT_REMOVED
-        wait_until(lambda: store.ca(1) == store.ca(2) != store.ca(0), "the new CA")
+        wait_until(lambda: store.ca(1) == store.ca(2) != store.ca(0))
     key = (store.tls(1) / "ca.key").read_bytes()
     secret_parts = key.splitlines()[2], Authority(store.tls(1)).key.private_numbers().private_value.to_bytes(32)
     for path in filter(Path.is_file, (*(store.root / "0").rglob("*"), *store.root.glob("[12]/[ms]*/*"))):
@@ -156,7 +150,7 @@ def test_a_removed_leader_that_ran_the_command_is_shut_out(store: Store) -> None
     for number in (1, 2):
         store.machines[number].stop()
     with Process(madkv_command("start", "--dir", store.root / "1")):
-        wait_until(lambda: responds(store.machines[1].address, web), "the port")
+        wait_until(lambda: responds(store.machines[1].address, web))
         refuses(store.machines[1], files(store.tls(0), "client"), Removed)
         refuses(store.machines[1], store.forge(store.tls(0)), TLSError)
         store.start(2)
@@ -188,7 +182,7 @@ def test_a_machine_with_partitions_returns_after_two_changes(store: Store) -> No
         for _ in range(2):
             assert f"{store.machines[2].address} is not running" in store.run(1, "new-ca")
         store.start(2)
-        wait_until(lambda: store.ca(2) == store.ca(0), "the key")
+        wait_until(lambda: store.ca(2) == store.ca(0))
         store.await_health(2)
         assert "replaced its CA since" in madkv_refusal(1, "start", free_address(), "--dir", store.root / "3", *words)
         # This one is lost, so it cannot keep a connection.
@@ -250,7 +244,7 @@ def test_a_shared_secret_is_replaced_without_downtime(store: Store) -> None:
         peers = ",".join(store.machines[number].address for number in range(3))
         with Process(madkv_command(*words, new, "--peers", peers)) as replacement:
             replacement.wait_for("joined cluster")
-            wait_until(lambda: responds(lost.address, web), "the links")
+            wait_until(lambda: responds(lost.address, web))
             assert hash_of(own_key(store.tls(2))) in read_table(store.tls(0)).machines
         store.start(2, "--secret-file", str(new))
 
@@ -265,7 +259,7 @@ def test_a_restored_store_keeps_its_programs_and_its_earlier_cas_stay_void(store
     store.start(1)
     store.run(1, "access", "--load", saved)
     second = store.start(2, *store.invitation(1))
-    wait_until(lambda: responds(second.address, web), "the links")
+    wait_until(lambda: responds(second.address, web))
     refuses(second, files(stolen, "client"), TLSError)
     with store.client(web, 1) as client:
         client.put(b"k", b"v")

@@ -8,8 +8,6 @@ import socket
 import ssl
 import subprocess
 import sys
-import time
-from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from urllib.error import HTTPError
@@ -24,10 +22,9 @@ from madkv.machine.command_line import request_of
 from madkv.model.addresses import parse_address
 from madkv.storage.machine_record import RECORD_FILE
 from tests.processes import Process, madkv, madkv_command, madkv_refusal, wait_until_it_survives
+from tests.waiting import wait_until
 from tools.harness.ports import free_port_range
 
-WAIT_SECONDS_MAX = 60.0
-POLL_SECONDS = 0.02
 PAIRS = {b"a": b"1", b"z": b"2"}
 """One pair in each partition of `--splits m`."""
 
@@ -54,11 +51,7 @@ def is_running(pid: int) -> bool:
     return state.strip()[:1] not in ("", "Z")
 
 
-def wait_until(holds: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + WAIT_SECONDS_MAX
-    while not holds():
-        assert time.monotonic() < deadline
-        time.sleep(POLL_SECONDS)  # Other processes send no notification.
+# Other processes send no notification.
 
 
 def get(url: str) -> str:

@@ -6,7 +6,7 @@ from twisted.internet.defer import Deferred
 from madkv.machine.readiness import CONNECT_SECONDS, WAIT_SECONDS_MAX, Readiness, groups_about_to_promote
 from madkv.node.peer_port import PeerProtocol
 from madkv.wire import codec
-from tests.machine.test_founding import join
+from tests.machine.joiners import join
 from tests.node.simulated_machines import Store
 
 UNREACHED = "no other machine has reached it at kv2:3777 yet"

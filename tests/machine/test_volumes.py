@@ -6,18 +6,10 @@ import sys
 
 import pytest
 
-from tests.needs import find_program, unmet
+from tests.isolation import unshare
 from tests.processes import COMMAND_SECONDS_MAX, ROOT, StoreProcess, free_address, madkv
 
 pytestmark = pytest.mark.ci
-
-
-def unshare(*options):
-    """Return the start of a command line that runs in new namespaces."""
-    words = ["unshare", *options]
-    if not find_program("unshare") or subprocess.run([*words, "true"], capture_output=True, check=False).returncode:
-        unmet(f"this machine refuses `{' '.join(words)}` (it needs root)")
-    return words
 
 
 def on_volumes(root, volumes, script):

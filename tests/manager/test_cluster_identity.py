@@ -15,7 +15,7 @@ from madkv.operate.admin_client import AdminClient
 from madkv.status.query import ask
 from madkv.wire import codec
 from madkv.wire.boxes import field
-from tests.manager.test_tap import Cluster, until
+from tests.manager.daemons import Cluster, result_of
 from tests.processes import free_address
 
 pytestmark = pytest.mark.ci
@@ -105,7 +105,7 @@ def test_a_bootstrapping_manager_is_waited_for(
     with ExitStack() as stack:
         cluster = Cluster(tmp_path, stack)
         cluster.start(0)
-        until(lambda: cluster.call(0, codec.STATUS))
+        result_of(lambda: cluster.call(0, codec.STATUS))
         first = cluster.managers.partition(",")[0]
 
         def tell(line: str) -> None:

@@ -9,7 +9,7 @@ from madkv.manager.placement import ClusterFSM
 from madkv.model.partitions import MANAGERS
 from madkv.model.settings import Settings
 from madkv.state.operations import BootstrapCluster, Join, Operation, Outcome, RaiseLevel, Register, decode, encode
-from tests.manager.test_placement import disk, managers
+from tests.manager.driven_fsm import disk, managers
 
 
 def apply(state: ClusterFSM, operation: Operation) -> Outcome:

@@ -1,7 +1,6 @@
 """The managers' state machine: accepted and rejected operations, error messages, and key ownership."""
 
 from itertools import permutations
-from typing import Any
 
 import attrs
 import pytest
@@ -18,56 +17,9 @@ from madkv.manager.slot import Slot
 from madkv.model.partitions import MANAGERS
 from madkv.model.settings import Settings
 from madkv.raft.configuration import Configuration, Member
-from madkv.state.operations import BootstrapCluster, FillManager, Move, Operation, Outcome, Register, RetireDisk
+from madkv.state.operations import BootstrapCluster, FillManager, Move, Register, RetireDisk
 from madkv.state.session_rows import TIME_KEY
-
-
-def disk(name: str) -> bytes:
-    return name.encode().ljust(16, b".")
-
-
-def addresses(count: int) -> tuple[tuple[str, int], ...]:
-    return tuple(("127.0.0.1", 3777 + number) for number in range(count))
-
-
-def managers(count: int) -> Configuration:
-    return Configuration(frozenset(Member(replica, disk(f"m{replica}")) for replica in range(count)))
-
-
-class Machine:
-    """A ClusterFSM that checks after every operation that its rows restore the same state."""
-
-    def __init__(self, rf: int = 3, partitions: int = 2, manager_count: int = 3) -> None:
-        self.fsm = ClusterFSM()
-        self.rows: dict[bytes, bytes] = {}
-        self.ports = tuple(3700 + replica for replica in range(rf)) if rf > 1 else ()
-        self.settings = Settings(rf, addresses(rf * partitions))
-        self.found = BootstrapCluster(self.settings, managers(manager_count), initial_ranges(partitions))
-        assert self.apply(self.found) is None
-
-    def apply(self, operation: Operation) -> Outcome:
-        outcome = self.fsm.apply(self.fsm.last_applied + 1, 7, operation)
-        for key, row in self.fsm.take_changes().items():
-            if row is None:
-                self.rows.pop(key, None)
-            else:
-                self.rows[key] = row
-        again = ClusterFSM()
-        again.restore(again.decode_rows(self.rows.items()), self.fsm.last_applied)
-        assert vars(again) == vars(self.fsm)
-        return outcome
-
-    def register(self, partition: int, replica: int, on: str = "", **other: Any) -> Outcome:
-        name = on or f"{partition}.{replica}"
-        return self.apply(Register(partition, replica, disk(name), other.pop("ports", self.ports), **other))
-
-    def register_all(self, partition: int) -> None:
-        for replica in range(self.settings.rf):
-            assert self.register(partition, replica) is None
-
-    def refused(self, outcome: Outcome) -> str:
-        assert isinstance(outcome, Rejected), outcome
-        return str(outcome)
+from tests.manager.driven_fsm import Machine, addresses, disk, managers
 
 
 class MovesTest(SynchronousTestCase):

@@ -7,12 +7,15 @@ from typing import Any
 
 from prometheus_client.parser import text_string_to_metric_families
 
+from tests.processes import ROOT
+
 SECONDS_MAX = 60.0
 ONLY_WITH_TLS = ("madkv_certificate_expires_timestamp_seconds", "madkv_certificate_due_timestamp_seconds")
 """Metrics exported only with TLS."""
 
 Samples = dict[str, dict[tuple[tuple[str, str], ...], float]]
 """Values by sample name and sorted labels."""
+RULES = ROOT / "contrib" / "prometheus" / "madkv.rules.yml"
 
 
 def get(url: str, path: str = "", method: str = "GET") -> tuple[int, dict[str, str], str]:

@@ -7,10 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.monitor.daemons import RULES
 from tests.needs import need
-from tests.processes import ROOT
-
-RULES = ROOT / "contrib" / "prometheus" / "madkv.rules.yml"
 
 
 @pytest.mark.ci

@@ -13,8 +13,8 @@ from madkv.status.survey import survey_cluster
 from madkv.wire import codec
 from madkv.wire.writes import CLIENT_KINDS
 from tests.monitor.daemons import samples
-from tests.monitor.test_daemons import wait_until
 from tests.processes import StoreProcess, free_address, patient_queries
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.ci
 
@@ -59,7 +59,7 @@ def test_the_metrics_and_the_page_count_every_kind_of_call(tmp_path: Path) -> No
 
         expected = Counter(put=8, get=8, swap=1, delete=1, delete_range=1, add=1, put_for=1, expire=1, scan=1, watch=1)
         expected.update(transact=3, grant=2, revoke=1, prepare=1, commit=1)
-        wait_until(lambda: totals(url, "call_seconds_count", "call") >= expected, 20)
+        wait_until(lambda: totals(url, "call_seconds_count", "call") >= expected, seconds=20)
         calls = totals(url, "call_seconds_count", "call")
         assert {name: calls[name] for name in expected} == expected
         assert calls.keys() - expected.keys() <= {"open_session", "settle"}

@@ -7,8 +7,8 @@ import pytest
 from madkv.pki.authority import Authority
 from tests.certified import LOOPBACK, Certificates
 from tests.monitor.daemons import get, get_json
-from tests.monitor.test_daemons import wait_until
 from tests.processes import Process, StoreProcess, free_address, madkv_command
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.ci
 

@@ -9,7 +9,6 @@ import shutil
 import signal
 import socket
 import subprocess
-import time
 from contextlib import closing
 from datetime import UTC, datetime
 from io import StringIO
@@ -25,7 +24,8 @@ from madkv.node.logs import LogFile, json_observer, line_of
 from madkv.server.tap import Options as ServerOptions
 from madkv.server.tap import makeService
 from tests.needs import find_program, need
-from tests.processes import LOOK_SECONDS, ROOT, Process, free_address, server_command
+from tests.processes import ROOT, Process, free_address, server_command
+from tests.waiting import wait_until
 from tools.harness.cluster import Cluster
 
 pytestmark = pytest.mark.usefixtures("fresh_interpreters")
@@ -111,9 +111,12 @@ def test_log_level_filters_lower_levels(tmp_path: Path) -> None:
     log, address = tmp_path / "log", free_address()
     words = ("--listen", address, "--log-level", "warn", "--log-format", "json")
     with Process(daemon(*words, twistd=("--logfile", str(log)))) as server:
-        while not accepts(address):
+
+        def is_listening() -> bool:
             assert server.is_running
-            time.sleep(LOOK_SECONDS)
+            return accepts(address)
+
+        wait_until(is_listening)
         server.stop()
     assert log.read_text() == "", "nothing was wrong"
     with Process(daemon("--log-level", "debug", twistd=("--logfile", str(log)))) as server:
@@ -124,14 +127,11 @@ def test_log_level_filters_lower_levels(tmp_path: Path) -> None:
 
 
 def wait_until_serving(server: Process, log: Path) -> None:
-    while True:
+    def is_serving() -> bool:
         assert server.is_running
-        try:
-            if "serving clients on" in log.read_text():
-                return
-        except FileNotFoundError:  # the daemon may still be validating its options
-            pass
-        time.sleep(LOOK_SECONDS)
+        return "serving clients on" in log.read_text()
+
+    wait_until(is_serving, ignoring=(FileNotFoundError,))  # the daemon may still be validating its options
 
 
 def copy_and_truncate(log: Path) -> None:
@@ -182,9 +182,12 @@ def test_a_signal_rotates_the_log(tmp_path: Path) -> None:
     with Process(daemon(twistd=("--logfile", str(log)))) as server:
         wait_until_serving(server, log)
         server.signal(signal.SIGUSR1)
-        while not (tmp_path / "kv.log.1").exists():
+
+        def has_rotated() -> bool:
             assert server.is_running
-            time.sleep(LOOK_SECONDS)
+            return (tmp_path / "kv.log.1").exists()
+
+        wait_until(has_rotated)
         server.stop()
     assert "shutting down after a signal" in log.read_text()
 

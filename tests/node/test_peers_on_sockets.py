@@ -1,6 +1,5 @@
 """The Raft transport on real sockets, with and without TLS: ordering, restarts, and peers that do not read."""
 
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Self
 
@@ -27,6 +26,7 @@ from madkv.raft.messages import ENTRY_OVERHEAD_BYTES, Append, Entry, EntryKind, 
 from madkv.replica.snapshot_transfer import WINDOW_CHUNKS
 from madkv.rpc.tls import Credentials
 from tests.certified import Certificates
+from tests.waiting import wait_in_reactor
 from tools.fixtures.links import RecordedEvents, peer_links
 from tools.fixtures.peers import CLUSTER, heartbeat, member, snapshot_piece
 
@@ -61,7 +61,7 @@ class Replicas:
     async def stop(self, number: int) -> None:
         await self.links.pop(number).stop()
         await self.listening.pop(number).stopListening()
-        await until(lambda: True)
+        await wait_in_reactor(network, lambda: True)
 
     async def __aenter__(self) -> Self:
         for number in self.ports:
@@ -97,7 +97,7 @@ class Replicas:
     async def _connected(self, sender: PeerLinks, to: PeerLinks) -> None:
         """Send until a message arrives, since early ones are dropped, then wait for the last one sent."""
         # A message for an unknown disk would open a second connection. One supersedes the other, which loses messages.
-        await until(lambda: sender._links[to.member.replica].disk == to.member.disk)
+        await wait_in_reactor(network, lambda: sender._links[to.member.replica].disk == to.member.disk)
         message = attrs.evolve(heartbeat(0, 0), sender=sender.member, to=to.member)
         sent = 0
 
@@ -109,7 +109,7 @@ class Replicas:
                 sender.send([attrs.evolve(message, term=sent)])
             return sent in arrived
 
-        await until(has_arrived)
+        await wait_in_reactor(network, has_arrived)
 
 
 @pytest.fixture(autouse=True, params=["plain", "TLS"])
@@ -118,12 +118,7 @@ def _with_and_without_tls(request: pytest.FixtureRequest, tmp_path: Path, monkey
         monkeypatch.setattr(Replicas, "certificates", Certificates(tmp_path))
 
 
-async def until(holds: Callable[[], bool]) -> None:
-    """Wait for a condition that should hold within milliseconds, and fail after a generous deadline."""
-    deadline = network.seconds() + 30
-    while not holds():
-        assert network.seconds() < deadline
-        await deferLater(network, 0.001)  # poll interval
+# poll interval
 
 
 def append(sender: int, to: int, payloads: list[bytes]) -> Append:
@@ -159,7 +154,7 @@ async def test_three_replicas_send_to_each_other() -> None:
                         links.send([heartbeat(sender, to, number)])
                         if number % 40 == 0:
                             links.send([attrs.evolve(longest, sender=member(sender), to=member(to))])
-        await until(lambda: all(len(received) >= 2 * 103 for received in replicas.received.values()))
+        await wait_in_reactor(network, lambda: all(len(received) >= 2 * 103 for received in replicas.received.values()))
         for to, received in replicas.received.items():
             for sender in {0, 1, 2} - {to}:
                 from_there = [message for message in received if message.sender == member(sender)]
@@ -178,7 +173,7 @@ async def test_a_restarted_peer_reconnects_even_with_another_disk() -> None:
         await replicas.connected()
         replicas.links[0].send([heartbeat(0, 1)])  # to the previous disk
         replicas.links[0].send([attrs.evolve(heartbeat(0, 1, 2), to=member(1, b"x"))])
-        await until(lambda: bool(replicas.received[1]))
+        await wait_in_reactor(network, lambda: bool(replicas.received[1]))
         assert [message.term for message in replicas.received[1]] == [2]
 
 
@@ -206,9 +201,11 @@ async def test_a_peer_that_does_not_read_costs_a_bounded_number_of_bytes() -> No
         links.send([heartbeat(0, 1, 1)])
         assert outgoing.unsent_bytes == waiting, "beyond the limit even small messages are dropped"
         incoming.release()
-        await until(lambda: not outgoing.unsent_bytes)
+        await wait_in_reactor(network, lambda: not outgoing.unsent_bytes)
         links.send([heartbeat(0, 1, 2)])
-        await until(lambda: any(isinstance(received, Heartbeat) for received in replicas.received[1]))
+        await wait_in_reactor(
+            network, lambda: any(isinstance(received, Heartbeat) for received in replicas.received[1])
+        )
         assert replicas.received[1].pop() == heartbeat(0, 1, 2)
         assert len(replicas.received[1]) > PEER_BUFFER_BYTES_MAX // MIB
         assert all(received == message for received in replicas.received[1])
@@ -230,7 +227,7 @@ async def test_a_window_of_snapshot_chunks_arrives_whole() -> None:
         for number in range(WINDOW_CHUNKS):
             links.send([attrs.evolve(piece, offset=number * MIB)])
         assert links.dropped == 0
-        await until(lambda: len(replicas.received[1]) == WINDOW_CHUNKS)
+        await wait_in_reactor(network, lambda: len(replicas.received[1]) == WINDOW_CHUNKS)
 
 
 @pytest_twisted.ensureDeferred
@@ -245,7 +242,7 @@ async def test_copies_of_a_snapshot_chunk_do_not_pile_up() -> None:
         links.send([piece])
         assert outgoing.unsent_bytes == waiting
         incoming.release()
-        await until(lambda: not outgoing.unsent_bytes)
+        await wait_in_reactor(network, lambda: not outgoing.unsent_bytes)
 
 
 @pytest_twisted.ensureDeferred
@@ -260,7 +257,7 @@ async def test_a_peer_that_reads_nothing_for_some_seconds_keeps_its_connection()
         await deferLater(network, 2 * PEER_UNACKNOWLEDGED_SECONDS_MAX)
         assert outgoing.open and replicas.outgoing(0, 1) is outgoing
         incoming.release()
-        await until(lambda: not outgoing.unsent_bytes)
+        await wait_in_reactor(network, lambda: not outgoing.unsent_bytes)
 
 
 @pytest_twisted.ensureDeferred

@@ -11,7 +11,7 @@ from madkv import BlockingClient
 from madkv.server.digests import RANGE_PAIRS
 from madkv.storage.journal import JOURNAL_PREFIX
 from madkv.storage.records import seal
-from tests.monitor.test_daemons import wait_until
+from tests.waiting import wait_until
 
 PAIRS = {b"stock/%05d" % number: b"1000" for number in range(2 * RANGE_PAIRS)}
 KEY = b"stock/12345"

@@ -17,8 +17,8 @@ from madkv.operate.backups.backup import backup
 from madkv.operate.backups.backup_file import BackupReader, Summary
 from madkv.server.backups import Backups
 from madkv.wire.boxes import field
-from tests.client.cluster_in_process import THREE, ClientOf, Cluster, Group, network, turn
-from tests.client.test_scans import before_next_read
+from tests.client.cluster_in_process import THREE, ClientOf, Cluster, Group, before_next_read, network
+from tests.waiting import wait_in_reactor
 
 FIRST_BALANCE = 100
 FAR = [b"a", b"i", b"q"]
@@ -120,8 +120,9 @@ async def test_a_backup_completes_under_continuous_writes(tmp_path: Path) -> Non
         is_over = True
         await gatherResults(busy)
         assert len(balances) == 3, "the money moved"
-        while any(group.servers[0].factory.turn_queue.turns for group in bank.groups):
-            await turn()  # the keys stay locked briefly
+        await wait_in_reactor(
+            network, lambda: not any(group.servers[0].factory.turn_queue.turns for group in bank.groups)
+        )  # the keys stay locked briefly
 
 
 def old(backups: Backups) -> None:
@@ -171,8 +172,7 @@ async def test_all_read_views_are_reopened_if_one_leader_is_lost(
             asked.append(waits)
             if asked == [True, True]:
                 await bank.transfer()
-                while bank.groups[2].fsm.prepared.transactions:
-                    await turn()
+                await wait_in_reactor(network, lambda: not bank.groups[2].fsm.prepared.transactions)
                 await bank.groups[2].move_lead(1)
             return await resume(cursor, owner, waits=waits)
 

@@ -15,7 +15,6 @@ import pytest
 from madkv import BlockingClient, Rejected
 from tests import SEED
 from tests.monitor.daemons import get
-from tests.monitor.test_daemons import wait_until
 from tests.operate.damaged import KEY, PAIRS, change_value, data_of, fill, flip_key
 from tests.processes import (
     Process,
@@ -27,6 +26,7 @@ from tests.processes import (
     status,
     wait_until_it_survives,
 )
+from tests.waiting import wait_until
 from tools.harness import forking
 
 pytestmark = pytest.mark.ci

@@ -2,7 +2,7 @@
 
 import asyncio
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -17,12 +17,18 @@ from madkv.operate.backups import layout
 from madkv.operate.backups.backup_file import BackupPoint, BackupWriter, Summary, verify
 from madkv.operate.backups.capacity import Fit, Footprint
 from madkv.operate.backups.restore import DONE, FAILED, NOT_STARTED, restore
-from tests.operate.test_spread import PAIRS, pairs_at, patient, run, servers_in  # noqa: F401
-from tests.processes import ROOT, StoreProcess, madkv, madkv_command, wait_until_it_survives
-from tests.released.machines import wait_until
+from tests.operate.spread_store import PAIRS, pairs_at, run, servers_in
+from tests.processes import ROOT, StoreProcess, madkv, madkv_command, patient_queries, wait_until_it_survives
+from tests.waiting import wait_until
 from tools.harness.cluster import Cluster
 
 TIME = "2026-01-02T03:04:05.000+00:00"
+
+
+@pytest.fixture(autouse=True)
+def patient() -> Iterator[None]:
+    with patient_queries():
+        yield
 
 
 def write_backup(path: Path, starts: Sequence[bytes], copies: int = 0) -> Path:
@@ -120,7 +126,7 @@ def test_four_machines_get_the_partitions_and_copies_after_confirmation(tmp_path
         def counts() -> list[int]:
             return sorted(len(servers_in(tmp_path / name)) for name in "0123")
 
-        wait_until(lambda: counts() == [2, 2, 2, 3], counts)
+        wait_until(lambda: counts() == [2, 2, 2, 3], counts, poll_seconds=0.2)
         run(address, "backup", tmp_path / "again")
         assert verify(tmp_path / "again").copies == 3
 

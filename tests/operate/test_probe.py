@@ -6,8 +6,8 @@ import pytest
 
 from madkv.cli import main
 from madkv.operate import probe as probe_module
-from tests.monitor.test_daemons import wait_until
 from tests.processes import Process, StoreProcess, free_address, madkv_command
+from tests.waiting import wait_until
 
 
 @pytest.fixture

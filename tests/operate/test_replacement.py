@@ -7,7 +7,7 @@ import pytest
 from madkv.status.quorum import why_needed
 from madkv.status.statuses import group_of
 from madkv.status.survey import survey_cluster
-from tests.operate.damaged import KEY, change_value, fill, flip_key, wait_until
+from tests.operate.damaged import KEY, change_value, fill, flip_key
 from tests.processes import (
     Process,
     StoreProcess,
@@ -18,6 +18,7 @@ from tests.processes import (
     status,
     wait_until_it_survives,
 )
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.ci
 

@@ -10,24 +10,18 @@ from pathlib import Path
 import pytest
 
 from madkv import BlockingClient
+from tests.operate.spread_store import PAIRS, pairs_at, run, servers_in
 from tests.processes import Process, StoreProcess, madkv, madkv_command, patient_queries, wait_until_it_survives
-from tests.released.machines import wait_until
+from tests.waiting import wait_until
 from tools.harness.ports import free_port_range
 
 pytestmark = pytest.mark.ci
-PAIRS = {b"%s/%03d" % (prefix, number): bytes(100) for prefix in (b"jobs", b"web") for number in range(300)}
 
 
 @pytest.fixture(autouse=True)
 def patient() -> Iterator[None]:
     with patient_queries():
         yield
-
-
-def run(address: str, *words: str | Path) -> str:
-    done = madkv(*words, "--address", address)
-    assert done.returncode == 0, done
-    return done.stdout
 
 
 def facts(address: str) -> dict:
@@ -37,15 +31,6 @@ def facts(address: str) -> dict:
 def fill(address: str) -> None:
     with BlockingClient(address) as client:
         client.put_many(PAIRS)
-
-
-def pairs_at(address: str) -> dict[bytes, bytes]:
-    with BlockingClient(address) as client:
-        return dict(client.scan(b"a", b"z"))
-
-
-def servers_in(root: Path) -> list[str]:
-    return sorted(path.name for path in root.glob("s[0-9]*"))
 
 
 def test_one_machine_is_split_only_after_confirmation(tmp_path: Path) -> None:
@@ -81,10 +66,10 @@ def test_a_split_waits_for_a_lease_on_both_sides_and_can_be_cancelled(tmp_path: 
                 split.wait_for("waiting: one lease holds both")
                 assert run(store.address, "split", "--cancel") == "the split is cancelled\n"
                 assert split.wait() == 1 and "cancelled" in split.output
-            wait_until(lambda: servers_in(tmp_path) == ["s0.0"], lambda: servers_in(tmp_path))
+            wait_until(lambda: servers_in(tmp_path) == ["s0.0"], lambda: servers_in(tmp_path), poll_seconds=0.2)
             with Process(command) as interrupted:
                 interrupted.wait_for("waiting: one lease holds both")
-        wait_until(lambda: len(facts(store.address)["partitions"]) == 2, lambda: facts(store.address))
+        wait_until(lambda: len(facts(store.address)["partitions"]) == 2, lambda: facts(store.address), poll_seconds=0.2)
         assert pairs_at(store.address) == {}
 
 
@@ -133,7 +118,7 @@ def test_four_machines_share_the_copies_and_one_cannot_go_on_alone(tmp_path: Pat
         def counts() -> list[int]:
             return sorted(len(servers_in(tmp_path / str(number))) for number in range(4))
 
-        wait_until(lambda: counts() == [1, 1, 2, 2], counts)
+        wait_until(lambda: counts() == [1, 1, 2, 2], counts, poll_seconds=0.2)
         assert run(first.address, "compare").count("have the same 300 intact pairs") == 2
         moved = madkv("move", f"m.1={machines[1].address}", "--address", first.address)
         assert moved.returncode == 1 and "its new address" in moved.stderr, moved
@@ -154,13 +139,13 @@ def test_a_lost_machine_is_removed_although_no_other_can_take_its_replica(tmp_pa
         def holders() -> list[int]:
             return [number for number in range(4) if servers_in(tmp_path / str(number))]
 
-        wait_until(lambda: len(holders()) == 3, holders)
+        wait_until(lambda: len(holders()) == 3, holders, poll_seconds=0.2)
         (spare,), lost = {1, 2, 3} - set(holders()), holders()[-1]
         machines[spare].stop()
         machines[lost].stop()
         assert "is removed" in run(first.address, "remove", machines[lost].address)
         stack.enter_context(StoreProcess(tmp_path / str(spare)))
-        wait_until(lambda: spare in holders(), holders)
+        wait_until(lambda: spare in holders(), holders, poll_seconds=0.2)
         wait_until_it_survives(first.address)
         assert pairs_at(first.address) == PAIRS
 

@@ -19,8 +19,10 @@ from madkv.raft.messages import (
     EntryKind,
     HardState,
     Message,
+    PreVote,
     SnapshotChunk,
     SnapshotReply,
+    Vote,
     VoteReply,
 )
 from tests.raft.transcript import begin
@@ -472,3 +474,13 @@ def without(*isolated: int) -> Callable[[Message], bool]:
 
 ELECTION = 2 * ELECTION_TICKS
 """Enough ticks for every election timeout to expire."""
+
+
+def vote(sender: int, to: int, term: int, last_index: int = 0, last_term: int = 0, transfer: bool = False) -> Message:
+    return make_message(Vote, sender, to, term=term, last_index=last_index, last_term=last_term, transfer=transfer)
+
+
+def pre_vote(sender: int, to: int, term: int, last_index: int = 0, last_term: int = 0) -> Message:
+    return make_message(
+        PreVote, sender, to, term=term, campaign_term=term + 1, last_index=last_index, last_term=last_term
+    )

@@ -18,23 +18,13 @@ from madkv.raft.messages import (
     Vote,
     VoteReply,
 )
-from tests.raft.group import ELECTION, Group, Node, entry, make_message, member, without
+from tests.raft.group import ELECTION, Group, Node, entry, make_message, member, pre_vote, vote, without
 
 SIZES = range(1, 10)
 
 
-def vote(sender: int, to: int, term: int, last_index: int = 0, last_term: int = 0, transfer: bool = False) -> Message:
-    return make_message(Vote, sender, to, term=term, last_index=last_index, last_term=last_term, transfer=transfer)
-
-
 def heartbeat(sender: int, to: int, term: int) -> Message:
     return make_message(Heartbeat, sender, to, term=term, commit_index=0, round=0)
-
-
-def pre_vote(sender: int, to: int, term: int, last_index: int = 0, last_term: int = 0) -> Message:
-    return make_message(
-        PreVote, sender, to, term=term, campaign_term=term + 1, last_index=last_index, last_term=last_term
-    )
 
 
 MAY_CAMPAIGN = make_message(PreVoteReply, 2, 1, term=0, campaign_term=1, granted=True)

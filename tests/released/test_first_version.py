@@ -13,7 +13,7 @@ from madkv.state.operations import RaiseLevel, encode
 from madkv.storage.batch import Batch
 from madkv.wire import codec
 from tests.files import contents
-from tests.operate.test_backup_file import write as write_backup
+from tests.operate.sample_backup import write as write_backup
 from tools.fixtures.peers import hello_fields, member, raft_box, snapshot_piece
 from tools.fixtures.stores import commit, entries, opened
 from tools.harness import released

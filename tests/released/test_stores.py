@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from madkv.client.blocking import BlockingClient
+from tests.files import unpack
 from tests.needs import need
 from tests.processes import ROOT, StoreProcess, madkv
 from tests.released import content, declared, queued, restricted, spread
@@ -22,7 +23,6 @@ from tests.released.stores import (
     archive_of,
     with_prefixes,
 )
-from tests.released.test_directories import unpack
 from tools.harness import released
 
 pytestmark = pytest.mark.ci

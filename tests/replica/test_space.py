@@ -12,7 +12,6 @@ from madkv.levels import LATEST
 from madkv.limits import MIB
 from madkv.monitor.daemon import NodeInternals
 from madkv.monitor.metrics import Metrics
-from madkv.monitor.probes import not_ready
 from madkv.raft.configuration import Configuration
 from madkv.replica.backpressure import BATCH_BYTES_MAX, IDLE_MS, SESSIONS_MAX
 from madkv.replica.space import (
@@ -33,6 +32,7 @@ from madkv.wire.outcomes import decode_outcomes, encode_outcomes
 from madkv.wire.transactions import Change, ReadSet, encode_number, encode_transaction
 from madkv.wire.two_phase import PreparedTransaction, TransactionId, encode_prepare
 from madkv.wire.writes import DELETE, EXPIRE, PREPARE, PUT, REFUSE, RENEW, Writes, single, take_writes
+from tests.replica.space import deleting, readiness
 from tools.fixtures.replicas import ME, Alone
 from tools.fixtures.servers import server_factory
 from tools.sim.disk_space import AMPLE, EXHAUSTED, FULL, LOW
@@ -83,11 +83,6 @@ def test_a_ttl_can_be_removed_but_not_set() -> None:
     group.leave(FULL)
     first, removal = group.write((EXPIRE, 4, b"a", hour), (EXPIRE, 5, b"b", encode_number(0)))
     assert (type(first), removal, group.replica.state_machine.expiring_keys) == (OutOfSpace, True, 0)
-
-
-def deleting(sequence: int, keys: range) -> tuple[int, int, bytes, bytes]:
-    changes = [Change(b"%05d" % key, None) for key in keys]
-    return kinds.TRANSACT, sequence, changes[0].key, encode_transaction(ReadSet(), changes)
 
 
 @pytest.mark.parametrize(
@@ -395,10 +390,6 @@ def test_a_real_store_preallocates_its_reserve(tmp_path: Path) -> None:
     with closing(store):
         Alone(Clock(), StateMachine, store).replica.stop()
         assert RESERVE_BYTES_MIN <= disk_bytes(tmp_path) - store.file.used_bytes <= 2 * RESERVE_BYTES_MIN
-
-
-def readiness(machine: Any) -> list[str]:
-    return not_ready(NodeInternals(server_factory(Clock(), machine.replica, b"s0.0", b""), machine.replica))
 
 
 def test_a_replica_that_has_used_up_its_reserve_is_not_ready() -> None:

@@ -1,4 +1,4 @@
-"""A real connection on a private reactor, so that the kernel's buffers actually fill."""
+"""A real connection on a private reactor, so that the kernel's buffers actually fill, and stand-ins for peers."""
 
 import socket
 from typing import Any
@@ -11,6 +11,9 @@ from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.rpc.protocol import BoxProtocol
+from madkv.wire.boxes import Box
+
+HERE, ELSEWHERE = "192.168.1.1", "192.168.1.2"
 
 
 class SocketCase(SynchronousTestCase):
@@ -39,3 +42,16 @@ class SocketCase(SynchronousTestCase):
         self.socket.close()
         for selectable in {*self.reactor.removeAll(), *self.reactor._internalReaders}:
             selectable.connectionLost(Failure(ConnectionAborted()))
+
+
+class Sink(BoxProtocol):
+    """A protocol that discards every box."""
+
+    calls = 0
+
+    @property
+    def has_requests(self) -> bool:
+        return self.calls > 0
+
+    def box_received(self, box: Box) -> None:
+        pass

@@ -22,29 +22,14 @@ from madkv.limits import (
 )
 from madkv.rpc.admission import Admission
 from madkv.rpc.log_throttle import DeduplicatedLog
-from madkv.rpc.protocol import BoxProtocol
-from madkv.wire.boxes import Box, blob, field
-from tests.rpc.sockets import SocketCase
+from madkv.wire.boxes import blob, field
+from tests.rpc.sockets import ELSEWHERE, HERE, Sink, SocketCase
 from tools.fixtures.peers import LogCase
 
 CONNECTIONS_MAX = 10
 BYTES_MAX = 1000 * KIB
-HERE, ELSEWHERE = "192.168.1.1", "192.168.1.2"
 PART = field(b"f", bytes(16 * KIB))
 """One field of a long box."""
-
-
-class Sink(BoxProtocol):
-    """A protocol that discards every box."""
-
-    calls = 0
-
-    @property
-    def has_requests(self) -> bool:
-        return self.calls > 0
-
-    def box_received(self, box: Box) -> None:
-        pass
 
 
 def box(size: int = 0) -> bytes:

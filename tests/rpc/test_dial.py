@@ -22,6 +22,7 @@ from madkv.wire import codec
 from madkv.wire.boxes import ASK, COMMAND, Box
 from tests.certified import LOOPBACK, Certificates
 from tests.processes import free_address
+from tests.waiting import wait_in_reactor
 
 
 def connecting(address: Address, tls: Credentials | None = None, **options) -> Deferred[RPCClientProtocol]:
@@ -60,8 +61,8 @@ async def node(tls: Credentials | None = None) -> AsyncIterator[Address]:
         await maybeDeferred(port.stopListening)
         for each in closed:
             await each
-        while tls is not None and factory.unauthenticated:  # a refused handshake that this side has yet to notice
-            await deferLater(reactor, 0.01)
+        # This side may have yet to notice a refused handshake.
+        await wait_in_reactor(reactor, lambda: tls is None or not factory.unauthenticated, poll_seconds=0.01)
 
 
 @pytest.fixture(scope="module")

@@ -21,7 +21,7 @@ from madkv.storage.durable import DurableStorage
 from madkv.wire import codec
 from madkv.wire.boxes import field
 from tests.replica.stepped import ELECTION_TICKS_MAX, Group, ReplicaTestCase, put
-from tests.server.test_service import KEY, VALUE, LaterReplica, RefusingReplica
+from tests.server.counterparts import KEY, VALUE, LaterReplica, RefusingReplica
 from tools.fixtures.connections import Client
 from tools.fixtures.servers import server_factory
 

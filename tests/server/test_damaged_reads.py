@@ -11,7 +11,7 @@ from madkv.storage.memory import MemoryStore
 from madkv.storage.records import Damaged
 from madkv.wire import codec
 from madkv.wire.boxes import field
-from tests.server.test_service import KEY, VALUE
+from tests.server.counterparts import KEY, VALUE
 from tools.fixtures.connections import Client
 from tools.fixtures.replicas import replica_in_memory
 from tools.fixtures.servers import server_factory

@@ -12,7 +12,7 @@ from madkv.model.rights import Identity
 from madkv.rpc.client import RPCClientProtocol
 from madkv.rpc.server import REMINDER_SECONDS
 from madkv.wire import codec
-from tests.server.test_service import LaterReplica
+from tests.server.counterparts import LaterReplica
 from tools.fixtures.servers import server_factory
 
 

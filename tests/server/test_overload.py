@@ -22,7 +22,7 @@ from madkv.wire import codec
 from madkv.wire.boxes import blob, field, join_blob
 from tests.certified import Certificates
 from tests.processes import SAY_SECONDS_MAX, Process, ServerProcess, server_command, with_files
-from tests.server.test_server_process import RawConnection, load, raw, witness
+from tests.server.traffic import RawConnection, load, raw, witness
 
 pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("fresh_interpreters")]
 

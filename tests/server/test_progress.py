@@ -7,7 +7,6 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.errors import Busy, InvalidArgument
 from madkv.limits import PREPARE_RANGES_MAX, TURN_RENEWED_SECONDS_MAX, TURN_SECONDS_MAX
-from madkv.server.service import ServerFactory
 from madkv.server.txn.lock_waits import POLL_SECONDS, STALLED_SECONDS, WAIT_SECONDS
 from madkv.server.txn.recovery import POLL_SECONDS as RECOVERY_POLL_SECONDS
 from madkv.server.txn.recovery import Recovery
@@ -15,9 +14,9 @@ from madkv.storage.memory import MemoryStore
 from madkv.wire import codec
 from madkv.wire.boxes import blob, field
 from madkv.wire.changes import WatchRange
-from madkv.wire.outcomes import ASK_AGAIN, decode_outcomes
+from madkv.wire.outcomes import ASK_AGAIN
 from madkv.wire.transactions import Change, ReadSet, decode_number, decode_verdict, encode_number, encode_transaction
-from madkv.wire.turns import key_range, read_request, take_values
+from madkv.wire.turns import key_range, read_request
 from madkv.wire.two_phase import (
     QUERY_STATUS,
     RESOLVE_COMMIT,
@@ -27,9 +26,8 @@ from madkv.wire.two_phase import (
     encode_prepare,
     encode_steps,
 )
-from madkv.wire.writes import COMMIT, GRANT, PREPARE, PUT, REVOKE, TRANSACT, encode_writes, turns_field
-from tests.server.test_recovery import Others
-from tools.fixtures.connections import Client
+from madkv.wire.writes import COMMIT, GRANT, PREPARE, PUT, REVOKE, TRANSACT
+from tests.server.counterparts import Caller, Others
 from tools.fixtures.replicas import started_replica
 from tools.fixtures.servers import server_factory
 
@@ -39,33 +37,6 @@ def absent(*keys: bytes) -> ReadSet:
     for key in keys:
         checks.value_check(key, None)
     return checks
-
-
-class Caller(Client):
-    """A client with a session."""
-
-    def __init__(self, factory: ServerFactory, number: int) -> None:
-        super().__init__(factory)
-        self.session = int(self.call(codec.OPEN_SESSION, field(b"client_id", b"%16d" % number))[b"session"])
-        self.sequence = 0
-
-    def write(self, *writes: tuple[int, bytes, bytes], turn: int = 0) -> list[Any]:
-        """Send writes, the first of which uses `turn`. Return their outcomes, or an empty list if they are blocked."""
-        numbered = [(kind, self.sequence + at, key, value) for at, (kind, key, value) in enumerate(writes, 1)]
-        turns = turns_field([(self.sequence + 1, turn)] if turn else [])
-        self.sequence += len(writes)
-        self.send(codec.WRITE, blob(b"writes", encode_writes(self.session, 1, numbered)) + turns)
-        return self.outcomes(len(writes))
-
-    def outcomes(self, count: int = 1) -> list[Any]:
-        return [each for answer in self.answers() for each in decode_outcomes(answer[b"outcomes"], count)]
-
-    def take_turn(self, key: bytes, *, writes: bool = True, renew: bool = False) -> list[Any]:
-        """Request turn 1 for a key. Return the values from each response received so far."""
-        request = read_request(codec.TURN_VERSION, [key], 1, {key_range(key): writes})
-        assert request is not None
-        self.send(request[0], request[1] + (field(b"renew", b"True") if renew else b""))
-        return [take_values(answer, [key]) for answer in self.answers()]
 
 
 class ProgressTest(SynchronousTestCase):

@@ -22,23 +22,8 @@ from madkv.wire.two_phase import (
     encode_prepare,
 )
 from madkv.wire.writes import COMMIT, PREPARE, single
+from tests.server.counterparts import Others
 from tools.fixtures.replicas import started_replica
-
-
-class Others:
-    """Other partitions, whose responses are controlled by the test."""
-
-    def __init__(self) -> None:
-        self.asked: list[tuple[int, list[Step], Deferred[bytes]]] = []
-        self.is_closed = False
-
-    async def settle(self, partition: int, steps: list[Step], owner: bytes = b"") -> bytes:
-        answered: Deferred[bytes] = Deferred()
-        self.asked.append((partition, steps, answered))
-        return await answered
-
-    async def close(self) -> None:
-        self.is_closed = True
 
 
 class Group:

@@ -34,7 +34,7 @@ from madkv.wire.ttls import LEASED, NO_TTL, WITH_TTLS, take_time_left, take_ttls
 from madkv.wire.turns import read_request
 from madkv.wire.two_phase import RESOLVE_ABORT, PreparedTransaction, TransactionId, encode_prepare, encode_steps
 from madkv.wire.writes import GRANT, PREPARE, PUT, PUT_FOR, TRANSACT
-from tests.server.test_progress import Caller
+from tests.server.counterparts import Caller
 from tools.fixtures.links import level_of_group
 from tools.fixtures.replicas import Alone, started_replica
 from tools.fixtures.servers import server_factory

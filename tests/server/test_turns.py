@@ -22,7 +22,7 @@ from madkv.wire.transactions import Change, ReadSet, decode_verdict, encode_rang
 from madkv.wire.turns import Range, key_range, read_request
 from madkv.wire.two_phase import PreparedTransaction, TransactionId, encode_prepare
 from madkv.wire.writes import ADD, DELETE_RANGE, PREPARE, PUT, TRANSACT, Write, encode_writes, turns_field
-from tests.server.test_service import LaterReplica
+from tests.server.counterparts import LaterReplica
 from tools.fixtures.connections import Client
 from tools.fixtures.servers import server_factory
 

@@ -27,7 +27,7 @@ from madkv.wire.boxes import COMMAND, Box
 from tests.certified import Certificates
 from tests.client.proxy import Fate, Proxy
 from tests.processes import ROOT, ServerProcess, StoreProcess, free_address, madkv_command
-from tests.shell.test_shell import SECONDS_MAX, Terminal
+from tests.shell.terminal import SECONDS_MAX, Terminal
 from tools.harness import forking
 from tools.harness.cluster import Cluster
 

@@ -16,7 +16,8 @@ from madkv.errors import LockTaken
 from madkv.shell.descendants import _listed_by_linux, _listed_by_ps
 from tests.needs import need
 from tests.processes import ROOT, Process, ServerProcess, free_address, madkv_command
-from tests.shell.test_shell import Terminal
+from tests.shell.terminal import Terminal
+from tests.waiting import wait_until
 from tools.harness import forking
 
 pytestmark = pytest.mark.ci
@@ -268,8 +269,8 @@ def test_a_suspended_command_keeps_its_lock(server: ServerProcess, store: Blocki
         reader = psutil.Process(int(shell.wait_for(r"process=\d+\r").strip().rpartition("=")[2]))
         shell.type("\x1a")
         shell.wait_for("Stopped")
-        while reader.status() != psutil.STATUS_STOPPED:
-            pass  # the shell waits only for the parent process, and the reader could still consume a character
+        # The shell waits only for the parent process, and the reader could still consume a character.
+        wait_until(lambda: reader.status() == psutil.STATUS_STOPPED)
         assert shell.status() == 128 + signal.SIGTSTP
         with pytest.raises(LockTaken), store.lock(NAME.encode(), wait=6):
             pass

@@ -7,7 +7,7 @@ from madkv.limits import FLUSH_ROWS
 from madkv.state.operations import RaiseLevel
 from madkv.wire.features import JOURNAL_LEVEL
 from madkv.wire.writes import PUT, single
-from tests.simulation.test_scenes import LoadedScene
+from tests.simulation.scenes import LoadedScene
 from tools.scenes.scene import core_of
 
 pytestmark = pytest.mark.ci

@@ -6,7 +6,7 @@ from madkv.replica.interfaces import LONG_ROUND_TRIP_SECONDS
 from madkv.state.operations import RaiseLevel
 from madkv.wire.features import SNAPSHOT_WINDOW_LEVEL
 from madkv.wire.writes import PUT, single
-from tests.simulation.test_scenes import LoadedScene
+from tests.simulation.scenes import LoadedScene
 from tools.scenes.scene import core_of
 
 

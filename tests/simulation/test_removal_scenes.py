@@ -10,10 +10,9 @@ from madkv.model.partitions import MANAGERS
 from madkv.model.spread import REPAIR_SECONDS_MIN
 from madkv.replica.replica import Replica
 from madkv.wire import codec
-from tests.simulation.test_spread_scenes import PAIRS, Store, simulated_store
+from tests.simulation.scenes import PAIRS, Store
 
 pytestmark = pytest.mark.ci
-__all__ = ["simulated_store"]
 
 
 def voters(store: Store, group: str) -> set[int]:

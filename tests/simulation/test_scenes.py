@@ -1,73 +1,19 @@
 """Scripted cases that random fault injection rarely reaches, or does not run long enough to finish."""
 
-from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
-from madkv.errors import MadKVError
 from madkv.raft.bounds import Bounds
 from madkv.raft.core import Role
-from madkv.replica.interfaces import Tuning
 from madkv.replica.replica import Replica
-from madkv.wire.writes import PUT, single
-from tools.scenes.scene import Scene, core_of, with_settings
+from tests.simulation.scenes import LoadedScene
+from tools.scenes.scene import core_of
 from tools.sim.group import Machine
 
 LONG = 1e6
-
-
-class LoadedScene(Scene):
-    """Three replicas with an elected leader, and a write load."""
-
-    def __init__(self, **tuning: Any) -> None:
-        usual = {"applied_per_slice": Tuning().applied_per_slice}
-        super().__init__(with_settings(**{**usual, **tuning})(lambda scene: None), seed=1)
-        self.group.check_states = lambda: None  # type: ignore[method-assign]  # there are thousands of pairs
-        self.answers: Counter[str] = Counter()
-        self._written = 0
-        for machine in self.machines:
-            machine.start()
-        self.first = self.elect()
-        self.follower = next(each for each in self.machines if each is not self.first)
-
-    @property
-    def leader(self) -> Machine | None:
-        return self.group.leader
-
-    def replica(self, machine: Machine) -> Replica:
-        assert machine.replica is not None
-        return machine.replica
-
-    def until(self, condition: Callable[[], bool], seconds_max: float) -> None:
-        assert self.run_for(seconds_max, condition), f"condition not met within {seconds_max} s"
-
-    def put(self, keys: int, size_bytes: int) -> None:
-        if (leader := self.leader) is None:
-            self.answers["no leader"] += 1
-            return
-        self._written += 1
-        put = single(PUT, b"key%05d" % (self._written % keys), b"x" * size_bytes)
-        self.replica(leader).propose(put, self._answered)
-
-    def load(self, per_second: float, keys: int, size_bytes: int) -> None:
-        """Write indefinitely, in small bursts."""
-        for _ in range(4):
-            self.put(keys, size_bytes)
-        self.world.later(4 / per_second, self.load, per_second, keys, size_bytes)
-
-    def miss_writes(self, size_bytes: int) -> None:
-        """Isolate the follower, and write 100 pairs."""
-        self.cut(self.follower)
-        for _ in range(100):
-            self.put(100, size_bytes)
-            self.run_for(0.02)
-        self.run_for(2)
-
-    def _answered(self, outcome: Any) -> None:
-        self.answers[type(outcome).__name__ if isinstance(outcome, MadKVError) else "done"] += 1
 
 
 class SnapshotTest(SynchronousTestCase):

@@ -12,7 +12,7 @@ from madkv.model.partitions import PartitionMap
 from madkv.monitor.view import View
 from madkv.operate.admin import transfer_to
 from madkv.status import partitions
-from tests.status.test_machines import Store
+from tests.status.canned import Store
 
 
 def store_of(sizes: Sequence[int], requests: Sequence[int] = ()) -> Store:
@@ -69,7 +69,7 @@ def test_a_large_partition_leads_to_split_and_a_busy_one_to_top() -> None:
 
 
 def test_the_page_shows_the_sizes_and_the_warning(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tests.status.test_machines.MAP", PartitionMap(1, "c", [b""], [0], [[("kv0", 1)]] * 2))
+    monkeypatch.setattr("tests.status.canned.MAP", PartitionMap(1, "c", [b""], [0], [[("kv0", 1)]] * 2))
     shown = View("m.0").update(store_of([20 * MIB, 0]).poll())
     assert "of the data" in shown["warnings"][0]
     assert [group["pair_bytes"] for group in shown["groups"]] == [None, 20 * MIB, 0]

@@ -2,12 +2,16 @@
 
 import mmap
 import os
+import struct
+from pathlib import Path
 
 from madkv.storage.directory import DATA_FILE
 from madkv.storage.trees import used_bytes
 
 PAGE_BYTES = mmap.PAGESIZE
 BRANCH, LEAF, OVERFLOW = 1, 2, 4
+PAGE_HEAD = struct.Struct("=QHHH")  # page number, padding, flags, end of the record list
+SEARCHED_BYTES = 1 << 20
 
 
 def read_pages(directory):
@@ -38,3 +42,15 @@ def spoil(directory, text, how, other=b"", kind=LEAF):
             "misdirected": source,
         }
         write_page(directory, number, contents[how])
+
+
+def lose_last_record(data_file: Path, record: bytes) -> None:
+    """Drop the last record from every leaf page that contains this record."""
+    with open(data_file, "rb") as file:
+        data = bytearray(file.read(SEARCHED_BYTES))
+    for page in range(0, len(data), PAGE_BYTES):
+        _, _, flags, lower = PAGE_HEAD.unpack_from(data, page)
+        if flags & LEAF and record in data[page : page + PAGE_BYTES]:
+            PAGE_HEAD.pack_into(data, page, *PAGE_HEAD.unpack_from(data, page)[:3], lower - 2)
+    with open(data_file, "r+b") as file:
+        file.write(data)

@@ -40,7 +40,8 @@ from madkv.storage.records import (
     unseal,
 )
 from madkv.storage.snapshot import SnapshotHead
-from tests.storage.test_damage import lose_last_record
+from tests.storage.pages import lose_last_record
+from tests.storage.tables import change_table
 from tools.fixtures.stores import (
     DISK,
     change,
@@ -94,18 +95,6 @@ def state(path: Path) -> dict[str, tuple[int, int, bytes]]:
         name: ((found := os.stat(path / name)).st_mtime_ns, found.st_size, (path / name).read_bytes())
         for name in os.listdir(path)
     }
-
-
-def change_table(path: Path, table: bytes, changes: dict[bytes, bytes | None]) -> None:
-    """Write raw records, as a bug might."""
-    with lmdb.open(str(path), map_size=1 << 30, max_dbs=8, sync=False, lib_version=0) as env:
-        database = env.open_db(table)
-        with env.begin(write=True) as txn:
-            for key, record in changes.items():
-                if record is None:
-                    assert txn.delete(key, db=database)
-                else:
-                    txn.put(key, record, db=database)
 
 
 def sealed(key: bytes, data: bytes) -> dict[bytes, bytes | None]:

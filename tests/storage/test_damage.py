@@ -2,7 +2,6 @@
 
 import re
 import resource
-import struct
 import subprocess
 import sys
 from pathlib import Path
@@ -15,14 +14,11 @@ from madkv.storage.directory import DATA_FILE
 from madkv.storage.records import Damaged, encode_entry, index_key
 from tests.needs import unmet
 from tests.processes import ROOT
+from tests.storage.pages import lose_last_record
 from tools.fixtures.stores import commit, entries, entry, opened, pieces_of
 from tools.storage.crash import Expected, check_directory, check_writable, writer_command
-from tools.storage.recording import PAGE_BYTES
 
 FLIPS = 60
-PAGE_HEAD = struct.Struct("=QHHH")  # page number, padding, flags, end of the record list
-LEAF = 2
-SEARCHED_BYTES = 1 << 20
 FILE_BYTES_MAX = 1_200_000
 """Larger than a new store, but smaller than what the workload needs."""
 
@@ -89,18 +85,6 @@ def test_flipped_bits_are_never_returned_as_data() -> None:
     assert done.returncode == 0, done.stdout + done.stderr
     counts = dict(re.findall(r"(\w+)=([0-9]+)", done.stdout))
     assert int(counts["same"]) > FLIPS / 4 and int(counts["refused"]) > FLIPS / 4
-
-
-def lose_last_record(data_file: Path, record: bytes) -> None:
-    """Drop the last record from every leaf page that contains this record."""
-    with open(data_file, "rb") as file:
-        data = bytearray(file.read(SEARCHED_BYTES))
-    for page in range(0, len(data), PAGE_BYTES):
-        _, _, flags, lower = PAGE_HEAD.unpack_from(data, page)
-        if flags & LEAF and record in data[page : page + PAGE_BYTES]:
-            PAGE_HEAD.pack_into(data, page, *PAGE_HEAD.unpack_from(data, page)[:3], lower - 2)
-    with open(data_file, "r+b") as file:
-        file.write(data)
 
 
 def test_a_page_that_has_lost_records_is_noticed(tmp_path: Path) -> None:

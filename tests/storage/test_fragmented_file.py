@@ -11,9 +11,7 @@ from madkv.storage.batch import Batch
 from madkv.storage.log_table import PIECE_BYTES, PIECES_LEVEL
 from madkv.storage.records import CHECKSUM_BYTES, Damaged, encode_entry, index_key
 from madkv.storage.snapshot import SnapshotHead, SnapshotReader
-from tests.storage.test_check import change_table
-from tests.storage.test_journal import report_of
-from tests.storage.test_large_file import rows_in
+from tests.storage.tables import change_table, report_of, rows_in
 from tools.fixtures.stores import commit, configuration, entry, install, log_of, opened, pieces_of
 
 KEYS = [b"%06d" % number for number in range(8000)]

@@ -5,12 +5,10 @@ from random import Random
 import pytest
 from twisted.internet.task import Clock
 
-from madkv.operate.rows import rows_of
 from madkv.raft.configuration import Configuration
 from madkv.state.operations import RaiseLevel
 from madkv.state.state_machine import StateMachine
 from madkv.storage.batch import Batch
-from madkv.storage.check import check_data, identify
 from madkv.storage.directory import Directory
 from madkv.storage.durable import DIRECT_PAGES, DurableStorage
 from madkv.storage.journal import JOURNAL_PREFIX, RECORD_BYTES
@@ -21,16 +19,11 @@ from madkv.wire.features import JOURNAL_LEVEL
 from madkv.wire.transactions import encode_expiring
 from madkv.wire.writes import DELETE, PUT, PUT_FOR, single
 from tests import SEED
+from tests.storage.tables import report_of
 from tools.fixtures.replicas import ME, Alone
 from tools.fixtures.stores import commit, configuration, entries, install, opened, pieces_of
 
 VALUE = bytes(900)
-
-
-def report_of(path):
-    report = identify(path)
-    check_data(path, report, rows_of, lambda *_: None)
-    return report
 
 
 def started(path):

@@ -1,16 +1,14 @@
 """Tools that start their own clusters: correct clients pass, faulty ones fail, and nothing leaks."""
 
-import os
 import re
 import signal
 import subprocess
 import sys
 from pathlib import Path
 
-import psutil
 import pytest
 
-from tests import leftovers
+from tests.isolation import environment, nothing_is_left
 from tests.needs import need
 from tests.processes import ROOT
 from tests.wrong_clients import just_script
@@ -18,19 +16,6 @@ from tests.wrong_clients import just_script
 pytestmark = pytest.mark.full
 
 SECONDS_MAX = 150
-
-
-def environment(directory: Path) -> dict[str, str]:
-    """Return a minimal environment with `directory` as TMPDIR."""
-    kept = {name: value for name, value in os.environ.items() if name.startswith(("PYTHONPATH", leftovers.MARK))}
-    return {"PATH": os.defpath, "TMPDIR": str(directory), **kept}
-
-
-def nothing_is_left(directory: Path) -> bool:
-    """Return whether no process or scratch file associated with `directory` remains."""
-    processes = [process.info["cmdline"] or [] for process in psutil.process_iter(["cmdline"])]
-    files = [path.name for path in directory.iterdir() if path.name.startswith("madkv-")]
-    return not files and not any(str(directory) in " ".join(words) for words in processes)
 
 
 def run(tool: str, directory: Path, lie: str, *words: str) -> subprocess.CompletedProcess[str]:

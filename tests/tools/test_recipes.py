@@ -11,7 +11,7 @@ import pytest
 
 from madkv.host.ports import free_ports
 from tests.processes import ROOT, free_address
-from tests.shell.test_shell import SECONDS_MAX, Terminal
+from tests.shell.terminal import SECONDS_MAX, Terminal
 
 JUST = [str(Path(sys.executable).with_name("just")), "--justfile", str(ROOT / "Justfile")]
 COMMON = "deps build clean kill server client service fuzz bench report"

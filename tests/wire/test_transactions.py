@@ -50,15 +50,9 @@ from madkv.wire.writes import (
     TRANSACT,
     single,
 )
+from tests.wire.strategies import CHANGES, KEYS, VALUES
 
-KEYS = st.binary(min_size=1, max_size=9)
-VALUES = st.binary(max_size=9)
 PAIRS = st.dictionaries(KEYS, VALUES).map(lambda pairs: sorted(pairs.items()))
-CHANGES = st.lists(
-    st.tuples(KEYS, st.none() | VALUES, st.just(0), st.just(False)).map(lambda fields: Change(*fields))
-    | st.tuples(KEYS, VALUES, st.integers(1, 2**64 - 1), st.booleans()).map(lambda fields: Change(*fields))
-    | st.builds(Change, KEYS, VALUES, st.just(0), st.just(False), st.integers(1, 2**64 - 1))
-)
 
 
 @pytest.mark.ci

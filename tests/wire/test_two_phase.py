@@ -22,11 +22,8 @@ from madkv.wire.two_phase import (
     encode_steps,
     take_steps,
 )
-from tests.wire.test_transactions import CHANGES, KEYS, VALUES
+from tests.wire.strategies import CHANGES, IDS, KEYS, STEPS, VALUES
 
-NUMBERS = st.integers(1, 2**64 - 1)
-IDS = st.builds(TransactionId, st.integers(0, PARTITIONS_MAX - 1), NUMBERS, NUMBERS)
-STEPS = st.tuples(st.integers(QUERY_STATUS, FORGET), IDS)
 PARTITIONS = st.sets(st.integers(0, PARTITIONS_MAX - 1))
 
 

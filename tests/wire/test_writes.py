@@ -20,11 +20,7 @@ from madkv.wire.writes import (
     single,
     take_writes,
 )
-
-NUMBERS = st.integers(0, 2**64 - 1)
-WRITES = st.lists(
-    st.tuples(st.sampled_from(list(KINDS)), NUMBERS, st.binary(max_size=20), st.binary(max_size=20)), min_size=1
-)
+from tests.wire.strategies import NUMBERS, WRITES
 
 
 @pytest.mark.ci

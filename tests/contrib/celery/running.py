@@ -1,9 +1,8 @@
-"""Starts Celery's programs, and waits for what they do."""
+"""Starts Celery's programs."""
 
 import os
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 
 from tests.processes import Process
@@ -27,10 +26,3 @@ def worker(name: str, *words: str, pool: str = "threads", slots: int = 1, **vari
         except BaseException:
             print(process.output)
             raise
-
-
-def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + WAIT
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)

@@ -16,9 +16,10 @@ from madkv import BlockingClient
 from madkv.client.isolation import as_default
 from madkv.contrib.celery import TaskSetAside, TooLarge
 from tests.contrib.celery import shop
-from tests.contrib.celery.running import WAIT, celery, until, worker
+from tests.contrib.celery.running import WAIT, celery, worker
 from tests.contrib.celery.shop import add, app, echo, fail, note, total
 from tests.processes import ServerProcess
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.ci
 
@@ -83,7 +84,7 @@ def test_chains_groups_and_chords(store: BlockingClient) -> None:
     assert nested().get(WAIT) == [2, [2, 3]]
     assert chord([shop.replaced.s(), add.s(1, 0)], total.s())().get(WAIT) == 7
     assert chord([], total.s())().get(WAIT) == 0
-    until(lambda: not any(b"/parts/" in key for key in store.keys(prefix="celery/shop/chords/")))
+    wait_until(lambda: not any(b"/parts/" in key for key in store.keys(prefix="celery/shop/chords/")))
 
 
 def test_a_failed_part_fails_its_chord(store: BlockingClient) -> None:
@@ -99,14 +100,14 @@ def test_a_failed_part_fails_its_chord(store: BlockingClient) -> None:
 def test_a_failed_part_fails_each_member_of_a_body_that_is_a_group() -> None:
     result = chord([add.s(1, 1), fail.s()], group(total.s(), echo.s()))()
     inspect = app.control.inspect(limit=1, timeout=WAIT)
-    until(lambda: result.results[0].id in inspect.revoked()["main@test"])
+    wait_until(lambda: result.results[0].id in inspect.revoked()["main@test"])
     assert [type(app.AsyncResult(each.id).result) for each in result.results] == [ValueError, ValueError]
 
 
 def test_a_revoked_task_does_not_run_also_on_a_new_worker(store: BlockingClient) -> None:
     result = note.apply_async(["revoked"], queue="later")
     result.revoke()
-    until(lambda: result.id in app.control.inspect(limit=1, timeout=WAIT).revoked()["main@test"])
+    wait_until(lambda: result.id in app.control.inspect(limit=1, timeout=WAIT).revoked()["main@test"])
     with worker("new", "-Q", "later", pool="solo") as process:
         process.wait_for("Discarding revoked task")
     with pytest.raises(TaskRevokedError):
@@ -117,14 +118,14 @@ def test_a_revoked_task_does_not_run_also_on_a_new_worker(store: BlockingClient)
 def test_a_running_task_is_inspected_and_terminated(store: BlockingClient, tmp_path: Path) -> None:
     inspect = app.control.inspect(limit=1, timeout=WAIT)
     result = shop.gated.delay("endless", str(tmp_path / "never"))
-    until(lambda: [task["id"] for task in inspect.active()["main@test"]] == [result.id])
+    wait_until(lambda: [task["id"] for task in inspect.active()["main@test"]] == [result.id])
     assert inspect.ping() == {"main@test": {"ok": "pong"}}
     assert inspect.stats()["main@test"]["broker"]["transport"] == "madkv"
     assert "madkv" in inspect.report()["main@test"]["ok"]
     result.revoke(terminate=True)
     with pytest.raises(TaskRevokedError):
         result.get(WAIT)
-    until(lambda: not store.queue("celery/shop/queues/celery").counts().taken)
+    wait_until(lambda: not store.queue("celery/shop/queues/celery").counts().taken)
 
 
 def test_events_arrive_as_flower_reads_them_and_heartbeats_only_then(store: BlockingClient) -> None:
@@ -153,7 +154,7 @@ def test_on_message_gets_every_state(tmp_path: Path) -> None:
 
 def test_beat_sends_tasks(store: BlockingClient, tmp_path: Path) -> None:
     with celery("beat", "-s", str(tmp_path / "schedule")):
-        until(lambda: int(store.get("runs/beat") or 0) >= 2)
+        wait_until(lambda: int(store.get("runs/beat") or 0) >= 2)
 
 
 def test_an_oversized_result_or_error_fails_its_task() -> None:
@@ -174,7 +175,7 @@ def test_a_task_that_is_set_aside_fails_with_its_chord(store: BlockingClient) ->
     with suppress(ChordError):
         app.AsyncResult(result.id).get(WAIT)
     assert (result.state, store.get("runs/rejected")) == ("FAILURE", b"3")
-    until(queue.failed)
+    wait_until(queue.failed)
     assert [job.failures for job in queue.failed()] == [3]
     assert queue.purge() == 1
 
@@ -182,6 +183,6 @@ def test_a_task_that_is_set_aside_fails_with_its_chord(store: BlockingClient) ->
 def test_a_job_that_is_no_message_is_set_aside(store: BlockingClient) -> None:
     queue = store.queue("celery/shop/queues/celery")
     queue.put(b"not a message")
-    until(queue.failed)
+    wait_until(queue.failed)
     assert queue.purge() == 1
     assert add.delay(1, 1).get(WAIT) == 2
