@@ -24,7 +24,7 @@ class MachinesTestCase(SynchronousTestCase):
             for simulation in (GrowthSimulation(each, known_level) for each in count(seed))
             if [len(group.nodes) for group in simulation.groups] == [1, 1]
         )
-        self.simulation._is_healed = True  # disables faults after membership change steps
+        self.simulation.nemesis.is_healed = True  # disables faults after membership change steps
         for group in self.simulation.groups:
             group.nodes[0].start()
         self.wait(lambda: self.simulation.managers.leader is not None)
