@@ -97,6 +97,7 @@ def test_no_tools_are_installed(wheel: Path) -> None:
     assert {name.parts[0] for name in names if not name.parts[0].endswith(".dist-info")} == {"madkv", "twisted"}
     assert not {"bench", "testing"} & {name.parts[1] for name in names}
     assert Path("madkv/monitor/page/index.html") in names
+    assert {Path("madkv/gateway/commands", name) for name in ("cjson.lua", "sandbox.lua")} <= {*names}
 
 
 def test_every_module_of_the_checkout_can_be_imported_from_the_wheel(programs: Path) -> None:

@@ -20,11 +20,14 @@ def test_a_seed_determines_the_run():
 
 
 def test_the_probes_of_a_killed_client_do_not_count_as_blocked(logged_failures):
-    class Killing(QueueSimulation):
-        def _probe(self, alive):
-            super()._probe(alive)
-            self.clients[0].kill()  # as a poisonous job may
-
     seed = 4465725886
-    assert Killing(seed).run(seed).counts["probes"] > 0
+    simulation = QueueSimulation(seed)
+    probe = simulation.nemesis._probe
+
+    def probe_and_kill(alive):
+        probe(alive)
+        simulation.clients[0].kill()  # as a poisonous job may
+
+    simulation.nemesis._probe = probe_and_kill
+    assert simulation.run(seed).counts["probes"] > 0
     logged_failures.clear()
