@@ -18,6 +18,8 @@ from typing import Any
 
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
+from madkv.rpc.tcp_info import tcp_info
+
 POLLS = 4
 """The number of timer-driven polls before the host is considered dead."""
 POLL_SECONDS_MIN = 0.1
@@ -59,12 +61,9 @@ class DeadPeerDetector:
             self._next_poll.cancel()
 
     def _poll(self) -> None:
-        if sys.platform != "linux":
-            return
         now = self._clock.seconds()
         self._earliest_poll = now + POLL_SECONDS_MIN
-        info: bytes = self._handle.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO.size)
-        retransmits, probes, unacked, silent_ms = _INFO.unpack(info.ljust(_INFO.size, b"\0"))
+        retransmits, probes, unacked, silent_ms = tcp_info(self._handle, _INFO)
         is_silent = (retransmits or probes) and silent_ms >= self._interval * 1000
         if not is_silent:
             self._silent_since = None

@@ -23,6 +23,7 @@ from zope.interface import implementer
 
 from madkv.limits import KIB, RETRY_SECONDS_MIN, TLS_ACCEPTS_MAX, TLS_QUEUED_MIN, TLS_QUEUED_SECONDS_MAX
 from madkv.rpc.log_throttle import ThrottledLog
+from madkv.rpc.tcp_info import tcp_info
 from madkv.tls import PRIORITY_HEADER
 
 _OVERLOADED_ALERT = b"\x15\x03\x03\x00\x02\x02\x5a"
@@ -37,12 +38,6 @@ def paced(reactor: Any, port: Any, factory: Any) -> Any:
     if sys.platform == "linux" and IReadDescriptor.providedBy(port):
         return _PacedPort(reactor, port, factory)
     return port
-
-
-def _tcp_info(of: socket.socket) -> tuple[int, ...]:
-    if sys.platform == "linux":
-        return _TCP_INFO.unpack(of.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size))
-    raise NotImplementedError
 
 
 @implementer(IListeningPort, IReadDescriptor)
@@ -65,8 +60,8 @@ class _PacedPort:
     def doRead(self) -> None:
         """Begin a few handshakes, and shed the overdue connections that are ahead of them in the queue."""
         accepted = 0
-        queued, _ = _tcp_info(self._socket)
-        for behind in reversed(range(max(queued, 1))):
+        queued, _ = tcp_info(self._socket, _TCP_INFO)
+        for behind in reversed(range(queued or TLS_ACCEPTS_MAX)):  # 0 if the system does not report it
             try:
                 connection, _ = self._socket.accept()
             except (BlockingIOError, ConnectionAbortedError):
@@ -129,7 +124,7 @@ class _PacedPort:
 
 def _may_shed(connection: socket.socket) -> bool:
     """Return whether a ClientHello has waited too long, and lacks the priority mark. Raises OSError."""
-    _, waited_ms = _tcp_info(connection)
+    _, waited_ms = tcp_info(connection, _TCP_INFO)
     if waited_ms < 1000 * TLS_QUEUED_SECONDS_MAX:
         return False
     try:
