@@ -9,12 +9,13 @@ from collections import deque
 from collections.abc import Callable
 
 import attrs
-from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.internet.interfaces import IReactorTime
 
 from madkv.raft.core import RaftCore
 from madkv.raft.leadership import Leadership
 from madkv.replica.proposer import Proposer
 from madkv.replica.space import Space
+from madkv.replica.timer import Timer
 
 STARTS_PER_ROUND_TRIP = 8
 ROUNDS_MAX = 4 * STARTS_PER_ROUND_TRIP
@@ -31,6 +32,7 @@ class Overlap:
     _proposer: Proposer
     _space: Space
     _clock: IReactorTime
+    _timer: Timer
     _long_seconds: float
     """A round trip of at least this duration counts as long."""
     _wake: Callable[[], None]
@@ -44,7 +46,6 @@ class Overlap:
         self._samples: deque[float] = deque(maxlen=SAMPLES)
         self._leading: Leadership | None = None
         self._last_broadcast = 0
-        self._timer: IDelayedCall | None = None
 
     def tick(self) -> None:
         """If the core has just broadcast a heartbeat, and no measurement is running, time it."""
@@ -67,7 +68,7 @@ class Overlap:
     def start_due(self) -> None:
         """Start a batch and a round for the requests that wait behind others, or schedule a cycle for that."""
         core, leading = self._core, self._core.leading
-        if leading is None or self._timer is not None:
+        if leading is None or self._timer.pending is not None:
             return
         has_reads = bool(leading.reads.waiting) and 0 < len(leading.reads.rounds) < ROUNDS_MAX
         has_writes = bool(self._proposer.proposals.queued) or core.log.last_index > leading.batch_end
@@ -76,7 +77,7 @@ class Overlap:
         if not has_reads and not has_writes:
             return
         if (now := self._clock.seconds()) < self._next_start_at:
-            self._timer = self._clock.callLater(self._next_start_at - now, self._start_again)
+            self._timer.start(self._next_start_at - now, self._start_again)
             return
         self._next_start_at = now + self.interval_seconds
         if has_reads:
@@ -87,10 +88,9 @@ class Overlap:
             leading.extend_batch()
 
     def _start_again(self) -> None:
-        self._timer, self._next_start_at = None, 0.0
+        self._next_start_at = 0.0
         self._wake()
 
     def stop(self) -> None:
         """Cancel the timer."""
-        if self._timer is not None and self._timer.active():
-            self._timer.cancel()
+        self._timer.cancel()

@@ -2,11 +2,13 @@
 
 from typing import Any
 
+from twisted.internet.defer import CancelledError
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.raft.bounds import IDLE_HEARTBEAT_TICKS
 from madkv.replica.ticks import Ticks
+from madkv.replica.timer import Timer
 from tests.replica.stepped import ELECTION_TICKS_MAX, TICK_SECONDS, Group, ReplicaTestCase, put
 
 
@@ -17,9 +19,15 @@ class TicksTest(SynchronousTestCase):
         self.clock, self.to_next = Clock(), 5
         self.passed: list[int] = []
         self.due: list[int] = []
+        self.errors = []
         clock: Any = self.clock
         self.ticks = Ticks(
-            clock=clock, seconds=1.0, to_next=lambda: self.to_next, passed=self.passed.append, due=self.due.append
+            clock=clock,
+            timer=Timer(clock, self.errors.append),
+            seconds=1.0,
+            to_next=lambda: self.to_next,
+            passed=self.passed.append,
+            due=self.due.append,
         )
         self.ticks.plan()
 
@@ -45,6 +53,7 @@ class TicksTest(SynchronousTestCase):
         self.to_next = None
         self.ticks.plan()
         self.assertEqual(self.clock.getDelayedCalls(), [])
+        self.assertEqual(self.errors, [], "a cancellation is no error")
 
     def test_a_pause_delivers_no_extra_ticks(self) -> None:
         """This holds whether timers or sockets are served first."""
@@ -99,3 +108,17 @@ class IdleGroupTest(ReplicaTestCase):
         self.assertTrue(leader.transfer_leadership())
         group.settle()
         self.assertEqual(leader.core.leading._transfer_elapsed, 0)
+
+    def test_an_error_in_a_timer_stops_the_replica(self) -> None:
+        """A CancelledError from the work must not be mistaken for the cancellation of the timer."""
+        for error in AssertionError(), CancelledError():
+            group, _ = self.begin()
+            leader = group.machines[0]
+
+            def fail(ticks, error=error):
+                raise error
+
+            leader.replica._ticks._due = fail
+            group.clock.advance(IDLE_HEARTBEAT_TICKS * TICK_SECONDS)
+            self.assertFalse(leader.replica.is_running)
+            self.assertIs(leader.failures.pop(), error)

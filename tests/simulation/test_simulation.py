@@ -8,11 +8,13 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.raft.configuration import Configuration
 from madkv.raft.messages import HardState
+from madkv.replica.overlap import Overlap
 from madkv.storage.batch import Batch
 from tests import SEED
 from tests.processes import ROOT
 from tools.sim.fake_storage import FakeDisk, FakeStorage
 from tools.sim.group_simulation import GroupSimulation
+from tools.sim.seeds import MACHINES_FIRST, SPREAD_FIRST, simulation_for
 from tools.sim.world import SimulatedDisk, World
 
 
@@ -65,3 +67,16 @@ class SimulationTest(SynchronousTestCase):
         image.free_bytes = 0
         disk.end_work(is_done=True)
         self.assertEqual(image.hard_state, HardState())
+
+
+@pytest.mark.parametrize(
+    "seed", [0, 1, MACHINES_FIRST + 2, SPREAD_FIRST], ids=["cluster", "group", "machines", "spread"]
+)
+def test_a_single_error_in_a_tick_fails_the_simulation(seed, monkeypatch):
+    def fail_once(_):
+        monkeypatch.undo()
+        raise ZeroDivisionError("in a tick")
+
+    monkeypatch.setattr(Overlap, "tick", fail_once)
+    with pytest.raises(Exception, match="in a tick"):
+        simulation_for(seed).run(seed)

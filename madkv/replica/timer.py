@@ -1,0 +1,40 @@
+"""The Deferred behind each of Raft's timers."""
+
+from collections.abc import Callable
+
+import attrs
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import deferLater
+from twisted.python.failure import Failure
+
+
+@attrs.define(eq=False)
+class Timer:
+    """Calls a function after a delay. It can be started again once it has fired or been cancelled."""
+
+    _clock: IReactorTime
+    _failed: Callable[[Exception], None]
+    """Receives an error of the function. A Deferred would only log it, and the replica would run on without a timer."""
+    pending: Deferred[None] | None = attrs.field(default=None, init=False)
+    """Fires when the delay has elapsed; None while the timer is not running."""
+
+    def start(self, seconds: float, function: Callable[[], None]) -> None:
+        """Call `function` after `seconds`. The timer must not be running."""
+        self.pending = deferLater(self._clock, seconds)
+        self.pending.addCallbacks(self._fire, _ignore_cancellation, callbackArgs=(function,))
+        self.pending.addErrback(lambda failure: self._failed(failure.value))
+
+    def cancel(self) -> None:
+        """Stop the timer if it is running."""
+        if self.pending is not None:
+            self.pending.cancel()
+            self.pending = None
+
+    def _fire(self, _: None, function: Callable[[], None]) -> None:
+        self.pending = None
+        function()
+
+
+def _ignore_cancellation(failure: Failure) -> None:
+    failure.trap(CancelledError)
