@@ -253,6 +253,7 @@ def is_ready(needed: str) -> bool:
         and needed in " ".join(made_for[3:4]).split()
         and all(os.access(VENV / "bin" / program, os.X_OK) for program in ("python", "just"))
         and READY.stat().st_mtime_ns == (ROOT / "setup.py").stat().st_mtime_ns
+        and not any(VENV.glob("lib/*/site-packages/madkv/__init__.py"))
     )
 
 

@@ -8,6 +8,10 @@ ready() {
     [ -x .venv/bin/python ] && [ -x .venv/bin/just ] && [ -f .venv/ready ] || return 1
     [ setup.py -nt .venv/ready ] && return 1
     [ setup.py -ot .venv/ready ] && return 1
+    # Without -e, `pip install .` replaces the link to the sources by a copy, which would ignore all edits.
+    for copy in .venv/lib/*/site-packages/madkv/__init__.py; do
+        [ -f "$copy" ] && return 1
+    done
     { IFS= read -r made_for && IFS= read -r made_with && read -r _ && read -r sets; } <.venv/ready || return 1
     [ "$made_for" = "$root" ] || return 1
     case " $sets " in *" $1 "*) ;; *) return 1 ;; esac

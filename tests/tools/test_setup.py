@@ -24,6 +24,7 @@ pytestmark = pytest.mark.ci
 ROOT = Path(__file__).resolve().parents[2]
 # Put a working interpreter first, so that no test waits on broken ones.
 PATH = f"{Path(sys.executable).parent}:{os.defpath}"
+INSTALLED_COPY = ".venv/lib/python3.12/site-packages/madkv/__init__.py"
 FAKE_INTERPRETER = '#!/bin/sh\nprintf "%s|" "$PWD" "$0" "$@"\n'
 FAKE_BOOTSTRAP = """
 import os, sys
@@ -156,6 +157,14 @@ def test_a_stale_environment_is_rebuilt(checkout: Path, change: str) -> None:
         assert "BOOTSTRAP" in done.stderr
         return
     assert call(checkout, f"{checkout}/justw")[1]
+    assert not call(checkout, f"{checkout}/justw")[1]
+
+
+def test_justw_notices_an_installed_copy_of_the_sources(checkout: Path) -> None:
+    call(checkout, f"{checkout}/justw")
+    make_files(checkout, INSTALLED_COPY)
+    assert call(checkout, f"{checkout}/justw")[1]
+    (checkout / INSTALLED_COPY).unlink()  # pip may leave the directory behind
     assert not call(checkout, f"{checkout}/justw")[1]
 
 
@@ -332,6 +341,12 @@ def test_sets_are_added_and_never_removed(installer: Installer) -> None:
     os.utime(installer._bootstrap.ROOT / "setup.py", (1, 1))
     assert installer.need("recipes") == ".[recipes,bench,report]"
     assert installer.ready_meanwhile == [False, True, False]
+
+
+def test_an_installed_copy_of_the_sources_is_replaced(installer: Installer, tmp_path: Path) -> None:
+    installer.need("bench")
+    make_files(tmp_path, INSTALLED_COPY)
+    assert installer.need("recipes") == ".[recipes,bench]"
 
 
 def test_installed_sets_keep_working_if_an_addition_fails(installer: Installer) -> None:
