@@ -121,6 +121,7 @@ def test_a_missing_package_is_reported_with_its_option_and_extra(
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 1
     assert done.stderr.splitlines()[-1] == (
-        f"{needs}: the package {package} is not installed: run `pip install '.[{extra}]'` in the checkout of MadKV"
+        f"{needs}: the package {package} is not installed: run `pip install -e '.[{extra}]'` "
+        "in the checkout of MadKV (for a deployment, omit -e)"
     )
     assert f'"{extra}": ' in (ROOT / "setup.py").read_text()
