@@ -18,8 +18,7 @@ from madkv.model.addresses import Address, show_address
 from madkv.pki.authority import CA, DEFAULT_CLIENT, EPOCH, FOREVER, files, has_signed
 from madkv.pki.invitations import Secret, fingerprint
 from madkv.pki.machine_certificates import own_key
-from madkv.pki.refresh import ask_machine, refresh
-from madkv.rpc.unverified import fetch_chain
+from madkv.pki.refresh import ask_machine, fetch_chain, refresh
 from madkv.storage.directory import write_durably
 from madkv.wire import codec
 

@@ -18,6 +18,7 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from madkv.client.certificates import FILES
+from madkv.client.core.retry import is_shed
 from madkv.errors import Busy, Denied, InvalidArgument, MadKVError, ProtocolError, Rejected, TLSError
 from madkv.host.console import fail, say, tell
 from madkv.host.small_files import read_bytes
@@ -209,6 +210,8 @@ def _await_certificate(
 
 def _reason(error: Exception) -> str:
     why = (error.strerror if isinstance(error, OSError) else None) or str(error)
+    if is_shed(error):
+        return why
     if isinstance(error, (TLSError, ConnectionResetError)):  # These cases look the same from here.
         return f"it is starting, or its store has no TLS or does not issue certificates ({why})"
     if str(error) == NOT_ENROLLED:

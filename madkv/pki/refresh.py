@@ -2,28 +2,38 @@
 
 import argparse
 import os
+import random
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import wraps
 from pathlib import Path
+from typing import ParamSpec, TypeVar
 
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from madkv.client.certificates import DIRECTORY_VARIABLE
 from madkv.client.connector import connector
+from madkv.client.core.retry import is_shed
 from madkv.client.io.event_loop import Loop, Unreachable
-from madkv.errors import InvalidArgument, MadKVError, Rejected, UnknownCommand
+from madkv.errors import InvalidArgument, MadKVError, Rejected, TLSError, UnknownCommand
 from madkv.host import console
-from madkv.limits import ATTEMPT_SECONDS_MAX
+from madkv.limits import ATTEMPT_SECONDS_MAX, RETRY_SECONDS_MAX, TLS_RETRY_SECONDS_MAX
 from madkv.model.addresses import Address, parse_addresses, show_address
 from madkv.pki.authority import CA, DEFAULT_CLIENT, DIRECTORY, files, has_signed
 from madkv.pki.rotation import hash_of
-from madkv.rpc.unverified import fetch_chain
+from madkv.rpc.unverified import UnverifiedConnection
 from madkv.storage.directory import write_durably
 from madkv.tls import TLSFiles, read_pem
 from madkv.wire import codec
 from madkv.wire.boxes import Box
+
+SHED_SECONDS_MAX = 30.0
+"""How long to retry while a machine sheds the TLS handshakes."""
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 
 def run(options: argparse.Namespace) -> int:
@@ -103,6 +113,36 @@ def _self_signed(link: x509.Certificate, address: Address, mine: TLSFiles) -> x5
     return link
 
 
+def _retried_if_shed(attempt: Callable[P, T]) -> Callable[P, T]:
+    """Repeat a function after a backoff if its handshake was shed. That is safe, because it has sent no request."""
+
+    @wraps(attempt)
+    def retrying(*args: P.args, **kwargs: P.kwargs) -> T:
+        deadline = time.monotonic() + SHED_SECONDS_MAX
+        backoff_seconds = RETRY_SECONDS_MAX
+        while True:
+            try:
+                return attempt(*args, **kwargs)
+            except TLSError as error:
+                if not is_shed(error) or time.monotonic() >= deadline:
+                    raise
+            time.sleep(backoff_seconds * random.uniform(0.5, 1))  # Many programs may enrol at once.
+            backoff_seconds = min(2 * backoff_seconds, TLS_RETRY_SECONDS_MAX)
+
+    return retrying
+
+
+@_retried_if_shed
+def fetch_chain(address: Address, files: TLSFiles) -> list[x509.Certificate]:
+    """Return the certificates that the node at an address presents, its own first, without verifying them.
+
+    Only our own certificate is sent. Raises InvalidArgument, OSError and TLSError.
+    """
+    with UnverifiedConnection(address, files) as connection:
+        return connection.chain
+
+
+@_retried_if_shed
 def ask_machine(address: Address, mine: TLSFiles, command: bytes, fields: bytes, group: str = "") -> Box:
     """Send a request to a machine, or to its node of `group`, verifying its certificate against the CA."""
     loop = Loop(connector(mine))

@@ -86,12 +86,3 @@ class UnverifiedConnection:
         with suppress(SSL.WantReadError):  # nothing is left to send
             while True:
                 self._socket.sendall(self._tls.bio_read(_CHUNK_BYTES))
-
-
-def fetch_chain(address: Address, files: TLSFiles) -> list[x509.Certificate]:
-    """Return the certificates that the node at an address presents, its own first, without verifying them.
-
-    Only our own certificate is sent. Raises InvalidArgument, OSError and TLSError.
-    """
-    with UnverifiedConnection(address, files) as connection:
-        return connection.chain
