@@ -1,9 +1,9 @@
-"""An archived store of 0.4.0 that was split and spread over four machines, and a check that this version serves it.
+"""Archived stores that were split and spread over four machines, and a check that this version serves them.
 
-    python -m tests.released.spread                 creates a missing archive; never regenerate an existing one
+    python -m tests.released.spread                 creates missing archives; never regenerate an existing one
     python -m tests.released.spread DIRECTORY       starts an unpacked store with this version, and verifies it
 
-As in stores.py, both run in a new network namespace, and the archive's private keys are throwaway test keys.
+As in stores.py, both run in a new network namespace, and the archives' private keys are throwaway test keys.
 """
 
 import json
@@ -24,11 +24,21 @@ from tests.released.declared import gateway, verify_values, write_values
 from tests.released.directories import add_file
 from tests.released.machines import Machines, program, run, wait_until
 from tests.released.restricted import FIRST, FLUSH, client_with, enrol
-from tests.released.stores import BACKUP, FLUSHED, LOGGED, MANIFEST, archive_of, install_timeless, verify_content
+from tests.released.stores import (
+    BACKUP,
+    FLUSHED,
+    LEVELS,
+    LOGGED,
+    MANIFEST,
+    RELEASES,
+    archive_of,
+    install_timeless,
+    verify_content,
+)
 from tools.common import namespace
 from tools.harness import released
 
-ARCHIVE = archive_of(released.SIXTH, "spread")
+ARCHIVES = {commit: archive_of(commit, "spread") for commit in (released.SIXTH, released.EIGHTH)}
 ADDRESSES = [f"127.0.0.1:{port}" for port in range(3777, 3781)]
 COPIES = 3
 MOVED = "moved/"
@@ -76,16 +86,16 @@ def populate(machines: Machines, installed: Path) -> dict[str, Any]:
     return receipts | {LOGGED: write(LOGGED)}
 
 
-def make(scratch: Path) -> None:
-    """Populate a store using 0.4.0, kill it, and archive it with the program's certificate and a backup."""
-    installed = install_timeless(scratch / "released", released.SIXTH)
+def make(commit: str, scratch: Path) -> None:
+    """Populate a store using a release, kill it, and archive it with the program's certificate and a backup."""
+    installed = install_timeless(scratch / "released", commit)
     with Machines(scratch / "store", ADDRESSES[:COPIES], tls=True) as machines:
         receipts = populate(machines, installed)
         run(installed, "backup", machines.root / BACKUP, "--address", machines.managers)
         status = machines.status()
-        assert {(node["version"], node["level"]) for node in status["nodes"]} == {("0.4.0", 6)}
+        assert {(node["version"], node["level"]) for node in status["nodes"]} == {(RELEASES[commit], LEVELS[commit])}
         (machines.root / MANIFEST).write_text(json.dumps({"placement": placement(status), "receipts": receipts}))
-    with tarfile.open(ARCHIVE, "w:xz") as archive:
+    with tarfile.open(ARCHIVES[commit], "w:xz") as archive:
         # Sorting by name puts similar files next to each other, where they compress better.
         for path in sorted(filter(Path.is_file, machines.root.rglob("*")), key=lambda path: path.parts[::-1]):
             add_file(archive, path, machines.root)
@@ -120,9 +130,11 @@ def main() -> None:
     namespace.enter("MADKV_STORES_NAMESPACE", ["--net"], "ip link set lo up")
     if sys.argv[1:]:
         verify(Path(sys.argv[1]))
-    elif not ARCHIVE.exists():
-        with tempfile.TemporaryDirectory(prefix="madkv-stores-") as scratch:
-            make(Path(scratch))
+        return
+    for commit, archive in ARCHIVES.items():
+        if not archive.exists():
+            with tempfile.TemporaryDirectory(prefix="madkv-stores-") as scratch:
+                make(commit, Path(scratch))
 
 
 if __name__ == "__main__":

@@ -94,13 +94,16 @@ def test_the_gateway_serves_the_values_of_a_restored_backup(tmp_path: Path) -> N
             declared.verify_values(call, FLUSHED, LOGGED)
 
 
-def test_a_spread_store_keeps_its_placement_and_serves_the_keys_that_moved(tmp_path: Path) -> None:
+@pytest.mark.parametrize("commit", spread.ARCHIVES)
+def test_a_spread_store_keeps_its_placement_and_serves_the_keys_that_moved(commit: str, tmp_path: Path) -> None:
     need("network namespaces")
-    subprocess.run([sys.executable, "-m", spread.__name__, unpack(spread.ARCHIVE, tmp_path)], cwd=ROOT, check=True)
+    command = [sys.executable, "-m", spread.__name__, unpack(spread.ARCHIVES[commit], tmp_path)]
+    subprocess.run(command, cwd=ROOT, check=True)
 
 
-def test_a_backup_of_a_spread_store_is_restored_into_one_partition(tmp_path: Path) -> None:
-    receipts = json.loads((unpack(spread.ARCHIVE, tmp_path) / MANIFEST).read_text())["receipts"]
+@pytest.mark.parametrize("commit", spread.ARCHIVES)
+def test_a_backup_of_a_spread_store_is_restored_into_one_partition(commit: str, tmp_path: Path) -> None:
+    receipts = json.loads((unpack(spread.ARCHIVES[commit], tmp_path) / MANIFEST).read_text())["receipts"]
     with StoreProcess(tmp_path / "new") as machine, BlockingClient(machine.address) as store:
         done = madkv("restore", tmp_path / BACKUP, "--age", "0", "--managers", machine.address)
         assert done.returncode == 0, done.stderr

@@ -27,7 +27,9 @@ SIXTH = "4dd05451"
 """Version 0.4.0, which added `madkv split` and `madkv copies`, and supports levels up to 6."""
 SEVENTH = "92fc89e3"
 """Version 0.5.0, which added work queues and Celery, and supports levels up to 7."""
-COMMITS = (RELEASED, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH)
+EIGHTH = "34025152"
+"""Version 0.6.0, which added load shedding of TLS handshakes. It also supports levels up to 7."""
+COMMITS = (RELEASED, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH)
 SHARED = ROOT / ".released"
 
 
