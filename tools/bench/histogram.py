@@ -4,20 +4,23 @@ HDR histograms merge losslessly, so percentiles across clients are those of the 
 and mean are limited by bucket width, so these are tracked separately, to the nanosecond.
 """
 
+from bisect import bisect_left
+from collections import Counter
+from itertools import accumulate
 from typing import Self
-
-from hdrh.histogram import HdrHistogram
 
 LATENCY_NS_MAX = 24 * 3600 * 10**9
 """Cap on latencies in the percentiles; the exact statistics are unaffected."""
-SIGNIFICANT_DIGITS = 3
+SIGNIFICANT_BITS = 11
+"""Latencies share a bucket if they differ only in later bits. That keeps three significant digits."""
 
 
 class Latencies:
     """Latencies of one kind of call, in nanoseconds."""
 
     def __init__(self) -> None:
-        self._histogram = HdrHistogram(1, LATENCY_NS_MAX, SIGNIFICANT_DIGITS)
+        self._buckets: Counter[int] = Counter()
+        """The number of calls in each bucket, by the highest latency that it can hold."""
         self.count = 0
         self.sum_ns = 0
         self.min_ns = 0
@@ -27,7 +30,9 @@ class Latencies:
         """Record one call."""
         if latency_ns < 0:
             raise ValueError(f"a call cannot have taken {latency_ns} ns")
-        self._histogram.record_value(min(latency_ns, LATENCY_NS_MAX))
+        capped_ns = min(latency_ns, LATENCY_NS_MAX)
+        width_ns = 1 << max(0, capped_ns.bit_length() - SIGNIFICANT_BITS)
+        self._buckets[capped_ns | (width_ns - 1)] += 1
         self.min_ns = min(self.min_ns, latency_ns) if self.count else latency_ns
         self.max_ns = max(self.max_ns, latency_ns)
         self.count += 1
@@ -37,7 +42,7 @@ class Latencies:
         """Add all calls recorded in `other`."""
         if not other.count:
             return
-        self._histogram.add(other._histogram)
+        self._buckets.update(other._buckets)
         self.min_ns = min(self.min_ns, other.min_ns) if self.count else other.min_ns
         self.max_ns = max(self.max_ns, other.max_ns)
         self.count += other.count
@@ -52,5 +57,8 @@ class Latencies:
         """Return the nearest-rank percentile to three significant digits, clamped to the exact extremes."""
         if not self.count:
             return 0
-        value = int(self._histogram.get_value_at_percentile(percentile))
+        bounds = sorted(self._buckets)
+        calls_up_to = list(accumulate(self._buckets[bound] for bound in bounds))
+        rank = int(percentile * self.count / 100 + 0.5)
+        value = bounds[bisect_left(calls_up_to, rank)]
         return max(self.min_ns, min(self.max_ns, value))
