@@ -131,6 +131,14 @@ def test_a_checkout_reached_by_a_link_is_the_same(tmp_path: Path, start: Start) 
     assert pids(ours) == pids(tmp_path / "link") == {process.pid}
 
 
+def test_finds_a_process_of_a_macos_framework_python(tmp_path: Path, start: Start) -> None:
+    ours = make_checkout(tmp_path / "ours")
+    framework = os.path.realpath(sys.executable)
+    process = start(ours, "-m", "madkv.client", command=framework, __PYVENV_LAUNCHER__=f"{ours}/.venv/bin/python")
+    start(ours, "-m", "madkv.client", command=framework, __PYVENV_LAUNCHER__=sys.executable)
+    assert pids(ours) == {process.pid}
+
+
 def test_spares_itself_and_its_ancestors(tmp_path: Path) -> None:
     ours = make_checkout(tmp_path / "ours")
     report = "from madkv_kill import find; print([p.pid for p, _ in find(Path(sys.argv[1]))])"

@@ -10,6 +10,8 @@ from pathlib import Path
 import lmdb
 import psutil
 
+from madkv.host.sync import sync
+
 IN_MEMORY = ("tmpfs", "ramfs")
 SYNCS = 50
 SYNCED_BYTES = 1024
@@ -28,12 +30,13 @@ def filesystem_of(directory: Path) -> str:
 
 def sync_us(directory: Path) -> float:
     """Return the median time to append and sync 1 KiB in the directory, in microseconds."""
+    sync_data = getattr(os, "fdatasync", sync)  # macOS lacks it
     durations = []
     with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
         for _ in range(SYNCS):
             started_ns = time.monotonic_ns()
             file.write(bytes(SYNCED_BYTES))
-            os.fdatasync(file.fileno())
+            sync_data(file.fileno())
             durations.append(time.monotonic_ns() - started_ns)
     return statistics.median(durations) / 1000
 

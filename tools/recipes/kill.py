@@ -62,6 +62,8 @@ def interpreter_of(process: psutil.Process, command: str) -> Path | None:
 
     The interpreter is itself a link, which is left unresolved because it points outside the virtual environment.
     """
+    # On macOS, a framework's `python` is a launcher. It executes the real interpreter, and passes on its own path.
+    command = process.environ().get("__PYVENV_LAUNCHER__", command)
     if "/" not in command:
         found = shutil.which(command, path=process.environ().get("PATH"))
         if found is None:
