@@ -4,6 +4,7 @@ import gc
 import re
 import resource
 import signal
+import sys
 from collections.abc import Generator, Iterator
 from contextlib import suppress
 from importlib import import_module
@@ -72,9 +73,10 @@ def pytest_configure(config: pytest.Config) -> None:
     for each in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):
         if signal.getsignal(each) is signal.SIG_IGN:
             signal.signal(each, lambda *_: None)
-    _, hard = resource.getrlimit(resource.RLIMIT_DATA)
-    soft = MEMORY_BYTES_MAX if hard == resource.RLIM_INFINITY else min(MEMORY_BYTES_MAX, hard)
-    resource.setrlimit(resource.RLIMIT_DATA, (soft, hard))
+    if sys.platform == "linux":  # macOS refuses a limit below the hundreds of GiB that every process maps
+        _, hard = resource.getrlimit(resource.RLIMIT_DATA)
+        soft = MEMORY_BYTES_MAX if hard == resource.RLIM_INFINITY else min(MEMORY_BYTES_MAX, hard)
+        resource.setrlimit(resource.RLIMIT_DATA, (soft, hard))
     config.add_cleanup(leftovers.watch())
     forking.enable()
 

@@ -4,6 +4,7 @@ import os
 import pty
 import resource
 import shutil
+import sys
 from collections.abc import Callable
 from functools import cache
 from importlib.util import find_spec
@@ -93,6 +94,12 @@ def need(*names: str) -> None:
     for name in names:
         if lack := missing(name):
             unmet(f"this machine has {lack}")
+
+
+def need_linux(what: str) -> None:
+    """Skip the test on other systems, also on CI. `what` names the feature that they lack."""
+    if sys.platform != "linux":
+        pytest.skip(f"only Linux has {what}")
 
 
 def unmet(reason: str) -> NoReturn:

@@ -16,6 +16,7 @@ from madkv.pki import invitations
 from madkv.shell.jsonl import STRING_CHARACTERS_MAX
 from madkv.shell.prompt import LINE_CHARACTERS_MAX
 from tests.files import copy_directory
+from tests.needs import need_linux
 from tests.processes import COMMAND_SECONDS_MAX, ROOT, StoreProcess, free_address, madkv_command
 from tools.harness import forking
 
@@ -41,6 +42,7 @@ def stopped(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def capped(*words: str | Path, stdin: str | Path = ENDLESS) -> subprocess.CompletedProcess[str]:
+    need_linux("a limit on memory that can be this low")
     with open(stdin, "rb") as file:
         return forking.run(
             madkv_command(*words),

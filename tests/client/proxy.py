@@ -14,7 +14,7 @@ from madkv.wire import codec
 from madkv.wire.boxes import COMMAND, ERROR_CODE, Box, join_blob, parse_boxes
 from madkv.wire.outcomes import decode_outcomes
 from madkv.wire.writes import take_writes
-from tests.hosts import port_that
+from tests.hosts import port_that, wake_accept
 from tests.processes import ServerProcess
 
 
@@ -100,7 +100,7 @@ class Relay:
 
     def __exit__(self, *_: object) -> None:
         self._ended.set()
-        self._listening.shutdown(socket.SHUT_RDWR)
+        wake_accept(self._listening)
         with self._lock:
             for sock in self._sockets:
                 _cut(sock)
@@ -117,7 +117,7 @@ class Relay:
                 client, _ = self._listening.accept()
             except OSError:
                 return
-            if self.refuse.is_set():
+            if self.refuse.is_set() or self._ended.is_set():
                 client.close()
                 continue
             try:

@@ -13,7 +13,7 @@ import pytest
 
 from madkv.limits import VALUE_BYTES_MAX
 from tests.client.line_client import LineClient, command, run
-from tests.needs import need
+from tests.needs import need, need_linux
 from tests.processes import ROOT, ServerProcess, free_address
 
 # --- The command line and the process ---------------------------------------------------------------------------------
@@ -131,6 +131,7 @@ def test_a_closed_stdin_or_stdout_is_refused(server: ServerProcess, closing: str
 
 
 def test_an_unwritable_stdout_exits_with_status_1_and_no_traceback(server: ServerProcess) -> None:
+    need_linux("/dev/full")
     shell = f"{sys.executable} -m madkv.client --server {server.address} >/dev/full"
     result = subprocess.run(["sh", "-c", shell], input=b"STOP\n", capture_output=True, cwd=ROOT, timeout=20)
     assert (result.returncode, result.stdout) == (1, b"")

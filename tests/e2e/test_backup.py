@@ -23,6 +23,7 @@ from madkv.operate.backups.restore import restore
 from madkv.wire.transactions import Change, ReadSet, decode_number, encode_number, encode_transaction
 from madkv.wire.writes import GRANT, TRANSACT
 from tests.e2e.clusters import wait_for_leader
+from tests.needs import need_linux
 from tests.processes import ROOT, Process, free_address, madkv, madkv_command, madkv_refusal
 from tools.harness.cluster import Cluster
 
@@ -162,6 +163,7 @@ def test_a_bad_stream_restores_nothing(file: Path, empty: Cluster, tmp_path: Pat
 
 
 def test_a_backup_to_stdout_fails_unless_all_of_it_is_written(full: Cluster, tmp_path: Path) -> None:
+    need_linux("/dev/full")
     for script, status, words in [
         ("madkv backup - | true", 1, "cannot write to stdout: Broken pipe"),
         ("madkv backup - > /dev/full", 1, "cannot write to stdout: No space left"),
@@ -192,6 +194,7 @@ def test_a_file_can_be_named_dash(full: Cluster, tmp_path: Path) -> None:
 @pytest.mark.parametrize("redirection", [">/dev/full", "2>/dev/full", "| true", "2>&-", ">&-"])
 def test_a_failed_stdout_does_not_affect_the_result(full: Cluster, tmp_path: Path, redirection: str) -> None:
     """The exit status reflects what was done."""
+    need_linux("/dev/full")
     path, managers = tmp_path / "file", ("--managers", full.address)
     for words in (("backup", path, *managers), ("transfer-leader", "s0.1", *managers), ("status", *managers)):
         command = f"set -o pipefail; {shlex.join(map(str, madkv_command(*words)))} {redirection}"

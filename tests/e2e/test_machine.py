@@ -14,7 +14,7 @@ import pytest
 
 from madkv.limits import KEY_BYTES_MAX
 from tests.isolation import environment, nothing_is_left
-from tests.needs import need, unmet
+from tests.needs import need, need_linux, unmet
 from tests.processes import ROOT, ServerProcess
 from tests.wrong_clients import just_script
 from tools.common import preload
@@ -195,6 +195,7 @@ def test_disks_are_mounted_only_in_a_private_namespace(tmp_path: Path) -> None:
 
 
 def test_a_library_build_failure_is_a_one_line_error(tmp_path: Path) -> None:
+    need_linux("LD_PRELOAD")
     need("compiler")
     source = tmp_path / "wrong.c"
     source.write_text("int wrong(void) { return }\n")

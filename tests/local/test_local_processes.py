@@ -10,6 +10,7 @@ from argparse import Namespace
 from collections.abc import Iterator
 from pathlib import Path
 
+import psutil
 import pytest
 
 from madkv.host import processes
@@ -18,6 +19,8 @@ from madkv.local import cluster, commands
 from madkv.local.cluster import Cluster
 from madkv.model.topology import Topology
 from madkv.storage.directory import Directory, WrongDirectory
+from tests.needs import need_linux
+from tests.waiting import wait_until
 
 
 @pytest.mark.parametrize(
@@ -62,7 +65,7 @@ def test_a_node_is_found_until_it_exits(
     assert found.poll() is None
     assert FoundProcess(node.pid, "/another").poll() is not None, "another process has got the number"
     found.send_signal(signal.SIGKILL)
-    os.waitid(os.P_PID, node.pid, os.WEXITED | os.WNOWAIT)
+    wait_until(lambda: psutil.Process(node.pid).status() == psutil.STATUS_ZOMBIE)
     assert found.poll() is not None
     assert directory not in find_nodes()
     found.send_signal(signal.SIGKILL)
@@ -74,6 +77,7 @@ def test_the_same_path_in_a_container_is_a_different_directory(
     node: subprocess.Popen[bytes], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A process's root directory is visible under /proc."""
+    need_linux("/proc")
     proc = tmp_path / "proc"
     (proc / "self").mkdir(parents=True)
     (proc / "self" / "cmdline").touch()

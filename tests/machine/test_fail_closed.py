@@ -16,6 +16,7 @@ from madkv.model.addresses import parse_address
 from madkv.pki.authority import files
 from madkv.status.query import ask_map
 from tests.files import contents
+from tests.needs import need_linux
 from tests.processes import (
     Process,
     StoreProcess,
@@ -118,6 +119,7 @@ def test_a_leftover_join_does_not_stop_a_member(tmp_path: Path) -> None:
 def test_a_machine_advertises_one_address_and_listens_on_another(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    need_linux("the loopback address 127.0.0.2")
     published, port = free_address(), free_address().rpartition(":")[2]
     listen = f"127.0.0.2:{port}"
     words = "--listen", listen, "--secure", "--tls-name", "kv.example"

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from twisted.internet.epollreactor import EPollReactor
 from twisted.internet.interfaces import IReadDescriptor
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
@@ -18,6 +17,8 @@ from zope.interface import implementer
 
 if sys.platform != "linux":
     pytest.skip("epoll requires Linux", allow_module_level=True)
+
+from twisted.internet.epollreactor import EPollReactor
 
 from madkv.client.blocking import BlockingClient
 from madkv.node import epoll as daemon_reactor

@@ -28,6 +28,7 @@ from madkv.operate.backups.backup_file import (
     gap_in,
     verify,
 )
+from tests.needs import need_linux
 from tests.operate.sample_backup import HIGH, LOW, PAIRS, write
 
 
@@ -302,6 +303,7 @@ def test_a_backup_is_atomic_without_anonymous_files_too(
 
 def test_a_full_disk_on_close_leaves_no_file(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Even without anonymous files, nothing is left behind when the final flush on close fails."""
+    need_linux("/dev/full")
     monkeypatch.setattr(backup_file, "_open_unnamed", lambda directory: None)
     with pytest.raises(OSError, match="No space left"), BackupWriter(path, force=False) as writer:
         full = os.open("/dev/full", os.O_WRONLY)
@@ -311,6 +313,7 @@ def test_a_full_disk_on_close_leaves_no_file(path: Path, monkeypatch: pytest.Mon
 
 
 def test_a_file_name_may_have_255_bytes_that_are_not_utf8(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    need_linux("file names that are not UTF-8")
     path = path.with_name(os.fsdecode(b"\xe9" * 255))
     written = write(path)
     assert verify(path) == written

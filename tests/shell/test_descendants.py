@@ -5,6 +5,7 @@ import sys
 
 import pytest
 
+from tests.needs import need_linux
 from tests.processes import ROOT
 
 pytestmark = pytest.mark.ci
@@ -31,6 +32,7 @@ for _ in range(20):
 @pytest.mark.parametrize(("trap", "seconds"), [("", "60"), ("trap '' TERM;", "0")], ids=["SIGTERM", "SIGKILL"])
 def test_a_terminated_script_does_not_start_its_next_command(trap: str, seconds: str) -> None:
     """Otherwise the script would start its next command while another client holds the lock."""
+    need_linux("the setsid command")
     script = f"exec 2>&1; {trap} echo ready; sleep 99; echo 'the next command'; sleep 99"
     ended = [sys.executable, "-c", END_SLOWLY, script, seconds]
     done = subprocess.run(ended, cwd=ROOT, capture_output=True, text=True, timeout=60, check=False)

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.needs import need
+from tests.needs import need, need_linux
 from tools.mutations.catalogue import REQUIRED
 from tools.mutations.lessons import LESSONS, SANDBOX_SCRIPTS
 from tools.mutations.mutation import ROOT
@@ -54,6 +54,7 @@ RULES = {
 @pytest.mark.parametrize("script", SCENES.values(), ids=SCENES)
 def test_correct_code_passes_each_scene(script):
     if script in SANDBOX_SCRIPTS:  # needs the preloaded library that records disk writes
+        need_linux("LD_PRELOAD")
         need("compiler")
     text = ""
     for seed in range(1, 2 if script in SANDBOX_SCRIPTS else 3):
@@ -78,6 +79,7 @@ def test_a_committed_write_is_lost_without_the_election_restriction():
 
 
 def test_a_power_loss_trace_names_the_lost_entry():
+    need_linux("LD_PRELOAD")
     need("compiler")
     done = replay("mistake=LMDB with metasync off")
     assert done.returncode == 0, done.stderr

@@ -11,7 +11,7 @@ import pytest
 
 from madkv.storage.batch import Batch
 from madkv.storage.directory import DATA_FILE
-from tests.needs import need
+from tests.needs import need, need_linux
 from tools.sim.fake_storage import FakeDisk, FakeStorage
 from tools.storage import crash, kill
 from tools.storage.crash import Expected, Lost, check_images, record
@@ -27,6 +27,7 @@ TWIN_CRASHES = 100
 @pytest.fixture(scope="module")
 def recorder() -> Iterator[Path]:
     """Build the recorder library."""
+    need_linux("LD_PRELOAD")
     need("compiler")
     with tempfile.TemporaryDirectory(prefix="madkv-recorder-") as name:
         yield build(Path(name))

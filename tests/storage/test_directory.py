@@ -17,6 +17,7 @@ from madkv.storage import directory as directory_module
 from madkv.storage.batch import Batch
 from madkv.storage.directory import CREATING_FILE, DATA_FILE, IDENTITY_FILE, Directory, Identity, WrongDirectory
 from madkv.storage.records import Damaged
+from tests.needs import need_linux
 from tools.fixtures.stores import DISK, commit, entries, fresh_path, opened
 
 
@@ -231,6 +232,7 @@ class CreationTest(DirectoryCase):
         store.close()
 
     def test_new_directories_are_synced(self) -> None:
+        need_linux("/proc")
         synced = []
         real = os.fsync
 
