@@ -67,7 +67,8 @@ BACKUP = """
 import tempfile, madkv.operate.backups.backup
 from madkv.cli import main
 
-del os.O_DIRECTORY, os.O_TMPFILE
+del os.O_DIRECTORY
+vars(os).pop("O_TMPFILE", None)
 tempfile.TemporaryFile = tempfile.NamedTemporaryFile
 sys.platform = "win32"
 sys.exit(main())

@@ -1,5 +1,7 @@
 """Health checks and tools get true answers, and a web page still cannot post commands."""
 
+import sys
+
 import psutil
 import pytest
 
@@ -27,7 +29,8 @@ def test_the_figures_match_a_known_load(backend, store, tmp_path):
         expected |= {"total_net_input_bytes": received, "total_net_output_bytes": 50, "process_id": gateway.pid}
         assert {name: int(found[name]) for name in expected} == expected
         process = psutil.Process(gateway.pid)
-        assert int(found["used_memory"]) == pytest.approx(process.memory_info().rss, rel=0.1)
+        if sys.platform == "linux":  # the figure comes from /proc
+            assert int(found["used_memory"]) == pytest.approx(process.memory_info().rss, rel=0.1)
         assert 0 < float(found["used_cpu_user"]) <= process.cpu_times().user
         wait_until(lambda: info(call, "CLIENTS")["connected_clients"] == "1", lambda: info(call))
 

@@ -17,7 +17,7 @@ from madkv.operate.backups.backup_file import BackupWriter
 from madkv.server.tap import Options
 from madkv.storage.directory import CREATING_FILE, DATA_FILE, IDENTITY_FILE, READERS_FILE
 from madkv.tls import read_pem
-from tests.needs import need
+from tests.needs import need, need_linux
 from tools.fixtures.stores import opened
 
 USER = 54_321
@@ -92,6 +92,10 @@ def test_errors_name_the_owner_of_other_files(node: Path) -> None:
     assert refusal(lambda: check_log_options(options)) == (
         f"cannot log to {file}, see twistd's --logfile: {THEIRS.format('it')}"
     )
+
+
+def test_errors_name_the_owner_of_a_backups_directory(node: Path) -> None:
+    need_linux("O_TMPFILE")  # elsewhere, the error begins with the name of the temporary file
     backup = node.parent / "pairs.backup"
     assert refusal(lambda: BackupWriter(backup, force=False)) == f"{node.parent}: {THEIRS.format('it')}"
 

@@ -268,6 +268,7 @@ with BackupWriter(Path(sys.argv[1]), force=False) as writer:
 
 def test_a_killed_writer_leaves_no_file(path: Path) -> None:
     """A leftover file would go unnoticed, and would contain all the data."""
+    need_linux("O_TMPFILE")
     process = subprocess.Popen(
         [sys.executable, "-c", BEGIN, str(path)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     )
@@ -282,6 +283,7 @@ def test_a_killed_writer_leaves_no_file(path: Path) -> None:
 def test_a_backup_is_atomic_without_anonymous_files_too(
     path: Path, monkeypatch: pytest.MonkeyPatch, number: int
 ) -> None:
+    need_linux("O_TMPFILE")
     real = os.open
 
     def without_anonymous_files(name: Path, flags: int, mode: int = 0o777) -> int:

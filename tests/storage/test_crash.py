@@ -105,6 +105,7 @@ def test_mapped_writes_are_rejected() -> None:
 
 
 def test_a_missing_compiler_is_reported(capfd: pytest.CaptureFixture[str]) -> None:
+    need_linux("LD_PRELOAD")
     with mock.patch("tools.common.preload.compiler", lambda: None), mock.patch("sys.argv", ["crash", "1"]):
         assert crash.main() == 1
     assert capfd.readouterr().err == "madkv: no C compiler (cc, gcc or clang) found: recorder.c cannot be built\n"

@@ -168,7 +168,7 @@ class DamageTest(DirectoryCase):
         self.assertRefused(Damaged, "lacks MadKV's tables, so MadKV did not create it")
 
     def test_a_full_disk_is_reported(self) -> None:
-        with mock.patch.object(directory_module.os, "fsync", side_effect=OSError(28, "No space left on device")):
+        with mock.patch.object(directory_module, "sync", side_effect=OSError(28, "No space left on device")):
             self.assertRefused(WrongDirectory, "No space left on device")
 
 
@@ -189,7 +189,7 @@ class CreationTest(DirectoryCase):
 
                 return call
 
-            names = [(os, "fsync"), (os, "replace"), (Path, "touch"), (Path, "unlink"), (Path, "mkdir")]
+            names = [(directory_module, "sync"), (os, "replace"), (Path, "touch"), (Path, "unlink"), (Path, "mkdir")]
             patches = [mock.patch.object(where, name, crashing(getattr(where, name))) for where, name in names]
             for patch in patches:
                 patch.start()
@@ -258,6 +258,11 @@ sys.stdin.read()
 """
 
 
+def in_use_by(pid: int) -> str:
+    """Only Linux tells which process holds a lock."""
+    return f"is in use by process {pid} (" if sys.platform == "linux" else "is in use by another process:"
+
+
 class TwoProcessesTest(DirectoryCase):
     def test_the_lock_is_exclusive_and_released_on_sigkill(self) -> None:
         self.make()
@@ -265,14 +270,14 @@ class TwoProcessesTest(DirectoryCase):
         with subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
             try:
                 self.assertEqual(holder.stdout.readline(), b"held\n")
-                self.assertRefused(WrongDirectory, f"is in use by process {holder.pid} (")
+                self.assertRefused(WrongDirectory, in_use_by(holder.pid))
             finally:
                 holder.kill()
         self.assertGood()
 
     def test_the_lock_is_exclusive_within_a_process(self) -> None:
         store = opened(self.path)
-        self.assertRefused(WrongDirectory, f"is in use by process {os.getpid()} (")
+        self.assertRefused(WrongDirectory, in_use_by(os.getpid()))
         store.close()
 
     @pytest.mark.ci

@@ -16,6 +16,7 @@ from madkv.host.sync import sync
 from madkv.storage import directory, files
 from madkv.storage.directory import Directory, WrongDirectory, locked_for_reading
 from madkv.storage.files import file_system, reserve
+from tests.needs import need_linux
 from tools.fixtures.stores import DISK, opened
 
 HOLD = """
@@ -100,6 +101,7 @@ def test_a_store_that_is_open_on_another_machine_is_refused(
 
 def test_a_local_store_opens_next_to_tools_that_read_it(open_elsewhere: Path) -> None:
     """LMDB's own copy and statistics tools are examples."""
+    need_linux("the table of mounts in /proc")
     opened(str(open_elsewhere)).close()
 
 

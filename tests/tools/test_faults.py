@@ -1,6 +1,7 @@
 """Fault-injection cases without a cluster: options, statistics, clients and the nemesis thread."""
 
 import importlib
+import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -81,7 +82,8 @@ def test_options_override_the_default_cluster_size() -> None:
 
     assert size(case("killall")) == (2, 3, 3, 6)
     assert size(case("killall"), "rf=0", "clients=2") == (2, 0, 3, 2)
-    assert size(case("flood"), "rf=5") == (1, 5, 5, 10)
+    if sys.platform == "linux":  # the flood needs epoll
+        assert size(case("flood"), "rf=5") == (1, 5, 5, 10)
     assert size(CrashFuzz, "p2", "3") == (3, 0, 3, 5)
     assert size(CrashFuzz, "p3", "5") == (2, 5, 3, 5)
     assert parse_options(PortFuzzing, ["rf=0"]).module == "p2"
