@@ -1,5 +1,7 @@
 """Caching of rendered metrics."""
 
+import sys
+
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -25,6 +27,7 @@ class MetricsTest(SynchronousTestCase):
             texts = {metrics.text() for _ in range(HTTP_CONNECTIONS_MAX)}
             clock.advance(METRICS_SECONDS / 2)
             self.assertEqual({metrics.text()}, texts)
-            self.assertIn(b"process_cpu_seconds_total", texts.pop())
+            if sys.platform == "linux":  # the figure comes from /proc
+                self.assertIn(b"process_cpu_seconds_total", texts.pop())
             clock.advance(METRICS_SECONDS / 2)
         self.assertEqual(made, [0, METRICS_SECONDS, 2 * METRICS_SECONDS])
