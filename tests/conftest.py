@@ -4,7 +4,6 @@ import gc
 import re
 import resource
 import signal
-import sys
 from collections.abc import Generator, Iterator
 from contextlib import suppress
 from importlib import import_module
@@ -73,7 +72,7 @@ def pytest_configure(config: pytest.Config) -> None:
     for each in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):
         if signal.getsignal(each) is signal.SIG_IGN:
             signal.signal(each, lambda *_: None)
-    if sys.platform == "linux":  # macOS refuses a limit below the hundreds of GiB that every process maps
+    with suppress(ValueError):  # macOS refuses a limit below the hundreds of GiB that every process maps
         _, hard = resource.getrlimit(resource.RLIMIT_DATA)
         soft = MEMORY_BYTES_MAX if hard == resource.RLIM_INFINITY else min(MEMORY_BYTES_MAX, hard)
         resource.setrlimit(resource.RLIMIT_DATA, (soft, hard))

@@ -1,6 +1,7 @@
 """The Deferred behind each of Raft's timers."""
 
 from collections.abc import Callable
+from typing import Any
 
 import attrs
 from twisted.internet.defer import CancelledError, Deferred
@@ -23,7 +24,7 @@ class Timer:
         """Call `function` after `seconds`. The timer must not be running."""
         self.pending = deferLater(self._clock, seconds)
         self.pending.addCallbacks(self._fire, _ignore_cancellation, callbackArgs=(function,))
-        self.pending.addErrback(lambda failure: self._failed(failure.value))
+        self.pending.addErrback(self._fail)
 
     def cancel(self) -> None:
         """Stop the timer if it is running."""
@@ -34,6 +35,10 @@ class Timer:
     def _fire(self, _: None, function: Callable[[], None]) -> None:
         self.pending = None
         function()
+
+    def _fail(self, failure: Failure) -> None:
+        error: Any = failure.value
+        self._failed(error)
 
 
 def _ignore_cancellation(failure: Failure) -> None:
