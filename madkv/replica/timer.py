@@ -5,8 +5,7 @@ from typing import Any
 
 import attrs
 from twisted.internet.defer import CancelledError, Deferred
-from twisted.internet.interfaces import IReactorTime
-from twisted.internet.task import deferLater
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.python.failure import Failure
 
 
@@ -19,12 +18,17 @@ class Timer:
     """Receives an error of the function. A Deferred would only log it, and the replica would run on without a timer."""
     pending: Deferred[None] | None = attrs.field(default=None, init=False)
     """Fires when the delay has elapsed; None while the timer is not running."""
+    _call: IDelayedCall = attrs.field(init=False)
 
     def start(self, seconds: float, function: Callable[[], None]) -> None:
-        """Call `function` after `seconds`. The timer must not be running."""
-        self.pending = deferLater(self._clock, seconds)
-        self.pending.addCallbacks(self._fire, _ignore_cancellation, callbackArgs=(function,))
-        self.pending.addErrback(self._fail)
+        """Call `function` after `seconds`. If the timer is running, this only moves its deadline."""
+        if self.pending is None:
+            self.pending = Deferred(lambda _: self._call.cancel())
+            self.pending.addCallbacks(self._fire, _ignore_cancellation, callbackArgs=(function,))
+            self.pending.addErrback(self._fail)
+        else:  # Each heartbeat moves a follower's deadline. With `deferLater`, that would cost a Failure every time.
+            self._call.cancel()
+        self._call = self._clock.callLater(seconds, self.pending.callback, None)
 
     def cancel(self) -> None:
         """Stop the timer if it is running."""
