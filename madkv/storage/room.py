@@ -40,6 +40,11 @@ class Room:
         flush = 2 * unflushed_bytes + min(self.data, unflushed_rows * ROW_PAGES * self.page)
         return self.reserve_min + min(self.data // RESERVE_SHARE, RESERVE_GROWTH_MAX) + flush
 
+    def snapshot_growth(self, reserve: int) -> int:
+        """Return how much the file would grow to stage a snapshot of the same size as its data."""
+        reusable = self.inactive + max(0, self.free_pages - reserve)
+        return max(0, self.data - reusable)
+
     def to_preallocate(self, reserve: int) -> int:
         """Return how much to keep allocated after the last page.
 

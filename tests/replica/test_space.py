@@ -120,6 +120,16 @@ def test_free_pages_alone_admit_only_short_writes_in_entries_of_one_page(monkeyp
     assert max(len(entry.payload) for entry in entries) < 4096
 
 
+def test_free_pages_admit_long_writes_in_pieces_unless_they_may_be_pinned(monkeypatch: pytest.MonkeyPatch) -> None:
+    group = Single()
+    monkeypatch.setattr(FakeStorage, "is_fragmented", True)
+    leave_room(group, monkeypatch, Room(0, free_pages=100 * MIB))
+    assert group.write((PUT, 1, b"a", bytes(MIB))) == [False]
+    group.replica.space.pin(lambda: None)
+    group.clock.advance(1)
+    assert type(group.write((PUT, 2, b"b", bytes(MIB)))[0]) is OutOfSpace
+
+
 def test_long_values_that_await_a_flush_count_against_the_end_of_the_file(monkeypatch: pytest.MonkeyPatch) -> None:
     group = Single()
     leave_room(group, monkeypatch, Room(4 * MIB, free_pages=100 * MIB))
@@ -127,6 +137,12 @@ def test_long_values_that_await_a_flush_count_against_the_end_of_the_file(monkey
     monkeypatch.setattr(group.replica._pairs, "waiting_bytes", MIB)
     group.replica.space.measure()
     assert type(group.write((PUT, 2, b"b", bytes(80_000)))[0]) is OutOfSpace
+
+
+def test_a_sole_replica_needs_no_room_for_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+    group = Single()
+    leave_room(group, monkeypatch, Room(200 * MIB, data=400 * MIB))
+    assert group.replica.space.facts["snapshot_growth_bytes"] == 0
 
 
 def test_a_swap_needs_room_for_the_record_of_the_old_value() -> None:

@@ -49,6 +49,19 @@ def test_long_entries_use_scattered_pages_once_the_format_level_allows_it(tmp_pa
     store.close()
 
 
+@pytest.mark.parametrize(
+    ("level", "free_mib", "grows"), [(PIECES_LEVEL, 4, False), (PIECES_LEVEL, 40, True), (PIECES_LEVEL - 1, 4, True)]
+)
+def test_a_file_that_can_hardly_grow_uses_even_a_few_scattered_pages(tmp_path, monkeypatch, level, free_mib, grows):
+    monkeypatch.setattr(durable, "FRAGMENTED_BYTES", 1 << 30)
+    monkeypatch.setattr("madkv.storage.data_file.free_bytes", lambda path: free_mib << 20)
+    store = fragmented(tmp_path, level)
+    used = store.file.used_bytes
+    commit(store, Batch(entries=long_entries(4)))
+    assert (store.file.used_bytes > used + 500_000) is grows
+    store.close()
+
+
 def test_a_journal_uses_scattered_pages(tmp_path):
     store, pairs = fragmented(tmp_path), dict.fromkeys(KEYS[:1000], bytes(900))
     used = store.file.used_bytes
