@@ -6,16 +6,14 @@ The gateway runs in this process, so that the tests decide the order of requests
 import pytest
 from pytest_twisted import async_yield_fixture, ensureDeferred
 from twisted.internet import reactor
-from twisted.internet.address import UNIXAddress
-from twisted.internet.defer import Deferred, DeferredQueue
+from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
-from twisted.internet.testing import StringTransport
 
 from madkv import TwistedClient
 from madkv.gateway.bus import Bus
 from madkv.gateway.execute import Executor
 from madkv.gateway.factory import Gateway
-from tools.harness.gateway import ANSWER_SECONDS_MAX, request
+from tests.gateway.in_process import Client
 
 TIMEOUT_SECONDS = 10
 PUBLISH = ["publish", "c", "first"]
@@ -35,29 +33,6 @@ SUBSCRIBING = {
     "after the last unsubscribe": [["subscribe", "own"], ["unsubscribe"], SUBSCRIBE],
     "multi": [["multi"], SUBSCRIBE, ["exec"]],
 }
-
-
-class Client(StringTransport):
-    """A connection that has sent some commands."""
-
-    def __init__(self, gateway, *commands):
-        super().__init__(UNIXAddress(None))
-        self._writes = DeferredQueue()
-        self.connection = gateway.buildProtocol(None)
-        self.connection.makeConnection(self)
-        self.send(*commands)
-
-    def send(self, *commands):
-        self.connection.dataReceived(b"".join(request(*words) for words in commands))
-
-    def write(self, data):
-        super().write(data)
-        self._writes.put(None)
-
-    async def read_until(self, text):
-        while text not in self.value():
-            await self._writes.get().addTimeout(ANSWER_SECONDS_MAX, reactor)
-        return self.value()
 
 
 @pytest.fixture

@@ -6,6 +6,7 @@ from typing import Any, TypeVar
 
 import attrs
 
+from madkv.gateway.pops import PARTS_OF_POPS, note_pop
 from madkv.gateway.resp import Error, Reply, Words, as_text
 from madkv.gateway.unsupported import DATA_COMMANDS
 from madkv.gateway.view import View
@@ -103,9 +104,13 @@ def _unknown(words: Words) -> Error:
 
 def run_call(view: View, call: Call) -> Reply:
     """Run a command, and return its reply, which may be an Error. Raises Refusal."""
+    known, arguments = call
     try:
-        return call[0].function(view, *call[1])
+        reply: Reply = known.function(view, *arguments)
     except Error as error:
         if str(error).startswith(("LEASED", "MALFORMED", "REFUSED")):
             view.refused.append((call, str(error)))
         return error.with_traceback(None)
+    if known.name in PARTS_OF_POPS:
+        note_pop(view, known.name, arguments, reply)
+    return reply

@@ -1,0 +1,136 @@
+"""A pop whose commit has begun outlasts the timeout, because only its reply has the element."""
+
+import pytest
+from pytest_twisted import async_yield_fixture, ensureDeferred
+from twisted.internet import reactor
+from twisted.internet.defer import Deferred, DeferredQueue
+from twisted.internet.task import Clock
+
+from madkv import TwistedClient
+from madkv.client.coordination.transactions import AsyncTransaction
+from madkv.gateway.execute import Executor
+from madkv.gateway.factory import Gateway
+from tests.gateway.in_process import Client
+
+TIMEOUT_SECONDS = 10
+DONE = ["ping", "done"]
+SCRIPTS = {
+    "POP": "return redis.call('rpop', 'list')",
+    "TAKE_DUE": """local due = redis.call('zrangebyscore', 'zset', 0, 5)
+        redis.call('zremrangebyscore', 'zset', 0, 5)
+        return due""",
+}
+POPS = [
+    "lpop list",
+    "rpop list 2",
+    "lmpop 2 absent list left",
+    "lmove list taken left right",
+    "rpoplpush list taken",
+    "spop set",
+    "zpopmin zset",
+    "zpopmax zset",
+    "zmpop 1 zset min",
+    "getdel string",
+    "incr n; rpop list",
+    "watch n; rpop list",
+    "multi; rpop list; exec",
+    "multi; rpop list; select 0; exec",
+    "watch n; multi; rpop list; exec",
+    "multi; lrange list 0 9; ltrim list 10 -1; exec",
+    "multi; smembers set; del absent set; exec",
+    "multi; hget hash field; hdel hash field; exec",
+    "eval POP 0",
+    "eval TAKE_DUE 0",
+]
+OTHERS = [
+    "rpush list more",
+    "zrem zset job",
+    "rpop absent",
+    "multi; lpop absent 2; spop absent 2; zpopmin absent; incr n; exec",
+    "multi; lrange list 0 9; del set; exec",
+    "multi; zremrangebyscore zset 0 5; zadd zset 9 now; zrange zset 0 -1; exec",
+]
+
+
+def send(gateway, text):
+    return Client(gateway, *[[SCRIPTS.get(word, word) for word in each.split()] for each in text.split(";")])
+
+
+async def replies_of(client):
+    client.send(DONE)
+    return await client.read_until(b"done")
+
+
+@async_yield_fixture()
+async def filled(backend, store):
+    """A gateway with a job in a key of each type, and with a clock that the test advances."""
+    clock = Clock()
+    client = TwistedClient(reactor, backend.address)
+    gateway = Gateway(clock, Executor(clock, client, TIMEOUT_SECONDS), (b"web/",), None)
+    await replies_of(
+        send(gateway, "rpush list job; sadd set job; zadd zset 1 job; hset hash field job; set string job")
+    )
+    yield gateway
+    await client.close()
+
+
+@pytest.fixture
+def commits(filled, monkeypatch):
+    """A queue with a Deferred for each commit. The store's answer is held back until the test fires that."""
+    queue = DeferredQueue()
+    end = AsyncTransaction.end
+
+    async def end_late(transaction, is_failed=False):
+        conflict = await end(transaction, is_failed)
+        answer = Deferred()
+        reactor.callLater(0, queue.put, answer)
+        await answer
+        return conflict
+
+    monkeypatch.setattr(AsyncTransaction, "end", end_late)
+    return queue
+
+
+@pytest.mark.parametrize("commands", POPS)
+@ensureDeferred
+async def test_a_pop_delivers_its_element_after_a_stalled_commit(filled, commits, commands):
+    client = send(filled, commands)
+    if commands.startswith("watch"):
+        (await commits.get()).callback(None)
+    answer = await commits.get()
+    filled.reactor.pump([TIMEOUT_SECONDS] * 3)
+    answer.callback(None)
+    assert b"job" in await replies_of(client)
+
+
+@pytest.mark.parametrize("commands", OTHERS)
+@ensureDeferred
+async def test_commands_that_pop_nothing_keep_their_timeout(filled, commits, commands):
+    client = send(filled, commands)
+    await commits.get()
+    filled.reactor.advance(TIMEOUT_SECONDS)
+    assert b"-TIMEOUT" in client.value()
+
+
+@ensureDeferred
+async def test_a_pop_that_times_out_before_its_commit_takes_nothing(filled):
+    running, queued = send(filled, "rpop list"), send(filled, "rpop list")
+    filled.reactor.advance(TIMEOUT_SECONDS)
+    assert b"-TIMEOUT" in running.value() and b"-TIMEOUT" in queued.value()
+    assert b"job" in await replies_of(send(filled, "rpop list"))
+
+
+@ensureDeferred
+async def test_a_stalled_pop_holds_up_no_other_connection_beyond_the_timeout(filled, commits):
+    send(filled, "rpush list first")
+    worker, producer = send(filled, "lpop list"), send(filled, "rpush list second")
+    (await commits.get()).callback(None)
+    shared = await commits.get()
+    filled.reactor.advance(TIMEOUT_SECONDS)
+    assert b"-TIMEOUT" in producer.value() and not worker.value()
+
+    later = send(filled, "rpush list third")
+    (await commits.get()).callback(None)
+    assert (await replies_of(later)).startswith(b":3\r\n")
+    shared.callback(None)
+    assert b"job" in await replies_of(worker)
