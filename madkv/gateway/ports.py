@@ -19,6 +19,7 @@ from madkv.host.os_errors import explain, holder_of_port
 from madkv.host.small_files import versions_of
 from madkv.model.addresses import Address, show_address
 from madkv.rpc.tls_records import new_connection
+from madkv.tls import due, expiry
 
 BACKLOG = 1024
 SOCKET_MODE = 0o660
@@ -83,8 +84,24 @@ class ListenCertificate:
 
     def has_expired(self) -> bool:
         """Return whether the certificate that a new connection would get has expired."""
+        _, expires = self._validity()
+        return expires < time.time()
+
+    def due_at(self) -> float:
+        """Return the Unix time at which the certificate is due for renewal."""
+        return due(*self._validity())
+
+    def warn_if_due(self) -> None:
+        """Log a warning if the certificate is due for renewal."""
+        if time.time() >= self.due_at():
+            _, expires = self._validity()
+            left = expiry(int(expires - time.time()))
+            self.log.warn("the certificate of --listen-cert {left}: replace the files", left=left)
+
+    def _validity(self) -> tuple[float, float]:
         certificate = self._new_connection().get_certificate(as_cryptography=True)
-        return certificate is not None and certificate.not_valid_after_utc.timestamp() < time.time()
+        assert certificate is not None
+        return certificate.not_valid_before_utc.timestamp(), certificate.not_valid_after_utc.timestamp()
 
     def _new_connection(self) -> SSL.Connection:
         if (versions := versions_of(self._paths)) != self._versions:

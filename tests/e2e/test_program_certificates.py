@@ -71,6 +71,14 @@ def test_status_and_the_log_warn_of_a_connected_programs_expiry(
     store.wait_for(r"the certificate of program soon at 127.0.0.1:\d+ expires in 28 days")
 
 
+def test_status_warns_an_operator_of_the_certificate_that_it_uses(
+    store: StoreProcess, root: Path, tmp_path: Path
+) -> None:
+    Authority(root / "tls").issue(tmp_path, "ada", "madkv://operator/ada", days=29, is_node=False, age_days=336)
+    tls = "--tls-ca", root / "tls/ca.pem", "--tls-cert", tmp_path / "ada.pem", "--tls-key", tmp_path / "ada.key"
+    assert "operator/ada expires in 28 days" in succeed("status", "--address", store.address, *tls)
+
+
 class Program:
     """A program whose certificate is replaced while it runs."""
 

@@ -2,9 +2,11 @@
 
 import codecs
 import json
+import re
 import signal
 import socket
 import ssl
+import time
 from contextlib import ExitStack
 
 import pytest
@@ -66,6 +68,25 @@ def test_a_password_file_may_come_from_any_editor(data, password):
     password.write_bytes(data)
     found = options("--prefix=a", "--listen=0.0.0.0:1", "--insecure", "--password-file", password)
     assert found.password == "sé sam".encode()
+
+
+@pytest.mark.ci
+def test_the_log_and_a_metric_announce_the_expiry_of_the_listen_certificate(backend, tmp_path):
+    def is_due():
+        due = re.search(r"\nmadkv_certificate_due_timestamp_seconds (.*)", fetch(http, "/metrics")[1])
+        return time.time() > float(due[1])
+
+    authority = Authority.make(tmp_path)
+    authority.issue(tmp_path, "gateway", "urn:gateway", days=29, age_days=336)
+    authority.issue(tmp_path, "renewed", "urn:gateway")
+    [http] = free_ports(1)
+    given = "--http", http, "--listen-cert", tmp_path / "gateway.pem", "--listen-key", tmp_path / "gateway.key"
+    with serving(madkv_command(*gateway_words(backend.address, *given))) as (process, _):
+        assert is_due()
+        process.wait_for("the certificate of --listen-cert expires in 28 days")
+        for suffix in "pem", "key":
+            (tmp_path / f"renewed.{suffix}").replace(tmp_path / f"gateway.{suffix}")
+        assert not is_due()
 
 
 def test_a_start_that_fails_says_why_in_one_line(backend, gateway, password):

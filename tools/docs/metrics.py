@@ -43,7 +43,7 @@ def of_nodes() -> dict[str, Metric]:
 
 
 def _of_gateway() -> dict[str, Metric]:
-    return _by_name(_Metrics(MagicMock(batch_seconds=Histogram())).collect())
+    return _by_name(_Metrics(MagicMock(batch_seconds=Histogram()), MagicMock()).collect())
 
 
 def _by_name(metrics: Iterable[Metric]) -> dict[str, Metric]:
