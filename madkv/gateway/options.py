@@ -14,10 +14,12 @@ from madkv.errors import InvalidArgument, shown
 from madkv.gateway.limits import TIMEOUT_SECONDS_MAX, TIMEOUT_SECONDS_MIN
 from madkv.gateway.resp import UNAUTHENTICATED_WORD_BYTES_MAX
 from madkv.host.local_addresses import resolve
+from madkv.host.small_files import refuse_zeroed
 from madkv.limits import KEY_BYTES_MAX
 from madkv.model.addresses import Address, parse_address
 from madkv.model.settings import about
 from madkv.monitor.option import LOOPBACK, parse_http
+from madkv.node.late_network import why_unavailable
 
 
 @attrs.frozen
@@ -39,6 +41,8 @@ def options_of(given: argparse.Namespace) -> Options:
         prefixes = _prefixes(given.prefix)
     with about("--listen"):
         listen = _endpoint(given.listen)
+        if not isinstance(listen, Path):
+            listen = _resolved(listen)
     with about("--http"):
         http = None if given.http is None else _resolved(parse_http(given.http))
     with about("--password-file"):
@@ -63,6 +67,19 @@ def options_of(given: argparse.Namespace) -> Options:
     return Options(prefixes, listen, password, files, http, given.timeout)
 
 
+def why_wait(given: argparse.Namespace) -> str:
+    """Return what the gateway still lacks of its network; empty if the start should go ahead."""
+    try:
+        endpoints = [_endpoint(given.listen), None if given.http is None else parse_http(given.http)]
+    except InvalidArgument:  # The start reports it.
+        return ""
+    try:
+        hosts = [_resolved(each)[0] for each in endpoints if isinstance(each, tuple)]
+    except InvalidArgument as unresolved:
+        return str(unresolved)
+    return next(filter(None, map(why_unavailable, hosts)), "")
+
+
 def _prefixes(texts: list[str]) -> tuple[bytes, ...]:
     prefixes = tuple(map(os.fsencode, texts))
     for prefix in prefixes:
@@ -84,7 +101,7 @@ def check_disjoint(prefixes: Sequence[bytes]) -> None:
 def _endpoint(text: str) -> Address | Path:
     if "://" not in text and ("/" in text or text.endswith((".sock", ".socket"))):
         return Path(text)
-    return _resolved(parse_address(f"{LOOPBACK}:{text}" if text.isdigit() else text, port_min=0))
+    return parse_address(f"{LOOPBACK}:{text}" if text.isdigit() else text, port_min=0)
 
 
 def _resolved(address: Address) -> Address:
@@ -100,6 +117,7 @@ def _password(path: Path) -> bytes:
         data = file.read(UNAUTHENTICATED_WORD_BYTES_MAX + 1)
     if len(data) > UNAUTHENTICATED_WORD_BYTES_MAX:
         raise InvalidArgument(f"{path} has more than {UNAUTHENTICATED_WORD_BYTES_MAX:,} bytes")
+    refuse_zeroed(path, data)
     if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         data = data.decode("utf-16", errors="replace").encode()
     lines = data.removeprefix(codecs.BOM_UTF8).strip().splitlines()

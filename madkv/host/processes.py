@@ -15,11 +15,32 @@ from pathlib import Path
 EXIT_POLL_SECONDS = 0.01
 PROC = Path("/proc")
 _NODE = re.compile(r"([ \0])madkv-(?:manager|server)\1(?:.*\1)?--backer\1(.+?)(?:\1--.*)?$", re.DOTALL)
+_TWISTD = re.compile(r"twistd|madkv-(?:manager|server)")
+_PID_FILE = re.compile(r"\0--pi[dfile]*[=\0]([^\0]*)")  # twistd accepts abbreviated options
 
 
 def find_nodes() -> dict[str, int]:
     """Return the process id of each node on this machine, keyed by the real path of its directory."""
     return {directory: pid for pid, line in _command_lines() if (directory := _directory(pid, line))}
+
+
+def may_own_pid_file(pid: int, path: Path) -> bool:
+    """Return False if process `pid` is certainly not the twistd daemon that wrote this pid file."""
+    if pid in (os.getpid(), os.getppid()):
+        return False
+    line = dict(_command_lines(pid)).get(pid)
+    if line is None:  # It may be hidden from this user.
+        return True
+    if not _TWISTD.search(line):
+        return False
+    # Daemons that start together get similar numbers at each boot, so this may be a sibling with another pid file.
+    try:
+        directory = (PROC / str(pid) / "cwd").readlink()
+    except OSError:
+        return True
+    named = _PID_FILE.findall(line)
+    its_file = named[-1] if named else "twistd.pid"
+    return os.path.realpath(directory / its_file) == os.path.realpath(path)
 
 
 class FoundProcess:

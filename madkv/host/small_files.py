@@ -8,6 +8,7 @@ import io
 import os
 from collections.abc import Iterable
 
+from madkv.errors import InvalidArgument
 from madkv.limits import MIB
 
 BYTES_MAX = 4 * MIB
@@ -37,3 +38,9 @@ def versions_of(paths: Iterable[str | os.PathLike[str]]) -> list[object]:
         return [(each.st_dev, each.st_ino, each.st_size, each.st_ctime_ns) for each in map(os.stat, paths)]
     except OSError:
         return []
+
+
+def refuse_zeroed(path: str | os.PathLike[str], secret: bytes) -> None:
+    """Raise InvalidArgument if a file's secret has only zero bytes. Anyone could guess that secret."""
+    if secret and not any(secret):
+        raise InvalidArgument(f"{path} has only zero bytes, as a power cut may leave them: write the secret again")

@@ -9,7 +9,7 @@ from pathlib import Path
 import attrs
 from twisted.internet.abstract import isIPAddress, isIPv6Address
 
-from madkv.errors import InvalidArgument, Rejected
+from madkv.errors import InvalidArgument, MadKVError, Rejected
 from madkv.host.local_addresses import advertised, is_local, resolve
 from madkv.limits import PARTITIONS_MAX, REPLICAS_MAX
 from madkv.machine.data_directory import DEFAULT_ADDRESS
@@ -17,14 +17,15 @@ from madkv.machine.decision import Request, Secret
 from madkv.model.addresses import WILDCARDS, Address, is_loopback, parse_addresses, show_address
 from madkv.model.settings import Settings, about
 from madkv.monitor.option import parse_http
-from madkv.storage.machine_record import MachineRecord
+from madkv.node.late_network import why_unavailable
+from madkv.storage.machine_record import MachineRecord, read_record
 from madkv.tls import tls_files
 
 
 def request_of(options: argparse.Namespace, record: MachineRecord | None) -> Request:
     """Build the request. The addresses and names default to the recorded ones. Raises MadKVError and OSError."""
     files = tls_files(None, None, None, os.environ)
-    peers = () if options.peers is None else tuple(sorted(parse_addresses(options.peers)))
+    peers = _peers(options)
     for is_wrong, why in (
         (peers and (options.new or options.join), "--peers replaces --new and --join: omit them"),
         (len(peers) > REPLICAS_MAX, f"--peers: a store has at most {REPLICAS_MAX} machines"),
@@ -35,12 +36,7 @@ def request_of(options: argparse.Namespace, record: MachineRecord | None) -> Req
     ):
         if is_wrong:
             raise InvalidArgument(why)
-    address, listen, names = options.address, options.listen, tuple(options.tls_name)
-    if peers and (address is None or address[0] in WILDCARDS):
-        address, listen = _own_among(peers, record), listen or address
-    if options.address is None and record is not None and address in (None, record.address):
-        address, listen, names = record.address, listen or record.listen, names or record.names
-    address = address or DEFAULT_ADDRESS
+    address, listen, names = _addresses(options, record)
     partitions, splits = _partitioning(options)
     with about("--http"):
         http = None if options.http is None else parse_http(options.http)
@@ -73,6 +69,47 @@ def request_of(options: argparse.Namespace, record: MachineRecord | None) -> Req
     from madkv.pki.declarations import read_declarations  # It needs `cryptography`.
 
     return attrs.evolve(request, programs=read_declarations(options.program, options.secret_file))
+
+
+def why_wait(options: argparse.Namespace) -> str:
+    """Return what a restarting machine still lacks of its network; empty if the start should go ahead.
+
+    A new address may be mistyped, so only the recorded one is worth waiting for.
+    """
+    try:
+        record = read_record(options.dir)
+        if record is None or options.prepare or options.alone:
+            return ""
+        address, listen, _ = _addresses(options, record)
+        http_host = "" if options.http is None else parse_http(options.http)[0]
+    except (MadKVError, OSError):  # The start reports it.
+        return ""
+    if (address, listen) != (record.address, record.listen):
+        return ""
+    has_remote_peers = any(not is_loopback(host) for host, _ in record.peers.values())
+    if address[0] in WILDCARDS and has_remote_peers and is_loopback(advertised(address)[0]):
+        return "this machine has only a loopback address, at which the other machines cannot reach it"
+    host, _ = listen or address
+    if options.peers and listen is None and not (isIPAddress(host) or isIPv6Address(host)):
+        host = ""  # See `_bind`: a pod's name may be published only once it runs.
+    return why_unavailable(host) or why_unavailable(http_host)
+
+
+def _peers(options: argparse.Namespace) -> tuple[Address, ...]:
+    return () if options.peers is None else tuple(sorted(parse_addresses(options.peers)))
+
+
+def _addresses(
+    options: argparse.Namespace, record: MachineRecord | None
+) -> tuple[Address, Address | None, tuple[str, ...]]:
+    """Return the machine's address, its --listen and its --tls-name."""
+    peers = _peers(options)
+    address, listen, names = options.address, options.listen, tuple(options.tls_name)
+    if peers and (address is None or address[0] in WILDCARDS):
+        address, listen = _own_among(peers, record), listen or address
+    if options.address is None and record is not None and address in (None, record.address):
+        address, listen, names = record.address, listen or record.listen, names or record.names
+    return address or DEFAULT_ADDRESS, listen, names
 
 
 def _partitioning(options: argparse.Namespace) -> tuple[int | None, tuple[bytes, ...]]:
@@ -115,7 +152,9 @@ def _bind(host: str, listen: Address | None, *, may_be_unpublished: bool) -> str
     if may_be_unpublished and not is_ip and not is_loopback(host):
         return ""
     found = resolve(host)
-    advice = "" if listen else "; behind NAT, add --listen"
+    advice = ": check it, and that the network is up"
+    if listen is None:
+        advice += ". If it is only valid from outside, as behind NAT, add --listen"
     if not found:
         raise Rejected(f"cannot resolve {host}{advice}")
     if not (local := list(filter(is_local, found))):

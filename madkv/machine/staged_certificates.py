@@ -15,6 +15,7 @@ from twisted.internet.protocol import Factory
 from twisted.internet.threads import deferToThreadPool
 
 from madkv.errors import MadKVError
+from madkv.host.local_addresses import interface_addresses
 from madkv.limits import REPLICAS_MAX
 from madkv.machine.ca_keeper import CAKeeper
 from madkv.machine.decision import Request, Source
@@ -49,7 +50,7 @@ POLL_SECONDS = 1.0
 class _Issuer:
     """Issues the certificate of a machine's nodes, and enrols other machines and programs."""
 
-    _certificates: MachineCertificates
+    _hosts: Callable[[], list[str]]
     _directory: Path
     _nodes: list[str]
     enrol_factory: Factory = attrs.field(kw_only=True)
@@ -60,7 +61,7 @@ class _Issuer:
 
     def sign(self) -> None:
         """Write a new certificate, and reserve disk space for the next one."""
-        self._certificates.certify(self._nodes)
+        MachineCertificates(self._directory, self._hosts()).certify(self._nodes)
         create_spare(self._directory)
 
 
@@ -139,26 +140,38 @@ class StagedCertificates:
 
     def serve(self, process: Process, nodes: list[str], file: RecordFile) -> OwnCA:
         """Add the services that renew the certificate of these nodes and that follow changes of the store's CA."""
-        own = MachineCertificates(self._directory, self._hosts)
         enrolment = EnrolmentFactory(process.reactor, self._directory, self._request.programs)
-        issuer = _Issuer(own, self._directory, nodes, enrol_factory=enrolment)
-        Renewal(process).setServiceParent(process)
+        issuer = _Issuer(self._current_hosts, self._directory, nodes, enrol_factory=enrolment)
+        Renewal(process, hosts=self._current_hosts).setServiceParent(process)
         keeper = CAKeeper(process, self._directory, lambda: file.record.peers.values())
         keeper.setServiceParent(process)
         return OwnCA(issuer, keeper)
 
+    def _current_hosts(self) -> list[str]:
+        """Return the hosts to certify. A machine that listens on all interfaces may start before DHCP has answered."""
+        if not self._request.bind:
+            with suppress(OSError):  # The process has no free descriptor.
+                return list(dict.fromkeys([*self._hosts, *interface_addresses()]))
+        return self._hosts
+
 
 class Renewal(TimerService):
-    """Reissues the certificate whenever the wall clock has moved by a day. New connections use it without a restart."""
+    """Reissues the certificate for new connections whenever the wall clock has moved by a day, or `hosts` change."""
 
-    def __init__(self, process: Process, now: Callable[[], float] = time.time) -> None:
+    def __init__(
+        self, process: Process, now: Callable[[], float] = time.time, hosts: Callable[[], list[str]] = list
+    ) -> None:
         super().__init__(POLL_SECONDS, self._renew_if_due)
         self.clock = process.reactor
         self._process = process
         self._now = now
         self._issued_at = now()
+        self._hosts = hosts
+        self._issued_for = hosts()
 
     def _renew_if_due(self) -> None:
-        if abs(self._now() - self._issued_at) >= DAY_SECONDS:
+        hosts = self._hosts()
+        if abs(self._now() - self._issued_at) >= DAY_SECONDS or hosts != self._issued_for:
+            self._issued_for = hosts
             self._issued_at = self._now()
             self._process.reload_certificates()

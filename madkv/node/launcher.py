@@ -11,6 +11,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+from madkv.host.processes import may_own_pid_file
 from madkv.host.small_files import read_text
 
 STARTED = b"\0"
@@ -74,3 +75,12 @@ def remove_pid_file(path: Path | None, pid: int) -> None:
     with suppress(OSError, ValueError):
         if path is not None and int(read_text(path)) == pid:
             path.unlink()
+
+
+def remove_stale_pid_file(path: Path) -> None:
+    """Remove a pid file that a power cut has left blank, or whose number another process has got since the boot."""
+    with suppress(OSError, ValueError):  # twistd reports it.
+        if path.is_file():
+            pid = read_text(path).strip("\0")
+            if not pid or not may_own_pid_file(int(pid), path):
+                path.unlink()

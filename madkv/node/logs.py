@@ -148,11 +148,11 @@ def line_of(event: LogEvent, node: str) -> str:
     return json.dumps(record) + "\n"
 
 
-def last_line(program: str, why: str) -> str:
-    """Return the message that an exiting process prints on stderr, in the log's format."""
+def last_line(program: str, why: str, level: Any = LogLevel.critical) -> str:
+    """Return the message that an exiting or waiting process prints on stderr, in the log's format."""
     if _json_node is None:
         return f"{program}: {why}"
-    event = {"log_time": time.time(), "log_level": LogLevel.critical, "log_namespace": program}
+    event = {"log_time": time.time(), "log_level": level, "log_namespace": program}
     return line_of({**event, "log_format": "{why}", "why": why}, _json_node).rstrip("\n")
 
 
