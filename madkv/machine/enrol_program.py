@@ -104,7 +104,8 @@ def _by_invitation(directory: Path, addresses: Sequence[Address], secret: str) -
     Secret.read(secret)
     if exists := os.path.lexists(directory):
         _check_entries(directory)
-        (staging := directory / _STAGING).mkdir(mode=0o700, exist_ok=True)
+        staging = directory / _STAGING
+        make_directory(staging, 0o700)
     else:
         # Create the directory only at the end, because a script may take its existence as proof of success.
         staging = begin(directory)
@@ -119,10 +120,12 @@ def _by_invitation(directory: Path, addresses: Sequence[Address], secret: str) -
         chain = _redeem(staging, last, secret, directory / _KEY)
     if not exists:
         staging.rename(directory)
+        sync_directory(directory.parent)
         return
     if (directory / _CERTIFICATE).exists() and not _is_successor(staging, directory, chain):
         kept = Path(tempfile.mkdtemp(prefix=f".{_program_in(staging)}-", dir=directory))
         staging.replace(kept)
+        sync_directory(directory)
         raise Rejected(
             f"{directory} has the certificate of another program or store, which will not be overwritten. The new "
             f"certificate is in {kept}: move that directory elsewhere"
@@ -165,8 +168,7 @@ def _is_successor(staging: Path, directory: Path, chain: Sequence[x509.Certifica
 
 def _by_declaration(directory: Path, addresses: Sequence[Address], secret: ProgramSecret) -> None:
     """Fetch the certificate of a declared program. Several instances may do that in one directory at the same time."""
-    make_directory(directory.parent)
-    directory.mkdir(mode=0o700, exist_ok=True)
+    make_directory(directory, 0o700)
     _check_entries(directory)
     with tempfile.TemporaryDirectory(prefix=f"{_STAGING}-", dir=directory) as scratch:
         write_self_signed(staging := Path(scratch))

@@ -33,6 +33,7 @@ from madkv.storage.directory import (
     new_disk_id,
     parse_disk_id,
     read_identity,
+    sync_directory,
     write_durably,
 )
 from madkv.storage.durable import DurableStorage
@@ -104,6 +105,7 @@ def force_new_cluster(root: Path, number: int, address: Address, allow_partial: 
                 operations = [WriteBatch((single(RAISE_TOKEN, start or b"\0", token),))]
             _separate(store, me, operations)
             (place / ADDRESSES_FILE).unlink(missing_ok=True)
+            sync_directory(place)
     marker.unlink()
 
 

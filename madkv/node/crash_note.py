@@ -4,7 +4,7 @@ LMDB aborts the process at some damaged pages, and a page with outdated content 
 Without a check, the process would crash in the same way at every start.
 
 The note is the file CRASH, which is blank unless the last run has crashed. It is never empty, so that a traceback fits
-into it even on a full disk.
+into it even on a full disk. It is not synced, so a power cut may fill it with zeros, which count as blank.
 """
 
 import faulthandler
@@ -47,7 +47,7 @@ class CrashNote:
     def has_crashed(self) -> bool:
         """Whether a run has crashed, and its stores have not been checked since."""
         try:
-            return bool(read_text(self._path, errors="replace").strip())
+            return bool(read_text(self._path, errors="replace").replace("\0", "").strip())
         except OSError:
             return False
 

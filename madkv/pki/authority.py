@@ -29,9 +29,11 @@ from madkv.client.certificates import DIRECTORY_VARIABLE
 from madkv.errors import MadKVError
 from madkv.host.console import fail, say
 from madkv.host.small_files import read_bytes
+from madkv.host.sync import sync
 from madkv.model.addresses import ascii_host, parse_address
 from madkv.model.roles import CLIENT, OPERATOR, SCHEME, name_of
 from madkv.model.topology import Topology, addresses
+from madkv.storage.directory import make_directory, sync_directory, write_durably
 from madkv.storage.mount_points import is_vacant, move_files, names_in
 from madkv.tls import CA_DAYS, DAYS, PROGRAM_DAYS, VARIABLES, TLSFiles
 
@@ -232,7 +234,8 @@ def write(directory: Path, file: str, certificates: Iterable[x509.Certificate], 
         with open(written, "wb") as opened:
             opened.write(data)
             opened.flush()
-            os.fsync(written)
+            sync(written)
+    sync_directory(directory)
 
 
 def private_pem(key: AuthorityKey) -> bytes:
@@ -331,7 +334,7 @@ def _new_directory(directory: Path, ca: Path | None) -> Iterator[tuple[Path, Aut
     if not is_vacant(directory):
         raise taken
     exists = directory.exists()
-    directory.parent.mkdir(parents=True, exist_ok=True)
+    make_directory(directory.parent)
     beside = directory if exists else directory.parent
     with tempfile.TemporaryDirectory(dir=beside, prefix=f".{directory.name}-") as scratch:
         whole_directory = Path(scratch) / DIRECTORY
@@ -339,10 +342,11 @@ def _new_directory(directory: Path, ca: Path | None) -> Iterator[tuple[Path, Aut
         if authority is None:
             authority = Authority.make(whole_directory)
         else:
-            (whole_directory / f"{CA}.pem").write_bytes(authority.trust_anchor().public_bytes(Encoding.PEM))
+            write_durably(whole_directory / f"{CA}.pem", authority.trust_anchor().public_bytes(Encoding.PEM).decode())
         yield whole_directory, authority
         if not exists:
             whole_directory.rename(directory)
+            sync_directory(directory.parent)
         elif names_in(directory) == [Path(scratch).name]:
             move_files(whole_directory, directory)
         else:  # Another command is filling it.

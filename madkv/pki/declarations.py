@@ -36,7 +36,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from madkv.errors import InvalidArgument, MadKVError
 from madkv.host.os_errors import explain
-from madkv.host.small_files import read_bytes
+from madkv.host.small_files import read_bytes, refuse_zeroed
 from madkv.model.rights import Row, checked_prefixes
 from madkv.pki.authority import NAME_CHARACTERS_MAX, check_client_name
 from madkv.pki.machine_certificates import SECRET_CHARACTERS
@@ -117,6 +117,7 @@ def read_secret(path: Path) -> str:
             f"{path} must contain {SECRET_CHARACTERS.start} to {SECRET_CHARACTERS[-1]} random characters, such as the "
             "output of `openssl rand -hex 32`"
         )
+    refuse_zeroed(path, text.encode())
     return text
 
 

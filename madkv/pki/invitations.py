@@ -27,7 +27,7 @@ from madkv.errors import InvalidArgument, Rejected
 from madkv.host.small_files import read_bytes, read_text
 from madkv.pki import unlisted_keys
 from madkv.pki.authority import CA
-from madkv.storage.directory import sync_directory, write_durably
+from madkv.storage.directory import make_directory, sync_directory, write_durably
 
 SECONDS_MAX = 3600
 """How long an invitation is valid."""
@@ -114,7 +114,7 @@ def invite(
     except ValueError:
         raise Rejected(f"{certificates / CA}.pem is not a certificate in PEM format") from None
     directory, now = certificates / INVITATIONS, time.time()
-    directory.mkdir(exist_ok=True)
+    make_directory(directory)
     for old in directory.iterdir():
         if old.stat().st_mtime < now - KEPT_SECONDS:
             old.unlink(missing_ok=True)

@@ -27,7 +27,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_pem_priv
 from madkv.errors import InvalidArgument
 from madkv.host.console import tell
 from madkv.host.local_addresses import LOOPBACK, interface_addresses, resolve
-from madkv.host.small_files import read_bytes
+from madkv.host.small_files import read_bytes, refuse_zeroed
 from madkv.model.addresses import ascii_host
 from madkv.model.rights import MACHINES_FILE
 from madkv.model.roles import OPERATOR, SCHEME, name_of
@@ -46,7 +46,7 @@ from madkv.pki.authority import (
 )
 from madkv.pki.invitations import fingerprint
 from madkv.pki.rotation import hash_of, links_in, read_table, settle
-from madkv.storage.directory import write_durably
+from madkv.storage.directory import make_directory, write_durably
 from madkv.tls import TLSFiles
 
 SECRET_CHARACTERS = range(32, 4097)
@@ -113,6 +113,7 @@ def read_shared_secret(path: Path) -> str:
             f"--secret-file: {path} must contain {SECRET_CHARACTERS.start} to {SECRET_CHARACTERS[-1]} random "
             "characters, such as the output of `openssl rand -hex 32`"
         )
+    refuse_zeroed(path, data)
     return text
 
 
@@ -157,7 +158,7 @@ def staging_of(directory: Path) -> Path:
 def begin(directory: Path) -> Path:
     """Return an owner-only staging directory, which the caller fills and then renames to `directory`."""
     new = staging_of(directory)
-    new.mkdir(mode=0o700, parents=True, exist_ok=True)
+    make_directory(new, 0o700)
     return new
 
 

@@ -56,6 +56,12 @@ def test_secrets_are_random_private_and_never_replaced(make_secrets: Path, tmp_p
     assert {name: (directory / name).read_text() for name in first} == first
 
 
+def test_a_zeroed_secret_is_created_again(make_secrets: Path, tmp_path: Path) -> None:
+    (tmp_path / "madkv-secrets").mkdir()
+    (tmp_path / "madkv-secrets/web").write_bytes(bytes(64))
+    assert run(make_secrets, "web").stdout == "created madkv-secrets/web\n"
+
+
 @pytest.mark.parametrize("name", ["--help", "", "a/b", ".."])
 def test_a_secret_needs_a_plain_name(name: str, make_secrets: Path, tmp_path: Path) -> None:
     done = run(make_secrets, "web", name)
