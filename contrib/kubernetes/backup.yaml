@@ -5,7 +5,7 @@ metadata:
 spec:
   accessModes: [ReadWriteOnce]
   resources:
-    requests: {storage: 20Gi} # It must hold 15 backups: the 14 that are kept, and the next one.
+    requests: {storage: 20Gi} # 17 times the pairs: the 14 backups that are kept, the next one, and a margin.
 ---
 # Takes a backup every night, verifies it, and keeps the newest 14.
 apiVersion: batch/v1

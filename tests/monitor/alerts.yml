@@ -169,6 +169,26 @@ tests:
           - exp_labels: {severity: critical, cluster: aaaa, group: m}
             exp_annotations: {summary: "Group m has no leader. Its keys can be neither read nor written."}
 
+  - name: a disk has room for a snapshot of either partition, but not of both
+    interval: 5s
+    input_series:
+      - series: madkv_snapshot_growth_bytes{job="madkv", instance="a:1"}
+        values: 300 300
+      - series: madkv_colocated_snapshot_growth_bytes{job="madkv", instance="a:1", group="s1"}
+        values: 300 300
+      - series: madkv_disk_free_bytes{job="madkv", instance="a:1"}
+        values: 600 500
+      - series: madkv_colocated_disk_free_bytes{job="madkv", instance="a:1", group="s1"}
+        values: 600 500
+    alert_rule_test:
+      - eval_time: 0s
+        alertname: MadKVNoRoomForSnapshot
+      - eval_time: 5s
+        alertname: MadKVNoRoomForSnapshot
+        exp_alerts:
+          - exp_labels: {severity: warning, job: madkv, instance: "a:1"}
+            exp_annotations: {summary: "a:1 would have no room to catch up by snapshot after an outage. Free space on its disk, or enlarge it."}
+
   - name: disks run low, and then a partition refuses writes
     interval: 5s
     input_series:

@@ -30,11 +30,13 @@ def test_alerts_are_evaluated_often_and_keep_clusters_apart() -> None:
     expressions = re.findall(r"^ +expr: (.+)$", text, re.M)
     joins = re.findall(r"\bon \((.*?)\)", text)
     groups = re.findall(r"\bby \((.*?)\)", text)
-    assert len(joins) >= len(groups) >= 4
+    assert len(groups) >= 4
     assert set(joins) == {"job, instance"}, "two jobs may use the same address"
     assert all(labels.startswith("cluster, exported_cluster") for labels in groups), groups
     for expression in expressions:
         assert not re.search(r"\b(max|min|sum|avg|count)\(", expression), f"it mixes clusters: {expression}"
+        across_nodes = [labels for labels in re.findall(r"\bby \((.*?)\)", expression) if "instance" not in labels]
+        assert expression.count(" on (") >= len(across_nodes), f"it lacks the cluster's id: {expression}"
         assert ("predict_linear" in expression) == ("present_over_time" in expression), "a trend needs hours of data"
 
 

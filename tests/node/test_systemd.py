@@ -1,5 +1,6 @@
 """The units in contrib/systemd are valid, and the daemons accept their arguments."""
 
+import os
 import re
 import shlex
 import subprocess
@@ -73,6 +74,8 @@ def test_the_backup_script_deletes_old_backups_only_after_a_new_one(tmp_path: Pa
 
     with StoreProcess(work / "madkv-data"):
         assert back_up("0") == (2, earlier)
+        (target / ".partial-killed").mkdir()
+        os.utime(target / ".partial-killed", (0, 0))
         status, names = back_up("2")
     newest = (target / "latest").resolve()
     assert (status, names) == (0, [newest.name, "2999-01-02T030000Z", "latest", "notes"])

@@ -95,6 +95,19 @@ def test_a_low_disk_gets_advice_on_the_next_step(count: int, spread: dict[str, A
     assert [line.endswith(advice) for line in lines] == [True] * bool(advice)
 
 
+def test_a_machine_is_warned_of_unless_it_has_room_for_snapshots_of_all_its_partitions() -> None:
+    store = store_of([MIB, MIB])
+    for name, free_mib in {"s0@kv0:2": 600, "s1@kv0:3": 600, "s0@kv1:2": 500, "s1@kv1:3": 500}.items():
+        store.change(name, snapshot_growth_bytes=300 * MIB, free_bytes=free_mib * MIB)
+    cluster = store.poll()
+    [line] = cluster.warnings
+    assert line.startswith("kv1:1 would have no room to catch up by snapshot") and "at least 100.0 MiB" in line
+    assert not cluster.ailments
+    store.change("s0@kv1:2", snapshot_lacks_bytes=MIB)
+    cluster = store.poll()
+    assert cluster.ailments and not cluster.warnings
+
+
 def test_a_store_without_partition_ports_gets_no_imbalance_warning() -> None:
     store = store_of([20 * MIB, 0])
     for number in range(3):
