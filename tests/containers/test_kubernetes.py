@@ -105,7 +105,7 @@ def test_outside_the_store_only_the_enrolment_sees_a_secret_and_only_its_own() -
 
 
 def test_an_operator_can_delete_backups_from_a_full_volume() -> None:
-    """The job deletes old backups only after it has written a new one, so it cannot make room by itself."""
+    """The job deletes neither the latest backup nor other files, so it cannot always make room by itself."""
     [reader] = containers_of(template_of(find("Deployment", "madkv-backup-reader"))["spec"])
     assert reader["volumeMounts"] == [{"name": "backups", "mountPath": "/backups"}]
 

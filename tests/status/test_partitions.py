@@ -101,7 +101,7 @@ def test_a_machine_is_warned_of_unless_it_has_room_for_snapshots_of_all_its_part
         store.change(name, snapshot_growth_bytes=300 * MIB, free_bytes=free_mib * MIB)
     cluster = store.poll()
     [line] = cluster.warnings
-    assert line.startswith("kv1:1 would have no room to catch up by snapshot") and "at least 100.0 MiB" in line
+    assert line.startswith("kv1:1 would have no room to catch up by snapshot") and "at least 118.0 MiB" in line
     assert not cluster.ailments
     store.change("s0@kv1:2", snapshot_lacks_bytes=MIB)
     cluster = store.poll()
