@@ -135,7 +135,7 @@ def test_a_failed_cluster_creation_leaves_no_files(tmp_path: Path, monkeypatch: 
         path.touch()
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(Path, "write_text", full)
+    monkeypatch.setattr("madkv.storage.directory._write", full)
     none = dict.fromkeys(("managers", "tls", "http"))
     with pytest.raises(OSError, match="No space left"):
         commands.up(Namespace(root=tmp_path / "root", partitions=1, rf=0, **none))
