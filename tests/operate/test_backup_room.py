@@ -12,6 +12,7 @@ from madkv.limits import MIB
 from tests.isolation import unshare
 from tests.needs import need_linux
 from tests.processes import ROOT, TWISTD, StoreProcess
+from tools.harness.cluster import Cluster
 
 pytestmark = pytest.mark.ci
 
@@ -24,6 +25,7 @@ SCENARIO = f"""
     mkdir disk/backups
     for day in {" ".join(OLD)}; do head -c {4 * MIB} /dev/zero >disk/backups/${{day}}T030000Z$SUFFIX; done
     ln -s ${{day}}T030000Z disk/backups/latest
+    touch -d "23 hours ago" disk/backups/$LEFTOVER
     cd disk
     $PLACE_STORE "$STORE" madkv-data
     "$SCRIPT" backups 7 >/dev/null && echo saved || echo failed
@@ -47,12 +49,16 @@ def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
 def back_up(
     script: str, free_mib: int, store: dict[str, str], directory: Path, is_shared: bool = True
 ) -> tuple[list[str], str]:
-    """Run a script beside three backups of 4 MiB. Return its outcome and the backups' dates, and its stderr."""
+    """Run a script beside three backups of 4 MiB, and what last night's killed run has left.
+
+    Return its outcome and the backups' dates, and its stderr.
+    """
     (directory / "disk").mkdir()
     variables = {
         "PATH": f"{TWISTD.parent}:/usr/bin:/bin",
         "SCRIPT": str(ROOT / "contrib" / script),
         "SUFFIX": ".backup" if script == CONTAINERS else "",
+        "LEFTOVER": "madkv-killed.partial" if script == CONTAINERS else ".partial-killed",
         "FREE_MIB": str(free_mib),
         "PLACE_STORE": "cp -r" if is_shared else "ln -s",
     }
@@ -79,3 +85,14 @@ def test_nothing_is_deleted_if_the_latest_would_have_to_go(script: str, store: d
 def test_backups_may_fill_a_disk_of_their_own(store: dict[str, str], tmp_path: Path) -> None:
     words, errors = back_up(SYSTEMD, 6, store, tmp_path, is_shared=False)
     assert words[:-1] == ["saved", *OLD], errors
+
+
+@pytest.mark.parametrize(("rf", "managers"), [(None, 1), (1, 3)])
+def test_separate_daemons_are_backed_up_through_one_manager(rf: int | None, managers: int, tmp_path: Path) -> None:
+    """Unreplicated nodes have ids without a dot, and `madkv status` refuses an incomplete list of managers."""
+    with Cluster.local(tmp_path / "cluster", 1, rf, managers) as cluster:
+        environment = {"PATH": f"{TWISTD.parent}:/usr/bin:/bin", "MADKV_ADDRESS": cluster.address.split(",")[0]}
+        command = [ROOT / "contrib" / CONTAINERS, tmp_path, "7"]
+        done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    assert done.returncode == 0 and list(tmp_path.glob("*.backup")), done.stderr
+    assert ("without checking its room" in done.stderr) == (managers > 1)
