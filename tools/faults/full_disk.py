@@ -17,6 +17,7 @@ from madkv.errors import OutOfSpace
 from madkv.limits import MIB
 from madkv.local.cluster import ClusterError
 from madkv.model.node_id import NodeId
+from madkv.replica.space import FREED_BYTES_MAX
 from madkv.status.survey import survey_cluster
 from tools.common.entry_point import run_tool
 from tools.common.options import Parser, add_shared, whole
@@ -85,6 +86,24 @@ class Load:
         expect({key for key, _ in self._store.scan(b"load/", b"load0")} == self.written, "the store has other keys")
 
 
+def delete_all(cluster: Machines, load: Load, value_bytes: int) -> int:
+    """Delete all keys, and return their number once the replicas have flushed that. `compact` would copy them before.
+
+    The last keys are deleted separately. They take just enough space to cause a flush, which covers all the others.
+    """
+
+    def indexes(field: str) -> list[int]:
+        statuses = cluster.all_statuses()
+        return [(status or {}).get(field, 0) for node, status in statuses.items() if node.group == "s0"]
+
+    last_count = FREED_BYTES_MAX // (value_bytes + len(b"load/000/")) + 1
+    deleted = load.delete(max(sorted(load.written)[:-last_count], default=b"load/"))
+    committed = max(indexes("commit"))
+    deleted += load.delete(b"load0")
+    cluster.wait_until(lambda: min(indexes("durable_applied"), default=0) > committed, "a flush of the deletes")
+    return deleted
+
+
 def exercise(cluster: Machines, disks: Sequence[disk.SmallDisk], value_bytes: int, out: Transcript) -> None:
     """Run the case on a running store. Raises ClusterError."""
     cluster.grow(len(disks))
@@ -110,7 +129,7 @@ def exercise(cluster: Machines, disks: Sequence[disk.SmallDisk], value_bytes: in
             cluster.start(machine)
         cluster.wait_until_serving()
         load.check()
-        out.say(f"restarted on full disks; deleted {load.delete(b'load0'):,} keys")
+        out.say(f"restarted on full disks; deleted {delete_all(cluster, load, value_bytes):,} keys")
         cluster.wait_until(load.put, "writes to resume")
         cluster.wait_until(lambda: not survey_cluster(cluster.address, require_all=False).ailments, "a healthy store")
         expect(cluster.stop(), "a machine did not shut down")
