@@ -311,17 +311,21 @@ class RandomSchedulesTest(SynchronousTestCase):
 
     @pytest.mark.ci
     def test_random_joint_consensus_changes_are_safe(self) -> None:
-        self.run_membership_seeds(SEEDS)
-
-    @pytest.mark.ci
-    def test_random_joint_consensus_changes_are_safe_with_many_seeds(self) -> None:
-        self.run_membership_seeds(2000)
-
-    def run_membership_seeds(self, count: int) -> None:
         small(self.patch)
-        first = MEMBERSHIP_SEEDS_FROM + SEED * count
-        counted = sum(map(run, range(first, first + count)), Counter())
-        self.assertGreater(counted["joint changes"], count / 2, counted)
+        run_membership_seeds(SEED * SEEDS, SEEDS)
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("offset", range(0, 2000, 250))  # On a slow host, all at once would exceed a test's time limit.
+def test_random_joint_consensus_changes_are_safe_with_many_seeds(offset: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    small(monkeypatch.setattr)
+    run_membership_seeds(SEED * 2000 + offset, 250)
+
+
+def run_membership_seeds(offset: int, count: int) -> None:
+    first = MEMBERSHIP_SEEDS_FROM + offset
+    counted = sum(map(run, range(first, first + count)), Counter())
+    assert counted["joint changes"] > count / 2, counted
 
 
 def small(patch: Callable[[object, str, object], object]) -> None:
