@@ -31,7 +31,7 @@ def ci(tmp_path):
     for name in "justw", ".ci/install-pypy":
         (root / name).write_text(FAKE)
         (root / name).chmod(0o755)
-    overrides = "prepare() { :; }\ninstall_engine() { :; }\nrun prepare\n"
+    overrides = "prepare() { :; }\ninstall_engine() { :; }\nstage_lowest() { $LOWEST; echo end; }\nrun prepare\n"
     (root / ".ci/run").write_text(SCRIPT.replace("\nrun prepare\n", f"\n{overrides}"))
     assert overrides in (root / ".ci/run").read_text()
 
@@ -54,6 +54,13 @@ def test_each_command_of_a_stage_can_fail_the_run_and_later_stages_still_run(ci,
         done, later = ci(stage, "test", failing=failing)
         assert done.returncode == 1 and re.search(rf"^  FAILED  {stage} ", done.stdout, re.M), calls[failing - 1]
         assert re.fullmatch(r"test seed=\d+", later[-1])
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(("command", "status", "verdict"), [("true", 0, "ok"), ("false", 1, "FAILED")])
+def test_a_whole_run_reports_the_stage_that_ran_in_the_background(ci, command, status, verdict):
+    done, _ = ci(LOWEST=command)
+    assert done.returncode == status and re.search(rf"^  {verdict} +lowest ", done.stdout, re.M), done
 
 
 @pytest.mark.parametrize(("given", "expected"), [("", "0"), ("7", "7"), ("random", r"\d+")])
