@@ -202,12 +202,26 @@ class Layers(RuleBasedStateMachine):
         if not reverse:
             assert list(self.applied.pairs(start, before)) == expected
 
-    @precondition(lambda self: self.view is None)
+    # The preconditions have names, because Hypothesis 6.100 parses this file each time that a lambda returns False.
+
+    def has_view(self) -> bool:
+        return self.view is not None
+
+    def has_no_view(self) -> bool:
+        return self.view is None
+
+    def is_flushing(self) -> bool:
+        return self.frozen is not None
+
+    def is_not_flushing(self) -> bool:
+        return self.frozen is None
+
+    @precondition(has_no_view)
     @rule()
     def open_view(self) -> None:
         self.view, self.expected = self.applied.read_view(), sorted(self.model.items())
 
-    @precondition(lambda self: self.view is not None)
+    @precondition(has_view)
     @rule()
     def read_view(self) -> None:
         """The view is unaffected by later writes and flushes."""
@@ -215,13 +229,13 @@ class Layers(RuleBasedStateMachine):
         assert view is not None and list(view) == self.expected
         view.close()
 
-    @precondition(lambda self: self.frozen is None)
+    @precondition(is_not_flushing)
     @rule()
     def freeze(self) -> None:
         self.frozen = self.applied.freeze()
         assert self.applied.waiting_bytes == 0
 
-    @precondition(lambda self: self.frozen is not None)
+    @precondition(is_flushing)
     @rule(done=st.booleans())
     def commit(self, done: bool) -> None:
         """The flush becomes visible in the store either before `thaw` or at that moment."""
