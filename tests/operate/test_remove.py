@@ -64,7 +64,7 @@ def grown(leader: int | None) -> dict[NodeId, Any]:
 
 def test_a_lost_machine_leaves_a_cluster_that_grew_from_separate_daemons(monkeypatch: pytest.MonkeyPatch) -> None:
     polled = pretend(monkeypatch, grown(leader=0))
-    assert remove("kv2:3777", "kv0:3666") == 0
+    assert remove("kv2:3777", "kv0:3666", without_comparison=True) == 0
     assert polled == ["kv0:3666,kv0:3777,kv1:3777"], "the first manager is only known from --managers"
 
 
@@ -76,7 +76,7 @@ def test_a_replica_that_has_just_been_placed_is_no_separate_daemon(monkeypatch: 
     statuses[NodeId(1, 0)] = statuses[NodeId(0, None)]
     statuses[NodeId(1, 1)] = statuses[NodeId(0, 1)]
     polled = pretend(monkeypatch, statuses)
-    assert remove("kv2:3777", "kv0:3666") == 0
+    assert remove("kv2:3777", "kv0:3666", without_comparison=True) == 0
     assert polled
 
 
@@ -86,7 +86,7 @@ def test_a_removal_right_after_the_leader_stopped_waits_for_the_election(monkeyp
         node: status | {"leader": None} if status and node.replica else status for node, status in grown(0).items()
     }
     polled = pretend(monkeypatch, electing, unannounced, grown(leader=0))
-    assert remove("kv2:3777", "kv0:3666") == 0
+    assert remove("kv2:3777", "kv0:3666", without_comparison=True) == 0
     assert polled
 
 
@@ -121,3 +121,11 @@ def test_a_standby_that_is_down_does_not_prevent_a_sole_voter() -> None:
     assert why_no_sole_voter(statuses, [GONE]) is None
     statuses[NodeId(0, 3)] = None
     assert why_no_sole_voter(statuses, [GONE]) == "s0.0 is damaged, and not rebuilt yet"
+
+
+def test_copies_that_cannot_be_found_for_a_comparison_prevent_the_removal(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    pretend(monkeypatch, grown(leader=0))
+    assert remove("kv2:3777", "kv0:3666") == 1
+    assert "no manager has a partition map. Nothing was changed" in capsys.readouterr().err

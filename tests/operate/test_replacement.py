@@ -4,9 +4,12 @@ from contextlib import ExitStack
 
 import pytest
 
+from madkv.operate import admin_client, compare
+from madkv.operate.remove import remove
 from madkv.status.quorum import why_needed
 from madkv.status.statuses import group_of
 from madkv.status.survey import survey_cluster
+from madkv.wire import codec
 from tests.operate.damaged import KEY, change_value, fill, flip_key
 from tests.processes import (
     Process,
@@ -111,3 +114,43 @@ def test_the_comparison_can_be_skipped(store):
     store.spoil(change_value)
     store.lose_last()
     assert madkv(*store.removal, "--without-comparison").returncode == 0
+
+
+@pytest.mark.parametrize("restarted", [[0], [0, 2]], ids=["one copy", "the quorum"])
+def test_a_comparison_that_is_interrupted_changes_nothing(store, restarted, monkeypatch, capfd):
+    run = compare.Comparison.run
+
+    def run_during_restart(comparison):
+        for number in restarted:
+            store.machines[number].stop()
+        try:
+            with monkeypatch.context() as patch:
+                patch.setattr(admin_client, "LEADERLESS_SECONDS_MAX", 2)
+                run(comparison)
+        finally:
+            for number in restarted:
+                store.start(number)
+            wait_until_it_survives(store.address)
+
+    monkeypatch.setattr(compare, "RETRY_SECONDS", 0)
+    monkeypatch.setattr(compare.Comparison, "run", run_during_restart)
+    assert remove(store.machines[2].address, store.address) == 1
+    assert "--without-comparison" in capfd.readouterr().err
+    monkeypatch.setattr(compare.Comparison, "run", run)
+    assert "2 machines are left" in madkv(*store.removal).stdout
+
+
+def test_machines_that_do_not_know_the_comparison_cause_only_a_warning(store, monkeypatch, capfd):
+    monkeypatch.setattr(compare, "RETRY_SECONDS", 0)
+    monkeypatch.setattr(codec, "COMPARE", codec.COMPARE.replace(b"Compare", b"Unknown"))
+    assert remove(store.machines[2].address, store.address) == 0
+    assert "too old" in capfd.readouterr().err
+
+
+def test_a_second_lost_machine_does_not_prevent_the_removal(store):
+    store.start(3, "--join", store.address)
+    wait_until_it_survives(store.address)
+    store.machines[3].stop()
+    store.lose_last()
+    done = madkv(*store.removal)
+    assert done.returncode == 0 and "warning: s0.3 was not compared" in done.stderr, done
