@@ -121,10 +121,8 @@ class CatchUp(Case):
 
 
 def _status(nemesis: Nemesis, node: NodeId) -> dict[str, Any]:
-    status = nemesis.cluster.statuses([node])[node]
-    if status is None:
-        raise ClusterError(f"{node} does not respond\n{nemesis.cluster.log_tail(node)}")
-    return status
+    cluster = nemesis.cluster
+    return cluster.wait_for(lambda: cluster.statuses([node])[node], f"the status of {node}")
 
 
 if __name__ == "__main__":

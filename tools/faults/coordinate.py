@@ -12,7 +12,6 @@ from pathlib import Path
 
 from madkv.client.blocking import BlockingClient
 from madkv.local.cluster import ClusterError
-from madkv.status.survey import survey_cluster
 from madkv.tls import VARIABLES
 from tools.common.checkout import ROOT
 from tools.common.transcript import Transcript
@@ -148,7 +147,7 @@ class Coordinate(Bank, Chaos):
 
 def _open_transactions(cluster: Cluster) -> int:
     """Return the number of prepared transactions and commit records on all servers."""
-    statuses = survey_cluster(cluster.address, cluster.operator).statuses
+    statuses = cluster.survey().statuses
     return sum((status or {}).get("transactions", 0) for status in statuses.values())
 
 

@@ -18,7 +18,6 @@ from madkv.limits import MIB
 from madkv.local.cluster import ClusterError
 from madkv.model.node_id import NodeId
 from madkv.replica.space import FREED_BYTES_MAX
-from madkv.status.survey import survey_cluster
 from tools.common.entry_point import run_tool
 from tools.common.options import Parser, add_shared, whole
 from tools.common.transcript import Transcript
@@ -112,7 +111,7 @@ def exercise(cluster: Machines, disks: Sequence[disk.SmallDisk], value_bytes: in
         with store.lock("held"):
             load.fill()
             out.say(f"full after {len(load.written):,} writes; {load.refused:,} were refused")
-            for line in survey_cluster(cluster.address, require_all=False).remarks:
+            for line in cluster.survey().remarks:
                 out.say(f"  {line}")
             load.check()
         expect(store.lock_holder("held") is None, "the lock was not released")
@@ -131,7 +130,7 @@ def exercise(cluster: Machines, disks: Sequence[disk.SmallDisk], value_bytes: in
         load.check()
         out.say(f"restarted on full disks; deleted {delete_all(cluster, load, value_bytes):,} keys")
         cluster.wait_until(load.put, "writes to resume")
-        cluster.wait_until(lambda: not survey_cluster(cluster.address, require_all=False).ailments, "a healthy store")
+        cluster.wait_until(lambda: not cluster.survey().ailments, "a healthy store")
         expect(cluster.stop(), "a machine did not shut down")
         for machine in cluster.machines:
             command = [sys.executable, "-m", "madkv.cli", "compact", str(cluster.directory(machine))]

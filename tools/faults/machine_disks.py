@@ -130,9 +130,7 @@ class ClientWrites:
 
     def __init__(self, context: Context) -> None:
         self._nemesis = context.nemesis
-        found = ask_map(context.cluster.address)
-        if found is None:
-            raise ClusterError("no manager has a partition map")
+        found = context.cluster.partition_map()
         # Sorts before all client keys, which start with a letter or digit.
         self._key = next(bytes([each]) for each in range(b"0"[0]) if f"s{found.partition_of(bytes([each]))}" == GROUP)
         self._store = BlockingClient(

@@ -97,10 +97,7 @@ class Copy:
 
 def inject_fault(cluster: Cluster, number: int, out: Transcript) -> None:
     """Kill or pause the leader, alternating by `number`."""
-    cluster.wait_until(lambda: cluster.leader(GROUP) is not None, f"a leader of {GROUP}")
-    leader = cluster.leader(GROUP)
-    if leader is None:
-        return
+    leader = cluster.wait_for(lambda: cluster.leader(GROUP), f"a leader of {GROUP}")
     if number % 2:
         out.say(f"pausing {leader} for {PAUSE_SECONDS:g} s")
         cluster.pause(leader)
