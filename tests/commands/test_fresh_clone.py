@@ -3,6 +3,7 @@
 `-k fault_run` selects the recipes that inject faults, and `-k "not fault_run"` all other commands.
 """
 
+import os
 import re
 import shutil
 import subprocess
@@ -26,6 +27,8 @@ CONCURRENCY = 4
 SECONDS_MAX = 600
 SANDBOX = Path(__file__).with_name("sandbox.sh")
 UNSHARE = ("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
+MEMORY = Path("/dev/shm")
+MEMORY_BYTES_MIN = 6 << 30
 
 
 class Runner:
@@ -87,10 +90,18 @@ class Runner:
             )
 
 
+def fits_in_memory() -> bool:
+    """Return whether the installations can be kept in memory. Deleting their files from a disk can take minutes."""
+    if not MEMORY.is_dir() or os.statvfs(MEMORY).f_flag & os.ST_NOEXEC:
+        return False
+    return shutil.disk_usage(MEMORY).free >= MEMORY_BYTES_MIN
+
+
 @pytest.fixture(scope="module")
 def runner(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Runner]:
     need("git", "network namespaces", "compiler")
-    root = tmp_path_factory.mktemp("commands")
+    parent = MEMORY if fits_in_memory() else tmp_path_factory.getbasetemp()
+    root = Path(tempfile.mkdtemp(prefix="madkv-commands-", dir=parent))
     selected = [item.callspec.params["case"] for item in request.session.items if item.path == Path(__file__)]
     installer, pool = ThreadPoolExecutor(1), ThreadPoolExecutor(CONCURRENCY)
     try:
