@@ -7,7 +7,7 @@ liveness check, and there is a final one at the end of the run.
 
 import gc
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from typing import Any
 
 from twisted.internet.defer import Deferred
@@ -85,7 +85,8 @@ class MachineSimulation:
         self._groups = (*range(len(self._splits) + 1), MANAGERS)
         self._settings = Settings.of_machine(("", 0), len(self._splits) + 1)
         self._cluster = ""
-        self._raft = defaultdict[tuple[str, str], GroupHistory](GroupHistory)  # by cluster and group
+        # By cluster id or first configuration, and by group.
+        self._raft = defaultdict[tuple[Hashable, str], GroupHistory](GroupHistory)
         self._joins: dict[Host, tuple[Address, ...]] = {}  # the --join option left on each host's command line
         self._by_hand: dict[Host, BaseException | None] = {}  # unsupervised hosts, and why they exited
         self._lost_disks: set[bytes] = set()

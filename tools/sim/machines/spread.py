@@ -316,7 +316,7 @@ class SpreadSimulation(MachineSimulation):
 
     def _check_group(self, replica: ReplicaHost, *, may_shrink: bool) -> None:
         first = self.site.firsts[replica.group, replica.member]
-        self._raft[first.encode().hex(), replica.group].check((replica.replica.core,))
+        self._raft[first, replica.group].check((replica.replica.core,))
         self._checks.check_voters(replica, first, may_shrink=may_shrink)
 
     def _check_drop(self, directory: DataDirectory, node: str) -> None:
