@@ -243,7 +243,7 @@ def wait_until_it_survives(address: str, machines: int = 1) -> None:
         found = status(address)
         return f"survives the loss of {machines} machine" in found and "unwell" not in found
 
-    wait_until(survives, lambda: status(address))
+    wait_until(survives, lambda: status(address), poll_seconds=0.3)  # Faster polls would occupy a whole core.
 
 
 def server_command(*options: str) -> list[str]:
