@@ -1,5 +1,6 @@
 """Writes a flush to the pairs and sessions tables: at once, or as a journal that later commits merge."""
 
+from contextlib import closing
 from itertools import accumulate, chain, groupby
 from operator import itemgetter
 from typing import Any
@@ -8,9 +9,11 @@ import attrs
 
 from madkv.storage.batch import Batch
 from madkv.storage.checked_table import CheckedTable
+from madkv.storage.data_file import DataFile
 from madkv.storage.journal import RECORD_BYTES, Journal
 from madkv.storage.log_table import PIECE_BYTES
 from madkv.storage.meta_table import MetaTable
+from madkv.storage.replaced import ReplacedRecords
 from madkv.storage.scatter import rewritten_pages
 from madkv.storage.snapshot import PAIRS, SESSIONS
 
@@ -19,11 +22,13 @@ from madkv.storage.snapshot import PAIRS, SESSIONS
 class FlushWriter:
     """Writes one commit's part of a flush."""
 
+    file: DataFile
     txn: Any
     state: tuple[CheckedTable, CheckedTable]
     """The active tables, indexed by PAIRS and SESSIONS."""
     meta_table: MetaTable
     in_pieces: bool
+    keeps_sums: bool
 
     def write(self, batch: Batch, direct_pages: int) -> Journal | None:
         """Write a flush to the tables. If it is scattered over `direct_pages`, write and return a journal instead."""
@@ -34,10 +39,18 @@ class FlushWriter:
             self.meta_table.put_journal(self.txn, journal, PIECE_BYTES if self.in_pieces else RECORD_BYTES)
             return journal
         for table, changes in (PAIRS, batch.pairs), (SESSIONS, batch.sessions):
-            self.state[table].change(self.txn, [(key, changes[key]) for key in sorted(changes)], self.in_pieces)
+            self._change(self.state[table], [(key, changes[key]) for key in sorted(changes)])
         return None
 
     def merge(self, journal: Journal, count: int) -> None:
         """Write the next rows of a journal to the tables."""
         for table, rows in groupby(journal.next_rows(count), itemgetter(0)):
-            self.state[table].change(self.txn, [row[1:] for row in rows], self.in_pieces)
+            self._change(self.state[table], [row[1:] for row in rows])
+
+    def _change(self, table: CheckedTable, changes: list[tuple[bytes, bytes | None]]) -> None:
+        if table.sum is None or not self.keeps_sums:
+            table.change(self.txn, changes, self.in_pieces)
+            return
+        before = table.sum.get(self.txn)
+        with closing(ReplacedRecords(self.file, self.txn, table.handle, table.sum.name)) as replaced:
+            table.sum.add(self.txn, before, table.change(self.txn, changes, self.in_pieces, replaced.get))

@@ -15,8 +15,9 @@ from madkv.storage.journal import Journal
 from madkv.storage.log_table import read_entries
 from madkv.storage.overlay import with_changes
 from madkv.storage.reader import Reader
-from madkv.storage.records import EXPIRY_KEY, INDEX_START, Damaged, Meta
+from madkv.storage.records import EXPIRY_KEY, INDEX_START, Damaged, Meta, seal
 from madkv.storage.snapshot import PAIRS, SESSIONS, SnapshotHead, SnapshotReader, records_of
+from madkv.storage.sums import summand
 from madkv.storage.tables import Tables
 from madkv.storage.views import reading
 
@@ -36,19 +37,26 @@ def snapshot_in(
     except ValueError as error:
         raise Damaged(str(error)) from None
     head = SnapshotHead(meta.applied_index, term, meta.applied_configuration, level=level)
-    records = [with_changes(records_in(txn, state[each], path), changes[each]) for each in (PAIRS, SESSIONS)]
+    records = [
+        with_changes(records_in(txn, state[each], path, verifies_sum=True), changes[each]) for each in (PAIRS, SESSIONS)
+    ]
     return SnapshotReader(head, records, chunk_bytes, txn.close)
 
 
-def stage_chunk(txn: Any, tables: Tables, generation: int, chunk: bytes, in_pieces: bool) -> None:
-    """Append a chunk's records to the tables of a generation. Raises ProtocolError."""
+def stage_chunk(txn: Any, tables: Tables, generation: int, chunk: bytes, in_pieces: bool) -> list[int]:
+    """Append a chunk's records to the tables of a generation, and return their two sums. Raises ProtocolError."""
+    totals = [0, 0]
     state = [tables.checked(generation, each) for each in (PAIRS, SESSIONS)]
     for number, records in groupby(records_of(chunk), itemgetter(0)):
-        rows = [(key, state[number].record_for(txn, key, value, in_pieces)) for _, key, value in records]
+        rows = [(key, seal(key, value)) for _, key, value in records]
+        totals[number] += sum([summand(record) for _, record in rows])
+        if in_pieces:
+            rows = [(key, state[number].cut(txn, key, record)) for key, record in rows]
         with txn.cursor(db=state[number].handle) as cursor:
             if cursor.putmulti(rows, append=True)[1] != len(rows):
                 raise ProtocolError("a snapshot's keys are not in order")
     tables.pieces[generation].measure(txn)
+    return totals
 
 
 def sessions_in(txn: Any, table: CheckedTable, path: Path, journal: Journal | None = None) -> list[tuple[bytes, bytes]]:
@@ -63,11 +71,11 @@ def sessions_in(txn: Any, table: CheckedTable, path: Path, journal: Journal | No
 
 
 def records_in(
-    txn: Any, table: CheckedTable, path: Path, start: bytes = b""
+    txn: Any, table: CheckedTable, path: Path, start: bytes = b"", *, verifies_sum: bool = False
 ) -> Generator[tuple[bytes, bytes], None, None]:
-    """Yield the records of a table from `start` on. Raises Damaged."""
+    """Yield the records of a table from `start` on. Only a walk over all of them can verify the sum. Raises Damaged."""
     with reading(path):
-        yield from table.copy().records(txn, start)
+        yield from table.copy().records(txn, start, verifies_sum)
 
 
 def _changes_in(journal: Journal | None) -> tuple[Table, Table]:

@@ -11,6 +11,7 @@ from madkv.levels import LATEST, LEVEL_KEY, encode_level
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.messages import HardState
 from madkv.storage.batch import Batch
+from madkv.storage.sums import Audit
 
 
 class VolatileStorage:
@@ -62,6 +63,14 @@ class VolatileStorage:
 
     def mark_damaged(self, why: str) -> None:
         """Do nothing: memory has no checksums."""
+
+    def has_sums(self) -> bool:
+        """Return True: there is nothing to adopt."""
+        return True
+
+    def audit(self, table: int) -> Audit:
+        """Return an audit that is done: memory loses no writes."""
+        return Audit(table)
 
     def room(self) -> None:
         """Return None: there is no disk."""

@@ -18,6 +18,7 @@ from typing import Any
 import lmdb
 
 from madkv.errors import MadKVError
+from madkv.levels import LATEST
 from madkv.storage import data_file, durable
 from madkv.storage.directory import Directory
 from madkv.storage.durable import DurableStorage
@@ -36,7 +37,9 @@ def open_store(path: Path, *, sync: bool = True) -> DurableStorage:
     """Open the store in `path` with the writer's settings."""
     directory = Directory(path, CLUSTER, NODE, DISK)
     try:
-        return DurableStorage(directory, FIRST_CONFIGURATION, sync=sync, direct_pages=0)
+        store = DurableStorage(directory, FIRST_CONFIGURATION, sync=sync, direct_pages=0)
+        directory.raise_layout(LATEST)  # so that the tables have sums, which each check then verifies
+        return store
     except BaseException:
         directory.close()
         raise
