@@ -2,6 +2,7 @@
 
 import mmap
 import re
+from contextlib import contextmanager
 from itertools import cycle
 from pathlib import Path
 
@@ -10,7 +11,9 @@ import lmdb
 from madkv import BlockingClient
 from madkv.server.digests import RANGE_PAIRS
 from madkv.storage.journal import JOURNAL_PREFIX
-from madkv.storage.records import seal
+from madkv.storage.meta_table import META_KEY
+from madkv.storage.records import TABLES, decode_meta, seal, unseal
+from madkv.storage.sums import TableSum, summand
 from tests.waiting import wait_until
 
 PAIRS = {b"stock/%05d" % number: b"1000" for number in range(2 * RANGE_PAIRS)}
@@ -59,9 +62,20 @@ def flip_key(root):
             data[place + len(KEY) - 1] ^= 0x40
 
 
+@contextmanager
+def active_table(directory, table, *, write=False):
+    """Yield a transaction on a node's file, and the handle and the sum of its table "pairs" or "sessions"."""
+    with lmdb.open(str(directory), max_dbs=8, map_size=1 << 30, readonly=not write) as environment:
+        handles = {name: environment.open_db(name, create=False) for name in TABLES}
+        with environment.begin(write=write) as txn:
+            meta = decode_meta(unseal(META_KEY, txn.get(META_KEY, db=handles[b"meta"])))
+            name = f"{table}.{meta.generation}".encode()
+            yield txn, handles[name], TableSum(handles[b"meta"], handles[name], name)
+
+
 def change_value(root):
-    """Store another value with a valid checksum, as a bug or faulty memory could."""
-    with lmdb.open(str(data_of(root).parent), max_dbs=8, map_size=1 << 30) as environment:
-        tables = [environment.open_db(name, create=False) for name in PAIR_TABLES]
-        with environment.begin(write=True) as txn:
-            assert [txn.put(KEY, seal(KEY, b"1"), db=table) for table in tables if txn.get(KEY, db=table)]
+    """Store another value with a valid checksum and a matching sum, as a bug or faulty memory could."""
+    with active_table(data_of(root).parent, "pairs", write=True) as (txn, handle, table_sum):
+        new = seal(KEY, b"1")
+        old = txn.replace(KEY, new, db=handle)
+        table_sum.add(txn, table_sum.get(txn), [(KEY, summand(new) - summand(old))])

@@ -13,9 +13,7 @@ import pytest
 
 from madkv.operate.check import examine
 from madkv.operate.compact import COMPACTED, INCOMPLETE, compact
-from madkv.raft.messages import Entry, EntryKind, HardState
 from madkv.replica.scrub import check_step
-from madkv.state.operations import RaiseLevel, encode
 from madkv.storage.batch import Batch
 from madkv.storage.data_file import DataFile
 from madkv.storage.directory import read_damage
@@ -25,15 +23,10 @@ from madkv.storage.sums import SUM_PREFIX, summand
 from madkv.wire.features import SUMS_LEVEL
 from tests import SEED
 from tests.storage.pages import pages_with, read_pages, write_page
-from tools.fixtures.stores import commit, entries, install, opened, pieces_of
+from tools.fixtures.stores import commit, entries, install, opened, pieces_of, raise_level
 
 KEYS = [b"pair/%04d" % number for number in range(1000)], [b"row/%04d" % number for number in range(1000)]
 each_table = pytest.mark.parametrize("table", [PAIRS, SESSIONS], ids=["pairs", "sessions"])
-
-
-def raise_level(store, level=SUMS_LEVEL):
-    entry = Entry(store.last_index + 1, 1, EntryKind.LEVEL, encode(0, RaiseLevel(level), 1))
-    commit(store, Batch(HardState(1), (entry,)))
 
 
 def flush_of(store, pairs, sessions, totals=None):

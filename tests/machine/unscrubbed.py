@@ -1,0 +1,23 @@
+"""`python -m tests.machine.unscrubbed LEVEL start ...` runs a machine that does not scrub after its start.
+
+It also flushes early and keeps a short log, so a small store has its pairs in the tables, and sends snapshots.
+A new store gets the format level LEVEL.
+"""
+
+import sys
+from functools import partial
+from unittest.mock import patch
+
+from madkv.cli import main
+from madkv.replica.interfaces import Tuning
+from madkv.replica.scrub import PERIOD_SECONDS
+
+if __name__ == "__main__":
+    level = int(sys.argv.pop(1))
+    with (
+        patch("madkv.replica.scrub.FIRST_SECONDS", PERIOD_SECONDS),
+        patch("madkv.node.node.Tuning", partial(Tuning, flush_writes=8, log_entries_kept=4)),
+        patch("madkv.node.serving.LATEST", level),
+        patch("madkv.server.serving.LATEST", level),
+    ):
+        sys.exit(main())
