@@ -17,7 +17,7 @@ MUTATIONS: list[Mutation] = [
     ),
     ("a slot that holds another disk id is retired", STATE, [(" or slot.disk != rebuild.disk:", ":")]),
     ("the other copies are not compared", HEALER, [("while self._compared_to is not None:", "while False:")]),
-    ("a replica that its group needs is retired", REBUILDS, [("needed = why_needed(node, intact)", "needed = None")]),
+    ("a replica that its group needs is retired", REBUILDS, [("why_needed(node, intact)", "None")]),
     ("a second rebuild within a day", "node/bad_disk.py", [("abs(found_at - record.at) < REBUILD_SECONDS", "False")]),
     ("leadership is offered to a damaged replica", "raft/leadership.py", [(" - self._state.damaged_peers", "")]),
     (
