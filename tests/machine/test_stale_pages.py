@@ -13,7 +13,7 @@ from madkv.replica.damage import SCRUBBED, Kind
 from madkv.status.quorum import voters_of
 from madkv.status.statuses import group_of, slots_of
 from madkv.storage.records import SUM_DIFFERS, seal, unseal
-from madkv.wire.features import SUMS_LEVEL
+from madkv.storage.sums import SUMS_LEVEL
 from tests.operate.damaged import active_table
 from tests.operate.spread_store import run
 from tests.processes import StoreProcess, free_address, madkv, patient_queries, status
@@ -137,7 +137,7 @@ def store(request, tmp_path):
 # --- A stale page on the leader ---------------------------------------------------------------------------------------
 
 
-@pytest.mark.full
+@pytest.mark.ci
 @pytest.mark.parametrize("table", TABLES)
 def test_a_join_copies_an_intact_replica(store, table):
     with store.stale_leader(table):
@@ -146,7 +146,7 @@ def test_a_join_copies_an_intact_replica(store, table):
     run(store.address, "compare")
 
 
-@pytest.mark.full
+@pytest.mark.ci
 @pytest.mark.parametrize("table", TABLES)
 def test_an_automatic_repair_copies_an_intact_replica(store, table):
     run(store.address, "copies", "3", "--yes")
@@ -157,7 +157,7 @@ def test_an_automatic_repair_copies_an_intact_replica(store, table):
         store.wait_for(lambda: 3 in store.voters())
 
 
-@pytest.mark.full
+@pytest.mark.ci
 @pytest.mark.parametrize("table", TABLES)
 def test_a_move_copies_an_intact_replica(store, table):
     run(store.address, "copies", "3", "--yes")
@@ -167,15 +167,14 @@ def test_a_move_copies_an_intact_replica(store, table):
         assert 3 in store.voters()
 
 
-@pytest.mark.parametrize(
-    "table", [pytest.param("pairs", marks=pytest.mark.ci), pytest.param("sessions", marks=pytest.mark.full)]
-)
+@pytest.mark.ci
+@pytest.mark.parametrize("table", TABLES)
 def test_a_split_copies_an_intact_replica(store, table):
     with store.stale_leader(table):
         run(store.address, "split", "pair/030", "--yes")
 
 
-@pytest.mark.full
+@pytest.mark.ci
 @pytest.mark.parametrize("table", TABLES)
 def test_a_backup_copies_an_intact_replica(store, table, tmp_path):
     with store.stale_leader(table):

@@ -457,7 +457,7 @@ class OtherRequestsTest(SynchronousTestCase):
         self.assertEqual({place: slot.is_vacant for place, slot in manager.fsm.slots.items()}, is_vacant)
         operator: Any = Client(manager.factory, "madkv://operator/alice")  # type: ignore[arg-type]
         self.assertEqual(operator.call(codec.TRANSFER_LEADER, codec.integer(b"replica", 1))[b"term"], b"7")
-        self.assertEqual(operator.call(codec.RAISE_LEVEL, codec.integer(b"level", 2))[b"level"], b"8")
+        self.assertEqual(operator.call(codec.RAISE_LEVEL, codec.integer(b"level", 2))[b"level"], b"7")
         self.assertNotIn(b"_error", operator.call(codec.REPLACE_DISK, field(b"node", b"s0.1")))
         self.assertTrue(manager.fsm.slots[0, 1].is_vacant)
 

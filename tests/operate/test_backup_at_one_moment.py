@@ -16,6 +16,7 @@ from madkv.operate.backups import consistent_read
 from madkv.operate.backups.backup import backup
 from madkv.operate.backups.backup_file import BackupReader, Summary
 from madkv.server.backups import Backups
+from madkv.storage.sums import Audit
 from madkv.wire.boxes import field
 from tests.client.cluster_in_process import THREE, ClientOf, Cluster, Group, before_next_read, network
 from tests.waiting import wait_in_reactor
@@ -38,7 +39,7 @@ class Bank(Cluster):
                 replica=group.replica,
                 fsm=group.fsm,
                 pairs=group.pairs,
-                storage=SimpleNamespace(file=SimpleNamespace(used_bytes=0)),
+                storage=SimpleNamespace(audit=Audit, file=SimpleNamespace(used_bytes=0)),
             )
             backups = Backups(
                 clock=network,

@@ -20,6 +20,7 @@ from madkv.state import operations
 from madkv.state.operations import OpenSession, SetRights, Settle, WriteBatch
 from madkv.state.state_machine import StateMachine
 from madkv.storage.memory import MemoryStore
+from madkv.storage.sums import Audit
 from madkv.wire import codec
 from madkv.wire.boxes import blob, field
 from madkv.wire.changes import WatchRange, decode_changes
@@ -213,7 +214,7 @@ class OneReplicaTest(SynchronousTestCase):
         )
 
     def test_a_backup_in_progress_ends_with_the_revocation(self) -> None:
-        storage = SimpleNamespace(file=SimpleNamespace(used_bytes=0))
+        storage = SimpleNamespace(audit=Audit, file=SimpleNamespace(used_bytes=0))
         host: Any = SimpleNamespace(group="s0", replica=self.replica, fsm=self.fsm, storage=storage)
         locks = self.factory.lock_waits
         self.factory.backups = backups = Backups(

@@ -21,6 +21,7 @@ from madkv.server.txn.lock_waits import POLL_SECONDS
 from madkv.state.operations import AssignRanges, RaiseLevel, Settle
 from madkv.storage.memory import next_page
 from madkv.storage.records import Damaged
+from madkv.storage.sums import Audit
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field
 from madkv.wire.changes import WatchRange, decode_changes
@@ -78,7 +79,11 @@ class BackupsTest(SynchronousTestCase):
         self.factory = server_factory(self.clock, self.replica, b"s0", b"", ownership=lambda: self.fsm.ownership)
         self.file = SimpleNamespace(used_bytes=3 << 29)
         host: Any = SimpleNamespace(
-            group="s0", replica=self.replica, fsm=self.fsm, pairs=pairs, storage=SimpleNamespace(file=self.file)
+            group="s0",
+            replica=self.replica,
+            fsm=self.fsm,
+            pairs=pairs,
+            storage=SimpleNamespace(audit=Audit, file=self.file),
         )
         self.reads: list[Callable[[], None]] = []
         self.backups = Backups(

@@ -19,8 +19,7 @@ from madkv.storage.data_file import DataFile
 from madkv.storage.directory import read_damage
 from madkv.storage.records import SUM_DIFFERS, Damaged, DiskFull, seal
 from madkv.storage.snapshot import PAIRS, SESSIONS
-from madkv.storage.sums import SUM_PREFIX, summand
-from madkv.wire.features import SUMS_LEVEL
+from madkv.storage.sums import SUM_PREFIX, SUMS_LEVEL, summand
 from tests import SEED
 from tests.storage.pages import pages_with, read_pages, write_page
 from tools.fixtures.stores import commit, entries, install, opened, pieces_of, raise_level

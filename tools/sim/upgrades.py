@@ -16,8 +16,8 @@ from tools.sim.group import Group, Machine
 
 ANSWER_SECONDS_MAX = 2.0
 UPGRADE_CHANCE = 0.7
-OLD_LEVELS = range(1, LATEST)
-"""The highest format level of each older version."""
+OLD_LEVELS = range(1, 7)
+"""The highest format level of each older version. These groups have no sums or zones, so 7 is like the latest."""
 
 
 class _Policy:
