@@ -16,6 +16,7 @@ from madkv.machine.data_directory import DEFAULT_ADDRESS
 from madkv.machine.decision import Request, Secret
 from madkv.model.addresses import WILDCARDS, Address, is_loopback, parse_addresses, show_address
 from madkv.model.settings import Settings, about
+from madkv.model.zones import check_zone
 from madkv.monitor.option import parse_http
 from madkv.node.late_network import why_unavailable
 from madkv.storage.machine_record import MachineRecord, read_record
@@ -40,6 +41,8 @@ def request_of(options: argparse.Namespace, record: MachineRecord | None) -> Req
     partitions, splits = _partitioning(options)
     with about("--http"):
         http = None if options.http is None else parse_http(options.http)
+    with about("--zone"):
+        zone = None if options.zone is None else check_zone(options.zone)
     request = Request(
         address,
         advertised(address),
@@ -60,6 +63,7 @@ def request_of(options: argparse.Namespace, record: MachineRecord | None) -> Req
         partitions=partitions,
         splits=splits,
         like=options.like,
+        zone=zone,
         prepare=options.prepare,
         log_format=options.log_format,
         log_level=options.log_level,

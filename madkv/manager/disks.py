@@ -19,6 +19,10 @@ LOW_SHARE, RELIEF_MARGIN = 0.3, 0.1
 """Below this share, a machine gives up a replica to any machine whose share then stays larger by this margin."""
 AMPLE_SHARE = 0.45
 """A replica moves for the sake of equal counts only if its destination keeps this share."""
+CRITICAL_SHARE, SPREADING_SHARE = 0.1, 0.25
+"""Below the first share, a machine gives up a replica even if that crowds another zone. It takes one for the sake of
+its zone only if it keeps the second.
+"""
 BEGUN_SLACK = 0.05
 OVERHEAD_BYTES_MAX = LOG_BYTES_KEPT + 16 * MIB
 """What a file needs beyond its pairs, for the log and the reserve. The rest is free pages, which a move sheds."""
@@ -68,14 +72,14 @@ class Disks:
         """Return whether a machine should give up a replica."""
         return self.share(number) < LOW_SHARE
 
-    def relieves(self, partition: int, source: int, to: int) -> bool:
-        """Return whether a replica should move because its machine runs low."""
+    def relieves(self, partition: int, source: int, to: int, below: float = LOW_SHARE) -> bool:
+        """Return whether a replica should move because its machine has less than the share `below`."""
         slack, before = BEGUN_SLACK * ((partition, to) in self._slots), self.share(source)
-        return before < LOW_SHARE + slack and self.share_after(partition, to, source) >= before + RELIEF_MARGIN - slack
+        return before < below + slack and self.share_after(partition, to, source) >= before + RELIEF_MARGIN - slack
 
-    def stays_ample(self, partition: int, to: int, source: int | None = None) -> bool:
-        """Return whether a machine can take a replica, and still be far from running low."""
-        return self.share_after(partition, to, source) >= AMPLE_SHARE - BEGUN_SLACK * ((partition, to) in self._slots)
+    def keeps(self, share: float, partition: int, to: int, source: int | None = None) -> bool:
+        """Return whether a machine can take a replica, and still have this share."""
+        return self.share_after(partition, to, source) >= share - BEGUN_SLACK * ((partition, to) in self._slots)
 
     def share_after(self, partition: int, to: int, source: int | None = None) -> float:
         """Return a machine's share once it has a replica, whose file will be about as large as that on `source`."""

@@ -80,7 +80,7 @@ class SpreadCluster(Manager):
         return box
 
     def _register(self, place: tuple[int, int], server: Server, *, has_vote: bool = False, **report: Any) -> Box:
-        claim = Claim(*place, server.disk, 3777, 3777, "", 1, show_address(at(place[1])))
+        claim = Claim(*place, server.disk, 3777, 3777, "", 1, show_address(at(place[1])), report.pop("zone", None))
         fields = claim.fields(self.fsm.cluster * server.has_store, has_vote, False, **report)
         box: Box = self.client.call(codec.REGISTER, fields)
         return box
