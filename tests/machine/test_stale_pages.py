@@ -40,20 +40,21 @@ class Store(Machines):
             words += ["--http", self.http[node]]
         return [python, "-m", "tests.machine.unscrubbed", str(self.level), *words]
 
-    def wait_for(self, condition):
+    def until(self, condition):
         def describe():
             return status(self.address) + self.said()
 
         return wait_until(condition, describe, poll_seconds=0.2, ignoring=(ClusterUnreachable,))
 
     def wait_until_healthy(self):
-        self.wait_for(lambda: self.survives(1) and madkv("status", "--address", self.address).returncode == 0)
+        spare = int(self.is_running(self.machines[1]))
+        self.until(lambda: self.survives(spare) and madkv("status", "--address", self.address).returncode == 0)
 
     def add(self):
         """Add the next machine. One at a time, they get the same numbers in the store as here."""
         machine = next(each for each in self.machines if not self.directory(each).exists())
         self.start(machine)
-        self.wait_for(lambda: "serving on" in self.log(machine).read_text())
+        self.until(lambda: "serving on" in self.log(machine).read_text())
 
     def fill(self):
         """Write the pairs with a TTL of two days, and then another key until all servers have flushed them."""
@@ -66,7 +67,7 @@ class Store(Machines):
                     client.put("other", "")
                 return all(each["durable_applied"] >= index for each in self.servers().values())
 
-            self.wait_for(is_flushed)
+            self.until(is_flushed)
 
     def servers(self):
         return group_of(self.all_statuses(), "s0")
@@ -99,19 +100,19 @@ class Store(Machines):
     def stale_leader(self, table):
         """The block's work must find the stale page. The store must then heal, and have lost nothing."""
         self.lose_write(table)
-        self.wait_for(lambda: madkv("transfer-leader", "s0.0", "--address", self.address).returncode == 0)
+        self.until(lambda: madkv("transfer-leader", "s0.0", "--address", self.address).returncode == 0)
         assert outdated_keys(self.address) == STALE_KEYS
         disk = self.disks()["s0.0"]
         yield
         log = self.log(self.machines[0]).read_text()
         assert SUM_DIFFERS in log and SCRUBBED not in log
         assert not outdated_keys(self.address)
-        self.wait_for(lambda: "s0.0 was rebuilt" in status(self.address))
+        self.until(lambda: "s0.0 was rebuilt" in status(self.address))
         assert self.disks()["s0.0"] != disk
-        self.wait_for(lambda: 0 in self.voters())
+        self.until(lambda: 0 in self.voters())
         for number in self.voters():
             words = "transfer-leader", f"s0.{number}", "--address", self.address
-            self.wait_for(lambda words=words: madkv(*words).returncode == 0)
+            self.until(lambda words=words: madkv(*words).returncode == 0)
             assert not outdated_keys(self.address)
 
 
@@ -142,7 +143,7 @@ def store(request, tmp_path):
 def test_a_join_copies_an_intact_replica(store, table):
     with store.stale_leader(table):
         store.add()
-        store.wait_for(lambda: (store.servers().get(NodeId(0, 3)) or {}).get("pairs"))
+        store.until(lambda: (store.servers().get(NodeId(0, 3)) or {}).get("pairs"))
     run(store.address, "compare")
 
 
@@ -154,7 +155,7 @@ def test_an_automatic_repair_copies_an_intact_replica(store, table):
     with store.stale_leader(table):
         run(store.address, "copies", "3", "--repair-after", "10", "--yes")
         store.kill(store.machines[2])
-        store.wait_for(lambda: 3 in store.voters())
+        store.until(lambda: 3 in store.voters())
 
 
 @pytest.mark.ci
@@ -184,6 +185,15 @@ def test_a_backup_copies_an_intact_replica(store, table, tmp_path):
         assert not outdated_keys(restored.address)
 
 
+@pytest.mark.ci
+def test_a_sole_copy_with_a_stale_page_fails_a_whole_export(tmp_path):
+    with patient_queries(), Store(tmp_path, LATEST) as store:
+        store.fill()
+        store.lose_write("pairs")
+        done = madkv("export", "--address", store.address)
+    assert done.returncode and not done.stdout and "is damaged" in done.stderr
+
+
 # --- Wrong and missing sums -------------------------------------------------------------------------------------------
 
 
@@ -202,10 +212,10 @@ def test_a_store_whose_sums_are_all_wrong_serves_until_its_data_is_accepted(stor
     store.http = {machine: free_address() for machine in machines}
 
     def assert_it_serves():
-        store.wait_for(lambda: status(store.address).count("compact --accept-data") == 6 or has_retired())
+        store.until(lambda: status(store.address).count("compact --accept-data") == 6 or has_retired())
         assert not has_retired()
         for address in store.http.values():
-            store.wait_for(lambda address=address: madkv("probe", address).returncode == 0)
+            store.until(lambda address=address: madkv("probe", address).returncode == 0)
         with BlockingClient(store.address) as client:
             client.add("count")
         assert not outdated_keys(store.address)
@@ -238,7 +248,7 @@ def test_a_store_whose_sums_are_all_wrong_serves_until_its_data_is_accepted(stor
     for machine in machines:
         assert madkv("compact", "--accept-data", store.directory(machine)).returncode == 0
         store.start(machine)
-    store.wait_for(lambda: all(map(has_stored_sums, store.node_directories())))
+    store.until(lambda: all(map(has_stored_sums, store.node_directories())))
     run(store.address, "backup", store.root / "backup")
     store.wait_until_healthy()
     assert store.disks() == disks and not outdated_keys(store.address)
@@ -251,7 +261,7 @@ def test_an_idle_store_adopts_its_tables_after_an_upgrade_and_then_compares_them
     store.lose_write("pairs")
     assert not any(map(has_stored_sums, store.node_directories()))
     run(store.address, "finish-upgrade")
-    store.wait_for(lambda: "s0.0 was rebuilt" in status(store.address))
+    store.until(lambda: "s0.0 was rebuilt" in status(store.address))
     assert Kind.OUTVOTED.value in status(store.address)
-    store.wait_for(lambda: all(map(has_stored_sums, store.node_directories())))
+    store.until(lambda: all(map(has_stored_sums, store.node_directories())))
     assert not outdated_keys(store.address)
