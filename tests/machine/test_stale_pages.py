@@ -262,6 +262,7 @@ def test_an_idle_store_adopts_its_tables_after_an_upgrade_and_then_compares_them
     assert not any(map(has_stored_sums, store.node_directories()))
     run(store.address, "finish-upgrade")
     store.until(lambda: "s0.0 was rebuilt" in status(store.address))
+    store.until(lambda: "s0.1 has computed its sums" in store.log(store.machines[1]).read_text())
     assert Kind.OUTVOTED.value in status(store.address)
     store.until(lambda: all(map(has_stored_sums, store.node_directories())))
     assert not outdated_keys(store.address)
