@@ -352,9 +352,12 @@ class SpreadSimulation(MachineSimulation):
                 is_right = core.configuration.members == members and len(core.configuration.voters) == copies - 1 | 1
                 if len(members) != copies or not is_right or not core.has_stable_configuration:
                     return f"{name} has {core.configuration} on {len(members)} machines"
-        counts = [len(DataDirectory(host.root).partitions(with_store=True)) for host in live]
-        is_even = sum(counts) == copies * len(servers) and max(counts) - min(counts) < 2
-        return "" if is_even else f"the machines hold {counts} partitions"
+        counts = {host: len(DataDirectory(host.root).partitions(with_store=True)) for host in live}
+        is_even = sum(counts.values()) == copies * len(servers) and self._is_even(counts)
+        return "" if is_even else f"the machines hold {list(counts.values())} partitions"
+
+    def _is_even(self, counts: dict[Host, int]) -> bool:
+        return max(counts.values()) - min(counts.values()) < 2
 
     def _why_data_differs(self) -> str:
         pairs: dict[bytes, bytes] = {}
