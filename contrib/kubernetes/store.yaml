@@ -41,17 +41,27 @@ spec:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
                 matchLabels: {app: madkv}
+      # Prefer different zones. With DoNotSchedule, no pod would start in a cluster whose nodes have no zones.
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {app: madkv}
       containers:
         - name: madkv
           image: madkv:local
           env:
             - name: NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            - name: ZONE # Kubernetes 1.35 and later copy this label from the node. Without it, the value is empty.
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
             - name: MADKV_ADDRESS
               value: madkv-0.madkv.$(NAMESPACE).svc:3777,madkv-1.madkv.$(NAMESPACE).svc:3777,madkv-2.madkv.$(NAMESPACE).svc:3777
           args:
             - start
             - --peers=$(MADKV_ADDRESS)
+            - --zone=$(ZONE)
             - --dir=/data
             - --http=0.0.0.0:9100
             - --secret-file=/secrets/store

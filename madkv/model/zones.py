@@ -1,9 +1,10 @@
 """Zones: sets of machines that may fail together, such as a rack. No I/O.
 
-A machine without a label counts as a zone of its own. So in a store without labels, no placement is crowded.
+For placement, a machine without a label counts as a zone of its own. So a store without labels is never crowded.
 """
 
 import re
+from collections import Counter
 from collections.abc import Collection, Mapping
 
 from madkv.errors import InvalidArgument
@@ -30,3 +31,9 @@ def crowding(zones: Zones, voters: frozenset[int], source: int, to: int) -> int:
     """Return how many more pairs of voters share a zone once a vote has moved. It is negative if they spread."""
     staying = voters - {source}
     return neighbours(zones, to, staying) - neighbours(zones, source, staying)
+
+
+def survives_any_zone(zones: Zones, voters: Collection[int], working: Collection[int]) -> bool:
+    """Return whether a majority of the voters works after any one zone fails. An unlabelled one may be in that zone."""
+    votes = Counter(zones[each] for each in voters if each in working and each in zones)
+    return 2 * (votes.total() - max(votes.values(), default=0)) > len(voters)

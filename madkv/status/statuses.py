@@ -118,9 +118,26 @@ def slots_of(statuses: Statuses) -> dict[str, dict[str, str]]:
 
 def newest_slots(statuses: Statuses) -> dict[tuple[int, int], dict[str, str]]:
     """Return the slots, keyed by `NodeId.place`, from the manager with the highest applied index. Needs no leader."""
+    return {parse_node(name).place: slot for name, slot in _newest_manager(statuses).get("nodes", {}).items()}
+
+
+def _newest_manager(statuses: Statuses) -> Status:
     managers = [status for status in group_of(statuses, "m").values() if status and status.get("nodes")]
-    slots = max(managers, key=lambda status: int(status["applied"]))["nodes"] if managers else {}
-    return {parse_node(name).place: slot for name, slot in slots.items()}
+    return max(managers, key=lambda status: int(status["applied"]), default={})
+
+
+def recorded_zones(statuses: Statuses) -> dict[int, str]:
+    """Return the labels that the managers have recorded, by machine number. Needs no leader."""
+    return {int(number): zone for number, zone in _newest_manager(statuses).get("zones", {}).items()}
+
+
+def zones_of(statuses: Statuses) -> dict[int, str]:
+    """Return each labelled machine's zone: the one that it reports, or the recorded one if it is silent."""
+    zones = recorded_zones(statuses)
+    for node, status in group_of(statuses, "m").items():
+        if status and status.get("machine"):
+            zones[node.place[1]] = status.get("zone", "")
+    return {number: zone for number, zone in zones.items() if zone}
 
 
 def slot_state(statuses: Statuses, node: NodeId) -> str | None:

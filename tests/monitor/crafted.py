@@ -43,6 +43,7 @@ def evil() -> dict[str, Any]:
         "spread": [EVIL],
         "machines": [{"number": 0, "address": EVIL, "nodes": [EVIL], "answers": True, "votes": True}],
         "survives": 0,
+        "zones": [{"zone": EVIL, "machines": [0]}],
         "groups": [group | {"group": name} for name in ("m", "s0", EVIL)],
         "history": [{"at": 500, "rates": {"s0": [1, 2]}}],
         "events": [{"at": 500, "group": EVIL, "what": what, "node": EVIL, "by": EVIL, "term": 1} for what in EVENTS],

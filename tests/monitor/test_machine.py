@@ -29,6 +29,7 @@ def test_metrics_status_and_notices_report_standby_and_dead_machines(tmp_path: P
         assert second.wait_for(r"status page at (\S+)")[1] == url
         wait_until(lambda: samples(url).get("madkv_disks", {}).get((("state", "standby"),)) == 2)
         metrics = samples(url)
+        assert value(metrics, "madkv_zone_risk_groups") == 0
         assert len(metrics["madkv_info"]) == 1, "alerts join with it by instance"
         assert (value(metrics, "madkv_raft_is_voter"), value(metrics, "madkv_raft_is_standby")) == (0, 1)
         assert value(metrics, "madkv_colocated_raft_is_standby", group="m") == 1

@@ -62,3 +62,19 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: cccc}
             exp_annotations: {summary: "The store has never been backed up. Schedule `madkv backup`."}
+
+  - name: the voters stay crowded in a zone
+    interval: 1m
+    input_series:
+      - series: madkv_zone_risk_groups{job="madkv", instance="a:1"}
+        values: 0 2x35
+      - series: madkv_info{job="madkv", instance="a:1", cluster="c"}
+        values: 1x36
+    alert_rule_test:
+      - eval_time: 30m
+        alertname: MadKVZoneRisk
+      - eval_time: 32m
+        alertname: MadKVZoneRisk
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c}
+            exp_annotations: {summary: "The failure of one zone may stop the store. `madkv status` says what to do."}

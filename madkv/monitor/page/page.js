@@ -180,7 +180,8 @@ function showLines(list, lines) {
 }
 
 function showMachine(view, item, parts, machine) {
-  setText(parts.address, machine.address);
+  const zone = view.zones.find((each) => each.machines.includes(machine.number));
+  setText(parts.address, zone ? `${machine.address} in ${zone.zone}` : machine.address);
   setText(parts.state, !machine.answers ? "no answer" : machine.votes ? "voter" : "standby");
   setAttribute(parts.state, "class", machine.answers ? "role" : "role gone");
   setAttribute(item, "class", machine.answers ? "" : "gone");
@@ -192,7 +193,8 @@ function showMachines(view) {
   byId("store").hidden = view.machines.length === 0;
   sync(byId("machines"), view.machines, (machine) => machine.number, "machine", (item, parts, machine) => showMachine(view, item, parts, machine));
   const survives = view.survives ? `survives the loss of ${counted(view.survives, "machine")}` : "survives no loss of a machine";
-  setText(byId("survives"), known(view.survives) ? survives : "no majority responds");
+  const orZone = view.survives_zone ? ", or of any one zone" : "";
+  setText(byId("survives"), known(view.survives) ? survives + orZone : "no majority responds");
 }
 
 function counted(howMany, noun) {
