@@ -119,3 +119,10 @@ def test_a_label_is_stored_until_its_machine_is_removed():
     restored = ClusterFSM()
     restored.restore([(key, row) for key, row in cluster.fsm.take_changes().items() if row is not None], 0)
     assert restored.zones == cluster.fsm.zones == {0: "a", 1: "b", 2: "c"}
+
+
+def test_the_managers_still_survive_a_zone_after_the_repair_of_a_lost_machine():
+    cluster = Zoned("aaabcc")
+    cluster.silent.add(5)
+    cluster.rounds(80)
+    cluster.assert_spread()
