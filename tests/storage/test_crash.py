@@ -49,11 +49,11 @@ def test_a_missing_sync_is_detected(recorder: Path, tmp_path: Path, mistake: str
 
 @pytest.mark.ci
 def test_an_image_that_kills_its_reader_fails_without_stopping_the_run(recorder: Path, tmp_path: Path) -> None:
-    """LMDB aborts on an assertion for some unsynced files. Image 43 is one of them."""
+    """LMDB aborts on an assertion for some unsynced files. Image 340 is one of them."""
     assert record(recorder, tmp_path, 2, 200, **{MUTATION_VARIABLE: "sync"}).returncode == 0
-    found = dict(check_images(tmp_path, 2, range(42, 45)))
-    assert found[43] == "opening it crashes the process"
-    assert all(found.values()) and found[44] != found[43], found
+    found = dict(check_images(tmp_path, 2, range(339, 342)))
+    assert found[340] == "opening it crashes the process"
+    assert all(found.values()) and found[341] != found[340], found
 
 
 @pytest.mark.ci
