@@ -14,12 +14,12 @@ Zones = Mapping[int, str]
 
 
 def check_zone(name: str) -> str:
-    """Return a valid label, which is empty for no zone. Raises InvalidArgument."""
+    """Return a valid label in lower case. It is empty for no zone. Raises InvalidArgument."""
     if not re.fullmatch(r"[A-Za-z0-9._-]{0,63}", name):
         raise InvalidArgument(
             f"a zone's name has up to 63 ASCII letters, digits, dots, hyphens and underscores, unlike {name[:80]!r}"
         )
-    return name
+    return name.lower()
 
 
 def neighbours(zones: Zones, number: int, others: Collection[int]) -> int:

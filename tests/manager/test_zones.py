@@ -126,3 +126,7 @@ def test_the_managers_still_survive_a_zone_after_the_repair_of_a_lost_machine():
     cluster.silent.add(5)
     cluster.rounds(80)
     cluster.assert_spread()
+
+
+def test_labels_that_differ_only_in_case_name_one_zone():
+    assert Zoned("aAb").fsm.zones == {0: "a", 1: "a", 2: "b"}
