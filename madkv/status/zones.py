@@ -72,7 +72,9 @@ def _cause(statuses: Statuses) -> str:
     if spread["copies"] == 5 <= sizes.total() and sum(min(2, size) for size in sizes.values()) < 5:
         small = " or ".join(sorted(zone for zone, size in sizes.items() if size == 1))
         return f"three of five copies share a zone, so add a machine in {small}, or run `madkv copies 3`"
-    if spread.get("at_rest") and spread["copies"] < sizes.total() and (full := _zones_without_room(statuses)):
+    # A machine that has just returned gets no copy until the managers have heard from it.
+    is_settled = spread.get("at_rest") and not spread.get("silent")
+    if is_settled and spread["copies"] < sizes.total() and (full := _zones_without_room(statuses)):
         return f"no machine in {' or '.join(full)} takes a further copy, so add disk space or a machine there"
     return "the copies and votes are not in place yet, so wait"
 

@@ -58,6 +58,7 @@ def test_a_store_without_labels_says_nothing():
         (zoned("aabc", copies=3), "so wait"),
         (zoned("aaabc", 5, copies=5), "add a machine in b or c"),
         (zoned("aabbc", copies=3, at_rest=True), "no machine in c takes"),
+        (zoned("aabbc", copies=3, at_rest=True, silent=[4]), "so wait"),
     ],
 )
 def test_a_risk_is_a_warning_with_the_step_that_helps(store, advice):
