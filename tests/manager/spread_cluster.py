@@ -196,3 +196,39 @@ def spread_cluster(machines: int, *splits: bytes, copies: int = 3) -> SpreadClus
     for key in splits:
         cluster.split(key)
     return cluster
+
+
+class ClusterWithDisks(SpreadCluster):
+    """Its machines have disks of these sizes, on which a replica takes the size of its partition. All are in MiB."""
+
+    def __init__(self, disks, *splits):
+        self.disks, self.sizes, self.moves = disks, {}, 0
+        self.is_filling = True
+        """Whether new replicas receive their data."""
+        super().__init__(len(disks))
+        self.command(copies=3, repair_seconds=30)
+        self.settle()
+        for key in splits:
+            self.split(key)
+        self.moves = 0
+
+    def files(self, number):
+        held = [each for each, n in self.servers if n == number and (self.is_filling or n in self.voters(each))]
+        return {each: self.sizes.get(each, 0) * MIB for each in held}
+
+    def free(self, number):
+        return self.disks[number] * MIB - sum(self.files(number).values())
+
+    def register_machine(self, number, **report):
+        files = str({str(each): size for each, size in self.files(number).items()}).replace("'", '"')
+        return super().register_machine(number, free_bytes=max(0, self.free(number)), files=files, **report)
+
+    def register_leader(self, partition, **report):
+        before = len(self.fsm.slots)
+        assignment = super().register_leader(partition, size=self.sizes.get(partition, 0) * MIB, **report)
+        self.moves += max(0, len(self.fsm.slots) - before)
+        return assignment
+
+    @property
+    def to_split(self):
+        return self.handlers.spreader.facts().get("to_split")

@@ -4,48 +4,11 @@ import random
 
 import pytest
 
-from madkv.limits import MIB
-from tests.manager.spread_cluster import SpreadCluster
-
-
-class Cluster(SpreadCluster):
-    """Its machines have disks of these sizes, on which a replica takes the size of its partition. All are in MiB."""
-
-    def __init__(self, disks, *splits):
-        self.disks, self.sizes, self.moves = disks, {}, 0
-        self.is_filling = True
-        """Whether new replicas receive their data."""
-        super().__init__(len(disks))
-        self.command(copies=3, repair_seconds=30)
-        self.settle()
-        for key in splits:
-            self.split(key)
-        self.moves = 0
-
-    def files(self, number):
-        held = [each for each, n in self.servers if n == number and (self.is_filling or n in self.voters(each))]
-        return {each: self.sizes.get(each, 0) * MIB for each in held}
-
-    def free(self, number):
-        return self.disks[number] * MIB - sum(self.files(number).values())
-
-    def register_machine(self, number, **report):
-        files = str({str(each): size for each, size in self.files(number).items()}).replace("'", '"')
-        return super().register_machine(number, free_bytes=max(0, self.free(number)), files=files, **report)
-
-    def register_leader(self, partition, **report):
-        before = len(self.fsm.slots)
-        assignment = super().register_leader(partition, size=self.sizes.get(partition, 0) * MIB, **report)
-        self.moves += max(0, len(self.fsm.slots) - before)
-        return assignment
-
-    @property
-    def to_split(self):
-        return self.handlers.spreader.facts().get("to_split")
+from tests.manager.spread_cluster import ClusterWithDisks, SpreadCluster
 
 
 def test_a_machine_that_runs_low_gives_up_its_largest_partition_that_fits():
-    cluster = Cluster([9000] * 4, b"m")
+    cluster = ClusterWithDisks([9000] * 4, b"m")
     cluster.sizes = {0: 200, 1: 400}
     cluster.settle()
     (shared, *_), (other,) = cluster.voters(0) & cluster.voters(1), cluster.voters(0) - cluster.voters(1)
@@ -56,7 +19,7 @@ def test_a_machine_that_runs_low_gives_up_its_largest_partition_that_fits():
 
 
 def test_equal_counts_do_not_undo_a_relief():
-    cluster = Cluster([500, 5000, 5000, 5000], b"g", b"m", b"t")
+    cluster = ClusterWithDisks([500, 5000, 5000, 5000], b"g", b"m", b"t")
     cluster.sizes = dict.fromkeys(range(4), 200)
     cluster.settle()
     assert cluster.load()[0] == 1 and cluster.moves == 2
@@ -64,7 +27,7 @@ def test_equal_counts_do_not_undo_a_relief():
 
 @pytest.mark.ci
 def test_fewer_copies_keep_the_replicas_that_have_room():
-    cluster = Cluster([500, 5000, 500, 5000, 5000])
+    cluster = ClusterWithDisks([500, 5000, 500, 5000, 5000])
     cluster.command(copies=5)
     cluster.settle()
     cluster.sizes, cluster.moves = {0: 400}, 0
@@ -86,7 +49,7 @@ def test_machines_are_not_given_up_for_their_silence_before_the_store_was_spread
 
 
 def test_repairs_count_the_room_that_earlier_ones_will_take():
-    cluster = Cluster([9000] * 3, b"g", b"m")
+    cluster = ClusterWithDisks([9000] * 3, b"g", b"m")
     cluster.sizes, cluster.is_filling, cluster.stalled = dict.fromkeys(range(3), 400), False, {0, 1, 2}
     cluster.silent.add(2)
     cluster.disks.append(1000)
@@ -96,7 +59,7 @@ def test_repairs_count_the_room_that_earlier_ones_will_take():
 
 
 def test_a_split_is_advised_and_placed_although_half_of_its_source_fits_nowhere():
-    cluster = Cluster([1000, 1000, 1000, 300, 300, 300])
+    cluster = ClusterWithDisks([1000, 1000, 1000, 300, 300, 300])
     cluster.sizes = {0: 600}
     cluster.settle()
     assert cluster.to_split is None
@@ -109,7 +72,7 @@ def test_a_split_is_advised_and_placed_although_half_of_its_source_fits_nowhere(
 
 
 def test_a_split_that_cannot_begin_does_not_keep_its_source_on_full_disks():
-    cluster = Cluster([500] * 3)
+    cluster = ClusterWithDisks([500] * 3)
     cluster.sizes = {0: 490}
     cluster.settle()
     cluster.command(split=b"m")
@@ -124,7 +87,7 @@ def test_a_split_that_cannot_begin_does_not_keep_its_source_on_full_disks():
 @pytest.mark.parametrize("seed", range(12))
 def test_nothing_moves_back_and_forth(seed):
     rng = random.Random(seed)
-    cluster = Cluster([rng.choice((1000, 1500, 3000)) for _ in range(rng.randint(4, 6))], b"g", b"m", b"t")
+    cluster = ClusterWithDisks([rng.choice((1000, 1500, 3000)) for _ in range(rng.randint(4, 6))], b"g", b"m", b"t")
     cluster.sizes = {each: rng.randrange(500) for each in range(4)}
     layouts = [cluster.layout()]
     for _ in range(60):

@@ -8,11 +8,10 @@ from madkv.manager.placement import ClusterFSM
 from madkv.model.partitions import MANAGERS
 from madkv.raft.configuration import Configuration
 from madkv.state.operations import FillManager, Remove, SetZone
-from tests.manager.spread_cluster import SpreadCluster
-from tests.manager.test_disks import Cluster
+from tests.manager.spread_cluster import ClusterWithDisks, SpreadCluster
 
 
-class Zoned(Cluster):
+class Zoned(ClusterWithDisks):
     """Each letter is a machine's zone, and a hyphen stands for none. The managers change their voters too."""
 
     def __init__(self, zones, *splits):

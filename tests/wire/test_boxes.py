@@ -285,7 +285,7 @@ def test_infrequent_messages_match_their_declarations() -> None:
     """The encoders write exactly the declared fields."""
     member = Member(1, b"d" * 16)
     first = Configuration(frozenset({member}))
-    claim = Claim(0, 1, member.disk, 3777, 3778, "host:3779", 2)
+    claim = Claim(0, 1, member.disk, 3777, 3778, "host:3779", 2, zone="a")
     introducing = IntroduceRequest(member, (1, 2), 5, Settings(1, (("host", 3777),)))
     introduced = IntroduceResponse(member, first, first)
     for declared, fields in (
