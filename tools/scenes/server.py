@@ -14,6 +14,7 @@ from madkv.raft.configuration import Member
 from madkv.server.backups import Backups
 from madkv.state.operations import RaiseLevel
 from madkv.state.state_machine import StateMachine
+from madkv.storage.sums import Audit
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field
 from madkv.wire.changes import WatchRange, decode_changes
@@ -39,7 +40,7 @@ class Server:
         alone = Alone(clock, StateMachine)
         self.fsm, self.replica, pairs = alone.fsm, alone.replica, alone.pairs
         self.factory = server_factory(clock, self.replica, b"s0", b"")
-        store = SimpleNamespace(file=SimpleNamespace(used_bytes=0))
+        store = SimpleNamespace(audit=Audit, file=SimpleNamespace(used_bytes=0))
         host: Any = SimpleNamespace(group="s0", replica=self.replica, fsm=self.fsm, pairs=pairs, storage=store)
         self.factory.backups = Backups(
             clock=clock,

@@ -33,12 +33,12 @@ REMOVED_ENTRIES_MAX = 7
 CLUSTER, NODE, DISK = "crash", "1", bytes(range(16))
 
 
-def open_store(path: Path, *, sync: bool = True) -> DurableStorage:
-    """Open the store in `path` with the writer's settings."""
+def open_store(path: Path, *, sync: bool = True, layout: int = 1) -> DurableStorage:
+    """Open the store in `path` with the writer's settings, and with at least this layout."""
     directory = Directory(path, CLUSTER, NODE, DISK)
     try:
         store = DurableStorage(directory, FIRST_CONFIGURATION, sync=sync, direct_pages=0)
-        directory.raise_layout(LATEST)  # so that the tables have sums, which each check then verifies
+        directory.raise_layout(layout)
         return store
     except BaseException:
         directory.close()
@@ -85,7 +85,7 @@ def main(path: Path, seed: int, steps: int, crashed_at: list[int]) -> int:
         workload.crashed()
     acknowledgements = Acknowledgements()
     try:
-        store = open_store(path)
+        store = open_store(path, layout=LATEST)  # The tables then have sums, which each check verifies.
         acknowledgements.report(count)
         while count < steps:
             step = workload.next()
