@@ -24,6 +24,8 @@ from tools.common.checkout import copy_checkout
 pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
 
 CONCURRENCY = 4
+FAULT_CONCURRENCY = 2
+"""Each fault run keeps a core busy. Starved of CPU time, its nodes would suffer more faults than it has injected."""
 SECONDS_MAX = 600
 SANDBOX = Path(__file__).with_name("sandbox.sh")
 UNSHARE = ("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
@@ -103,7 +105,8 @@ def runner(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
     parent = MEMORY if fits_in_memory() else tmp_path_factory.getbasetemp()
     root = Path(tempfile.mkdtemp(prefix="madkv-commands-", dir=parent))
     selected = [item.callspec.params["case"] for item in request.session.items if item.path == Path(__file__)]
-    installer, pool = ThreadPoolExecutor(1), ThreadPoolExecutor(CONCURRENCY)
+    concurrency = FAULT_CONCURRENCY if any(case.is_fault_run for case in selected) else CONCURRENCY
+    installer, pool = ThreadPoolExecutor(1), ThreadPoolExecutor(concurrency)
     try:
         yield Runner(root, selected, installer, pool)
     finally:
