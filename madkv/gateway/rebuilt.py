@@ -16,7 +16,8 @@ from madkv.client.core.inflight import CallsInFlight
 from madkv.errors import Denied, MadKVError
 from madkv.gateway.execute import Executor
 from madkv.model.ranges import RESTORING_PREFIX
-from madkv.status.query import Status, status_in
+from madkv.model.status import Status
+from madkv.status.query import status_in
 from madkv.wire import codec
 
 CHECK_SECONDS = 2.0

@@ -18,10 +18,11 @@ from madkv.limits import UNIDENTIFIED_MAX
 from madkv.machine.answers import Answer, Peer
 from madkv.model.addresses import Address, parse_address, parse_addresses, show_address
 from madkv.model.node_id import parse_node
+from madkv.model.status import Status
 from madkv.node.node import ALL_ROLES, ANY_IPV4, ANY_IPV6
 from madkv.rpc.client import CONNECTION_ERRORS, RPCClientProtocol, dial
 from madkv.rpc.protocol import BoxProtocol
-from madkv.status.query import Status, read_status
+from madkv.status.query import read_status
 from madkv.wire import codec
 from madkv.wire.boxes import ASK, COMMAND, TLS_REQUIRED, Box, blob
 
@@ -98,12 +99,13 @@ class Peers:
         if status.get("token") == self.token:
             return Answer(Peer.SELF)
         if listed := status.get("empty_among"):
-            return Answer(Peer.EMPTY, peers=tuple(parse_addresses(str(listed))))
+            return Answer(Peer.EMPTY, peers=tuple(parse_addresses(listed)))
         if "token" in status:
             return Answer(Peer.SILENT, "it is starting", is_starting=True)
         slots = {parse_node(name): slot["address"] for name, slot in status.get("nodes", {}).items()}
         managers = {node.replica or 0: at for node, at in slots.items() if node.partition is None}
-        leader = managers.get(status.get("leader", -1))
+        number = status.get("leader")
+        leader = None if number is None else managers.get(number)
         return Answer(
             Peer.NODE,
             cluster=status.get("cluster", ""),
@@ -201,5 +203,5 @@ class _StartupProtocol(BoxProtocol):
         if box.get(COMMAND) == codec.PEER_HELLO and box.get(b"cluster", b"").isalnum():
             port.note_expected_by(box[b"cluster"].decode())
         elif box.get(COMMAND) == codec.STATUS and b"starting" in box:
-            status = {"token": port.token, "empty_among": ",".join(map(show_address, port.empty_among))}
+            status: Status = {"token": port.token, "empty_among": ",".join(map(show_address, port.empty_among))}
             self.send(codec.answer(box.get(ASK, b""), blob(b"status", json.dumps(status).encode())))

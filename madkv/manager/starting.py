@@ -1,11 +1,11 @@
 """The service of a manager that is still bootstrapping. `madkv.rpc.starting` explains the switch to the real one."""
 
 from collections.abc import Callable
-from typing import Any
 
 from madkv.errors import Busy
 from madkv.manager.service import ManagerService
 from madkv.model.rights import OPEN, Table
+from madkv.model.status import Status
 from madkv.rpc.client_port import ClientPort
 from madkv.rpc.starting import NoGroup, StartingProtocol
 from madkv.wire import codec
@@ -30,7 +30,7 @@ class StartingManager(ManagerService):
 
     connection = StartingManagerProtocol
 
-    def __init__(self, port: ClientPort, node: bytes, status: Callable[[], dict[str, Any]]) -> None:
+    def __init__(self, port: ClientPort, node: bytes, status: Callable[[], Status]) -> None:
         super().__init__(port, node, NoGroup(self.kind, status), cluster=b"", boot=b"")
 
     def hello_fields(self) -> bytes:

@@ -16,6 +16,7 @@ from twisted.web import http
 from madkv import __version__
 from madkv.limits import PARTITIONS_MAX
 from madkv.model.addresses import Address, is_loopback, show_address
+from madkv.model.status import Status
 from madkv.monitor.daemon import ChildNodes, MachineReadiness, NodeInternals
 from madkv.monitor.metrics import CONTENT_TYPE, Metrics
 from madkv.monitor.port import JSON, TEXT, Response, Route, Site
@@ -193,7 +194,8 @@ class Poller:
 
     def _poll(self) -> Deferred[ClusterStatus]:
         internals, node, reactor = self._process.internals(), self._node, self._process.reactor
-        own = {"node": node, "version": __version__, **internals.service.counted(), **internals.service.status()}
+        service = internals.service
+        own: Status = {"node": node, "version": __version__, **service.counted(), **service.status()}
         poll = self._survey.poll_from
         return deferToThreadPool(
             reactor, reactor.getThreadPool(), poll, node, own, internals.managers, internals.servers

@@ -19,6 +19,7 @@ from madkv.limits import PEER_CONNECT_SECONDS_MAX, PEER_HELLO_SECONDS_MAX, RETRY
 from madkv.model.addresses import PORT_MAX, Address, show_address
 from madkv.model.node_id import parse_node
 from madkv.model.settings import shifted
+from madkv.model.status import Status
 from madkv.node.clones import CloneGuard
 from madkv.node.options import Setup
 from madkv.node.peers import PeerLinks
@@ -71,7 +72,7 @@ class Discovery:
         lead to this very process.
         """
         try:
-            status = json.loads(codec.take_answer_blob(response, b"status"))
+            status: Status = json.loads(codec.take_answer_blob(response, b"status"))
         except (MadKVError, ValueError, RecursionError):
             return False
         return (

@@ -12,13 +12,14 @@ from twisted.logger import Logger
 
 from madkv.errors import MadKVError
 from madkv.model.node_id import parse_node
+from madkv.model.status import Transfer
 from madkv.model.wording import size
 from madkv.node.address_cache import AddressCache
 from madkv.node.dialling import Dialler, connect_to
 from madkv.raft.messages import SnapshotChunk
 from madkv.rpc.client import CONNECTION_ERRORS
 from madkv.status.query import status_in
-from madkv.status.transfers import Transfer, describe
+from madkv.status.transfers import describe
 from madkv.wire import codec
 
 LOG_SECONDS = 5.0

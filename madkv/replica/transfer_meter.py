@@ -2,6 +2,8 @@
 
 from collections import deque
 
+from madkv.model.status import Transfer
+
 RATE_SECONDS = 20
 """The rate is the average over about this long."""
 RECORD_OVERHEAD_BYTES = 16
@@ -39,7 +41,7 @@ class TransferMeter:
         elif not self._samples or now >= self._samples[-1][0] + 1:
             self._samples.append((now, self.sent_bytes))
 
-    def facts(self) -> dict[str, int | None]:
+    def facts(self) -> Transfer:
         """Return the fields for Status, which docs/reference/formats.md describes."""
         total_bytes = max(1, self._total_bytes, self.sent_bytes)
         rate = None

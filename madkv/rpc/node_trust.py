@@ -15,6 +15,7 @@ from madkv.errors import InvalidArgument
 from madkv.host.small_files import read_bytes
 from madkv.model.rights import MACHINES_FILE, OPEN, Identity, Table
 from madkv.model.roles import holder
+from madkv.model.status import Status
 from madkv.tls import TLSFiles
 
 GRACE_SECONDS = 15.0
@@ -88,7 +89,7 @@ class NodeTrust:
         else:
             transport.abortConnection()
 
-    def facts(self) -> dict[str, Any]:
+    def facts(self) -> Status:
         """Return the fields in a node's status, if its machine lists keys."""
         if not self.table.machines:
             return {}

@@ -5,12 +5,13 @@ connections switch over to it, so a client can simply retry.
 """
 
 from collections.abc import Callable
-from typing import Any, NoReturn
+from typing import NoReturn
 
 import attrs
 from twisted.internet.interfaces import IReactorTime
 
 from madkv.errors import Busy, MadKVError
+from madkv.model.status import Status
 from madkv.rpc.server import RPCServerFactory, RPCServerProtocol
 from madkv.wire import codec
 from madkv.wire.boxes import ASK, Box, field
@@ -21,7 +22,7 @@ class NoGroup:
     """The `GroupAdmin` of a node that is not a member of a replicated group."""
 
     _kind: str
-    status: Callable[[], dict[str, Any]]
+    status: Callable[[], Status]
 
     async def transfer_leader(self, replica: int) -> int:
         """Raise Busy."""

@@ -21,6 +21,7 @@ from madkv.errors import Busy, MadKVError, NotLeader
 from madkv.limits import MARK_MIN, MARK_SECONDS_MAX
 from madkv.model.addresses import Address
 from madkv.model.node_id import NodeId
+from madkv.model.status import Status
 from madkv.node.dialling import Dialler, connect_to
 from madkv.node.replica_host import ReplicaHost
 from madkv.rpc.client import CONNECTION_ERRORS, RPCClientProtocol
@@ -67,7 +68,7 @@ class Comparer:
         self._close()
 
     @property
-    def facts(self) -> dict[str, bool]:
+    def facts(self) -> Status:
         """The fields for Status."""
         return {"copies_disagree": self._disputed is not None}
 

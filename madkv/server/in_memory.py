@@ -7,6 +7,7 @@ from typing import Any
 
 from madkv.limits import KIB
 from madkv.model.addresses import show_address
+from madkv.model.status import Status
 from madkv.monitor.daemon import NodeInternals
 from madkv.node.node import Node
 from madkv.node.options import Setup
@@ -107,7 +108,7 @@ class ServingInMemory(Serving):
         self.service.expirer.stop()
         await self.host.stop()
 
-    def _status(self) -> dict[str, Any]:
+    def _status(self) -> Status:
         """Return the replica's state for Status, with the same field names as in a cluster."""
         replica = self.host.replica
         core, fsm = replica.core, self.service.fsm
@@ -132,7 +133,7 @@ class ServerInMemory(Node[ServingInMemory]):
     def __init__(self, setup: Setup, process: Process) -> None:
         super().__init__(setup, process, managers=(), introduce=None)
         self.display_name = "this server"
-        self._starting = StartingServer(self.client_port, setup.node.encode(), dict, managers=())
+        self._starting = StartingServer(self.client_port, setup.node.encode(), Status, managers=())
 
     def starting_service(self) -> StartingServer:
         """Return a service that no client ever meets, because the replica starts together with the port."""

@@ -1,12 +1,12 @@
 """The service of a cluster server that has no store yet. `madkv.rpc.starting` explains the switch to the real one."""
 
 from collections.abc import Callable
-from typing import Any
 
 from twisted.internet.interfaces import IReactorTime
 
 from madkv.errors import NotLeader
 from madkv.model.rights import OPEN, Table
+from madkv.model.status import Status
 from madkv.rpc.client_port import ClientPort
 from madkv.rpc.server import RPCServerFactory
 from madkv.rpc.starting import NoGroup, StartingProtocol
@@ -44,7 +44,7 @@ class StartingServer(ServerService):
     connection = StartingServerProtocol
 
     def __init__(
-        self, port: ClientPort, node: bytes, status: Callable[[], dict[str, Any]], *, managers: tuple[str, ...]
+        self, port: ClientPort, node: bytes, status: Callable[[], Status], *, managers: tuple[str, ...]
     ) -> None:
         super().__init__(port, node, NoGroup(self.kind, status), cluster=b"", boot=b"")
         self.managers = managers

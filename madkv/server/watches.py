@@ -21,6 +21,7 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from madkv.errors import Busy
 from madkv.limits import CALLS_PER_CONNECTION_MAX, CHANGES_RESPONSE_BYTES_MAX, SCAN_PAGE_BYTES, WATCHES_MAX
 from madkv.model.ranges import Ownership
+from madkv.model.status import Status
 from madkv.replica.replica import Replica
 from madkv.rpc.protocol import SLICE_SECONDS
 from madkv.server.txn.footprints import NO_END
@@ -177,7 +178,7 @@ class Watches:
         return self._waits.count
 
     @property
-    def counted(self) -> dict[str, int]:
+    def counted(self) -> Status:
         """Return the counters for Status."""
         return {"watches": self.waiting, "changes": self._fsm.history.count}
 

@@ -6,8 +6,9 @@ from typing import Any
 from madkv.limits import TRANSFER_LAG_ENTRIES_MAX
 from madkv.model.node_id import NodeId
 from madkv.model.partitions import PartitionMap
+from madkv.model.status import Status
 from madkv.model.wording import counted, listed, size
-from madkv.status.query import Status, known_level
+from madkv.status.query import known_level
 from madkv.status.statuses import (
     Statuses,
     expiring_keys,

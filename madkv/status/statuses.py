@@ -3,12 +3,9 @@
 from collections.abc import Collection, Mapping
 
 from madkv.model.node_id import NodeId, is_node, parse_node
-from madkv.status.query import Slow, Status
+from madkv.model.status import SlotStatus, Status
+from madkv.status.query import Slow
 
-AT_ADDRESSES_OF = "at_addresses_of"
-"""A key that is added to a server's status if it responded at other nodes' addresses. Its value lists those nodes."""
-WAS_SLOW = "was_slow"
-"""A key that is added to a node's status if it responded only when it was asked again."""
 Statuses = Mapping[NodeId, Status | None]
 """Each node's status, or None if it did not respond. Managers come first."""
 
@@ -70,7 +67,7 @@ def known_leader(node: NodeId, statuses: Statuses) -> NodeId | None:
 def furthest_of(statuses: Statuses, group: str) -> Status:
     """Return the status of the group's replica that has applied the most entries; empty if none is running."""
     running = [status for status in group_of(statuses, group).values() if status and "applied" in status]
-    return max(running, key=lambda status: status["applied"], default={})
+    return max(running, key=lambda status: status["applied"], default=Status())
 
 
 def node_at(statuses: Statuses, node: NodeId) -> NodeId:
@@ -110,20 +107,19 @@ def leading_manager(statuses: Statuses) -> Status:
     return (managers[leader] if leader else None) or {}
 
 
-def slots_of(statuses: Statuses) -> dict[str, dict[str, str]]:
+def slots_of(statuses: Statuses) -> dict[str, SlotStatus]:
     """Return each node's disk id, state and address according to the managers' leader."""
-    slots: dict[str, dict[str, str]] = leading_manager(statuses).get("nodes", {})
-    return slots
+    return leading_manager(statuses).get("nodes", {})
 
 
-def newest_slots(statuses: Statuses) -> dict[tuple[int, int], dict[str, str]]:
+def newest_slots(statuses: Statuses) -> dict[tuple[int, int], SlotStatus]:
     """Return the slots, keyed by `NodeId.place`, from the manager with the highest applied index. Needs no leader."""
     return {parse_node(name).place: slot for name, slot in _newest_manager(statuses).get("nodes", {}).items()}
 
 
 def _newest_manager(statuses: Statuses) -> Status:
     managers = [status for status in group_of(statuses, "m").values() if status and status.get("nodes")]
-    return max(managers, key=lambda status: int(status["applied"]), default={})
+    return max(managers, key=lambda status: status["applied"], default=Status())
 
 
 def recorded_zones(statuses: Statuses) -> dict[int, str]:
@@ -144,7 +140,7 @@ def slot_state(statuses: Statuses, node: NodeId) -> str | None:
     """Return the state of a node's slot, such as `registered` or `vacant`; None if the managers have no leader."""
     for name, slot in slots_of(statuses).items():
         if parse_node(name).place == node.place:
-            return str(slot["state"])
+            return slot["state"]
     return None
 
 
@@ -152,7 +148,7 @@ def levels_of(statuses: Statuses) -> dict[str, int]:
     """Return the format level of each group; 0 if none of its nodes responds."""
     found: dict[str, int] = {}
     for node, status in statuses.items():
-        level = 0 if status is None else int(status.get("level", 1))
+        level = 0 if status is None else status.get("level", 1)
         found[node.group] = max(level, found.get(node.group, 0))
     return found
 
@@ -197,7 +193,7 @@ def statuses_by_node(places: Collection[tuple[NodeId, Status | str]], cluster: s
             known = answers.get(other.place)
             answers[other.place] = status = known if isinstance(known, dict) else answer
             if other.place != node.place:
-                answers[other.place] = status | {AT_ADDRESSES_OF: (*other_addresses(status), node)}
+                answers[other.place] = status | {"at_addresses_of": (*other_addresses(status), node)}
     seen = StatusMap()
     for place, node in sorted(nodes.items()):
         seen.add(node, answers.get(place))
@@ -206,6 +202,4 @@ def statuses_by_node(places: Collection[tuple[NodeId, Status | str]], cluster: s
 
 def other_addresses(status: Status) -> tuple[NodeId, ...]:
     """Return the other servers whose addresses this server responded at."""
-    others = status.get(AT_ADDRESSES_OF)
-    # JSON has no tuples, so any other value came from the node rather than from `statuses_by_node`
-    return others if isinstance(others, tuple) else ()
+    return status.get("at_addresses_of", ())

@@ -14,9 +14,9 @@ from madkv.machine.data_directory import DataDirectory
 from madkv.machine.decision import Action, Request
 from madkv.machine.peer_queries import NoResponse, Peers
 from madkv.model.addresses import Address
+from madkv.model.status import Status
 from madkv.replica.group_level import GroupLevel
 from madkv.state.operations import Join
-from madkv.status.query import Status
 from madkv.storage.machine_record import MachineRecord, RecordFile, TLSMode
 from madkv.tls import NO_TLS
 from tests.machine.joiners import join

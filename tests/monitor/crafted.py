@@ -14,11 +14,11 @@ from twisted.internet import reactor
 
 from madkv.model.node_id import NodeId
 from madkv.model.partitions import PartitionMap
+from madkv.model.status import Status
 from madkv.monitor.port import JSON, Response, Site
 from madkv.monitor.service import FILES, _file
 from madkv.monitor.view import HISTORY_POINTS, STEP_SECONDS, View
 from madkv.status import health
-from madkv.status.query import Status
 from madkv.status.survey import ClusterStatus
 from madkv.status.warnings import warnings as warnings_of
 

@@ -14,9 +14,9 @@ from twisted.trial.unittest import SynchronousTestCase
 from madkv.histogram import SECONDS
 from madkv.model.node_id import NodeId
 from madkv.model.partitions import PartitionMap
+from madkv.model.status import Status
 from madkv.monitor.service import FILES, PAGE, POLL_SECONDS, Poller
 from madkv.monitor.view import EVENTS_SHOWN, GAP_SECONDS, HISTORY_POINTS, STEP_SECONDS, View, merged
-from madkv.status.query import Status
 from madkv.status.survey import ClusterStatus, page_at
 
 S00, S01 = NodeId(0, 0), NodeId(0, 1)

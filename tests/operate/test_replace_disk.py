@@ -4,8 +4,8 @@ import pytest
 
 from madkv.errors import ClusterUnreachable
 from madkv.model.node_id import NodeId, parse_node
+from madkv.model.status import Status
 from madkv.operate.admin import why_not
-from madkv.status.query import Status
 from madkv.status.survey import ClusterStatus
 
 

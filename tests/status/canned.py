@@ -7,8 +7,8 @@ import pytest
 
 from madkv.model.node_id import parse_node
 from madkv.model.partitions import PartitionMap
+from madkv.model.status import Status
 from madkv.status import survey
-from madkv.status.query import Status
 
 MAP = PartitionMap(1, "c", [b""], [0], [[("kv0", 1)]])
 

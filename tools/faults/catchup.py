@@ -5,13 +5,13 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
-from typing import Any
 
 from madkv.client.blocking import BlockingClient
 from madkv.errors import MadKVError
 from madkv.limits import LOG_BYTES_KEPT, LOG_ENTRIES_KEPT, MIB
 from madkv.local.cluster import ClusterError
 from madkv.model.node_id import NodeId
+from madkv.model.status import Status
 from madkv.operate.admin_client import AdminClient
 from madkv.wire import codec
 from tools.common.options import whole
@@ -120,7 +120,7 @@ class CatchUp(Case):
         return self.judge_time(during.longest <= allowed, out)
 
 
-def _status(nemesis: Nemesis, node: NodeId) -> dict[str, Any]:
+def _status(nemesis: Nemesis, node: NodeId) -> Status:
     cluster = nemesis.cluster
     return cluster.wait_for(lambda: cluster.statuses([node])[node], f"the status of {node}")
 

@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from itertools import count
 from pathlib import Path
+from typing import Literal
 
 from madkv.client.blocking import BlockingClient
 from madkv.errors import OutOfSpace
@@ -91,7 +92,7 @@ def delete_all(cluster: Machines, load: Load, value_bytes: int) -> int:
     The last keys are deleted separately. They take just enough space to cause a flush, which covers all the others.
     """
 
-    def indexes(field: str) -> list[int]:
+    def indexes(field: Literal["commit", "durable_applied"]) -> list[int]:
         statuses = cluster.all_statuses()
         return [(status or {}).get(field, 0) for node, status in statuses.items() if node.group == "s0"]
 

@@ -14,6 +14,7 @@ from madkv.client.blocking import BlockingClient
 from madkv.errors import TimedOut
 from madkv.local.cluster import ClusterError, listed
 from madkv.model.node_id import NodeId
+from madkv.model.status import SlotStatus
 from madkv.status.query import ask_map
 from tools.common.checkout import ROOT
 from tools.faults.disk import SmallDisk
@@ -209,8 +210,8 @@ class Replacements:
             known = [
                 (status or {}).get("nodes", {}) for status in cluster.statuses(cluster.shape.nodes(MANAGERS)).values()
             ]
-            slot = known[0].get(str(server), {})
-            return slot.get("state") == "registered" and all(each == known[0] for each in known)
+            slot = known[0].get(str(server))
+            return slot is not None and slot["state"] == "registered" and all(each == known[0] for each in known)
 
         self._nemesis.wait_until(agree, f"all managers to list {server} as registered")
         self._wait_for_managers()
@@ -229,9 +230,9 @@ class Replacements:
         acknowledged = f"{self._server} is on disk {self._disk}{', which is retired' if self._is_retired else ''}"
         self._nemesis.wait_until(is_applied, f"the managers to confirm that {acknowledged}")
 
-    def _slot(self) -> dict[str, str]:
+    def _slot(self) -> SlotStatus:
         """Return the server's slot according to the manager leader."""
-        found: list[dict[str, str]] = []
+        found: list[SlotStatus] = []
 
         def poll() -> bool:
             leader = self._nemesis.leader(MANAGERS)

@@ -17,6 +17,7 @@ from madkv.levels import SessionLimits
 from madkv.limits import BOX_SECONDS_MAX, UNIDENTIFIED_SECONDS_MAX
 from madkv.manager.bootstrap import Bootstrap, IntroduceRequest
 from madkv.model.ranges import KeyRange, Ownership
+from madkv.model.status import Status
 from madkv.node.peer_port import PeerFactory
 from madkv.raft.configuration import Member
 from madkv.raft.messages import Heartbeat, Message
@@ -166,7 +167,7 @@ def clustered_server(data: bytes) -> None:
     alone = Alone(clock)
     fsm, replica = alone.fsm, alone.replica
     replica.propose(AssignRanges(OWNED), lambda outcome: None)
-    _server(data, clock, replica, server_factory(clock, replica, b"s0", b"", dict, lambda: fsm.ownership))
+    _server(data, clock, replica, server_factory(clock, replica, b"s0", b"", Status, lambda: fsm.ownership))
 
 
 def _server(data: bytes, clock: Clock, replica: Replica, factory: ServerFactory) -> None:

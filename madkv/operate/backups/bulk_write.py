@@ -26,9 +26,10 @@ from madkv.limits import (
 )
 from madkv.model.arguments import check_key, check_value
 from madkv.model.partitions import PartitionMap, group_name
+from madkv.model.status import Status
 from madkv.operate.backups.backup_file import Record
 from madkv.shell.keys import read_page
-from madkv.status.query import Status, status_in
+from madkv.status.query import status_in
 from madkv.wire import codec
 from madkv.wire.features import BASIC_LEVEL, EXPIRY_LEVEL, TRANSACTION_LEVEL, TTL_LEVEL
 from madkv.wire.pages import PageRange
@@ -78,7 +79,7 @@ class Precheck:
         self._map, partition = calls.router.map, calls.router.group_of(key)
         # Released nodes omit some fields: in-memory servers the level, and all of them the keys with a TTL.
         level = TTL_LEVEL if calls.router.is_single else BASIC_LEVEL
-        defaults = {"level": level, "expiring_keys": 0, "expiring_keys_max": LEASE_LIMITS.expiring_keys_max}
+        defaults: Status = {"level": level, "expiring_keys": 0, "expiring_keys_max": LEASE_LIMITS.expiring_keys_max}
         self._statuses[partition] = defaults | status
         if self._if_absent:
             self._require(partition, TRANSACTION_LEVEL, "--if-absent")

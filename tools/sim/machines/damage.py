@@ -13,6 +13,7 @@ from unittest.mock import patch
 
 from madkv.errors import MadKVError, Removed
 from madkv.limits import MIB, REBUILD_SECONDS
+from madkv.model.status import Status
 from madkv.node.replica_host import ReplicaHost
 from madkv.replica.damage import CHECKED, SCRUBBED
 from madkv.storage.directory import CRASHED_FILE, DAMAGED_FILE, IDENTITY_FILE, Directory, read_damage, read_identity
@@ -127,7 +128,7 @@ class DamageSimulation(MachineSimulation):
     def _why_damaged(self) -> str:
         return ", ".join(f"{case} is not rebuilt: {self._facts(case)}" for case in self._cases)
 
-    def _facts(self, case: Case) -> dict[str, Any]:
+    def _facts(self, case: Case) -> Status:
         """Return what the node's status says about its damage."""
         processes = filter(None, (case.host.process, *case.host.children))
         nodes = [node for process in processes for node in process.nodes if node.setup.node == case.node]
