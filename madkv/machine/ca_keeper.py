@@ -15,6 +15,7 @@ from madkv.errors import InvalidArgument, MadKVError, Rejected
 from madkv.host.os_errors import explain, explain_write
 from madkv.machine.peer_queries import QUERY_SECONDS_MAX, Peers
 from madkv.model.addresses import Address
+from madkv.model.backoff import Backoff
 from madkv.model.rights import OPEN, Table
 from madkv.node.process import Process
 from madkv.pki import invitations, rotation
@@ -41,7 +42,7 @@ class CAKeeper(Service):
         self._peers = peers
         self._table = OPEN
         self._is_behind = False  # whether the table or a fetched key has yet to take effect
-        self._pause = PAUSE_SECONDS_MIN
+        self._backoff = Backoff(PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX)
         self._next: IDelayedCall | None = None
 
     def startService(self) -> None:
@@ -88,16 +89,17 @@ class CAKeeper(Service):
     # --- Fetching the key -----------------------------------------------------------------------------------------
 
     def _fetch_soon(self) -> None:
-        self._pause = PAUSE_SECONDS_MIN
+        self._backoff.reset()
         if self._next is None:
             self._schedule()
         elif self._next.active():  # Otherwise a round is in progress, and will schedule the next.
-            self._next.reset(self._pause)
+            self._next.reset(self._backoff.seconds)
 
     def _schedule(self) -> None:
         self._next = None
         if self.running and (self._is_behind or self._missing()):
-            self._next = self._process.reactor.callLater(self._pause, lambda: Deferred.fromCoroutine(self._fetch()))
+            reactor = self._process.reactor
+            self._next = reactor.callLater(self._backoff.seconds, lambda: Deferred.fromCoroutine(self._fetch()))
 
     def _missing(self) -> bytes:
         """Return the hash of the newest CA if this machine should have its key but does not, and otherwise b""."""
@@ -120,9 +122,9 @@ class CAKeeper(Service):
                     self._update_files()
             except (MadKVError, OSError) as error:
                 self.log.debug("cannot fetch the key of the newest CA: {why}", why=str(error))
-        if self._pause < PAUSE_SECONDS_MAX <= 2 * self._pause and not self._is_behind and self._missing():
+        paused_seconds = self._backoff.next_seconds()
+        if paused_seconds < self._backoff.seconds == PAUSE_SECONDS_MAX and not self._is_behind and self._missing():
             self.log.warn("no running machine has the key of the newest CA: if it is lost, run `madkv new-ca`")
-        self._pause = min(2 * self._pause, PAUSE_SECONDS_MAX)
         self._schedule()
 
     # --- Requests -------------------------------------------------------------------------------------------------

@@ -25,6 +25,7 @@ from madkv.host.small_files import read_bytes
 from madkv.machine.enrol import redeem, write_self_signed
 from madkv.machine.enrol_service import NOT_ENROLLED
 from madkv.model.addresses import Address, parse_addresses, show_address
+from madkv.model.backoff import Backoff
 from madkv.pki.authority import DEFAULT_CLIENT, describe_program_certificate, files, has_signed, private_pem
 from madkv.pki.declarations import MACHINE, PROGRAM, ProgramSecret, read_secret
 from madkv.pki.identity import identity_in
@@ -186,7 +187,8 @@ def _await_certificate(
     staging: Path, addresses: Sequence[Address], secret: ProgramSecret
 ) -> tuple[x509.Certificate, x509.Certificate]:
     """Try the machines in turn. Raises MadKVError if the store or all its machines refuse, or after the timeout."""
-    deadline, pause = time.monotonic() + WAIT_SECONDS_MAX, PAUSE_SECONDS_MIN
+    deadline = time.monotonic() + WAIT_SECONDS_MAX
+    backoff = Backoff(PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX)
     told: set[str] = set()
     while True:
         reasons, refusals = [], 0
@@ -206,8 +208,7 @@ def _await_certificate(
             if reason not in told:
                 tell(f"waiting for the store. {reason}")
         told.update(reasons)
-        time.sleep(pause)  # There is no notification when a store starts to serve.
-        pause = min(2 * pause, PAUSE_SECONDS_MAX)
+        time.sleep(backoff.next_seconds())  # There is no notification when a store starts to serve.
 
 
 def _reason(error: Exception) -> str:

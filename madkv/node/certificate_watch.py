@@ -7,6 +7,7 @@ from twisted.application.internet import TimerService
 from twisted.internet.interfaces import IReactorTime
 
 from madkv.host.small_files import versions_of
+from madkv.model.backoff import Backoff
 from madkv.tls import TLSFiles
 
 POLL_SECONDS = 1.0
@@ -28,12 +29,12 @@ class CertificateWatch(TimerService):
         self._reload = reload
         self._versions = versions_of(self._paths)
         self._due = inf
-        self._retry_seconds = POLL_SECONDS
+        self._backoff = Backoff(2 * POLL_SECONDS, RETRY_SECONDS_MAX)
 
     def _poll(self) -> None:
         versions, now = versions_of(self._paths), self._clock.seconds()
         if versions != self._versions:
-            self._versions, self._due, self._retry_seconds = versions, now, POLL_SECONDS
+            self._versions, self._due = versions, now
+            self._backoff.reset()
         elif now >= self._due:
-            self._retry_seconds = min(2 * self._retry_seconds, RETRY_SECONDS_MAX)
-            self._due = inf if self._reload() else now + self._retry_seconds
+            self._due = inf if self._reload() else now + self._backoff.next_seconds()

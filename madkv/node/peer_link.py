@@ -22,6 +22,7 @@ from madkv.limits import (
     RETRY_SECONDS_MIN,
 )
 from madkv.model.addresses import Address, is_loopback, parse_address, show_address
+from madkv.model.backoff import Backoff
 from madkv.node.address_cache import AddressCache
 from madkv.node.clones import Incarnation
 from madkv.raft.configuration import Member
@@ -212,7 +213,7 @@ class Link:
         self._peer = self._name
         self._failures = TransientFailureLog(self._reactor, self._links.log)
         self._was_lost = self.is_stopped = False
-        self._delay = RETRY_SECONDS_MIN
+        self._backoff = Backoff(RETRY_SECONDS_MIN, RETRY_SECONDS_MAX)
         self._next_attempt: IDelayedCall | None = None
         self._running: Deferred[Any] = succeed(None)
         self.protocol: OutgoingProtocol | None = None
@@ -274,9 +275,7 @@ class Link:
                 self._links.events.unreachable()
                 self._failures.emit(self._peer, f"looking for {self._name}: its address is not known yet")
             # The delay runs from the start of one attempt to the start of the next, however long an attempt takes.
-            seconds = max(0.0, started_at + self._delay - clock.seconds())
-            self._delay = min(2 * self._delay, RETRY_SECONDS_MAX)
-            await self._sleep(seconds)
+            await self._sleep(max(0.0, started_at + self._backoff.next_seconds() - clock.seconds()))
 
     def _next_address(self) -> Address | None:
         """Return the next address to try, or None if all have been tried."""
@@ -366,7 +365,7 @@ class Link:
             await self._close(protocol)
             return f"no connection to {self._peer}: {why}"
         except (Rejected, VersionMismatch) as error:
-            self._delay = RETRY_SECONDS_MAX
+            self._backoff.seconds = RETRY_SECONDS_MAX
             why = f"{self._peer} refuses this replica: {error}"
             if isinstance(error, Removed):
                 self._links.events.removed(why)
@@ -393,7 +392,7 @@ class Link:
         if b"rival" in response:
             where = shown(response[b"rival"], 300)
             links.events.rival_found(where, response.get(b"is_older") == b"True")
-            self._delay = RETRY_SECONDS_MAX
+            self._backoff.seconds = RETRY_SECONDS_MAX
             return f"it is connected to a copy of this replica at {where}; stop that one"
         protocol.identify(response, self._reactor.seconds())
         self.disk = protocol.disk
@@ -415,7 +414,7 @@ class Link:
         self._was_lost = True
         links.events.outgoing_changed("lost", self._replica)
         if (lasted := self._reactor.seconds() - since) >= WORKED_SECONDS_MIN:
-            self._delay = RETRY_SECONDS_MIN
+            self._backoff.reset()
         if lasted >= RETRY_SECONDS_MAX:
             self._failures.recovered()
         return why

@@ -21,6 +21,7 @@ from madkv.errors import InvalidArgument, MadKVError, Rejected, TLSError, Unknow
 from madkv.host import console
 from madkv.limits import ATTEMPT_SECONDS_MAX, RETRY_SECONDS_MAX, TLS_RETRY_SECONDS_MAX
 from madkv.model.addresses import Address, parse_addresses, show_address
+from madkv.model.backoff import Backoff
 from madkv.pki.authority import CA, DEFAULT_CLIENT, DIRECTORY, files, has_signed
 from madkv.pki.rotation import hash_of
 from madkv.rpc.unverified import UnverifiedConnection
@@ -119,15 +120,14 @@ def _retried_if_shed(attempt: Callable[P, T]) -> Callable[P, T]:
     @wraps(attempt)
     def retrying(*args: P.args, **kwargs: P.kwargs) -> T:
         deadline = time.monotonic() + SHED_SECONDS_MAX
-        backoff_seconds = RETRY_SECONDS_MAX
+        backoff = Backoff(RETRY_SECONDS_MAX, TLS_RETRY_SECONDS_MAX)
         while True:
             try:
                 return attempt(*args, **kwargs)
             except TLSError as error:
                 if not is_shed(error) or time.monotonic() >= deadline:
                     raise
-            time.sleep(backoff_seconds * random.uniform(0.5, 1))  # Many programs may enrol at once.
-            backoff_seconds = min(2 * backoff_seconds, TLS_RETRY_SECONDS_MAX)
+            time.sleep(backoff.next_seconds() * random.uniform(0.5, 1))  # Many programs may enrol at once.
 
     return retrying
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
 from twisted.trial.unittest import SynchronousTestCase
 
-from madkv.client.core.retry import Backoff
+from madkv.client.core.retry import CallBackoff
 from madkv.client.core.router import Router
 from madkv.client.core.session import Call, Session
 from madkv.errors import Busy, MadKVError, OutcomeUnknown, UnknownSession
@@ -310,7 +310,7 @@ class RouterTests(SynchronousTestCase):
         self.assertEqual(router.addresses(0), [("127.0.0.1", 3777)])
 
     def test_backoff_doubles_up_to_a_limit(self) -> None:
-        backoff = Backoff()
+        backoff = CallBackoff()
         waits = [backoff.next_seconds() for _ in range(10)]
         self.assertEqual(waits[0], RETRY_SECONDS_MIN)
         self.assertEqual(waits[-1], RETRY_SECONDS_MAX)

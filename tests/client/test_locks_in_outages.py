@@ -18,7 +18,7 @@ from tests.client.cluster_in_process import THREE, ClientOf, Cluster, failure_of
 
 @pytest.fixture(autouse=True)
 def short_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(retry.Backoff, "next_seconds", lambda *_: 0.002)
+    monkeypatch.setattr(retry.CallBackoff, "next_seconds", lambda *_: 0.002)
 
 
 @contextmanager

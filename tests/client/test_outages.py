@@ -77,7 +77,7 @@ class ProcessClock:
 
 @pytest.fixture(autouse=True)
 def short_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(retry.Backoff, "next_seconds", lambda *_: BACKOFF_SECONDS)
+    monkeypatch.setattr(retry.CallBackoff, "next_seconds", lambda *_: BACKOFF_SECONDS)
 
 
 @pytest.fixture
@@ -88,7 +88,7 @@ def clock_without_stalls(monkeypatch: pytest.MonkeyPatch, short_backoff: None) -
     monkeypatch.setattr(time, "monotonic", clock.monotonic)
     monkeypatch.setattr(system, "_CLOCK", None)  # leases then use `time.monotonic` too
     monkeypatch.setattr(network, "seconds", lambda: epoch + clock.monotonic())
-    monkeypatch.setattr(retry.Backoff, "next_seconds", lambda *_: clock.backoff_seconds())
+    monkeypatch.setattr(retry.CallBackoff, "next_seconds", lambda *_: clock.backoff_seconds())
     monkeypatch.setattr("tests.client.cluster_in_process.turn", partial(deferToThread, time.sleep, 0.001))  # no timer
     return clock
 
