@@ -18,6 +18,7 @@ from twisted.logger import Logger
 
 from madkv.errors import Busy, Interrupted, MadKVError, NotLeader, Rejected
 from madkv.levels import LATEST
+from madkv.replica.interfaces import FSM
 from madkv.replica.proposals import result_of
 from madkv.replica.replica import Replica
 from madkv.state.operations import RaiseLevel
@@ -63,7 +64,7 @@ class GroupLevel:
 
     log = Logger()
 
-    _replica: Replica
+    _replica: Replica[FSM]
     _group: str
     _known: Callable[[int], Deferred[int]]
     """Queries the replica with this number for the highest level that it supports. Fails with a MadKVError that gives

@@ -1,7 +1,7 @@
 """The interfaces that a replica depends on (storage, pairs, state machine), and its tuning parameters."""
 
 from collections.abc import Iterable
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 import attrs
 
@@ -149,6 +149,9 @@ class FSM(Protocol):
     def has_changed(self, rows: int, size_bytes: int) -> bool: ...
     def decode_rows(self, rows: Iterable[tuple[bytes, bytes]]) -> Any: ...
     def restore(self, decoded: Any, last_applied: int) -> None: ...
+
+
+FSM_co = TypeVar("FSM_co", bound=FSM, covariant=True)
 
 
 @attrs.frozen

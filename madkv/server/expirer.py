@@ -58,10 +58,9 @@ class Expirer:
     """Proposes expiry entries, one round at a time, while its replica is the leader."""
 
     def __init__(
-        self, clock: IReactorTime, replica: Replica, turns: TurnQueue, *, is_watched: Callable[[], bool]
+        self, clock: IReactorTime, replica: Replica[StateMachine], turns: TurnQueue, *, is_watched: Callable[[], bool]
     ) -> None:
         """`is_watched` returns whether anybody is likely to ask the watch history for the keys that expire."""
-        assert isinstance(replica.state_machine, StateMachine)
         self._clock = clock
         self._replica, self._fsm = replica, replica.state_machine
         self._turns = turns

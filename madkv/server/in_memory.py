@@ -17,7 +17,7 @@ from madkv.node.serving import Serving
 from madkv.raft.bounds import Bounds
 from madkv.raft.configuration import DISK_ID_BYTES, Configuration, Member
 from madkv.replica.disk import InlineDisk
-from madkv.replica.interfaces import FSM, Tuning
+from madkv.replica.interfaces import Tuning
 from madkv.rpc.starting import NoGroup
 from madkv.server.service import ServerFactory
 from madkv.server.starting import StartingServer
@@ -56,7 +56,7 @@ class _NoDirectory:
         """Do nothing: there is no lock to release."""
 
 
-class ServingInMemory(Serving):
+class ServingInMemory(Serving[StateMachine]):
     """The standalone server's replica and service. It has no peers, and always has the latest format level."""
 
     service: ServerFactory
@@ -64,7 +64,6 @@ class ServingInMemory(Serving):
     def __init__(self, node: "ServerInMemory", dependencies: Dependencies) -> None:
         super().__init__(node, dependencies)
         replica, boot = self.host.replica, self.host.member.disk
-        assert isinstance(replica.state_machine, StateMachine)
         self.service = ServerFactory(
             node.client_port,
             node.setup.node.encode(),
@@ -153,7 +152,7 @@ class ServerInMemory(Node[ServingInMemory]):
         """Return in-memory dependencies for the replica."""
         return parts_in_memory(Member(0, self.directory.identity.disk), MemoryStore())
 
-    def create_fsm(self, pairs: MemoryStore) -> FSM:
+    def create_fsm(self, pairs: MemoryStore) -> StateMachine:
         """Return a state machine that owns all keys."""
         return StateMachine(pairs)
 

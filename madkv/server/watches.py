@@ -157,9 +157,8 @@ def _discard(index: dict[Name, dict[Waiting, None]], name: Name, waiting: Waitin
 class Watches:
     """All watches of one server."""
 
-    def __init__(self, clock: IReactorTime, replica: Replica, names: Sequence[bytes]) -> None:
+    def __init__(self, clock: IReactorTime, replica: Replica[StateMachine], names: Sequence[bytes]) -> None:
         """Watch the pairs of `replica`. `names` identify its group's log, so that a position in another is rejected."""
-        assert isinstance(replica.state_machine, StateMachine)
         self._clock = clock
         self._replica, self._fsm = replica, replica.state_machine
         self._names = b"\0".join(names)

@@ -82,7 +82,7 @@ class Recovery:
     log = Logger()
 
     _clock: IReactorTime
-    _replica: Replica
+    _replica: Replica[StateMachine]
     _locks: LockWaits
     _partition: int
     _others: OtherPartitions
@@ -161,7 +161,6 @@ class Recovery:
         another's session there, so the query must run on its behalf (`Settle.owner`).
         """
         owner, fsm = self._prepared.owners.get(transaction, b""), self._replica.state_machine
-        assert isinstance(fsm, StateMachine)
         return owner if is_limited(fsm.rights, owner) else b""
 
     async def _in_batches(
