@@ -10,6 +10,7 @@ The file is read only while a step is waiting, so a preload ends with its walk, 
 from collections.abc import Callable
 from functools import partial
 from math import inf
+from pathlib import Path
 from typing import Any
 
 import attrs
@@ -42,6 +43,7 @@ class Preloader:
     _storage: DurableStorage
     _readers: Readers
     _clock: IReactorTime
+    _lock: Path
     _loaded: Callable[[], None]
     """Called when the whole file has been read."""
 
@@ -94,7 +96,7 @@ class Preloader:
         misses = misses_to_pay_off(file_bytes)
         if not view.would_miss(step.start, step.before, misses, self._readers.major_faults):
             return None
-        return Preload(self._storage.file.path, file_bytes)
+        return Preload(self._storage.file.path, file_bytes, self._lock)
 
     def _estimated(self, view: TransactionView, result: Any) -> None:
         view.close()

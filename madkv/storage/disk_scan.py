@@ -7,9 +7,10 @@ records that it has checked. It raises Damaged.
 
 from madkv.storage.log_table import joined
 from madkv.storage.meta_table import HARD_STATE_KEY, IDENTITY_KEY, META_KEY
+from madkv.storage.overlay import Step
 from madkv.storage.records import Damaged, decode_entry, decode_meta, index_key, index_of, unseal
 from madkv.storage.trees import PageFile
-from madkv.storage.views import Step, TransactionView
+from madkv.storage.views import TransactionView
 
 
 def check_meta_table(view: TransactionView, start: bytes, bytes_max: int, file: PageFile) -> Step:

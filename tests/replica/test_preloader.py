@@ -29,8 +29,13 @@ class Replica:
         self.clock = Clock()
         self.readers = SteppedReaders()
         self.events = []
+        self.lock = path.parent / CRASH_FILE
         self.preloader = Preloader(
-            storage=self.store, readers=self.readers, clock=self.clock, loaded=lambda: self.events.append("loaded")
+            storage=self.store,
+            readers=self.readers,
+            clock=self.clock,
+            lock=self.lock,
+            loaded=lambda: self.events.append("loaded"),
         )
 
     def hold(self, step=EVERYTHING):
@@ -113,7 +118,7 @@ def test_a_replica_that_stops_reads_no_more(replica, jobs):
 
 
 def test_a_machine_preloads_one_file_at_a_time(replica):
-    with closing(Preload(replica.store.file.path, 1)) as other:
+    with closing(Preload(replica.store.file.path, 1, replica.lock)) as other:
         assert other.take_lock()
         replica.hold()
         assert replica.run_jobs() == []
