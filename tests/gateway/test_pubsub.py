@@ -196,7 +196,7 @@ def test_subscribers_of_two_gateways_miss_nothing_unnoticed_in_a_split_and_a_fai
             leader = next(
                 each["leader"] for each in facts["nodes"] if each["node"].startswith("s1.") and each["leader"]
             )
-            store.machines[int(leader[-1])].signal(signal.SIGKILL)
+            store.signal(int(leader[-1]), signal.SIGKILL)
 
         assert publish_during(split) == [False, False]
         assert publish_during(lambda: None) == [True, True]

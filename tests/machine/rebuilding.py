@@ -1,78 +1,74 @@
 """A store of three real machines, whose replicas the tests have rebuilt."""
 
 import json
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 
 from madkv import BlockingClient
-from tests.processes import Process, free_address, madkv, madkv_command, patient_queries, status, wait_until_it_survives
+from tests.machine.numbered import NumberedMachines
+from tests.processes import free_address, madkv, patient_queries, status, wait_until_it_survives
 from tests.waiting import wait_until
-from tools.harness.ports import free_port_range
 from tools.storage import page_damage
 
 PAIRS = {b"%c/%d" % (letter, number): b"value" for letter in b"az" for number in range(50)}
 
 
-class Store:
+class Store(NumberedMachines):
     """Three machines. The last has a status page."""
 
-    def __init__(self, root, stack, *founding):
-        first = free_port_range(12)
-        self.root, self._stack, self.http = root, stack, free_address()
-        self.addresses = [f"127.0.0.1:{first + 4 * number}" for number in range(3)]
-        self.address, self.machines = ",".join(self.addresses), {}
-        self.start(0, *founding).wait_for("serving on")
-        for number in 1, 2:
-            self.start(number, "--join", self.addresses[0]).wait_for("serving on")
-        wait_until_it_survives(self.address)
-        with BlockingClient(self.address) as client:
-            client.put_many(PAIRS)
+    def __init__(self, root):
+        super().__init__(root)
+        self.http = free_address()
+        self._removed = set()
 
-    def start(self, number, *words):
-        words += ("--http", self.http) if number == 2 else ()
-        command = madkv_command("start", self.addresses[number], "--dir", self.root / str(number), *words)
-        self.machines[number] = self._stack.enter_context(Process(command))
-        return self.machines[number]
+    @property
+    def address(self):
+        return ",".join(self.addresses[:3])
+
+    def launch(self, number, *options):
+        options += ("--http", self.http) if number == 2 else ()
+        super().launch(number, *options)
 
     def add(self):
-        self.addresses.append(free_address())
-        self.start(3, "--join", self.addresses[0]).wait_for("serving on")
+        self.serve(3)
         wait_until(lambda: has_no_lag(self, "m.3") and has_no_lag(self, "s0.3"))
 
-    def remove(self, number):
+    def retire(self, number):
         done = madkv("remove", self.addresses[number], "--address", self.address)
         assert done.returncode == 0, done.stderr
-        del self.machines[number]
+        self._removed.add(number)
 
     def restart_marked(self, *numbers):
         """Restart machines together, with servers that are damaged but still vote."""
         for number in numbers:
-            self.machines[number].stop()
-            (self.directory(f"s0.{number}") / "DAMAGED").touch()
+            self.shut_down(number)
+            (self.node_directory(f"s0.{number}") / "DAMAGED").touch()
         for number in numbers:
-            self.start(number)
+            self.launch(number)
 
     def wait_for_advice(self, advice):
         wait_until(lambda: f"To repair s0, {advice}" in status(self.address))
 
-    def directory(self, node):
+    def node_directory(self, node):
         return self.root / node[-1] / node
 
     def disk(self, node):
-        return json.loads((self.directory(node) / "IDENTITY").read_text())["disk"]
+        return json.loads((self.node_directory(node) / "IDENTITY").read_text())["disk"]
 
-    def restart_damaged(self, *nodes):
-        """Restart a machine, with replicas whose stores cannot be opened."""
-        self.machines[number := int(nodes[0][-1])].stop()
-        for file in (self.directory(node) / "data.mdb" for node in nodes):
+    def damage(self, *nodes):
+        """Stop a machine, and damage its replicas so that their stores cannot be opened. Return its number."""
+        self.shut_down(number := int(nodes[0][-1]))
+        for file in (self.node_directory(node) / "data.mdb" for node in nodes):
             page_damage.zero_page(file, *page_damage.live_pages(page_damage.image_of(file))["catalogue"])
-        return self.start(number)
+        return number
 
     def wait_for_rebuild(self, node):
         wait_until(lambda: f"warning: {node} was rebuilt" in status(self.address))
         wait_until(lambda: madkv("status", "--address", self.address).returncode == 0)
 
     def assert_intact(self):
-        assert all(machine.is_running and "Traceback" not in machine.output for machine in self.machines.values())
+        for number, machine in enumerate(self.machines):
+            if self.log(machine).exists() and number not in self._removed:
+                assert self.is_running(machine) and "Traceback" not in self.output(number)
         assert madkv("compare", "--address", self.address).returncode == 0
         with BlockingClient(self.address) as client:
             assert dict(client.pairs()) == PAIRS
@@ -80,8 +76,14 @@ class Store:
 
 @contextmanager
 def three_machines(root, *founding):
-    with patient_queries(), ExitStack() as stack:
-        yield Store(root, stack, *founding)
+    with patient_queries(), Store(root) as store:
+        store.serve(0, *founding)
+        for number in 1, 2:
+            store.serve(number)
+        wait_until_it_survives(store.address)
+        with BlockingClient(store.address) as client:
+            client.put_many(PAIRS)
+        yield store
 
 
 def has_no_lag(store, node):
