@@ -18,6 +18,7 @@ from typing import Any
 from twisted.internet.epollreactor import EPollReactor
 from twisted.logger import Logger
 
+from madkv.throttles import throttled
 from twisted import version
 
 ITERATION_SECONDS = 0.02
@@ -137,6 +138,7 @@ class DaemonReactor(EPollReactor):
         deadline = time.monotonic() + ITERATION_SECONDS
         for number, (descriptor, event) in enumerate(events):
             if number and time.monotonic() > deadline:
+                throttled["reactor"] += 1
                 self._backlog = {descriptor: rank for rank, (descriptor, _) in enumerate(events[number:])}
                 break
             selectable = selectables.get(descriptor)

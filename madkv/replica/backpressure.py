@@ -24,6 +24,7 @@ from madkv.replica.proposals import Proposals
 from madkv.replica.space import BATCH_SHARE, BOOKKEEPING_BYTES_MAX, NEARLY_FULL, WRITE_FACTOR, Space
 from madkv.state.operations import WriteBatch
 from madkv.state.sessions import RECORD_OVERHEAD_BYTES, Session
+from madkv.throttles import throttled
 from madkv.wire.features import DISK_SPACE_LEVEL
 from madkv.wire.writes import REFUSE, RENEW, Write, Writes
 
@@ -94,6 +95,7 @@ class Backpressure:
                 message = batch[at]
                 kept = [write for write in message.writes if write[0] == RENEW]
                 if not kept:
+                    throttled["full_disk"] += 1
                     verdicts[at] = Busy(NEARLY_FULL)
                     continue
             elif not message.session or _record_bytes(message.writes) <= covered:
@@ -102,6 +104,7 @@ class Backpressure:
                 kept = _fitting(message, sessions.get(message.session), sessions.record_bytes + added, covered)
             added += _record_bytes(kept)
             if len(kept) < len(message.writes):
+                throttled["full_disk"] += 1
                 # Sequence number 0 is below every floor, so this write neither executes nor leaves a record.
                 kept = kept or [(REFUSE, 0, message.writes[0][2], b"")]
                 verdicts[at] = message = Writes(message.session, message.floor, kept)

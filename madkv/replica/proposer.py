@@ -20,6 +20,7 @@ from madkv.replica.proposals import Callback, Proposal, Proposals
 from madkv.replica.read_ahead import ReadAhead
 from madkv.replica.space import NEARLY_FULL, Space
 from madkv.state.operations import SINCE, CloseSession, OpenSession, Operation, RaiseLevel, Tick, encode
+from madkv.throttles import throttled
 
 
 def not_leader(core: RaftCore) -> NotLeader:
@@ -74,6 +75,7 @@ class Proposer:
                 self._schedule_cycle()  # Apply the batch first, so that its retries are recognised.
             return
         if not self._space.take_batch_turn():
+            throttled["full_disk"] += 1
             return
         if self._was_slow:
             self._was_slow = False
@@ -95,6 +97,7 @@ class Proposer:
     def append(self, operation: Operation, callers: list[Callback], level: int = 0) -> None:
         """Append one entry. `level` is the group's format level as of this entry; 0 means the current level."""
         if self._space.is_limited and isinstance(operation, OpenSession) and self._backpressure.refuses_sessions():
+            throttled["full_disk"] += 1
             self.proposals.notify(callers[0], Busy(NEARLY_FULL))
             return
         level = level or self._fsm.level

@@ -30,6 +30,7 @@ from madkv.limits import (
     UNTHROTTLED_CONNECTIONS_MAX,
 )
 from madkv.rpc.log_throttle import ThrottledLog
+from madkv.throttles import throttled
 
 
 class Connection(Protocol):
@@ -103,7 +104,10 @@ class Admission:
 
     def admits(self, host: str) -> bool:
         """Return whether to accept a new connection from this host, and log a refusal."""
-        if len(self._activity) < self.connections_max or self._evict_idle(host):
+        if len(self._activity) < self.connections_max:
+            return True
+        throttled["connections"] += 1
+        if self._evict_idle(host):
             return True
         self._refusals.emit(f"refused a connection: there are {self.connections_max:,} already, which is the limit")
         return False
@@ -193,6 +197,7 @@ class Admission:
         for connection in list(self._held):
             if self.held_bytes * 8 <= self._bytes_max * 7:
                 break
+            throttled["buffers"] += 1
             self.clear_held(connection)
             self._close(connection, "connection buffers exceeded the memory limit, and it had stalled the longest")
 

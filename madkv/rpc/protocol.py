@@ -25,6 +25,7 @@ from madkv.errors import ProtocolError
 from madkv.limits import BOX_BYTES_MAX, BOX_SECONDS_MAX, LONG_BOX_BYTES, UNSENT_BYTES_MAX
 from madkv.model.rights import Identity
 from madkv.rpc.admission import Admission
+from madkv.throttles import throttled
 from madkv.wire.boxes import Box, Rest, parse_boxes
 
 FLUSH_BYTES = 64 * 1024
@@ -321,6 +322,7 @@ class BoxProtocol(Protocol):
             while boxes and not self._is_paused:
                 self.box_received(boxes.popleft())
                 if boxes and not self._is_paused and self._clock.seconds() > slice_ends:
+                    throttled["time_slice"] += 1
                     is_busy = self.open
                     self._next_slice = self._clock.callLater(0, self._resume_slice)
                     self._stop_reading()

@@ -24,6 +24,7 @@ from zope.interface import implementer
 from madkv.limits import KIB, RETRY_SECONDS_MIN, TLS_ACCEPTS_MAX, TLS_QUEUED_MIN, TLS_QUEUED_SECONDS_MAX
 from madkv.rpc.log_throttle import ThrottledLog
 from madkv.rpc.tcp_info import tcp_info
+from madkv.throttles import throttled
 from madkv.tls import PRIORITY_HEADER
 
 _OVERLOADED_ALERT = b"\x15\x03\x03\x00\x02\x02\x5a"
@@ -85,6 +86,7 @@ class _PacedPort:
                 return
 
     def _shed(self, connection: socket.socket) -> None:
+        throttled["handshakes"] += 1
         self._warnings.emit("too many TLS handshakes are waiting, so some clients must retry")
         connection.recv(_HELLO_BYTES_MAX)  # Closing with unread data resets the connection, which may lose the alert.
         connection.send(_OVERLOADED_ALERT)
