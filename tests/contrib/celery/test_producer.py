@@ -8,6 +8,7 @@ import pytest
 from celery import VERSION, Celery, chain, uuid
 from celery.app.task import Context
 from kombu import Exchange, Queue
+from kombu.common import Broadcast
 from kombu.exceptions import OperationalError
 from kombu.transport import redis
 
@@ -225,3 +226,23 @@ def test_a_finished_chord_is_deleted_without_a_line_in_the_stores_log() -> None:
         store.delete_range(prefix="users/")
         server.wait_for("users/")
         assert "chords/" not in server.output
+
+
+def test_a_producer_broadcasts_without_declaring_the_exchange(madkv_store: BlockingClient) -> None:
+    app_at(task_queues=[Broadcast("everyone")]).send_task("now", queue="everyone")
+    assert len(madkv_store.scan(prefix="celery/shop/broadcasts/everyone/")) == 1
+
+
+def test_a_late_retry_does_not_replace_a_result(madkv_store: BlockingClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    first, second = app_at().backend, app_at().backend
+    first.mark_as_retry("id", ValueError())
+    assert first.get_state("id") == "RETRY"
+    encode = first.encode
+
+    def encode_while_the_next_attempt_succeeds(data):
+        second.mark_as_done("id", 2)
+        return encode(data)
+
+    monkeypatch.setattr(first, "encode", encode_while_the_next_attempt_succeeds)
+    first.mark_as_retry("id", ValueError())
+    assert first.get_state("id") == "SUCCESS"
