@@ -9,6 +9,7 @@ from typing import Literal
 Reason = Literal[
     "connections",
     "buffers",
+    "long_message",
     "handshakes",
     "time_slice",
     "reactor",

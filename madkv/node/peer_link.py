@@ -91,6 +91,7 @@ class OutgoingProtocol(RPCClientProtocol):
     def connectionMade(self) -> None:
         """Start dead-peer detection."""
         super().connectionMade()
+        self.prioritise()  # A long Append takes several writes, and the heartbeats queue behind it.
         if ISystemHandle.providedBy(self.transport):
             handle: Any = self.transport.getHandle()
             seconds = PEER_UNACKNOWLEDGED_SECONDS_MAX

@@ -154,6 +154,17 @@ class BoxProtocol(Protocol):
             self.is_held = False
             self._resume()
 
+    def end_slice(self) -> None:
+        """Handle no further box before the next reactor iteration."""
+        if self._next_slice is None and self.open:
+            self._next_slice = self._clock.callLater(0, self._resume_slice)
+            self._stop_reading()
+
+    def prioritise(self) -> None:
+        """Have a busy DaemonReactor read and write this connection before those of clients."""
+        descriptor = getattr(self.transport, "transport", self.transport)  # unwrap a TLS transport
+        descriptor.is_urgent = True
+
     def drop(self, why: str) -> None:
         """Abort the connection, and log the reason."""
         if self.open:
@@ -324,8 +335,7 @@ class BoxProtocol(Protocol):
                 if boxes and not self._is_paused and self._clock.seconds() > slice_ends:
                     throttled["time_slice"] += 1
                     is_busy = self.open
-                    self._next_slice = self._clock.callLater(0, self._resume_slice)
-                    self._stop_reading()
+                    self.end_slice()
         except ProtocolError as error:
             self.drop(str(error))
         finally:
@@ -420,6 +430,7 @@ class BoxProtocol(Protocol):
             return
         seconds = self._admission.pace(size_bytes)
         if seconds > 0:
+            throttled["long_message"] += 1
             self._next_slice = self._clock.callLater(seconds, self._resume_slice)
             self._stop_reading()
 

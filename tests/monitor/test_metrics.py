@@ -1,5 +1,6 @@
-"""Caching of rendered metrics."""
+"""Rendered metrics."""
 
+import re
 import sys
 
 from twisted.internet.task import Clock
@@ -8,6 +9,8 @@ from twisted.trial.unittest import SynchronousTestCase
 from madkv.limits import HTTP_CONNECTIONS_MAX, METRICS_SECONDS
 from madkv.monitor.daemon import NodeInternals
 from madkv.monitor.metrics import Metrics
+from madkv.throttles import throttled
+from tools.common.checkout import ROOT
 from tools.fixtures.servers import server_factory
 
 
@@ -31,3 +34,13 @@ class MetricsTest(SynchronousTestCase):
                 self.assertIn(b"process_cpu_seconds_total", texts.pop())
             clock.advance(METRICS_SECONDS / 2)
         self.assertEqual(made, [0, METRICS_SECONDS, 2 * METRICS_SECONDS])
+
+    def test_each_reason_for_throttling_is_exported_and_explained(self) -> None:
+        service = server_factory(Clock(), None, b"s0", b"")
+        throttled["flood"] += 1
+        text = Metrics("s0", lambda: [NodeInternals(service)], float).text().decode()
+        exported = dict(re.findall(r'madkv_throttled_total\{reason="(\w+)"\} (.*)', text))
+        self.assertEqual(float(exported["flood"]), throttled["flood"])
+        for page in "operate/troubleshooting.md", "internals/architecture.md":
+            explained = (ROOT / "docs" / page).read_text()
+            self.assertEqual([reason for reason in exported if f"`{reason}`" not in explained], [])

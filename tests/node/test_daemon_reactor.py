@@ -23,6 +23,7 @@ from twisted.internet.epollreactor import EPollReactor
 from madkv.client.blocking import BlockingClient
 from madkv.node import epoll as daemon_reactor
 from madkv.node.epoll import DaemonReactor
+from tests import throttling
 from tests.processes import ROOT, Process
 
 SECONDS_MAX = 10.0
@@ -84,6 +85,7 @@ class DaemonReactorTest(SynchronousTestCase):
         self.assertEqual(sorted(self.done[:2]), ["one", "other"])
         self.assertEqual(self.done[2:], ["soon"])
 
+    @throttling.counts("reactor")
     def test_timers_run_between_socket_events_under_load(self) -> None:
         """Heartbeats must go out however many clients are active, and no client may starve."""
         self.patch(daemon_reactor, "ITERATION_SECONDS", 0.0)

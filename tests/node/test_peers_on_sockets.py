@@ -269,3 +269,10 @@ async def test_shutdown_does_not_hang_on_a_peer_that_does_not_read() -> None:
         began = network.seconds()
         await replicas.stop(0)
         assert 0.5 * CLOSE_SECONDS_MAX < network.seconds() - began < 4 * CLOSE_SECONDS_MAX
+
+
+@pytest_twisted.ensureDeferred
+async def test_both_ends_of_a_link_have_priority_over_clients() -> None:
+    """Otherwise the rest of a long Append, and the heartbeats behind it, would wait for every busy client."""
+    async with Replicas(0, 1) as replicas:
+        assert sum(getattr(each, "is_urgent", False) for each in network.getReaders()) == 2 * len(replicas.links)

@@ -7,6 +7,7 @@ from madkv.raft.core import Role
 from madkv.state.operations import RaiseLevel
 from madkv.storage.overlay import PAIR_OVERHEAD_BYTES
 from madkv.wire.features import JOURNAL_LEVEL
+from tests import throttling
 from tests.replica.stepped import ReplicaTestCase, put
 
 VALUE, FLUSH_PAIRS = bytes(796), 20
@@ -43,6 +44,7 @@ class BacklogTests(ReplicaTestCase):
                 return
         self.fail("the writes were not applied")
 
+    @throttling.counts("flush")
     def test_a_leader_slows_down_evenly_and_keeps_its_term(self):
         leader = self.slow(0)
         term = leader.replica.core.term

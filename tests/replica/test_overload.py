@@ -4,7 +4,6 @@ from twisted.logger import capturedLogs, formatEvent
 
 from madkv.raft.messages import Heartbeat
 from madkv.replica.disk_delay import DiskDelay
-from madkv.replica.replica import OVERLOAD_SECONDS
 from tests.replica.stepped import TICK_SECONDS, ReplicaTestCase, put
 
 
@@ -17,9 +16,9 @@ class OverloadTests(ReplicaTestCase):
         self.leader.propose(put(b"k", b"v"))
         self.group.tick(2)
 
-    def tick_late(self):
+    def tick_late(self, ticks=3):
         """Return the number of heartbeats that the leader sends."""
-        self.group.clock.advance(3 * TICK_SECONDS)
+        self.group.clock.advance(ticks * TICK_SECONDS)
         count = sum(isinstance(message, Heartbeat) for message in self.group.network)
         self.group.settle()
         return count
@@ -27,12 +26,18 @@ class OverloadTests(ReplicaTestCase):
     def test_each_late_tick_sends_heartbeats(self):
         self.assertEqual([self.tick_late() for _ in range(4)], [2] * 4)
 
+    def test_an_overloaded_leader_sends_heartbeats_at_every_tick(self):
+        for _ in range(2):
+            self.tick_late()
+        self.assertEqual([self.tick_late(1.2) for _ in range(4)], [2] * 4)
+
     def test_a_leader_counts_as_overloaded_for_a_while(self):
         self.assertFalse(self.leader.replica.is_overloaded)
         self.tick_late()
+        self.tick_late()
         self.assertTrue(self.leader.replica.is_overloaded)
         self.leader.disk.is_fast = True
-        self.group.clock.pump([TICK_SECONDS / 2] * int(2 * (OVERLOAD_SECONDS + 1) / TICK_SECONDS))
+        self.group.clock.pump([TICK_SECONDS / 20] * 1000)
         self.assertFalse(self.leader.replica.is_overloaded)
 
     def test_a_commit_that_waits_for_the_cpu_is_no_delay_of_the_disk(self):
@@ -56,11 +61,11 @@ class OverloadTests(ReplicaTestCase):
         self.group.settle()
         self.assertEqual(answers, [False])
 
-    def test_saturation_is_blamed_on_its_cause(self):
-        for late_seconds, remedy in (0.001, "IOPS"), (0.02, "CPU"):
+    def test_only_a_process_with_enough_cpu_time_blames_its_disk(self):
+        for late_seconds, remedies in (0.001, ["IOPS"]), (0.02, []):
             delay = DiskDelay(self.group.clock)
             with capturedLogs() as events:
                 for _ in range(50):
                     delay.timer_fired(late_seconds)
                     delay.add(0.1, is_flush=False, is_merge=True)
-            self.assertEqual([formatEvent(each).split()[-1] for each in events], [remedy])
+            self.assertEqual([formatEvent(each).split()[-1] for each in events], remedies)

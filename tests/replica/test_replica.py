@@ -14,6 +14,7 @@ from madkv.replica.interfaces import BROADCAST_AFTER_SECONDS
 from madkv.state.operations import AssignRanges, OpenSession
 from madkv.wire.transactions import encode_number
 from madkv.wire.writes import RAISE_TOKEN, SWAP, single
+from tests import throttling
 from tests.replica.stepped import ELECTION_TICKS_MAX, Group, ReplicaTestCase, put
 from tools.fixtures.links import FixedPolicy, level_of_group
 
@@ -209,6 +210,7 @@ class ProposeTest(ReplicaTestCase):
         fsm: Any = successor.replica.state_machine
         self.assertEqual((fsm.level, fsm.leases.token), (LATEST, 99))
 
+    @throttling.counts("uncommitted")
     def test_too_many_uncommitted_bytes_return_busy(self) -> None:
         group = self.make(3, uncommitted_bytes_max=500)
         leader = group.elect(0)
@@ -259,6 +261,7 @@ class ProposeTest(ReplicaTestCase):
 
 
 class FarBehindTest(ReplicaTestCase):
+    @throttling.counts("lagging_follower")
     def test_a_backlog_is_applied_in_several_slices_per_cycle(self) -> None:
         """Otherwise entries could arrive faster than they are applied, and the backlog would grow without bound."""
         group = self.make(3, applied_per_slice=2, unapplied_entries=10)

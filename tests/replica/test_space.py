@@ -32,6 +32,7 @@ from madkv.wire.outcomes import decode_outcomes, encode_outcomes
 from madkv.wire.transactions import Change, ReadSet, encode_number, encode_transaction
 from madkv.wire.two_phase import PreparedTransaction, TransactionId, encode_prepare
 from madkv.wire.writes import DELETE, EXPIRE, PREPARE, PUT, REFUSE, RENEW, Writes, single, take_writes
+from tests import throttling
 from tests.replica.space import deleting, readiness
 from tools.fixtures.replicas import ME, Alone
 from tools.fixtures.servers import server_factory
@@ -238,6 +239,7 @@ def test_a_renewal_passes_when_the_rest_of_its_message_exceeds_the_batch() -> No
     assert (first, type(second), third) == (batch[0], Busy, Writes(1002, 1, [renewal]))
 
 
+@throttling.counts("full_disk")
 def test_a_full_disk_limits_batches_and_new_sessions() -> None:
     group = Single()
     for client in range(SESSIONS_MAX - 1):

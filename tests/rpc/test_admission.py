@@ -23,6 +23,7 @@ from madkv.limits import (
 from madkv.rpc.admission import Admission
 from madkv.rpc.log_throttle import DeduplicatedLog
 from madkv.wire.boxes import blob, field
+from tests import throttling
 from tests.rpc.sockets import ELSEWHERE, HERE, Sink, SocketCase
 from tools.fixtures.peers import LogCase
 
@@ -74,6 +75,7 @@ class AdmissionTest(LogCase):
         self.close(self.open[3])
         self.assertTrue(self.admission.admits(HERE))
 
+    @throttling.counts("connections")
     def test_idle_connections_of_the_host_with_the_most_are_evicted_for_other_hosts(self) -> None:
         """Otherwise a host that took every connection could keep them all by sending a byte an hour."""
         for _ in range(CONNECTIONS_MAX):
@@ -164,6 +166,7 @@ class AdmissionTest(LogCase):
 
     # --- Memory limit -----------------------------------------------------------------------------------------------
 
+    @throttling.counts("buffers")
     def test_the_longest_stalled_connection_is_shed_first(self) -> None:
         first, second, third = (self.connect() for _ in range(3))
         for protocol in (first, second, third):
@@ -217,6 +220,7 @@ class AdmissionTest(LogCase):
             protocol.dataReceived(b"\0\0")
         self.assertEqual(self.admission.held_bytes, 0)
 
+    @throttling.counts("long_message")
     def test_pacing_long_boxes_does_not_delay_short_ones(self) -> None:
         many = [self.connect() for _ in range(UNTHROTTLED_CONNECTIONS_MAX + 2)]
         for protocol in many:

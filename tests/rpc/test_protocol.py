@@ -19,6 +19,7 @@ from madkv.rpc.protocol import BATCH_RESPONSES, FLUSH_BYTES, SLICE_SECONDS, BoxP
 from madkv.storage.memory import MemoryStore
 from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field, join_blob, parse_boxes
+from tests import throttling
 from tests.rpc.sockets import SocketCase
 from tools.fixtures.replicas import replica_in_memory
 from tools.fixtures.servers import server_factory
@@ -127,6 +128,7 @@ class BoxProtocolTest(SynchronousTestCase):
         waiting.connectionLost()
         self.assertEqual(admission.busy, 0)
 
+    @throttling.counts("time_slice")
     def test_a_connection_may_close_between_slices(self) -> None:
         def take_time(number: int) -> None:
             self.clock.rightNow += SLICE_SECONDS * 1.1
