@@ -1,6 +1,7 @@
 """pytest hooks and fixtures for the whole suite."""
 
 import gc
+import os
 import re
 import resource
 import signal
@@ -216,6 +217,12 @@ def durable_store(tmp_path_factory: pytest.TempPathFactory) -> Iterator["StorePr
 def fresh_interpreters(monkeypatch: pytest.MonkeyPatch) -> None:
     """Start a new interpreter for each process, for a test of start-up, imports or memory use."""
     monkeypatch.setenv(forking.VARIABLE, "no")
+
+
+@pytest.fixture
+def mypy_cache(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+    """A directory for this test's run of mypy. With MYPY_CACHE_DIR, later runs reuse it."""
+    return Path(os.environ.get("MYPY_CACHE_DIR", tmp_path), request.node.name)
 
 
 @pytest.fixture

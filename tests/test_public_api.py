@@ -74,10 +74,10 @@ def test_only_the_requested_names_are_imported(statement: str, unwanted: str) ->
 
 
 @pytest.mark.ci
-def test_mypy_checks_programs_that_use_the_public_names(tmp_path: Path) -> None:
+def test_mypy_checks_programs_that_use_the_public_names(tmp_path: Path, mypy_cache: Path) -> None:
     """Strict mode also fails on an unused `type: ignore`, so the two mistakes in the program must be detected."""
     (tmp_path / "program.py").write_text(PROGRAM)
-    options = ["--strict", "--config-file=", "--follow-imports=silent", f"--cache-dir={tmp_path}"]
+    options = ["--strict", "--config-file=", "--follow-imports=silent", f"--cache-dir={mypy_cache}"]
     command = [sys.executable, "-m", "mypy", *options, tmp_path / "program.py"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout

@@ -177,8 +177,8 @@ def test_a_failed_connect_that_select_reports_as_an_exception_ends_the_wait(monk
 
 @pytest.mark.ci
 @pytest.mark.parametrize(("platform", "code"), [("win32", PORTABLE), ("darwin", ON_MACOS)], ids=["win32", "darwin"])
-def test_the_code_has_no_type_errors_on_other_systems(platform: str, code: list[str], tmp_path: Path) -> None:
-    options = ["--platform", platform, "--follow-imports=silent", "--no-warn-unreachable", f"--cache-dir={tmp_path}"]
+def test_the_code_has_no_type_errors_on_other_systems(platform: str, code: list[str], mypy_cache: Path) -> None:
+    options = ["--platform", platform, "--follow-imports=silent", "--no-warn-unreachable", f"--cache-dir={mypy_cache}"]
     command = [sys.executable, "-m", "mypy", *options, *code]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout

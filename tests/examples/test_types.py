@@ -81,8 +81,8 @@ def check(*command: str | Path) -> None:
     assert flagged == {number for number, line in enumerate(LONE_BOUNDS.splitlines(), 1) if "deprecated" in line}
 
 
-def test_the_examples_pass_mypy(project: Path, tmp_path: Path) -> None:
-    options = ["--config-file=", "--check-untyped-defs", "--follow-imports=silent", f"--cache-dir={tmp_path}"]
+def test_the_examples_pass_mypy(project: Path, mypy_cache: Path) -> None:
+    options = ["--config-file=", "--check-untyped-defs", "--follow-imports=silent", f"--cache-dir={mypy_cache}"]
     check(sys.executable, "-m", "mypy", *options, "--enable-error-code=deprecated", *project.glob("*.py"))
 
 

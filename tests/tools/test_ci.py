@@ -18,9 +18,9 @@ STAGES = re.search(r"^all_stages=\((.*)\)", SCRIPT, re.M)[1].split()
 FAKE = """#!/bin/sh
 echo "recipe's seed: $MADKV_SEED"
 exec 9>>"$CALLS"; flock 9; echo "$*" >&9
-[ "$(grep -c "" "$CALLS")" != "$FAILING" ]
+[ "$(grep -c "" "$CALLS")" != "$FAILING" ] && [ "$*" != "$FAILING" ]
 """
-"""Prints its seed, records its arguments, and fails if this is call number $FAILING."""
+"""Prints its seed, records its arguments, and fails if this call's number or arguments are $FAILING."""
 
 
 @pytest.fixture
@@ -61,6 +61,12 @@ def test_each_command_of_a_stage_can_fail_the_run_and_later_stages_still_run(ci,
 def test_a_whole_run_reports_the_stage_that_ran_in_the_background(ci, command, status, verdict):
     done, _ = ci(LOWEST=command)
     assert done.returncode == status and re.search(rf"^  {verdict} +lowest ", done.stdout, re.M), done
+
+
+@pytest.mark.ci
+def test_a_whole_run_reports_a_seed_that_failed_in_the_background(ci):
+    done, _ = ci(LOWEST="true", failing="sim::run 30 kind=machines")
+    assert done.returncode == 1 and re.findall(r"^  FAILED +(\w+)", done.stdout, re.M) == ["simulations"], done
 
 
 @pytest.mark.parametrize(("given", "expected"), [("", "0"), ("7", "7"), ("random", r"\d+")])
