@@ -10,6 +10,7 @@ Everything here depends only on the applied operations and their timestamps, so 
 
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterable, Iterator
+from operator import attrgetter
 
 import attrs
 
@@ -33,6 +34,7 @@ RECORD_OVERHEAD_BYTES = 200
 """The approximate memory of one record, excluding its key and outcome. It determines when limits are reached, so it is
 the same at every level and must never change.
 """
+_size_of = attrgetter("size_bytes")
 
 
 @value_class
@@ -245,6 +247,38 @@ class Sessions:
         self._new_record_bytes += size_bytes
         self._record_rows += 1
 
+    def in_lockstep(self, writes: Writes) -> Session | None:
+        """Return the session if this is the next write of a client that makes one call at a time; otherwise None.
+
+        Such a write is no retry, and `refuse` would let it pass. Execute it, and then call `advance`.
+        """
+        session = self._by_index.get(writes.session)
+        if (
+            session is not None
+            and len(writes.writes) == 1
+            and writes.writes[0][1] == writes.floor == session.floor + 1
+            and len(session.records) == 1
+            and session.floor in session.records
+            and self.record_bytes < self.limits.record_bytes_max
+        ):
+            return session
+        return None
+
+    def advance(self, index: int, session: Session, record: Record, now_ms: int) -> None:
+        """Replace the only record of a session that is in lockstep.
+
+        This must have exactly the effect of `admit` and `record`, which replicas of older versions call instead.
+        """
+        if session.stored and session.floor in session.stored:
+            self._record_rows += 2  # one row to delete, and one to write
+            self._new_record_bytes += session.record_bytes
+        if growth := record.size_bytes - session.record_bytes:
+            self._new_record_bytes += growth
+            self._add_record_bytes(index, session, growth)
+        session.floor += 1
+        session.records = {session.floor: record}
+        self._touch(index, session, now_ms)
+
     def recorded(self, writes: Writes) -> list[Outcome] | None:
         """Return the recorded outcomes if every one of these writes has one, otherwise None."""
         session = self._by_index.get(writes.session)
@@ -370,16 +404,11 @@ class Sessions:
 
     def _forget(self, index: int, session: Session, sequences: Iterable[int]) -> None:
         """Remove the records with these sequence numbers, skipping any that do not exist."""
-        records, stored, forgotten_bytes = session.records, session.stored or (), 0
-        for sequence in sequences:
-            record = records.pop(sequence, None)
-            if record is None:
-                continue
-            size_bytes = record.size_bytes
-            forgotten_bytes += size_bytes
-            if sequence in stored:
-                self._record_rows += 1
-            else:
-                self._record_rows -= 1
-                self._new_record_bytes -= size_bytes
-        self._add_record_bytes(index, session, -forgotten_bytes)
+        forgotten = session.records.keys() & sequences
+        stored = forgotten.intersection(session.stored or ())
+        stored_bytes = sum(map(_size_of, map(session.records.pop, stored)))
+        new_bytes = sum(map(_size_of, map(session.records.pop, forgotten - stored)))
+        self._record_rows += len(stored)  # rows to delete
+        self._record_rows -= len(forgotten) - len(stored)  # rows that need not be written
+        self._new_record_bytes -= new_bytes
+        self._add_record_bytes(index, session, -stored_bytes - new_bytes)

@@ -75,6 +75,8 @@ def answer_writes(tag: bytes, outcomes: Sequence[bool | int | bytes | MadKVError
     fitted. The client may renumber only writes that it knows were not executed. Without the field, a write that waits
     for a lock would keep its sequence number and hold back the floor, until the session had no room for new writes.
     """
+    if len(outcomes) == 1 and type(found := outcomes[0]) is bool:  # Fast path for a single Put or Delete.
+        return b"\0\7_answer%b%b\0\x08outcomes\0\1%c\0\0" % (len(tag).to_bytes(2), tag, found)
     data = encode_outcomes(outcomes)
     if (
         _AGAIN in data[: len(outcomes)]

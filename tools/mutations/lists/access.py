@@ -96,8 +96,8 @@ DIVERGENCE: list[Mutation] = [
         MACHINE,
         [
             (
-                "            if attached and kind <= DELETE:\n",
-                '            if not key.startswith(self.rights.rights_of_program("web").write):\n                outcomes.append(Locked(LOCKED))\n                continue\n            if attached and kind <= DELETE:\n',
+                "        if kind > DELETE:\n",
+                '        if not key.startswith(self.rights.rights_of_program("web").write):\n            return Locked(LOCKED)\n        if kind > DELETE:\n',
             )
         ],
     ),

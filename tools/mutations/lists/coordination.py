@@ -11,12 +11,7 @@ MUTATIONS: list[Mutation] = [
     (
         "a key that a put has replaced expires all the same",
         "state/state_machine.py",
-        [
-            (
-                "            if attached and kind <= DELETE:\n",
-                "            if attached and kind <= DELETE and not leases.has_ttl(key):\n",
-            )
-        ],
+        [("if self.leases.attached:", "if self.leases.attached and not self.leases.has_ttl(key):")],
     ),
     (
         "each addition begins the time of a counter again",

@@ -55,12 +55,7 @@ MUTATIONS: list[Mutation] = [
     (
         "writes that ignore locks",
         "state/state_machine.py",
-        [
-            (
-                "            if prepared_txns and kind <= DELETE and",
-                "            if not prepared_txns and kind <= DELETE and",
-            )
-        ],
+        [("if self.prepared.transactions and", "if not self.prepared.transactions and")],
     ),
     (
         "checks that are not locked",
