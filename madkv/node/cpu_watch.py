@@ -15,14 +15,14 @@ from madkv.replica.disk_delay import LOG_EVERY_SECONDS, STARVED_SECONDS
 
 SAMPLE_SECONDS = 2.03
 """Not a multiple of 0.1 s, the usual period of a CPU quota. Otherwise every sample could fall into its start."""
-SAMPLES = 10
+SAMPLES = 20
 LATE_SAMPLES_MIN = 7
 BUSY_SHARE_MIN = 0.03
 """A process that uses less of a core is idle. Its timers may be late because the system saves power."""
 
 
 class CpuWatch(TimerService):
-    """Warns when a busy process's timer is late most of the time. It warns again only after a long calm period."""
+    """Warns when a busy process's timer is often late. It warns again only after a long calm period."""
 
     log = Logger()
 

@@ -390,6 +390,8 @@ class BoxProtocol(Protocol):
 
     def pauseProducing(self) -> None:
         """Stop handling boxes, because the remote side is not reading their responses."""
+        if self._admission is not None and not self.unread_by_peer:
+            throttled["unread_responses"] += 1
         self.unread_by_peer = True
         self._stop_reading()
 

@@ -16,6 +16,7 @@ STARVED, CALM = [0.05] * 400, [0.001] * 400
     [
         pytest.param(STARVED, 0.1, 1, id="starved"),
         pytest.param(STARVED + CALM + STARVED, 0.1, 2, id="starved again"),
+        pytest.param([0.03, 0.03, 0.001, 0.001, 0.001] * 10, 0.1, 1, id="frozen for a part of each period"),
         pytest.param(CALM, 0.9, 0, id="busy"),
         pytest.param([*CALM, 60, *CALM], 0.5, 0, id="paused"),
         pytest.param(STARVED, 0.01, 0, id="saving power"),

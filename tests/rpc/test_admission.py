@@ -210,6 +210,12 @@ class AdmissionTest(LogCase):
         protocol.release()
         self.assertEqual(self.admission.held_bytes, 0)
 
+    @throttling.counts("unread_responses")
+    def test_a_client_that_does_not_read_is_paused(self) -> None:
+        protocol = self.connect()
+        protocol.pauseProducing()
+        self.assertEqual(protocol.transport.producerState, "paused")
+
     def test_long_boxes_on_a_few_connections_are_not_paced(self) -> None:
         few = [self.connect() for _ in range(UNTHROTTLED_CONNECTIONS_MAX)]
         for protocol in few:
