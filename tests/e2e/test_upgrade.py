@@ -47,7 +47,7 @@ keys = [b"%d-%s" % (number, sys.argv[2].encode()) for number in range(10)]
 there, count, slowest = dict.fromkeys(keys), 0, 0.0
 with BlockingClient(managers=sys.argv[1]) as store:
     print("begun", flush=True)
-    while not select.select([sys.stdin], [], [], 0.005)[0]:  # The pause leaves CPU time for the restarts.
+    while not select.select([sys.stdin], [], [], 0.03)[0]:  # The pause leaves CPU time for the restarts.
         key, value = keys[count % len(keys)], b"%d" % count
         began = time.monotonic()
         found = store.swap(key, value)

@@ -212,7 +212,7 @@ class Pauses(Client):
     """Behaves correctly but sleeps before each call, to save CPU in long runs where throughput is irrelevant."""
 
     def answer(self, line: bytes) -> bytes:
-        time.sleep(0.01)
+        time.sleep(0.03)
         return self.ask(line)
 
 
