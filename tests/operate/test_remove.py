@@ -90,6 +90,14 @@ def test_a_removal_right_after_the_leader_stopped_waits_for_the_election(monkeyp
     assert polled
 
 
+def test_a_removal_waits_until_a_restarted_machine_knows_the_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+    whole = {node: status or grown(0)[NodeId(0, 1)] for node, status in grown(0).items()}
+    restarted = whole | {NodeId(None, 1): whole[NodeId(None, 1)] | {"leader": None}}
+    polled = pretend(monkeypatch, restarted, whole)
+    assert remove("kv2:3777", "kv0:3666", without_comparison=True) == 0
+    assert polled
+
+
 def test_without_a_majority_the_advice_is_not_to_retry(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
