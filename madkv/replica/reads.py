@@ -64,6 +64,7 @@ class Reads:
         self.due: RoundRobin[Read] = RoundRobin()
         """Reads that can be served now."""
         self._served: set[Hashable] = set()  # the readers that have had their turn in the first round
+        self._round_reads = 0  # how many reads were waiting when that round began
 
     def answer_some(self) -> bool:
         """Serve the reads that are due. Return whether the time budget ran out.
@@ -80,7 +81,11 @@ class Reads:
             if not is_first_round or read.reader in served:
                 due.add(read.reader, read)
                 continue
+            if not served:
+                self._round_reads = len(released) + 1
             served.add(read.reader)  # Most readers have a single read, which then needs no queue.
+            if len(served) == self._round_reads and not due:
+                served.clear()  # On a busy server, the same readers are already waiting again.
             self.answer(read.key, read.released)
             if self._clock.seconds() >= deadline:
                 return True
