@@ -104,9 +104,9 @@ def _deployed(cluster: Cluster) -> Deployment:
 
 
 @contextmanager
-def _machines(root: Path, count: int) -> Iterator[Deployment]:
+def _machines(root: Path, count: int, tls: bool = False) -> Iterator[Deployment]:
     """Run one `madkv start` process per machine."""
-    with Machines(root, count) as store:
+    with Machines(root, count, tls) as store:
         store.grow(count)
         yield _deployed(store)
 
@@ -150,6 +150,17 @@ def _of_madkv(rf: int, managers: int, partitions: int = 1, tls: bool = False) ->
         version=lambda: f"{madkv.__version__} ({revision()})",
         start=lambda root, ordered: _madkv(root, partitions, rf, managers, tls),
         is_default=partitions == 1 and not tls,
+    )
+
+
+def _of_three_machines(tls: bool) -> System:
+    return attrs.evolve(
+        _of_madkv(3, 3),
+        name="madkv-start3" + (TLS if tls else ""),
+        title="MadKV, three machines with one process each" + (", TLS" if tls else ""),
+        remarks="`madkv start` three times, of which two join the first; its own line client",
+        start=lambda root, ordered: _machines(root, 3, tls),
+        is_default=False,
     )
 
 
@@ -202,14 +213,8 @@ SYSTEMS: tuple[System, ...] = (
         start=lambda root, ordered: _machines(root, 1),
         is_default=False,
     ),
-    attrs.evolve(
-        _of_madkv(3, 3),
-        name="madkv-start3",
-        title="MadKV, three machines with one process each",
-        remarks="`madkv start` three times, of which two join the first; its own line client",
-        start=lambda root, ordered: _machines(root, 3),
-        is_default=False,
-    ),
+    _of_three_machines(tls=False),
+    _of_three_machines(tls=True),
     attrs.evolve(
         _of_madkv(3, 3),
         name=f"{RF}3-slow",
