@@ -32,9 +32,11 @@ class Ownership:
     epoch: int
     ranges: tuple[KeyRange, ...]
     _starts: tuple[bytes, ...] = attrs.field(init=False, eq=False, repr=False)
+    has_all_keys: bool = attrs.field(init=False, eq=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
         object.__setattr__(self, "_starts", tuple(each.start for each in self.ranges))
+        object.__setattr__(self, "has_all_keys", self.ranges == (KeyRange(),))
         if any(each.end is not None and each.end <= each.start for each in self.ranges):
             raise ValueError("a range of keys is empty")
         for lower, upper in zip(self.ranges, self.ranges[1:], strict=False):
