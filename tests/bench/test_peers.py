@@ -64,7 +64,7 @@ STOP
 """
 
 _VARIANTS = [f"madkv-rf3-{each}" for each in ("p5", "slow", "tls", "rights-tls", "pypy", "pypy-tls")]
-STORES = [system for system in SYSTEMS if system.name not in ("floor", *_VARIANTS)]
+STORES = [system for system in SYSTEMS if system.name not in ("floor", "madkv-start3-tls", *_VARIANTS)]
 """Systems with distinct line clients; MadKV's variants share one."""
 
 
