@@ -1,8 +1,6 @@
 """The sampling profiler and its breakdown of CPU time by layer."""
 
 import json
-import os
-import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -17,16 +15,14 @@ pytestmark = pytest.mark.full
 
 REQUEST_PATH = ("client", "wire", "rpc", "node", "raft", "replica", "state", "storage", "server")
 BUSY = """
-import sys, threading, time
+import signal, time
 def busy(seconds):
     ends = time.process_time() + seconds
     while time.process_time() < ends:
         pass
-print("ready", flush=True)
-sys.stdin.readline()
+signal.raise_signal(signal.SIGUSR1)
 busy(1.0)
-print("done", flush=True)
-sys.stdin.readline()
+signal.raise_signal(signal.SIGUSR2)
 """
 
 
@@ -36,17 +32,7 @@ def test_a_busy_function_is_found(tmp_path: Path, clock: str) -> None:
     program, out = tmp_path / "busy.py", tmp_path / "samples"
     program.write_text(BUSY)
     command = [sys.executable, "-m", "tools.bench.sampler", str(out), clock, str(program)]
-    with subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
-        assert process.stdout is not None and process.stdin is not None
-        assert process.stdout.readline() == "ready\n"
-        os.kill(process.pid, signal.SIGUSR1)
-        process.stdin.write("\n")
-        process.stdin.flush()
-        assert process.stdout.readline() == "done\n"
-        os.kill(process.pid, signal.SIGUSR2)
-        process.stdin.write("\n")  # a signal that arrives just before the program blocks is handled only afterwards
-        process.stdin.close()
-        assert process.wait(30) == 0
+    subprocess.run(command, cwd=ROOT, check=True, timeout=60)
     sampled = Sampled.of(out)
     assert 0.9 < sampled.user + sampled.system < 1.5
     ticks = sum(count for _, _, _, count in sampled.ticks)
