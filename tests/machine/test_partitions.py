@@ -158,7 +158,8 @@ def test_the_status_page_and_certificate_reloads_cover_the_child_processes(tmp_p
             return 'madkv_colocated_raft_is_leader{group="s1"} 1.0' in metrics
 
         wait_until(shows_leader)
-        assert {"m", "s0", "s1"} <= set(re.findall(r'"(m|s\d)(?:\.0)?"', get(f"{url}cluster.json")))
+        # The page's last poll may predate the start of a child.
+        wait_until(lambda: {"m", "s0", "s1"} <= set(re.findall(r'"(m|s\d)(?:\.0)?"', get(f"{url}cluster.json"))))
         if sys.platform == "linux":
             assert 'madkv_colocated_process_cpu_seconds_total{group="s1"}' in metrics
 

@@ -7,6 +7,7 @@ import pytest
 
 from madkv.tls import VARIABLES
 from tests.monitor.daemons import ONLY_WITH_TLS, get, get_json, samples, value
+from tests.waiting import wait_until
 from tools.harness.cluster import Cluster
 
 pytestmark = pytest.mark.ci
@@ -24,6 +25,7 @@ def test_a_tls_node_serves_its_page_and_certificate_expiry(tmp_path: Path, monke
             cluster.wait_until_caught_up(node)
             url = cluster.shape.pages()[node]
             assert url.startswith("http://")
+            wait_until(lambda url=url: get_json(url, "/cluster.json")[1]["well"])  # a poll may be a second old
             _, view = get_json(url, "/cluster.json")
             assert view["well"], view["ailments"]
             assert [each["answers"] for group in view["groups"] for each in group["nodes"]] == [True] * 4
