@@ -38,7 +38,7 @@ from tests.released.stores import (
 from tools.common import namespace
 from tools.harness import released
 
-ARCHIVES = {commit: archive_of(commit, "spread") for commit in (released.SIXTH, released.EIGHTH)}
+ARCHIVES = {commit: archive_of(commit, "spread") for commit in (released.SIXTH, released.EIGHTH, released.NINTH)}
 ADDRESSES = [f"127.0.0.1:{port}" for port in range(3777, 3781)]
 COPIES = 3
 MOVED = "moved/"
@@ -53,7 +53,7 @@ def placement(status: dict[str, Any]) -> dict[str, Any]:
     return {"cluster": status["cluster"], "copies": status["copies"], "partitions": partitions}
 
 
-def populate(machines: Machines, installed: Path) -> dict[str, Any]:
+def populate(machines: Machines, installed: Path, has_zones: bool) -> dict[str, Any]:
     """Write to three machines, split, add a fourth, flush, and write again. Return the receipts of the content."""
 
     def write(prefix: str) -> Any:
@@ -80,8 +80,11 @@ def populate(machines: Machines, installed: Path) -> dict[str, Any]:
     machines.kill(*machines.processes)
     for node in machines.root.glob("kv*/[ms]*.[0-9]"):
         subprocess.run([*released.python(installed, FLUSH), node], cwd=ROOT, check=True)
-    machines.start(range(len(ADDRESSES)), installed)
+    for number in range(len(ADDRESSES)):
+        machines.start([number], installed, *(["--zone", f"rack{number}"] if has_zones else []))
     machines.wait_until_healthy()
+    if has_zones:
+        wait_until(lambda: len(machines.status()["zones"]) == len(ADDRESSES), machines.status)
     write_through_gateway(LOGGED)
     return receipts | {LOGGED: write(LOGGED)}
 
@@ -90,11 +93,12 @@ def make(commit: str, scratch: Path) -> None:
     """Populate a store using a release, kill it, and archive it with the program's certificate and a backup."""
     installed = install_timeless(scratch / "released", commit)
     with Machines(scratch / "store", ADDRESSES[:COPIES], tls=True) as machines:
-        receipts = populate(machines, installed)
+        receipts = populate(machines, installed, has_zones=LEVELS[commit] >= 8)
         run(installed, "backup", machines.root / BACKUP, "--address", machines.managers)
         status = machines.status()
         assert {(node["version"], node["level"]) for node in status["nodes"]} == {(RELEASES[commit], LEVELS[commit])}
-        (machines.root / MANIFEST).write_text(json.dumps({"placement": placement(status), "receipts": receipts}))
+        manifest = {"placement": placement(status), "zones": status.get("zones", []), "receipts": receipts}
+        (machines.root / MANIFEST).write_text(json.dumps(manifest))
     with tarfile.open(ARCHIVES[commit], "w:xz") as archive:
         # Sorting by name puts similar files next to each other, where they compress better.
         for path in sorted(filter(Path.is_file, machines.root.rglob("*")), key=lambda path: path.parts[::-1]):
@@ -113,6 +117,7 @@ def verify(root: Path) -> None:
         machines.wait_until_healthy()
         status = machines.status()
         assert placement(status) == manifest["placement"]
+        assert status["zones"] == manifest.get("zones", [])
         assert status["last_backup"] is not None
         assert " 600 s" in madkv("status", "--address", machines.managers).stdout, "the delay before a repair"
         done = madkv("compare", "--address", machines.managers)

@@ -29,7 +29,10 @@ SEVENTH = "92fc89e3"
 """Version 0.5.0, which added work queues and Celery, and supports levels up to 7."""
 EIGHTH = "34025152"
 """Version 0.6.0, which added load shedding of TLS handshakes. It also supports levels up to 7."""
-COMMITS = (RELEASED, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH)
+NINTH = "cc326487"
+"""Version 0.7.0, which added zones and the sums of tables, and supports levels up to 8."""
+COMMITS = (RELEASED, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH)
+NEWEST = COMMITS[-1]
 SHARED = ROOT / ".released"
 
 
