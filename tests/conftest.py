@@ -2,7 +2,6 @@
 
 import gc
 import os
-import re
 import resource
 import signal
 from collections.abc import Generator, Iterator
@@ -17,7 +16,7 @@ from twisted.internet.abstract import FileDescriptor
 from twisted.logger import LogEvent, globalLogPublisher
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests import costs, hangs, leftovers
+from tests import costs, hangs, leftovers, stages
 from tests.needs import REQUIREMENTS, missing, need
 from tools.harness import forking
 
@@ -64,12 +63,18 @@ MEMORY_BYTES_MAX = 10 << 30
 Thread stacks count at their full size, and some tests run hundreds of threads."""
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    names = ",".join(stages.STAGES)
+    parser.addoption("--stage", type=stages.parse, help=f"run the tests of these stages of CI: all, or some of {names}")
+
+
 def pytest_configure(config: pytest.Config) -> None:
     """Limit memory (memory-mapped files, such as LMDB's, do not count), and restore signal delivery for children.
 
     A shell's background jobs ignore some signals, and the tests' child processes would inherit that."""
     config.pluginmanager.register(hangs)
     config.pluginmanager.register(costs)
+    config.pluginmanager.register(stages)
     for each in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):
         if signal.getsignal(each) is signal.SIG_IGN:
             signal.signal(each, lambda *_: None)
@@ -91,7 +96,7 @@ def _import_tests(config: pytest.Config, worker: int, workers: int) -> None:
     A fresh clone has no bytecode. If the workers imported in the same order, each would compile every module.
     """
     here = Path(__file__).parent
-    paths = [path for path in sorted(here.rglob("test_*.py")) if not pytest_ignore_collect(path, config)]
+    paths = [path for path in sorted(here.rglob("test_*.py")) if not stages.pytest_ignore_collect(path, config)]
     first = len(paths) * worker // workers
     for path in paths[first:] + paths[:first]:
         with suppress(Exception, pytest.skip.Exception):  # collection imports it again and reports the error
@@ -108,25 +113,6 @@ def pytest_collection(session: pytest.Session) -> Generator[None, Any, Any]:
         return (yield)
     finally:
         gc.enable()
-
-
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Mix the directories in a short run. The tests of some mostly wait, which would leave the cores idle."""
-    if hasattr(config, "workerinput") and "not ci" in config.option.markexpr:
-        items.sort(key=lambda item: item.path.name)
-
-
-def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Do not import modules without selected tests. That saves seconds per worker, and some need the `peers` set."""
-    if not collection_path.match("test_*.py"):
-        return None
-    expression, source = config.option.markexpr, collection_path.read_text()
-    if re.fullmatch(r"ci( and not \w+)*", expression):
-        return "pytest.mark.ci" not in source or None
-    for marker in re.findall(r"\bnot (ci|full)\b", expression):
-        if re.search(rf"^pytestmark = .*\bpytest\.mark\.{marker}\b", source, re.M):
-            return True
-    return None
 
 
 UNFROZEN_OBJECTS_MAX = 5000

@@ -63,6 +63,7 @@ REQUIREMENTS = {
     "logrotate": _program("logrotate", package="logrotate"),
     "node": _program("node", package="nodejs"),
     "npm": _program("npm", package="npm"),
+    "peers": Requirement(lambda: find_spec("hpack"), "no clients of other stores (install the extra `peers`)"),
     "prometheus": _program("prometheus", package="prometheus"),
     "promtool": _program("promtool", package="prometheus"),
     "ps": _program("ps", package="procps"),

@@ -1,6 +1,5 @@
-"""The suite's own rules: leftovers fail a test, no process outlives a run, and CI runs every test of the product."""
+"""The suite's own rules: leftovers fail a test, and no process outlives a run."""
 
-import re
 import signal
 import subprocess
 import sys
@@ -60,7 +59,7 @@ def test_clean():
 pytest_plugins = ["pytester"]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_leftovers_fail_a_test(pytester: pytest.Pytester) -> None:
     pytester.makeconftest((Path(__file__).parent / "conftest.py").read_text())
     pytester.makepyfile(CULPRITS)
@@ -90,7 +89,7 @@ async def test_waits_for_the_reactor(processes):
 """
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [(), (*ON_TWO_CORES, "-n", "1")], ids=["alone", "in a worker"])
 def test_a_hung_test_is_stopped_once_and_its_processes_with_it(pytester: pytest.Pytester, options) -> None:
     pytester.makeconftest((Path(__file__).parent / "conftest.py").read_text())
@@ -119,7 +118,7 @@ def test_waits():
 """
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL], ids=lambda number: number.name)
 @pytest.mark.parametrize("options", [(), (*ON_TWO_CORES, "-n", "1")], ids=["alone", "in a worker"])
 def test_an_interrupted_run_leaves_no_process_behind(pytester: pytest.Pytester, options, number) -> None:
@@ -160,7 +159,7 @@ def test_costly_child():
 """
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_run_lists_its_costly_tests(pytester: pytest.Pytester) -> None:
     pytester.makeconftest((Path(__file__).parent / "conftest.py").read_text())
     pytester.makepyfile(COSTLY)
@@ -174,9 +173,3 @@ def is_sleeping(pid: int) -> bool:
         return psutil.Process(pid).status() in (psutil.STATUS_SLEEPING, psutil.STATUS_STOPPED)
     except psutil.NoSuchProcess:
         return False
-
-
-def test_only_tests_of_tools_are_left_out_of_ci() -> None:
-    tests = Path(__file__).parent
-    marked = [path for path in tests.rglob("test_*.py") if re.search(r"pytest\.mark\.full\b", path.read_text())]
-    assert {path.relative_to(tests).parts[0] for path in marked} <= {"bench", "exercises", "mutations", "tools"}

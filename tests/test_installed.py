@@ -21,7 +21,7 @@ SECONDS_MAX = 200
 PACKAGED = ("README.md", "madkv", "pyproject.toml", "setup.py", "twisted")
 
 Run = Callable[..., subprocess.CompletedProcess[str]]
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")

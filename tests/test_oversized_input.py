@@ -62,7 +62,7 @@ def refusal(*words: str | Path, stdin: str | Path = ENDLESS) -> str:
     return lines[0]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "why"),
     [
@@ -83,7 +83,7 @@ def test_an_endless_file_is_refused(command: str, why: str, store: Path, tmp_pat
     assert why in refusal(*(word.format(**places) for word in command.split()))
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("name", "command"),
     [
@@ -105,7 +105,7 @@ def test_a_huge_record_in_a_data_directory_is_refused(name: str, command: str, s
     assert name in why and "larger than 4 MiB" in why
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_refresh_refuses_a_huge_certificate(stopped: Path, tmp_path: Path) -> None:
     directory = shutil.copytree(stopped / "tls", tmp_path / "tls", ignore=shutil.ignore_patterns("ca.key"))
     os.truncate(directory / "client.pem", 1 << 30)
@@ -132,7 +132,7 @@ def test_a_damaged_invitation_is_refused(content: bytes, tmp_path: Path) -> None
         invitations.Invitation.read(tmp_path / "invitation")
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "pieces", "why"),
     [
@@ -157,7 +157,7 @@ def test_input_that_is_costly_to_parse_is_refused(
     path.unlink()
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_shell_takes_the_longest_values_with_an_escape_for_every_byte(store: Path, tmp_path: Path) -> None:
     value = "\\ " * (VALUE_BYTES_MAX - 1) + "."
     (tmp_path / "script").write_text(f"put long {value}\nswap long short\n")

@@ -73,7 +73,7 @@ def test_only_the_requested_names_are_imported(statement: str, unwanted: str) ->
     assert "madkv" in loaded and not set(unwanted.split()) & set(loaded)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_mypy_checks_programs_that_use_the_public_names(tmp_path: Path, mypy_cache: Path) -> None:
     """Strict mode also fails on an unused `type: ignore`, so the two mistakes in the program must be detected."""
     (tmp_path / "program.py").write_text(PROGRAM)

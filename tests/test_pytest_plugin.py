@@ -12,7 +12,7 @@ from madkv.client.certificates import DIRECTORY_VARIABLE, VARIABLES
 from tests.processes import ROOT, pytest_command
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 PROGRAM = """
 import asyncio
@@ -139,6 +139,7 @@ def test_the_fixtures_work_with_exported_certificates_a_forked_pool_and_warnings
     assert "A client of an empty MadKV store." in shown.stdout
 
 
+@pytest.mark.gate
 def test_the_other_fixtures_of_a_test_do_not_see_the_real_store(tmp_path: Path) -> None:
     """They run before `madkv_store` and finish after it, and often call `cache.clear()`."""
     command, environment = pytest_command(tmp_path, AUTOUSE), os.environ | {"MADKV_ADDRESS": "real:3777"}

@@ -102,7 +102,7 @@ def test_the_clients_and_backends_work(durable_store: StoreProcess) -> None:
     assert (done.stdout, done.stderr) == ("1\n2\n3 None\nTrue\n", "")
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_commands_work(durable_store: StoreProcess) -> None:
     lines = ["put w 1", "increment w", "get w", "expire w 900", "ttl w", "list w", "delete w", "status"]
     assert {line.split()[0] for line in lines} == set(ON_WINDOWS) - {
@@ -114,7 +114,7 @@ def test_the_commands_work(durable_store: StoreProcess) -> None:
     assert (done.stdout.count("status 0\n"), done.stderr) == (len(lines), "")
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("to_stdout", [False, True], ids=["file", "stdout"])
 def test_a_backup_is_sound(durable_store: StoreProcess, tmp_path: Path, to_stdout: bool) -> None:
     with BlockingClient(durable_store.address) as store:
@@ -128,7 +128,7 @@ def test_a_backup_is_sound(durable_store: StoreProcess, tmp_path: Path, to_stdou
     assert list(tmp_path.iterdir()) == [path]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_certificates_are_issued(tmp_path: Path) -> None:
     lines = f"certificates --dir {tmp_path}/tls", f"certificates --ca {tmp_path}/tls --program web --dir {tmp_path}/web"
     done = like_windows(CERTIFICATES + COMMANDS, *lines)
@@ -136,7 +136,7 @@ def test_certificates_are_issued(tmp_path: Path) -> None:
     assert (tmp_path / "web" / "ca.pem").read_bytes() == (tmp_path / "tls" / "ca.pem").read_bytes()
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "words", "status"),
     [
@@ -153,7 +153,7 @@ def test_a_server_says_in_one_line_what_to_use(code: str, words: list[str], stat
     assert done.stderr.endswith("does not run on Windows: use WSL or Docker\n")
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_plugin_fails_only_the_tests_that_need_its_server(tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text(
         "import sys\n"
@@ -175,7 +175,7 @@ def test_a_failed_connect_that_select_reports_as_an_exception_ends_the_wait(monk
         assert poll.poll(0) == [(sock.fileno(), WRITABLE)]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(("platform", "code"), [("win32", PORTABLE), ("darwin", ON_MACOS)], ids=["win32", "darwin"])
 def test_the_code_has_no_type_errors_on_other_systems(platform: str, code: list[str], mypy_cache: Path) -> None:
     options = ["--platform", platform, "--follow-imports=silent", "--no-warn-unreachable", f"--cache-dir={mypy_cache}"]

@@ -19,7 +19,7 @@ from tools.bench.histogram import Latencies
 from tools.bench.official import OfficialWorkload
 from tools.bench.results import HEADING, Latency, Phase, format_results, parse_results
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 BENCH = [sys.executable, "-m", "tools.bench.run"]
 

@@ -10,7 +10,7 @@ from tools.bench.compare import interleaved_runs
 from tools.bench.systems import BY_NAME
 from tools.bench.workload import CoreWorkload
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 
 def run(system: str, cell: str, throughput: float, p50: float = 1000, **more: Any) -> dict[str, Any]:

@@ -10,7 +10,7 @@ from tests.bench.benches import STANDIN
 from tools.bench import everything, machine
 from tools.bench.projects import PROJECTS, Configuration, Project, read_result
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

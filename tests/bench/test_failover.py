@@ -9,7 +9,7 @@ from tools.bench import compare
 from tools.bench.comparison import failover_section
 from tools.bench.failover import longest_gap
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
 def test_the_pause_is_the_longest_gap_even_after_late_acknowledgements() -> None:
@@ -23,7 +23,6 @@ def test_the_table_pools_the_pauses_of_all_runs() -> None:
     assert "| the leader is killed | 0.300 / 0.900 (5) |" in table
 
 
-@pytest.mark.full
 def test_each_fault_is_measured(tmp_path: Path) -> None:
     assert not compare.main(["quick=yes", "clients=2", "systems=madkv-rf3", "cells=kill,freeze", f"out={tmp_path}"])
     runs = json.loads((tmp_path / "compare.json").read_text())["runs"]

@@ -6,7 +6,7 @@ from tests.gateway.running import run
 from tests.needs import need
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_the_benchmark_prints_all_figures():
     need("redis-server", "redis-tools")
     done = run("tools.bench.gateway", "calls=200", "runs=1", "connections=20")

@@ -8,7 +8,7 @@ import pytest
 
 from tools.bench import growth
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 
 def run(cell: str, records: int, throughput: float) -> dict[str, Any]:

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from tools.bench.histogram import LATENCY_NS_MAX, Latencies
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 LATENCIES = st.lists(st.integers(0, LATENCY_NS_MAX), max_size=50)
 

@@ -10,7 +10,7 @@ from tests.processes import ROOT
 from tools.bench import partitions as benchmark
 from tools.bench.partitions import calculated_rate
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize(
@@ -26,7 +26,6 @@ def test_the_calculated_rate_is_limited_by_the_leaders_cores_or_by_all_cores(par
     assert round(calculated_rate(partitions, 200, 100)) == rate
 
 
-@pytest.mark.full
 def test_an_interval_without_a_call_is_extended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A slow sync can outlast a short interval. Here, the counters stand still once the keys are stored."""
     totals, stalled = benchmark.totals, []
@@ -43,8 +42,7 @@ def test_an_interval_without_a_call_is_extended(tmp_path: Path, monkeypatch: pyt
         assert benchmark.measure(store, "get", 1, 16, 0.01)["rate"] > 0
 
 
-@pytest.mark.full
-@pytest.mark.alone
+@pytest.mark.slow
 def test_both_tables_are_printed() -> None:
     command = [sys.executable, "-m", "tools.bench.partitions", "seconds=0.5", "clients=1", "partitions=1,2"]
     lines = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout.splitlines()

@@ -12,20 +12,27 @@ import lmdb
 import psutil
 import pytest
 
-pytest.importorskip("hpack", reason="needs the `peers` set, which `./justw test full=yes` installs")
-
 from madkv.host.ports import free_ports
-from tests.needs import unmet
+from tests.needs import missing, need, unmet
 from tools.bench import compare, load
 from tools.bench.cells import CELLS_BY_NAME, CellFailed, Settings, measure, run_pipelined
-from tools.bench.peers import framed, http2
+from tools.bench.peers import framed
 from tools.bench.peers.floor import Leader
 from tools.bench.peers.launch import Deployment
 from tools.bench.systems import BY_NAME, SYSTEMS, System
 from tools.common.checkout import ROOT
 from tools.harness.service import Service
 
-pytestmark = pytest.mark.full
+if not missing("peers"):  # trial cannot skip a module while it imports it.
+    from tools.bench.peers import http2
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(autouse=True)
+def _needs_peers() -> None:
+    need("peers")
+
 
 LINES = b"""PUT b 1
 PUT b 2
@@ -71,6 +78,8 @@ STORES = [system for system in SYSTEMS if system.name not in ("floor", "madkv-st
 def needed(system: System) -> None:
     """Skip the test if the system is not installed."""
     if why := system.missing():
+        if system.name == "oxidedb":  # It is in no extra.
+            pytest.skip(why)
         unmet(why)
 
 

@@ -12,7 +12,7 @@ from tools.bench.histogram import Latencies
 from tools.bench.percentiles import exact_summary, merge_all, ranked, summary_of
 from tools.bench.pipeline import DRAIN_SECONDS, Pipeline
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 
 class SlowStore:

@@ -11,7 +11,7 @@ from tools.bench import profile
 from tools.bench.profile import LAYERS, OTHER, Sampled, layer_of
 from tools.common.checkout import ROOT
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 REQUEST_PATH = ("client", "wire", "rpc", "node", "raft", "replica", "state", "storage", "server")
 BUSY = """
@@ -59,7 +59,7 @@ def test_cpu_time_is_apportioned_by_ticks() -> None:
     assert sampled.cpu_us(1000) == {"raft": pytest.approx(300), OTHER: pytest.approx(100)}
 
 
-@pytest.mark.alone
+@pytest.mark.slow
 def test_the_command_profiles_a_real_cluster(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """A short run on real processes reports the layers of a Put and what each process waits for."""
     assert profile.main(["kind=put", "clients=2", "seconds=3", f"data={tmp_path}"]) == 0

@@ -12,7 +12,7 @@ from tools.bench.projects import PROJECTS, Configuration, read_result
 from tools.bench.results import Latency, Phase, format_results
 from tools.common.checkout import ROOT
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 P1 = PROJECTS["p1"]
 

@@ -5,15 +5,20 @@ from pathlib import Path
 
 import pytest
 
-pytest.importorskip("hpack", reason="needs the `peers` set, which `./justw test full=yes` installs")
+from tests.needs import missing, need
 
-from tests.needs import need
-from tools.bench.scale import callers
-from tools.bench.scale.callers import WORKLOADS, Round
-from tools.bench.scale.report import CONTROL, ETCD, Result, draw, paired_rates
-from tools.bench.scale.stores import LimitedStore, Shape
+if not missing("peers"):  # trial cannot skip a module while it imports it.
+    from tools.bench.scale import callers
+    from tools.bench.scale.callers import WORKLOADS, Round
+    from tools.bench.scale.report import CONTROL, ETCD, Result, draw, paired_rates
+    from tools.bench.scale.stores import LimitedStore, Shape
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(autouse=True)
+def _needs_peers() -> None:
+    need("peers")
 
 
 def test_the_plot_cancels_a_change_in_the_hosts_speed(tmp_path: Path) -> None:
@@ -28,7 +33,6 @@ def test_the_plot_cancels_a_change_in_the_hosts_speed(tmp_path: Path) -> None:
     assert (tmp_path / "scale.png").read_bytes().startswith(b"\x89PNG")
 
 
-@pytest.mark.full
 def test_only_correct_responses_count(monkeypatch: pytest.MonkeyPatch) -> None:
     need("root")
     with ExitStack() as stack:

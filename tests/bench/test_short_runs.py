@@ -7,7 +7,7 @@ import pytest
 from tests.processes import StoreProcess
 from tools.bench import across, counting
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
 def test_workers_make_a_call_after_the_deadline(tmp_path: Path) -> None:

@@ -17,7 +17,7 @@ from tools.bench.workload import (
     workload_text,
 )
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 DRAWS = 20_000
 

@@ -343,7 +343,7 @@ INTERRUPTED = pytest.mark.filterwarnings("ignore:coroutine", "ignore:Exception i
 """Ignores coroutines that were interrupted before they started, and exceptions during their collection."""
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @INTERRUPTED
 @pytest.mark.parametrize("is_first", [True, False], ids=["first call", "later call"])
 def test_a_call_can_be_interrupted_at_any_line(
@@ -371,7 +371,7 @@ def test_a_call_can_be_interrupted_at_any_line(
     assert step > 50
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @INTERRUPTED
 def test_a_first_get_can_be_interrupted_at_any_line(server: ServerProcess) -> None:
     """The first write does not depend on any step that the interrupted get skipped."""
@@ -384,7 +384,7 @@ def test_a_first_get_can_be_interrupted_at_any_line(server: ServerProcess) -> No
     assert step > 50
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @INTERRUPTED
 def test_no_change_is_lost_when_a_watch_is_interrupted_at_any_line(server: ServerProcess) -> None:
     """If an interruption could lose a change, the watch restarts."""
@@ -404,7 +404,7 @@ def test_no_change_is_lost_when_a_watch_is_interrupted_at_any_line(server: Serve
     assert step > 20
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @INTERRUPTED
 def test_each_pair_comes_once_when_an_iterator_is_interrupted_at_any_line(server: ServerProcess) -> None:
     expected = [(b"bk.pairs.%d" % number, b"") for number in range(3)]

@@ -222,7 +222,7 @@ def connect(client: Any, world: World, threads: int = 1) -> WorldLoop:
     return loop
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_each_write_happens_once_and_none_after_a_later_one(client: BlockingClient) -> None:
     """This also holds if several threads use the client in turn."""
     for seed in range(60):

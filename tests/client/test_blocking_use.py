@@ -72,7 +72,7 @@ def test_an_invalid_timeout_is_refused(timeout: Any) -> None:
         BlockingClient("127.0.0.1:1", timeout=timeout)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_call_that_was_not_sent_has_no_effect(server: ServerProcess, proxy: Proxy) -> None:
     """First the client cannot connect, and then the server does not complete the handshake."""
     with BlockingClient(proxy.address, timeout=SECONDS) as client:
@@ -91,7 +91,7 @@ def test_a_call_that_was_not_sent_has_no_effect(server: ServerProcess, proxy: Pr
         assert client.get(b"use.a") is None
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_an_abandoned_write_has_no_effect_after_a_later_one(server: ServerProcess, proxy: Proxy) -> None:
     """The abandoned write reaches the server after the same client's next write."""
     with BlockingClient(proxy.address, timeout=SECONDS) as client:
@@ -553,7 +553,7 @@ def test_a_lock_is_released_while_another_thread_uses_the_client(server: ServerP
             waiting.result(20)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_release_that_times_out_completes_in_the_background(server: ServerProcess, proxy: Proxy) -> None:
     """The store is unresponsive when the block exits, and then recovers."""
     with BlockingClient(proxy.address) as client, BlockingClient(server.address) as other:
@@ -566,7 +566,7 @@ def test_a_release_that_times_out_completes_in_the_background(server: ServerProc
         wait_until(lambda: other.lock_holder(b"use.lock") is None, poll_seconds=0)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_release_that_times_out_completes_while_another_thread_uses_the_client(
     server: ServerProcess, proxy: Proxy
 ) -> None:
@@ -683,7 +683,7 @@ def test_a_signal_handler_cannot_make_a_call_during_another(
 # --- Copies -----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.filterwarnings("ignore:.*fork")  # forking is safe with these threads
 @pytest.mark.parametrize("has_own_pid", [True, False], ids=["fork", "same pid"])
 def test_forked_workers_elect_one_leader(
@@ -722,7 +722,7 @@ def test_a_child_forked_in_a_transaction_cannot_commit_it(server: ServerProcess)
         assert client.get(b"use.forked") == b"parent"
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.filterwarnings("ignore:.*fork")
 def test_clones_of_a_process_image_act_as_separate_clients(
     server: ServerProcess, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
@@ -811,7 +811,7 @@ def test_waits_are_logged_without_a_notice(caplog: pytest.LogCaptureFixture) -> 
 # --- Clients that are not closed --------------------------------------------------------------------------------------
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.filterwarnings("ignore:unclosed:ResourceWarning")
 def test_a_client_that_is_not_closed_leaves_no_socket(server: ServerProcess, proxy: Proxy) -> None:
     """The client's sockets are closed immediately, without waiting for garbage collection, even after retries or

@@ -59,7 +59,7 @@ async def test_bounds_are_checked_before_anything_is_sent(face: str) -> None:
         assert await client.scan(b"z", b"a") == []
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
 async def test_more_calls_in_flight_than_the_window_allows(face: str, server: ServerProcess) -> None:
@@ -73,7 +73,7 @@ async def test_more_calls_in_flight_than_the_window_allows(face: str, server: Se
         assert len(await client.scan(of + b".window.", of + b".window.~")) == number
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
 async def test_swaps_continue_when_their_answers_fill_the_session(face: str, server: ServerProcess) -> None:
@@ -89,7 +89,7 @@ async def test_swaps_continue_when_their_answers_fill_the_session(face: str, ser
         assert await swaps.addTimeout(60, reactor) == [value] * len(keys)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
 async def test_large_requests_and_responses_in_flight_do_not_deadlock(face: str, server: ServerProcess) -> None:
@@ -158,7 +158,7 @@ async def test_close_abandons_waiting_calls(face: str, server: ServerProcess) ->
             assert {type(outcome) for outcome in await gatherResults(outcomes)} == {Abandoned}
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
 async def test_calls_wait_for_a_late_server_and_for_its_replacement(face: str) -> None:

@@ -79,20 +79,20 @@ os.wait()""",
 }
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize("program", UNDER_GEVENT)
 def test_a_program_under_gevent_exits_quietly(server: ServerProcess, program: str) -> None:
     need("gevent")
     assert run_program(server, UNDER_GEVENT[program] + "\nprint('done')") == "done\n"
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_gevent_may_patch_the_process_after_a_lock_was_taken(server: ServerProcess) -> None:
     need("gevent")
     run_program(server, f"{QUIET}{LOCK}{PATCH}store.close(); assert store.lock_holder(lock.name) is None")
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_background_thread_that_predates_gevent_creates_no_hub(server: ServerProcess) -> None:
     """It could deadlock with the main thread, if both created their first hub at the same time."""
     need("gevent")
@@ -108,13 +108,13 @@ assert threads == {{get_native_id()}}, threads"""
     run_program(server, program)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_client_may_connect_while_another_thread_imports_gevent(server: ServerProcess) -> None:
     half_imported = "import sys, types; sys.modules['gevent.monkey'] = types.ModuleType('gevent.monkey')\n"
     run_program(server, f"{half_imported}{LOCK}store.close()")
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("fork", "then"),
     [("os", "store.get(b'k')"), ("os", "del store, lock"), ("ctypes.PyDLL(None)", "store.get(b'k')")],
@@ -136,7 +136,7 @@ assert os.wait()[1] == 0
     run_bare(server, program)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_multiprocessing_child_exits_if_its_thread_joins_all_others(server: ServerProcess) -> None:
     program = """
 import madkv, multiprocessing
@@ -158,7 +158,7 @@ assert (child.exitcode, madkv.BlockingClient(address, timeout=30).lock_holder(b"
     run_bare(server, program)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_multiprocessing_child_reports_its_exception_before_joining_threads(server: ServerProcess) -> None:
     program = """
 import madkv, multiprocessing
@@ -176,7 +176,7 @@ assert child.exitcode == 1
     run_bare(server, program)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_multiprocessing_child_releases_its_locks_before_joining_its_children(server: ServerProcess) -> None:
     program = """
 import madkv, multiprocessing
@@ -288,7 +288,7 @@ def test_the_names_in_pickles_of_released_clients_resolve() -> None:
     assert pickle.loads(b"cmadkv.client.secure\nsecure\n.") is secure
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_child_keeps_its_lock_while_its_threads_hand_over_to_each_other(server: ServerProcess) -> None:
     need("gevent")
     program = f"""

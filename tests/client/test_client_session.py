@@ -555,7 +555,7 @@ class Exactly(RuleBasedStateMachine):
 class ModelTests(SynchronousTestCase):
     """Client and server together, in random interleavings."""
 
-    @pytest.mark.ci
+    @pytest.mark.gate
     def test_every_write_executes_exactly_once_or_reports_an_unknown_outcome(self) -> None:
         options: dict[str, Any] = {"deadline": None, "suppress_health_check": list(HealthCheck)}
         run_state_machine_as_test(

@@ -176,9 +176,9 @@ async def test_the_leader_is_found_wherever_it_is(face: str, hints: bool) -> Non
             assert store.notices == [], "the client never has to try all replicas and wait"
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @FACES
-@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.ci)])
+@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.slow)])
 @pytest_twisted.ensureDeferred
 async def test_writes_execute_exactly_once_while_messages_are_lost_and_leaders_change(
     face: str, impatient: None, seed: int
@@ -408,7 +408,7 @@ async def test_one_manager_is_down_and_the_others_start_late(face: str, impatien
 # --- Close and cancel -------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
 async def test_close_abandons_all_waiting_calls(face: str) -> None:

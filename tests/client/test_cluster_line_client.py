@@ -20,7 +20,7 @@ def run_on(managers: str, data: bytes) -> Deferred[Any]:
     return deferToThread(run, managers, data, "--managers")
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest_twisted.ensureDeferred
 async def test_the_line_client_reads_and_writes_keys_of_every_partition() -> None:
     asked = b"PUT a 1\nSWAP z 2\nSWAP z 3\nGET a\nDELETE b\nSCAN a z\nSCAN z a\nSTOP\n"

@@ -112,7 +112,7 @@ async def test_a_transaction_gets_its_turn(face: str, monkeypatch: pytest.Monkey
         assert await store.get(b"n") == b"1", "it came after the transaction"
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize("clients", [1, 20])
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
@@ -263,7 +263,7 @@ async def test_a_counter_counts_once_despite_lost_answers_and_leaders(face: str)
         assert str(error) == "cannot add 1 to the key n: 'x' is not an integer from -2**63 to 2**63-1"
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_a_key_with_a_ttl_expires_and_invalid_ttls_are_refused(face: str) -> None:
@@ -302,7 +302,7 @@ async def test_a_server_without_counters_gets_the_other_writes(face: str, monkey
 # --- Locks ------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
 async def test_an_async_lock_is_exclusive_renewed_and_released_after_an_exception(face: str) -> None:
@@ -398,7 +398,7 @@ async def test_a_lease_is_revoked_in_healthy_partitions_while_another_is_down(mo
         assert isinstance(await failure_of(leaving), CancelledError)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_blocking_lock_is_exclusive_renewed_and_released_after_an_exception(server: Any) -> None:
     name = b"coordination-lock"
     threads = set(threading.enumerate())  # those of earlier tests may exit at any time

@@ -29,11 +29,12 @@ from tests.client.proxy import Fate
 from tests.processes import ServerProcess
 from tests.waiting import wait_in_reactor, wait_until
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 SECONDS_MAX = 20
 
 
+@pytest.mark.gate
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
 async def test_a_lock_does_not_wait_for_other_writes(face: str) -> None:
@@ -59,6 +60,7 @@ async def test_a_lock_does_not_wait_for_other_writes(face: str) -> None:
                 puts.addErrback(lambda failure: None).cancel()
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("wait", [None, 10])
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
@@ -99,6 +101,7 @@ async def test_a_lock_that_is_cancelled_at_any_step_leaves_nothing(face: str, wa
             assert cancelled >= 8, "Hello, Get, OpenSession, a grant, and their answers"
 
 
+@pytest.mark.gate
 @pytest_twisted.ensureDeferred
 async def test_a_lease_is_revoked_if_its_task_is_cancelled_just_after_the_grant() -> None:
     """The response has arrived, but the task is cancelled before it resumes."""
@@ -122,6 +125,7 @@ async def test_a_lease_is_revoked_if_its_task_is_cancelled_just_after_the_grant(
         await wait_in_reactor(network, lambda: not len(cluster.groups[0].fsm.leases), seconds=SECONDS_MAX)
 
 
+@pytest.mark.gate
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_a_client_that_is_closed_releases_its_locks(face: str) -> None:
@@ -150,6 +154,7 @@ async def test_a_client_that_is_closed_releases_its_locks(face: str) -> None:
         assert not len(cluster.groups[0].fsm.leases)
 
 
+@pytest.mark.gate
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_a_lock_can_change_its_value(face: str) -> None:
@@ -181,6 +186,7 @@ async def test_a_lock_can_change_its_value(face: str) -> None:
         await run(store, use_blocking if face == "blocking" else use)
 
 
+@pytest.mark.gate
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
 async def test_calls_that_were_made_before_close_are_answered(face: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -213,6 +219,7 @@ async def test_calls_that_were_made_before_close_are_answered(face: str, monkeyp
         assert await other.get(b"b") == b"2"
 
 
+@pytest.mark.gate
 @pytest_twisted.ensureDeferred
 async def test_a_blocking_client_renews_a_lock_over_a_slow_line() -> None:
     """The renewal thread must first connect and open a session, and each response takes most of an attempt's
@@ -238,6 +245,7 @@ async def test_a_blocking_client_renews_a_lock_over_a_slow_line() -> None:
                 await run(store, use)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_blocking", [True, False])
 def test_a_holder_notices_that_the_only_server_has_ended(is_blocking: bool) -> None:
     """A standalone server loses all its locks when it restarts."""

@@ -10,7 +10,7 @@ import pytest
 from tests.needs import need
 from tests.processes import ServerProcess
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 PROGRAM = Path(__file__).with_name("copying.py")
 
@@ -18,6 +18,7 @@ PROGRAM = Path(__file__).with_name("copying.py")
 WAYS = [(face, way) for face in ("asyncio", "deferred") for way in ("forks", "namespaces", "images", "copies")]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("face", "way"), [*WAYS, ("asyncio", "calls in flight")])
 def test_clones_of_a_client_act_as_separate_clients(face: str, way: str, server: ServerProcess) -> None:
     if way == "namespaces":

@@ -446,7 +446,7 @@ class TimeTests(OnItsOwnNetwork):
             self.failureResultOf(put, Abandoned)
         self.assertEqual(self.reactor.getDelayedCalls(), [])
 
-    @pytest.mark.ci
+    @pytest.mark.gate
     def test_a_write_that_is_refused_for_long_does_not_delay_others(self) -> None:
         """The rejected write is the oldest, and would pin the session floor."""
         client = self.client = TwistedClient(self.reactor, "127.0.0.1:3777", notice=(notices := []).append)
@@ -510,7 +510,7 @@ class TimeTests(OnItsOwnNetwork):
         self.close()
         self.failureResultOf(got, Abandoned)
 
-    @pytest.mark.ci
+    @pytest.mark.gate
     def test_a_long_queue_takes_no_more_time_for_each_write(self) -> None:
         def seconds_for(count: int) -> float:
             """Return the CPU time needed to dequeue this many writes."""
@@ -632,7 +632,7 @@ class AttemptTimeoutTests(SynchronousTestCase):
         return protocol, transport
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_the_client_works_on_an_asyncio_loop_without_a_running_reactor(server: ServerProcess) -> None:
     """Asyncio programs can use Twisted's asyncio reactor without calling `reactor.run`."""
     program = f"""

@@ -167,7 +167,7 @@ def test_a_block_that_the_end_of_the_loop_cancels_releases_its_lock(store: Async
     assert not is_taken(other)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_lock_is_released_at_exit_but_not_by_a_forked_child(server: ServerProcess, other: BlockingClient) -> None:
     """The address is a host name, which asyncio cannot resolve any more while the interpreter exits."""
     program = """
@@ -185,7 +185,7 @@ with madkv.BlockingClient(address) as store:
     assert not is_taken(other)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize("runner", ["target", "thread"])
 def test_a_multiprocessing_child_releases_what_it_holds_at_its_exit(
     server: ServerProcess, other: BlockingClient, runner: str

@@ -52,7 +52,7 @@ def writes_of(proxy: Proxy) -> list[bytes]:
 # --- All clients behind a proxy that loses a fifth of all boxes -------------------------------------------------
 
 
-@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.ci)])
+@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.slow)])
 def test_the_line_client_writes_exactly_once_over_breaking_connections(server: ServerProcess, seed: int) -> None:
     prefix = b"line%d." % seed
     model = Model()
@@ -79,8 +79,8 @@ def test_the_line_client_writes_exactly_once_over_breaking_connections(server: S
     assert all(line.startswith(b"madkv: waiting for ") for line in result.stderr.splitlines())
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize("seed", [3, pytest.param(4, marks=pytest.mark.ci)])
+@pytest.mark.gate
+@pytest.mark.parametrize("seed", [3, pytest.param(4, marks=pytest.mark.slow)])
 def test_the_blocking_client_writes_exactly_once_despite_broken_connections_and_duplicates(
     server: ServerProcess, impatient: None, seed: int
 ) -> None:
@@ -225,7 +225,7 @@ def two_hours_pass(process: Process) -> None:
         process.wait_for("two hours later")
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_lost_answer_and_a_lost_session_are_an_unknown_outcome(timed: Process) -> None:
     losing = LoseOnce(b"Put", "reply", Fate.CUT_FOR_LONG)
     with Proxy("127.0.0.1", port_of(timed), losing) as proxy, LineClient(proxy.address) as client:
@@ -241,7 +241,7 @@ def test_a_lost_answer_and_a_lost_session_are_an_unknown_outcome(timed: Process)
         assert unknown.startswith(b"madkv: line 1: ") and b"may or may not" in unknown
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_an_expired_session_alone_causes_no_error(timed: Process) -> None:
     with LineClient(f"127.0.0.1:{port_of(timed)}") as client:
         assert client.ask(b"PUT idle 1") == b"PUT idle not_found"
@@ -251,7 +251,7 @@ def test_an_expired_session_alone_causes_no_error(timed: Process) -> None:
         assert client.stderr() == b""
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_write_is_not_sent_on_a_closed_connection(timed: Process) -> None:
     """The server closes a connection after an idle hour, when the session also expires. A write sent on it would be
     lost, with an unknown outcome.
@@ -300,7 +300,7 @@ async def test_a_refusal_of_a_wrong_node_does_not_make_an_outcome_known(
     assert isinstance(outcome, OutcomeUnknown), outcome
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
 async def test_all_writes_in_flight_have_unknown_outcomes_if_responses_and_session_are_lost(

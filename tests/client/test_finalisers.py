@@ -55,7 +55,7 @@ def test_the_background_thread_refuses_to_wait_for_itself(store: BlockingClient)
         lock.set_value(b"still works")
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_finaliser_does_not_wait_for_the_thread_at_interpreter_shutdown(server: ServerProcess) -> None:
     program = """
 import os

@@ -63,7 +63,7 @@ def test_keys_and_values_may_contain_printable_and_non_ascii_bytes(server: Serve
     assert transcript(server.address, asked + b"STOP\n") == answers + b"STOP\n"
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("asked", "answers"),
     [
@@ -118,7 +118,7 @@ def test_another_encoding_ends_the_client_at_once(server: ServerProcess, encodin
     assert f": the input is {encoding[:6].upper()}, but must be UTF-8".encode() in complaint
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_exit_on_error_ends_the_client_at_the_first_invalid_line(server: ServerProcess) -> None:
     asked = b"GET strict\n\n# fine\nput strict 1\nPUT strict 2\n"
     for option in ("-e", "--exit-on-error"):
@@ -200,7 +200,7 @@ def test_end_of_input_ends_the_client_without_stop(server: ServerProcess) -> Non
     assert transcript(server.address, b"") == b""
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_last_line_without_a_newline_is_processed(server: ServerProcess) -> None:
     assert transcript(server.address, b"GET end.a\nGET end.b") == b"GET end.a null\nGET end.b null\n"
     assert transcript(server.address, b"GET end.a\r") == b"GET end.a null\n"

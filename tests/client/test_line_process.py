@@ -96,7 +96,7 @@ runpy.run_module("madkv.client", run_name="__main__")
     assert (result.returncode, result.stdout, result.stderr) == (130, b"", b"")
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_ctrl_c_exits_with_status_130_while_idle_or_waiting(server: ServerProcess) -> None:
     with LineClient(server.address) as idle, LineClient(free_address()) as waiting:
         assert idle.ask(b"GET c") == b"GET c null"
@@ -197,7 +197,7 @@ def own_server() -> Iterator[ServerProcess]:
             process.signal(signal.SIGCONT)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_the_client_exits_if_stdout_is_closed_while_the_server_hangs(own_server: ServerProcess) -> None:
     with LineClient(own_server.address) as client, LineClient(own_server.address) as fresh:
         assert client.ask(b"GET gone") == b"GET gone null"
@@ -214,7 +214,7 @@ def test_the_client_exits_if_stdout_is_closed_while_the_server_hangs(own_server:
 # --- The server is down -----------------------------------------------------------------------------------------------
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_the_client_waits_for_a_server_that_starts_later() -> None:
     address = free_address()
     with LineClient(address) as client:
@@ -226,7 +226,7 @@ def test_the_client_waits_for_a_server_that_starts_later() -> None:
         assert client.stderr().count(b"\n") == 1
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_server_that_is_killed_and_started_again_is_empty() -> None:
     with ServerProcess(listen=free_address()) as first, LineClient(first.address) as client:
         address = first.address
@@ -243,7 +243,7 @@ def test_a_server_that_is_killed_and_started_again_is_empty() -> None:
             assert client.wait() == 0
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_the_client_continues_after_a_server_restart_between_two_calls() -> None:
     """The new session can have the same index as the old one. Only the server's boot id differs."""
     with ServerProcess(listen=free_address()) as first, LineClient(first.address) as client:
@@ -257,7 +257,7 @@ def test_the_client_continues_after_a_server_restart_between_two_calls() -> None
             assert [client.read_line(), client.read_line()] == [b"  idle x", b"SCAN END"]
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_stop_takes_ten_seconds_at_most_if_the_server_hangs_or_is_down(own_server: ServerProcess) -> None:
     with LineClient(own_server.address) as hanging, LineClient(free_address()) as alone:
         assert hanging.ask(b"PUT stop 1") == b"PUT stop not_found"
@@ -269,7 +269,7 @@ def test_stop_takes_ten_seconds_at_most_if_the_server_hangs_or_is_down(own_serve
         assert time.monotonic() - begun < 10
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_each_waiting_call_prints_one_notice(own_server: ServerProcess) -> None:
     """All retries of a call share one notice. The next call that waits prints another."""
     address = own_server.address
@@ -302,7 +302,7 @@ def test_the_client_waits_at_a_port_that_speaks_another_protocol_and_says_why() 
         assert client.stderr().count(b"\n") == 1
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_help_in_place_of_an_address_prints_the_usage() -> None:
     """This is how `just p1::client --help` invokes the client."""
     for words in (["--help"], ["--server", "--help"], ["--managers", "-h"]):

@@ -26,7 +26,7 @@ def client_of(face: str, cluster: Cluster, notices: list[str]) -> ClientOf:
     return client
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_a_dropped_lock_is_released_with_one_warning(face: str) -> None:

@@ -45,7 +45,7 @@ async def test_an_attempt_ignores_the_outage_of_another_partition(kind: str) -> 
                 await elected
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest_twisted.ensureDeferred
 async def test_a_timeout_does_not_blame_another_partition(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store_ops, "LOCK_ATTEMPT_SECONDS", 0.0)
@@ -69,7 +69,7 @@ async def test_an_attempt_stops_if_a_group_that_it_needs_is_down(down: str, monk
         assert isinstance(error, LockTimedOut) and f"from {down} at" in str(error)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest_twisted.ensureDeferred
 async def test_the_keys_of_a_lock_outlive_an_outage_of_its_partition() -> None:
     """A renewal in the key's partition also reads the lock, and must not keep waiting for that."""

@@ -201,7 +201,7 @@ POLLING = "lock", "semaphore", "lock_wait", "semaphore_wait", "watch", "live_cop
 """These calls are already waiting when the outage begins. The others begin during it."""
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize("outage", ["managers", "other partition", "brief", "twice", "long"])
 @pytest_twisted.ensureDeferred
 async def test_each_call_behaves_as_documented(

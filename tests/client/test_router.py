@@ -325,7 +325,7 @@ class TriesTests(SynchronousTestCase):
             waits.add(tries.failed(OSError()))
         self.assertEqual((min(waits), max(waits), len(waits)), (RETRY_SECONDS_MIN / 2, RETRY_SECONDS_MIN, 256))
 
-    @pytest.mark.ci
+    @pytest.mark.gate
     @given(st.lists(st.tuples(st.integers(0, 3), st.one_of(st.none(), st.integers(0, 8)), st.booleans())))
     def test_a_call_tries_all_replicas_between_two_waits(self, said: list[tuple[int, int | None, bool]]) -> None:
         """With concurrent calls, none retries a replica without backing off, or backs off before it has tried them

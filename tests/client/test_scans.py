@@ -103,7 +103,7 @@ async def test_all_pages_of_a_partition_show_the_same_moment(face: str) -> None:
         assert await store.scan(b"", b"z") == sorted(expected.items())
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @IN_FLIGHT
 @READS
 @pytest_twisted.ensureDeferred

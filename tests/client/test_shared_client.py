@@ -97,7 +97,7 @@ def test_a_child_sends_nothing_in_its_parents_transaction(server: ServerProcess)
         assert not any(b"shared.child" in repr(request).encode() for request in proxy.requests)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize("patches_threads", [True, False])
 def test_greenlets_share_a_client_that_predates_the_patching(server: ServerProcess, patches_threads: bool) -> None:
     need("gevent")
@@ -279,7 +279,7 @@ def test_a_watch_reconnects_after_its_own_thread_closed_the_client(store: Blocki
     assert next(watch) == (b"shared.own", b"1")
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_closing_aborts_a_call_over_tls_without_a_notice(tmp_path: Path, pool: ThreadPoolExecutor) -> None:
     certificates, notices = Certificates(tmp_path, ["s0"]), list[str]()
     with (
@@ -346,14 +346,14 @@ EXITS = {
 }
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize("how", EXITS)
 def test_a_normal_exit_releases_locks(server: ServerProcess, other: BlockingClient, how: str) -> None:
     run_program(server, EXITS[how])
     assert other.lock_holder(b"shared.exit") is None
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_an_exit_leaves_the_lock_of_a_running_daemon_thread(server: ServerProcess, other: BlockingClient) -> None:
     program = """
 import threading

@@ -90,7 +90,7 @@ def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         yield cluster.address.rpartition(":")[2]
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_a_program_finishes_although_a_name_never_resolves(port: str, program: str) -> None:
     command = [sys.executable, "-c", RESOLVER + PROGRAMS[program], port]

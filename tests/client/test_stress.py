@@ -12,7 +12,7 @@ from madkv.client.certificates import VARIABLES
 from tests.certified import Certificates
 from tests.processes import ROOT, ServerProcess
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 SEEDS = 30
 

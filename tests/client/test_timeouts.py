@@ -75,7 +75,7 @@ OTHERS: dict[str, Callable[[Any], Any]] = {
 }
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
 async def test_every_call_times_out_without_a_store_and_says_that_it_had_no_effect(face: str) -> None:
@@ -293,7 +293,7 @@ def test_closing_ends_a_poll_of_another_thread(server: ServerProcess, closed: st
         assert isinstance(polling.exception(), Abandoned)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_the_timeout_of_a_count_applies_to_each_page(face: str, monkeypatch: pytest.MonkeyPatch) -> None:

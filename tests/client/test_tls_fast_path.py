@@ -122,7 +122,7 @@ def test_a_damaged_record_fails_the_call_and_closes_the_connection(pair: Pair) -
     assert not pair.connection.open
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_calls_over_tls_take_the_fast_path(certificates: Certificates, monkeypatch: pytest.MonkeyPatch) -> None:
     commands = []
     call_fast = Connection.call_fast

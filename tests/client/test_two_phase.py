@@ -155,7 +155,7 @@ async def test_a_change_before_the_commit_is_a_conflict(face: str) -> None:
         assert await store.get_many(ACCOUNTS) == {b"a": b"4", b"q": b"7"}
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @IN_FLIGHT
 @pytest_twisted.ensureDeferred
 async def test_writes_to_a_locked_key_do_not_keep_those_to_other_keys_waiting(
@@ -311,7 +311,7 @@ def test_a_client_limits_its_transactions_in_flight(monkeypatch: pytest.MonkeyPa
     asyncio.run(use())
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest_twisted.ensureDeferred
 async def test_many_clients_move_money_between_two_accounts() -> None:
     """The clients take turns, so each needs only a few attempts."""

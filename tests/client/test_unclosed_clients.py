@@ -19,7 +19,7 @@ from tests.processes import ServerProcess
 from tests.waiting import wait_in_asyncio, wait_in_reactor
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_garbage_collected_asyncio_client_closes_its_connection(server: ServerProcess) -> None:
     async def main() -> None:
         before = connections_to(server)

@@ -64,7 +64,7 @@ def interrupt_the_next_wait(monkeypatch: pytest.MonkeyPatch, proxy: Proxy) -> No
     monkeypatch.setattr(background.Background, "_is_gone", interrupt)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize("method", ["put", "swap", "transact", "put_many"])
 def test_an_interrupted_lease_put_has_no_effect_after_the_next_write(
     server: ServerProcess, monkeypatch: pytest.MonkeyPatch, method: str
@@ -86,7 +86,7 @@ def test_an_interrupted_lease_put_has_no_effect_after_the_next_write(
         assert client.get(b"shared.late") == b"later" and client.delete(b"shared.late")
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_write_waits_for_a_running_lease_put_of_its_key(server: ServerProcess, pool: ThreadPoolExecutor) -> None:
     """A signal handler may write the key before it interrupts the `lease.put`."""
     with Proxy(server.host, server.port) as proxy, BlockingClient(proxy.address) as client, client.lease(600) as lease:
@@ -133,7 +133,7 @@ def test_a_signal_handler_may_raise_an_error_of_the_client(store: BlockingClient
     assert path not in store._process_state.pool.idle  # a response might still arrive on its connection
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_an_interrupted_set_value_completes_before_the_next(
     server: ServerProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -148,7 +148,7 @@ def test_an_interrupted_set_value_completes_before_the_next(
         assert client.get(lock.name) == lock.entry and lock.entry.endswith(b"later")
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_leaving_a_block_spares_another_threads_release(server: ServerProcess, pool: ThreadPoolExecutor) -> None:
     with Proxy(server.host, server.port) as proxy, BlockingClient(proxy.address) as client:
         lock = pool.submit(client.lock(b"shared.releasing", 600).acquire).result(30)

@@ -82,7 +82,7 @@ async def write(store: Any, expected: dict[bytes, bytes], seed: int, numbers: ra
             await store.put(key, expected[key])
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_a_copy_equals_the_store(face: str) -> None:
@@ -224,7 +224,7 @@ async def test_a_failed_group_does_not_delay_changes_in_others(face: str) -> Non
         assert await waiting == (b"a", b"1")
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_timeout_does_not_limit_the_wait_for_a_change(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
     """The timeout applies only to an unresponsive server. The next wait resumes at the same position."""
     monkeypatch.setattr(watches, "WATCH_SECONDS_MAX", 1)
@@ -353,7 +353,7 @@ async def test_a_server_that_has_moved_is_found(face: str, monkeypatch: pytest.M
             await cluster.move(0, 0)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest_twisted.ensureDeferred
 async def test_a_watch_with_a_short_timeout_finds_a_server_that_has_moved(monkeypatch: pytest.MonkeyPatch) -> None:
     """The timeout always expires before any one call has waited long enough to ask the managers."""

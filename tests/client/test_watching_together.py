@@ -66,7 +66,7 @@ async def force_restart(group: Any) -> None:
         group.fsm.history.clear(group.fsm.last_applied)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_a_copy_built_from_whole_batches_is_always_consistent_within_each_partition(face: str) -> None:
@@ -89,7 +89,7 @@ async def test_a_copy_built_from_whole_batches_is_always_consistent_within_each_
                 assert [len({copy[key] for key in keys}) for keys in OWNED] == [1, 1, 1]
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @FACES
 @pytest_twisted.ensureDeferred
 async def test_a_copy_built_from_single_changes_is_consistent_after_the_last_initial_pair(face: str) -> None:

@@ -156,7 +156,7 @@ def entry_points() -> list[tuple[str, str]]:
     return sorted(found)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_commands_import_only_their_declared_packages() -> None:
     found = [
         f"not in the set `{package_set}`: {chain}"

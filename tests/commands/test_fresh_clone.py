@@ -1,6 +1,6 @@
 """Runs every recipe and documented command in a fresh clone that has only the declared package set installed.
 
-`-k fault_run` selects the recipes that inject faults, and `-k "not fault_run"` all other commands.
+`--stage=faults` selects the recipes that inject faults, and `--stage=commands` all other commands.
 """
 
 import os
@@ -21,7 +21,7 @@ from tests.needs import need
 from tools.common.checkout import copy_checkout
 
 # The first test of a package set also waits for its installation.
-pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 CONCURRENCY = 4
 FAULT_CONCURRENCY = 2

@@ -87,7 +87,7 @@ def test_help_for_an_unknown_command_is_an_error(capsys: pytest.CaptureFixture[s
     assert "invalid choice: 'fetch'" in capsys.readouterr().err
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_examples_for_keys_run(tmp_path: Path) -> None:
     order = "put get ttl expire increment lock queue export import list delete client".split()
     assert set(order) >= set(key_commands.NAMES)

@@ -15,7 +15,7 @@ import pytest
 from tests.commands.installation import run
 from tests.processes import ROOT
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 VERSION = "1.35.0"
 CURRENT = Path(sys.executable).with_name("just")

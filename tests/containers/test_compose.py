@@ -60,7 +60,7 @@ def test_lost_and_repeated_increments_are_found(
     assert violation([Write(value, failures, 0.1) for value, failures in values_and_failures], stored) == verdict
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("program", "reason"),
     [

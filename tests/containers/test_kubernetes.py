@@ -22,7 +22,7 @@ from tests.containers.manifests import (
 from tests.needs import need
 from tests.processes import ROOT
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("version", ["1.29", "1.34"])

@@ -12,7 +12,7 @@ import pytest
 from tests.processes import COMMAND_SECONDS_MAX, ROOT, StoreProcess
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 SCRIPTS = ROOT / "contrib/containers"
 OLD = ["2020-01-01T031700Z.backup", "2020-01-02T031700Z.backup", "2020-01-03T031700Z.backup"]
@@ -44,6 +44,7 @@ def backups(tmp_path: Path) -> Path:
     return directory
 
 
+@pytest.mark.gate
 def test_secrets_are_random_private_and_never_replaced(make_secrets: Path, tmp_path: Path) -> None:
     directory = tmp_path / "madkv-secrets"
     (directory / "web").mkdir(parents=True)  # as after `docker compose up` without secrets
@@ -56,18 +57,21 @@ def test_secrets_are_random_private_and_never_replaced(make_secrets: Path, tmp_p
     assert {name: (directory / name).read_text() for name in first} == first
 
 
+@pytest.mark.gate
 def test_a_zeroed_secret_is_created_again(make_secrets: Path, tmp_path: Path) -> None:
     (tmp_path / "madkv-secrets").mkdir()
     (tmp_path / "madkv-secrets/web").write_bytes(bytes(64))
     assert run(make_secrets, "web").stdout == "created madkv-secrets/web\n"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("name", ["--help", "", "a/b", ".."])
 def test_a_secret_needs_a_plain_name(name: str, make_secrets: Path, tmp_path: Path) -> None:
     done = run(make_secrets, "web", name)
     assert (done.returncode, done.stderr[:6], names_in(tmp_path)) == (2, "usage:", ["contrib"])
 
 
+@pytest.mark.gate
 def test_a_new_backup_displaces_only_the_oldest_backups(backups: Path, durable_store: StoreProcess) -> None:
     (backups / "2019 by hand.backup").touch()
     done = run(SCRIPTS / "madkv-backups", backups, "2", MADKV_ADDRESS=durable_store.address)
@@ -76,6 +80,7 @@ def test_a_new_backup_displaces_only_the_oldest_backups(backups: Path, durable_s
     assert kept == ["2019 by hand.backup", OLD[-1]] and (backups / new).stat().st_size > 0
 
 
+@pytest.mark.gate
 def test_a_new_backup_is_kept_even_if_others_are_dated_later(tmp_path: Path, durable_store: StoreProcess) -> None:
     (tmp_path / "2999-01-01T031700Z.backup").touch()
     assert run(SCRIPTS / "madkv-backups", tmp_path, "1", MADKV_ADDRESS=durable_store.address).returncode == 0
@@ -83,17 +88,20 @@ def test_a_new_backup_is_kept_even_if_others_are_dated_later(tmp_path: Path, dur
     assert kept.stat().st_size > 0
 
 
+@pytest.mark.gate
 def test_a_failed_backup_deletes_nothing(backups: Path) -> None:
     done = run(SCRIPTS / "madkv-backups", backups, "1", MADKV_ADDRESS="no address")
     assert done.returncode != 0 and names_in(backups) == OLD
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("count", [[], [""], ["0"], ["-1"], ["08"], ["two"], ["1", "2"]])
 def test_the_number_of_backups_to_keep_must_be_positive(count: list[str], backups: Path) -> None:
     done = run(SCRIPTS / "madkv-backups", backups, *count, MADKV_ADDRESS="no address")
     assert (done.returncode, done.stderr[:6], names_in(backups)) == (2, "usage:", OLD)
 
 
+@pytest.mark.gate
 def test_the_nightly_loop_makes_up_for_a_missed_backup_and_obeys_sigterm(
     backups: Path, durable_store: StoreProcess
 ) -> None:

@@ -28,7 +28,7 @@ def test_the_default_address_comes_from_the_environment(
     assert madkv_store.get("django//:1:key")
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_backends_connect_with_the_tls_option_and_share_a_client_only_if_it_matches(tmp_path: Path) -> None:
     certificates = Certificates(tmp_path, ["s0"])
     with ServerProcess(*certificates.words("s0")) as server:
@@ -39,7 +39,7 @@ def test_backends_connect_with_the_tls_option_and_share_a_client_only_if_it_matc
         cache.store.close()
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_backend_created_before_the_fixture_uses_only_the_fixtures_store(request: pytest.FixtureRequest) -> None:
     with ServerProcess() as real, BlockingClient(real.address) as real_store, pytest.MonkeyPatch.context() as patch:
         patch.setenv("MADKV_ADDRESS", real.address)

@@ -138,12 +138,12 @@ def run_in(project: Path, *command: str | Path, **files: str) -> str:
     return done.stdout + done.stderr
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_pytest_redirects_a_client_that_was_created_at_import(real: BlockingClient, tmp_path: Path) -> None:
     assert "2 passed" in run_in(tmp_path, *pytest_command(tmp_path, PYTEST))
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_unittest_redirects_it_also_in_exit_handlers(real: BlockingClient, tmp_path: Path) -> None:
     case = CASE.format(name="Async", base="unittest.IsolatedAsyncioTestCase")
     shop = SHOP + "atexit.register(lambda: print('at exit:', reset()))"
@@ -151,7 +151,7 @@ def test_unittest_redirects_it_also_in_exit_handlers(real: BlockingClient, tmp_p
     assert "Ran 2 tests" in output and "at exit: 2" in output and "Exception" not in output
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", ["1", "3"])
 def test_djangos_runner_redirects_all_tests(real: BlockingClient, tmp_path: Path, workers: str) -> None:
     cases = PLAIN_DJANGO + "".join(CASE.format(name=name, base="SimpleTestCase") for name in ("First", "Second"))

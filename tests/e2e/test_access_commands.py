@@ -25,7 +25,7 @@ from tests.processes import StoreProcess, free_address, madkv, madkv_refusal
 from tests.released.machines import Machines, run
 from tools.harness import released
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
@@ -39,6 +39,7 @@ def store(root: Path) -> Iterator[StoreProcess]:
         yield store
 
 
+@pytest.mark.gate
 def test_rights_change_on_an_open_connection(store: StoreProcess, root: Path, tmp_path: Path) -> None:
     first = enrol(root, tmp_path / "first", "web", "--write", "web/", "--read", "config/")
     with client(store.address, first) as web:
@@ -70,6 +71,7 @@ def test_rights_change_on_an_open_connection(store: StoreProcess, root: Path, tm
         assert web.get("web/a") == b"1"
 
 
+@pytest.mark.gate
 def test_certificates_from_the_ca_of_a_store(store: StoreProcess, root: Path, tmp_path: Path) -> None:
     succeed("certificates", "--ca", root / "tls", "--clients", "job", "--dir", tmp_path / "listed")
     with client(store.address, tmp_path / "listed", "job") as job:
@@ -83,6 +85,7 @@ def test_certificates_from_the_ca_of_a_store(store: StoreProcess, root: Path, tm
         assert program.get("job") == b"1"
 
 
+@pytest.mark.gate
 def test_a_restored_store_keeps_its_programs(store: StoreProcess, root: Path, tmp_path: Path) -> None:
     kept = enrol(root, tmp_path / "kept", "kept", "--write", "kept/")
     gone = enrol(root, tmp_path / "gone", "gone")

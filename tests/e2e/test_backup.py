@@ -27,7 +27,7 @@ from tests.needs import need_linux
 from tests.processes import ROOT, Process, free_address, madkv, madkv_command, madkv_refusal
 from tools.harness.cluster import Cluster
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 LAST = b"\xff" * 511
 PAIRS = {b"%c%05d" % (ord("A") + number % 58, number): b"%d" % number * (number % 50) for number in range(12_000)}
@@ -86,6 +86,7 @@ def empty(tmp_path: Path) -> Iterator[Cluster]:
         yield cluster
 
 
+@pytest.mark.gate
 def test_backup_saves_the_whole_cluster(full: Cluster, file: Path) -> None:
     done = madkv("check", file, "--json")
     found = json.loads(done.stdout)
@@ -129,6 +130,7 @@ def shell(script: str, cluster: Cluster, directory: Path, **streams) -> subproce
     return subprocess.run(["bash", "-c", script], cwd=directory, env=environment, text=True, check=False, **streams)
 
 
+@pytest.mark.gate
 def test_a_backup_streams_into_a_restore(full: Cluster, empty: Cluster, tmp_path: Path) -> None:
     (work := tmp_path / "work").mkdir()
     done = shell(f"madkv backup - | tee copy | madkv restore - --address {empty.address}", full, work)
@@ -205,6 +207,7 @@ def test_a_failed_stdout_does_not_affect_the_result(full: Cluster, tmp_path: Pat
     assert verify(path).pairs == len(PAIRS)
 
 
+@pytest.mark.gate
 def test_restore_into_a_different_topology(full: Cluster, file: Path, empty: Cluster) -> None:
     words = ("restore", file, "--managers", empty.address)
     assert madkv_refusal(2, *words, "--resume") == "no restore was interrupted in this cluster: leave out --resume"
@@ -257,6 +260,7 @@ def stalled(*words: str | Path) -> Iterator[Process]:
         yield restoring
 
 
+@pytest.mark.gate
 def test_an_interrupted_restore_can_be_resumed(file: Path, empty: Cluster, tmp_path: Path) -> None:
     """An incomplete restore is detected and blocks backups. It can be resumed only with the same file."""
     words = ("restore", file, "--managers", empty.address)
@@ -415,6 +419,7 @@ def test_a_restore_survives_losing_its_last_response(
     assert held(empty) == PAIRS
 
 
+@pytest.mark.gate
 def test_a_damaged_file_changes_nothing(file: Path, empty: Cluster, tmp_path: Path) -> None:
     damaged = tmp_path / "damaged"
     whole = file.read_bytes()
@@ -427,6 +432,7 @@ def test_a_damaged_file_changes_nothing(file: Path, empty: Cluster, tmp_path: Pa
     assert held(empty) == {}
 
 
+@pytest.mark.gate
 def test_backup_survives_a_killed_leader(full: Cluster, tmp_path: Path) -> None:
     """The group is read again from its new leader."""
     path = tmp_path / "file"

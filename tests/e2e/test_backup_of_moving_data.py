@@ -20,7 +20,7 @@ from tools.linearizability.checker import Verdict, check
 from tools.linearizability.history import Kind, Operation
 from tools.linearizability.read_views import moments
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 KEYS = [b"%c%d" % (letter, number) for letter in b"09AKZakz" for number in range(4)]
 CLIENTS = 4

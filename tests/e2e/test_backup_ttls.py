@@ -54,7 +54,7 @@ def has_left(store: BlockingClient, key: bytes, seconds: float) -> bool:
     return seconds - SLACK_SECONDS < (store.seconds_left(key) or 0) <= seconds + 0.5
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_restore_subtracts_the_age_from_each_ttl(source: Cluster, tmp_path: Path) -> None:
     assert backup(tmp_path / "file", source.address) == 0
     with StoreProcess(tmp_path / "new") as machine, BlockingClient(machine.address) as store:
@@ -67,7 +67,7 @@ def test_a_restore_subtracts_the_age_from_each_ttl(source: Cluster, tmp_path: Pa
         assert "s0 has 2 keys with a TTL, of at most " in madkv("status", "--managers", machine.address).stdout
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_an_import_of_absent_keys_keeps_and_counts_the_others(source: Cluster, tmp_path: Path) -> None:
     (tmp_path / "file").write_text('{"a permanent": "older", "deleted": "back"}')
     done = madkv("import", "--if-absent", tmp_path / "file", "--managers", source.address)
@@ -76,7 +76,7 @@ def test_an_import_of_absent_keys_keeps_and_counts_the_others(source: Cluster, t
     assert done.stdout == "imported 1 pair, and left 1 existing key unchanged\n"
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_an_import_of_absent_keys_writes_nothing_if_a_pair_exceeds_a_transaction(
     source: Cluster, tmp_path: Path
 ) -> None:
@@ -96,7 +96,7 @@ def test_a_read_of_a_range_returns_only_its_keys(source: Cluster) -> None:
     assert day[:2] == (b"y day", b"3") and DAY - SLACK_SECONDS < day[2] / 1000 <= DAY
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_progress_is_shown_on_a_terminal_and_erased(source: Cluster, tmp_path: Path) -> None:
     """Throttling is disabled, so that a small store is enough."""
     need("terminals")
@@ -134,7 +134,7 @@ def expiring_across_finish_upgrade(address: str) -> list[bytes]:
     return expiring
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.usefixtures("git_history")
 def test_ttls_survive_an_upgrade_and_never_become_permanent_in_the_last_release(
     source: Cluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]

@@ -24,7 +24,7 @@ from tests.processes import free_address, madkv, patient_queries
 from tests.waiting import wait_in_asyncio, wait_until
 from tools.harness.cluster import Cluster
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 PREFIXES = ("0", "M", "Zebra", "usertable_user7", "z")
 """Key prefixes that cover all partitions."""
@@ -166,6 +166,7 @@ def is_blocked(worker: Worker) -> bool:
 # --- With and without replication -------------------------------------------------------------------------------------
 
 
+@pytest.mark.gate
 def test_all_nodes_shut_down_gracefully_and_serve_again_after_a_restart(cluster: Cluster, worker: Worker) -> None:
     shut_down(cluster, *cluster.shape.nodes())
     cluster.start_all()
@@ -198,6 +199,7 @@ def test_queries_during_shutdown_leave_no_traceback(cluster: Cluster) -> None:
     cluster.wait_until_serving()
 
 
+@pytest.mark.gate
 def test_clients_continue_after_all_nodes_are_killed_and_restarted(cluster: Cluster, worker: Worker) -> None:
     with Worker(cluster.address) as another:
         another.wait_for_progress()
@@ -245,7 +247,7 @@ def test_nodes_shut_down_cleanly_before_bootstrap(tmp_path: Path) -> None:
 # --- With replicas ----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.alone
+@pytest.mark.slow
 @replicated
 def test_a_leader_transfers_leadership_on_shutdown(cluster: Cluster) -> None:
     with Worker(cluster.address) as worker:
@@ -280,6 +282,7 @@ def replace_disk(cluster: Cluster, node: NodeId) -> str:
     return madkv("replace-disk", node, "--managers", cluster.address).stderr
 
 
+@pytest.mark.gate
 @replicated
 @pytest.mark.parametrize("name", ["s0.1", "m.1"])
 def test_a_lost_disk_is_replaced(cluster: Cluster, name: str) -> None:
@@ -320,6 +323,7 @@ def transfer(*words: str) -> tuple[int, str, str]:
     return done.returncode, done.stdout.removesuffix("\n"), done.stderr.removesuffix("\n")
 
 
+@pytest.mark.gate
 @replicated
 @pytest.mark.parametrize("group", ["s0", "m"])
 @patient_queries()
@@ -440,6 +444,7 @@ class Swaps:
             assert sorted(found, key=str) == sorted(self._written[place], key=str)
 
 
+@pytest.mark.gate
 @replicated
 def test_swaps_are_applied_exactly_once_while_leaders_are_killed(cluster: Cluster) -> None:
     async def main() -> None:

@@ -11,10 +11,11 @@ from madkv.wire.two_phase import PreparedTransaction, TransactionId, encode_prep
 from madkv.wire.writes import PREPARE
 from tools.harness.cluster import Cluster
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 KEYS = [b"%c" % letter for letter in range(ord("a"), ord("z") + 1)]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("tls", [False, True])
 def test_an_abandoned_prepared_transaction_is_resolved(tmp_path: Path, tls: bool) -> None:
     """With TLS, the servers query each other with their own certificates."""

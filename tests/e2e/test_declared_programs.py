@@ -44,7 +44,7 @@ from tests.processes import (
 from tests.waiting import wait_until
 from tools.harness import released
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(autouse=True)
@@ -85,6 +85,7 @@ def store(base: Path) -> Iterator[StoreProcess]:
         yield store
 
 
+@pytest.mark.gate
 def test_instances_share_one_listed_key_and_have_the_declared_rights(store: StoreProcess, base: Path, tmp_path: Path):
     before = table_of(base / "data")
     assert "declared with `madkv start --program`: backup, web" in succeed("access", "--dir", base / "data")
@@ -104,11 +105,13 @@ def test_instances_share_one_listed_key_and_have_the_declared_rights(store: Stor
     assert table_of(base / "data") == before
 
 
+@pytest.mark.gate
 def test_an_unknown_secret_is_refused_and_leaves_nothing(store: StoreProcess, base: Path) -> None:
     assert "declares no program with this secret" in madkv_refusal(1, *joining(store.address, base, "stranger"))
     assert not (base / "stranger").exists()
 
 
+@pytest.mark.gate
 def test_a_declaration_waits_until_the_store_is_founded(store: StoreProcess, base: Path, monkeypatch) -> None:
     admin = rights.admin_client_in(root := base / "data")
     admin.cluster_status = attrs.evolve(admin.cluster_status, partition_map=None)
@@ -119,12 +122,14 @@ def test_a_declaration_waits_until_the_store_is_founded(store: StoreProcess, bas
     assert "early" not in table_of(root).programs
 
 
+@pytest.mark.gate
 def test_the_certificates_of_a_machine_are_not_overwritten(store: StoreProcess, base: Path) -> None:
     tls = base / "data" / "tls"
     for words in (joining(store.address, base, "web", tls), [*invitation(base / "data", "invited"), "--dir", tls]):
         assert "has other files than a program's certificate" in madkv_refusal(1, *words)
 
 
+@pytest.mark.gate
 def test_an_invitation_fills_an_empty_directory_and_may_be_repeated(store: StoreProcess, base: Path, tmp_path: Path):
     root, keys = base / "data", []
     first, second = invitation(root, "job"), invitation(root, "job")
@@ -172,6 +177,7 @@ def impostor(directory: Path, authority: Authority, respond: Callable[[Box], byt
         serving.result()
 
 
+@pytest.mark.gate
 def test_an_impostor_can_neither_relay_a_proof_nor_send_it_back(store: StoreProcess, base: Path, tmp_path: Path):
     authority = Authority(base / "data" / "tls")
     pem = authority.certificate.public_bytes(Encoding.PEM)
@@ -189,6 +195,7 @@ def test_an_impostor_can_neither_relay_a_proof_nor_send_it_back(store: StoreProc
     assert "does not know the program's secret" in why and not (tmp_path / "web").exists()
 
 
+@pytest.mark.gate
 def test_a_connection_allows_only_one_enrolment_attempt(store: StoreProcess, base: Path, tmp_path: Path) -> None:
     secret = ProgramSecret.derive(read_secret(secret_file(base, "web")))
     write_self_signed(tmp_path)
@@ -202,6 +209,7 @@ def test_a_connection_allows_only_one_enrolment_attempt(store: StoreProcess, bas
 # --- The life of a store ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.gate
 def test_enrolment_waits_for_the_store_and_no_restart_undoes_allow_or_revoke(tmp_path: Path) -> None:
     root, address, programs = tmp_path / "data", free_address(), [declaration(tmp_path, each) for each in "ab"]
     with Process(madkv_command(*joining(address, tmp_path, "a"))) as early:
@@ -223,6 +231,7 @@ def test_enrolment_waits_for_the_store_and_no_restart_undoes_allow_or_revoke(tmp
             reader.put("web/a", "1")
 
 
+@pytest.mark.gate
 def test_status_warns_of_declarations_that_differ_from_what_is_in_force(tmp_path: Path) -> None:
     root, programs = tmp_path / "data", [declaration(tmp_path, each) for each in "abc"]
 
@@ -245,6 +254,7 @@ def test_status_warns_of_declarations_that_differ_from_what_is_in_force(tmp_path
         assert revoked.startswith("program c was revoked")
 
 
+@pytest.mark.gate
 def test_a_store_that_got_tls_later_stays_open_but_restricts_a_declared_program(tmp_path: Path) -> None:
     StoreProcess(root := tmp_path / "data").end()
     with StoreProcess(root, "--secure", declaration(tmp_path, "web")) as store:
@@ -254,6 +264,7 @@ def test_a_store_that_got_tls_later_stays_open_but_restricts_a_declared_program(
         assert not table_of(root).is_closed
 
 
+@pytest.mark.gate
 def test_enrolment_gives_up_with_the_reason(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(enrol_program, "WAIT_SECONDS_MAX", 0)
     assert "--program needs TLS" in madkv_refusal(
@@ -264,6 +275,7 @@ def test_enrolment_gives_up_with_the_reason(tmp_path: Path, monkeypatch: pytest.
     assert "no certificate within" in why and "has no TLS" in why and "Connection refused" in why
 
 
+@pytest.mark.gate
 def test_enrolment_works_at_any_machine_that_declares_and_after_a_new_ca(tmp_path: Path) -> None:
     root, web, api = tmp_path / "0", declaration(tmp_path, "web"), declaration(tmp_path, "api")
     shared = f"--secret-file={secret_file(tmp_path, 'store')}"
@@ -291,6 +303,7 @@ def test_enrolment_works_at_any_machine_that_declares_and_after_a_new_ca(tmp_pat
         succeed(*joining(f"{second.address},{first.address}", tmp_path, "web"))
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("git_history")
 def test_an_older_machine_says_that_it_is_too_old_and_preserves_declarations(tmp_path: Path) -> None:
     old, root, other = released.shared(released.FOURTH), tmp_path / "0", tmp_path / "1"

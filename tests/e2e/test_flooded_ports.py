@@ -18,7 +18,7 @@ from madkv.wire import codec
 from tests.processes import StoreProcess, wait_until_it_survives, with_files
 from tools.harness.cluster import Cluster
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 HELLO = codec.request(1, codec.HELLO, codec.hello_fields())
 FILES = FILES_RESERVED + CONNECTIONS_MIN

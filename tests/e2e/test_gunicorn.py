@@ -17,7 +17,7 @@ from tests.needs import need
 from tests.processes import StoreProcess, wait_until_it_survives
 from tools.harness.machines import Machines
 
-pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 REQUESTS = 3000
 WORKERS = {"sync": [], "gthread": ["--threads", "8"], "gevent": []}

@@ -25,7 +25,7 @@ from tests.released.directories import opened
 from tools.fixtures.stores import log_of
 from tools.harness import released
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 RIGHTS = {
     "web": ("--write", "web/", "--write", "django/web/", "--write", "limits/web/", "--read", "config/"),
@@ -57,10 +57,12 @@ def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
         yield Store(process.address, root)
 
 
+@pytest.mark.gate
 def test_the_blocking_client_is_limited_to_the_programs_rights(store: Store) -> None:
     limited_program.main(store.address, str(store.root / "web"), "Denied")
 
 
+@pytest.mark.gate
 def test_the_last_released_client_gets_denials_as_invalid_argument(store: Store) -> None:
     need("history")
     code = f"import runpy; runpy.run_path({limited_program.__file__!r}, run_name='__main__')"
@@ -68,6 +70,7 @@ def test_the_last_released_client_gets_denials_as_invalid_argument(store: Store)
     subprocess.run([*command, store.address, store.root / "web", "InvalidArgument"], check=True, timeout=120)
 
 
+@pytest.mark.gate
 def test_a_denied_call_does_not_fail_those_that_share_its_message(store: Store) -> None:
     async def work() -> None:
         async with AsyncClient(store.address, tls=store.tls()) as client:
@@ -80,6 +83,7 @@ def test_a_denied_call_does_not_fail_those_that_share_its_message(store: Store) 
     asyncio.run(work())
 
 
+@pytest.mark.gate
 @pytest_twisted.ensureDeferred
 async def test_the_twisted_client_is_limited_to_the_programs_rights(store: Store) -> None:
     client = TwistedClient(reactor, store.address, tls=store.tls())
@@ -91,6 +95,7 @@ async def test_the_twisted_client_is_limited_to_the_programs_rights(store: Store
         await client.close()
 
 
+@pytest.mark.gate
 def test_the_commands_and_the_line_client_are_limited_to_the_programs_rights(store: Store) -> None:
     assert madkv("get", "config/a", *store.options()).stdout.strip() == "c"
     for words in ("put", "config/a", "x"), ("list", "other/"), ("watch", "other/"):
@@ -102,6 +107,7 @@ def test_the_commands_and_the_line_client_are_limited_to_the_programs_rights(sto
     assert done.stdout == "GET config/a c\n" and "line 1: program web may not read the key 'other/a'" in done.stderr
 
 
+@pytest.mark.gate
 def test_the_cache_and_rate_limit_backends_work_only_within_the_programs_prefix(store: Store) -> None:
     cache = MadKVCache(store.address, {"KEY_PREFIX": "web", "OPTIONS": {"tls": store.tls()}})
     storage = MadKVStorage(f"madkv://{store.address}", key_prefix="web", tls=store.tls())
@@ -117,6 +123,7 @@ def test_the_cache_and_rate_limit_backends_work_only_within_the_programs_prefix(
         cache.store.close()
 
 
+@pytest.mark.gate
 def test_a_read_only_program_makes_backups_and_exports(store: Store, tmp_path: Path) -> None:
     assert madkv("backup", tmp_path / "backup", *store.options("nightly")).returncode == 0
     assert madkv("check", tmp_path / "backup").returncode == 0
@@ -132,6 +139,7 @@ def test_a_read_only_program_makes_backups_and_exports(store: Store, tmp_path: P
     assert madkv("export", *store.options()).stderr.endswith("program web may not read all keys\n")
 
 
+@pytest.mark.gate
 def test_a_new_partition_has_its_table_before_it_owns_a_key(tmp_path: Path) -> None:
     with StoreProcess(tmp_path, "--secure") as process:
         process.stop()

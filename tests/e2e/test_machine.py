@@ -28,7 +28,7 @@ from tools.faults.machine import Machine
 SECONDS_MAX = 1200
 """Ten times the duration on two idle cores."""
 
-pytestmark = [pytest.mark.ci, pytest.mark.timeout(SECONDS_MAX)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(SECONDS_MAX)]
 
 
 @pytest.fixture(scope="module")

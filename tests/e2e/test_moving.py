@@ -16,7 +16,7 @@ from madkv.operate.admin import move, transfer_to
 from madkv.operate.admin_client import AdminClient
 from tools.harness.cluster import Cluster
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 LISTS = ("managers", "manager_p2ps", "servers", "server_p2ps")
 HOST = "127.0.0.2" if sys.platform == "linux" else "127.0.0.1"
@@ -100,6 +100,7 @@ def move_while_clients_work(cluster: Cluster, name: str) -> None:
     assert move([f"{name}={cluster.shape.address(node)}"], cluster.address) == 0
 
 
+@pytest.mark.gate
 def test_nodes_move_to_new_addresses_without_losing_writes(tmp_path: Path) -> None:
     with FirstArguments.local(tmp_path, partitions=1, rf=3, managers=3) as cluster:
         cluster.first = cluster.shape

@@ -19,7 +19,7 @@ from madkv.tls import TLSFiles
 from tests.e2e.access import enrol, invitation, succeed
 from tests.processes import StoreProcess, patient_queries
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
@@ -39,6 +39,7 @@ def days_in(output: str) -> list[int]:
     return [5 * round((each - datetime.now(UTC).date()).days / 5) for each in dates]
 
 
+@pytest.mark.gate
 def test_each_way_to_issue_has_the_same_lifetime_and_prints_the_expiry(
     store: StoreProcess, root: Path, tmp_path: Path
 ) -> None:
@@ -105,6 +106,7 @@ CALLS = {
 each_call = pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
 
 
+@pytest.mark.gate
 @each_call
 def test_a_denied_blocking_client_rereads_its_files(
     store: StoreProcess, program: Program, call: Callable[[Any], Any]
@@ -117,6 +119,7 @@ def test_a_denied_blocking_client_rereads_its_files(
         call(client)
 
 
+@pytest.mark.gate
 @each_call
 def test_a_denied_asyncio_client_rereads_its_files(
     store: StoreProcess, program: Program, call: Callable[[Any], Any]
@@ -132,6 +135,7 @@ def test_a_denied_asyncio_client_rereads_its_files(
     asyncio.run(work())
 
 
+@pytest.mark.gate
 @each_call
 @pytest_twisted.ensureDeferred
 async def test_a_denied_twisted_client_rereads_its_files(

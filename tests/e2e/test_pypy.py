@@ -25,7 +25,7 @@ from tools.harness.gateway import RespClient, running_gateway
 from tools.harness.interpreters import PYPY
 from tools.harness.machines import Machines
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 BACKUPS = 200
 PAIRS = {b"%c%03d" % (letter, number): bytes(10_000) for letter in b"az" for number in range(30)}

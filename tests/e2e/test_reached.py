@@ -9,7 +9,7 @@ import pytest
 from tests.needs import need
 from tests.processes import ROOT
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 SECONDS_MAX = 300
 

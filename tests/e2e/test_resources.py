@@ -28,7 +28,7 @@ from madkv.wire.pending_calls import Caller
 from tests.processes import Process, free_address, patient_queries
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("impatient", "signals_as_before")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("impatient", "signals_as_before")]
 
 RUNS_MIN, ROTATIONS = 20, 3
 """The slots and files are counted exactly, so a leak shows long before they run out."""
@@ -204,6 +204,7 @@ REQUESTS: dict[str, Callable[[BlockingClient], object]] = {
 }
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("name", REQUESTS)
 def test_requests_leave_nothing_behind(store: Store, killer: Killer, name: str) -> None:
     def run() -> None:

@@ -19,7 +19,7 @@ from tests.e2e.access import assert_shut_out, await_machines, client, enrol, inv
 from tests.processes import Process, StoreProcess, free_address, madkv, madkv_refusal, patient_queries
 from tools.harness import released
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 AMP_SCRIPT = """
 import sys
@@ -72,6 +72,7 @@ def fill(root: Path, row: Row) -> None:
     rights.change(rights.admin_client_in(root), edit)
 
 
+@pytest.mark.gate
 def test_one_key_is_revoked_and_the_others_keep_working(store: StoreProcess, root: Path, tmp_path: Path) -> None:
     first, second, third = (enrol(root, tmp_path / name, "fleet", "--write", "web/") for name in "abc")
     with client(store.address, first) as program:
@@ -83,6 +84,7 @@ def test_one_key_is_revoked_and_the_others_keep_working(store: StoreProcess, roo
         assert_shut_out(store.address, directory, "this key of program fleet was revoked")
 
 
+@pytest.mark.gate
 def test_a_deleted_row_revives_no_key_and_no_invitation(store: StoreProcess, root: Path, tmp_path: Path) -> None:
     old, unused = enrol(root, tmp_path / "old", "preview"), invitation(root, "preview")
     for name in ("preview", "kept"):
@@ -100,6 +102,7 @@ def test_a_deleted_row_revives_no_key_and_no_invitation(store: StoreProcess, roo
     succeed(*bystander, "--dir", tmp_path / "bystander")
 
 
+@pytest.mark.gate
 def test_an_invitation_warns_if_it_changes_rights(store: StoreProcess, root: Path) -> None:
     for words in (("--write", "web/"), ("--write", "web/"), ()):
         assert "warning" not in madkv("invite", "team", *words, "--dir", root).stderr

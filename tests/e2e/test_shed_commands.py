@@ -17,7 +17,7 @@ from tests.client.proxy import Relay
 from tests.e2e.access import enrol, invitation, succeed
 from tests.processes import StoreProcess, free_address, madkv
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 USER_CANCELED_ALERT = b"\x15\x03\x03\x00\x02\x02\x5a"
 READ_BYTES = 1 << 16
@@ -64,24 +64,28 @@ def port(store: StoreProcess) -> Iterator[CrowdedPort]:
         yield port
 
 
+@pytest.mark.gate
 def test_an_invited_program_enrols(root: Path, port: CrowdedPort, tmp_path: Path) -> None:
     secret = invitation(root, "invited", "--write", "web/")[-1]
     succeed("certificates", "--join", port.address, "--secret", secret, "--dir", tmp_path)
     assert port.shed == 2
 
 
+@pytest.mark.gate
 def test_a_declared_program_enrols_and_says_why_it_waits(root: Path, port: CrowdedPort, tmp_path: Path) -> None:
     done = madkv("certificates", "--join", port.address, "--secret-file", root.with_name("secret"), "--dir", tmp_path)
     assert done.returncode == 0, done
     assert f"{port.address}: {OVERLOADED}" in done.stderr
 
 
+@pytest.mark.gate
 def test_a_program_refreshes_its_ca(root: Path, port: CrowdedPort, tmp_path: Path) -> None:
     enrol(root, tmp_path, "refreshing", "--write", "web/")
     assert "already has the newest CA" in succeed("certificates", "--refresh", port.address, "--dir", tmp_path)
     assert port.shed == 1
 
 
+@pytest.mark.gate
 def test_the_retries_end_with_the_reason(
     root: Path, port: CrowdedPort, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -91,6 +95,7 @@ def test_the_retries_end_with_the_reason(
         refresh.refresh(tmp_path, parse_address(port.address))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("words", [("put", "key", "value"), ("access",)])
 def test_commands_of_clients_and_operators_succeed(
     root: Path, port: CrowdedPort, words: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
@@ -100,6 +105,7 @@ def test_commands_of_clients_and_operators_succeed(
     assert port.shed > 0
 
 
+@pytest.mark.gate
 def test_an_invited_machine_joins(root: Path, port: CrowdedPort, tmp_path: Path) -> None:
     secret = succeed("invite", "--dir", root).split("--secret ")[1].split()[0]
     succeed("start", free_address(), "--dir", tmp_path, "--join", port.address, "--secret", secret, "--prepare")

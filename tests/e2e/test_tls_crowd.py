@@ -32,7 +32,7 @@ from tests.processes import ServerProcess
 from tests.waiting import wait_in_asyncio, wait_until
 from tools.harness.cluster import Cluster
 
-pytestmark = [pytest.mark.ci, pytest.mark.skipif(sys.platform != "linux", reason="only Linux sheds handshakes")]
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="only Linux sheds handshakes")]
 
 SECONDS_MAX = 60
 READ_BYTES = 1 << 16

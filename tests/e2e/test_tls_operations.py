@@ -32,7 +32,7 @@ from tools.harness.cluster import Cluster
 from tools.harness.network import on_hosts
 from tools.recipes.certificates import use_tls
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 SECONDS_MAX = 120.0
 EVERY = (authority.VARIABLE, *VARIABLES)
@@ -81,6 +81,7 @@ def file(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return file
 
 
+@pytest.mark.gate
 def test_a_backup_is_restored_into_another_tls_cluster(cluster: Cluster, file: Path, tmp_path: Path) -> None:
     done = madkv(cluster, "restore", str(file))
     assert done.returncode == 2 and "the cluster is not empty" in done.stderr
@@ -91,6 +92,7 @@ def test_a_backup_is_restored_into_another_tls_cluster(cluster: Cluster, file: P
             assert dict(client.scan(b"", b"~")) == PAIRS
 
 
+@pytest.mark.gate
 def test_leadership_is_transferred(cluster: Cluster) -> None:
     follower = next(node for node in cluster.shape.nodes("s0") if node != cluster.leader("s0"))
     done = madkv(cluster, "transfer-leader", str(follower))
@@ -104,6 +106,7 @@ def is_logged(line: re.Pattern[str], logs: list[Path]) -> bool:
     return any(line.search(log.read_text()) for log in logs)
 
 
+@pytest.mark.gate
 def test_operator_commands_refuse_a_client_certificate(cluster: Cluster, tmp_path: Path) -> None:
     """Nothing is executed, and both sides log the reason in one line."""
     leader = cluster.leader("s0")
@@ -157,6 +160,7 @@ def test_operators_without_certificates_are_told_why(cluster: Cluster, file: Pat
     assert PLAIN_AT_TLS in done.stderr
 
 
+@pytest.mark.gate
 def test_certificates_are_renewed_under_load_without_dropping_connections(cluster: Cluster) -> None:
     """All nodes reload their certificates without dropping any client or peer connection."""
     with BlockingClient(managers=cluster.address) as client:

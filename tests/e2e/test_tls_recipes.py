@@ -20,7 +20,7 @@ from tools.harness.cluster import Cluster
 from tools.recipes import node
 from tools.recipes.node import command, with_certificates
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 SECONDS_MAX = 120
 WITH_PLAIN_NODES = "it requires TLS, and this side has no certificate"
@@ -48,6 +48,7 @@ def run(tool: str, directory: Path, *words: str) -> subprocess.CompletedProcess[
     return forking.run(command, cwd=ROOT, capture_output=True, text=True, timeout=SECONDS_MAX)
 
 
+@pytest.mark.gate
 def test_the_recipes_start_operate_and_remove_a_tls_cluster(tmp_path: Path) -> None:
     root = tmp_path / "cluster"
     up = operate("up", f"root={root}", "partitions=1", "rf=1", "managers=1", "tls=yes")
@@ -75,6 +76,7 @@ def test_the_recipes_start_operate_and_remove_a_tls_cluster(tmp_path: Path) -> N
     assert not root.exists()
 
 
+@pytest.mark.gate
 def test_a_cluster_restores_the_tls_environment(tmp_path: Path) -> None:
     with Cluster.local(tmp_path / "cluster", 1, None, tls=True) as cluster:
         assert os.environ["MADKV_TLS_CERT"] == str(cluster.certificates / "client.pem")
@@ -82,6 +84,7 @@ def test_a_cluster_restores_the_tls_environment(tmp_path: Path) -> None:
     assert not any(name.startswith("MADKV_TLS") for name in os.environ)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("tool", "words"),
     [
@@ -97,6 +100,7 @@ def test_tools_that_start_their_own_cluster_pass_with_tls(tmp_path: Path, tool: 
     assert done.stdout.splitlines()[-1].endswith("PASSED")
 
 
+@pytest.mark.gate
 def test_the_fuzzer_takes_certificates_from_the_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The tools use the certificate directory from the environment, and get no response without it."""
     directory = tmp_path / "tls"
@@ -110,6 +114,7 @@ def test_the_fuzzer_takes_certificates_from_the_environment(tmp_path: Path, monk
         assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.gate
 def test_a_service_without_certificates_is_a_one_line_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MADKV_TLS", str(tmp_path / "nowhere"))
     done = forking.run(
@@ -119,6 +124,7 @@ def test_a_service_without_certificates_is_a_one_line_error(tmp_path: Path, monk
     assert (done.returncode, done.stderr) == (1, f"madkv bench: {line}\n")
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("words", [["run", "s0", "madkv-server"], ["p2", "m", "a:1", "a:2", "backer"]])
 def test_a_node_without_certificates_is_a_one_line_error(words: list[str], tmp_path: Path) -> None:
     done = subprocess.run(
@@ -133,6 +139,7 @@ def test_a_node_without_certificates_is_a_one_line_error(words: list[str], tmp_p
     assert (done.returncode, done.stderr) == (1, f"madkv service: {line}\n")
 
 
+@pytest.mark.gate
 def test_tls_is_refused_for_an_existing_plaintext_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A user who requests TLS through `./justw` must not be left believing that it is on."""
     root = tmp_path / "cluster"
@@ -145,6 +152,7 @@ def test_tls_is_refused_for_an_existing_plaintext_cluster(tmp_path: Path, monkey
         assert operate("down", f"root={root}").returncode == 0
 
 
+@pytest.mark.gate
 def test_each_node_gets_its_own_certificate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert with_certificates("s0.1", ["--splits=g"]) == ["--splits=g"]
     (tmp_path / "tls").mkdir()

@@ -27,7 +27,7 @@ from tests.processes import Process, ServerProcess
 from tools.fixtures.dialogue import Dialogue
 from tools.harness.cluster import Cluster
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 REFUSES = "it refuses this side's certificate"
 
@@ -69,12 +69,14 @@ def refused(process: Process, why: str) -> None:
 # --- Clients of a server ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.gate
 def test_an_expired_certificate_is_rejected(server: ServerProcess, certificates: Certificates, tmp_path: Path) -> None:
     with line_client(tmp_path, "--server", server.address, *certificates.words("expired")) as client:
         client.wait_for(rf"^madkv: waiting for {server.address}: {REFUSES}, which has expired$")
     refused(server, "its certificate has expired")
 
 
+@pytest.mark.gate
 def test_a_certificate_from_another_ca_is_rejected(
     server: ServerProcess, certificates: Certificates, tmp_path: Path
 ) -> None:
@@ -85,6 +87,7 @@ def test_a_certificate_from_another_ca_is_rejected(
     refused(server, "its certificate was not issued by the CA that is trusted here")
 
 
+@pytest.mark.gate
 def test_a_client_rejects_an_untrusted_ca(server: ServerProcess, certificates: Certificates, tmp_path: Path) -> None:
     with line_client(tmp_path, "--server", server.address, *options(certificates.trusting_another_ca)) as client:
         client.wait_for(
@@ -93,6 +96,7 @@ def test_a_client_rejects_an_untrusted_ca(server: ServerProcess, certificates: C
     refused(server, f"{REFUSES}, which was not issued by the CA that is trusted there")
 
 
+@pytest.mark.gate
 def test_a_client_without_a_certificate_is_rejected(server: ServerProcess, certificates: Certificates) -> None:
     context = ssl.create_default_context(cafile=certificates.of("client").ca)
     with (
@@ -106,6 +110,7 @@ def test_a_client_without_a_certificate_is_rejected(server: ServerProcess, certi
     refused(server, "it presented no certificate")
 
 
+@pytest.mark.gate
 def test_a_certificate_without_a_madkv_name_is_rejected(server: ServerProcess, certificates: Certificates) -> None:
     stranger = certificates.issue("stranger", "https://example.com/", is_node=False)
     assert refusal_of(stranger, server.address) == f"{REFUSES}: its role, node or address is not allowed there"
@@ -116,6 +121,7 @@ def test_a_certificate_without_a_madkv_name_is_rejected(server: ServerProcess, c
     )
 
 
+@pytest.mark.gate
 def test_a_tls_server_refuses_a_plaintext_client(server: ServerProcess, tmp_path: Path) -> None:
     with line_client(tmp_path, "--server", server.address) as client:
         client.wait_for(
@@ -126,6 +132,7 @@ def test_a_tls_server_refuses_a_plaintext_client(server: ServerProcess, tmp_path
     refused(server, "it does not speak TLS, which this port requires")
 
 
+@pytest.mark.gate
 def test_a_plaintext_server_refuses_a_tls_client(certificates: Certificates, tmp_path: Path) -> None:
     with (
         ServerProcess() as plain,
@@ -141,6 +148,7 @@ def test_a_plaintext_server_refuses_a_tls_client(certificates: Certificates, tmp
         )
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("name", "uri", "host", "said"),
     [
@@ -168,6 +176,7 @@ def test_a_client_rejects_a_server_with_the_wrong_certificate(
         client.wait_for(rf"^madkv: waiting for {address}: {said}$")
 
 
+@pytest.mark.gate
 def test_a_silent_connection_is_closed(server: ServerProcess) -> None:
     with socket.create_connection((server.host, server.port)) as silent:
         silent.settimeout(30)
@@ -176,6 +185,7 @@ def test_a_silent_connection_is_closed(server: ServerProcess) -> None:
     refused(server, "no TLS handshake within 5 seconds")
 
 
+@pytest.mark.gate
 def test_silent_connections_do_not_block_other_clients(server: ServerProcess, certificates: Certificates) -> None:
     """The port also limits how many silent connections it keeps open."""
     silent = [socket.create_connection((server.host, server.port)) for _ in range(TLS_UNVERIFIED_MAX + 1)]
@@ -198,6 +208,7 @@ def server_words(tls: TLSFiles) -> list[str]:
     return [*twistd(), "madkv-server", "--listen", "127.0.0.1:0", *options(tls)]
 
 
+@pytest.mark.gate
 def test_a_server_exits_with_the_wrong_certificate(certificates: Certificates) -> None:
     line = refusal(server_words(certificates.of("s0.1")))
     assert line == f"--tls-cert: {certificates.of('s0.1').certificate} belongs to server s0.1, not to server s0"
@@ -205,6 +216,7 @@ def test_a_server_exits_with_the_wrong_certificate(certificates: Certificates) -
     assert line.endswith("client.pem belongs to client client, not to server s0")
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("which", "said"),
     [
@@ -224,6 +236,7 @@ def test_a_server_exits_with_unusable_tls_files(certificates: Certificates, whic
     assert refusal(server_words(files)) == told.replace("nowhere", os.path.abspath("nowhere"))
 
 
+@pytest.mark.gate
 def test_a_server_exits_with_a_certificate_that_clients_would_reject(
     certificates: Certificates, tmp_path: Path
 ) -> None:
@@ -236,6 +249,7 @@ def test_a_server_exits_with_a_certificate_that_clients_would_reject(
     )
 
 
+@pytest.mark.gate
 def test_clients_report_unusable_tls_files(certificates: Certificates, tmp_path: Path) -> None:
     mine = certificates.of("client")
     words = ["--server", "127.0.0.1:1", "--tls-ca", mine.ca, "--tls-cert", mine.certificate]
@@ -250,6 +264,7 @@ def test_clients_report_unusable_tls_files(certificates: Certificates, tmp_path:
         assert client.output == f"madkv: --tls-key: {certificates.of('s0').key} does not match {mine.certificate}"
 
 
+@pytest.mark.gate
 def test_certificates_are_reloaded_without_dropping_connections(tmp_path: Path) -> None:
     certificates = Certificates(tmp_path)
     mine = certificates.of("client")
@@ -315,6 +330,7 @@ def peer_hello(cluster: Cluster, replica: int) -> bytes:
     )
 
 
+@pytest.mark.gate
 def test_the_peer_port_rejects_a_client_certificate(cluster: Cluster) -> None:
     assert refusal_of(theirs(cluster, "client"), cluster.shape.server_p2ps[0]) == (
         f"{REFUSES}: its role, node or address is not allowed there"
@@ -326,6 +342,7 @@ def test_the_peer_port_rejects_a_client_certificate(cluster: Cluster) -> None:
     logged(cluster, "m.0", "its certificate belongs to server s0.0, but a manager certificate is needed")
 
 
+@pytest.mark.gate
 def test_a_peer_rejects_a_node_that_impersonates_another(cluster: Cluster) -> None:
     with (
         connected(theirs(cluster, "s0.1"), cluster.shape.server_p2ps[0]) as connection,
@@ -335,6 +352,7 @@ def test_a_peer_rejects_a_node_that_impersonates_another(cluster: Cluster) -> No
     logged(cluster, "s0.0", ": s0.2 presents the certificate of server s0.1")
 
 
+@pytest.mark.gate
 def test_a_manager_rejects_a_node_that_impersonates_another(cluster: Cluster) -> None:
     """An impersonating client is rejected too."""
     fields = (
@@ -357,6 +375,7 @@ def test_a_manager_rejects_a_node_that_impersonates_another(cluster: Cluster) ->
         logged(cluster, "m.0", f": s0.2 presents the certificate of {shown}")
 
 
+@pytest.mark.gate
 def test_a_node_rejects_a_peer_address_that_presents_another_nodes_certificate(cluster: Cluster) -> None:
     node, address = cluster.shape.node("s0.2"), cluster.shape.server_p2ps[2]
     assert cluster.terminate(node)
@@ -370,6 +389,7 @@ def test_a_node_rejects_a_peer_address_that_presents_another_nodes_certificate(c
         cluster.wait_until_caught_up(node)
 
 
+@pytest.mark.gate
 def test_a_node_exits_with_another_nodes_certificate(cluster: Cluster, tmp_path: Path) -> None:
     words = [*twistd(), *cluster.shape.command(cluster.shape.node("s0.2"), str(tmp_path / "blank"))]
     line = refusal([*words, *options(theirs(cluster, "s0.1"))])
@@ -377,6 +397,7 @@ def test_a_node_exits_with_another_nodes_certificate(cluster: Cluster, tmp_path:
     assert not (tmp_path / "blank").exists()
 
 
+@pytest.mark.gate
 def test_a_plaintext_node_cannot_connect_to_a_tls_cluster_and_logs_why(cluster: Cluster, tmp_path: Path) -> None:
     node = cluster.shape.node("s0.2")
     assert cluster.terminate(node)

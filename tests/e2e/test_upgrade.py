@@ -36,7 +36,7 @@ from tools.faults.coordinators import ACCOUNTS, FIRST_BALANCE, counted, total
 from tools.harness import released
 from tools.harness.cluster import Cluster
 
-pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("git_history")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("git_history")]
 
 PAIRS = {b"%d.%03d" % (number % 10, number): b"value %d" % number for number in range(300)}
 CLIENT = """

@@ -151,18 +151,18 @@ def kill_leaders(root: Path, kills: int, rate: int, timeout: float) -> None:
         assert not misses
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_requests_stop_waiting_for_a_store_that_is_down(tmp_path: Path) -> None:
     for latencies in outage(tmp_path, APPLICATIONS, "killed", seconds=10, rate=SHORT_RATE, timeout=2):
         assert statistics.median(latencies) < 2
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_no_request_misses_when_the_leader_is_killed(tmp_path: Path) -> None:
     kill_leaders(tmp_path, 1, SHORT_RATE, timeout=60)
 
 
-@pytest.mark.alone
+@pytest.mark.slow
 @pytest.mark.parametrize("name", APPLICATIONS)
 @pytest.mark.parametrize("how", ["killed", "frozen"])
 def test_full_size_requests_are_fast_during_an_outage_of_a_minute(tmp_path: Path, name: str, how: str) -> None:
@@ -170,6 +170,6 @@ def test_full_size_requests_are_fast_during_an_outage_of_a_minute(tmp_path: Path
         assert sum(each < FAST_SECONDS for each in latencies) >= 0.99 * len(latencies)
 
 
-@pytest.mark.alone
+@pytest.mark.slow
 def test_full_size_no_request_misses_in_twenty_leader_kills(tmp_path: Path) -> None:
     kill_leaders(tmp_path, 20, FULL_RATE, TIMEOUT_SECONDS)

@@ -20,7 +20,7 @@ from tests.processes import ROOT, TWISTD, Process, ServerProcess, madkv
 from tools.harness import forking
 from tools.harness.cluster import Cluster
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 KEYS = [b"0", b"Zebra", b"z"]
 """Keys that cover both partitions."""
@@ -118,12 +118,14 @@ def test_a_duplicate_node_on_the_same_ports_cannot_listen(cluster: Cluster, blan
     assert refusal(command(cluster, "m.1", blank)).startswith("cannot listen on 0.0.0.0:")
 
 
+@pytest.mark.gate
 def test_a_duplicate_node_on_other_ports_is_refused_for_its_disk(cluster: Cluster, blank: Path) -> None:
     ports = unused_ports()
     line = refusal(command(cluster, "s0.1", blank, **ports))
     assert line.startswith("s0.1 is registered on another disk")
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("node", ["s0.1", "m.1"])
 def test_a_directory_that_is_in_use_is_refused(cluster: Cluster, node: str) -> None:
     path = cluster.directory(cluster.shape.node(node))
@@ -206,6 +208,7 @@ def test_a_server_exits_if_most_of_its_peer_addresses_are_wrong(cluster: Cluster
             cluster.wait_until(lambda: is_healthy(cluster), "s0.1 with other ports")
 
 
+@pytest.mark.gate
 def test_a_server_with_another_servers_identity_is_refused(cluster: Cluster, blank: Path) -> None:
     own = cluster.directory(cluster.shape.node("s0.1"))
     alone = {"replica": None, "p2p_port": None, "peers": None}
@@ -220,6 +223,7 @@ def test_a_server_with_another_servers_identity_is_refused(cluster: Cluster, bla
             )
 
 
+@pytest.mark.gate
 def test_a_server_with_the_wrong_directory_or_the_wrong_managers_is_refused(
     cluster: Cluster, other: Cluster, foreign_directories: Path, blank: Path
 ) -> None:
@@ -282,6 +286,7 @@ def test_a_manager_with_conflicting_options_is_refused(cluster: Cluster, is_blan
                 assert cluster.partition_map().replicas[0][0] == parse_address(shape.servers[0])
 
 
+@pytest.mark.gate
 def test_a_manager_with_the_wrong_directory_or_the_wrong_peers_is_refused(
     cluster: Cluster, other: Cluster, foreign_directories: Path, blank: Path
 ) -> None:

@@ -21,7 +21,7 @@ def tls_store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[StoreP
         yield store, root / "web"
 
 
-@pytest.fixture(params=["plaintext", pytest.param("tls", marks=pytest.mark.ci)])
+@pytest.fixture(params=["plaintext", pytest.param("tls", marks=pytest.mark.slow)])
 def machine(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> StoreProcess:
     """An empty store. With TLS, the test and its child processes have the invited program's certificate."""
     if request.param == "tls":

@@ -17,7 +17,7 @@ from tests.processes import Process, StoreProcess
 from tests.waiting import wait_until
 from tools.harness.cluster import Cluster
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 ROUNDS, ROUND_SECONDS = 12, 5
 """Each round ends by killing a partition leader and two example processes."""
@@ -86,6 +86,7 @@ def test_a_schedule_continues_if_its_leader_is_killed(code: str, machine: StoreP
     assert len(set(reports)) == len(reports) < reports[-1] - reports[0], "runs without a leader are skipped"
 
 
+@pytest.mark.gate
 @every_version_of("rate_limiter")
 def test_the_rate_limiter_allows_ten_per_period(code: str, machine: StoreProcess, store: BlockingClient) -> None:
     """The test may straddle two rate limit periods."""

@@ -12,7 +12,7 @@ from tests.examples.running import check_program, current_programs, released_pro
 from tests.processes import StoreProcess
 from tools.harness import released
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 CURRENT = current_programs()
 RELEASED: dict[str, str] = {}
@@ -45,6 +45,7 @@ def check(name: str, code: str, machine: StoreProcess) -> None:
     check_program(code, machine.address, PRINTED.get(name))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("name", RELEASED)
 def test_a_released_program_does_what_its_comments_say(name: str, machine: StoreProcess) -> None:
     check(name, RELEASED[name], machine)
@@ -56,6 +57,7 @@ def test_a_program_does_the_same_with_tls(name: str, machine: StoreProcess) -> N
     check(name, CURRENT[name], machine)
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("git_history")
 def test_the_programs_of_every_release_are_found() -> None:
     """Without the Git history there would silently be none. Then this test is skipped, or fails on CI."""

@@ -14,9 +14,10 @@ from tests.examples.running import every_version_of, example
 from tests.processes import StoreProcess
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
+@pytest.mark.gate
 @every_version_of("counter")
 def test_no_visit_is_lost(code: str, machine: StoreProcess) -> None:
     with example(code, machine) as one, example(code, machine) as other:

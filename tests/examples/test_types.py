@@ -14,7 +14,7 @@ from tests.examples.running import DOCUMENTS, current_programs
 from tests.needs import need
 from tests.processes import ROOT
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 LOOKUPS = """
 from typing import assert_type

@@ -17,7 +17,7 @@ from tools.exercises.exercise import HERE, BadExercise, Feedback, exercises
 from tools.mutations.mutation import ROOT, copy_project
 from tools.mutations.replay import SCENES
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 EXERCISES = {str(exercise): exercise for exercise in exercises()}
 
@@ -231,13 +231,11 @@ def test_a_strict_answer_is_rejected_even_if_no_run_fails(tmp_path):
     assert "Cause: may_vote(voted_for=r0, candidate=r0) returns False." in output
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(("name", "result"), [(name, result) for name, results in WRONG.items() for result in results])
 def test_each_wrong_answer_is_rejected_with_its_cause(tmp_path, name, result):
     rejected(tmp_path, name, result)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(("name", "result"), [(name, results[0]) for name, results in CORRECT.items()])
 def test_a_correct_answer_is_accepted_and_listed_as_solved_until_it_changes(tmp_path, name, result):
     exercise = EXERCISES[name]
@@ -266,7 +264,6 @@ finally:
 """
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("first", range(0, 200, 50))
 def test_the_reference_answers_pass_the_simulations_and_trigger_no_feedback(tmp_path, first):
     """All rules are replaced at once."""

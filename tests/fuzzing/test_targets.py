@@ -43,7 +43,7 @@ def test_target_passes_on_its_corpus(target: str) -> None:
         TARGETS[target](data)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize("target", TARGETS)
 def test_target_passes_on_mutated_inputs(target: str) -> None:
     inputs = corpus.load(target)
@@ -63,7 +63,7 @@ def test_target_passes_on_mutated_inputs(target: str) -> None:
     check()
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_targets_leak_no_objects() -> None:
     """The count runs in a subprocess with logging started, because until then Twisted buffers events and the objects
     they refer to.
@@ -89,7 +89,7 @@ def test_a_malformed_corpus_line_is_rejected(tmp_path: object, monkeypatch: pyte
             corpus.load("boxes")
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_the_command_lists_targets_and_rejects_bad_arguments() -> None:
     listed = _fuzz("--list")
     assert [line.split()[0] for line in listed.stdout.splitlines()] == list(TARGETS)

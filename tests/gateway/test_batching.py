@@ -44,7 +44,7 @@ def test_each_script_of_a_batch_can_derive_keys_from_time_and_chance(call, store
     assert call.pipeline([["eval", script, 0]] * 20) == [2] * 20 and len(store.scan()) == 21
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_batch_that_has_timed_out_is_dropped_from_its_transaction(backend, store, tmp_path):
     """The second batch waits for half of its time, so its transaction outlives it. It must not commit later."""
     with ExitStack() as stack:
@@ -60,7 +60,7 @@ def test_a_batch_that_has_timed_out_is_dropped_from_its_transaction(backend, sto
         assert second.pipeline([["sadd", "s", "third"], ["smembers", "s"]]) == [1, [b"third"]]
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_pipeline_of_slow_scripts_is_split_so_that_it_does_not_time_out(gateway, call):
     """In one transaction, no other client could see the counter before the last script."""
     slow = request("eval", "redis.call('incr', KEYS[1]) for i = 1, 2e6 do end", 1, "n")
@@ -105,7 +105,7 @@ def sorted_replies(servers, script):
         return sorted([reply for replies in threads.map(work, range(CONNECTIONS)) for reply in replies], key=repr)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize(
     "script",
     [

@@ -67,14 +67,14 @@ def random_value(draw, depth=0):
     return {key: random_value(draw, depth + 1) for key in draw.sample(["a", "b", "", "1", "é"], draw.randrange(4))}
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_results_errors_and_settings_match_redis(call, redis_call):
     for script in SCRIPTS.strip().splitlines():
         words = "eval", script.replace(";;", "\n"), 0
         assert call(*words) == redis_call(*words), script
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_random_documents_and_damaged_ones_match_redis(call, redis_call):
     draw, commands = random.Random(SEED), []
     for _ in range(3000):

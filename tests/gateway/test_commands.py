@@ -123,7 +123,7 @@ def test_scan_keys_dbsize_and_flushdb_work_beyond_one_page_and_one_transaction(c
     assert store.scan() == []
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_only_scan_with_a_type_transfers_values_and_large_ones_shorten_a_page(backend, store, tmp_path):
     keys, values = sorted(b"k%d" % number for number in range(40)), []
     store.put_many({b"web/" + key: bytes(SCAN_PAGE_BYTES) for key in keys})
@@ -150,7 +150,7 @@ def test_only_the_latest_cursors_are_known(call):
     assert call.pipeline([["scan", cursor] for cursor in cursors[:2]]) == [("ERR invalid cursor",), [b"0", [b"b"]]]
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_long_scan_does_not_displace_the_cursor_of_a_slow_one(call, other, store):
     store.put_many({b"web/%04d" % number: b"" for number in range(CURSORS_MAX + 2)})
     slow, _ = other("scan", 0, "count", 1)

@@ -40,7 +40,7 @@ def test_commands_that_clients_probe_for_keep_the_error_of_redis(call):
     assert call("evalsha_ro", "x", 0).text.startswith("ERR unknown command 'evalsha_ro'")
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_the_watch_after_an_exec_of_unknown_outcome_fails_too(backend, store, tmp_path):
     """phpredis takes the EXEC's error for a changed key, so a program would apply its change again."""
     with (
@@ -93,7 +93,7 @@ def test_a_script_that_does_without_keeps_its_writes(call, step, ending):
     assert call("get", "k") == b"1"
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_the_operator_learns_once_per_request_what_was_missing(backend, store):
     store.put("web/k", "v")
     with serving([*patient(), *gateway_words(backend.address, "--http", 0)]) as (process, port):
@@ -112,7 +112,7 @@ def test_the_operator_learns_once_per_request_what_was_missing(backend, store):
         process.wait_for("a client asked for 'pfadd'")
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_all_that_redis_has_is_either_supported_or_known_to_be_missing(call, redis_call):
     supported = {name.partition(b"|")[0].decode() for name in COMMANDS}
     assert {name.partition(b"|")[0].decode() for name in redis_call("command", "list")} <= supported | COMMAND_NAMES

@@ -15,7 +15,7 @@ def info(client, *sections):
     return dict(line.split(":") for line in lines if line and not line.startswith("#"))
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_the_figures_match_a_known_load(backend, store, tmp_path):
     with (
         running_gateway(backend.address, tmp_path / "log", "--prefix=web/", program=patient()) as gateway,
@@ -52,7 +52,7 @@ def test_memory_usage_is_the_size_of_the_pair(call, store):
     assert call("memory", "usage", "none") is None
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_health_check_may_send_plain_lines(backend, tmp_path):
     (tmp_path / "password").write_text('open "sesame" \\n\n')
     options = "--prefix=web/", "--password-file", tmp_path / "password"

@@ -38,13 +38,13 @@ def use_keys_without_values(call, run):
     assert run(call, "del") == 200 and call("dbsize") == 0
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize("run", [in_multi, in_script, in_sweep])
 def test_commands_that_use_no_value_work_on_many_large_ones(call, run):
     use_keys_without_values(call, run)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_they_also_work_across_partitions_on_disk(tmp_path):
     with (
         StoreProcess(tmp_path / "store", "--splits", "web/page:150") as store,

@@ -95,7 +95,7 @@ def test_a_closed_connection_leaves_no_subscription(call, gateway):
     wait_until(lambda: call.pipeline([["pubsub", "channels"], ["pubsub", "numpat"]]) == [[], 0])
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_connections_that_share_a_transaction_publish_in_the_order_of_their_effects(gateway, subscriber):
     def publish(_):
         with RespClient(gateway.port) as call:
@@ -107,7 +107,7 @@ def test_connections_that_share_a_transaction_publish_in_the_order_of_their_effe
     assert messages(subscriber, 400) == [b"%d" % n for n in range(1, 401)]
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_only_the_subscriber_that_does_not_read_is_disconnected(gateway, gateway_log, call, subscriber):
     """The concurrent large messages must also fit into the store's watch history."""
 
@@ -125,7 +125,7 @@ def test_only_the_subscriber_that_does_not_read_is_disconnected(gateway, gateway
     assert "disconnected a subscriber that does not read" in gateway_log.read_text()
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_an_outage_disconnects_subscribers_and_the_next_subscribe_works(backend, store, tmp_path):
     program = patient("limits.WATCH_SILENCE_SECONDS_MAX = 3")
     with running_gateway(backend.address, tmp_path / "log", "--prefix=web/", "--timeout=3", program=program) as server:
@@ -144,7 +144,7 @@ def test_an_outage_disconnects_subscribers_and_the_next_subscribe_works(backend,
     assert "disconnected all subscribers" in (log := (tmp_path / "log").read_text()) and "Traceback" not in log
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_messages_need_the_rights_to_the_first_prefix(tmp_path):
     with StoreProcess(tmp_path / "store", "--secure") as store:
         invitation = madkv("invite", "web", "--write", "web/own/", "--dir", tmp_path / "store")
@@ -160,7 +160,7 @@ def test_messages_need_the_rights_to_the_first_prefix(tmp_path):
     assert "PUBLISH 'c' failed: NOPERM" in log and "SET 'k' failed: NOPERM" in log
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_subscribers_of_two_gateways_miss_nothing_unnoticed_in_a_split_and_a_failover(tmp_path):
     with three_machines(tmp_path) as store, ExitStack() as stack, ThreadPoolExecutor(3) as pool:
         gateways = [running_gateway(store.address, tmp_path / log, "--prefix=web/", program=patient()) for log in "ab"]
@@ -205,7 +205,7 @@ def test_subscribers_of_two_gateways_miss_nothing_unnoticed_in_a_split_and_a_fai
     assert not any("Traceback" in (tmp_path / log).read_text() for log in "ab")
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_the_watch_ends_with_the_last_subscription_and_at_shutdown(backend, store):
     def watches():
         return query.ask_status(backend.address)["watches"]

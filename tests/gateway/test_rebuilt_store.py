@@ -15,7 +15,7 @@ from tests.processes import Process, StoreProcess, madkv, madkv_command
 from tests.waiting import wait_until
 from tools.harness.gateway import RespClient
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 MARKER = RESTORING_PREFIX + b".1"
 
@@ -26,6 +26,7 @@ def start(address, directory, *options):
     return process
 
 
+@pytest.mark.gate
 @pytest_twisted.ensureDeferred
 async def test_a_restart_is_due_only_when_a_new_store_has_pairs_and_no_restore(tmp_path):
     with StoreProcess(tmp_path / "old") as old:
@@ -53,6 +54,7 @@ async def test_a_restart_is_due_only_when_a_new_store_has_pairs_and_no_restore(t
         await store.close()
 
 
+@pytest.mark.gate
 def test_healthz_fails_after_a_restore_into_other_partitions(tmp_path):
     with StoreProcess(tmp_path / "old") as old:
         address = old.address

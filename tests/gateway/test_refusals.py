@@ -34,7 +34,7 @@ def test_lines_are_printable_short_and_throttled():
     ]
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_failed_writes_are_logged_on_every_path(backend, store, tmp_path):
     large, log = bytes(VALUE_BYTES_MAX + 1), tmp_path / "log"
     with (

@@ -16,7 +16,7 @@ from tests.processes import StoreProcess
 from tools.harness.gateway import RespClient, running_gateway
 from tools.harness.gateway import request as encoded
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 ROUNDS = int(os.environ.get("MADKV_GATEWAY_ROUNDS", "100"))
 UNORDERED = {b"keys": 1, b"smembers": 1, b"hkeys": 1, b"hvals": 1, b"hgetall": 2}
@@ -89,6 +89,7 @@ def in_order(reply, step):
     return sorted(reply[at : at + step] for at in range(0, len(reply), step)) if isinstance(reply, list) else reply
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("which", ["gateway", "partitioned_gateway"])
 def test_random_commands_match_redis_alone_pipelined_in_multi_and_in_scripts(request, redis, which, protocol):
@@ -155,6 +156,7 @@ def test_commands_on_filled_containers_match_redis(redis, gateway, letter, proto
             both.compare(*(["ttl", key] for key in "a b c e h l t w x* y z zz".split()))
 
 
+@pytest.mark.gate
 def test_every_command_on_keys_is_compared():
     """MEMORY USAGE has the store's sizes, and publishing has tests of its own."""
     kinds = Kind.READ, Kind.INSPECT, Kind.WRITE
@@ -191,6 +193,7 @@ SEQUENCES = f"""
 """
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("is_pipelined", [False, True])
 def test_connection_and_transaction_commands_match_redis(redis, gateway, protocol, is_pipelined):
@@ -259,6 +262,7 @@ SCRIPTS = [
 ]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("protocol", [2, 3])
 def test_results_and_errors_of_scripts_match_redis(redis, gateway, protocol):
     with Both(redis, gateway, protocol) as both:
@@ -266,6 +270,7 @@ def test_results_and_errors_of_scripts_match_redis(redis, gateway, protocol):
             both.compare(["eval", script, "1", "key", "argument"])
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     "data",
     [
@@ -292,6 +297,7 @@ command("fastcalls", 1, Kind.READ)(lambda view: len(started))
 """
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_fast", [False, True])
 def test_lone_commands_match_redis_with_and_without_the_fast_path(redis, backend, tmp_path, is_fast):
     draw, program = Random(SEED), patient(COUNT_FAST_CALLS.format(is_fast=is_fast))
@@ -338,6 +344,7 @@ def everything_until_closed(server, commands, is_pipelined):
         yield from iter(lambda: client.socket.recv(100_000), b"")
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("is_pipelined", [False, True])
 def test_the_replies_to_a_subscriber_match_redis(redis, gateway, protocol, is_pipelined):

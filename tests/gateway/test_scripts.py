@@ -53,7 +53,7 @@ def test_a_script_leaves_no_state_behind(call, attempt):
     assert call("eval", "return math[1] or string[1] or ('')[1] or rawget(_G, 1) or KEYS[1] or 'clean'", 0) == b"clean"
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("body", "limit"),
     [

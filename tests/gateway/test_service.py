@@ -70,7 +70,7 @@ def test_a_password_file_may_come_from_any_editor(data, password):
     assert found.password == "sé sam".encode()
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_the_log_and_a_metric_announce_the_expiry_of_the_listen_certificate(backend, tmp_path):
     def is_due():
         due = re.search(r"\nmadkv_certificate_due_timestamp_seconds (.*)", fetch(http, "/metrics")[1])
@@ -100,7 +100,7 @@ def test_a_start_that_fails_says_why_in_one_line(backend, gateway, password):
     assert password.read_text() == "open sesame\n"
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_it_waits_for_the_store_and_keeps_connections_through_an_outage():
     address, (port, http) = free_address(), free_ports(2)
     with Process(madkv_command(*gateway_words(address, "--http", http, "--log-format=json", listen=port))) as process:
@@ -123,7 +123,7 @@ def test_it_waits_for_the_store_and_keeps_connections_through_an_outage():
         assert process.stop() == 0 and "Traceback" not in process.output
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_the_commands_that_wait_behind_a_timeout_fail_with_it(backend, store, tmp_path):
     """If each batch waited for its own timeout, a client that shares one connection would give up and resend."""
     waiting = [["incr", "n"]] * 3 * BATCH_COMMANDS_MAX + [["dbsize"], ["watch", "n"], ["unwatch"], ["ping"]]
@@ -222,7 +222,7 @@ def test_the_password_is_required_and_a_renewed_certificate_is_picked_up(backend
         assert "Traceback" not in process.output
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_the_certificate_decides_what_clients_may_do(tmp_path):
     with StoreProcess(tmp_path / "store", "--secure") as store:
         invitation = madkv("invite", "web", "--write", "web/own/", "--read", "web/", "--dir", tmp_path / "store")
@@ -238,7 +238,7 @@ def test_the_certificate_decides_what_clients_may_do(tmp_path):
     assert outcomes == [1, "NOPERM", 2, "OK", None, "OK", "NOPERM", "NOPERM", "NOPERM"]
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_store_of_an_earlier_format_level_is_refused(git_history, tmp_path):
     address, installed = free_address(), released.shared(released.THIRD)
     with Process(released.madkv(installed, "start", address, "--dir", str(tmp_path / "store"))) as store:

@@ -5,7 +5,7 @@ import pytest
 from tests import SEED
 from tests.gateway.running import run
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
 def test_no_write_is_lost_or_repeated_when_leaders_are_killed():

@@ -6,9 +6,10 @@ import pytest
 from tests.isolation import unshare
 from tests.processes import Process, free_address, madkv_command
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("words", "moment", "statuses"),
     [

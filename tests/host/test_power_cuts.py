@@ -52,7 +52,7 @@ def test_certificates_invitations_and_a_local_topology_are_synced(unsynced, tmp_
     assert unsynced(root) == []
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_fetched_certificates_are_synced(unsynced, tmp_path):
     secret = tmp_path / "secret"
     secret.write_text(os.urandom(32).hex())
@@ -63,7 +63,7 @@ def test_fetched_certificates_are_synced(unsynced, tmp_path):
             assert unsynced(tmp_path / name) == []
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_an_export_to_a_file_is_synced_when_it_is_complete(durable_store, tmp_path):
     need_linux("an fsync that reaches the disk")
     watched = (

@@ -15,7 +15,7 @@ from madkv.node.process import EXIT_REMOVED
 from tests.files import copy_directory
 from tests.processes import ROOT, StoreProcess, free_address, madkv, madkv_refusal, status, wait_until_it_survives
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 Start = Callable[..., StoreProcess]
 REJOIN = "on an empty directory, with --join or --peers"
@@ -28,6 +28,7 @@ def start(tmp_path: Path) -> Iterator[Start]:
         yield lambda name, *words: stack.enter_context(StoreProcess(tmp_path / name, *words))
 
 
+@pytest.mark.gate
 def test_a_machine_with_a_changed_secret_keeps_its_ca(
     tmp_path: Path, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -63,7 +63,7 @@ def test_a_ca_that_the_release_dated_in_the_future_is_reissued(tmp_path: Path) -
     assert chain_of(MachineCertificates(tmp_path))[1].public_key() == key.public_key()
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_machines_derive_the_same_ca_from_the_same_secret_only(tmp_path: Path) -> None:
     make_authority(tmp_path, "one")
     derive_authority.cache_clear()

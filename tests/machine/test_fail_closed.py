@@ -27,11 +27,12 @@ from tests.processes import (
     wait_until_it_survives,
 )
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 SERVING = r"(\w*) ?cluster (\w+); serving on"
 
 
+@pytest.mark.gate
 def test_refused_starts_change_nothing_and_consume_no_invitation(tmp_path: Path) -> None:
     others, store = tmp_path / "others", tmp_path / "store"
     for name, words in (("plain", ()), ("secure", ("--secure",))):
@@ -60,6 +61,7 @@ def test_refused_starts_change_nothing_and_consume_no_invitation(tmp_path: Path)
     assert refusal.returncode == 1 and "this store uses TLS" in json.loads(refusal.stderr)["message"]
 
 
+@pytest.mark.gate
 def test_one_command_line_bootstraps_once_and_replaces_lost_disks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -93,6 +95,7 @@ def test_one_command_line_bootstraps_once_and_replaces_lost_disks(
             assert client.get(b"k") == b"v"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("has_tls", [False, True])
 def test_new_is_refused_where_a_store_still_has_a_machine(tmp_path: Path, has_tls: bool) -> None:
     (tmp_path / "secret").write_text("0123456789abcdef" * 2)
@@ -107,6 +110,7 @@ def test_new_is_refused_where_a_store_still_has_a_machine(tmp_path: Path, has_tl
         assert not (tmp_path / "empty").exists()
 
 
+@pytest.mark.gate
 def test_a_leftover_join_does_not_stop_a_member(tmp_path: Path) -> None:
     with StoreProcess(tmp_path / "0") as first, StoreProcess(tmp_path / "1", "--join", first.address):
         pass
@@ -116,6 +120,7 @@ def test_a_leftover_join_does_not_stop_a_member(tmp_path: Path) -> None:
             member.wait_for(f"ignoring --join: {first.address} now belongs to another store")
 
 
+@pytest.mark.gate
 def test_a_machine_advertises_one_address_and_listens_on_another(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -24,7 +24,7 @@ from tests.machine.joiners import ADMITTED, FIRST, JOIN, REMOVE, Log, write_join
 from tests.processes import StoreProcess, madkv_refusal, wait_until_it_survives
 from tests.released.directories import JOINED
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 NOBODY = Configuration(frozenset())
 ADDRESS = "kv0", 3777
@@ -38,6 +38,7 @@ def opened(place: Path) -> DurableStorage:
     return DurableStorage(Directory(place, None, place.name, b""), NOBODY)
 
 
+@pytest.mark.gate
 def test_the_copy_is_a_new_store_after_a_crash_at_any_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     steps = 0
 
@@ -96,6 +97,7 @@ def check(root: Path, before: str) -> None:
         store.close()
 
 
+@pytest.mark.gate
 def test_a_machine_that_was_still_joining_cannot_force_a_new_cluster(tmp_path: Path) -> None:
     unpack(JOINED, tmp_path)
     (tmp_path / "s0.0" / "IDENTITY").unlink()
@@ -105,6 +107,7 @@ def test_a_machine_that_was_still_joining_cannot_force_a_new_cluster(tmp_path: P
     assert not (tmp_path / ALONE).exists()
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("server", [[ADMITTED], [ADMITTED, FIRST]])
 @pytest.mark.parametrize("removal", [[], [REMOVE], [REMOVE, FIRST]])
 def test_a_machine_can_continue_at_any_stage_of_its_removal(tmp_path: Path, removal: Log, server: Log) -> None:
@@ -117,6 +120,7 @@ def test_a_machine_can_continue_at_any_stage_of_its_removal(tmp_path: Path, remo
     assert state.numbers_left(0) == state.numbers_left(MANAGERS) == (0,)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("manager", "server", "options", "why"),
     [
@@ -145,6 +149,7 @@ def test_an_unusable_copy_is_left_unchanged(
     assert contents() == before
 
 
+@pytest.mark.gate
 def test_several_partitions_need_consent_to_partial_transactions(tmp_path: Path) -> None:
     unpack(JOINED, tmp_path)
     (tmp_path / "s1.0").mkdir()
@@ -159,6 +164,7 @@ def test_several_partitions_need_consent_to_partial_transactions(tmp_path: Path)
         force_new_cluster(tmp_path, 0, ADDRESS)
 
 
+@pytest.mark.gate
 def test_one_machine_continues_and_the_others_cannot_return(tmp_path: Path) -> None:
     with ExitStack() as stack:
 

@@ -54,7 +54,7 @@ def test_a_new_store_owns_no_keys_until_its_peers_have_joined(tmp_path: Path, co
     assert [len(host.replica.core.configuration.voters) for host in founder.hosts] == [voters, voters]
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_an_old_copy_of_the_founder_exits_and_the_machines_that_joined_later_keep_running(tmp_path: Path) -> None:
     store = Store(tmp_path, 1)
     founder = store.machines[0]

@@ -25,7 +25,7 @@ from tools.harness.cluster import Cluster
 from tools.linearizability.checker import Verdict, check
 from tools.linearizability.history import Operation
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 CALL_SECONDS_MAX = 10.0
 POLL_SECONDS = 0.01
@@ -59,6 +59,7 @@ class Caller(Thread):
         self.history.append(Operation(self.number, kind, key, None if count % 2 else value, began, ended, result))
 
 
+@pytest.mark.gate
 def test_machines_restart_with_and_without_their_disks(tmp_path: Path) -> None:
     with ExitStack() as stack:
 
@@ -95,6 +96,7 @@ def test_machines_restart_with_and_without_their_disks(tmp_path: Path) -> None:
             assert client.get(b"k") == b"v"
 
 
+@pytest.mark.gate
 def test_one_machine_grows_to_three_and_the_first_is_killed(tmp_path: Path) -> None:
     """Every client learns of the new machines, even one that only scans once and one that is idle."""
     over = Event()

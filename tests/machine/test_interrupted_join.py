@@ -63,7 +63,7 @@ def hosts() -> Iterator[Hosts]:
         yield hosts
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize("ip", ["10.0.0.3", "10.0.0.9"])
 def test_a_replaced_disk_is_not_admitted_again(hosts: Hosts, ip: str) -> None:
     peers = tuple(host.address for host in (hosts.founder, hosts.second, hosts.joiner))
@@ -82,7 +82,7 @@ def test_a_replaced_disk_is_not_admitted_again(hosts: Hosts, ip: str) -> None:
     assert state.slots == slots
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_another_store_at_the_seed_is_ignored(hosts: Hosts) -> None:
     other = Host(hosts.site, "other", "10.0.0.8", "")
     hosts.serve(other, new=True)
@@ -103,7 +103,7 @@ def test_it_exits_as_removed_once_another_machine_has_forced_a_new_cluster(hosts
     assert isinstance(hosts.outcome(hosts.joiner), Removed)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_it_starts_and_waits_while_no_member_is_up(hosts: Hosts) -> None:
     for host in (hosts.founder, hosts.second):
         host.kill()
@@ -114,7 +114,7 @@ def test_it_starts_and_waits_while_no_member_is_up(hosts: Hosts) -> None:
     assert hosts.outcome(hosts.joiner) is None
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_prepare_gives_up_while_no_member_is_up(hosts: Hosts) -> None:
     for host in (hosts.founder, hosts.second):
         host.kill()
@@ -124,7 +124,7 @@ def test_prepare_gives_up_while_no_member_is_up(hosts: Hosts) -> None:
     assert hosts.world.now - began >= LEADERLESS_SECONDS_MAX
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_prepare_gives_up_if_the_leader_goes_down(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
     """Until then it waits, however long catching up takes."""
     monkeypatch.setattr("madkv.machine.machine.process_not_ready", lambda *_: ["it is catching up"])
@@ -136,7 +136,7 @@ def test_prepare_gives_up_if_the_leader_goes_down(hosts: Hosts, monkeypatch: pyt
     assert "no leader of its store responds" in str(hosts.outcome(hosts.joiner))
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_only_prepare_gives_up_if_an_older_leader_refuses_the_address(
     hosts: Hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -162,7 +162,7 @@ def test_a_join_that_the_release_began_keeps_its_address_and_seed_across_another
     hosts.serve(hosts.joiner)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_join_that_fills_the_disk_finishes_once_there_is_room(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")

@@ -25,7 +25,7 @@ from tests.processes import Process, free_address, madkv, madkv_command, madkv_r
 from tests.processes import wait_until_it_survives as survives
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 CALL_SECONDS_MAX = 20.0
 
@@ -118,6 +118,7 @@ def refuses(address: str, tls: TLSFiles, error: type[MadKVError]) -> None:
         ask(address, codec.STATUS, files=tls)
 
 
+@pytest.mark.gate
 def test_a_removed_leader_that_ran_the_command_is_shut_out(store: Store) -> None:
     store.start_three()
     web, first = store.enrol(0, "web"), store.addresses[0]
@@ -163,6 +164,7 @@ def responds(address: str, tls: TLSFiles) -> bool:
         return False
 
 
+@pytest.mark.gate
 def test_a_machine_with_partitions_returns_after_two_changes(store: Store) -> None:
     store.start_three("--partitions", "2")
     web, words = store.enrol(0, "web"), store.invitation(0)
@@ -203,6 +205,7 @@ def test_a_machine_started_with_alone_can_replace_a_ca_whose_key_is_lost(store: 
         client.put(b"k", b"v")
 
 
+@pytest.mark.gate
 def test_a_shared_secret_is_replaced_without_downtime(store: Store) -> None:
     old, new = store.root / "old", store.root / "new"
     for path in (old, new):

@@ -74,7 +74,7 @@ def read(address: str) -> dict[bytes, bytes | None]:
         return {key: client.get(key) for key in PAIRS}
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_all_processes_exit_together(tmp_path: Path) -> None:
     address = address_with_room()
     port = int(address.rpartition(":")[2])
@@ -121,7 +121,7 @@ def test_invalid_partitions_are_refused(words: list[str], message: str) -> None:
         request_of(cli._parser().parse_args(["start", *words]), None)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_busy_port_is_refused_before_anything_is_written(tmp_path: Path) -> None:
     port = free_port_range(3)
     with socket.create_server(("127.0.0.1", port + 2)):
@@ -130,7 +130,7 @@ def test_a_busy_port_is_refused_before_anything_is_written(tmp_path: Path) -> No
     assert not (tmp_path / "new").exists()
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_failed_child_process_is_reported_in_a_single_line(tmp_path: Path) -> None:
     with start(tmp_path, address_with_room(), "--partitions", "2", "--prepare") as parent:
         assert parent.wait() == 0
@@ -143,7 +143,7 @@ def test_a_failed_child_process_is_reported_in_a_single_line(tmp_path: Path) -> 
     assert "data.mdb" in line
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_the_status_page_and_certificate_reloads_cover_the_child_processes(tmp_path: Path) -> None:
     address = address_with_room()
     host, port = parse_address(address)
@@ -185,7 +185,7 @@ def test_the_status_page_and_certificate_reloads_cover_the_child_processes(tmp_p
         assert not any(map(is_running, children))
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_machines_join_move_and_leave(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The removal replaces the CA, so the last calls succeed only if the children have the new certificates."""
     addresses = [address_with_room() for _ in range(4)]

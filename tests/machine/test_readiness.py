@@ -31,7 +31,7 @@ def restart_with_stale_name(store, *down, now_at="10.0.0.3"):
     return Readiness(machine.nodes[1])
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize("down", [0, 1])
 def test_a_machine_is_not_ready_while_its_name_leads_to_its_old_address(tmp_path, down):
     store = Store(tmp_path, 3, named=True)
@@ -53,7 +53,7 @@ def test_another_machine_at_the_old_address_is_no_proof(tmp_path):
     assert reason.startswith(UNREACHED) and reason.endswith("another process answers there)")
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize(("old", "is_ready"), [((0, 1), True), ((0,), False)])
 def test_no_proof_is_needed_if_all_peers_run_an_earlier_version(tmp_path, monkeypatch, old, is_ready):
     store, current = Store(tmp_path, 3, named=True), PeerProtocol._known_level
@@ -92,7 +92,7 @@ def test_joining_machines_are_not_both_ready_before_they_vote(tmp_path):
     store.until_healthy(store.machines[0])
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_standby_is_ready_if_the_other_one_is_down_for_good(tmp_path):
     store = Store(tmp_path, 1)
     join(store, 1)

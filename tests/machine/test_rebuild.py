@@ -20,9 +20,10 @@ from tests.processes import (
 from tests.waiting import wait_until
 from tools.storage import page_damage
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("layout", ["one port", "a port per partition", "spread"])
 def test_a_manager_and_a_server_are_rebuilt(tmp_path, layout):
     with three_machines(tmp_path, *["--partitions=2", "--splits=m"] * (layout == "a port per partition")) as store:

@@ -13,9 +13,10 @@ from madkv.node.process import EXIT_REMOVED
 from madkv.storage.directory import IDENTITY_FILE
 from tests.processes import StoreProcess, madkv, madkv_refusal, status, wait_until_it_survives
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
+@pytest.mark.gate
 def test_removed_machines_cannot_return(tmp_path: Path) -> None:
     with ExitStack() as stack:
 

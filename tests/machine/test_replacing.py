@@ -43,7 +43,7 @@ def is_admitted(store: Store) -> bool:
     return False
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize("count", [3, 5])
 def test_the_lost_disk_is_replaced_rather_than_the_one_that_has_moved(tmp_path: Path, count: int) -> None:
     store = Store(tmp_path, count)
@@ -53,7 +53,7 @@ def test_the_lost_disk_is_replaced_rather_than_the_one_that_has_moved(tmp_path: 
     assert store.machines[1].hosts[1].fsm.number_of(EMPTY_DISK) == count - 1
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize(("count", "crashes"), [(3, False), (3, True), (5, False)])
 def test_a_disk_is_kept_until_its_move_is_published(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, count: int, crashes: bool

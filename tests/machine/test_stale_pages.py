@@ -138,7 +138,7 @@ def store(request, tmp_path):
 # --- A stale page on the leader ---------------------------------------------------------------------------------------
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("table", TABLES)
 def test_a_join_copies_an_intact_replica(store, table):
     with store.stale_leader(table):
@@ -147,7 +147,7 @@ def test_a_join_copies_an_intact_replica(store, table):
     run(store.address, "compare")
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("table", TABLES)
 def test_an_automatic_repair_copies_an_intact_replica(store, table):
     run(store.address, "copies", "3", "--yes")
@@ -158,7 +158,7 @@ def test_an_automatic_repair_copies_an_intact_replica(store, table):
         store.until(lambda: 3 in store.voters())
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("table", TABLES)
 def test_a_move_copies_an_intact_replica(store, table):
     run(store.address, "copies", "3", "--yes")
@@ -168,14 +168,14 @@ def test_a_move_copies_an_intact_replica(store, table):
         assert 3 in store.voters()
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize("table", TABLES)
 def test_a_split_copies_an_intact_replica(store, table):
     with store.stale_leader(table):
         run(store.address, "split", "pair/030", "--yes")
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("table", TABLES)
 def test_a_backup_copies_an_intact_replica(store, table, tmp_path):
     with store.stale_leader(table):
@@ -185,7 +185,7 @@ def test_a_backup_copies_an_intact_replica(store, table, tmp_path):
         assert not outdated_keys(restored.address)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_sole_copy_with_a_stale_page_fails_a_whole_export(tmp_path):
     with patient_queries(), Store(tmp_path, LATEST) as store:
         store.fill()
@@ -205,7 +205,7 @@ def has_stored_sums(directory):
     return True
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_store_whose_sums_are_all_wrong_serves_until_its_data_is_accepted(store):
     machines = store.machines[:3]
     disks = store.disks()
@@ -255,7 +255,7 @@ def test_a_store_whose_sums_are_all_wrong_serves_until_its_data_is_accepted(stor
     assert run(store.address, "get", "count").strip() == "2"
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("store", [SUMS_LEVEL - 1], indirect=True)
 def test_an_idle_store_adopts_its_tables_after_an_upgrade_and_then_compares_them(store):
     store.lose_write("pairs")

@@ -44,7 +44,7 @@ def test_data_survives_a_kill_and_an_address_change(tmp_path: Path) -> None:
         assert len(client.scan(b"", b"~")) == 100
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.skipif(sys.platform != "linux", reason="limits of another process")
 def test_the_process_exits_if_a_replica_fails(tmp_path: Path) -> None:
     with StoreProcess(tmp_path) as store, BlockingClient(store.address) as client:
@@ -59,7 +59,7 @@ def test_the_process_exits_if_a_replica_fails(tmp_path: Path) -> None:
             assert client.get(b"k") == b"after"
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_usage_errors_are_one_line(store: StoreProcess, tmp_path: Path) -> None:
     directory = directory_of(store)
     process = re.escape(f"process {store.pid} (")
@@ -75,7 +75,7 @@ def test_usage_errors_are_one_line(store: StoreProcess, tmp_path: Path) -> None:
         assert client.put(b"still here", b"") is False
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_operator_commands_work_at_the_address_that_clients_use(store: StoreProcess, tmp_path: Path) -> None:
     with BlockingClient(store.address) as client:
         client.put(b"k", b"v")
@@ -94,7 +94,7 @@ def test_operator_commands_work_at_the_address_that_clients_use(store: StoreProc
         assert (done.returncode, done.stderr) == (0, ""), done
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_machine_serves_tls_with_the_certificates_made_for_a_single_server(tmp_path: Path) -> None:
     assert madkv("certificates", "--dir", tmp_path / "tls").returncode == 0
     with StoreProcess(tmp_path / "data", *options_of(tmp_path / "tls", "s0")) as store:
@@ -103,7 +103,7 @@ def test_a_machine_serves_tls_with_the_certificates_made_for_a_single_server(tmp
         assert madkv("status", "--managers", store.address, *options_of(tmp_path / "tls", "operator")).returncode == 0
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_store_requires_both_of_its_nodes(store: StoreProcess, tmp_path: Path) -> None:
     with StoreProcess(tmp_path) as other:
         other.stop()

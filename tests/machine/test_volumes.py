@@ -9,7 +9,7 @@ import pytest
 from tests.isolation import unshare
 from tests.processes import COMMAND_SECONDS_MAX, ROOT, StoreProcess, free_address, madkv
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
 def on_volumes(root, volumes, script):
@@ -38,6 +38,7 @@ def test_certificates_are_issued_into_mount_points(tmp_path):
     assert on_volumes(tmp_path, "all web", script)[-1] == "ca.pem client.key client.pem lost+found 600 600"
 
 
+@pytest.mark.gate
 def test_a_machine_starts_on_mount_points(tmp_path):
     script = f"""
         madkv start {free_address()} --secure --dir data --prepare

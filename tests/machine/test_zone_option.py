@@ -7,7 +7,7 @@ from tests.processes import Process, StoreProcess, madkv, madkv_command, status
 from tests.waiting import wait_until
 from tools.harness.ports import free_port_range
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
 def wait_for_label(address, zone):
@@ -19,6 +19,7 @@ def wait_for_label(address, zone):
     wait_until(is_recorded, lambda: status(address))
 
 
+@pytest.mark.gate
 def test_a_label_is_remembered_changed_and_removed(tmp_path):
     with StoreProcess(tmp_path, "--zone", "a") as store:
         wait_for_label(store.address, "a")
@@ -33,6 +34,7 @@ def test_a_label_is_remembered_changed_and_removed(tmp_path):
             wait_for_label(store.address, zone)
 
 
+@pytest.mark.gate
 def test_servers_in_their_own_processes_register_the_label(tmp_path):
     address = f"127.0.0.1:{free_port_range(3)}"
     with Process(madkv_command("start", address, "--dir", tmp_path, "--partitions", "2", "--zone", "a")) as store:

@@ -219,7 +219,7 @@ def test_a_target_that_loses_a_machine_before_it_has_started_is_discarded() -> N
     assert allocator.place_target(has_started=False) == SetReplicas(cluster.fsm.epoch, 1, frozenset())
 
 
-@pytest.mark.parametrize("seed", [*range(5), *(pytest.param(each, marks=pytest.mark.ci) for each in range(5, 40))])
+@pytest.mark.parametrize("seed", [*range(5), *(pytest.param(each, marks=pytest.mark.slow) for each in range(5, 40))])
 def test_any_sequence_of_events_ends_in_balance_without_endangering_a_partition(seed: int) -> None:
     """Each round checks that no voter is dropped, and that no group shrinks or exchanges all its voters."""
     rng = random.Random(seed)

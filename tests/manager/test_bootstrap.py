@@ -174,7 +174,7 @@ class BootstrapTest(SynchronousTestCase):
         world.run()
         self.assertEqual(world.first_configurations, [group(0, 1, 2)] * 3)
 
-    @pytest.mark.ci
+    @pytest.mark.gate
     def test_bootstrap_waits_for_a_late_manager(self) -> None:
         world = self.world()
         world.start(0, 1)
@@ -413,7 +413,7 @@ class SettingsTest(SynchronousTestCase):
 class AgreementTest(SynchronousTestCase):
     """Safety: no two managers decide on different groups. Liveness: once faults stop, all of them decide."""
 
-    @pytest.mark.ci
+    @pytest.mark.gate
     @settings(max_examples=40)
     @given(st.randoms(use_true_random=False), st.sampled_from([2, 3, 5]))
     def test_agreement_under_crashes_restarts_and_lost_disks(self, random: object, count: int) -> None:

@@ -18,7 +18,7 @@ from madkv.wire.boxes import field
 from tests.manager.daemons import Cluster, result_of
 from tests.processes import free_address
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
@@ -45,6 +45,7 @@ def states(clusters: list[Cluster]) -> list[Any]:
     return [(status["nodes"]["s0.1"]["state"], status["cluster"]) for status in found]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("place", [0, 1])
 @pytest.mark.parametrize(
     ("words", "expected"),
@@ -78,6 +79,7 @@ def test_managers_of_several_clusters_are_rejected(
     assert not file.exists()
 
 
+@pytest.mark.gate
 def test_a_majority_of_the_listed_managers_must_identify_the_cluster(
     clusters: list[Cluster], server: Any, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -98,6 +100,7 @@ def test_a_majority_of_the_listed_managers_must_identify_the_cluster(
         assert states(clusters) == before
 
 
+@pytest.mark.gate
 def test_a_bootstrapping_manager_is_waited_for(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -119,6 +122,7 @@ def test_a_bootstrapping_manager_is_waited_for(
         assert AdminClient(first, require_majority=True).cluster_status.cluster == cluster.status(0)["cluster"] != ""
 
 
+@pytest.mark.gate
 def test_a_manager_of_another_cluster_gets_no_request(
     clusters: list[Cluster], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -25,7 +25,7 @@ def test_equal_counts_do_not_undo_a_relief():
     assert cluster.load()[0] == 1 and cluster.moves == 2
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_fewer_copies_keep_the_replicas_that_have_room():
     cluster = ClusterWithDisks([500, 5000, 500, 5000, 5000])
     cluster.command(copies=5)
@@ -37,7 +37,7 @@ def test_fewer_copies_keep_the_replicas_that_have_room():
     assert cluster.layout() == [{1, 3, 4}] and cluster.moves == 0
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_machines_are_not_given_up_for_their_silence_before_the_store_was_spread():
     cluster = SpreadCluster(5)
     cluster.now += 3600
@@ -83,7 +83,7 @@ def test_a_split_that_cannot_begin_does_not_keep_its_source_on_full_disks():
     assert cluster.voters(0) & {3, 4} and cluster.fsm.replicas(1)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", range(12))
 def test_nothing_moves_back_and_forth(seed):
     rng = random.Random(seed)

@@ -58,7 +58,7 @@ def test_a_former_majority_exits_when_it_reaches_the_new_store(tmp_path: Path) -
     assert "--alone" not in problems(first)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_former_member_exits_although_its_link_to_the_survivor_is_idle(tmp_path: Path) -> None:
     """Only leaders send to a standby, so a follower does not notice that its connection to the standby is half-open."""
     store = Store(tmp_path, 3)

@@ -293,7 +293,7 @@ class RowsTest(SynchronousTestCase):
 # --- The map ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @given(st.integers(1, PARTITIONS_MAX), st.data())
 @settings(max_examples=50)
 def test_ownership_matches_the_partition_map(partitions: int, data: st.DataObject) -> None:

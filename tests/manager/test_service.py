@@ -539,7 +539,7 @@ class OtherReplicasTest(SynchronousTestCase):
         self.assertEqual(len(self.flushLoggedErrors(RuntimeError)), 1)
         self.assertIn(b"map", manager.client.call(codec.GET_MAP))
 
-    @pytest.mark.ci
+    @pytest.mark.gate
     def test_requests_in_flight_are_bounded(self) -> None:
         replica = SilentReplica()
         manager = self.manager(replica)

@@ -89,7 +89,7 @@ def test_the_only_machine_of_a_zone_keeps_its_replicas_until_it_is_nearly_full()
         assert cluster.load()[4] == replicas
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", range(10))
 def test_moves_end_and_fill_no_disk(seed):
     rng = random.Random(seed)

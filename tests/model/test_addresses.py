@@ -73,7 +73,7 @@ def test_host_name_length_is_limited() -> None:
             parse_address(f"{host}:1")
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @given(st.text(st.sampled_from("ab.:[]%,- 1"), max_size=12))
 def test_parsing_and_formatting_round_trip(text: str) -> None:
     try:

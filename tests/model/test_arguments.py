@@ -30,7 +30,7 @@ def test_a_prefix_covers_exactly_the_keys_that_start_with_it(key: bytes, prefix:
         assert (first <= each <= last) == each.startswith(prefix)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @given(keys, st.none() | keys, st.none() | keys, keys)
 def test_bounds_narrow_a_prefix(key: bytes, start: bytes | None, end: bytes | None, prefix: bytes) -> None:
     is_in = key.startswith(prefix) and (start or b"") <= key and (end is None or key <= end)

@@ -36,7 +36,7 @@ class PartitionMapTest(SynchronousTestCase):
         joined = PartitionMap(1, "", [b"", b"d", b"m"], [0, 0, 1], ADDRESSES)
         self.assertEqual(joined.pieces(b"a", b"z"), [(0, b"a", b"m"), (1, b"m", None)])
 
-    @pytest.mark.ci
+    @pytest.mark.gate
     @given(maps(), keys, keys, keys)
     def test_every_scanned_key_is_requested_once_from_its_owner(
         self, partitions: PartitionMap, start: bytes, end: bytes, key: bytes

@@ -117,7 +117,7 @@ def test_a_malformed_table_is_refused(data):
         Table.decode(data)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_oversized_prefixes_prefix_lists_and_tables_are_refused():
     for prefixes in ([b"x" * 512], [b"%d" % each for each in range(PREFIXES_MAX + 1)]):
         with pytest.raises(InvalidArgument):

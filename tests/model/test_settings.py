@@ -22,7 +22,7 @@ def any_settings(draw: st.DrawFn) -> Settings:
     return Settings(rf, servers(rf * partitions), draw(st.sampled_from([(), tuple(sorted(splits))])))
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @given(any_settings())
 def test_encoding_round_trip(settings: Settings) -> None:
     assert Settings.decode(settings.encode()) == settings
@@ -32,7 +32,7 @@ def test_encoding_round_trip(settings: Settings) -> None:
 any_json = st.recursive(st.none() | st.integers() | st.text(), st.lists, max_leaves=9)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @given(
     st.binary(max_size=60)
     | any_json.map(lambda value: json.dumps({"rf": value, "servers": value, "splits": value}).encode())

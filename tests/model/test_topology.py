@@ -187,7 +187,7 @@ def test_a_node_keeps_its_files_under_the_prefix_and_its_id() -> None:
     assert node_tool.command("p3", words)[-2:] == ["--backer", "./backer.m.2"]
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_an_invalid_node_is_a_one_line_error() -> None:
     command = [JUST, "p2::service", "s9"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=SECONDS_MAX)
@@ -195,7 +195,7 @@ def test_an_invalid_node_is_a_one_line_error() -> None:
     assert done.stderr == "madkv service: there is no s9 in this cluster; its nodes are m, s0, s1, s2\n"
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize("words", [["p2::service", "--help"], ["p3::service", "s0.1", "--help"]])
 def test_a_service_recipe_prints_its_usage_for_help(words: list[str]) -> None:
     done = subprocess.run([JUST, *words], cwd=ROOT, capture_output=True, text=True, timeout=SECONDS_MAX)

@@ -11,7 +11,7 @@ from tests.monitor.daemons import RULES
 from tests.needs import need
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize("played", ["alerts.yml", "trends.yml"])
 def test_alerts_fire_for_the_right_cluster(played: str, tmp_path: Path) -> None:
     need("promtool")

@@ -16,7 +16,7 @@ from tests.monitor.daemons import samples
 from tests.processes import StoreProcess, free_address, patient_queries
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
 def totals(url: str, name: str, label: str = "group") -> Counter[str]:
@@ -27,6 +27,7 @@ def totals(url: str, name: str, label: str = "group") -> Counter[str]:
     return +found
 
 
+@pytest.mark.gate
 def test_the_metrics_and_the_page_count_every_kind_of_call(tmp_path: Path) -> None:
     http, view = free_address(), View("m.0")
     url = f"http://{http}/"

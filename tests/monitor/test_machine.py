@@ -14,9 +14,10 @@ from tests.monitor.daemons import RULES, get_json, samples, value
 from tests.processes import Process, StoreProcess, free_address, madkv, madkv_command, status, wait_until_it_survives
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
+@pytest.mark.gate
 def test_metrics_status_and_notices_report_standby_and_dead_machines(tmp_path: Path) -> None:
     http = free_address()
     url = f"http://{http}/"

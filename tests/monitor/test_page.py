@@ -17,7 +17,7 @@ from tests.monitor.crafted import EVENTS, EVIL
 from tests.processes import Process
 from tools.harness.cluster import Cluster
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 SHOWN_SECONDS_MAX = 2.0
 ELECTED_SECONDS_MAX = 10.0
 SIZES = {"wide": (1280, 900), "narrow": (390, 844)}
@@ -50,7 +50,7 @@ def is_gone(node: str) -> str:
     return f"[...document.querySelectorAll('tr.gone th')].some((each) => each.innerText.startsWith('{node}'))"
 
 
-@pytest.mark.alone
+@pytest.mark.slow
 def test_a_killed_leader_shows_within_two_seconds(tmp_path: Path, browser: Browser) -> None:
     with Cluster.local(tmp_path, 2, 3, 3, http=True) as cluster:
         browser.look(*SIZES["wide"], "light")

@@ -10,7 +10,7 @@ from tests.monitor.daemons import get, get_json
 from tests.processes import Process, StoreProcess, free_address, madkv_command
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 WITH_A_CLOCK = """
 import os, sys, time
@@ -28,6 +28,7 @@ def reasons(http):
     return body["reasons"]
 
 
+@pytest.mark.gate
 def test_a_machine_that_waits_for_its_peers_is_alive_and_says_how_to_scale_up(tmp_path):
     with StoreProcess(tmp_path / "0") as sole:
         peers = [sole.address, free_address(), free_address()]
@@ -49,6 +50,7 @@ def test_a_machine_that_waits_for_its_peers_is_alive_and_says_how_to_scale_up(tm
             assert get(f"http://{http}", "/metrics")[0] == 200
 
 
+@pytest.mark.gate
 def test_expired_certificates_fail_readiness_until_their_files_are_renewed(tmp_path):
     certificates, flag = Certificates(tmp_path), tmp_path / "later"
     directory, address, http, gateway_http = certificates.directory, free_address(), free_address(), free_address()

@@ -10,9 +10,10 @@ from tests.monitor.daemons import ONLY_WITH_TLS, get, get_json, samples, value
 from tests.waiting import wait_until
 from tools.harness.cluster import Cluster
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
+@pytest.mark.gate
 def test_a_tls_node_serves_its_page_and_certificate_expiry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with Cluster.local(tmp_path, 1, 3, 1, tls=True, http=True) as cluster:
         for name in ("m.0", "s0.1"):

@@ -38,7 +38,7 @@ class CatalogueTest(SynchronousTestCase):
             for name, file, changes in each.mutations:
                 self.assertIsNotNone(mutated((ROOT / each.package / file).read_text(), changes), name)
 
-    @pytest.mark.ci
+    @pytest.mark.gate
     def test_no_mutation_uses_a_removed_attribute(self) -> None:
         """Such a mutation would fail on the missing name, and prove nothing about the checks."""
         for each in LISTS:
@@ -51,7 +51,7 @@ class CatalogueTest(SynchronousTestCase):
                 known |= {made for kinds in re.findall(INTRODUCED, text) for made in kinds}
                 self.assertEqual(set(re.findall(r"\bself\.(\w+)", text)) - known, set(), name)
 
-    @pytest.mark.ci
+    @pytest.mark.gate
     def test_no_mutation_has_a_syntax_error_or_an_undefined_name(self) -> None:
         """Any test that runs such code fails, whether or not it would notice the bug."""
         with tempfile.TemporaryDirectory() as directory:
@@ -65,7 +65,7 @@ class CatalogueTest(SynchronousTestCase):
         self.assertEqual((done.stdout + done.stderr, done.returncode), ("", 0))
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 class VerdictTest(SynchronousTestCase):
     """A check that fails to run is distinguished from one that catches the mutation."""
 
@@ -75,6 +75,7 @@ class VerdictTest(SynchronousTestCase):
         self.copy = Path(directory.name)
         (self.copy / "adder.py").write_text("def add(a, b):\n    return a + b\n")
         (self.copy / "tests").mkdir()
+        self.write_test("conftest", "def pytest_addoption(parser):\n    parser.addoption('--stage')\n")
         self.write_test("test_adder", "from adder import add\n\n\ndef test_it_adds():\n    assert add(2, 3) == 5\n")
 
     def write_test(self, name: str, code: str) -> None:

@@ -13,7 +13,7 @@ from tools.mutations.lessons import LESSONS
 from tools.mutations.tour import main, stops, write_tour
 from tools.scenes.simulated import name_of
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 FIGURE_8 = 4
 WIDTHS = {"wide": 1600, "narrow": 390}
@@ -123,7 +123,6 @@ def test_the_scenes_show_what_the_text_claims(tmp_path):
     check_claims(tmp_path, "scene")
 
 
-@pytest.mark.full
 def test_all_pages_are_written_and_the_mutations_show_what_the_text_claims(tmp_path):
     assert main([str(tmp_path)]) == 0
     assert len(list(tmp_path.iterdir())) == 21

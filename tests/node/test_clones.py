@@ -20,7 +20,7 @@ def is_accepted(machine: Machine) -> bool:
     return any(node.serving.host.links.was_accepted for node in machine.nodes if node.has_store)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize("witness", ["the original", "its peers"])
 def test_a_clone_exits_and_stays_out_while_the_original_restarts(store: Store, witness: str) -> None:
     original = store.machines[2]
@@ -42,7 +42,7 @@ def test_a_clone_exits_and_stays_out_while_the_original_restarts(store: Store, w
     store.until_healthy()
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_an_old_copy_does_not_replace_a_machine_that_is_down(store: Store) -> None:
     founder, _, original = store.machines
     clone = original.clone("10.0.1.1")
@@ -61,7 +61,7 @@ def test_an_old_copy_does_not_replace_a_machine_that_is_down(store: Store) -> No
     store.until_healthy()
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_the_younger_process_exits_even_if_one_peer_has_accepted_it(store: Store) -> None:
     _, peer, original = store.machines
     clone = original.clone("10.0.1.1")
@@ -79,7 +79,7 @@ def test_the_younger_process_exits_even_if_one_peer_has_accepted_it(store: Store
     store.until_healthy()
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize("name", ["", "kv2"], ids=["same address", "another name for it"])
 def test_a_restart_after_a_power_loss_is_not_a_clone(store: Store, name: str) -> None:
     """The peers' connections to the previous process still appear to be open."""

@@ -15,16 +15,18 @@ from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
-if sys.platform != "linux":
-    pytest.skip("epoll requires Linux", allow_module_level=True)
-
-from twisted.internet.epollreactor import EPollReactor
-
 from madkv.client.blocking import BlockingClient
-from madkv.node import epoll as daemon_reactor
-from madkv.node.epoll import DaemonReactor
 from tests import throttling
 from tests.processes import ROOT, Process
+
+if sys.platform == "linux":  # trial cannot skip a module while it imports it.
+    from twisted.internet.epollreactor import EPollReactor
+
+    from madkv.node import epoll as daemon_reactor
+    from madkv.node.epoll import DaemonReactor
+else:
+    skip = "epoll requires Linux"
+    pytestmark = pytest.mark.skip(skip)
 
 SECONDS_MAX = 10.0
 
@@ -227,7 +229,7 @@ class DaemonReactorTest(SynchronousTestCase):
         self.assertIs(self.reactor.seconds, time.monotonic)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_daemon_without_tls_loads_no_openssl() -> None:
     """Twisted would import OpenSSL if it is installed, which costs a fifth of a daemon's start-up time."""
     script = (
@@ -268,7 +270,7 @@ run()
 """
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("module", "name", "years"),
     [("base", "_newTimedCalls", 0), ("epollreactor", "_selectables", 0), ("base", "_topHandler", 1)],

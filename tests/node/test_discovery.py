@@ -11,7 +11,7 @@ from madkv.node.peers import PeerLinks
 from madkv.state.operations import Move
 from tests.node.simulated_machines import Store
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
 def stop_all(store: Store) -> None:
@@ -20,6 +20,7 @@ def stop_all(store: Store) -> None:
         machine.kill()
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("advertises", [True, False], ids=["machines", "peers that advertise nothing"])
 def test_host_names_outlive_ip_addresses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, advertises: bool) -> None:
     """This mimics Kubernetes. During a rolling restart, each peer is first seen at its connection's source address."""
@@ -41,6 +42,7 @@ def test_host_names_outlive_ip_addresses(tmp_path: Path, monkeypatch: pytest.Mon
         assert AddressCache(store.machines[0].root / "m.0") == {"m.1": ("kv1", 3777), "m.2": ("kv2", 3777)}
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("taken_from", [(0, 2, 1), (1, 2, 0), (0, 1, 2, 4, 3)], ids=str)
 def test_a_store_recovers_after_machines_swap_addresses(tmp_path: Path, taken_from: tuple[int, ...]) -> None:
     store = Store(tmp_path, len(taken_from))
@@ -52,6 +54,7 @@ def test_a_store_recovers_after_machines_swap_addresses(tmp_path: Path, taken_fr
     store.until_healthy()
 
 
+@pytest.mark.gate
 def test_an_address_swap_survives_a_leader_of_an_old_release(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """That release moves one machine at a time, so it sees an address conflict and rejects the registration."""
     refused = []
@@ -72,6 +75,7 @@ def test_an_address_swap_survives_a_leader_of_an_old_release(tmp_path: Path, mon
     store.until_healthy()
 
 
+@pytest.mark.gate
 def test_a_machine_takes_the_address_of_one_that_is_down(tmp_path: Path) -> None:
     store = Store(tmp_path, 3)
     _, mover, other = store.machines
@@ -85,6 +89,7 @@ def test_a_machine_takes_the_address_of_one_that_is_down(tmp_path: Path) -> None
     store.until_healthy()
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("told_of", [{1: 0, 2: 0}, {0: 1, 1: 2, 2: 3, 3: 4}], ids=["star", "chain"])
 def test_a_store_recovers_after_all_addresses_change_at_once(tmp_path: Path, told_of: dict[int, int]) -> None:
     """Every machine but one is given a single seed address, and does not need it on later restarts."""

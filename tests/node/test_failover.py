@@ -62,7 +62,7 @@ def test_servers_and_managers_replace_a_killed_leader_at_once(store: Store) -> N
     assert leader_of(store, 1) not in (None, leader)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_resetting_the_links_one_by_one_changes_no_leader(store: Store) -> None:
     hosts = [host for machine in store.machines for host in machine.hosts]
     changes = [host.replica.leader_changes for host in hosts]
@@ -75,7 +75,7 @@ def test_resetting_the_links_one_by_one_changes_no_leader(store: Store) -> None:
     assert [host.replica.leader_changes for host in hosts] == changes
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_calls_watches_and_lock_waiters_leave_a_powered_off_leader_once_it_has_a_successor(store: Store) -> None:
     holder, waiter = client_of(store, "10.1.0.1"), client_of(store, "10.1.0.2")
     lock, watch = holder.lock("lock", seconds=60), waiter.watch(prefix="k")
@@ -104,7 +104,7 @@ def address_of(*machines: Machine) -> str:
     return ",".join(show_address(machine.address) for machine in machines)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_client_that_was_given_one_address_leaves_a_powered_off_leader(store: Store) -> None:
     founder = store.machines[0]
     client = client_of(store, "10.1.0.1", address_of(founder))
@@ -131,7 +131,7 @@ def grown_while_idle(root: Path) -> tuple[Store, Any]:
     return store, client
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize("is_silent", [False, True])
 def test_an_idle_client_finds_the_machines_that_joined_when_its_own_fails(tmp_path: Path, is_silent: bool) -> None:
     store, client = grown_while_idle(tmp_path)
@@ -148,7 +148,7 @@ def test_a_new_connection_of_an_idle_client_learns_the_machines_that_joined(tmp_
     assert set(client._calls.for_locks.router.addresses(0)) == {machine.address for machine in store.machines}
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize("silent", [1, 2])
 def test_silent_addresses_delay_a_new_client_by_only_one_stall_timeout(tmp_path: Path, silent: int) -> None:
     store = Store(tmp_path, 5)
@@ -159,7 +159,7 @@ def test_silent_addresses_delay_a_new_client_by_only_one_stall_timeout(tmp_path:
     assert result_of(store, client.add("n", 1), STALL_SECONDS + 0.25) == 1
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_alternating_resets_of_the_leaders_links_change_no_leader(tmp_path: Path) -> None:
     store = Store(tmp_path, 3)
     store.run(2)

@@ -56,7 +56,7 @@ def no_network(monkeypatch):
     monkeypatch.setattr(local_addresses, "interface_addresses", list)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_machine_a_daemon_and_a_gateway_wait_for_their_address(host, tmp_path):
     machine = madkv_command("start", "--dir", tmp_path / "machine")
     manager = [sys.executable, TWISTD, "-n", "--pidfile=", "madkv-manager", f"--bind={IP}", f"--servers={IP}:4000"]
@@ -79,7 +79,7 @@ def test_a_machine_a_daemon_and_a_gateway_wait_for_their_address(host, tmp_path)
     assert [process.stop() for process in reversed(processes)] == [0, 0, 0]
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_machine_on_all_interfaces_certifies_a_late_address(host, tmp_path):
     machine = host.start(madkv_command("start", "127.0.0.1:3777", "--listen=0.0.0.0:3777", "--new", "--dir", tmp_path))
     machine.wait_for("serving on .* with TLS")

@@ -44,7 +44,7 @@ def listening_hosts(port: int) -> list[str]:
     return found
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("bind", "where", "hosts", "is_warned"),
     [([], "", ["127.0.0.1", "::1"], True), (["--bind=[::1]"], " of ::1", ["::1"], False)],

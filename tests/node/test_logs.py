@@ -64,7 +64,7 @@ def refused(*command: str, environment: dict[str, str] | None = None) -> str:
     return done.stderr + done.stdout
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_json_has_one_object_per_line() -> None:
     objects = [json.loads(line) for line in logged("--log-format", "json")]
     for each in objects:
@@ -76,7 +76,7 @@ def test_json_has_one_object_per_line() -> None:
     assert objects[-1]["message"] == "Server Shut Down." and "fields" not in objects[-1]
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_the_exit_message_is_json_too(tmp_path: Path) -> None:
     """A setup error still goes to stderr, and a start-up exception is logged as one event."""
     with closing(socket.create_server(("127.0.0.1", 0))) as taken:
@@ -105,7 +105,7 @@ def test_the_exit_message_is_json_too(tmp_path: Path) -> None:
     assert "in startService" in last["traceback"] and all(json.loads(line)["node"] == "s0" for line in lines)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_log_level_filters_lower_levels(tmp_path: Path) -> None:
     """The log goes to the file named by twistd's `--logfile`."""
     log, address = tmp_path / "log", free_address()
@@ -158,10 +158,10 @@ def logrotate(log: Path) -> None:
     log.with_name(f"{log.name}.1").rename(log.with_suffix(".1"))
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("rotate", "words"),
-    [(copy_and_truncate, ()), (move, ("--log-format", "json")), pytest.param(logrotate, (), marks=pytest.mark.ci)],
+    [(copy_and_truncate, ()), (move, ("--log-format", "json")), pytest.param(logrotate, (), marks=pytest.mark.slow)],
 )
 def test_another_program_rotates_the_log(tmp_path: Path, rotate: Any, words: tuple[str, ...]) -> None:
     log = tmp_path / "kv.log"
@@ -175,7 +175,7 @@ def test_another_program_rotates_the_log(tmp_path: Path, rotate: Any, words: tup
     assert "shutting down after a signal" in after.splitlines()[0] and "\0" not in after
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_signal_rotates_the_log(tmp_path: Path) -> None:
     """This matches twistd's own log files."""
     log = tmp_path / "kv.log"
@@ -229,7 +229,7 @@ def test_logging_continues_in_the_old_file_if_reopening_fails(tmp_path: Path) ->
     assert contents(tmp_path / "logs") == {"log": "a third\n"}
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_healthy_cluster_logs_no_warnings(tmp_path: Path) -> None:
     """This holds from bootstrap to shutdown. A node that is then started alone warns that it has no leader."""
     with Cluster.local(tmp_path, 1, 3, 1) as cluster:
@@ -244,7 +244,7 @@ def test_a_healthy_cluster_logs_no_warnings(tmp_path: Path) -> None:
         )
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_level_warn_shows_warnings_but_not_info(tmp_path: Path) -> None:
     words = (
         "--managers",

@@ -134,7 +134,7 @@ def append(sender: int, to: int, payloads: list[bytes]) -> Append:
     )
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest_twisted.ensureDeferred
 async def test_three_replicas_send_to_each_other() -> None:
     """Small and maximum-size messages flow on all connections concurrently, each in order."""

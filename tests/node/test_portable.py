@@ -15,7 +15,7 @@ from tests.processes import Process
 TWISTD = (sys.executable, "-m", "tests.node.portable", "-n", "--pidfile=")
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_an_in_memory_server_runs_without_linux_apis() -> None:
     with Process([*TWISTD, "madkv-server", "--listen", "127.0.0.1:0"]) as server:
         server.wait_for("PollReactor")
@@ -27,7 +27,7 @@ def test_an_in_memory_server_runs_without_linux_apis() -> None:
         assert server.stop() == 0
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_cluster_runs_without_linux_apis(tmp_path: Path) -> None:
     """One manager and one server, each with its own directory. The server is then restarted."""
     api_port, manager_port = free_ports(2)

@@ -36,7 +36,7 @@ def environment(node: str) -> dict[str, str]:
     return dict(re.findall(r"^(\w+)=(.*)$", (UNITS / f"{node}.env").read_text(), re.M))
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize("name", ["madkv.service", "madkv-server@.service", "madkv-manager@.service"])
 def test_systemd_verifies_the_units(name: str, tmp_path: Path) -> None:
     need("systemd-analyze")
@@ -59,7 +59,7 @@ def test_systemd_verifies_the_backup_timer_and_its_service(tmp_path: Path) -> No
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_the_backup_script_deletes_old_backups_only_after_a_new_one(tmp_path: Path) -> None:
     """tests/e2e/test_deployment.py restores such a backup."""
     target, work = tmp_path / "my backups", tmp_path / "work"

@@ -101,7 +101,7 @@ async def test_a_transfer_between_two_read_views_is_backed_up_atomically(tmp_pat
         assert len({point.time for point, _, _ in summary.points}) == 1
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest_twisted.ensureDeferred
 async def test_a_backup_completes_under_continuous_writes(tmp_path: Path) -> None:
     async with Bank() as bank:

@@ -80,7 +80,7 @@ def test_a_restarted_file_discards_earlier_data(path: Path, tmp_path: Path) -> N
     assert path.read_bytes() == (tmp_path / "straight").read_bytes()
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_corruption_of_any_byte_is_detected(path: Path) -> None:
     write(path)
     whole = path.read_bytes()
@@ -92,7 +92,7 @@ def test_corruption_of_any_byte_is_detected(path: Path) -> None:
     verify(path)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_truncation_and_trailing_data_are_detected(path: Path) -> None:
     write(path)
     whole = path.read_bytes()

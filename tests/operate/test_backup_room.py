@@ -14,7 +14,7 @@ from tests.needs import need_linux
 from tests.processes import ROOT, TWISTD, StoreProcess
 from tools.harness.cluster import Cluster
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 SYSTEMD, CONTAINERS = "systemd/madkv-backup", "containers/madkv-backups"
 OLD = ["2020-01-01", "2020-01-02", "2020-01-03"]
@@ -68,6 +68,7 @@ def back_up(
     return done.stdout.split(), done.stderr
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("script", [SYSTEMD, CONTAINERS])
 def test_only_as_many_backups_are_deleted_early_as_needed(script: str, store: dict[str, str], tmp_path: Path) -> None:
     words, errors = back_up(script, NEEDED_MIB - 2, store, tmp_path)
@@ -75,6 +76,7 @@ def test_only_as_many_backups_are_deleted_early_as_needed(script: str, store: di
     assert f"warning: deleted {OLD[0]}" in errors
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("script", [SYSTEMD, CONTAINERS])
 def test_nothing_is_deleted_if_the_latest_would_have_to_go(script: str, store: dict[str, str], tmp_path: Path) -> None:
     words, errors = back_up(script, NEEDED_MIB - 10, store, tmp_path)
@@ -82,11 +84,13 @@ def test_nothing_is_deleted_if_the_latest_would_have_to_go(script: str, store: d
     assert errors.startswith("no room for a backup")
 
 
+@pytest.mark.gate
 def test_backups_may_fill_a_disk_of_their_own(store: dict[str, str], tmp_path: Path) -> None:
     words, errors = back_up(SYSTEMD, 6, store, tmp_path, is_shared=False)
     assert words[:-1] == ["saved", *OLD], errors
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("rf", "managers"), [(None, 1), (1, 3)])
 def test_separate_daemons_are_backed_up_through_one_manager(rf: int | None, managers: int, tmp_path: Path) -> None:
     """Unreplicated nodes have ids without a dot, and `madkv status` refuses an incomplete list of managers."""

@@ -29,9 +29,10 @@ from tests.processes import (
 from tests.waiting import wait_until
 from tools.harness import forking
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("spoil", "kind"), [(flip_key, "damaged"), (change_value, "differs")])
 def test_compare_names_the_replica_and_the_store_rebuilds_it(tmp_path, spoil, kind):
     addresses, http = [free_address() for _ in range(3)], free_address()
@@ -74,6 +75,7 @@ def test_compare_names_the_replica_and_the_store_rebuilds_it(tmp_path, spoil, ki
         assert madkv("backup", tmp_path / "backup", "--address", peers).returncode == 0
 
 
+@pytest.mark.gate
 def test_a_sole_copy_serves_its_intact_pairs_and_they_can_be_saved(tmp_path):
     with patient_queries(), StoreProcess(root := tmp_path / "store") as machine:
         fill(machine.address, root)

@@ -12,7 +12,7 @@ from madkv.operate.backups.backup_file import BackupPoint, BackupWriter
 from tests.processes import free_address, madkv_command
 from tools.harness import forking
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 HOUR = 3600
 
@@ -41,17 +41,20 @@ def export(*words: str | Path, stdin: bytes = b"") -> subprocess.CompletedProces
     return forking.run(command, input=stdin, capture_output=True, check=False)
 
 
+@pytest.mark.gate
 def test_a_prefix_is_exported_in_order_with_shortened_ttls(path: Path) -> None:
     lines = list(map(json.loads, export("--backup", path).stdout.splitlines()))
     assert 1.5 * HOUR < lines[-1].pop("seconds") <= 2 * HOUR
     assert lines == [{"key": "u/a", "value": "1"}, {"key": "u/m", "value": "2"}, {"key": "u/z", "value": "3"}]
 
 
+@pytest.mark.gate
 def test_the_backup_may_come_from_stdin_with_its_age_given(path: Path) -> None:
     assert b"u/expired" in export("--backup", "-", "--age", "0", stdin=path.read_bytes()).stdout
     assert b"needs --backup" in export("--age", "0").stderr
 
 
+@pytest.mark.gate
 def test_a_backup_that_is_damaged_after_the_prefix_exports_nothing(path: Path) -> None:
     path.write_bytes(path.read_bytes()[:-1])
     done = export("--backup", path)

@@ -107,7 +107,7 @@ def test_the_load_waits_while_a_replica_moves(monkeypatch: pytest.MonkeyPatch) -
     assert not answers
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_four_machines_get_the_partitions_and_copies_after_confirmation(tmp_path: Path) -> None:
     backup = write_backup(tmp_path / "backup", [b"", b"web/1", b"w"], copies=3)
     with ExitStack() as stack:
@@ -131,7 +131,7 @@ def test_four_machines_get_the_partitions_and_copies_after_confirmation(tmp_path
         assert verify(tmp_path / "again").copies == 3
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_an_operator_restores_from_stdin_with_tls(tmp_path: Path) -> None:
     backup = write_backup(tmp_path / "backup", [b"", b"w"])
     with StoreProcess(tmp_path / "store", "--secure"):
@@ -143,7 +143,7 @@ def test_an_operator_restores_from_stdin_with_tls(tmp_path: Path) -> None:
         assert servers_in(tmp_path / "store") == ["s0.0", "s1.0"]
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_repetition_continues_and_other_split_keys_stay(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def lose_contact(*_: object) -> None:
         raise MadKVError("no manager answers")
@@ -159,7 +159,7 @@ def test_a_repetition_continues_and_other_split_keys_stay(tmp_path: Path, monkey
         assert starts_at(store.address) == [b"", b"k", b"m", b"w", b"x"] and pairs_at(store.address) == PAIRS
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_refused_store_is_not_changed_and_a_plain_restore_only_advises(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

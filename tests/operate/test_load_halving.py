@@ -60,7 +60,7 @@ def top_during(address: str, keys: list[str]) -> tuple[dict[str, Any], str]:
     return json.loads(runs[0].result().stdout)["partitions"][0], runs[1].result().stdout
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_top_prints_a_command_that_halves_the_calls(address: str) -> None:
     found, text = top_during(address, [f"shop/{kind}/{n}" for n in range(100) for kind in ("cart", "item")])
     assert found["hot"] is None
@@ -70,14 +70,14 @@ def test_top_prints_a_command_that_halves_the_calls(address: str) -> None:
     assert "s1 owns the keys from shop/i on" in done.stdout
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_top_says_that_one_key_has_most_of_the_calls(address: str) -> None:
     found, text = top_during(address, ["settings"])
     assert (found["hot"], found["split"]) == ({"key": "settings", "share": 1}, None)
     assert "settings alone has 100% of the calls of s0" in text
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_no_proposal_is_between_two_keys_with_leases_even_if_they_are_idle(address: str) -> None:
     percentiles = [b"a", b"a", b"m", b"z"]
     with BlockingClient(address) as client, client.lock("l", seconds=60):
@@ -86,7 +86,7 @@ def test_no_proposal_is_between_two_keys_with_leases_even_if_they_are_idle(addre
             assert propose_by_load(AdminClient(address), 0, percentiles) == (b"z", 0.25)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_proposal_belongs_to_its_partition_even_if_that_has_several_ranges(tmp_path: Path) -> None:
     with patient_queries(), StoreProcess(tmp_path, "--partitions", "2") as process:
         admin = AdminClient(process.address)

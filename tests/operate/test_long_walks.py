@@ -11,7 +11,7 @@ from madkv.operate.admin_client import AdminClient
 from madkv.wire import codec
 from tests.processes import COMMAND_SECONDS_MAX, Process, StoreProcess, free_address, madkv, patient_queries
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 MACHINE = """
 import pathlib, sys
 from madkv.cli import main

@@ -23,7 +23,7 @@ def probe(capsys):
     return run
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_it_probes_a_machine_and_a_gateway_without_a_proxy(tmp_path, probe, monkeypatch):
     http, gateway_http = free_address(), free_address()
     port = http.partition(":")[2]

@@ -49,7 +49,7 @@ def test_the_age_counts_from_the_snapshot_and_is_never_negative(
     assert _age_by_clock(verify(path)) == age
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_backup_from_the_future_needs_its_age_given(
     path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

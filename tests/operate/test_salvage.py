@@ -237,7 +237,7 @@ def test_the_keys_of_a_missing_partition_are_named(tmp_path):
     assert "no partition here owns the keys between the start and m" in salvage(tmp_path)[1]
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_the_keys_that_a_split_is_handing_over_are_saved_from_its_source(tmp_path):
     split(tmp_path, is_fenced=True, is_assigned=False)
     done = madkv("export", "--salvage", tmp_path)

@@ -15,7 +15,7 @@ from tests.processes import Process, StoreProcess, madkv, madkv_command, patient
 from tests.waiting import wait_until
 from tools.harness.ports import free_port_range
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(autouse=True)
@@ -33,6 +33,7 @@ def fill(address: str) -> None:
         client.put_many(PAIRS)
 
 
+@pytest.mark.gate
 def test_one_machine_is_split_only_after_confirmation(tmp_path: Path) -> None:
     with StoreProcess(tmp_path / "store") as store:
         fill(store.address)
@@ -150,7 +151,7 @@ def test_a_lost_machine_is_removed_although_no_other_can_take_its_replica(tmp_pa
         assert pairs_at(first.address) == PAIRS
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_transaction_finds_a_moved_key_that_it_only_writes(tmp_path: Path) -> None:
     attempts = []
 

@@ -21,7 +21,7 @@ from tests.client.proxy import Fate, LoseOnce, Proxy
 from tests.processes import ServerProcess, StoreProcess
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_an_export_survives_a_late_status(capfd: pytest.CaptureFixture[str]) -> None:
     late = LoseOnce(codec.STATUS, "reply", Fate.LOSE)
     with ServerProcess() as server, Proxy(server.host, server.port, late) as proxy:

@@ -148,8 +148,8 @@ def take_steps(group: Group, steps: int) -> bool:
 CHANGES = [
     ((1,), (1, 2, 3)),
     ((1, 2, 3), (1,)),
-    pytest.param((1, 2, 3), (1, 2, 4), marks=pytest.mark.ci),
-    pytest.param((1, 2, 3), (1, 2, 3, 4, 5), marks=pytest.mark.ci),
+    pytest.param((1, 2, 3), (1, 2, 4), marks=pytest.mark.gate),
+    pytest.param((1, 2, 3), (1, 2, 3, 4, 5), marks=pytest.mark.gate),
 ]
 
 

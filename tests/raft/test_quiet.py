@@ -60,7 +60,7 @@ class IdleTest(SynchronousTestCase):
         self.group.run(ELECTION_TICKS + 1, without(1))
         self.assertNotEqual([self.group[number].core.role for number in (2, 3)], [Role.FOLLOWER] * 2)
 
-    @pytest.mark.ci
+    @pytest.mark.gate
     def test_nothing_happens_before_the_next_deadline(self) -> None:
         """The driver coalesces the ticks before a deadline, so anything due in them would be late."""
         chance = random.Random(1)

@@ -309,13 +309,13 @@ class RandomSchedulesTest(SynchronousTestCase):
             self.assertTrue(counted[what], counted)
         self.assertTrue(counted["overlaps"], counted)
 
-    @pytest.mark.ci
+    @pytest.mark.slow
     def test_random_joint_consensus_changes_are_safe(self) -> None:
         small(self.patch)
         run_membership_seeds(SEED * SEEDS, SEEDS)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("offset", range(0, 2000, 250))  # On a slow host, all at once would exceed a test's time limit.
 def test_random_joint_consensus_changes_are_safe_with_many_seeds(offset: int, monkeypatch: pytest.MonkeyPatch) -> None:
     small(monkeypatch.setattr)

@@ -35,7 +35,7 @@ def desired_configurations() -> Iterator[Configuration]:
         yield Configuration(frozenset((OLD, NEW)[at][replica] for replica, at in enumerate(disks) if at is not None))
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_every_step_is_safe() -> None:
     steps = 0
     for configuration, wanted in product(configurations(), desired_configurations()):
@@ -58,7 +58,7 @@ def test_every_step_is_safe() -> None:
     assert steps > 10_000
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_steps_converge_on_the_desired_configuration() -> None:
     """Start from every configuration in which each replica number is a voter on at most one disk."""
     for configuration, wanted in product(configurations(), desired_configurations()):

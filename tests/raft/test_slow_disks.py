@@ -12,7 +12,7 @@ from madkv.raft.core import Role
 from madkv.raft.messages import PreVoteReply, VoteReply
 from tests.raft.group import Group, Node, make_message, member, pre_vote, vote
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 SLOW = 70
 """Commit latency in ticks: 4 s."""
@@ -73,6 +73,7 @@ class SlowGroup(Group):
 
 
 class SlowDisksTest(SynchronousTestCase):
+    @pytest.mark.gate
     def test_a_leader_stays_if_all_disks_are_equally_slow(self) -> None:
         for seed in range(6):
             chance = Random(seed)
@@ -85,6 +86,7 @@ class SlowDisksTest(SynchronousTestCase):
                 self.assertEqual(len(leader.payloads), number + 1)
             self.assertEqual((leader.core.role, leader.core.term), (Role.LEADER, 1))
 
+    @pytest.mark.gate
     def test_a_group_elects_a_leader_as_fast_as_its_disks_allow(self) -> None:
         """The candidate persists its vote, the voters persist theirs, and then a majority persists the no-op."""
         for size in (1, 3, 5):
@@ -99,6 +101,7 @@ class SlowDisksTest(SynchronousTestCase):
                 group.advance(4 * SLOW)
                 self.assertEqual((group.leader, group.leader.core.term), (leader, term), "no election follows")
 
+    @pytest.mark.gate
     def test_candidates_wait_for_voters_that_persist_term_and_vote_separately(self) -> None:
         """Replica 1 needs the votes of replicas 4 and 5. If replica 2 or 3 campaigned again meanwhile, the higher term
         would depose it.
@@ -117,6 +120,7 @@ class SlowDisksTest(SynchronousTestCase):
             group.advance(2 * SLOW)
             self.assertEqual([node.core.term for node in group.nodes.values()], [1] * 5)
 
+    @pytest.mark.gate
     def test_a_leader_stays_if_a_slow_batch_commits_incrementally(self) -> None:
         """The batch spans two messages. The followers persist the first slightly before the leader persists the whole
         batch.
@@ -132,6 +136,7 @@ class SlowDisksTest(SynchronousTestCase):
         self.assertEqual((leader.core.role, leader.core.term), (Role.LEADER, 1))
         self.assertEqual(leader.payloads, [b"one", b"two"])
 
+    @pytest.mark.gate
     def test_failover_succeeds_with_slow_disks(self) -> None:
         for size in (3, 5):
             for seed in range(6):
@@ -145,6 +150,7 @@ class SlowDisksTest(SynchronousTestCase):
                 is_led = group.advance(8 * SLOW, lambda group=group: group.led not in (None, group[1]))
                 self.assertTrue(is_led, (size, seed))
 
+    @pytest.mark.gate
     def test_late_votes_from_slow_disks_still_count(self) -> None:
         """The candidate's disk is fast, so it cannot estimate how long the voters need."""
         group = SlowGroup(3, {2: SLOW, 3: SLOW})
@@ -152,6 +158,7 @@ class SlowDisksTest(SynchronousTestCase):
         self.assertTrue(group.advance(SLOW + 2, lambda: group[1].core.role is Role.LEADER))
         self.assertEqual(group[1].core.term, 1)
 
+    @pytest.mark.gate
     def test_a_late_vote_does_not_revive_a_former_leader(self) -> None:
         group = Group(3)
         leader = group.elect(1)
@@ -162,6 +169,7 @@ class SlowDisksTest(SynchronousTestCase):
             group.deliver(make_message(VoteReply, number, 1, term=1, granted=True))
         self.assertIs(leader.core.role, Role.PRE_CANDIDATE)
 
+    @pytest.mark.gate
     def test_a_replica_that_is_persisting_a_vote_rejects_pre_votes(self) -> None:
         """The reply would be sent together with the vote, and arrive just after that vote has elected a leader."""
         group = Group(5)
@@ -173,6 +181,7 @@ class SlowDisksTest(SynchronousTestCase):
         group.deliver(pre_vote(3, 1, 1))
         self.assertTrue(group.sent(PreVoteReply)[-1].granted, "no leader is known")
 
+    @pytest.mark.gate
     def test_the_only_slow_disk_loses_leadership(self) -> None:
         group = SlowGroup(3, {})
         leader = group.elect(1)
@@ -186,6 +195,7 @@ class SlowDisksTest(SynchronousTestCase):
             self.assertEqual(len(successor.payloads), number + 2, "the others do not wait for it")
         self.assertEqual((group.leader, successor.core.term), (successor, term), "leadership does not come back")
 
+    @pytest.mark.gate
     def test_a_hung_leader_yields_to_slow_followers(self) -> None:
         """The other disks are slow too, but they do complete their writes."""
         group = SlowGroup(3, {})
@@ -197,6 +207,7 @@ class SlowDisksTest(SynchronousTestCase):
         self.assertTrue(group.advance(5 * SLOW, lambda: group.led not in (None, leader)))
         self.assertEqual(group.leader.core.term, 2, "one election")
 
+    @pytest.mark.gate
     def test_followers_blocked_on_their_disks_do_not_fail_check_quorum(self) -> None:
         """A process that commits on its reactor thread is unresponsive meanwhile."""
         group = SlowGroup(3, {})
@@ -210,6 +221,7 @@ class SlowDisksTest(SynchronousTestCase):
         self.assertEqual((leader.core.role, leader.core.term), (Role.LEADER, 1))
         self.assertEqual(leader.payloads, [b"value"])
 
+    @pytest.mark.gate
     def test_an_isolated_leader_with_a_hung_disk_eventually_steps_down(self) -> None:
         """The leader's own disk hangs, so it cannot tell whether its peers are busy writing."""
         group = SlowGroup(3, {})
@@ -222,6 +234,7 @@ class SlowDisksTest(SynchronousTestCase):
         group.advance(2)
         self.assertIs(leader.core.role, Role.FOLLOWER)
 
+    @pytest.mark.gate
     def test_a_transfer_waits_for_the_disk_of_the_successor(self) -> None:
         group = SlowGroup(3, {})
         leader = group.elect(1)

@@ -60,7 +60,7 @@ def append(kind: EntryKind, payload: bytes) -> bytes:
     return raft_box(Append(sender, to, 1, previous_index=0, previous_term=0, entries=(entry,), commit_index=0))
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_the_first_release_rejects_newer_messages(installed: Path) -> None:
     """Messages above level 1 never reach the replica, while level 1 messages do."""
     piece = snapshot_piece(1, 0, b"")
@@ -97,7 +97,7 @@ except MadKVError as error:
 """
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_the_first_release_opens_level_1_and_leaves_newer_directories_unchanged(
     installed: Path, tmp_path: Path
 ) -> None:

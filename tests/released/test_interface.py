@@ -9,7 +9,7 @@ import pytest
 
 from tools.harness import released
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.gate
 
 HERE = Path(__file__).resolve().parent
 RECORDS = {commit: json.loads((HERE / f"{commit}.json").read_text()) for commit in released.COMMITS[1:]}

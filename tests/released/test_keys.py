@@ -7,7 +7,7 @@ from madkv.wire.pages import PageRange
 from tests.processes import Process, madkv
 from tools.harness import released
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.gate
 
 
 @pytest.mark.usefixtures("git_history")

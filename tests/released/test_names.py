@@ -72,7 +72,7 @@ def differences(body: list[ast.stmt], today: object) -> Iterator[str]:
             yield from (f"{name}({each.arg})" for each in node.args.args if each.arg not in parameters)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize("commit", released.COMMITS)
 def test_the_names_in_a_released_manual_can_be_imported(commit: str) -> None:
     names = {name for text in released.manual(commit).values() for name in dotted_names(text)} - NOT_PYTHON
@@ -95,7 +95,7 @@ def test_the_modules_that_define_a_documented_encoding_keep_their_names_and_para
     assert not lost, "\n".join(lost)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_script_with_the_names_of_846bc90_encodes_as_it_did_in_that_release() -> None:
     roots = released.shared(released.THIRD), ROOT
     old, new = (subprocess.check_output(released.python(root, TWO_PHASE_SCRIPT), text=True) for root in roots)

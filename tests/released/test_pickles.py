@@ -30,7 +30,7 @@ def test_pickled_results_and_errors_have_the_same_contents(commit: str) -> None:
         assert describe(pickle.loads(bytes.fromhex(pickled))) == description, name
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.usefixtures("git_history")
 @pytest.mark.parametrize("commit", released.COMMITS[1:])
 def test_pickled_clients_can_be_used(commit: str, server) -> None:
@@ -48,7 +48,7 @@ def test_pickled_clients_can_be_used(commit: str, server) -> None:
     assert asyncio.run(get()) == commit.encode()
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.usefixtures("git_history")
 @pytest.mark.parametrize("commit", released.COMMITS[3:])
 def test_pickled_backends_can_be_used(commit: str, server) -> None:

@@ -10,7 +10,7 @@ from tests.processes import ServerProcess
 from tests.released.machines import wait_until
 from tools.harness import released
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.gate
 
 OLD_CLIENT = """
 import madkv

@@ -25,7 +25,7 @@ from tests.released.stores import (
 )
 from tools.harness import released
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.gate
 
 EXPIRING = {b"expiring": b"1", b"expiring-counter": b"3"}
 

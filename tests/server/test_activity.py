@@ -133,7 +133,7 @@ def test_a_prefix_ends_with_a_separator(key: bytes, skipped: int, depth: int, pr
     assert prefix_of(key, skipped, b"/", depth) == prefix
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @given(st.dictionaries(st.text("ab/", min_size=1, max_size=6).map(str.encode), st.integers(0, 50), min_size=8))
 def test_the_largest_prefixes_are_exact_although_small_ones_are_dropped(sizes: dict[bytes, int]) -> None:
     pairs, sums, expected = [(key, bytes(sizes[key])) for key in sorted(sizes)], usage.Sums(2), Counter[bytes]()

@@ -162,7 +162,7 @@ class BackupsTest(SynchronousTestCase):
         self.reads.pop()()
         self.assertEqual(self.storage.open_now, [])
 
-    @pytest.mark.ci
+    @pytest.mark.gate
     def test_a_backup_does_not_see_later_writes(self) -> None:
         expected = self.fill()
         self.assertLess(self.storage.applied_index, self.fsm.last_applied, "some of it is in memory only")
@@ -337,12 +337,12 @@ class BackupsTest(SynchronousTestCase):
         self.assertEqual(self.storage.open_now, [])
         self.assert_error(self.ask(cursor), b"SCAN_EXPIRED")
 
-    @pytest.mark.ci
+    @pytest.mark.gate
     def test_a_backup_expires_at_its_deadline(self) -> None:
         self.assert_error(self.page_after_the_deadline(), b"SCAN_EXPIRED")
         self.assertEqual(self.storage.open_now, [])
 
-    @pytest.mark.ci
+    @pytest.mark.gate
     def test_a_large_store_has_more_time(self) -> None:
         self.file.used_bytes = 5 << 30
         self.assertIn(b"cursor", self.page_after_the_deadline())
@@ -357,7 +357,7 @@ class BackupsTest(SynchronousTestCase):
         (box,) = self.client.answers()
         return box
 
-    @pytest.mark.ci
+    @pytest.mark.gate
     def test_a_backup_is_aborted_if_the_data_file_grows_too_much(self) -> None:
         self.fill(2 * MANY)
         box = self.ask()

@@ -26,7 +26,7 @@ from tools.fixtures.connections import Client
 from tools.fixtures.servers import server_factory
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @given(st.lists(st.floats(0, 10)))
 def test_a_histogram_counts_the_values_up_to_each_bound(values: list[float]) -> None:
     found = Histogram()

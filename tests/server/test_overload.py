@@ -24,7 +24,7 @@ from tests.certified import Certificates
 from tests.processes import SAY_SECONDS_MAX, Process, ServerProcess, server_command, with_files
 from tests.server.traffic import RawConnection, load, raw, witness
 
-pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("fresh_interpreters")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("fresh_interpreters")]
 
 CONNECTIONS = 100
 KEYS = [b"large-%d" % number for number in range(100)]

@@ -233,7 +233,7 @@ class DeletionTest(WithExpiringKeys):
         self.wait(QUIET_SECONDS + 3 * INTERVAL_SECONDS)
         self.assertEqual(self.fsm.expiring_keys, 0)
 
-    @pytest.mark.ci
+    @pytest.mark.gate
     def test_deletion_keeps_up_with_large_transactions(self) -> None:
         left = len(self.hide(100))
         for number in range(3):

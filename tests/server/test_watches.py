@@ -106,7 +106,7 @@ class WatchTest(SynchronousTestCase):
         self.assertEqual((len(self.client.answers()), len(answered)), (100, 100))
         self.assertLess(seen[0], 10)
 
-    @pytest.mark.ci
+    @pytest.mark.gate
     def test_a_timeout_advances_the_position(self) -> None:
         """The next response then need not rescan the same changes."""
         position = self.begin(b"a", b"b")
@@ -137,7 +137,7 @@ class WatchTest(SynchronousTestCase):
         self.assertEqual((box[b"_answer"], box[b"changes"], self.factory.watches.waiting), (b"102", b"", 1))
         self.assertEqual(box[b"position"], self.factory.watches.position)
 
-    @pytest.mark.ci
+    @pytest.mark.gate
     def test_a_response_reports_whether_there_is_more(self) -> None:
         """Otherwise a client could mistake a partial response for a complete one."""
         position = self.begin(b"a", b"b")
@@ -256,7 +256,7 @@ def waiting_for(start: bytes, before: bytes | None) -> Waiting:
     return Waiting(WatchRange(start, before), None, b"", lambda is_unchanged: None, Clock().callLater(1, lambda: None))
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @patch.object(watches, "BLOCK_RANGES_MAX", 2)
 @given(st.lists(st.tuples(keys, st.none() | keys), max_size=20), st.lists(keys, min_size=1, max_size=8))
 def test_watches_are_found_by_key(ranges: list[tuple[bytes, bytes | None]], changed: list[bytes]) -> None:
@@ -291,7 +291,7 @@ class CountingKey(bytes):
         return bytes(self) >= other
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_write_examines_few_watches_of_other_keys() -> None:
     """Otherwise a client with many watches of any shape could keep the leader busy."""
     count = 8192

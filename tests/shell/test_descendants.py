@@ -8,7 +8,7 @@ import pytest
 from tests.needs import need_linux
 from tests.processes import ROOT
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 END_SLOWLY = """
 import os, subprocess, sys, time
@@ -29,6 +29,7 @@ for _ in range(20):
 """Terminates scripts from a separate process, because `terminate_tree` kills all of its caller's children."""
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("trap", "seconds"), [("", "60"), ("trap '' TERM;", "0")], ids=["SIGTERM", "SIGKILL"])
 def test_a_terminated_script_does_not_start_its_next_command(trap: str, seconds: str) -> None:
     """Otherwise the script would start its next command while another client holds the lock."""

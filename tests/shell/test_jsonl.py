@@ -125,7 +125,7 @@ def test_the_fast_path_for_short_lines_changes_no_result(monkeypatch: pytest.Mon
         assert result(data, 4096) == result(data, 0)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_the_fast_path_for_exported_lines_changes_no_result(monkeypatch: pytest.MonkeyPatch) -> None:
     def result(data: bytes, rows_at_once: int) -> list[Row] | str:
         monkeypatch.setattr(jsonl, "ROWS_AT_ONCE", rows_at_once)

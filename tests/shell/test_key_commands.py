@@ -127,7 +127,7 @@ def test_put_honours_if_absent_and_a_ttl(madkv: Script, store: BlockingClient) -
     assert store.get("k") == b"1" and 600 < (store.seconds_left("k") or 0) <= 900
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_refused_command_changes_nothing(madkv: Script, store: BlockingClient) -> None:
     store.put("k", "v")
     for words, message in [
@@ -313,7 +313,7 @@ def test_an_import_can_be_repeated_at_the_limit_of_ttls(
     assert [imported(["k" * KEY_BYTES_MAX]).status for _ in range(2)] == [0, 0]
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_an_import_needs_only_its_own_partitions(madkv: Script, tmp_path: Path) -> None:
     with Cluster.local(tmp_path / "cluster", 2, 1, 1) as cluster:
         partitions = cluster.partition_map()
@@ -328,7 +328,7 @@ def test_an_import_needs_only_its_own_partitions(madkv: Script, tmp_path: Path) 
         assert madkv("get", "zz", "--address", cluster.address).status == 1
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_an_export_sorts_the_interleaved_ranges_of_partitions(madkv: Script, tmp_path: Path) -> None:
     with Cluster.local(tmp_path / "cluster", 2, 1, 1) as cluster:
         starts = cluster.partition_map().starts
@@ -344,7 +344,7 @@ def test_a_command_for_keys_starts_without_attrs(store: BlockingClient) -> None:
     assert done.stdout == "1 False\n"
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_an_export_needs_no_operator_certificate(madkv: Script, tmp_path: Path) -> None:
     certificates = Certificates(tmp_path, ["s0"])
     with StoreProcess(tmp_path / "store", *certificates.words("s0")) as store:
@@ -381,7 +381,7 @@ def test_an_unreachable_store_gives_exit_status_3(madkv: Script, command: str) -
     assert done.stderr.endswith("; see `madkv status`")
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize("command", ["put k v", "delete j k", "import"])
 def test_an_unanswered_write_gives_exit_status_4(madkv: Script, own_server: ServerProcess, command: str) -> None:
     with Proxy(own_server.host, own_server.port, hold_writes) as proxy:
@@ -415,14 +415,14 @@ def test_a_closed_pipe_ends_the_command_quietly(store: BlockingClient) -> None:
     assert (done.returncode, done.stderr) == (141, b"")
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_terminal_gets_escapes_and_a_newline(store: BlockingClient, tmp_path: Path) -> None:
     store.put("k", 'é "C:\\x" \x1b[2J\n')
     with Terminal(madkv_command("get", "k"), tmp_path) as terminal:
         assert terminal.wait_for("\n") == 'é "C:\\x" \\x1b[2J\\n\r\n'
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_an_import_shows_progress_and_stops_at_ctrl_c(
     store: BlockingClient, own_server: ServerProcess, tmp_path: Path
 ) -> None:

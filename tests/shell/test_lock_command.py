@@ -20,7 +20,7 @@ from tests.shell.terminal import Terminal
 from tests.waiting import wait_until
 from tools.harness import forking
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 NAME = "lock-command"
 IN_OWN_SESSION = sys.executable, "-c", "import os, sys; os.setsid(); os.execv(sys.argv[1], sys.argv[1:])"
@@ -72,6 +72,7 @@ def run(server: ServerProcess, *words: str) -> "subprocess.CompletedProcess[str]
     return forking.run(command(server, *words), cwd=ROOT, capture_output=True, text=True, timeout=60, check=False)
 
 
+@pytest.mark.gate
 def test_a_command_runs_with_the_lock_and_returns_its_status(server: ServerProcess, store: BlockingClient) -> None:
     """The command receives its own options, and the lock's fencing token."""
     script = "import os, sys; print(os.environ['MADKV_LOCK_TOKEN'], *sys.argv[1:]); sys.exit(7)"
@@ -83,6 +84,7 @@ def test_a_command_runs_with_the_lock_and_returns_its_status(server: ServerProce
         assert lock.token > int(token) > 0
 
 
+@pytest.mark.gate
 def test_each_failure_has_its_own_exit_status(server: ServerProcess, store: BlockingClient, tmp_path: Path) -> None:
     taken = f"madkv: the lock {NAME} is taken: me\n"
     with store.lock(NAME.encode(), value=b"me"):
@@ -110,6 +112,7 @@ def test_the_wait_ends_while_the_store_is_down() -> None:
         assert process.lines["stdout"] == []
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("number", "script"),
     [(signal.SIGTERM, "sleep 60 & echo ready; wait"), (signal.SIGINT, "echo ready; exec sleep 60")],
@@ -150,6 +153,7 @@ sys.exit(main(sys.argv[4:]))
         assert process.lines["stderr"] == ["madkv: cannot send SIGTERM to the command: it runs as another user"]
 
 
+@pytest.mark.gate
 def test_the_command_does_not_outlive_its_lock(server: ServerProcess, store: BlockingClient) -> None:
     """The command ignores SIGTERM, and an operator deletes the lock.
 
@@ -189,6 +193,7 @@ print(f"{1 + len(signal.sigpending())} in all")
         assert terminal.process.wait(60) == 0
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("killed", ["front", "keeper", "group"])
 def test_no_process_of_the_command_runs_beside_the_next_holder(
     server: ServerProcess, store: BlockingClient, killed: str

@@ -11,7 +11,7 @@ from madkv.client.blocking import BlockingClient
 from tests.processes import ServerProcess, free_address
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_it_prints_pairs_and_changes(server: ServerProcess) -> None:
     """The command flushes each line, works on an ASCII-only terminal, and exits if its reader closes the pipe."""
     environment = {**os.environ, "PYTHONIOENCODING": "ascii:strict"}

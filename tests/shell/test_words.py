@@ -34,7 +34,7 @@ def test_the_output_of_printf_is_read_as_in_bash_or_literally_with_a_warning() -
             assert words[1].decode() == quoted and "backslashes" in warning
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_every_line_that_shlex_accepts_keeps_its_meaning_or_gets_a_warning() -> None:
     for line in texts("ab'\"\\  ", 20_000):
         try:
@@ -59,7 +59,7 @@ def test_text_that_may_have_been_pasted_loses_no_character_without_a_warning(lin
     assert words == [word] and "single quotes" in warning
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_the_number_of_words_is_limited() -> None:
     with pytest.raises(ValueError, match="at most 100,000 words"):
         read_arguments("a " * (WORDS_MAX + 1), bool)

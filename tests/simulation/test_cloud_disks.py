@@ -10,7 +10,7 @@ from madkv.wire.writes import PUT, single
 from tests.simulation.scenes import LoadedScene
 from tools.scenes.scene import core_of
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 IOPS, SYNCS_SECONDS = 3000, 0.004
 
@@ -49,6 +49,7 @@ class CloudScene(LoadedScene):
         return sorted(self.latencies)
 
 
+@pytest.mark.gate
 def test_writes_that_the_disk_can_sustain_stay_fast():
     scene = CloudScene()
     scene.open_loop(750)
@@ -58,6 +59,7 @@ def test_writes_that_the_disk_can_sustain_stay_fast():
     assert not [each for each in events if "the disk" in each["log_format"]]
 
 
+@pytest.mark.gate
 def test_more_writes_are_slowed_down_evenly_and_reported():
     scene = CloudScene()
     for _ in range(256):
@@ -69,6 +71,7 @@ def test_more_writes_are_slowed_down_evenly_and_reported():
     assert scene.replica(scene.first).counted["disk_delay_seconds"] > 5
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("is_fragmented", "is_large"), [(False, False), (True, False), (False, True)])
 def test_a_fragmented_file_and_a_large_table_get_smaller_flushes(is_fragmented, is_large, monkeypatch):
     if is_large:
@@ -82,6 +85,7 @@ def test_a_fragmented_file_and_a_large_table_get_smaller_flushes(is_fragmented, 
     assert (storage.applied_index > flushed) is (is_fragmented or is_large)
 
 
+@pytest.mark.gate
 def test_an_idle_replica_completes_its_flush():
     scene = CloudScene()
     for _ in range(FLUSH_ROWS):
@@ -91,6 +95,7 @@ def test_an_idle_replica_completes_its_flush():
     assert {len(each.disk_image.tables[0]) for each in scene.machines} == {FLUSH_ROWS}
 
 
+@pytest.mark.gate
 def test_an_older_format_level_gets_no_journal_and_so_still_stalls():
     scene = CloudScene(JOURNAL_LEVEL - 1)
     scene.open_loop(750)

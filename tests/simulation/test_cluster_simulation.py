@@ -16,7 +16,7 @@ from madkv.state.operations import BootstrapCluster
 from tests.processes import ROOT
 from tools.sim.cluster_simulation import ClusterSimulation
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 PROGRAM = """
 import sys

@@ -10,7 +10,7 @@ from tests.processes import ROOT
 from tests.simulation.coordinating import MUTATIONS
 from tools.harness import forking
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 RARE_SEEDS = {"no commit record is kept": 296, "participants abort unilaterally": 169}
 """Only about one seed in 100 or 200 exposes these. If a change moves it, search with a larger count."""

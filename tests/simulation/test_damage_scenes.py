@@ -20,7 +20,7 @@ from tools.sim.machines.simulation import TUNINGS
 from tools.sim.machines.storage import Flaw
 from tools.sim.reactor import ProcessExited
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
 class DamagedStore(Store, SpreadDamageSimulation):
@@ -61,6 +61,7 @@ def simulated_store(monkeypatch: pytest.MonkeyPatch) -> Iterator[DamagedStore]:
         yield store
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("group", ["s0", "m"])
 def test_a_leader_a_follower_and_a_standby_are_rebuilt_after_each_kind_of_damage(
     store: DamagedStore, group: str
@@ -71,6 +72,7 @@ def test_a_leader_a_follower_and_a_standby_are_rebuilt_after_each_kind_of_damage
         store.heal(store.damage(group, number, flaw))
 
 
+@pytest.mark.gate
 def test_a_pass_of_the_scrub_begins_with_a_flush(store: DamagedStore) -> None:
     """It reads only the tables."""
     store.site.is_scrubbed, store.site.tuning = True, TUNINGS[0]
@@ -78,6 +80,7 @@ def test_a_pass_of_the_scrub_begins_with_a_flush(store: DamagedStore) -> None:
     store.until(lambda: store.replica("s0", 0).storage.stored_pairs[0] == len(PAIRS))
 
 
+@pytest.mark.gate
 def test_two_of_five_voters_are_rebuilt_one_after_the_other(store: DamagedStore) -> None:
     store.begin(4)
     store.join(join=(store.hosts[0].address,))
@@ -86,23 +89,27 @@ def test_two_of_five_voters_are_rebuilt_one_after_the_other(store: DamagedStore)
     store.heal(store.damage("s0", 1), store.damage("s0", 2))
 
 
+@pytest.mark.gate
 def test_two_of_three_voters_are_not_rebuilt(store: DamagedStore) -> None:
     store.begin(3)
     case, _ = store.damage("m", 1), store.damage("m", 2)
     assert "its group needs it" in store.obstacle(case)
 
 
+@pytest.mark.gate
 def test_a_sole_copy_is_not_rebuilt(store: DamagedStore) -> None:
     store.begin(1)
     assert "the only voter" in store.obstacle(store.damage("s0", 0))
 
 
+@pytest.mark.gate
 def test_a_replica_is_not_rebuilt_from_a_leader_with_a_wrong_value(store: DamagedStore) -> None:
     store.begin(3)
     store.damage("s0", 0, Flaw.WRONG)
     assert "no majority agrees" in store.obstacle(store.damage("s0", 1))
 
 
+@pytest.mark.gate
 def test_the_scrub_finds_a_wrong_value_whose_file_is_then_kept(store: DamagedStore) -> None:
     store.site.is_scrubbed = True
     store.begin(3)
@@ -110,6 +117,7 @@ def test_the_scrub_finds_a_wrong_value_whose_file_is_then_kept(store: DamagedSto
     assert (case.path / store._facts(case)["kept"] / DATA_FILE).exists()
 
 
+@pytest.mark.gate
 def test_a_late_request_does_not_retire_the_next_disk_of_its_slot(store: DamagedStore) -> None:
     store.begin(3)
     store.heal(case := store.damage("s0", 1))
@@ -117,6 +125,7 @@ def test_a_late_request_does_not_retire_the_next_disk_of_its_slot(store: Damaged
         store.result(result_of(store.leader("m").replica.propose, Rebuild(0, 1, case.member.disk, new_disk_id())))
 
 
+@pytest.mark.gate
 def test_a_machine_with_a_second_damage_within_a_day_runs_on_as_a_bad_disk(store: DamagedStore) -> None:
     store.begin(3)
     store.heal(store.damage("s0", 1))
@@ -125,6 +134,7 @@ def test_a_machine_with_a_second_damage_within_a_day_runs_on_as_a_bad_disk(store
     assert store.replica("s0", 1) is not None
 
 
+@pytest.mark.gate
 def test_a_damaged_leader_does_not_hand_over_to_a_damaged_follower(store: DamagedStore) -> None:
     store.begin(3)
     for number in 1, 2:
@@ -136,6 +146,7 @@ def test_a_damaged_leader_does_not_hand_over_to_a_damaged_follower(store: Damage
     assert not store.replica("s0", 0).replica.core.transfer_leadership(None)  # Even an attempt would pause the writes.
 
 
+@pytest.mark.gate
 def test_balancing_waits_for_a_snapshot(store: DamagedStore) -> None:
     store.site.tuning = attrs.evolve(TUNINGS[1], chunk_bytes=1)
     store.begin(4, partitions=2, splits=(b"m",))
@@ -152,6 +163,7 @@ def test_balancing_waits_for_a_snapshot(store: DamagedStore) -> None:
     store.until(lambda: store.replica("s1", 1).leads)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("group", ["s0", "m"])
 def test_a_rebuild_survives_a_crash_at_each_sync(store: DamagedStore, group: str) -> None:
     store.begin(3)
@@ -164,6 +176,7 @@ def test_a_rebuild_survives_a_crash_at_each_sync(store: DamagedStore, group: str
     assert process.running, "a rebuild has more syncs than the simulation expects"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("group", ["s0", "m"])
 def test_a_machine_waits_for_room_for_the_new_store(store: DamagedStore, group: str) -> None:
     store.begin(3)
@@ -175,6 +188,7 @@ def test_a_machine_waits_for_room_for_the_new_store(store: DamagedStore, group: 
     store.heal(case)
 
 
+@pytest.mark.gate
 def test_a_manager_that_is_damaged_while_it_joins_is_rebuilt(store: DamagedStore) -> None:
     """It has applied no entry yet, so only its command line tells it that there are other copies."""
     store.begin(3)
@@ -185,6 +199,7 @@ def test_a_manager_that_is_damaged_while_it_joins_is_rebuilt(store: DamagedStore
     store.heal(store.damage("m", 3, Flaw.UNOPENABLE))
 
 
+@pytest.mark.gate
 def test_a_manager_without_a_store_finds_a_leader_that_has_moved(store: DamagedStore) -> None:
     store.begin(3)
     moved, damaged, _ = store.hosts
@@ -199,6 +214,7 @@ def test_a_manager_without_a_store_finds_a_leader_that_has_moved(store: DamagedS
     store.heal(case)
 
 
+@pytest.mark.gate
 def test_a_transfer_does_not_complete_once_its_target_has_reported_damage(store: DamagedStore) -> None:
     store.begin(3)
     store.internet.distance[store.hosts[1].ip] = 0.05

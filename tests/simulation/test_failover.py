@@ -6,15 +6,17 @@ from tools.scenes import failover
 from tools.scenes.scene import Scene
 from tools.sim import elections
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("script", failover.SCRIPTS)
 def test_the_failover_scenes_pass_for_many_seeds(script) -> None:
     for seed in range(20):
         Scene(script, seed).run(seed)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("replicas", [2, 3, 5])
 def test_resets_of_single_links_cause_no_election(replicas: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(elections, "LATENCIES", (0.004, 0.1))

@@ -12,12 +12,13 @@ from madkv.replica.group_level import INITIALISE_SECONDS_MAX
 from madkv.state.operations import SetRights
 from tools.sim.cluster_simulation import ClusterSimulation
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 OLD_LEVEL = 2
 
 
 class InitialLevelTest(SynchronousTestCase):
+    @pytest.mark.gate
     def test_a_leader_that_registers_before_it_has_applied_its_log_keeps_its_level(self) -> None:
         """Until its first entry commits, a restarted leader owns no ranges, just like the leader of a new group."""
         simulation = next(each for each in map(ClusterSimulation, count()) if len(each.partitions[0].nodes) == 3)
@@ -48,6 +49,7 @@ class InitialLevelTest(SynchronousTestCase):
         self.assertEqual(group.leader.process.serving.host.fsm.ownership.epoch, max(group.owned))
         self.assertEqual([node.replica.state_machine.level for node in group.nodes], [level] * 3)
 
+    @pytest.mark.gate
     def test_a_new_group_of_a_closed_store_serves_nothing_below_the_level_of_rights(self) -> None:
         """At a lower level it could not have the table, and would be open to every certificate."""
         simulation = next(each for each in map(ClusterSimulation, count()) if len(each.partitions[0].nodes) == 3)
@@ -72,6 +74,7 @@ class InitialLevelTest(SynchronousTestCase):
         run_until(lambda: group.owned)
         self.assertEqual(group.leader.replica.state_machine.rights, table)
 
+    @pytest.mark.gate
     def test_calls_wait_while_a_new_group_chooses_its_level(self) -> None:
         """The group is waiting for a replica that has stopped briefly. An upgrade would be the wrong advice."""
         simulation = next(each for each in map(ClusterSimulation, count()) if len(each.partitions[0].nodes) == 3)

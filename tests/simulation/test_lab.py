@@ -42,7 +42,7 @@ def led_by_s1(replicas):
     return student
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_an_isolated_leaders_entry_is_replaced():
     student = led_by_s1(5)
     student.links("cut", 1, 2, 3, 4, 5)
@@ -178,7 +178,7 @@ def test_seeking_stops_at_each_milestone_of_an_election_and_gives_up_when_idle()
     assert lab.session.ends_ms == idle_from + SEEK_MS_MAX
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_seeking_by_event_visits_every_event_of_a_recorded_session():
     session = FIGURE_8.prepare()
     lab, stops = Lab(session.until(0)), {0}
@@ -207,7 +207,7 @@ def test_a_scenario_is_an_ordinary_session_that_stops_before_its_goal(name):
     assert not view["isGoalReached"] and not view["hasFailed"]
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_figure_8_begins_at_step_c_and_also_allows_step_e():
     student = Student(FIGURE_8.prepare())
     terms = [[term for _, term, _ in replica["log"]] for replica in student.view["replicas"]]
@@ -239,7 +239,7 @@ def test_a_session_saved_by_release_846bc90_replays_identically():
         assert [{name: each[name] for name in expected[0]} for each in view[part]] == expected
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_incremental_replay_equals_replay_from_the_start():
     student = led_by_s1(5)
     student.do("write", 1)

@@ -13,7 +13,7 @@ from tests.simulation.lab_page import FINAL_STATES, LAPTOP, PHONE, Page, css, na
 from tests.waiting import wait_until
 from tools.lab.scenarios import SCENARIOS
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 SESSION = {"version": 1, "seed": 2, "replicas": 5, "steps": [{"at": 0, "do": "time out", "replica": 1}], "ends": 0}
 

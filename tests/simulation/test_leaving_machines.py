@@ -79,7 +79,7 @@ class MachinesTestCase(SynchronousTestCase):
 class LeavingMachinesTest(MachinesTestCase):
     """A removal must not wait for other machines that were lost at the same time."""
 
-    @pytest.mark.ci
+    @pytest.mark.gate
     def test_leadership_is_transferred_to_a_live_replica(self) -> None:
         """The leaders must be demoted, and the first candidate to succeed them is dead."""
         self.begin(0)
@@ -94,7 +94,7 @@ class LeavingMachinesTest(MachinesTestCase):
         for number in (0, 1):
             self.remove(number)
 
-    @pytest.mark.ci
+    @pytest.mark.gate
     def test_a_dead_learner_is_not_promoted(self) -> None:
         self.begin(0)
         self.grow(4)
@@ -104,7 +104,7 @@ class LeavingMachinesTest(MachinesTestCase):
         self.assertEqual(self.votes(), [{0}, {0}])
         self.remove(3)
 
-    @pytest.mark.ci
+    @pytest.mark.gate
     def test_a_newly_joined_learner_is_promoted(self) -> None:
         self.begin(0)
         self.grow(3)
@@ -114,7 +114,7 @@ class LeavingMachinesTest(MachinesTestCase):
         self.assertEqual(self.votes(), [{0, 1, 3}] * 2)
         self.assertEqual(self.simulation.world.counts["growth: 3 to 1 votes"], 0)
 
-    @pytest.mark.ci
+    @pytest.mark.gate
     def test_a_removed_machine_votes_until_it_is_replaced(self) -> None:
         """Machine 1 dies just after the removal of 2, so the transition to 0, 1 and 3 needs the votes of 2."""
         self.begin(0)
@@ -188,7 +188,7 @@ class DyingNewcomerTest(MachinesTestCase):
     def test_a_newcomer_that_dies_as_it_becomes_a_manager_voter_can_be_removed(self) -> None:
         self.check_death_at_its_vote(1, 0)
 
-    @pytest.mark.ci
+    @pytest.mark.gate
     def test_a_newcomer_that_dies_as_it_becomes_a_voter_in_any_group_can_be_removed(self) -> None:
         for victim, group in ((1, 1), (2, 0), (2, 1)):
             self.check_death_at_its_vote(victim, group)

@@ -13,7 +13,7 @@ from tools.mutations.mutation import ROOT
 from tools.mutations.replay import SCENES, attempt, choose, main
 from tools.scenes.simulated import name_of
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
 def replay(*arguments):

@@ -5,9 +5,10 @@ import pytest
 from tools.sim.adversaries import Call, Calls
 from tools.sim.liveness import LivenessSimulation
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("victim", "adversary", "seed"),
     [
@@ -35,6 +36,7 @@ def test_no_call_starves(victim: Call, adversary: Call, seed: int) -> None:
     assert outcome.counts[f"liveness: {victim.__name__}"] and outcome.counts[f"liveness: {adversary.__name__}"]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("victim", [Calls.scan_cache_slowly, Calls.scan_cache, Calls.get_cached, Calls.scan])
 def test_no_call_starves_in_a_range_whose_keys_keep_expiring(victim: Call) -> None:
     outcome = LivenessSimulation(0, [victim], [Calls.put]).run(0)

@@ -9,7 +9,7 @@ import pytest
 from tests.processes import ROOT
 from tools.sim.seeds import MACHINES_FIRST, SPREAD_FIRST
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
 def replay(seed: int, hash_seed: int) -> str:

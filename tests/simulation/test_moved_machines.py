@@ -10,7 +10,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from tools.sim.cluster_simulation import ClusterSimulation
 from tools.sim.nodes import API_PORT, Node
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
 class MovedMachinesTest(SynchronousTestCase):
@@ -53,6 +53,7 @@ class MovedMachinesTest(SynchronousTestCase):
         self.wait(is_over, seconds + 1)
         return led
 
+    @pytest.mark.gate
     def test_a_moved_leader_transfers_leadership_to_a_reachable_replica(self) -> None:
         node = self.begin(3)
         self.move(node)
@@ -78,6 +79,7 @@ class MovedMachinesTest(SynchronousTestCase):
             loop.resume()
         self.wait(lambda: all(loop.is_done for loop in loops), 60)
 
+    @pytest.mark.gate
     def test_clients_find_servers_after_a_restart_at_new_addresses(self) -> None:
         """The managers restart with the new addresses in --servers, while the clients keep running."""
         for replicas in (1, 3):
@@ -98,12 +100,14 @@ class MovedMachinesTest(SynchronousTestCase):
             self.call(5)
             self.assertEqual(self.simulation.errors, [])
 
+    @pytest.mark.gate
     def test_a_moved_sole_replica_stays_leader(self) -> None:
         node = self.begin(1)
         self.move(node)
         self.wait(lambda: self.group.leader is node)
         self.assertGreater(self.seconds_led(node, 20), 19)
 
+    @pytest.mark.gate
     def test_a_moved_leader_stays_if_no_replica_is_reachable(self) -> None:
         self.begin(3)
         for node in self.group.nodes:

@@ -129,7 +129,7 @@ def test_no_choice_of_leaders_is_more_even_than_the_first_choices() -> None:
         assert shares(each[0] for each in ranked) == min(map(shares, product(*voters))), voters
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_leaders_spread_within_two_minutes_of_a_rolling_restart_and_stay(create: Create) -> None:
     store = create(3, 3)
     for host in store.hosts:
@@ -140,7 +140,7 @@ def test_leaders_spread_within_two_minutes_of_a_rolling_restart_and_stay(create:
     store.stay()
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_replica_in_a_crash_loop_does_not_take_over(create: Create) -> None:
     store = create(3, 2)
     for _ in range(4):
@@ -149,7 +149,7 @@ def test_a_replica_in_a_crash_loop_does_not_take_over(create: Create) -> None:
     assert store.hosts[1] not in store.leaders()
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_transfer_waits_for_a_backup(create: Create) -> None:
     store = create(3, 2)
     store.run(STEADY_SECONDS - 15)
@@ -160,7 +160,7 @@ def test_a_transfer_waits_for_a_backup(create: Create) -> None:
     assert store.leaders() == store.hosts[:2]
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_replica_that_clients_cannot_reach_does_not_take_over(create: Create) -> None:
     """It would step down again. Its peers' connections are open already."""
     store = create(3, 2)
@@ -168,7 +168,7 @@ def test_a_replica_that_clients_cannot_reach_does_not_take_over(create: Create) 
     store.stay()
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_the_second_choice_leads_if_the_first_has_a_full_disk(create: Create) -> None:
     store = create(3, 2)
     store.hosts[1].stores["s1.1"].free_bytes = 1
@@ -177,7 +177,7 @@ def test_the_second_choice_leads_if_the_first_has_a_full_disk(create: Create) ->
     assert store.leaders() == store.hosts[::2]
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_the_operators_choice_stays_for_ten_minutes(create: Create) -> None:
     store = create(3, 2)
     for _ in range(2):  # as `madkv transfer-leader` does
@@ -187,7 +187,7 @@ def test_the_operators_choice_stays_for_ten_minutes(create: Create) -> None:
     assert store.leaders() == store.hosts[:2]
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_leaders_do_not_circle_between_replicas_that_disagree_about_who_is_up(create: Create) -> None:
     store = create(3, 3)
     store.internet.cut.add(frozenset(host.ip for host in store.hosts[::2]))
@@ -195,7 +195,7 @@ def test_leaders_do_not_circle_between_replicas_that_disagree_about_who_is_up(cr
     store.stay(2 * ROUND_SECONDS)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_leaders_follow_failures_joins_and_removals(create: Create) -> None:
     store = create(4, 4)  # The fourth is a standby.
     store.spread([1, 1, 2])

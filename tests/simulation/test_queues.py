@@ -5,7 +5,7 @@ import pytest
 from tools.sim.queues import JOBS_PER_CLIENT, QueueSimulation
 from tools.sim.seeds import QUEUES_FIRST
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
 def test_each_job_takes_effect_once(logged_failures):

@@ -12,7 +12,7 @@ from madkv.replica.replica import Replica
 from madkv.wire import codec
 from tests.simulation.scenes import PAIRS, Store
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
 def voters(store: Store, group: str) -> set[int]:
@@ -39,6 +39,7 @@ def groups_do_not_follow():
     return mock.patch("madkv.node.membership.next_step", return_value=None)
 
 
+@pytest.mark.gate
 def test_two_removals_leave_three_voters(store: Store) -> None:
     """The first makes m.4 a standby. The second needs it again, before its group has taken its vote."""
     begin(store, 5)
@@ -48,6 +49,7 @@ def test_two_removals_leave_three_voters(store: Store) -> None:
     store.until(lambda: voters(store, "m") == voters(store, "s0") == {0, 3, 4})
 
 
+@pytest.mark.gate
 def test_a_removal_waits_while_the_machines_that_stay_are_no_majority_yet(store: Store) -> None:
     """A removed machine exits after a while, even if it still has a vote."""
     begin(store, 5)
@@ -59,6 +61,7 @@ def test_a_removal_waits_while_the_machines_that_stay_are_no_majority_yet(store:
     store.until(lambda: voters(store, "m") == voters(store, "s0") == {0, 3, 4})
 
 
+@pytest.mark.gate
 def test_a_removed_manager_that_still_leads_admits_a_machine(store: Store) -> None:
     begin(store, 4)
     store._check_leader = partial(store._check_group, may_shrink=True)  # A removed voter may leave first.
@@ -68,6 +71,7 @@ def test_a_removed_manager_that_still_leads_admits_a_machine(store: Store) -> No
     store.until(lambda: len(voters(store, "m")) == 3 and store.hosts[4].process.is_serving, 60)
 
 
+@pytest.mark.gate
 def test_four_machines_survive_two_losses_without_a_command(store: Store) -> None:
     begin(store, 4)
     store.command(copies=3, repair_seconds=REPAIR_SECONDS_MIN)

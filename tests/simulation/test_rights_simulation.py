@@ -63,7 +63,7 @@ def test_a_new_key_has_the_old_rights_until_an_open_partition_applies_the_revoca
             model.check_sent(Holder("web", key), model.new_value(b"b/1"))
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "event"), [(GroupRightsSimulation, "proposed"), (RightsSimulation, "denied after an acknowledgement")]
 )

@@ -34,7 +34,7 @@ class SnapshotTest(SynchronousTestCase):
         )
         self.assertEqual(scene.group.leader, scene.first)
 
-    @pytest.mark.ci
+    @pytest.mark.gate
     def test_a_lagging_follower_catches_up_under_load(self) -> None:
         """After the snapshot, the follower needs the writes made since, which exceed the log's normal retention."""
         scene = LoadedScene(
@@ -54,7 +54,7 @@ class SnapshotTest(SynchronousTestCase):
         self.assertLess(core_of(scene.first).commit_index - progress.match_index, 200)
         self.assertEqual(scene.world.counts["snapshots sent"] - before, 1)
 
-    @pytest.mark.ci
+    @pytest.mark.gate
     def test_the_leader_waits_for_a_slow_install(self) -> None:
         """The receiver still replies to heartbeats. Restarting the transfer would let the log move past it again."""
         scene = LoadedScene(
@@ -77,7 +77,7 @@ class SnapshotTest(SynchronousTestCase):
         scene.network.cut.clear()
         self.catches_up(scene, 60)
 
-    @pytest.mark.ci
+    @pytest.mark.gate
     def test_a_transfer_to_a_stalled_disk_is_eventually_aborted(self) -> None:
         """The receiver's reactor keeps replying to heartbeats."""
         scene = LoadedScene(flush_writes=40, log_entries_kept=50, chunk_bytes=4000)
@@ -92,7 +92,7 @@ class SnapshotTest(SynchronousTestCase):
         scene.run_for(600)
         self.assertEqual(leader.counted["snapshots_given_up"], 1)
 
-    @pytest.mark.ci
+    @pytest.mark.gate
     def test_the_leader_waits_for_a_slow_chunk(self) -> None:
         scene = LoadedScene(flush_writes=40, log_entries_kept=50, chunk_bytes=4000)
         scene.miss_writes(380)
@@ -110,7 +110,7 @@ class SnapshotTest(SynchronousTestCase):
         scene.network.cut.clear()
         self.catches_up(scene, 200)
 
-    @pytest.mark.ci
+    @pytest.mark.gate
     def test_the_log_is_retained_for_a_briefly_silent_follower_after_its_snapshot(self) -> None:
         """Otherwise every such pause would cost a snapshot, and each snapshot leaves more to catch up on."""
         scene = LoadedScene(
@@ -138,7 +138,7 @@ class SnapshotTest(SynchronousTestCase):
         scene.until(lambda: progress.match_index + 100 > core.commit_index, seconds_max)
         self.assertEqual(scene.replica(scene.first).counted["snapshots_begun"], 1)
 
-    @pytest.mark.ci
+    @pytest.mark.gate
     def test_log_retention_for_a_slow_receiver_is_bounded(self) -> None:
         """Each chunk arrives just before the transfer would time out, so the whole snapshot would never finish."""
         held_max = 100_000
@@ -162,7 +162,7 @@ class SnapshotTest(SynchronousTestCase):
 
 
 class HangingDiskTest(SynchronousTestCase):
-    @pytest.mark.ci
+    @pytest.mark.gate
     def test_a_leader_with_a_stalled_disk_is_replaced(self) -> None:
         """Heartbeats need no disk, so it could remain the leader forever without committing anything."""
         scene = LoadedScene(uncommitted_bytes_max=50_000)
@@ -198,7 +198,7 @@ class HangingDiskTest(SynchronousTestCase):
         scene.until(lambda: bool(hung), 10)
         scene.until(lambda: scene.leader is not scene.first and scene.leader is not None, 5)
 
-    @pytest.mark.ci
+    @pytest.mark.gate
     def test_a_slow_table_flush_is_not_treated_as_a_stall(self) -> None:
         """This happens when the tables exceed memory, for example. Any other leader would be just as slow."""
         scene = LoadedScene(flush_writes=1000)
@@ -230,7 +230,7 @@ class HangingDiskTest(SynchronousTestCase):
         scene.run_for(10)
         self.assertIs(core_of(scene.first).role, Role.LEADER)
 
-    @pytest.mark.ci
+    @pytest.mark.gate
     def test_deferred_replies_stay_bounded_during_a_stall(self) -> None:
         scene = LoadedScene()
         scene.follower.disk.hang(LONG)

@@ -39,7 +39,7 @@ class SimulationTest(SynchronousTestCase):
         self.assertEqual(done.returncode, 0, done.stdout)
         self.assertIn(f"6 seeds from {SEED}: no violation", done.stdout)
 
-    @pytest.mark.ci
+    @pytest.mark.gate
     def test_a_seed_is_deterministic(self) -> None:
         (first, notes), (second, same), (_, others) = simulate(5), simulate(5), simulate(12)
         self.assertEqual(first.history, second.history)

@@ -44,7 +44,7 @@ def run():
     return simulation, recorder.end()
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_recording_changes_nothing(run):
     simulation, _ = run
     unrecorded = GroupSimulation(SEED)
@@ -151,7 +151,7 @@ def data_of(page):
     return json.loads(found[1])
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_page_is_complete_and_deterministic(run):
     simulation, trace = run
     page = page_of(trace, "Seed 7")

@@ -7,7 +7,7 @@ from tools.site.__main__ import MARK, main, replace
 from tools.site.links import faults_of
 from tools.site.manual import BadSite, Manual, navigation
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 INDEX = """# Manual
 

@@ -541,7 +541,7 @@ OPERATIONS = (
 )
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @settings(deadline=None, max_examples=60)
 @given(st.lists(st.tuples(st.sampled_from((0, 1, 700)), OPERATIONS), max_size=60), st.integers(1, 9))
 def test_replicas_converge(steps: list[tuple[int, Operation]], restarted_every: int) -> None:

@@ -234,7 +234,7 @@ def run(steps: list[tuple[int, Operation]], restored_every: int = 1000) -> tuple
     return outcomes, state, sessions.record_bytes
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @settings(deadline=None)
 @given(history)
 def test_replicas_converge(steps: list[tuple[int, Operation]]) -> None:

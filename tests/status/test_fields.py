@@ -12,7 +12,7 @@ from tests.imports import ROOT
 USES = ('status.get("{}")', '"{}" in status', 'status["{}"]', 'status |= {{"{}": True}}')
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_mypy_rejects_a_misspelt_field(tmp_path: Path) -> None:
     lines = ["from madkv.model.status import Status", "status = Status()"]
     lines += [use.format(name) for name in ("damaged", "damagd") for use in USES]

@@ -182,7 +182,7 @@ def test_a_store_passes_after_every_step(tmp_path: Path) -> None:
     store.close()
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_flipped_bit_in_any_live_record_is_found(tmp_path: Path) -> None:
     """This includes pairs and compacted entries, neither of which is read at start-up."""
     path = tmp_path / "store"
@@ -357,7 +357,7 @@ def test_a_corrupt_transaction_id_is_reported(path: Path, page: int) -> None:
         number.pack_into(data, at, number.unpack_from(data, at)[0] ^ 1 << bit)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_every_page_in_use_is_checked(tmp_path: Path) -> None:
     """This includes pages that only a commit would read. A flipped bit in a free page is not damage."""
     path = tmp_path / "store"

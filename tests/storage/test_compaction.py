@@ -50,7 +50,7 @@ def content(path: Path) -> tuple[Any, ...]:
         return store.identity, store.hard_state, store.applied_index, unflushed, list(store.walk())
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_every_node_of_a_machine_shrinks_and_keeps_its_content(tmp_path: Path) -> None:
     nodes = [emptied(tmp_path / name) for name in ("m.0", "s0.0", "s1.0")]
     before = list(map(content, nodes))

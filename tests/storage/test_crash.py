@@ -33,13 +33,13 @@ def recorder() -> Iterator[Path]:
         yield build(Path(name))
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_acknowledged_commits_survive_every_crash(recorder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     status = crash.run(IMAGES, seed=1, first=0)
     assert status == 0, capsys.readouterr().out
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize("mistake", ["sync", "metasync"])
 def test_a_missing_sync_is_detected(recorder: Path, tmp_path: Path, mistake: str) -> None:
     """With LMDB's `sync` off nothing is synced; with `metasync` off the meta page is not."""
@@ -47,7 +47,7 @@ def test_a_missing_sync_is_detected(recorder: Path, tmp_path: Path, mistake: str
     assert any(wrong for _, wrong in check_images(tmp_path, 1, range(40)))
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_an_image_that_kills_its_reader_fails_without_stopping_the_run(recorder: Path, tmp_path: Path) -> None:
     """LMDB aborts on an assertion for some unsynced files. Image 340 is one of them."""
     assert record(recorder, tmp_path, 2, 200, **{MUTATION_VARIABLE: "sync"}).returncode == 0
@@ -56,7 +56,7 @@ def test_an_image_that_kills_its_reader_fails_without_stopping_the_run(recorder:
     assert all(found.values()) and found[341] != found[340], found
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_the_recording_captures_every_write(recorder: Path, tmp_path: Path) -> None:
     """Replaying the whole recording must reproduce the file, or crash images would miss writes."""
     assert record(recorder, tmp_path, 2, 80).returncode == 0
@@ -69,7 +69,7 @@ def test_the_recording_captures_every_write(recorder: Path, tmp_path: Path) -> N
     assert disk.lengths == [len(data)]
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_images_are_reproducible(recorder: Path, tmp_path: Path) -> None:
     assert record(recorder, tmp_path, 1, 60).returncode == 0
     all_of_them = {number: found for number, *found in crash.images(tmp_path / "recording", 1, range(20))}
@@ -124,7 +124,7 @@ def test_a_writer_that_exits_on_its_own_fails_the_run(tmp_path: Path) -> None:
         kill.kill_once(tmp_path / "store", 1, [], 5)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_the_fake_store_keeps_its_commits_across_a_crash() -> None:
     """Crash the in-memory fake at random points of a workload, and compare it with one that never crashes."""
     workload, store = Workload(4), FakeStorage(FakeDisk(), FIRST_CONFIGURATION)
@@ -149,7 +149,7 @@ def test_the_fake_store_keeps_its_commits_across_a_crash() -> None:
         assert differences(facts(store), expected) == ""
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize("writes", ["lost", "kept"])
 @pytest.mark.parametrize("nth", [40, 41])
 def test_after_a_failed_sync_nothing_is_acknowledged(recorder: Path, tmp_path: Path, nth: int, writes: str) -> None:
@@ -172,7 +172,7 @@ def test_after_a_failed_sync_nothing_is_acknowledged(recorder: Path, tmp_path: P
     crash.check_writable(tmp_path / "store")
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize("nth", [1, 2, 7, 12])
 def test_a_failed_sync_during_creation_is_recoverable(recorder: Path, tmp_path: Path, nth: int) -> None:
     done = record(recorder, tmp_path, 6, 1000, MADKV_FAIL_SYNC=str(nth))

@@ -34,7 +34,7 @@ def in_a_namespace() -> list[str] | None:
     return None
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_full_disk_is_named_when_a_commit_or_the_creation_of_a_store_fails(tmp_path: Path) -> None:
     """Fill a real file system, and also try to open and create stores on it."""
     unshare = in_a_namespace()
@@ -53,7 +53,7 @@ def test_a_full_disk_is_named_when_a_commit_or_the_creation_of_a_store_fails(tmp
     assert after.endswith("and goes on")
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_file_size_limit_fails_a_commit_cleanly(tmp_path: Path) -> None:
     """A file size limit stands in for a full disk where mounting is not permitted."""
 
@@ -69,7 +69,7 @@ def test_a_file_size_limit_fails_a_commit_cleanly(tmp_path: Path) -> None:
     check_writable(store)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_flipped_bit_in_a_key_or_value_never_changes_a_replicas_answer() -> None:
     command = [sys.executable, "-m", "tools.fuzzing.flips", "60"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=300, check=False)
@@ -77,7 +77,7 @@ def test_a_flipped_bit_in_a_key_or_value_never_changes_a_replicas_answer() -> No
     assert int(re.findall(r"detected=([0-9]+)", done.stdout)[0]) > 10
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_flipped_bits_are_never_returned_as_data() -> None:
     """Wherever the bit is, a read returns correct data, fails, or kills the process."""
     command = [sys.executable, "-m", "tools.storage.flips", str(FLIPS)]

@@ -120,7 +120,7 @@ class ClusterTest(DirectoryCase):
 
 
 class DamageTest(DirectoryCase):
-    @pytest.mark.ci
+    @pytest.mark.gate
     def test_missing_empty_or_truncated_files_are_rejected(self) -> None:
         self.make()
         data = self.path / DATA_FILE
@@ -149,7 +149,7 @@ class DamageTest(DirectoryCase):
             WrongDirectory, "holds data.mdb but no IDENTITY: it is not a MadKV directory, or files are missing"
         )
 
-    @pytest.mark.ci
+    @pytest.mark.gate
     def test_another_replicas_data_is_rejected(self) -> None:
         self.make()
         other = Path(fresh_path(self))
@@ -280,7 +280,7 @@ class TwoProcessesTest(DirectoryCase):
         self.assertRefused(WrongDirectory, in_use_by(os.getpid()))
         store.close()
 
-    @pytest.mark.ci
+    @pytest.mark.gate
     def test_a_copy_has_its_own_lock(self) -> None:
         self.make()
         copy = Path(fresh_path(self))

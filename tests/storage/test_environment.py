@@ -68,7 +68,7 @@ def claim_pages(path: Path, count: int) -> None:
         file.write(struct.pack("=Q", count - 1))
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_store_written_under_one_limit_opens_under_another(path: Path) -> None:
     """512 GiB is the address space of a system with 39-bit addresses, or of `ulimit -v 536870912`."""
     last = 3
@@ -86,7 +86,7 @@ def test_a_store_written_under_one_limit_opens_under_another(path: Path) -> None
     store.close()
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_too_little_address_space_is_reported(path: Path) -> None:
     done = with_addresses(3 * GIB // 2, [sys.executable, "-c", WRITE, str(path)])
     assert done.stderr.endswith("cannot be opened: this process has too little address space, see ulimit -v\n")
@@ -94,7 +94,7 @@ def test_too_little_address_space_is_reported(path: Path) -> None:
     assert (done.returncode, done.stdout.splitlines()[-1]) == (0, f"{path}: sound")
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_data_that_does_not_fit_into_the_address_space_is_not_damaged(path: Path) -> None:
     """The same page count does indicate damage if the file is too short to hold it."""
     claim_pages(path, 8 * GIB // PAGE_BYTES)
@@ -158,7 +158,7 @@ def test_too_little_memory_is_not_damage(monkeypatch: pytest.MonkeyPatch) -> Non
         check._raise_if_system_error(MemoryError())
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(("by", "status"), [("SIGKILL", 2), ("SIGTERM", 2), ("SIGBUS", 1)])
 def test_a_check_that_is_killed_from_outside_does_not_blame_the_data(path: Path, by: str, status: int) -> None:
     """The OOM killer may do this, for example."""
@@ -171,7 +171,7 @@ def test_a_check_that_is_killed_from_outside_does_not_blame_the_data(path: Path,
     assert ("damaged" in done.stdout) == (status == 1)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux enforces ulimit -v")
 def test_a_machine_starts_and_restarts_with_little_address_space(tmp_path: Path) -> None:
     """The manager opens its store first in a new directory, and last on a restart."""
@@ -184,7 +184,7 @@ def test_a_machine_starts_and_restarts_with_little_address_space(tmp_path: Path)
     assert done.stderr.endswith("cannot be opened: this process has too little address space, see ulimit -v\n")
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux enforces ulimit -v")
 def test_the_reader_threads_of_many_servers_leave_most_of_the_kept_address_space(path: Path) -> None:
     done = with_addresses(4 * GIB, [sys.executable, "-c", WRITE + READ_AHEAD, str(path)])

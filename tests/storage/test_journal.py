@@ -33,7 +33,7 @@ def started(path):
     return Alone(Clock(), StateMachine, store, flush_rows=100, short_flush_rows=4, merge_rows=1)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_replica_keeps_its_state_at_every_point_of_a_flush(tmp_path):
     random, path, pairs, expiring, interrupted = Random(SEED), tmp_path / "s0", {}, set(), 0
     alone = started(path)

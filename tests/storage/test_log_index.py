@@ -47,7 +47,7 @@ class SizesTest(SynchronousTestCase):
         self.assertEqual(index.compaction_point(5000, 520_000), 0)
         self.assertGreater(index.compaction_point(5000, 480_000), 0)
 
-    @pytest.mark.ci
+    @pytest.mark.gate
     def test_estimates_track_the_exact_size(self) -> None:
         """A random mix of appends, truncations and compactions."""
         for seed in range(60):

@@ -226,7 +226,7 @@ def test_a_closed_views_undo_records_are_dropped_incrementally() -> None:
     assert len(store._undo_log) == 1000, "only the records that the newer view needs"
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_page_examines_a_bounded_number_of_keys() -> None:
     """Deleted keys that are kept for an older view cost as much to skip as live keys."""
     store = filled(3 * SCAN_PAGE_KEYS_WALKED)
@@ -263,7 +263,7 @@ class CountingList(SortedList):
             yield key
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize("with_undo_log", [False, True])
 def test_a_scan_of_100_pairs_touches_no_others(with_undo_log: bool) -> None:
     store = filled(1_000_000)
@@ -279,7 +279,7 @@ def test_a_scan_of_100_pairs_touches_no_others(with_undo_log: bool) -> None:
     assert older.open
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_opening_a_view_copies_nothing() -> None:
     store = filled(1_000_000)
     store._keys = CountingList(store._keys)

@@ -77,7 +77,7 @@ class RecordsTest(SynchronousTestCase):
         if state.voted_for is None:
             self.assertRaises(Damaged, decode_hard_state, data[:-1] + b"\1")
 
-    @pytest.mark.ci
+    @pytest.mark.gate
     @given(METAS, st.integers(0, 200))
     def test_meta_round_trips_and_a_wrong_length_is_damage(self, meta: Meta, length: int) -> None:
         data = encode_meta(meta)

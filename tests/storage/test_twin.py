@@ -18,7 +18,7 @@ from madkv.storage.snapshot import SnapshotHead, SnapshotReader
 from tools.fixtures.stores import change, configuration, entry, opened, pieces_of
 from tools.sim.fake_storage import FakeDisk, FakeStorage
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 KEYS = st.sampled_from([b"a", b"b", b"ba", b"c", b"d"])
 TABLES = st.dictionaries(KEYS, st.none() | st.binary(max_size=30), max_size=4)

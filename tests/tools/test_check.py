@@ -4,7 +4,7 @@ import pytest
 
 from tools.check import __main__ as check
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 TEST = """
 import os

@@ -8,44 +8,49 @@ import subprocess
 import pytest
 import yaml
 
-from tests import SEED
+from tests import SEED, stages
 from tests.commands.installation import user_environment
+from tests.needs import need_linux
 from tests.processes import ROOT
 from tools.common.options import Parser, add_seed, default_seed
 
 SCRIPT = (ROOT / ".ci/run").read_text()
-STAGES = re.search(r"^all_stages=\((.*)\)", SCRIPT, re.M)[1].split()
+PARTS = {name: words.split() for name, words in re.findall(r'^    \[(\w+)\]="(.*)"$', SCRIPT, re.M)}
+STAGES = re.findall(r"^stage_(\w+)\(\)", SCRIPT, re.M)
 FAKE = """#!/bin/sh
 echo "recipe's seed: $MADKV_SEED"
-exec 9>>"$CALLS"; flock 9; echo "$*" >&9
-[ "$(grep -c "" "$CALLS")" != "$FAILING" ] && [ "$*" != "$FAILING" ]
+echo "$*" >>"$CALLS"
+[ "$(grep -c "" "$CALLS")" != "$FAILING" ]
 """
-"""Prints its seed, records its arguments, and fails if this call's number or arguments are $FAILING."""
+"""Prints its seed, records its arguments, and fails if this call's number is $FAILING."""
 
 
 @pytest.fixture
 def ci(tmp_path):
     """Runs the script in a directory whose recipes do nothing. It installs nothing either."""
+    need_linux("/proc/stat")
     root = tmp_path / "checkout"
     shutil.copytree(ROOT / ".ci", root / ".ci")
-    for name in "justw", ".ci/install-pypy":
+    (root / "justmod").mkdir()
+    for name in "justw", "justmod/python", ".ci/install-pypy":
         (root / name).write_text(FAKE)
         (root / name).chmod(0o755)
-    overrides = "prepare() { :; }\ninstall_engine() { :; }\nstage_lowest() { $LOWEST; echo end; }\nrun prepare\n"
-    (root / ".ci/run").write_text(SCRIPT.replace("\nrun prepare\n", f"\n{overrides}"))
+    installers = "prepare", "install_engine", "install_python", "enter_copy", "stage_lowest"
+    overrides = "".join(f"{name}() {{ :; }}\n" for name in installers)
+    (root / ".ci/run").write_text(SCRIPT.replace("\nrun prepare\n", f"\n{overrides}run prepare\n"))
     assert overrides in (root / ".ci/run").read_text()
 
-    def run(*stages, failing=0, **variables):
+    def run(*names, failing=0, **variables):
         (calls := tmp_path / "calls").write_text("")
         environment = {"PATH": os.environ["PATH"], "HOME": str(tmp_path), "CALLS": str(calls), "FAILING": str(failing)}
         environment |= variables
-        done = subprocess.run([root / ".ci/run", *stages], env=environment, capture_output=True, text=True, check=False)
+        done = subprocess.run([root / ".ci/run", *names], env=environment, capture_output=True, text=True, check=False)
         return done, calls.read_text().splitlines()
 
     return run
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @pytest.mark.parametrize("stage", sorted({*STAGES} - {"lowest"}))  # That one installs packages.
 def test_each_command_of_a_stage_can_fail_the_run_and_later_stages_still_run(ci, stage):
     done, calls = ci(stage)
@@ -56,17 +61,16 @@ def test_each_command_of_a_stage_can_fail_the_run_and_later_stages_still_run(ci,
         assert re.fullmatch(r"test seed=\d+", later[-1])
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize(("command", "status", "verdict"), [("true", 0, "ok"), ("false", 1, "FAILED")])
-def test_a_whole_run_reports_the_stage_that_ran_in_the_background(ci, command, status, verdict):
-    done, _ = ci(LOWEST=command)
-    assert done.returncode == status and re.search(rf"^  {verdict} +lowest ", done.stdout, re.M), done
+def test_the_gate_is_the_default_and_reports_the_cpu_time_of_each_stage(ci):
+    done, calls = ci()
+    assert re.findall(r"^  ok +(\w+) +\d+ s, CPU +\d+ s", done.stdout, re.M) == ["prepare", *PARTS["gate"]]
+    assert calls[0] == "test seed=0"
 
 
-@pytest.mark.ci
-def test_a_whole_run_reports_a_seed_that_failed_in_the_background(ci):
-    done, _ = ci(LOWEST="true", failing="sim::run 30 kind=machines")
-    assert done.returncode == 1 and re.findall(r"^  FAILED +(\w+)", done.stdout, re.M) == ["simulations"], done
+@pytest.mark.gate
+def test_the_released_stages_still_run(ci):
+    done, calls = ci("test", "slow", "commands", "faults", "simulations", "pypy", "containers", "lowest")
+    assert done.returncode == 0 and any("--stage=features" in call for call in calls), done
 
 
 @pytest.mark.parametrize(("given", "expected"), [("", "0"), ("7", "7"), ("random", r"\d+")])
@@ -97,10 +101,16 @@ def test_documented_commands_get_the_seed_of_the_run():
 
 def test_an_unknown_stage_is_refused_before_any_runs(ci):
     done, calls = ci("test", "tests")
-    assert (done.returncode, calls) == (2, []) and "'tests' is not one of: test " in done.stderr
+    assert (done.returncode, calls) == (2, []) and "'tests' is not one of these parts" in done.stderr
 
 
-def test_the_workflow_has_every_stage():
+@pytest.mark.gate
+def test_the_nightly_workflow_runs_every_stage_and_every_test(ci):
     workflow = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())
-    assert sorted(" ".join(workflow["jobs"]["ci"]["strategy"]["matrix"]["stages"]).split()) == sorted(STAGES)
-    assert re.findall(r"^stage_([\w-]+)\(\)", SCRIPT, re.M) == STAGES
+    nightly, otherwise = map(
+        yaml.safe_load, re.findall(r"\[.*?\]", workflow["jobs"]["ci"]["strategy"]["matrix"]["part"])
+    )
+    assert otherwise == ["gate"]
+    done, calls = ci(*nightly)
+    assert sorted(re.findall(r"^  ok +(\w+)", done.stdout, re.M)) == sorted(["prepare", *STAGES])
+    assert set(re.findall(r"--stage=(\w+)", " ".join(calls))) == set(stages.STAGES)

@@ -13,7 +13,7 @@ from tests.needs import need
 from tests.processes import ROOT
 from tests.wrong_clients import just_script
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 SECONDS_MAX = 150
 

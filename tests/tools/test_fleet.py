@@ -13,7 +13,7 @@ import pytest
 
 from tools.harness.fleet import Completion, Fleet
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 SECONDS_MAX = 20.0
 ECHO = """

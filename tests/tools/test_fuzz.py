@@ -23,7 +23,7 @@ from tools.harness import forking
 from tools.linearizability.history import read_history
 from tools.linearizability.lines import Call, MalformedReply, line, parse
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 PASSED = "Fuzz testing result: PASSED"
 FAILED = "Fuzz testing result: FAILED"

@@ -8,7 +8,7 @@ from madkv.status.query import ask
 from madkv.wire import codec
 from tools.harness.machines import Machines
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
 class Stalled(Machines):

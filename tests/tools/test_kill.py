@@ -12,7 +12,7 @@ import pytest
 from tools.common import checkout, entry_point
 from tools.recipes import kill
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 SLEEP = "import sys; print('up', flush=True); sys.stdin.read()"
 POLITE = "import signal; signal.signal(signal.SIGTERM, lambda *_: sys.exit(print('asked')))\n" + SLEEP

@@ -95,11 +95,11 @@ class AgainstBruteForce(SynchronousTestCase):
         self.assertGreater(sum(verdicts), runs // 5)
         self.assertGreater(runs - sum(verdicts), runs // 10)
 
-    @pytest.mark.ci
+    @pytest.mark.gate
     def test_verdicts_agree_with_unique_values(self) -> None:
         self.agrees(1, 0, None, 3000)
 
-    @pytest.mark.ci
+    @pytest.mark.gate
     def test_verdicts_agree_with_repeated_values(self) -> None:
         self.agrees(2, 2, None, 3000)
 
@@ -342,7 +342,7 @@ class LargeHistories(SynchronousTestCase):
         deadline = time.process_time() + self.seconds_max
         return check(history, out_of_time=lambda: time.process_time() > deadline).verdict
 
-    @pytest.mark.ci
+    @pytest.mark.gate
     def test_a_linearizable_history_passes_until_one_read_is_stale(self) -> None:
         history = linearizable_history(100, 20_000, 50, 1)
         self.assertEqual(self.judged(history), Verdict.OK)
@@ -375,7 +375,7 @@ class LargeHistories(SynchronousTestCase):
     def test_a_history_on_a_single_key_passes(self) -> None:
         self.assertEqual(self.judged(linearizable_history(100, 10_000, 1, 2)), Verdict.OK)
 
-    @pytest.mark.ci
+    @pytest.mark.gate
     def test_a_history_with_unknown_outcomes_passes(self) -> None:
         self.assertEqual(self.judged(linearizable_history(100, 10_000, 20, 3, unknown=0.01)), Verdict.OK)
 

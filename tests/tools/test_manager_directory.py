@@ -9,7 +9,7 @@ from madkv import BlockingClient
 from tests.processes import COMMAND_SECONDS_MAX, Process, free_address
 from tools.recipes.manager_directory import manager_directory
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 NODE = [sys.executable, "-m", "tools.recipes.node"]
 
 

@@ -23,16 +23,17 @@ from tools.fixtures.writes import entry
 from tools.model.model import MUTATIONS, World
 from tools.model.search import KNOWN, SCENES, explore, initial_state, random_schedules, random_walk
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 KEY = b"key"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     "scene",
     [
         "a lock checked elsewhere",
-        pytest.param("a ring of transactions", marks=pytest.mark.full),  # ten times as many states
+        pytest.param("a ring of transactions", marks=pytest.mark.slow),  # ten times as many states
         "a scan and writers",
         "keys with leases",
     ],
@@ -43,6 +44,7 @@ def test_small_scenes_are_sound(scene):
     assert why == ""
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("mistake", KNOWN)
 def test_each_mutation_violates_an_invariant(mistake):
     MUTATIONS.add(mistake)
@@ -53,6 +55,7 @@ def test_each_mutation_violates_an_invariant(mistake):
     assert why and path
 
 
+@pytest.mark.gate
 def test_random_schedules_are_sound():
     assert random_schedules(SCENES["three groups"], 20).endswith("are sound")
 
@@ -125,6 +128,7 @@ class RealGroups:
             assert (prepared.holder_of(KEY) is None) is (not group.prepared)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("scene", [scene for scene in SCENES if "scan" not in scene])
 def test_real_groups_match_the_model(scene):
     """Uses random schedules with delayed and duplicated requests; some groups restart after every step."""

@@ -8,7 +8,7 @@ import pytest
 from tests.needs import need
 from tests.processes import ROOT
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 SECONDS_MAX = 60
 SCRIPT = """

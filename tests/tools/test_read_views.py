@@ -5,7 +5,7 @@ import pytest
 from tools.linearizability.history import Operation
 from tools.linearizability.read_views import moments
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 OF = dict[bytes, bytes]
 

@@ -54,30 +54,25 @@ def test_the_teaching_recipes_are_listed_under_learning(module, names):
 
 
 @pytest.mark.parametrize(
-    "recipe", ["p1::test1 {address}", "p2::test1", pytest.param("p3::test1", marks=pytest.mark.ci)]
+    "recipe", ["p1::test1 {address}", "p2::test1", pytest.param("p3::test1", marks=pytest.mark.gate)]
 )
 def test_a_course_testcase_passes_on_real_processes(recipe, server):
     done = subprocess.run([*JUST, *recipe.format(address=server.address).split()], capture_output=True, text=True)
     assert (done.returncode, done.stdout.splitlines()[-1:]) == (0, ["Testcase 1: PASSED"]), done.stdout + done.stderr
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "ready"),
     [
         ("start --dir {data} {address}", "serving on"),
         ("sim::lab open=no", r"http://127\.0\.0\.1:\d+"),
         ("p1::server {address}", NODE_IS_UP),
-        *(
-            pytest.param(command, NODE_IS_UP, marks=pytest.mark.full)
-            for command in (
-                "p1::service {address}",
-                "p2::manager {port} {address} {data} --bind 127.0.0.1",
-                "p2::service m 127.0.0.1:{port} {address} {data} --bind 127.0.0.1",
-                "p3::manager 0 {port} {p2p} none 1 {address} {data} --bind 127.0.0.1",
-                "p3::server 0 0 {address} {port} {p2p} none {data} --bind 127.0.0.1",
-            )
-        ),
+        ("p1::service {address}", NODE_IS_UP),
+        ("p2::manager {port} {address} {data} --bind 127.0.0.1", NODE_IS_UP),
+        ("p2::service m 127.0.0.1:{port} {address} {data} --bind 127.0.0.1", NODE_IS_UP),
+        ("p3::manager 0 {port} {p2p} none 1 {address} {data} --bind 127.0.0.1", NODE_IS_UP),
+        ("p3::server 0 0 {address} {port} {p2p} none {data} --bind 127.0.0.1", NODE_IS_UP),
     ],
 )
 def test_ctrl_c_stops_a_foreground_recipe_without_an_error(tmp_path, command, ready):

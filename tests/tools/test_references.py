@@ -32,7 +32,7 @@ def test_every_member_has_a_description() -> None:
     assert re.findall(r"^### (\S+)\n\n(?:```py\n[^`]*```\n\n)?#", api.page(), re.M) == []
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_every_option_in_the_help_is_described(capsys: pytest.CaptureFixture[str]) -> None:
     page = commands.page()
     sections = re.findall(r"^#+ madkv (.+)\n((?:(?!#).*\n)*)", page, re.M)
@@ -47,7 +47,7 @@ def test_every_option_in_the_help_is_described(capsys: pytest.CaptureFixture[str
     assert "| `None` |" not in page, "an argument has no name"
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_the_picture_is_reproducible(tmp_path: Path) -> None:
     """It is not compared with docs/lab.png, because the pixels depend on the version of Chromium and the fonts."""
     need("chromium")

@@ -12,7 +12,7 @@ from tools.course.cases import get
 from tools.course.scene import Scene
 from tools.harness.fleet import Fleet
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 CLIENT = """
 import sys

@@ -19,7 +19,7 @@ from tests.needs import need
 from tools.course import ycsb
 from tools.recipes import clean
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).resolve().parents[2]
 # Put a working interpreter first, so that no test waits on broken ones.

@@ -10,7 +10,7 @@ from tests.processes import ROOT, ServerProcess
 from tests.wrong_clients import just_script
 from tools.harness import forking
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 SECONDS_MAX = 60
 

@@ -18,7 +18,7 @@ from tools.common.transcript import Progress, Transcript
 from tools.common.verdict import run_with_verdict
 from tools.sim import __main__ as simulations
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 SECONDS_MAX = 60
 

@@ -64,13 +64,13 @@ def content(size: int) -> bytes:
 # --- Boxes ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @given(boxes)
 def test_writes_what_stock_amp_writes(box: Box) -> None:
     assert ours(box) == stock(box)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @given(st.lists(boxes, max_size=4))
 def test_stock_amp_and_we_parse_alike(sent: list[Box]) -> None:
     data = b"".join(map(stock, sent))
@@ -78,7 +78,7 @@ def test_stock_amp_and_we_parse_alike(sent: list[Box]) -> None:
     assert [dict(box) for box in amp.parseString(b"".join(map(ours, sent)))] == sent
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @given(st.lists(boxes, min_size=1, max_size=4), st.lists(st.integers(0, 4096), max_size=12))
 def test_any_chunking_gives_the_same_boxes(sent: list[Box], sizes: list[int]) -> None:
     data = b"".join(map(stock, sent))
@@ -101,7 +101,7 @@ def test_boxes_parse_one_byte_at_a_time() -> None:
     assert found == sent and rest == b""
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @settings(max_examples=500)
 @given(st.binary(max_size=400))
 @example(b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03")
@@ -118,7 +118,7 @@ def test_random_bytes_are_incomplete_or_rejected(data: bytes) -> None:
         assert [dict(box) for box in amp.parseString(data[:consumed])] == found
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @given(boxes, st.data())
 def test_a_corrupted_byte_raises_only_protocol_error(box: Box, data: st.DataObject) -> None:
     raw = bytearray(stock(box))
@@ -230,7 +230,7 @@ def test_pairs_of_any_size_round_trip() -> None:
     assert codec.decode_pairs(codec.encode_pairs(pairs)) == pairs
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @given(pair_lists.filter(bool), st.data())
 def test_truncated_pairs_are_rejected(pairs: list[tuple[bytes, bytes]], data: st.DataObject) -> None:
     encoded = codec.encode_pairs(pairs)
@@ -381,7 +381,7 @@ def test_value_responses_match_their_declarations(value: bytes | None) -> None:
     assert join_blob(parsed_whole(answer), b"value") == value
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @given(st.binary(max_size=40), st.binary(max_size=40), st.none() | numbers, pair_lists)
 def test_scan_matches_its_declaration(
     start: bytes, end: bytes, cursor: int | None, pairs: list[tuple[bytes, bytes]]

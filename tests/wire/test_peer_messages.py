@@ -104,7 +104,7 @@ def test_messages_round_trip(kind: type[Message]) -> None:
     check()
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @given(st.lists(appends(), max_size=4))
 def test_the_entry_cache_is_never_stale(sent: list[Append]) -> None:
     """Send the same entries to several peers, and then others. Each message must match that of a fresh encoder."""
@@ -132,7 +132,7 @@ def test_garbage_with_a_valid_header_raises_only_protocol_error(kind: int, data:
     decode_or_reject(bytes([1, kind]) + data)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @given(all_messages, st.data())
 @example(SAMPLE, None)
 def test_corrupted_messages_raise_only_protocol_error(message: Message, data: st.DataObject | None) -> None:
@@ -203,7 +203,7 @@ def test_a_snapshot_above_level_1_has_a_kind_unknown_to_the_first_release() -> N
         decode(encode(attrs.evolve(chunk, level=LATEST + 1)))
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_indexes_stay_within_what_the_store_can_hold() -> None:
     last = attrs.evolve(SAMPLE, previous_index=INDEX_MAX - 1, entries=(Entry(INDEX_MAX, 1, EntryKind.NOOP),))
     assert decode(encode(last)) == last

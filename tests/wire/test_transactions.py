@@ -55,7 +55,7 @@ from tests.wire.strategies import CHANGES, KEYS, VALUES
 PAIRS = st.dictionaries(KEYS, VALUES).map(lambda pairs: sorted(pairs.items()))
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @settings(max_examples=30)
 @given(st.lists(st.tuples(KEYS, st.none() | VALUES)), st.lists(st.tuples(KEYS, st.none() | KEYS, PAIRS)), CHANGES)
 def test_a_transaction_round_trips(
@@ -83,7 +83,7 @@ def test_a_value_check_holds_only_for_that_value(read: bytes | None, found: byte
     assert checks[0].holds_for(found) is (read == found)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @settings(max_examples=50)
 @given(PAIRS, PAIRS)
 def test_a_range_check_holds_only_for_those_pairs(read: list[Pair], found: list[Pair]) -> None:

@@ -65,7 +65,7 @@ def test_invalid_steps_are_rejected(data, why):
         take_steps(data)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_malformed_prepares_and_commits_are_rejected():
     for decode, data in (
         (decode_prepare, TransactionId(0, 1, 1).encode()),

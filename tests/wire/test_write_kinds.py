@@ -95,7 +95,7 @@ def test_every_level_has_a_named_feature():
     assert {level for name, level in vars(features).items() if name.endswith("_LEVEL")} == set(range(1, LATEST + 1))
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_format_levels_are_compared_with_named_constants_not_numbers():
     """Level 1 is exempt, because the encodings of a level itself treat it specially."""
     found = []

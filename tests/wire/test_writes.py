@@ -23,7 +23,7 @@ from madkv.wire.writes import (
 from tests.wire.strategies import NUMBERS, WRITES
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @given(st.lists(st.tuples(NUMBERS, NUMBERS, WRITES), min_size=1, max_size=3))
 def test_writes_round_trip(messages: list[tuple[int, int, list[Write]]]) -> None:
     data = b"before" + b"".join(encode_writes(*message) for message in messages)
@@ -35,7 +35,7 @@ def test_writes_round_trip(messages: list[tuple[int, int, list[Write]]]) -> None
     assert at == len(data)
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 @given(NUMBERS, NUMBERS, WRITES)
 def test_truncated_writes_are_rejected(session: int, floor: int, writes: list[Write]) -> None:
     data = encode_writes(session, floor, writes)
@@ -101,7 +101,7 @@ def test_errors_are_outcomes() -> None:
     assert isinstance(outcomes[1], WrongPartition) and outcomes[1].epoch == 7
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_value_that_does_not_fit_becomes_ask_again() -> None:
     longest = b"v" * VALUE_BYTES_MAX
     errors: list[bool | int | bytes | MadKVError | None] = [Busy("full")] * 3

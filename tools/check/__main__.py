@@ -4,7 +4,8 @@ To keep two cores busy, mypy and a sample of the tests under trial run in the ba
 step does not stop the others; the summary lists the failures.
 
 Simulations, random schedules and Hypothesis examples all derive from one seed. It is fixed, so that a run is
-repeatable; `seed=N` explores other cases. Name files or directories to run only their tests.
+repeatable; `seed=N` explores other cases. Name a directory to run only its default tests, or a file to run all of its
+tests. `--stage=NAME` runs those of a stage of `.ci/run`.
 """
 
 import glob
@@ -33,12 +34,6 @@ ON_TWO_CORES = ("-n", "4", "--dist", "loadfile", "--no-loadscope-reorder", "--ma
 share a server, so they run in one worker. Path order starts the slow cluster tests first and the short ones last.
 A test that hangs or crashes takes its worker down. The run then stops, because a new worker would repeat that test.
 """
-SHORT = ("-m", "not ci and not full and not alone", *ON_TWO_CORES)
-FULL = ("-m", "not alone", *ON_TWO_CORES)
-ALONE = ("-m", "alone")
-"""Timing tests, which must not run in parallel with others."""
-NOTHING_SELECTED = 5
-"""pytest's exit status when no test is selected."""
 GRACE_SECONDS = 5.0
 """How long an interrupted step may take to stop its child processes before it is killed."""
 
@@ -69,12 +64,6 @@ class Steps:
         """Run tests. The step fails if `options` select none."""
         command = ["pytest", f"--hypothesis-seed={self._seed}", *options]
         self.run(step, *(["coverage", "run", "-m"] if coverage else []), *command, coverage=coverage)
-
-    def forget_empty_selections(self) -> None:
-        """Leave out the pytest steps that selected no test, provided that another one did."""
-        empty = [each for each in self.outcomes if each.step.startswith("pytest") and each.status == NOTHING_SELECTED]
-        if len(empty) < sum(each.step.startswith("pytest") for each in self.outcomes):
-            self.outcomes = [each for each in self.outcomes if each not in empty]
 
     def run_in_background(self, step: str, *command: str) -> None:
         """Run a step concurrently with others, and print its output when it exits. It must not spawn processes."""
@@ -145,15 +134,22 @@ def _delete_coverage_data() -> None:
         Path(path).unlink()
 
 
-def check(steps: Steps, mode: str, pytest_options: Sequence[str]) -> None:
+def run_tests(steps: Steps, pytest_options: Sequence[str], coverage: bool) -> None:
+    """Run pytest. With `coverage`, also check how much of the product the tests have run."""
+    if coverage:
+        _delete_coverage_data()
+    steps.run_pytest("pytest", *ON_TWO_CORES, *pytest_options, coverage=coverage)
+    if coverage:
+        steps.run("coverage data", "coverage", "combine", "--quiet", coverage=True)
+        steps.run(
+            f"coverage of production code >= {COVERAGE_PERCENT_MIN} %",
+            *("coverage", "report", f"--omit={NOT_PRODUCTION}", f"--fail-under={COVERAGE_PERCENT_MIN}"),
+            coverage=True,
+        )
+
+
+def check(steps: Steps, mode: str, pytest_options: Sequence[str], coverage: bool) -> None:
     """Run the steps of a mode: `fast`, `short` or `full`. An interrupt stops them and deletes the coverage data."""
-    if mode == "fast":
-        try:
-            steps.run_pytest("pytest", *SHORT, *pytest_options)
-        except BaseException:
-            steps.stop()
-            raise
-        return
     is_full = mode == "full"
     # Leaving the pool joins the background thread, so after an interrupt its steps must be stopped first.
     with tempfile.TemporaryDirectory(prefix="madkv-trial-") as scratch, ThreadPoolExecutor(1) as pool:
@@ -164,30 +160,21 @@ def check(steps: Steps, mode: str, pytest_options: Sequence[str]) -> None:
             steps.run_in_background("trial", "twisted.trial", "--temp-directory", f"{scratch}/trial", *tests)
 
         try:
+            if mode == "fast":
+                run_tests(steps, pytest_options, coverage)
+                return
             background = pool.submit(background_steps)
             steps.run("ruff", "ruff", "check", ".")
             steps.run("format", "ruff", "format", "--check", ".")
-            if not is_full:
-                steps.run_pytest("pytest", *SHORT, *pytest_options)
-                background.result()
-                return
-            _delete_coverage_data()
-            steps.run_pytest("pytest", *FULL, *pytest_options, coverage=True)
+            run_tests(steps, ["--stage=all", *pytest_options] if is_full else pytest_options, coverage)
             background.result()
-            steps.run_pytest("pytest alone", *ALONE, *pytest_options, coverage=True)
-            steps.forget_empty_selections()
-            steps.run("coverage data", "coverage", "combine", "--quiet", coverage=True)
-            steps.run(
-                f"coverage of production code >= {COVERAGE_PERCENT_MIN} %",
-                *("coverage", "report", f"--omit={NOT_PRODUCTION}", f"--fail-under={COVERAGE_PERCENT_MIN}"),
-                coverage=True,
-            )
-            just = str(Path(sys.executable).with_name("just"))
-            steps.run("simulations", "tools.sim", "run", "300")
-            steps.run("chaos", "tools.faults.chaos", "--just", just, "--seconds", "60")
+            if is_full:
+                just = str(Path(sys.executable).with_name("just"))
+                steps.run("simulations", "tools.sim", "run", "300")
+                steps.run("chaos", "tools.faults.chaos", "--just", just, "seconds=60", "time-bounds=report")
         except BaseException:
             steps.stop()
-            if is_full:
+            if coverage:
                 _delete_coverage_data()
             raise
 
@@ -196,6 +183,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser = Parser(prog="./justw test", description=__doc__)
     parser.add_argument("--full", choices=("yes", "no"), default="no", help="all tests, with coverage (up to 2 hours)")
     parser.add_argument("--fast", choices=("yes", "no"), default="no", help="run only pytest (default: %(default)s)")
+    parser.add_argument("--coverage", choices=("yes", "no"), default="no", help="check coverage (default: %(default)s)")
     parser.add_argument("--seed", type=whole, default=0, help="seed of simulations and examples (default: %(default)s)")
     options, pytest_options = parser.parse_known_args(argv)
     mode = "full" if options.full == "yes" else "fast" if options.fast == "yes" else "short"
@@ -203,7 +191,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     interrupt_on_terminate()
     steps = Steps(options.seed)
     print(f"seed={options.seed} determines this run's simulations and examples")
-    check(steps, mode, pytest_options)
+    check(steps, mode, pytest_options, coverage=mode == "full" or options.coverage == "yes")
     print(f"\n== summary, Python {sys.version.split()[0]}, seed={options.seed}")
     for outcome in steps.outcomes:
         verdict = "failed" if outcome.status else "ok"

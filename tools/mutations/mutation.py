@@ -111,8 +111,8 @@ def tests(*arguments: str) -> Step:
     """Return a step that runs pytest and names the first failing tests."""
 
     def step(copy: Path) -> str:
-        command = ("pytest", "-q", "-p", "no:cacheprovider", "--tb=no", f"--maxfail={FAILURES_MAX}", *arguments)
-        output = _run(copy, *command, seconds_max=TESTS_SECONDS_MAX)
+        options = ("-q", "-p", "no:cacheprovider", "--tb=no", f"--maxfail={FAILURES_MAX}", "--stage=all")
+        output = _run(copy, "pytest", *options, *arguments, seconds_max=TESTS_SECONDS_MAX)
         if output is None:
             return ""
         failed = re.findall(FAILED_TEST, output, re.M)

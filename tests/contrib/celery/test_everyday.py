@@ -21,7 +21,7 @@ from tests.contrib.celery.shop import add, app, echo, fail, note, total
 from tests.processes import ServerProcess
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -33,6 +33,7 @@ def store() -> Iterator[BlockingClient]:
         assert store.queue("celery/shop/queues/celery").counts().workers == 0
 
 
+@pytest.mark.gate
 def test_a_task_returns_its_result_or_raises_its_error() -> None:
     result = add.delay(1, 2)
     assert pickle.loads(pickle.dumps(result.backend)).url == shop.URL
@@ -44,6 +45,7 @@ def test_a_task_returns_its_result_or_raises_its_error() -> None:
     assert echo.apply_async(["ü" * 100], compression="zlib").get(WAIT) == "ü" * 100
 
 
+@pytest.mark.gate
 def test_retries_countdowns_and_etas_wait_in_the_store(store: BlockingClient) -> None:
     assert shop.flaky.delay().get(WAIT) == 2
     began = time.time()
@@ -56,12 +58,14 @@ def test_retries_countdowns_and_etas_wait_in_the_store(store: BlockingClient) ->
     assert app.control.purge() == 1
 
 
+@pytest.mark.gate
 def test_tasks_are_routed_by_topic_and_broadcast(store: BlockingClient) -> None:
     assert shop.routed.delay().get(WAIT) == "news.sport"
     assert shop.routed.apply_async(queue="news", exchange="topics", routing_key="news.a.b").get(WAIT) == "news.a.b"
     assert note.apply_async(["all"], queue="everyone").get(WAIT) == 1
 
 
+@pytest.mark.gate
 def test_a_consumer_is_added_and_cancelled() -> None:
     waiting = shop.now.apply_async(queue="extra")
     assert app.control.add_consumer("extra", reply=True, limit=1, timeout=WAIT)
@@ -74,6 +78,7 @@ def test_a_consumer_is_added_and_cancelled() -> None:
     assert left.get(WAIT)
 
 
+@pytest.mark.gate
 def test_chains_groups_and_chords(store: BlockingClient) -> None:
     assert chain(add.s(1, 2), add.s(3), add.s(4))().get(WAIT) == 10
     assert group(add.s(n, n) for n in range(30))().get(WAIT) == list(range(0, 60, 2))
@@ -87,6 +92,7 @@ def test_chains_groups_and_chords(store: BlockingClient) -> None:
     wait_until(lambda: not any(b"/parts/" in key for key in store.keys(prefix="celery/shop/chords/")))
 
 
+@pytest.mark.gate
 def test_a_failed_part_fails_its_chord(store: BlockingClient) -> None:
     result = chord([add.s(1, 1), fail.s()], total.s().on_error(shop.on_error.s(name="errback")))()
     with pytest.raises(ValueError, match="x"):
@@ -96,6 +102,7 @@ def test_a_failed_part_fails_its_chord(store: BlockingClient) -> None:
     assert store.get("runs/errback") == b"1"
 
 
+@pytest.mark.gate
 @pytest.mark.skipif(VERSION < (5, 6), reason="Celery 5.5 leaves the members pending, with any result backend")
 def test_a_failed_part_fails_each_member_of_a_body_that_is_a_group() -> None:
     result = chord([add.s(1, 1), fail.s()], group(total.s(), echo.s()))()
@@ -104,6 +111,7 @@ def test_a_failed_part_fails_each_member_of_a_body_that_is_a_group() -> None:
     assert [type(app.AsyncResult(each.id).result) for each in result.results] == [ValueError, ValueError]
 
 
+@pytest.mark.gate
 def test_a_revoked_task_does_not_run_also_on_a_new_worker(store: BlockingClient) -> None:
     result = note.apply_async(["revoked"], queue="later")
     result.revoke()
@@ -115,6 +123,7 @@ def test_a_revoked_task_does_not_run_also_on_a_new_worker(store: BlockingClient)
     assert store.get("runs/revoked") is None
 
 
+@pytest.mark.gate
 def test_a_running_task_is_inspected_and_terminated(store: BlockingClient, tmp_path: Path) -> None:
     inspect = app.control.inspect(limit=1, timeout=WAIT)
     result = shop.gated.delay("endless", str(tmp_path / "never"))
@@ -128,6 +137,7 @@ def test_a_running_task_is_inspected_and_terminated(store: BlockingClient, tmp_p
     wait_until(lambda: not store.queue("celery/shop/queues/celery").counts().taken)
 
 
+@pytest.mark.gate
 def test_events_arrive_as_flower_reads_them_and_heartbeats_only_then(store: BlockingClient) -> None:
     assert store.get("celery/shop/broadcasts/celeryev/worker.heartbeat") is None
     state, results = app.events.State(), []
@@ -141,6 +151,7 @@ def test_events_arrive_as_flower_reads_them_and_heartbeats_only_then(store: Bloc
     assert (task.name, task.result, task.worker.hostname) == ("add", "42", "main@test")
 
 
+@pytest.mark.gate
 def test_on_message_gets_every_state(tmp_path: Path) -> None:
     seen = []
 
@@ -152,11 +163,13 @@ def test_on_message_gets_every_state(tmp_path: Path) -> None:
     assert seen == [0, 1, 2, 3, "done"]
 
 
+@pytest.mark.gate
 def test_beat_sends_tasks(store: BlockingClient, tmp_path: Path) -> None:
     with celery("beat", "-s", str(tmp_path / "schedule")):
         wait_until(lambda: int(store.get("runs/beat") or 0) >= 2)
 
 
+@pytest.mark.gate
 def test_an_oversized_result_or_error_fails_its_task() -> None:
     assert len(echo.delay("x" * 1_000_000).get(WAIT)) == 1_000_000
     for signature in shop.text.s(2_000_000), fail.s(size=2_000_000), shop.text.s(2_000_000) | echo.s():
@@ -167,6 +180,7 @@ def test_an_oversized_result_or_error_fails_its_task() -> None:
         result.get(WAIT)
 
 
+@pytest.mark.gate
 def test_a_task_that_is_set_aside_fails_with_its_chord(store: BlockingClient) -> None:
     queue = store.queue("celery/shop/queues/celery")
     result = chord([shop.rejected.s("rejected"), add.s(1, 1)], total.s())()
@@ -180,6 +194,7 @@ def test_a_task_that_is_set_aside_fails_with_its_chord(store: BlockingClient) ->
     assert queue.purge() == 1
 
 
+@pytest.mark.gate
 def test_a_job_that_is_no_message_is_set_aside(store: BlockingClient) -> None:
     queue = store.queue("celery/shop/queues/celery")
     queue.put(b"not a message")

@@ -8,7 +8,7 @@ import pytest
 from tests import SEED
 from tests.processes import ROOT
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
 def test_no_task_is_lost_when_workers_and_leaders_fail_and_the_queue_is_split():

@@ -22,7 +22,7 @@ print(cache.get_or_set("sum", add.delay(2, 3).get({WAIT})), len(add.app.control.
 """
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_the_guide_ends_with_a_working_site(tmp_path: Path) -> None:
     (tmp_path / "shop").mkdir()
     (tmp_path / "shop/__init__.py").write_text("from shop.celery import app\n")

@@ -11,7 +11,7 @@ from madkv import BlockingClient
 from tests.contrib.celery.running import WAIT
 from tests.processes import Process
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 URL = "madkv:///shop"
 APPLICATION = """

@@ -189,7 +189,7 @@ def test_what_does_not_work_is_refused_by_name(madkv_address: str, settings: dic
         app_at(**settings).send_task("any")
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_delay_fails_within_its_timeout_during_an_outage_and_then_at_once() -> None:
     with ServerProcess() as server:
         app = app_at(f"madkv://{server.address}/shop", broker_transport_options={"timeout": 2})
@@ -202,7 +202,7 @@ def test_delay_fails_within_its_timeout_during_an_outage_and_then_at_once() -> N
         app.send_task("later")
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_the_broker_and_the_backend_connect_with_the_tls_option(tmp_path: Path) -> None:
     certificates = Certificates(tmp_path, ["s0"])
     options = {"tls": certificates.of("client")}
@@ -213,7 +213,7 @@ def test_the_broker_and_the_backend_connect_with_the_tls_option(tmp_path: Path) 
         assert app.control.purge() == 1
 
 
-@pytest.mark.ci
+@pytest.mark.gate
 def test_a_finished_chord_is_deleted_without_a_line_in_the_stores_log() -> None:
     with ServerProcess() as server, BlockingClient(server.address) as store:
         app = app_at(f"madkv://{server.address}/shop")
