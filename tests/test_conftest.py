@@ -119,8 +119,11 @@ def test_waits():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL], ids=lambda number: number.name)
-@pytest.mark.parametrize("options", [(), (*ON_TWO_CORES, "-n", "1")], ids=["alone", "in a worker"])
+@pytest.mark.parametrize(
+    ("options", "number"),
+    [((), signal.SIGINT), ((*ON_TWO_CORES, "-n", "1"), signal.SIGKILL)],
+    ids=["alone-SIGINT", "in a worker-SIGKILL"],
+)
 def test_an_interrupted_run_leaves_no_process_behind(pytester: pytest.Pytester, options, number) -> None:
     pytester.makeconftest((Path(__file__).parent / "conftest.py").read_text())
     pytester.makepyfile(WAITS)

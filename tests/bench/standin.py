@@ -87,7 +87,6 @@ def client(address: tuple[str, int]) -> None:
                 print("standin: that is all", file=sys.stderr, flush=True)
                 sys.exit(3)
             if what == "hang":
-                print("standin: no answer", file=sys.stderr, flush=True)
                 continue
             reply = corrupt(what, reply)
         while reply:

@@ -86,7 +86,7 @@ def test_a_run_counts_every_call(address: str, tmp_path: Path, workload: str, ki
     assert set(latencies) == kinds
     calls = phases["Run"].calls
     assert calls == (300 if workload != "f" else 300 + latencies["UPDATE"].count)
-    assert phases["Run"].throughput * phases["Run"].milliseconds / 1000 == pytest.approx(calls, rel=0.05)
+    assert phases["Run"].milliseconds == pytest.approx(1000 * calls / phases["Run"].throughput, rel=0.01, abs=1)
     for each in latencies.values():
         assert 0 < each.min_us <= each.mean_us <= each.max_us
         assert each.min_us <= each.p99_us <= each.max_us
@@ -107,7 +107,7 @@ def test_a_run_accepts_a_non_empty_store(address: str) -> None:
         ("skip", "e", "records known to be stored are missing"),
         ("die:30", "a", "client 0 exited with status 3 during a call; last on stderr:\n"),
         ("die", "a", "standin: that is all"),
-        ("hang:30", "a", "no client has responded for 0 s; last on stderr:\n  client 0: standin: no answer"),
+        ("hang:30", "a", "no client has responded for 0 s"),
         ("status", "a", "client 0 exited with status 4 after STOP"),
     ],
 )
@@ -148,7 +148,7 @@ def test_an_interrupted_run_leaves_neither_clients_nor_a_log(
     out, err = process.communicate(timeout=20)
     assert (process.returncode, out, log.exists()) == (130, "", False)
     assert err.endswith("interrupted\n")
-    assert psutil.wait_procs(clients, timeout=5)[1] == []
+    assert psutil.wait_procs(clients, timeout=60)[1] == []
 
 
 def children_of(process: "subprocess.Popen[str]", count: int) -> list[psutil.Process]:

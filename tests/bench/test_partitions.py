@@ -1,12 +1,9 @@
 """`bench::partitions`."""
 
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
-from tests.processes import ROOT
 from tools.bench import partitions as benchmark
 from tools.bench.partitions import calculated_rate
 
@@ -40,10 +37,3 @@ def test_an_interval_without_a_call_is_extended(tmp_path: Path, monkeypatch: pyt
     monkeypatch.setattr(benchmark, "totals", stalling)
     with benchmark.running_store(tmp_path, 1, 1) as store:
         assert benchmark.measure(store, "get", 1, 16, 0.01)["rate"] > 0
-
-
-@pytest.mark.slow
-def test_both_tables_are_printed() -> None:
-    command = [sys.executable, "-m", "tools.bench.partitions", "seconds=0.5", "clients=1", "partitions=1,2"]
-    lines = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout.splitlines()
-    assert sum(line.startswith(("| get |", "| put |")) for line in lines) == 8

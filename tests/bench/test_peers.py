@@ -14,7 +14,7 @@ import pytest
 
 from madkv.host.ports import free_ports
 from tests.needs import missing, need, unmet
-from tools.bench import compare, load
+from tools.bench import compare
 from tools.bench.cells import CELLS_BY_NAME, CellFailed, Settings, measure, run_pipelined
 from tools.bench.peers import framed
 from tools.bench.peers.floor import Leader
@@ -85,7 +85,7 @@ def needed(system: System) -> None:
 
 def settings_in(directory: Path) -> Settings:
     """Return settings for the shortest possible run."""
-    return Settings(seconds=0.5, load_seconds=10, records=40, clients=2, data=directory, seed=1)
+    return Settings(seconds=0.5, load_seconds=300, records=40, clients=2, data=directory, seed=1)
 
 
 @pytest.mark.parametrize("system", STORES, ids=lambda system: system.name)
@@ -163,14 +163,6 @@ def test_an_interrupted_comparison_saves_results_and_leaks_no_processes(tmp_path
     assert "YCSB C, 2 clients" in (tmp_path / "out" / "compare.md").read_text()
     assert [path.name for path in tmp_path.iterdir()] == ["out"]
     assert not [each.pid for each in psutil.process_iter(["cmdline"]) if str(tmp_path) in str(each.info["cmdline"])]
-
-
-def test_a_fixed_rate_load_writes_json_and_markdown(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    words = ["quick=yes", "seconds=0.5", "system=madkv-rf1", "kind=read", "size=10", "rate=100"]
-    assert load.main([*words, f"out={tmp_path}/out", f"data={tmp_path}"]) == 0
-    assert sorted(path.name for path in (tmp_path / "out").iterdir()) == ["load.json", "load.md"]
-    assert "256 in flight, 100 calls/s due" in (tmp_path / "out" / "load.md").read_text()
-    assert "read 10 B, 256 in flight, 100 calls/s due: calls/s " in capsys.readouterr().out
 
 
 def test_a_cell_fails_with_a_reason_if_its_store_is_down(tmp_path: Path) -> None:

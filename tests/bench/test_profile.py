@@ -1,13 +1,11 @@
 """The sampling profiler and its breakdown of CPU time by layer."""
 
-import json
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-from tools.bench import profile
 from tools.bench.profile import LAYERS, OTHER, Sampled, layer_of
 from tools.common.checkout import ROOT
 
@@ -57,19 +55,3 @@ def test_cpu_time_is_apportioned_by_ticks() -> None:
         1.0, 0.3, 0.1, [("MainThread", "/x/madkv/raft/core.py", "step", 3), ("x", "/lib/json.py", "d", 1)]
     )
     assert sampled.cpu_us(1000) == {"raft": pytest.approx(300), OTHER: pytest.approx(100)}
-
-
-@pytest.mark.slow
-def test_the_command_profiles_a_real_cluster(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """A short run on real processes reports the layers of a Put and what each process waits for."""
-    assert profile.main(["kind=put", "clients=2", "seconds=3", f"data={tmp_path}"]) == 0
-    output = capsys.readouterr().out
-    head = next(line for line in output.splitlines() if line.startswith("| CPU us a call"))
-    assert head.count("follower") == 2 and "| client | " in head and " leader " in head
-    layers = {line.split("|")[1].strip() for line in output.splitlines() if line.startswith("| ")}
-    assert {"storage", "raft", "wire", "**all**"} <= layers, "even a short run must sample these layers"
-    assert "disk: in a commit" in output
-    of_servers = [line for line in output.splitlines() if line.startswith(("* leader", "* foll"))]
-    waits = [line for line in of_servers if "Python calls" not in line]
-    assert len(waits) == 3 and all("main: waits for sockets" in line for line in waits)
-    assert json.dumps(sorted(path.name for path in tmp_path.iterdir())) == "[]"

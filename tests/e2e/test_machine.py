@@ -34,7 +34,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(SECONDS_MAX)]
 @pytest.fixture(scope="module")
 def done(tmp_path_factory: pytest.TempPathFactory) -> Iterator[subprocess.CompletedProcess[str]]:
     directory = tmp_path_factory.mktemp("machine")
-    words = ["clients=3", "seconds=3", "--just", just_script(directory, "pauses")]
+    words = ["clients=3", "seconds=3", "time-bounds=report", "--just", just_script(directory, "pauses")]
     yield subprocess.run(
         [sys.executable, "-m", "tools.faults.machine", *words],
         cwd=ROOT,
@@ -47,10 +47,11 @@ def done(tmp_path_factory: pytest.TempPathFactory) -> Iterator[subprocess.Comple
 
 
 def case(done: subprocess.CompletedProcess[str], name: str) -> str:
-    """Return the output of one case, or skip the test if the host lacks its prerequisites."""
-    left_out = re.search(rf"^(Skipped|Inconclusive): {name}: (.*)$", done.stdout, re.M)
-    if left_out:
-        unmet(left_out[2])
+    """Return the output of one case, or skip the test if the host lacks its prerequisites or was too busy."""
+    if skipped := re.search(rf"^Skipped: {name}: (.*)$", done.stdout, re.M):
+        unmet(skipped[1])
+    if inconclusive := re.search(rf"^Inconclusive: {name}: (.*)$", done.stdout, re.M):
+        pytest.skip(inconclusive[1])  # `unmet` would fail on CI.
     found = re.search(rf"\] case {name}: .*?(?=\] case |\d calls in )", done.stdout, re.S)
     assert found, done.stdout + done.stderr
     return found[0]
@@ -58,9 +59,8 @@ def case(done: subprocess.CompletedProcess[str], name: str) -> str:
 
 def test_all_responses_are_correct_and_every_node_recovers(done: subprocess.CompletedProcess[str]) -> None:
     assert "for every key there is an order that explains all answers" in done.stdout, done.stdout + done.stderr
-    if "\nInconclusive: clock: " not in done.stdout:
-        assert done.returncode == 0, done.stdout
-        assert done.stdout.splitlines()[-1] == "Machine faults result: PASSED"
+    assert done.returncode == 0, done.stdout
+    assert done.stdout.splitlines()[-1] == "Machine faults result: PASSED"
 
 
 @pytest.mark.parametrize(

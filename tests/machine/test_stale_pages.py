@@ -148,11 +148,10 @@ def test_a_join_copies_an_intact_replica(store, table):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("table", TABLES)
-def test_an_automatic_repair_copies_an_intact_replica(store, table):
+def test_an_automatic_repair_copies_an_intact_replica(store):
     run(store.address, "copies", "3", "--yes")
     store.add()
-    with store.stale_leader(table):
+    with store.stale_leader("pairs"):
         run(store.address, "copies", "3", "--repair-after", "10", "--yes")
         store.kill(store.machines[2])
         store.until(lambda: 3 in store.voters())

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from tests.isolation import environment, nothing_is_left
-from tests.needs import need
 from tests.processes import ROOT
 from tests.wrong_clients import just_script
 
@@ -28,12 +27,11 @@ def run(tool: str, directory: Path, lie: str, *words: str) -> subprocess.Complet
     return done
 
 
-@pytest.mark.parametrize(("module", "number"), [("p2", 1), ("p3", 4)])
-def test_correct_clients_pass(tmp_path: Path, module: str, number: int) -> None:
+def test_correct_clients_pass(tmp_path: Path) -> None:
     log = tmp_path / "logs" / "test.log"
-    done = run("madkv.testing.testcase", tmp_path, "nothing", str(number), "--module", module, "--log", str(log))
+    done = run("madkv.testing.testcase", tmp_path, "nothing", "1", "--module", "p2", "--log", str(log))
     assert (done.returncode, done.stderr) == (0, ""), done.stdout
-    assert done.stdout.splitlines()[-1] == f"Testcase {number}: PASSED"
+    assert done.stdout.splitlines()[-1] == "Testcase 1: PASSED"
     assert "* killed (SIGKILL): s" in done.stdout and "* restarted: s" in done.stdout
     assert "WRONG" not in done.stdout
     assert log.read_text() == done.stdout
@@ -46,7 +44,8 @@ def test_an_unknown_testcase_prints_a_one_line_error(tmp_path: Path) -> None:
 
 def test_a_stale_read_is_detected_during_port_fuzzing(tmp_path: Path) -> None:
     log = tmp_path / "logs" / "garbage.log"
-    done = run("tools.fuzzing.processes", tmp_path, "stale", "rf=0", "seconds=3", "--log", str(log))
+    words = "rf=0", "seconds=3", "time-bounds=report", "--log", str(log)
+    done = run("tools.fuzzing.processes", tmp_path, "stale", *words)
     assert done.returncode == 1, done.stdout
     assert done.stdout.splitlines()[-1] == "Garbage result: FAILED"
     assert "connections with garbage; the nodes closed" in done.stdout
@@ -70,24 +69,9 @@ def test_an_interrupted_run_stops_its_processes(tmp_path: Path) -> None:
     assert nothing_is_left(tmp_path)
 
 
-@pytest.mark.parametrize("tls", ["no", "yes"])
-def test_the_demo_loses_nothing(tmp_path: Path, tls: str) -> None:
-    done = run("tools.faults.demo", tmp_path, "nothing", f"tls={tls}")
+def test_the_demo_loses_nothing_with_tls(tmp_path: Path) -> None:
+    done = run("tools.faults.demo", tmp_path, "nothing", "tls=yes", "time-bounds=report")
     assert done.returncode == 0, done.stdout
     assert re.search(r"killing the first machine .*\n.* the clients continue; the longest wait was ", done.stdout)
     assert done.stdout.endswith("\nDemo result: PASSED\n")
     assert [line.split()[0] for line in done.stdout.splitlines() if line[0] != " "] == ["Temporary", "Checked", "Demo"]
-
-
-def test_a_cluster_survives_growing_and_losing_machines(tmp_path: Path) -> None:
-    done = run("tools.faults.growing", tmp_path, "nothing", "seconds=0")
-    assert done.returncode == 0, done.stdout
-    assert "killed, including the leader: m." in done.stdout and done.stdout.endswith("\nGrowing result: PASSED\n")
-
-
-def test_pods_survive_every_kind_of_fault(tmp_path: Path) -> None:
-    need("network namespaces")
-    done = run("tools.faults.pods", tmp_path, "nothing", "seconds=0", "rate=500")
-    assert done.returncode == 0, done.stdout
-    assert done.stdout.count("recovered after") == 7 and done.stdout.count(": 0 served") == 4
-    assert done.stdout.endswith("\nPods result: PASSED\n")

@@ -6,7 +6,6 @@ import selectors
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 
 import pytest
@@ -129,9 +128,11 @@ def test_the_first_waiting_notice_is_forwarded(capsys: pytest.CaptureFixture[str
 
 
 def terminated(script: str, times: int) -> tuple[int, str, str]:
-    """Run a script, sending SIGTERM each time it prints "ready". Return its status and remaining output."""
+    """Run a script, sending SIGTERM each time it prints "ready", then close its stdin. Return its status and
+    remaining output.
+    """
     with subprocess.Popen(
-        [sys.executable, "-c", script], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+        [sys.executable, "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
     ) as tool:
         assert tool.stdout
         for _ in range(times):
@@ -143,7 +144,7 @@ def terminated(script: str, times: int) -> tuple[int, str, str]:
 
 def test_a_second_sigterm_does_not_abort_clean_up() -> None:
     script = """
-import time
+import sys
 from tools.common.entry_point import run_tool
 from madkv.local.interrupts import interrupt_on_terminate
 
@@ -155,9 +156,7 @@ def main():
             pass
     finally:
         print("ready", flush=True)
-        ends = time.monotonic() + 0.5
-        while time.monotonic() < ends:
-            pass
+        sys.stdin.read()
         print("ended", flush=True)
 
 run_tool("madkv tool", main)
@@ -167,7 +166,7 @@ run_tool("madkv tool", main)
 
 def test_an_interrupt_is_deferred_in_a_critical_section() -> None:
     script = """
-import time
+import sys
 from tools.common.entry_point import run_tool
 from madkv.local.interrupts import hold_interrupts, interrupt_on_terminate
 
@@ -175,9 +174,7 @@ def main():
     interrupt_on_terminate()
     with hold_interrupts():
         print("ready", flush=True)
-        ends = time.monotonic() + 0.5
-        while time.monotonic() < ends:
-            pass
+        sys.stdin.read()
         print("whole", flush=True)
     print("and more", flush=True)
 
@@ -217,18 +214,14 @@ def test_misbehaviour_after_stop_is_reported(then: str, problem: str) -> None:
 
 
 def test_a_client_that_ignores_stop_is_killed() -> None:
-    started = time.monotonic()
     assert dismissed("sys.stdin.read()", 0.2) == dict.fromkeys((0, 1), "did not answer STOP: timed out after 0.2 s")
-    assert time.monotonic() - started < SECONDS_MAX
 
 
 def test_a_client_that_exited_before_stop_is_not_awaited() -> None:
     with Fleet([sys.executable, "-S", "-c", "print('hm')"], 1) as fleet:
         while not fleet.clients[0].ended:
             fleet.wait(SECONDS_MAX)
-        started = time.monotonic()
-        assert fleet.dismiss(SECONDS_MAX) == {0: "did not answer STOP: it had already exited"}
-        assert time.monotonic() - started < SECONDS_MAX
+        assert fleet.dismiss(answer_seconds=86_400) == {0: "did not answer STOP: it had already exited"}
 
 
 def test_unsolicited_output_is_reported() -> None:

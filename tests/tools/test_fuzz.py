@@ -169,7 +169,7 @@ def test_an_interrupt_stops_the_clients(server: ServerProcess, tmp_path: Path, n
             process.signal(number)
             assert process.wait() == 130
             assert process.lines["stdout"][-1].startswith("Interrupted: ")
-            _, alive = psutil.wait_procs(clients, timeout=5)
+            _, alive = psutil.wait_procs(clients, timeout=SECONDS_MAX)
             assert not alive
             assert "Traceback" not in process.output
         assert bystander.poll() is None

@@ -7,10 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.waiting import wait_until
 from tools.common.transcript import Transcript
 from tools.course.cases import get
 from tools.course.scene import Scene
-from tools.harness.fleet import Fleet
+from tools.harness.fleet import Completion, Fleet
 
 pytestmark = pytest.mark.slow
 
@@ -44,8 +45,17 @@ def scene(fifo: Path, capsys: pytest.CaptureFixture[str]) -> Iterator[Scene]:
         fleet.stop(grace_seconds=0)
 
 
-def test_a_response_to_a_call_that_must_block_fails(scene: Scene, capsys: pytest.CaptureFixture[str]) -> None:
-    scene.ask("A", get(b"k"), None)  # once started, the client replies immediately
+def test_a_response_to_a_call_that_must_block_fails(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The wait is extended until A has answered, however slow the host is."""
+    wait = Fleet.wait
+
+    def wait_for_an_answer(fleet: Fleet, seconds: float) -> list[Completion]:
+        monkeypatch.setattr(Fleet, "wait", wait)
+        return wait_until(lambda: wait(fleet, seconds))
+
+    monkeypatch.setattr(Fleet, "wait", wait_for_an_answer)
     scene.ask_blocked({"A": get(b"k"), "B": get(b"slow")}, 0.5)
     assert scene.failures == ["A: GET k"]
     assert "A: GET k -> WRONG: answered, but should have blocked" in capsys.readouterr().out
