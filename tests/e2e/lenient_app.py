@@ -1,5 +1,6 @@
 """A Flask application that can do without its rate limiter. A response has the limiter's headers if it was counted."""
 
+import logging
 import os
 
 from flask import Flask
@@ -7,6 +8,7 @@ from flask_limiter import Limiter
 
 import madkv.contrib.limits  # noqa: F401
 
+logging.basicConfig()  # Flask-Limiter logs each error that it swallows.
 application = Flask(__name__)
 application.add_url_rule("/optional", "optional", lambda: "")
 limiter = Limiter(

@@ -34,7 +34,6 @@ CALL_LOOPS = 20
 PAUSE_SECONDS = 0.02
 POLLERS = 10
 EXIT_SECONDS_MAX = 60.0
-LEADER_TRANSFER_SECONDS_MAX = 0.5
 PROGRESS_SECONDS_MAX = 60.0
 
 
@@ -46,8 +45,6 @@ class Worker:
 
     def __init__(self, managers: str) -> None:
         name = os.urandom(4).hex()
-        self.longest = 0.0
-        """Highest call latency since the last reset, in seconds."""
         self.calls = 0
         self._wrong: list[str] = []
         self._written: dict[bytes, bytes | None] = {f"{place}-{name}".encode(): None for place in PREFIXES}
@@ -67,9 +64,8 @@ class Worker:
             self._wrong.append(repr(error))
 
     def _swap(self, key: bytes) -> None:
-        value, began = b"%d" % self.calls, time.monotonic()
+        value = b"%d" % self.calls
         found = self._client.swap(key, value)
-        self.longest = max(self.longest, time.monotonic() - began)
         self.calls += 1
         assert found == self._written[key], (key, found, self._written[key])
         self._written[key] = value
@@ -247,18 +243,14 @@ def test_nodes_shut_down_cleanly_before_bootstrap(tmp_path: Path) -> None:
 # --- With replicas ----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @replicated
-def test_a_leader_transfers_leadership_on_shutdown(cluster: Cluster) -> None:
+def test_clients_continue_while_a_leader_shuts_down(cluster: Cluster) -> None:
     with Worker(cluster.address) as worker:
         for group in ("s0", "s1", "m"):
-            leader = cluster.leader(group)
-            assert leader is not None
+            leader, _ = wait_for_leader(cluster, group)
             worker.wait_for_progress()
-            worker.longest = 0.0
             shut_down(cluster, leader, meanwhile=worker.wait_for_progress)
             worker.wait_for_progress()
-            assert worker.longest < LEADER_TRANSFER_SECONDS_MAX
             cluster.start(leader)
             cluster.wait_until_caught_up(leader)
 

@@ -5,7 +5,6 @@
 
 import os
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,11 +14,13 @@ from madkv.monitor.view import HISTORY_POINTS
 from tests.monitor.browser import START_SECONDS_MAX, Browser
 from tests.monitor.crafted import EVENTS, EVIL
 from tests.processes import Process
+from tests.waiting import wait_until
 from tools.harness.cluster import Cluster
 
 pytestmark = pytest.mark.slow
-SHOWN_SECONDS_MAX = 2.0
-ELECTED_SECONDS_MAX = 10.0
+WAIT_SECONDS_MAX = 60.0
+POLLS_MAX = 3
+"""A request may share a survey that began before the failure, and the next one may get its cached result."""
 SIZES = {"wide": (1280, 900), "narrow": (390, 844)}
 
 
@@ -50,8 +51,18 @@ def is_gone(node: str) -> str:
     return f"[...document.querySelectorAll('tr.gone th')].some((each) => each.innerText.startsWith('{node}'))"
 
 
-@pytest.mark.slow
-def test_a_killed_leader_shows_within_two_seconds(tmp_path: Path, browser: Browser) -> None:
+def record_polls(browser: Browser, until: str) -> None:
+    """Count the page's requests in `polls` until a condition holds, and keep its pauses in `pausesMs`."""
+    browser.value(f"""{{
+        const {{ fetch, setTimeout }} = window;
+        window.polls = 0;
+        window.pausesMs = [];
+        window.fetch = (...given) => {{ if (!({until})) polls++; return fetch(...given); }};
+        window.setTimeout = (call, ms) => {{ pausesMs.push(ms); return setTimeout(call, ms); }};
+    }}""")
+
+
+def test_a_killed_leader_shows_in_the_next_polls(tmp_path: Path, browser: Browser) -> None:
     with Cluster.local(tmp_path, 2, 3, 3, http=True) as cluster:
         browser.look(*SIZES["wide"], "light")
         open_page(browser, cluster.shape.pages()[cluster.shape.node("m.0")])
@@ -60,28 +71,27 @@ def test_a_killed_leader_shows_within_two_seconds(tmp_path: Path, browser: Brows
         assert browser.value("document.querySelectorAll('tbody tr').length") == 9
         assert browser.value("document.querySelectorAll('.role.leader').length") == 3
         keep_pictures(browser, "well")
-        leader = cluster.leader("s0")
-        assert leader is not None
-        cluster.process(leader).kill()
-        killed = time.monotonic()
-        browser.wait_for(is_gone(str(leader)), ELECTED_SECONDS_MAX)
-        assert time.monotonic() - killed < SHOWN_SECONDS_MAX
+        leader = wait_until(lambda: cluster.leader("s0"))
+        cluster.kill(leader)
+        record_polls(browser, until=is_gone(str(leader)))
+        browser.wait_for(is_gone(str(leader)), WAIT_SECONDS_MAX)
+        assert browser.value("polls") <= POLLS_MAX
         assert browser.value("document.getElementById('ailments').innerText").startswith(f"{leader} does not answer")
         keep_pictures(browser, "killed")
         links = "[...document.querySelectorAll('th a[href]')].map((link) => link.href)"
         pages = {url for node, url in cluster.shape.pages().items() if str(node) not in ("m.0", str(leader))}
         assert set(browser.value(links)) == pages
-        browser.wait_for("document.querySelectorAll('.headless').length === 0", ELECTED_SECONDS_MAX)
+        browser.wait_for("document.querySelectorAll('.headless').length === 0", WAIT_SECONDS_MAX)
         browser.wait_for(
-            f"document.getElementById('events').innerText.includes('{leader} stopped responding')", SHOWN_SECONDS_MAX
+            f"document.getElementById('events').innerText.includes('{leader} stopped responding')", WAIT_SECONDS_MAX
         )
-        cluster.kill(leader)
         cluster.start(leader)
         cluster.wait_until_caught_up(leader)
-        browser.wait_for("document.getElementById('health').innerText === 'healthy'", SHOWN_SECONDS_MAX)
+        browser.wait_for("document.getElementById('health').innerText === 'healthy'", WAIT_SECONDS_MAX)
         browser.wait_for(
-            f"document.getElementById('events').innerText.includes('{leader} is responding again')", SHOWN_SECONDS_MAX
+            f"document.getElementById('events').innerText.includes('{leader} is responding again')", WAIT_SECONDS_MAX
         )
+        assert max(browser.value("pausesMs")) <= 1000
         keep_pictures(browser, "back")
         for width in (360, 390, 600, 800, 1280, 2000):
             browser.look(width, 800, "light")
@@ -89,7 +99,7 @@ def test_a_killed_leader_shows_within_two_seconds(tmp_path: Path, browser: Brows
         assert browser.errors == []
         # Kill the node that serves the page. The page reports this and keeps the last known state.
         cluster.kill(cluster.shape.node("m.0"))
-        browser.wait_for("!document.getElementById('gone').hidden", ELECTED_SECONDS_MAX)
+        browser.wait_for("!document.getElementById('gone').hidden", WAIT_SECONDS_MAX)
         assert browser.value("document.querySelectorAll('tbody tr').length") == 9
         keep_pictures(browser, "gone")
 

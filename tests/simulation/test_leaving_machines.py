@@ -12,6 +12,7 @@ from tools.sim.growth import GrowthSimulation
 from tools.sim.nodes import NodeGroup
 
 SETTLED_SECONDS_MAX = 8.0
+TRANSFER_SECONDS_MAX = 0.5
 NOTICED_SECONDS = 2.0
 """Enough time to elect new leaders, and for them to detect the dead machines."""
 
@@ -74,6 +75,20 @@ class MachinesTestCase(SynchronousTestCase):
     def votes(self) -> list[set[int]]:
         voters = [group.leader.replica.core.configuration.voters for group in self.simulation.groups]
         return [{member.replica for member in each} for each in voters]
+
+
+class ShutdownTest(MachinesTestCase):
+    @pytest.mark.gate
+    def test_a_leader_transfers_leadership_on_shutdown(self) -> None:
+        self.begin(0)
+        self.grow(3)
+        for group in self.simulation.groups:
+            old = group.leader
+            core = old.replica.core
+            term = core.term
+            old.stop()
+            self.wait(lambda group=group, old=old: group.leader not in (None, old), TRANSFER_SECONDS_MAX)
+            self.assertEqual(core.term, term + 1, "the successor campaigns before the leader exits")
 
 
 class LeavingMachinesTest(MachinesTestCase):

@@ -2,6 +2,9 @@
 
 It is compared, in turns, with one that has only the site's counter. Both must get no timeout and admit exactly their
 limits, and the one with two keys must reach half the rate of the other.
+
+With `outage` or `kills`, it also measures the backends for limits and Django, which need no gateway, while their store
+fails. After the first timeout of an outage they must fail fast, and a leader's death must cause no timeout.
 """
 
 import argparse
@@ -20,6 +23,7 @@ from madkv.errors import MadKVError
 from madkv.local.cluster import ClusterError
 from madkv.local.interrupts import interrupt_on_terminate
 from madkv.node.process import raise_file_limit
+from tools.bench.backend_outages import measure_leader_kills, measure_outage
 from tools.common.entry_point import complain, run_tool
 from tools.common.options import Parser, add_shared, whole
 from tools.common.verdict import judge_time
@@ -130,6 +134,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--runs", type=whole, default=3, help="runs to take the median of (default: %(default)s)")
     parser.add_argument("--connections", type=whole, default=200, help="to all gateways (default: %(default)s)")
     parser.add_argument("--gateways", type=whole, default=2, help="processes (default: %(default)s)")
+    parser.add_argument("--outage", type=whole, default=0, help="seconds of each outage (default: no outage)")
+    parser.add_argument("--kills", type=whole, default=0, help="number of leader kills (default: %(default)s)")
     add_shared(parser, "time-bounds")
     options = parser.parse_args(argv)
     if min(options.runs, options.connections, options.gateways) < 1 or options.calls < CALLS_MIN:
@@ -137,6 +143,11 @@ def main(argv: Sequence[str] | None = None) -> int:
     interrupt_on_terminate()
     try:
         is_fast, is_exact = _run(options)
+        if options.outage:
+            for is_frozen in (False, True):
+                is_fast &= measure_outage(options.outage, is_frozen=is_frozen)
+        if options.kills:
+            is_fast &= measure_leader_kills(options.kills)
     except MadKVError as error:
         complain(f"{COMMAND}: {error}")
         return 1
