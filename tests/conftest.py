@@ -18,6 +18,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests import costs, hangs, leftovers, stages
 from tests.needs import REQUIREMENTS, missing, need
+from tests.process_clock import ProcessClock
 from tools.harness import forking
 
 if TYPE_CHECKING:
@@ -218,6 +219,15 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr(retry, "RETRY_SECONDS_MIN", 0.001)
     monkeypatch.setattr(retry, "RETRY_SECONDS_MAX", 0.01)
+
+
+@pytest.fixture
+def clock_without_stalls(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Keep a stall of the host from using up a short timeout. Other processes still follow the real time."""
+    clock = ProcessClock()
+    clock.install(monkeypatch)
+    with clock.ticking():
+        yield
 
 
 @pytest.fixture

@@ -53,7 +53,9 @@ class LineClient:
 
     def send(self, *lines: bytes) -> None:
         """Write lines to the client's stdin."""
-        self._stdin.write(b"".join(line + b"\n" for line in lines))
+        unsent = b"".join(line + b"\n" for line in lines)
+        while unsent:  # The pipe is unbuffered, so a signal can cut a write short.
+            unsent = unsent[self._stdin.write(unsent) :]
 
     def read_line(self, seconds: float = SECONDS_MAX) -> bytes:
         """Return the next stdout line without its terminator; b"" at EOF."""

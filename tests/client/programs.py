@@ -20,7 +20,8 @@ def in_children(calls: list[Callable[[], object]]) -> list[str]:
             try:
                 result = repr(call())
             finally:
-                os.write(writing, result.encode())
+                with open(writing, "w") as pipe:
+                    pipe.write(result)
                 os._exit(0)
         os.close(writing)
         pipes.append(reading)

@@ -476,6 +476,7 @@ async def test_close_abandons_gets_in_flight_without_a_chained_error() -> None:
 
 
 @in_event_loop
+@pytest.mark.usefixtures("clock_without_stalls")
 async def test_closing_does_not_wait_for_an_answer_for_long(
     server: ServerProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:

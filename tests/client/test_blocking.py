@@ -59,6 +59,7 @@ def greet(connection: socket.socket) -> None:
     connection.sendall(codec.answer(b"1", fields))
 
 
+@pytest.mark.usefixtures("clock_without_stalls")
 def test_attempts_time_out_and_cause_one_notice(monkeypatch: pytest.MonkeyPatch) -> None:
     """At first the server accepts the connection but never responds. Later it completes only the handshake."""
     monkeypatch.setattr(retry, "ATTEMPT_SECONDS_MAX", 0.1)

@@ -770,6 +770,7 @@ def no_open_files() -> Iterator[None]:
         yield
 
 
+@pytest.mark.usefixtures("clock_without_stalls")
 def test_a_call_fails_without_a_free_descriptor(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
     """The client retries in case descriptors are freed soon, and eventually fails."""
     notices: list[str] = []

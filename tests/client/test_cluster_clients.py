@@ -245,6 +245,7 @@ async def test_the_client_leaves_a_leader_that_is_stopped(face: str, monkeypatch
 
 
 @FACES
+@pytest.mark.usefixtures("clock_without_stalls")
 @pytest_twisted.ensureDeferred
 async def test_short_timeouts_still_fail_over_from_a_stopped_leader(face: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The user cancels each call before the client would fail over."""

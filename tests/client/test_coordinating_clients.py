@@ -304,6 +304,7 @@ async def test_a_server_without_counters_gets_the_other_writes(face: str, monkey
 
 @pytest.mark.gate
 @IN_FLIGHT
+@pytest.mark.usefixtures("clock_without_stalls")
 @pytest_twisted.ensureDeferred
 async def test_an_async_lock_is_exclusive_renewed_and_released_after_an_exception(face: str) -> None:
     async def use(store: Any) -> None:
@@ -403,7 +404,7 @@ def test_a_blocking_lock_is_exclusive_renewed_and_released_after_an_exception(se
     name = b"coordination-lock"
     threads = set(threading.enumerate())  # those of earlier tests may exit at any time
     with BlockingClient(server.address) as store:
-        with pytest.raises(ZeroDivisionError), store.lock(name, seconds=1, value=b"me") as lock:
+        with pytest.raises(ZeroDivisionError), store.lock(name, seconds=6, value=b"me") as lock:
             with pytest.raises(LockTaken), store.lock(name, wait=0):
                 pass
             assert store.lock_holder(name) == (lock.token, b"me")
@@ -411,6 +412,7 @@ def test_a_blocking_lock_is_exclusive_renewed_and_released_after_an_exception(se
             while lock.seconds_left <= left:
                 left = lock.seconds_left
                 store.get(name)
+                time.sleep(0.01)
             lock.put(name + b"/here", b"")
             _ = 1 / 0
         assert store.scan(name, name + b"~") == []

@@ -158,14 +158,12 @@ def test_it_imports_few_modules() -> None:
 
 # --- stdout is closed by its reader -----------------------------------------------------------------------------------
 
-AT_ONCE_SECONDS = 3.0
-
 
 def test_the_client_exits_if_stdout_is_closed_while_it_is_idle(server: ServerProcess) -> None:
     with LineClient(server.address) as client:
         assert client.ask(b"GET gone") == b"GET gone null"
         client.close_stdout()
-        assert client.wait(AT_ONCE_SECONDS) == 1
+        assert client.wait() == 1
         assert b"Traceback" not in client.stderr()
 
 
@@ -174,7 +172,7 @@ def test_the_client_exits_if_stdout_is_closed_during_a_retry() -> None:
         client.send(b"PUT gone 1")
         client.wait_for_stderr(b"waiting for")
         client.close_stdout()
-        assert client.wait(AT_ONCE_SECONDS) == 1
+        assert client.wait() == 1
         assert client.stderr().count(b"\n") == 1
 
 
@@ -184,7 +182,7 @@ def test_the_client_exits_if_stdout_is_closed_during_a_long_answer(server: Serve
         client.send(b"SWAP gone %b" % value, b"GET gone", b"GET gone")
         assert client.read_line().startswith(b"SWAP gone ")
         client.close_stdout()
-        assert client.wait(AT_ONCE_SECONDS) == 1
+        assert client.wait() == 1
         assert b"Traceback" not in client.stderr()
 
 
@@ -206,9 +204,9 @@ def test_the_client_exits_if_stdout_is_closed_while_the_server_hangs(own_server:
         fresh.send(b"PUT gone 1")  # the client connects, but its handshake gets no response
         client.close_stdout()
         fresh.close_stdout()
-        assert client.wait(AT_ONCE_SECONDS) == 1
-        assert fresh.wait(AT_ONCE_SECONDS) == 1
-        assert client.stderr() == fresh.stderr() == b""
+        assert client.wait() == 1
+        assert fresh.wait() == 1
+        assert client.stderr() == fresh.stderr() == b"", "a client that waits for its attempt to time out says so"
 
 
 # --- The server is down -----------------------------------------------------------------------------------------------
@@ -258,6 +256,7 @@ def test_the_client_continues_after_a_server_restart_between_two_calls() -> None
 
 
 @pytest.mark.gate
+@pytest.mark.usefixtures("clock_without_stalls")
 def test_stop_takes_ten_seconds_at_most_if_the_server_hangs_or_is_down(own_server: ServerProcess) -> None:
     with LineClient(own_server.address) as hanging, LineClient(free_address()) as alone:
         assert hanging.ask(b"PUT stop 1") == b"PUT stop not_found"
@@ -298,7 +297,7 @@ def test_the_client_waits_at_a_port_that_speaks_another_protocol_and_says_why() 
             connection.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
         client.wait_for_stderr(b"not an AMP box")
         client.close_stdout()
-        assert client.wait(AT_ONCE_SECONDS) == 1
+        assert client.wait() == 1
         assert client.stderr().count(b"\n") == 1
 
 

@@ -1,7 +1,6 @@
 """Every kind of waiting call in every kind of outage, with and without `timeout` and `wait`."""
 
 import math
-import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -16,7 +15,6 @@ from twisted.internet.threads import deferToThread
 
 from madkv.client.blocking import BlockingClient
 from madkv.client.core import retry
-from madkv.client.io import system
 from madkv.wire import codec
 from madkv.wire.changes import WatchRange
 from madkv.wire.pending_calls import Caller
@@ -30,28 +28,16 @@ from tests.client.cluster_in_process import (
     run_program,
     turn,
 )
+from tests.process_clock import ProcessClock
 
 TIMEOUT_SECONDS = 1.0
 PATIENCE_SECONDS = 60.0
 BACKOFF_SECONDS = 0.05
-CLOCK_STEP_SECONDS_MAX = 0.02
 Steps = Iterator[None]
 
 
-class ProcessClock:
-    """A clock that takes only a small step per reading, so that a stalled host uses up no timeout or lease."""
-
-    def __init__(self) -> None:
-        self._real, self._lock = time.monotonic, threading.RLock()
-        self._now = self._last_read = self._real()
-        self._stops_at = math.inf
-        self.retries = 0
-
-    def monotonic(self) -> float:
-        with self._lock:
-            before, self._last_read = self._last_read, self._real()
-            self._now = min(self._now + min(self._last_read - before, CLOCK_STEP_SECONDS_MAX), self._stops_at)
-            return self._now
+class StoppableClock(ProcessClock):
+    retries = 0
 
     def stop(self) -> None:
         """From now on, let time pass only in `advance`."""
@@ -81,13 +67,10 @@ def short_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def clock_without_stalls(monkeypatch: pytest.MonkeyPatch, short_backoff: None) -> ProcessClock:
+def stoppable_clock(monkeypatch: pytest.MonkeyPatch, short_backoff: None) -> StoppableClock:
     """Replace this process's clocks."""
-    clock = ProcessClock()
-    epoch = network.seconds() - clock.monotonic()
-    monkeypatch.setattr(time, "monotonic", clock.monotonic)
-    monkeypatch.setattr(system, "_CLOCK", None)  # leases then use `time.monotonic` too
-    monkeypatch.setattr(network, "seconds", lambda: epoch + clock.monotonic())
+    clock = StoppableClock()
+    clock.install(monkeypatch)
     monkeypatch.setattr(retry.CallBackoff, "next_seconds", lambda *_: clock.backoff_seconds())
     monkeypatch.setattr("tests.client.cluster_in_process.turn", partial(deferToThread, time.sleep, 0.001))  # no timer
     return clock
@@ -205,12 +188,12 @@ POLLING = "lock", "semaphore", "lock_wait", "semaphore_wait", "watch", "live_cop
 @pytest.mark.parametrize("outage", ["managers", "other partition", "brief", "twice", "long"])
 @pytest_twisted.ensureDeferred
 async def test_each_call_behaves_as_documented(
-    outage: str, clock_without_stalls: ProcessClock, monkeypatch: pytest.MonkeyPatch
+    outage: str, stoppable_clock: StoppableClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Only an outage of a call's own partition that outlasts `timeout` or `wait` makes it fail."""
     monkeypatch.setattr("madkv.client.blocking.leases.RELEASE_SECONDS_MAX", 0.1)
     monkeypatch.setattr("madkv.client.coordination.leases.RELEASE_SECONDS_MAX", 1000)  # no failed call may wait for it
-    clock = clock_without_stalls
+    clock = stoppable_clock
     async with Cluster(*THREE) as cluster:
         own = cluster.groups[2]
         node = {"managers": cluster.managers[0], "other partition": cluster.groups[0].servers[0]}.get(outage)
@@ -296,7 +279,7 @@ async def is_emptied(client: BlockingClient, prefix: bytes) -> bool:
     return not pairs
 
 
-@pytest.mark.usefixtures("clock_without_stalls")
+@pytest.mark.usefixtures("stoppable_clock")
 @pytest.mark.parametrize("timeout", [None, TIMEOUT_SECONDS])
 @pytest_twisted.ensureDeferred
 async def test_a_later_block_does_not_stop_a_pending_release(

@@ -56,6 +56,7 @@ async def test_pairs_and_keys_may_come_from_the_same_blocking_client() -> None:
 
 
 @pytest.mark.parametrize(("keys", "kind"), [("z", TimedOut), ("za", WriteTimedOut), ("az", WriteTimedOut)])
+@pytest.mark.usefixtures("clock_without_stalls")
 @pytest_twisted.ensureDeferred
 async def test_a_timeout_says_whether_pairs_may_have_been_written(keys: str, kind: type) -> None:
     async with Cluster(*THREE) as cluster, ClientOf("blocking", managers=cluster.managers_text) as store:

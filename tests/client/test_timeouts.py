@@ -77,6 +77,7 @@ OTHERS: dict[str, Callable[[Any], Any]] = {
 
 @pytest.mark.gate
 @IN_FLIGHT
+@pytest.mark.usefixtures("clock_without_stalls")
 @pytest_twisted.ensureDeferred
 async def test_every_call_times_out_without_a_store_and_says_that_it_had_no_effect(face: str) -> None:
     address = free_address()
@@ -95,6 +96,7 @@ async def test_every_call_times_out_without_a_store_and_says_that_it_had_no_effe
 
 @IN_FLIGHT
 @pytest.mark.parametrize("name", WRITES)
+@pytest.mark.usefixtures("clock_without_stalls")
 @pytest_twisted.ensureDeferred
 async def test_only_the_write_that_was_sent_has_an_unknown_outcome(face: str, name: str) -> None:
     """The other calls time out at the same moment, on the same client."""
@@ -120,6 +122,7 @@ async def test_only_the_write_that_was_sent_has_an_unknown_outcome(face: str, na
 
 
 @IN_FLIGHT
+@pytest.mark.usefixtures("clock_without_stalls")
 @pytest_twisted.ensureDeferred
 async def test_writes_of_a_lock_time_out_and_the_client_goes_on(face: str) -> None:
     is_silent = False
@@ -193,6 +196,7 @@ def test_an_asyncio_transaction_keeps_its_own_timeout_error(server: ServerProces
 
 
 @IN_FLIGHT
+@pytest.mark.usefixtures("clock_without_stalls")
 @pytest_twisted.ensureDeferred
 async def test_the_timeout_does_not_limit_the_wait_for_a_lock_or_a_change(face: str) -> None:
     async def wait(store: Any) -> None:
@@ -252,6 +256,7 @@ def test_short_polls_miss_nothing_and_share_one_long_poll(server: ServerProcess,
         assert polled().value == b"4"
 
 
+@pytest.mark.usefixtures("clock_without_stalls")
 def test_polls_that_are_shorter_than_the_clients_timeout_report_an_outage() -> None:
     with BlockingClient(free_address(), timeout=0.3, notice=lambda line: None) as store:
         watch = store.watch()
@@ -295,6 +300,7 @@ def test_closing_ends_a_poll_of_another_thread(server: ServerProcess, closed: st
 
 @pytest.mark.gate
 @FACES
+@pytest.mark.usefixtures("clock_without_stalls")
 @pytest_twisted.ensureDeferred
 async def test_the_timeout_of_a_count_applies_to_each_page(face: str, monkeypatch: pytest.MonkeyPatch) -> None:
     pairs, page = dict.fromkeys((b"a", b"i", b"q"), b""), CallsInFlight.page

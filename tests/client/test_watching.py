@@ -225,6 +225,7 @@ async def test_a_failed_group_does_not_delay_changes_in_others(face: str) -> Non
 
 
 @pytest.mark.gate
+@pytest.mark.usefixtures("clock_without_stalls")
 def test_a_timeout_does_not_limit_the_wait_for_a_change(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
     """The timeout applies only to an unresponsive server. The next wait resumes at the same position."""
     monkeypatch.setattr(watches, "WATCH_SECONDS_MAX", 1)
@@ -250,6 +251,7 @@ def test_a_timeout_does_not_limit_the_wait_for_a_change(server: ServerProcess, m
             assert next(watch) == (b"quiet.a", b"2")
 
 
+@pytest.mark.usefixtures("clock_without_stalls")
 @pytest_twisted.ensureDeferred
 async def test_a_timeout_does_not_end_a_long_wait_when_the_leader_changes() -> None:
     """The connection breaks after the watch has waited for longer than the timeout."""
@@ -354,6 +356,7 @@ async def test_a_server_that_has_moved_is_found(face: str, monkeypatch: pytest.M
 
 
 @pytest.mark.gate
+@pytest.mark.usefixtures("clock_without_stalls")
 @pytest_twisted.ensureDeferred
 async def test_a_watch_with_a_short_timeout_finds_a_server_that_has_moved(monkeypatch: pytest.MonkeyPatch) -> None:
     """The timeout always expires before any one call has waited long enough to ask the managers."""

@@ -25,6 +25,7 @@ from madkv.tls import VARIABLES
 from tests.certified import Certificates
 from tests.monitor.daemons import get, get_json
 from tests.processes import ROOT, ServerProcess, free_address
+from tests.waiting import wait_until
 from tools.common.options import Parser, add_shared
 from tools.fixtures.dialogue import Dialogue
 from tools.harness import forking
@@ -109,8 +110,7 @@ def is_logged(line: re.Pattern[str], logs: list[Path]) -> bool:
 @pytest.mark.gate
 def test_operator_commands_refuse_a_client_certificate(cluster: Cluster, tmp_path: Path) -> None:
     """Nothing is executed, and both sides log the reason in one line."""
-    leader = cluster.leader("s0")
-    assert leader is not None
+    leader = wait_until(lambda: cluster.leader("s0"))
     other = next(node for node in cluster.shape.nodes("s0") if node != leader)
     file, down = tmp_path / "file", cluster.shape.node("s0.2")
     for command, called, word, group in (

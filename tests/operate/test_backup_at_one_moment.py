@@ -184,6 +184,7 @@ async def test_all_read_views_are_reopened_if_one_leader_is_lost(
         assert "beginning again: s2: " in capsys.readouterr().err
 
 
+@pytest.mark.usefixtures("clock_without_stalls")
 @pytest_twisted.ensureDeferred
 async def test_a_slow_page_does_not_restart_the_backup(tmp_path, capsys, monkeypatch) -> None:
     monkeypatch.setattr(admin_client, "ATTEMPT_SECONDS_MAX", 0.5)

@@ -59,6 +59,7 @@ def test_a_server_that_misses_one_query_is_not_left_out(durable_store, monkeypat
     assert status == 0 and "does not answer" not in output, output
 
 
+@pytest.mark.usefixtures("clock_without_stalls")
 def test_a_store_that_stays_silent_is_given_up(durable_store: StoreProcess, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admin_client, "STALLED_POLLS_MAX", 2)
     monkeypatch.setattr(survey, "SLOW_SECONDS_MAX", 0.5)

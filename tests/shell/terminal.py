@@ -52,7 +52,9 @@ class Terminal:
 
     def type(self, text: str) -> None:
         """Type text; Enter is \\r."""
-        os.write(self._master, text.encode())
+        unsent = text.encode()
+        while unsent:
+            unsent = unsent[os.write(self._master, unsent) :]
 
     def wait_for(self, pattern: str) -> str:
         """Wait for the pattern to appear in the output produced since the last call, and return that output."""

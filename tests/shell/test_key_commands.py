@@ -314,6 +314,7 @@ def test_an_import_can_be_repeated_at_the_limit_of_ttls(
 
 
 @pytest.mark.gate
+@pytest.mark.usefixtures("clock_without_stalls")
 def test_an_import_needs_only_its_own_partitions(madkv: Script, tmp_path: Path) -> None:
     with Cluster.local(tmp_path / "cluster", 2, 1, 1) as cluster:
         partitions = cluster.partition_map()
@@ -383,6 +384,7 @@ def test_an_unreachable_store_gives_exit_status_3(madkv: Script, command: str) -
 
 @pytest.mark.gate
 @pytest.mark.parametrize("command", ["put k v", "delete j k", "import"])
+@pytest.mark.usefixtures("clock_without_stalls")
 def test_an_unanswered_write_gives_exit_status_4(madkv: Script, own_server: ServerProcess, command: str) -> None:
     with Proxy(own_server.host, own_server.port, hold_writes) as proxy:
         done = madkv(*command.split(), "--address", proxy.address, "--timeout", "2", stdin=b'{"k": "v"}')

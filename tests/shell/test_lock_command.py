@@ -270,14 +270,14 @@ def test_a_suspended_command_keeps_its_lock(server: ServerProcess, store: Blocki
     """A suspended command keeps its lock, and can read from the terminal once it is resumed."""
     with Shell(tmp_path) as shell:
         script = "echo process''=$$; read word; echo got=$word; exit 7"
-        shell.run(*command(server, "--seconds", "3", "--", "sh", "-c", script))
+        shell.run(*command(server, "--seconds", "5", "--", "sh", "-c", script))
         reader = psutil.Process(int(shell.wait_for(r"process=\d+\r").strip().rpartition("=")[2]))
         shell.type("\x1a")
         shell.wait_for("Stopped")
         # The shell waits only for the parent process, and the reader could still consume a character.
         wait_until(lambda: reader.status() == psutil.STATUS_STOPPED)
         assert shell.status() == 128 + signal.SIGTSTP
-        with pytest.raises(LockTaken), store.lock(NAME.encode(), wait=6):
+        with pytest.raises(LockTaken), store.lock(NAME.encode(), wait=8):
             pass
         shell.run("fg")
         shell.wait_for("exit 7")

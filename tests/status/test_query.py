@@ -102,6 +102,7 @@ def test_the_reason_for_an_unreachable_node_is_reported() -> None:
 
 
 @pytest.mark.parametrize("has_tls", [False, True])
+@pytest.mark.usefixtures("clock_without_stalls")
 def test_a_port_that_accepts_and_stays_silent_is_slow_and_a_closed_one_is_not(has_tls: bool, tmp_path: Path) -> None:
     files = Certificates(tmp_path, ["m"]).of("client") if has_tls else None
     with socket.create_server(("127.0.0.1", 0)) as paused:

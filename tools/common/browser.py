@@ -85,7 +85,9 @@ class Browser:
         message = {"id": self._number, "method": method, "params": arguments}
         if session is not None:
             message["sessionId"] = session
-        os.write(self._to, json.dumps(message).encode() + b"\0")
+        unsent = json.dumps(message).encode() + b"\0"
+        while unsent:
+            unsent = unsent[os.write(self._to, unsent) :]
         return self._number
 
     def call(self, method: str, **arguments: Any) -> Any:

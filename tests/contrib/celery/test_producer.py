@@ -1,6 +1,5 @@
 """What needs no worker: URLs, refusals, limits, and a producer during an outage."""
 
-import time
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -16,6 +15,7 @@ from madkv import BlockingClient, InvalidArgument, OutOfSpace
 from madkv.contrib import common
 from madkv.contrib.celery import TooLarge, access
 from madkv.contrib.celery.access import parse_url
+from madkv.contrib.connection import Guard
 from tests.certified import Certificates
 from tests.processes import ServerProcess
 
@@ -190,14 +190,17 @@ def test_what_does_not_work_is_refused_by_name(madkv_address: str, settings: dic
 
 
 @pytest.mark.gate
-def test_delay_fails_within_its_timeout_during_an_outage_and_then_at_once() -> None:
+@pytest.mark.usefixtures("clock_without_stalls")
+def test_delay_fails_within_its_timeout_during_an_outage_and_then_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     with ServerProcess() as server:
         app = app_at(f"madkv://{server.address}/shop", broker_transport_options={"timeout": 2})
         app.send_task("before")
-    began = time.monotonic()
+    attempts = []
+    check = Guard.check
+    monkeypatch.setattr(Guard, "check", lambda guard, keys: attempts.append(keys) or check(guard, keys))
     with pytest.raises(OperationalError, match=r"^(?!.*an earlier call).*no answer in time"):
         app.send_task("during")
-    assert time.monotonic() - began < 6  # kombu's retries would take 8 s.
+    assert len(attempts) == 1, "each retry by kombu could take another timeout"
     with pytest.raises(OperationalError, match="since an earlier call timed out"):
         app.send_task("later")
 
