@@ -79,7 +79,7 @@ os.wait()""",
 }
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 @pytest.mark.parametrize("program", UNDER_GEVENT)
 def test_a_program_under_gevent_exits_quietly(server: ServerProcess, program: str) -> None:
     need("gevent")

@@ -85,7 +85,6 @@ def test_certificates_from_the_ca_of_a_store(store: StoreProcess, root: Path, tm
         assert program.get("job") == b"1"
 
 
-@pytest.mark.gate
 def test_a_restored_store_keeps_its_programs(store: StoreProcess, root: Path, tmp_path: Path) -> None:
     kept = enrol(root, tmp_path / "kept", "kept", "--write", "kept/")
     gone = enrol(root, tmp_path / "gone", "gone")

@@ -130,7 +130,6 @@ def shell(script: str, cluster: Cluster, directory: Path, **streams) -> subproce
     return subprocess.run(["bash", "-c", script], cwd=directory, env=environment, text=True, check=False, **streams)
 
 
-@pytest.mark.gate
 def test_a_backup_streams_into_a_restore(full: Cluster, empty: Cluster, tmp_path: Path) -> None:
     (work := tmp_path / "work").mkdir()
     done = shell(f"madkv backup - | tee copy | madkv restore - --address {empty.address}", full, work)
@@ -260,7 +259,6 @@ def stalled(*words: str | Path) -> Iterator[Process]:
         yield restoring
 
 
-@pytest.mark.gate
 def test_an_interrupted_restore_can_be_resumed(file: Path, empty: Cluster, tmp_path: Path) -> None:
     """An incomplete restore is detected and blocks backups. It can be resumed only with the same file."""
     words = ("restore", file, "--managers", empty.address)
@@ -432,7 +430,6 @@ def test_a_damaged_file_changes_nothing(file: Path, empty: Cluster, tmp_path: Pa
     assert held(empty) == {}
 
 
-@pytest.mark.gate
 def test_backup_survives_a_killed_leader(full: Cluster, tmp_path: Path) -> None:
     """The group is read again from its new leader."""
     path = tmp_path / "file"

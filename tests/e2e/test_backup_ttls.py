@@ -134,7 +134,7 @@ def expiring_across_finish_upgrade(address: str) -> list[bytes]:
     return expiring
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 @pytest.mark.usefixtures("git_history")
 def test_ttls_survive_an_upgrade_and_never_become_permanent_in_the_last_release(
     source: Cluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]

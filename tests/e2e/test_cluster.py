@@ -162,7 +162,6 @@ def is_blocked(worker: Worker) -> bool:
 # --- With and without replication -------------------------------------------------------------------------------------
 
 
-@pytest.mark.gate
 def test_all_nodes_shut_down_gracefully_and_serve_again_after_a_restart(cluster: Cluster, worker: Worker) -> None:
     shut_down(cluster, *cluster.shape.nodes())
     cluster.start_all()

@@ -209,7 +209,6 @@ def test_a_connection_allows_only_one_enrolment_attempt(store: StoreProcess, bas
 # --- The life of a store ----------------------------------------------------------------------------------------------
 
 
-@pytest.mark.gate
 def test_enrolment_waits_for_the_store_and_no_restart_undoes_allow_or_revoke(tmp_path: Path) -> None:
     root, address, programs = tmp_path / "data", free_address(), [declaration(tmp_path, each) for each in "ab"]
     with Process(madkv_command(*joining(address, tmp_path, "a"))) as early:
@@ -231,7 +230,6 @@ def test_enrolment_waits_for_the_store_and_no_restart_undoes_allow_or_revoke(tmp
             reader.put("web/a", "1")
 
 
-@pytest.mark.gate
 def test_status_warns_of_declarations_that_differ_from_what_is_in_force(tmp_path: Path) -> None:
     root, programs = tmp_path / "data", [declaration(tmp_path, each) for each in "abc"]
 
@@ -275,7 +273,6 @@ def test_enrolment_gives_up_with_the_reason(tmp_path: Path, monkeypatch: pytest.
     assert "no certificate within" in why and "has no TLS" in why and "Connection refused" in why
 
 
-@pytest.mark.gate
 def test_enrolment_works_at_any_machine_that_declares_and_after_a_new_ca(tmp_path: Path) -> None:
     root, web, api = tmp_path / "0", declaration(tmp_path, "web"), declaration(tmp_path, "api")
     shared = f"--secret-file={secret_file(tmp_path, 'store')}"
@@ -303,7 +300,6 @@ def test_enrolment_works_at_any_machine_that_declares_and_after_a_new_ca(tmp_pat
         succeed(*joining(f"{second.address},{first.address}", tmp_path, "web"))
 
 
-@pytest.mark.gate
 @pytest.mark.usefixtures("git_history")
 def test_an_older_machine_says_that_it_is_too_old_and_preserves_declarations(tmp_path: Path) -> None:
     old, root, other = released.shared(released.FOURTH), tmp_path / "0", tmp_path / "1"

@@ -135,7 +135,6 @@ def test_a_denied_asyncio_client_rereads_its_files(
     asyncio.run(work())
 
 
-@pytest.mark.gate
 @each_call
 @pytest_twisted.ensureDeferred
 async def test_a_denied_twisted_client_rereads_its_files(

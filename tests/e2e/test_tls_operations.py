@@ -160,7 +160,6 @@ def test_operators_without_certificates_are_told_why(cluster: Cluster, file: Pat
     assert PLAIN_AT_TLS in done.stderr
 
 
-@pytest.mark.gate
 def test_certificates_are_renewed_under_load_without_dropping_connections(cluster: Cluster) -> None:
     """All nodes reload their certificates without dropping any client or peer connection."""
     with BlockingClient(managers=cluster.address) as client:

@@ -84,7 +84,6 @@ def test_a_cluster_restores_the_tls_environment(tmp_path: Path) -> None:
     assert not any(name.startswith("MADKV_TLS") for name in os.environ)
 
 
-@pytest.mark.gate
 @pytest.mark.parametrize(
     ("tool", "words"),
     [

@@ -286,7 +286,6 @@ def test_a_manager_with_conflicting_options_is_refused(cluster: Cluster, is_blan
                 assert cluster.partition_map().replicas[0][0] == parse_address(shape.servers[0])
 
 
-@pytest.mark.gate
 def test_a_manager_with_the_wrong_directory_or_the_wrong_peers_is_refused(
     cluster: Cluster, other: Cluster, foreign_directories: Path, blank: Path
 ) -> None:

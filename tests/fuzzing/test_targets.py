@@ -43,7 +43,7 @@ def test_target_passes_on_its_corpus(target: str) -> None:
         TARGETS[target](data)
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 @pytest.mark.parametrize("target", TARGETS)
 def test_target_passes_on_mutated_inputs(target: str) -> None:
     inputs = corpus.load(target)
@@ -63,7 +63,7 @@ def test_target_passes_on_mutated_inputs(target: str) -> None:
     check()
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_targets_leak_no_objects() -> None:
     """The count runs in a subprocess with logging started, because until then Twisted buffers events and the objects
     they refer to.

@@ -238,7 +238,7 @@ def test_the_certificate_decides_what_clients_may_do(tmp_path):
     assert outcomes == [1, "NOPERM", 2, "OK", None, "OK", "NOPERM", "NOPERM", "NOPERM"]
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_a_store_of_an_earlier_format_level_is_refused(git_history, tmp_path):
     address, installed = free_address(), released.shared(released.THIRD)
     with Process(released.madkv(installed, "start", address, "--dir", str(tmp_path / "store"))) as store:

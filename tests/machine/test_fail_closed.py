@@ -32,7 +32,6 @@ pytestmark = pytest.mark.slow
 SERVING = r"(\w*) ?cluster (\w+); serving on"
 
 
-@pytest.mark.gate
 def test_refused_starts_change_nothing_and_consume_no_invitation(tmp_path: Path) -> None:
     others, store = tmp_path / "others", tmp_path / "store"
     for name, words in (("plain", ()), ("secure", ("--secure",))):
@@ -61,7 +60,6 @@ def test_refused_starts_change_nothing_and_consume_no_invitation(tmp_path: Path)
     assert refusal.returncode == 1 and "this store uses TLS" in json.loads(refusal.stderr)["message"]
 
 
-@pytest.mark.gate
 def test_one_command_line_bootstraps_once_and_replaces_lost_disks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -164,7 +164,6 @@ def responds(address: str, tls: TLSFiles) -> bool:
         return False
 
 
-@pytest.mark.gate
 def test_a_machine_with_partitions_returns_after_two_changes(store: Store) -> None:
     store.start_three("--partitions", "2")
     web, words = store.enrol(0, "web"), store.invitation(0)
@@ -205,7 +204,6 @@ def test_a_machine_started_with_alone_can_replace_a_ca_whose_key_is_lost(store: 
         client.put(b"k", b"v")
 
 
-@pytest.mark.gate
 def test_a_shared_secret_is_replaced_without_downtime(store: Store) -> None:
     old, new = store.root / "old", store.root / "new"
     for path in (old, new):

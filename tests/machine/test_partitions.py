@@ -130,7 +130,7 @@ def test_a_busy_port_is_refused_before_anything_is_written(tmp_path: Path) -> No
     assert not (tmp_path / "new").exists()
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_a_failed_child_process_is_reported_in_a_single_line(tmp_path: Path) -> None:
     with start(tmp_path, address_with_room(), "--partitions", "2", "--prepare") as parent:
         assert parent.wait() == 0

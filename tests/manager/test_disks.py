@@ -83,7 +83,7 @@ def test_a_split_that_cannot_begin_does_not_keep_its_source_on_full_disks():
     assert cluster.voters(0) & {3, 4} and cluster.fsm.replicas(1)
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_nothing_moves_back_and_forth(seed):
     rng = random.Random(seed)

@@ -56,7 +56,7 @@ def no_network(monkeypatch):
     monkeypatch.setattr(local_addresses, "interface_addresses", list)
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_a_machine_a_daemon_and_a_gateway_wait_for_their_address(host, tmp_path):
     machine = madkv_command("start", "--dir", tmp_path / "machine")
     manager = [sys.executable, TWISTD, "-n", "--pidfile=", "madkv-manager", f"--bind={IP}", f"--servers={IP}:4000"]

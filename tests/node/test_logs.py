@@ -158,7 +158,7 @@ def logrotate(log: Path) -> None:
     log.with_name(f"{log.name}.1").rename(log.with_suffix(".1"))
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rotate", "words"),
     [(copy_and_truncate, ()), (move, ("--log-format", "json")), pytest.param(logrotate, (), marks=pytest.mark.slow)],
@@ -229,7 +229,7 @@ def test_logging_continues_in_the_old_file_if_reopening_fails(tmp_path: Path) ->
     assert contents(tmp_path / "logs") == {"log": "a third\n"}
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_a_healthy_cluster_logs_no_warnings(tmp_path: Path) -> None:
     """This holds from bootstrap to shutdown. A node that is then started alone warns that it has no leader."""
     with Cluster.local(tmp_path, 1, 3, 1) as cluster:

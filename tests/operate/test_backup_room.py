@@ -90,7 +90,6 @@ def test_backups_may_fill_a_disk_of_their_own(store: dict[str, str], tmp_path: P
     assert words[:-1] == ["saved", *OLD], errors
 
 
-@pytest.mark.gate
 @pytest.mark.parametrize(("rf", "managers"), [(None, 1), (1, 3)])
 def test_separate_daemons_are_backed_up_through_one_manager(rf: int | None, managers: int, tmp_path: Path) -> None:
     """Unreplicated nodes have ids without a dot, and `madkv status` refuses an incomplete list of managers."""

@@ -32,7 +32,6 @@ from tools.harness import forking
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.gate
 @pytest.mark.parametrize(("spoil", "kind"), [(flip_key, "damaged"), (change_value, "differs")])
 def test_compare_names_the_replica_and_the_store_rebuilds_it(tmp_path, spoil, kind):
     addresses, http = [free_address() for _ in range(3)], free_address()

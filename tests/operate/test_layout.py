@@ -107,7 +107,7 @@ def test_the_load_waits_while_a_replica_moves(monkeypatch: pytest.MonkeyPatch) -
     assert not answers
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_four_machines_get_the_partitions_and_copies_after_confirmation(tmp_path: Path) -> None:
     backup = write_backup(tmp_path / "backup", [b"", b"web/1", b"w"], copies=3)
     with ExitStack() as stack:

@@ -31,7 +31,7 @@ from tests.released.directories import add_file, opened
 from tests.released.machines import Machines, program, run
 from tests.released.stores import BACKUP, FLUSHED, LOGGED, MANIFEST, archive_of, install_timeless, verify_content
 from tools.common import namespace
-from tools.harness import released
+from tools.harness import forking, released
 
 ARCHIVES = {writer: archive_of(writer, "restricted") for writer in ("level5", released.FOURTH, released.FIFTH)}
 """The first was written by the version that completed format level 5, and the others by 0.2.0 and 0.3.0."""
@@ -162,6 +162,7 @@ def verify(root: Path) -> None:
 
 def main() -> None:
     namespace.enter("MADKV_STORES_NAMESPACE", ["--net"], "ip link set lo up")
+    forking.enable()
     if sys.argv[1:]:
         verify(Path(sys.argv[1]))
     elif not ARCHIVES[released.FIFTH].exists():

@@ -36,7 +36,7 @@ from tests.released.stores import (
     verify_content,
 )
 from tools.common import namespace
-from tools.harness import released
+from tools.harness import forking, released
 
 ARCHIVES = {commit: archive_of(commit, "spread") for commit in (released.SIXTH, released.EIGHTH, released.NINTH)}
 ADDRESSES = [f"127.0.0.1:{port}" for port in range(3777, 3781)]
@@ -133,6 +133,7 @@ def verify(root: Path) -> None:
 
 def main() -> None:
     namespace.enter("MADKV_STORES_NAMESPACE", ["--net"], "ip link set lo up")
+    forking.enable()
     if sys.argv[1:]:
         verify(Path(sys.argv[1]))
         return

@@ -49,7 +49,6 @@ class CloudScene(LoadedScene):
         return sorted(self.latencies)
 
 
-@pytest.mark.gate
 def test_writes_that_the_disk_can_sustain_stay_fast():
     scene = CloudScene()
     scene.open_loop(750)
@@ -59,7 +58,6 @@ def test_writes_that_the_disk_can_sustain_stay_fast():
     assert not [each for each in events if "the disk" in each["log_format"]]
 
 
-@pytest.mark.gate
 def test_more_writes_are_slowed_down_evenly_and_reported():
     scene = CloudScene()
     for _ in range(256):

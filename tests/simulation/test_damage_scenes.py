@@ -163,7 +163,6 @@ def test_balancing_waits_for_a_snapshot(store: DamagedStore) -> None:
     store.until(lambda: store.replica("s1", 1).leads)
 
 
-@pytest.mark.gate
 @pytest.mark.parametrize("group", ["s0", "m"])
 def test_a_rebuild_survives_a_crash_at_each_sync(store: DamagedStore, group: str) -> None:
     store.begin(3)

@@ -187,7 +187,7 @@ def test_the_operators_choice_stays_for_ten_minutes(create: Create) -> None:
     assert store.leaders() == store.hosts[:2]
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_leaders_do_not_circle_between_replicas_that_disagree_about_who_is_up(create: Create) -> None:
     store = create(3, 3)
     store.internet.cut.add(frozenset(host.ip for host in store.hosts[::2]))
@@ -195,7 +195,7 @@ def test_leaders_do_not_circle_between_replicas_that_disagree_about_who_is_up(cr
     store.stay(2 * ROUND_SECONDS)
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_leaders_follow_failures_joins_and_removals(create: Create) -> None:
     store = create(4, 4)  # The fourth is a standby.
     store.spread([1, 1, 2])

@@ -77,7 +77,7 @@ class SnapshotTest(SynchronousTestCase):
         scene.network.cut.clear()
         self.catches_up(scene, 60)
 
-    @pytest.mark.gate
+    @pytest.mark.slow
     def test_a_transfer_to_a_stalled_disk_is_eventually_aborted(self) -> None:
         """The receiver's reactor keeps replying to heartbeats."""
         scene = LoadedScene(flush_writes=40, log_entries_kept=50, chunk_bytes=4000)
@@ -110,7 +110,7 @@ class SnapshotTest(SynchronousTestCase):
         scene.network.cut.clear()
         self.catches_up(scene, 200)
 
-    @pytest.mark.gate
+    @pytest.mark.slow
     def test_the_log_is_retained_for_a_briefly_silent_follower_after_its_snapshot(self) -> None:
         """Otherwise every such pause would cost a snapshot, and each snapshot leaves more to catch up on."""
         scene = LoadedScene(
@@ -198,7 +198,7 @@ class HangingDiskTest(SynchronousTestCase):
         scene.until(lambda: bool(hung), 10)
         scene.until(lambda: scene.leader is not scene.first and scene.leader is not None, 5)
 
-    @pytest.mark.gate
+    @pytest.mark.slow
     def test_a_slow_table_flush_is_not_treated_as_a_stall(self) -> None:
         """This happens when the tables exceed memory, for example. Any other leader would be just as slow."""
         scene = LoadedScene(flush_writes=1000)

@@ -172,7 +172,7 @@ def test_after_a_failed_sync_nothing_is_acknowledged(recorder: Path, tmp_path: P
     crash.check_writable(tmp_path / "store")
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 @pytest.mark.parametrize("nth", [1, 2, 7, 12])
 def test_a_failed_sync_during_creation_is_recoverable(recorder: Path, tmp_path: Path, nth: int) -> None:
     done = record(recorder, tmp_path, 6, 1000, MADKV_FAIL_SYNC=str(nth))

@@ -69,7 +69,7 @@ def test_a_file_size_limit_fails_a_commit_cleanly(tmp_path: Path) -> None:
     check_writable(store)
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_a_flipped_bit_in_a_key_or_value_never_changes_a_replicas_answer() -> None:
     command = [sys.executable, "-m", "tools.fuzzing.flips", "60"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=300, check=False)

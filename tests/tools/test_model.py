@@ -128,7 +128,6 @@ class RealGroups:
             assert (prepared.holder_of(KEY) is None) is (not group.prepared)
 
 
-@pytest.mark.gate
 @pytest.mark.parametrize("scene", [scene for scene in SCENES if "scan" not in scene])
 def test_real_groups_match_the_model(scene):
     """Uses random schedules with delayed and duplicated requests; some groups restart after every step."""

@@ -101,7 +101,7 @@ def test_errors_are_outcomes() -> None:
     assert isinstance(outcomes[1], WrongPartition) and outcomes[1].epoch == 7
 
 
-@pytest.mark.gate
+@pytest.mark.slow
 def test_a_value_that_does_not_fit_becomes_ask_again() -> None:
     longest = b"v" * VALUE_BYTES_MAX
     errors: list[bool | int | bytes | MadKVError | None] = [Busy("full")] * 3
