@@ -2,8 +2,8 @@
 
 A follower with a cold cache falls behind a large delete without limit, unless the majority needs it. It has the whole
 log, so it can win an election, but it serves nothing until it has applied the entries of earlier terms. Such a leader
-offers its office to each peer in turn. A peer that is behind too ignores the offer, so the leadership does not circle:
-it goes to the first replica that catches up.
+hands over. A peer that is behind too ignores the offer, so the leadership does not circle: it goes to the
+first replica that catches up.
 """
 
 import attrs
@@ -30,7 +30,6 @@ class ApplyLag:
         """The wait of the entry that is being timed, or that of the previous one if it was longer."""
         self._timed_index = 0
         self._timed_ticks = 0
-        self._offers = 0
 
     @property
     def is_unfit_to_lead(self) -> bool:
@@ -41,7 +40,7 @@ class ApplyLag:
         return next_term is not None and next_term < self._core.term
 
     def tick(self) -> None:
-        """Update the lag, and hand over if this leader is unfit. Ticks are not coalesced while entries wait."""
+        """Update the lag. Ticks are not coalesced while entries wait."""
         committed, applied = self._core.commit_index, self._fsm.last_applied
         if applied >= committed:
             self.ticks = self._timed_ticks = 0
@@ -52,10 +51,3 @@ class ApplyLag:
         else:
             self._timed_ticks += 1
             self.ticks = max(self.ticks, self._timed_ticks)
-        leading = self._core.leading
-        if leading is not None and leading.successor is None and self.is_unfit_to_lead:
-            # At first, a new leader counts even its dead predecessor as active.
-            peers = [peer for peer, progress in leading.progress.items() if progress.match_index >= committed]
-            if peers:
-                leading.transfer_to(peers[self._offers % len(peers)])
-                self._offers += 1

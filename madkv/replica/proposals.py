@@ -14,8 +14,9 @@ import attrs
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
-from madkv.errors import Busy, MadKVError
+from madkv.errors import Busy, Interrupted, MadKVError
 from madkv.limits import ENTRY_LONG_WRITES_MAX, ENTRY_READS_MAX, ENTRY_WRITES_MAX
+from madkv.replica.damage import Damage
 from madkv.state.operations import Operation, Outcome, Result, Settle, WriteBatch
 from madkv.wire.features import BATCH_LEVEL
 from madkv.wire.writes import KEY, KINDS, Writes
@@ -56,7 +57,8 @@ class Proposals:
 
     log = Logger()
 
-    def __init__(self) -> None:
+    def __init__(self, damage: Damage) -> None:
+        self._damage = damage
         self.queued: list[tuple[Writes | Settle, Callback]] = []
         """Writes and transaction resolutions that are not in an entry yet."""
         self.entries: deque[Proposal] = deque()
@@ -70,6 +72,9 @@ class Proposals:
 
     def notify(self, callback: Callback, what: Any) -> None:
         """Invoke a caller's callback. An exception in it is logged, and does not stop the replica."""
+        if self._damage.may_be_stale and self._damage.refuses_calls and not isinstance(what, MadKVError):
+            # The write was accepted before the damage was found. Its retry gets an intact replica's outcome.
+            what = Interrupted("this replica's data is damaged, so another must report the outcome")
         try:
             callback(what)
         except Exception:

@@ -8,7 +8,9 @@ import attrs
 from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 
+from madkv.errors import MadKVError, NotLeader
 from madkv.raft.core import ReleasedRead
+from madkv.replica.damage import Damage
 from madkv.replica.interfaces import FSM
 from madkv.storage.records import Damaged
 
@@ -54,9 +56,10 @@ class Reads:
 
     log = Logger()
 
-    def __init__(self, fsm: FSM, clock: IReactorTime, slice_seconds: float) -> None:
+    def __init__(self, fsm: FSM, damage: Damage, clock: IReactorTime, slice_seconds: float) -> None:
         """`slice_seconds` is the time budget of `answer_some`."""
         self._fsm = fsm
+        self._damage = damage
         self._clock = clock
         self._slice_seconds = slice_seconds
         self.released: deque[ReleasedRead] = deque()
@@ -98,8 +101,13 @@ class Reads:
         return False
 
     def answer(self, key: bytes, released: Callable[[Any], None]) -> None:
-        """Call `released` with the current pairs, or with an error if this group does not own `key`."""
-        refusal = self._fsm.misplaced(key)
+        """Call `released` with the current pairs, or with an error if this group does not own `key`.
+
+        Damage is checked only now, because it may have been found while the read was waiting.
+        """
+        refusal: MadKVError | None = self._fsm.misplaced(key)
+        if self._damage.may_be_stale and self._damage.refuses_calls:
+            refusal = NotLeader("this replica's data is damaged, so another must take over; no leader is known")
         try:
             released(self._fsm.visible if refusal is None else refusal)
         except Damaged:

@@ -3,13 +3,11 @@
 from collections.abc import Sequence, Sized
 
 import attrs
-from twisted.internet.defer import CancelledError, Deferred, succeed
 from twisted.internet.interfaces import IReactorTime
 
-from madkv.errors import NotLeader, Rejected
 from madkv.node.replica_host import ReplicaHost
-from madkv.raft.bounds import ELECTION_TICKS
 from madkv.raft.configuration import Member
+from madkv.raft.succession import Reason, successors
 
 STEADY_SECONDS = 60.0
 """How long a replica must keep up before it takes over. One that has just started may be in a crash loop."""
@@ -40,7 +38,6 @@ class LeaderBalancer:
         self._committed = 0  # the commit index at the previous check
         self._pinned_until = 0.0
         self._probed: _Candidate | None = None
-        self._transferring: Deferred[object] = succeed(None)
 
     async def transfer_and_pin(self, replica: int) -> int:
         """Execute an operator's TransferLeader, and suspend balancing on this server."""
@@ -64,12 +61,7 @@ class LeaderBalancer:
             self._candidate, self._steady_at = candidate, self._clock.seconds() + STEADY_SECONDS
         elif candidate is not None and candidate == self._probed and self._is_due():
             self._candidate = None  # After a failure, wait as long again.
-            self._transferring = Deferred.fromCoroutine(self._host.transfer_leader(candidate.member.replica))
-            self._transferring.addErrback(lambda failure: failure.trap(Rejected, NotLeader, CancelledError))
-
-    def stop(self) -> None:
-        """Cancel any transfer in progress."""
-        self._transferring.cancel()
+            self._host.hand_over(Reason.BALANCE, [candidate.member.replica])
 
     def _is_due(self) -> bool:
         is_steady = self._clock.seconds() >= self._steady_at
@@ -77,15 +69,13 @@ class LeaderBalancer:
         return is_steady and self._clock.seconds() >= self._pinned_until and not is_sending
 
     def _best(self, preferred: Sequence[int]) -> _Candidate | None:
-        """Return the best voter that ranks above this one, is intact, has disk space, and has kept up."""
+        """Return the best successor that ranks above this replica, and has kept up."""
         core = self._host.replica.core
         if core.member.replica not in preferred or not core.has_stable_configuration:
             return None
-        voters = {member.replica: member for member in core.configuration.voters}
-        for number in preferred[: preferred.index(core.member.replica)]:
-            member = voters.get(number)
-            if member is not None and member not in core.damaged_peers and not self._host.replica.space.is_full(member):
-                progress = core.progress[member]
-                if core.ticks - progress.heard_tick <= ELECTION_TICKS and progress.match_index >= self._committed:
-                    return _Candidate(member, core.term, self._host.links.incoming.get(member))
+        self._host.replica.space.refresh()
+        better = preferred[: preferred.index(core.member.replica)]
+        for member in successors(core, core.progress, Reason.BALANCE, better):
+            if core.progress[member].match_index >= self._committed:
+                return _Candidate(member, core.term, self._host.links.incoming.get(member))
         return None

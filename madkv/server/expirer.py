@@ -126,7 +126,8 @@ class Expirer:
 
     def _submit(self, watermark_ms: int, read: object) -> None:
         """Propose a round, or hand it to the turn that defers it."""
-        if isinstance(read, NotLeader):
+        if isinstance(read, NotLeader):  # A leader with a wrong sum serves again if no intact voter takes over.
+            self._wait(POLL_SECONDS)
             return
         if self._only_hides and self._fsm.expiry.upcoming(watermark_ms, 0) == []:
             self._wait(POLL_SECONDS)

@@ -5,14 +5,13 @@ to clients, although all replicas are healthy. Only the managers judge reachabil
 might pass the leadership back and forth.
 """
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 
 import attrs
-from twisted.internet.defer import CancelledError, Deferred, succeed
 from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 
-from madkv.errors import NotLeader, Rejected
+from madkv.raft.succession import Reason
 
 PROBE_SECONDS = 20.0
 """The interval between the managers' probes of a reachable leader."""
@@ -38,8 +37,7 @@ class ReachabilityCheck:
     _node: str
     _is_on_machine: bool
     """Whether the server is part of `madkv start`, which publishes its own address."""
-    _transfer: Callable[[int], Awaitable[int]]
-    """A function that transfers the leadership to a replica, by number. It raises Rejected or NotLeader."""
+    _hand_over: Callable[[Reason, tuple[int, ...]], object]
     _connections: Callable[[], int]
     """A function that returns the number of client connections."""
 
@@ -47,7 +45,6 @@ class ReachabilityCheck:
         self._due = 0.0  # when the next probe is due
         self._is_probed = False
         self._missed_in_a_row = 0
-        self._transferring: Deferred[None] = succeed(None)
 
     def reset(self) -> None:
         """Reset the check, because the server has gained or lost the leadership."""
@@ -71,24 +68,4 @@ class ReachabilityCheck:
         if self._missed_in_a_row == 2:
             line = "clients do not find {node} at {address}, the address that they know: {advice}"
             self.log.warn(line, node=self._node, address=missed, advice=ON_MACHINE if self._is_on_machine else SEPARATE)
-        self.step_down(found)
-
-    def step_down(self, replicas: tuple[int, ...]) -> None:
-        """Start transferring the leadership to the first of these replicas that can take it."""
-        if self._transferring.called:
-            self._transferring = Deferred.fromCoroutine(self._transfer_to_one_of(replicas))
-            self._transferring.addErrback(lambda failure: failure.trap(CancelledError))
-
-    async def _transfer_to_one_of(self, replicas: tuple[int, ...]) -> None:
-        for replica in replicas:
-            try:
-                await self._transfer(replica)
-                return
-            except Rejected:
-                pass  # it may be lagging, for example; try the next one
-            except NotLeader:
-                return
-
-    def stop(self) -> None:
-        """Cancel any transfer in progress."""
-        self._transferring.cancel()
+        self._hand_over(Reason.UNREACHABLE, found)

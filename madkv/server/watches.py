@@ -217,7 +217,7 @@ class Watches:
         the position.
         """
         replica, fsm = self._replica, self._fsm
-        if not replica.leads:
+        if not replica.leads or replica.damage.refuses_calls:
             return False
         index = self._index_of(request.after)
         if index is None or not fsm.history.horizon <= index <= fsm.last_applied:

@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from madkv.node.clones import CloneGuard
+from madkv.raft.succession import Reason
 from madkv.storage.directory import Identity
 from tests.node.simulated_machines import Machine, Store
 
@@ -51,7 +52,7 @@ def test_an_old_copy_does_not_replace_a_machine_that_is_down(store: Store) -> No
     store.until_healthy()
     for host in original.hosts:
         if host.leads:
-            host.replica.transfer_leadership()
+            host.replica.hand_over(Reason.SHUTDOWN)
     store.run(3)
     original.kill()
     clone.start()

@@ -15,6 +15,7 @@ from madkv.node.membership import NO_MEMBERS, SILENT_TICKS, Membership
 from madkv.node.options import Setup
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.progress import Progress
+from madkv.raft.succession import Reason
 from madkv.server.clustered import ClusteredServer
 from madkv.server.registration import Assignment
 from madkv.server.serving import ServingServer
@@ -105,15 +106,11 @@ def test_a_leader_with_a_retired_disk_transfers_leadership() -> None:
     """
     server, serving, gave_way = unstarted_server(), Leading().server, []
     server.serving, server._is_known = serving, True
-    serving.host.links = SimpleNamespace(replicas={2, 0})
-    serving._reachability = SimpleNamespace(step_down=gave_way.append)
+    serving.host.hand_over = gave_way.append
     server._rejected("these managers belong to another cluster", True)
     assert gave_way == []
     server._rejected("this disk of s0.1 has been replaced", False)
-    assert gave_way == [(0, 2)]
-    serving.host.leads = False
-    server._rejected("this disk of s0.1 has been replaced", False)
-    assert gave_way == [(0, 2)]
+    assert gave_way == [Reason.REMOVAL]
 
 
 def test_a_server_persists_peer_addresses_before_it_can_vote(tmp_path: Path) -> None:

@@ -6,6 +6,7 @@ from madkv.raft.bounds import ELECTION_TICKS, HEARTBEAT_TICKS
 from madkv.raft.configuration import Configuration
 from madkv.raft.core import Role
 from madkv.raft.messages import Append, TimeoutNow, Vote
+from madkv.raft.succession import Reason
 from tests.raft.group import ELECTION, Group, make_message, member, members, without
 
 
@@ -75,17 +76,17 @@ class TransferTest(SynchronousTestCase):
         self.assertFalse(self.leader.core.transfer_leadership(member(2)))
         self.assertEqual(self.leader.core.propose(b"value"), 2)
         self.group.settle(without(2))
-        self.assertTrue(self.leader.core.transfer_leadership())
+        self.assertTrue(self.leader.core.leading.hand_over(Reason.SHUTDOWN))
         self.group.settle(without(2))
         self.assertEqual(self.group.leader.core.member, member(3))
 
     def test_the_default_target_is_the_most_up_to_date(self) -> None:
         self.leader.core.propose(b"value")
         self.group.settle(without(3))
-        self.assertTrue(self.leader.core.transfer_leadership())
+        self.assertTrue(self.leader.core.leading.hand_over(Reason.SHUTDOWN))
         self.group.settle()
         self.assertEqual(self.group.leader.core.member, member(2))
-        self.assertFalse(self.leader.core.transfer_leadership(), "it is no longer the leader")
+        self.assertFalse(self.leader.core.transfer_leadership(member(3)), "it is no longer the leader")
 
     def test_a_lost_message_leaves_the_leader_in_office(self) -> None:
         self.leader.core.transfer_leadership(member(2))

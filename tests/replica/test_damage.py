@@ -3,7 +3,7 @@
 from madkv.errors import Busy, NotLeader, Rejected
 from madkv.raft.core import Role
 from madkv.raft.messages import SnapshotChunk
-from madkv.replica.damage import HANDOVER_TICKS
+from madkv.raft.succession import Reason
 from madkv.storage.records import DIVERGED, Damaged
 from madkv.storage.snapshot import SnapshotHead, SnapshotReader
 from tests.replica.stepped import ELECTION_TICKS_MAX, ReplicaTestCase, put
@@ -25,13 +25,14 @@ class DamageTests(ReplicaTestCase):
             machine.replica.damage.found("a checksum is wrong")
         self.group.tick(2 * ELECTION_TICKS_MAX)
         self.assertEqual(self.leaders(), [2])
+        self.assertFalse(leader.replica.hand_over(Reason.REMOVAL), "it no longer leads")
         self.assertIsInstance(leader.replica.damage.refusal(), Busy)
 
     def test_a_group_without_an_intact_replica_keeps_serving(self):
         term = self.led().replica.core.term
         for machine in self.group.machines:
             machine.replica.damage.found("a checksum is wrong")
-        self.group.tick(HANDOVER_TICKS - 1)
+        self.group.tick(499)
         (leader,) = [self.group.machines[at] for at in self.leaders()]
         answers = leader.propose(put(b"k", b"v"))
         self.group.tick()

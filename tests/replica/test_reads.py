@@ -14,9 +14,13 @@ class State:
         return None
 
 
+class Intact:
+    may_be_stale = False
+
+
 def serve(readers, slices):
     """Serve one read in each slice, and let its reader ask again. Return their order, and whether any was queued."""
-    reads, order, was_queued = Reads(State(), Clock(), 0.0), [], False
+    reads, order, was_queued = Reads(State(), Intact(), Clock(), 0.0), [], False
 
     def ask(reader):
         reads.released.append(ReleasedRead(index=0, request=Read(b"k", lambda _: order.append(reader), reader)))

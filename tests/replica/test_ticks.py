@@ -7,6 +7,7 @@ from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.raft.bounds import IDLE_HEARTBEAT_TICKS
+from madkv.raft.succession import Reason
 from madkv.replica.ticks import Ticks
 from madkv.replica.timer import Timer
 from tests.replica.stepped import ELECTION_TICKS_MAX, TICK_SECONDS, Group, ReplicaTestCase, put
@@ -105,7 +106,7 @@ class IdleGroupTest(ReplicaTestCase):
         group.clock.advance((IDLE_HEARTBEAT_TICKS - 0.5) * TICK_SECONDS)
         leader = group.machines[0].replica
         group.isolated = {1, 2}
-        self.assertTrue(leader.transfer_leadership())
+        self.assertTrue(leader.hand_over(Reason.SHUTDOWN))
         group.settle()
         self.assertEqual(leader.core.leading._transfer_elapsed, 0)
 

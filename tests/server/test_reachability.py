@@ -4,7 +4,6 @@ from twisted.internet.task import Clock
 from twisted.logger import LogEvent, Logger, formatEvent
 from twisted.trial.unittest import SynchronousTestCase
 
-from madkv.errors import NotLeader, Rejected
 from madkv.server.reachability import CLIENTS_MIN, PROBE_SECONDS, ReachabilityCheck
 
 
@@ -13,20 +12,16 @@ class ReachabilityCheckTest(SynchronousTestCase):
         self.clock = Clock()
         self.connections = 0
         self.targets: list[int] = []
-        self.refusals: dict[int, Exception] = {}
         self.check = ReachabilityCheck(
             clock=self.clock,
             node="s0.1",
             is_on_machine=False,
-            transfer=self.transfer,
+            hand_over=self.hand_over,
             connections=lambda: self.connections,
         )
 
-    async def transfer(self, replica: int) -> int:
-        self.targets.append(replica)
-        if replica in self.refusals:
-            raise self.refusals[replica]
-        return 7
+    def hand_over(self, reason, among) -> None:
+        self.targets += among
 
     def register(self, missed: str = "", found: tuple[int, ...] = ()) -> bool:
         """Register once. Return whether a probe was requested."""
@@ -46,14 +41,14 @@ class ReachabilityCheckTest(SynchronousTestCase):
         self.register("old:1", (0, 2))
         self.assertEqual(self.targets, [])
         self.register("old:1", (0, 2))
-        self.assertEqual(self.targets, [0])
+        self.assertEqual(self.targets, [0, 2])
 
     def test_only_a_separate_server_is_advised_to_move(self) -> None:
         """A machine publishes its own address, and `madkv move` does nothing about a name that DNS has cached."""
         for is_on_machine in (False, True):
             events: list[LogEvent] = []
             self.check = ReachabilityCheck(
-                clock=self.clock, node="s0.1", is_on_machine=is_on_machine, transfer=self.transfer, connections=int
+                clock=self.clock, node="s0.1", is_on_machine=is_on_machine, hand_over=self.hand_over, connections=int
             )
             self.check.log = Logger(observer=events.append)
             for _ in range(2):
@@ -68,15 +63,6 @@ class ReachabilityCheckTest(SynchronousTestCase):
         for _ in range(3):
             self.register("new:1", (0, 2))
         self.assertEqual(self.targets, [])
-
-    def test_a_lagging_transfer_target_is_skipped(self) -> None:
-        self.refusals = {0: Rejected("it is behind")}
-        for _ in range(2):
-            self.register("old:1", (0, 2))
-        self.assertEqual(self.targets, [0, 2])
-        self.refusals = {0: NotLeader("another leads by now")}
-        self.register("old:1", (0, 2))
-        self.assertEqual(self.targets, [0, 2, 0])
 
     def test_a_leader_stays_if_no_other_replica_is_reachable(self) -> None:
         for _ in range(5):

@@ -8,6 +8,7 @@ import pytest
 
 from madkv.errors import Rejected
 from madkv.limits import MIB
+from madkv.raft.succession import Reason
 from madkv.replica.proposals import result_of
 from madkv.server.balancer import STEADY_SECONDS
 from madkv.state.operations import Rebuild
@@ -143,7 +144,7 @@ def test_a_damaged_leader_does_not_hand_over_to_a_damaged_follower(store: Damage
     store.damage("s0", 0)
     store.pause(2)
     assert store.replica("s0", 0).leads
-    assert not store.replica("s0", 0).replica.core.transfer_leadership(None)  # Even an attempt would pause the writes.
+    assert not store.replica("s0", 0).replica.hand_over(Reason.SHUTDOWN)  # Even an attempt would pause the writes.
 
 
 @pytest.mark.gate

@@ -65,7 +65,7 @@ def test_a_removal_waits_while_the_machines_that_stay_are_no_majority_yet(store:
 def test_a_removed_manager_that_still_leads_admits_a_machine(store: Store) -> None:
     begin(store, 4)
     store._check_leader = partial(store._check_group, may_shrink=True)  # A removed voter may leave first.
-    with mock.patch.object(Replica, "transfer_leadership", return_value=False):
+    with mock.patch.object(Replica, "hand_over", return_value=False):
         remove(store, 0)
         store.join(join=(store.hosts[0].address,))
     store.until(lambda: len(voters(store, "m")) == 3 and store.hosts[4].process.is_serving, 60)

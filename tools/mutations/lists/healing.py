@@ -19,7 +19,6 @@ MUTATIONS: list[Mutation] = [
     ("the other copies are not compared", HEALER, [("while self._compared_to is not None:", "while False:")]),
     ("a replica that its group needs is retired", REBUILDS, [("why_needed(node, intact)", "None")]),
     ("a second rebuild within a day", "node/bad_disk.py", [("abs(found_at - record.at) < REBUILD_SECONDS", "False")]),
-    ("leadership is offered to a damaged replica", "raft/leadership.py", [(" - self._state.damaged_peers", "")]),
     (
         "a leader hands over during a snapshot",
         "server/balancer.py",

@@ -7,7 +7,7 @@ LEADERS: list[Mutation] = [
     (
         "two leaders hand over in a circle",
         BALANCER,
-        [("preferred[: preferred.index(core.member.replica)]", "set(preferred) - {core.member.replica}")],
+        [("preferred[: preferred.index(core.member.replica)]", "preferred")],
     ),
     (
         "a replica that has just started takes over",
@@ -16,7 +16,6 @@ LEADERS: list[Mutation] = [
     ),
     ("a restart between two checks is missed", BALANCER, [("self._host.links.incoming.get(member)", "None")]),
     ("a leader hands over during a backup", BALANCER, [("len(self._backups) or ", "")]),
-    ("a full disk takes over", BALANCER, [(" and not self._host.replica.space.is_full(member)", "")]),
     ("the operator's choice is undone", BALANCER, [(" + PINNED_SECONDS", "")]),
     (
         "an unreachable replica takes over",
