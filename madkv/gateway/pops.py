@@ -1,6 +1,7 @@
 """Recognises pops: commands that remove an element, and report it only in their reply. No I/O.
 
 After a timeout, nobody would learn which element such a command has taken. So the executor waits for its commit.
+For the same reason, it stops sending that commit when the client leaves.
 """
 
 from madkv.gateway.resp import NULL_ARRAY, Reply, Words
@@ -27,4 +28,4 @@ def note_pop(view: View, name: str, arguments: Words, reply: Reply) -> None:
     if name in _READS:
         view.containers_read.update(keys)
     elif name in _POPS or not view.containers_read.isdisjoint(keys):
-        view.popping_sessions |= {view.session.number}
+        view.popping_sessions = {**view.popping_sessions, view.session.number: view.session}

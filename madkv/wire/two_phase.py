@@ -18,7 +18,8 @@ from typing import NamedTuple
 
 from madkv.errors import InvalidArgument
 from madkv.limits import PARTITIONS_MAX, PREPARE_RANGES_MAX, SETTLE_STEPS_MAX
-from madkv.wire.transactions import Change, ReadSet, decode_transaction, encode_transaction
+from madkv.wire.transactions import DIGEST_BYTES, Change, Check, ReadSet, decode_transaction, encode_transaction
+from madkv.wire.writes import COMMIT
 
 QUERY_STATUS, RESOLVE_COMMIT, RESOLVE_ABORT, FORGET = range(1, 5)
 """The actions of a `Settle` step.
@@ -119,6 +120,17 @@ def decode_commit(value: bytes) -> tuple[list[int], ReadSet, list[Change]]:
     """Decode a COMMIT. Raises ValueError if the data is malformed."""
     checks, changes = decode_transaction(value[PARTITIONS_BYTES:])
     return decode_partitions(value[:PARTITIONS_BYTES]), checks, changes
+
+
+def conflicting(kind: int, value: bytes, key: bytes) -> bytes:
+    """Return a replacement for the value of a TRANSACT or COMMIT, which fails with a conflict on `key`.
+
+    Under the same sequence number, only the first of the two to reach the log executes. Both get its outcome.
+    """
+    impossible = ReadSet([Check(False, key, b"", 1, 0, bytes(DIGEST_BYTES))])  # an empty value whose digest is zero
+    if kind == COMMIT:
+        return encode_commit(decode_commit(value)[0], impossible, [])
+    return encode_transaction(impossible, [])
 
 
 def encode_steps(steps: Iterable[Step]) -> bytes:

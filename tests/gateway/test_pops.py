@@ -8,6 +8,8 @@ from twisted.internet.task import Clock
 
 from madkv import TwistedClient
 from madkv.client.coordination.transactions import AsyncTransaction
+from madkv.client.core.writer import Writer
+from madkv.errors import ProtocolError
 from madkv.gateway.execute import Executor
 from madkv.gateway.factory import Gateway
 from tests.gateway.in_process import Client
@@ -134,3 +136,62 @@ async def test_a_stalled_pop_holds_up_no_other_connection_beyond_the_timeout(fil
     assert (await replies_of(later)).startswith(b":3\r\n")
     shared.callback(None)
     assert b"job" in await replies_of(worker)
+
+
+# --- Workers that leave -----------------------------------------------------------------------------------------------
+
+
+@ensureDeferred
+async def test_a_worker_that_leaves_before_its_commit_takes_nothing(filled):
+    leaving = [send(filled, "rpop list") for _ in range(3)]
+    waiting = send(filled, "rpop list")
+    for worker in leaving:
+        worker.connection.connectionLost()
+    assert b"job" in await replies_of(waiting)
+
+
+@ensureDeferred
+async def test_a_producer_that_leaves_still_pushes(filled):
+    send(filled, "rpush list more").connection.connectionLost()
+    assert b"more" in await replies_of(send(filled, "rpop list"))
+
+
+@ensureDeferred
+async def test_a_stalled_pop_is_given_up_once_its_worker_has_left(filled, commits):
+    worker = send(filled, "rpop list")
+    answer = await commits.get()
+    filled.reactor.pump([TIMEOUT_SECONDS] * 3)
+    assert not answer.called
+    worker.connection.connectionLost()
+    filled.reactor.advance(TIMEOUT_SECONDS)
+    assert answer.called and not filled.executor.timeouts.deadlines
+
+
+@pytest.mark.parametrize("was_executed, delivered, left", [(False, b"job", 2), (True, b"second", 1)])
+@ensureDeferred
+async def test_a_shared_commit_is_resent_only_for_the_worker_that_waits(
+    filled, monkeypatch, was_executed, delivered, left
+):
+    """The shared commit, or else its response, is lost. Meanwhile the first of its two workers leaves."""
+    send_batch, answered = Writer._send, Writer.answered
+
+    def lose(writer, index, floor, replica, batch, response=None):
+        monkeypatch.undo()
+        leaving.connection.connectionLost()
+        answered(writer, index, floor, replica, batch, ProtocolError("the connection is closed"))
+
+    def send_and_lose(writer, batch):
+        if not producer.value():
+            send_batch(writer, batch)
+        elif was_executed:
+            monkeypatch.setattr(Writer, "answered", lose)
+            send_batch(writer, batch)
+        else:
+            lose(writer, writer.session.index, writer.session.floor, 0, writer._sending(batch))
+
+    monkeypatch.setattr(Writer, "_send", send_and_lose)
+    producer = send(filled, "rpush list second third")
+    leaving, waiting = send(filled, "lpop list"), send(filled, "lpop list")
+    assert delivered in await replies_of(waiting)
+    assert leaving.connection not in filled.connections.values()
+    assert (await replies_of(send(filled, "llen list"))).startswith(b":%d" % left)

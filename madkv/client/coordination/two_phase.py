@@ -11,7 +11,7 @@ transaction.
 """
 
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from madkv.client.core.driver import Driver
@@ -79,7 +79,11 @@ class TwoPhaseState:
 
 
 async def execute_two_phase(
-    calls: CallsInFlight, rw_sets: Mapping[int, ReadWriteSet], recovery_seconds: int, turns: Mapping[int, int]
+    calls: CallsInFlight,
+    rw_sets: Mapping[int, ReadWriteSet],
+    recovery_seconds: int,
+    turns: Mapping[int, int],
+    before_sending: Callable[[Write], None] | None = None,
 ) -> Verdict:
     """Atomically validate all read sets and apply all write sets. The first group is the coordinator.
 
@@ -91,7 +95,7 @@ async def execute_two_phase(
     calls.two_phase = two_phase
     await two_phase.enter()
     try:
-        return await _execute(calls, two_phase, rw_sets, recovery_seconds, turns)
+        return await _execute(calls, two_phase, rw_sets, recovery_seconds, turns, before_sending)
     finally:
         two_phase.leave()
 
@@ -102,10 +106,12 @@ async def _execute(
     rw_sets: Mapping[int, ReadWriteSet],
     recovery_seconds: int,
     turns: Mapping[int, int],
+    before_sending: Callable[[Write], None] | None,
 ) -> Verdict:
     coordinator, *participants = rw_sets
     commit = _write(calls, COMMIT, rw_sets[coordinator])
     commit.turn = turns.get(coordinator, 0)
+    commit.before_sending = before_sending
     if coordinator not in two_phase.coordinators:  # a group at an older level could not answer status queries
         try:
             await calls.with_retries(coordinator, lambda: commit.key, _check_level)

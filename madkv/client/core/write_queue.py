@@ -28,6 +28,7 @@ class Write(Call):
     """An outstanding write and its caller's waiter."""
 
     __slots__ = (
+        "before_sending",
         "fails_if_busy",
         "is_executed",
         "is_given_up",
@@ -56,6 +57,8 @@ class Write(Call):
 
         An earlier attempt of the write may still have taken effect.
         """
+        self.before_sending: Callable[[Write], None] | None = None
+        """Called before each attempt. It may replace the value."""
         self.turn = 0
         """The turn in which a transaction executes; 0 for none."""
         self.waiter: Any = None

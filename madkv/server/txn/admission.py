@@ -6,9 +6,9 @@ from typing import NamedTuple
 from madkv.errors import InvalidArgument
 from madkv.server.txn.lock_waits import LockWaits
 from madkv.server.txn.turns import Owner, Turn, TurnQueue
-from madkv.wire.transactions import DIGEST_BYTES, Check, ReadSet, Verdict, encode_verdict
+from madkv.wire.transactions import Verdict, encode_verdict
 from madkv.wire.turns import Range
-from madkv.wire.two_phase import check_participant, decode_commit, decode_prepare, encode_commit
+from madkv.wire.two_phase import check_participant, conflicting, decode_prepare
 from madkv.wire.writes import COMMIT, PREPARE, Write
 
 
@@ -46,17 +46,8 @@ def admit(write: Write, owner: Owner, turns: TurnQueue, locks: LockWaits) -> Cle
     if found is None:
         return Clearance(write, waits=locks.holder_for(write) is not None)
     if write[0] == COMMIT:
-        return Clearance(_conflicting(write, found[0]))
+        # The leader cannot simply respond with a conflict. The request may be a retry of a COMMIT that has already
+        # taken effect or is about to, and the client would then wrongly abort the participants.
+        kind, sequence, routed_by, value = write
+        return Clearance((kind, sequence, routed_by, conflicting(kind, value, found[0])))
     return Clearance(write, waits=True, turn=found[1], modified=modified)
-
-
-def _conflicting(commit: Write, key: bytes) -> Write:
-    """Return a replacement for this COMMIT that fails with a conflict on `key`.
-
-    The leader cannot simply respond with a conflict. The request may be a retry of a COMMIT that has already taken
-    effect or is about to, and the client would then wrongly abort the participants. Sending the replacement through the
-    log lets the session deduplicate it and return the original outcome.
-    """
-    kind, sequence, routed_by, value = commit
-    impossible = Check(False, key, b"", 1, 0, bytes(DIGEST_BYTES))  # an empty value whose digest is zero
-    return kind, sequence, routed_by, encode_commit(decode_commit(value)[0], ReadSet([impossible]), [])

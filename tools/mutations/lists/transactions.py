@@ -44,7 +44,12 @@ MUTATIONS: list[Mutation] = [
     (
         "a commit refused outside the log",
         "server/txn/admission.py",
-        [("Clearance(_conflicting(write, found[0]))", "Clearance(write, encode_verdict(Verdict(conflict=found[0])))")],
+        [
+            (
+                "Clearance((kind, sequence, routed_by, conflicting(kind, value, found[0])))",
+                "Clearance(write, encode_verdict(Verdict(conflict=found[0])))",
+            )
+        ],
     ),
     # --- A lost write, or a history that is not linearizable ----------------------------------------------------------
     (
@@ -94,7 +99,7 @@ STARVATION: list[Mutation] = [
     (
         "a commit that bypasses turns",
         "server/txn/admission.py",
-        [("Clearance(_conflicting(write, found[0]))", "Clearance(write)")],
+        [("Clearance((kind, sequence, routed_by, conflicting(kind, value, found[0])))", "Clearance(write)")],
     ),
     ("an expiry that bypasses turns", "server/expirer.py", [("if found is None:", "if True:")]),
 ]
