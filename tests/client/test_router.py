@@ -180,6 +180,25 @@ class TriesTests(SynchronousTestCase):
         )
         self.assertEqual(self.notice_after(0, down, down, down), "waiting for s0.2 at s0:3: refused")
 
+    def test_a_notice_names_a_leader_that_does_not_answer(self) -> None:
+        late, redirect = TimeoutError("late"), NotLeader("it follows", 0)
+        for third in (redirect, NotLeader("this server is starting"), OSError("refused")):
+            self.assertEqual(
+                self.notice_after(0, late, redirect, third),
+                "waiting for s0.0 at s0:1: it is the last known leader, but does not answer (late)",
+            )
+
+    def test_a_silent_leader_is_not_blamed_once_no_follower_names_it(self) -> None:
+        down, redirect, leaderless = OSError("refused"), NotLeader("it follows", 0), NotLeader("no leader is known")
+        for later, ending in (
+            ((leaderless, down, leaderless), "is electing a leader"),
+            ((leaderless, down, down), "start them, or see `madkv status`"),
+            ((down, down, down), ": refused"),
+            ((Busy("full"),), "s0.2 at s0:3: full"),
+        ):
+            line = self.notice_after(0, down, redirect, redirect, *later)
+            self.assertTrue(line.endswith(ending), line)
+
     def test_a_notice_prefers_the_reason_that_a_manager_gave(self) -> None:
         line = self.notice_after(MANAGERS, Busy("no majority"), OSError("refused"), OSError("refused"))
         self.assertEqual(line, "waiting for the managers at m0:1,m1:1,m2:1: no majority")
