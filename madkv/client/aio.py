@@ -40,9 +40,10 @@ from madkv.client.core.groups import running_callbacks
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.io.aio_connection import AsyncConnection, connect, fail, succeed
 from madkv.client.io.event_loop import Loop
+from madkv.client.io.handshake_limit import limited
 from madkv.client.io.process_exit import at_child_exit
 from madkv.client.io.system import check_files, is_quiet, monotonic_seconds, new_client_id, process_mark
-from madkv.client.io.tls import ssl_context
+from madkv.client.io.tls import shared_context
 from madkv.errors import InUse
 from madkv.limits import CLOSE_SECONDS_MAX
 from madkv.model.addresses import Address
@@ -406,7 +407,7 @@ class AsyncioDriver(Driver):
     def __init__(self, tls: TLSFiles | None = None) -> None:
         self._tls = tls or tls_files(None, None, None, os.environ)
         if self._tls is not None:
-            ssl_context(self._tls)
+            shared_context(self._tls)
             self._tls = self._tls.absolute()
         self._tasks: set[asyncio.Task[Any]] = set()
 
@@ -424,8 +425,11 @@ class AsyncioDriver(Driver):
             await asyncio.wait(tasks, timeout=deadline - self.now())
 
     async def connect(self, address: Address, try_seconds: float) -> AsyncConnection:
-        check_files()
-        return await connect(address, try_seconds, self._tls)
+        async def attempt() -> AsyncConnection:
+            check_files()
+            return await connect(address, try_seconds, self._tls)
+
+        return await limited(self, address, self._tls, attempt)
 
     def is_quiet(self, connection: AsyncConnection) -> bool:
         return is_quiet(connection.fileno())

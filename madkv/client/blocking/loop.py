@@ -3,18 +3,28 @@
 from __future__ import annotations
 
 import socket
+from functools import partial
 from typing import TYPE_CHECKING
 
 from madkv.client.blocking.green import GreenPoll, polls_with_gevent, socket_class
 from madkv.client.blocking.inherited import close_in_children
+from madkv.client.connector import tls_files_of
 from madkv.client.io.event_loop import Loop
+from madkv.client.io.handshake_limit import limited
 
 if TYPE_CHECKING:
     from madkv.client.io.system import Poll
+    from madkv.model.addresses import Address
+    from madkv.wire.pending_calls import Caller
 
 
 class BlockingLoop(Loop):
     """A Loop that any thread or greenlet may run, and whose sockets are closed in a forked child."""
+
+    async def connect(self, address: Address, try_seconds: float) -> Caller:
+        """Connect, within the process's limit on concurrent TLS handshakes."""
+        attempt = partial(super().connect, address, try_seconds)
+        return await limited(self, address, tls_files_of(self._connection_of), attempt)
 
     def _empty_poll(self) -> Poll:
         return GreenPoll() if polls_with_gevent() else super()._empty_poll()
