@@ -12,7 +12,8 @@ from tools.common.checkout import copy_checkout
 def user_environment() -> dict[str, str]:
     """Return the environment without the variables added by the test run, except for its seed."""
     added = ("MADKV_", "PYTHON", "PYTEST", "COVERAGE", "VIRTUAL_ENV", "JUST")
-    environment = {name: value for name, value in os.environ.items() if not name.startswith(added)}
+    # Filter before the lookup: on another thread, pytest deletes one of its variables after each test.
+    environment = {name: os.environ[name] for name in os.environ if not name.startswith(added)}
     environment["MADKV_SEED"] = str(SEED)
     path = [directory for directory in os.get_exec_path() if not directory.startswith(sys.prefix)]
     return environment | {"PATH": os.pathsep.join([*path, "/usr/sbin", "/sbin"])}
