@@ -5,9 +5,11 @@ from typing import Any
 
 import attrs
 import pytest
+from twisted.internet.defer import Deferred
 
 from madkv.errors import Rejected
 from madkv.limits import MIB
+from madkv.manager.manager import SLOW, Manager
 from madkv.raft.succession import Reason
 from madkv.replica.proposals import result_of
 from madkv.server.balancer import STEADY_SECONDS
@@ -223,3 +225,25 @@ def test_a_transfer_does_not_complete_once_its_target_has_reported_damage(store:
     store.pause(0.02)
     assert store.replica("s0", 0).replica.transfer_leadership(store.replica("s0", 1).member)
     store.heal(store.damage("s0", 1))
+
+
+def test_a_join_may_outlast_the_store_of_the_manager_that_handles_it(store, monkeypatch) -> None:
+    """The leading manager probes the newcomer, and is rebuilt before that probe ends."""
+    probes, probe = [], Manager.probe
+
+    def hold_the_first(manager, address):
+        if probes or len(store.hosts) < 4:
+            return probe(manager, address)
+        probes.append(Deferred())
+        return probes[0]
+
+    monkeypatch.setattr(Manager, "probe", hold_the_first)
+    store.begin(3)
+    state = store.leader("m").fsm
+    store.join(join=(store.hosts[0].address,))
+    store.until(lambda: probes)
+    case = store.damage("m", 0)
+    store.until(lambda: case.is_discarded and store.replica("m", 0) is not None)
+    assert state.settings is not None and state is not store.replica("m", 0).fsm
+    probes[0].callback(SLOW)
+    store.heal(case)

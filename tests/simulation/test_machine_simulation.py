@@ -43,12 +43,6 @@ def test_a_machine_that_crashed_while_joining_still_votes() -> None:
     assert "wiped: kv1" in trace and "no violation" in trace
 
 
-def test_a_join_may_outlast_the_store_of_the_manager_that_handles_it() -> None:
-    """m.2 probes kv0, and is rebuilt before that probe ends."""
-    trace = replay(MACHINES_FIRST + 769657939, 0)
-    assert "discarded: m.2" in trace and "no violation" in trace
-
-
 def test_a_founder_that_admits_a_machine_just_after_moving_publishes_its_new_address() -> None:
     """kv1's request arrives before the founder's server has registered its new address."""
     trace = replay(MACHINES_FIRST + 769657950, 0)
