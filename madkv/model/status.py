@@ -114,6 +114,7 @@ class Status(TypedDict, total=False):
 
     # Damage and rebuilds
     scrubs: int
+    sums_percent: int
     damaged: bool
     damage: str
     sum_differs: bool
@@ -140,6 +141,8 @@ class Status(TypedDict, total=False):
     transaction_seconds: int
     transaction_groups: str
     transaction_waits: int
+    split_verified_percent: int
+    split_purged_percent: int | None  # None if another leader has copied the keys
 
     # A manager
     machine: bool

@@ -15,6 +15,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
 from madkv.errors import MadKVError
+from madkv.model.status import Status
 from madkv.raft.configuration import Member
 from madkv.replica.interfaces import Readers, Storage
 from madkv.replica.replica import Replica
@@ -45,6 +46,25 @@ def read_on_thread(readers: Readers, view: StoredView, work: Callable[[], T]) ->
     return finished
 
 
+class Verification:
+    """How far the audits of both tables have come. Call `close` at the end."""
+
+    def __init__(self) -> None:
+        self.audits: dict[int, Audit] = {}
+
+    @property
+    def percent(self) -> int:
+        """The share of the pairs that has been read. It stays at 99 during the audit of the sessions table."""
+        audit = self.audits.get(PAIRS)
+        return 0 if audit is None else min(99, 100 * audit.records_read // max(1, audit.records_total))
+
+    def close(self) -> None:
+        """End the audits, and forget their progress."""
+        for audit in self.audits.values():
+            audit.close()
+        self.audits.clear()
+
+
 @attrs.define(eq=False, slots=False, kw_only=True)
 class Verifier:
     """Runs one replica's audits, on threads."""
@@ -59,6 +79,7 @@ class Verifier:
     def __attrs_post_init__(self) -> None:
         self.verified_for: set[Member] = set()
         """The followers after whose report of damage this replica has verified itself."""
+        self._adoption = Verification()
         self._adopting: Deferred[None] = succeed(None)
         self._answering: Deferred[None] = succeed(None)
 
@@ -72,17 +93,35 @@ class Verifier:
         self._adopting.cancel()
         self._answering.cancel()
 
-    async def verify(self, between_steps: Callable[[], Awaitable[object]] | None = None) -> None:
-        """Verify both tables. By default, pause for half of the time. Raises like `step`."""
+    @property
+    def facts(self) -> Status:
+        """The progress of the sums after an upgrade, while they are being computed."""
+        return {"sums_percent": self._adoption.percent} if self._adoption.audits else {}
+
+    async def verify(self) -> None:
+        """Verify both tables, and pause for half of the time. Raises like `step`."""
+        with closing(Verification()) as verification:
+            await self.complete(verification)
+
+    async def complete(
+        self, verification: Verification, between_steps: Callable[[], Awaitable[object]] | None = None
+    ) -> None:
+        """Like `verify`. `between_steps` replaces the pauses. If it fails, another call goes on from there."""
         for table in PAIRS, SESSIONS:
-            with closing(self._storage.audit(table)) as audit:
-                while not audit.is_done:
-                    began = self._clock.seconds()
+            if table not in verification.audits:
+                verification.audits[table] = self._storage.audit(table)
+            audit = verification.audits[table]
+            while not audit.is_done:
+                began = self._clock.seconds()
+                try:
                     await self.step(audit)
-                    if between_steps is None:
-                        await deferLater(self._clock, self._clock.seconds() - began)
-                    else:
-                        await between_steps()
+                except Exception:
+                    verification.close()  # An audit that has found a wrong sum is done too, but must not count.
+                    raise
+                if between_steps is None:
+                    await deferLater(self._clock, self._clock.seconds() - began)
+                else:
+                    await between_steps()
 
     async def step(self, audit: Audit) -> None:
         """Advance an unfinished audit. Raises Busy, or the replica's refusal if it is damaged."""
@@ -104,8 +143,8 @@ class Verifier:
                 await deferLater(self._clock, UPGRADE_POLL_SECONDS)
                 if self._storage.has_sums():  # The store is new, or has installed a snapshot.
                     return
-                with suppress(MadKVError):
-                    await self.verify()
+                with suppress(MadKVError), closing(self._adoption):
+                    await self.complete(self._adoption)
                 if self._storage.has_sums():
                     self._replica.flush_soon(even_if_empty=True)
                     self._adopted()

@@ -114,6 +114,8 @@ class Audit:
         self.is_done = table_sum is None
         self.position = b""
         """Where the next step begins."""
+        self.records_read = self.records_total = 0
+        """For reports of progress. The total is that of the latest step."""
         self._total = 0  # of the records before `position`, as of the commit `_serial`
         self._serial = 0
         self._unseen: dict[int, Deltas] = {}  # the later commits, by serial
@@ -159,6 +161,7 @@ class Audit:
             if each not in self._unseen:  # That commit had begun before the audit, so start over.
                 self.position = b""
                 self._total = 0
+                self.records_read = 0
                 break
             self._total += sum([delta for key, delta in self._unseen[each] if key < self.position])
         self._serial = serial

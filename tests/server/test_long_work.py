@@ -1,0 +1,131 @@
+"""A replica reports the progress of its sums and its splits, and a failed attempt to split keeps that progress."""
+
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from twisted.internet.defer import Deferred
+from twisted.internet.task import Clock
+
+from madkv.errors import Busy, MadKVError
+from madkv.levels import LATEST
+from madkv.model.ranges import KeyRange, Ownership
+from madkv.model.status import Status
+from madkv.raft.configuration import Configuration
+from madkv.replica.disk import outcome_of
+from madkv.replica.verifier import UPGRADE_POLL_SECONDS, Verifier
+from madkv.server.splitter import Splitter
+from madkv.state.operations import AssignRanges, RaiseLevel
+from madkv.storage.directory import Directory
+from madkv.storage.durable import DurableStorage
+from madkv.storage.records import seal
+from madkv.wire.writes import PUT, single
+from tests.storage.pages import pages_with, write_page
+from tools.fixtures.replicas import ME, Alone
+
+
+class Source(Splitter):
+    """A sole replica with eight pairs, which plays the managers and the target too. It notes its facts at each step."""
+
+    def __init__(self, storage: DurableStorage) -> None:
+        self.clock: Any = Clock()
+        self.alone = alone = Alone(self.clock, storage=storage)
+        self.storage = storage
+        self.seen: list[Status] = []
+        self.fails_after_steps = -1
+        readers: Any = SimpleNamespace(run=self._run_step)
+        self.verifier = Verifier(
+            replica=alone.replica, storage=storage, readers=readers, clock=self.clock, adopted=lambda: None
+        )
+        node: Any = SimpleNamespace(reactor=self.clock, registration=SimpleNamespace(hurry=self._publish))
+        host: Any = SimpleNamespace(group="s0", verifier=self.verifier, **vars(alone))
+        super().__init__(node, host)
+        self._apply(RaiseLevel(LATEST))
+        self._apply(AssignRanges(Ownership(1, (KeyRange(b""),))))
+        for number in range(8):
+            self._apply(single(PUT, b"k%d" % number, b"new"))
+        alone.replica.flush_soon()
+
+    def attempt(self) -> object:
+        assignment: Any = SimpleNamespace(split=b"k", ownership=self._fsm.ownership)
+        target: Any = None
+        return self.finish(self._attempt(target, assignment, is_numbered=True))
+
+    def finish(self, work: Any) -> object:
+        outcomes: list[object] = []
+        Deferred.fromCoroutine(work).addCallbacks(outcomes.append, lambda failure: outcomes.append(failure.value))
+        self.clock.advance(0)
+        return outcomes[0]
+
+    def _apply(self, operation: Any) -> None:
+        self.alone.replica.propose(operation, lambda outcome: None)
+
+    def _publish(self) -> None:
+        self._apply(AssignRanges(Ownership(2, (KeyRange(b"", b"k"),))))
+
+    def _run_step(self, work: Any, done: Any) -> None:
+        self.seen.append(self.facts | self.verifier.facts)
+        done(outcome_of(work))
+
+    def _yield_to_clients(self, began: float) -> Deferred[None]:
+        self.seen.append(self.facts)
+        return super()._yield_to_clients(began)
+
+    async def _raise_epoch(self, epoch: int) -> int:
+        return epoch
+
+    async def _send(self, *arguments: Any, **options: Any) -> Any:
+        return {}
+
+    async def _send_changed(self, *arguments: Any, **options: Any) -> None:
+        if len(self.seen) == self.fails_after_steps:
+            raise Busy("the target is silent")
+
+
+@pytest.fixture(name="source")
+def running_source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Source]:
+    monkeypatch.setattr("madkv.storage.checked_table.STEP_RECORDS", 2)
+    monkeypatch.setattr("madkv.server.split_copy.BATCH_RECORDS", 3)
+    directory = Directory(tmp_path, "c", "s0.0", ME.disk)
+    with closing(DurableStorage(directory, Configuration(frozenset({ME})), sync=False)) as storage:
+        source = Source(storage)
+        yield source
+        source.stop()
+        source.alone.replica.stop()
+
+
+def test_the_sums_after_an_upgrade_report_their_share(source: Source) -> None:
+    source.storage.delete_sums()
+    source.verifier.start()
+    source.clock.advance(UPGRADE_POLL_SECONDS)
+    assert source.seen[:5] == [{"sums_percent": each} for each in (0, 25, 50, 75, 99)]
+    assert source.verifier.facts == {}
+
+
+def test_a_verification_goes_on_after_a_failed_attempt(source: Source) -> None:
+    source.fails_after_steps = 2
+    assert isinstance(source.attempt(), Busy)
+    assert source.attempt() is None
+    assert source.seen[:5] == [{"split_verified_percent": each} for each in (0, 25, 50, 75, 99)]
+    assert source.facts == {}
+
+
+def test_a_verification_that_finds_a_wrong_sum_keeps_no_progress(source: Source, tmp_path: Path) -> None:
+    for number, page in pages_with(tmp_path, seal(b"k0", b"new")).items():
+        write_page(tmp_path, number, page.replace(seal(b"k0", b"new"), seal(b"k0", b"old")))
+    assert isinstance(source.attempt(), MadKVError)
+    assert source.facts == {"split_verified_percent": 0}
+
+
+@pytest.mark.parametrize("is_same_leader", [True, False])
+def test_a_purge_reports_its_share_if_this_leader_has_copied_the_keys(source: Source, is_same_leader: bool) -> None:
+    assert source.attempt() is None
+    if not is_same_leader:
+        source.stop()
+    source.seen.clear()
+    assert source.finish(source._purge(b"k")) is None
+    assert [each["split_purged_percent"] for each in source.seen] == ([0, 33, 66] if is_same_leader else [None] * 3)
+    assert source.facts == {}
