@@ -15,16 +15,18 @@ from madkv.client.core.detours import FROM_HERE
 from madkv.client.core.inflight import CallsInFlight
 from madkv.client.io.fast_path import FastPath
 from madkv.errors import ClusterUnreachable, InternalError, InvalidArgument, MadKVError, OutcomeUnknown, TimedOut
-from madkv.host.console import fail, tell
+from madkv.host.console import clear_progress, fail, show_progress, tell
 from madkv.limits import VALUE_BYTES_MAX
 from madkv.model.addresses import require_ports
 from madkv.model.arguments import check_key, range_of
+from madkv.model.wording import counted
 from madkv.shell.jsonl import format_line
 from madkv.shell.terminal import CANONICAL_BYTES_MAX, TRUNCATED
 from madkv.shell.words import parse_ttl, show, show_field, show_text, show_ttl
 from madkv.wire import codec
 from madkv.wire.boxes import Box
 from madkv.wire.pages import PageRange
+from madkv.wire.transactions import decode_deleted
 from madkv.wire.ttls import NO_TTL, WITH_TTLS, take_ttls
 from madkv.wire.writes import DELETE
 
@@ -189,7 +191,7 @@ def delete(options: Namespace, client: BlockingClient, output: BinaryIO) -> int:
             raise OutcomeUnknown(f"{error}; at least {sum(existed):,} of the keys were deleted") from None
         count = sum(existed)
     elif options.prefix or options.all:
-        count = run_long(client, partial(_delete_prefix, options.prefix or b""))
+        count = delete_with_progress(client, prefix=options.prefix or b"")
     else:  # most likely an unset shell variable
         raise InvalidArgument("--prefix is empty; to delete every key, use --all")
     output.write(b"%d\n" % count)
@@ -215,13 +217,28 @@ async def _delete_keys(
             raise next((error for error in errors if isinstance(error, OutcomeUnknown)), errors[0])
 
 
-async def _delete_prefix(prefix: bytes, calls: CallsInFlight, extend: Callable[[], None]) -> int:
-    class Ops(StoreOps):
-        def write(self, kind: int, key: bytes, value: bytes) -> Any:
-            extend()
-            return super().write(kind, key, value)
+def delete_with_progress(
+    client: BlockingClient, start: bytes | None = None, end: bytes | None = None, prefix: bytes | None = None
+) -> int:
+    """Like `client.delete_range`, with a timeout for each batch. It shows no share: a count would read all pairs."""
 
-    return await delete_range(Ops(calls), None, None, prefix)
+    async def work(calls: CallsInFlight, extend: Callable[[], None]) -> int:
+        class Ops(StoreOps):
+            deleted = 0
+
+            async def write(self, kind: int, key: bytes, value: bytes) -> Any:
+                extend()
+                outcome = await super().write(kind, key, value)
+                self.deleted += decode_deleted(outcome)[0]
+                show_progress(f"deleted {counted(self.deleted, 'pair')}")
+                return outcome
+
+        return await delete_range(Ops(calls), start, end, prefix)
+
+    try:
+        return run_long(client, work)
+    finally:
+        clear_progress()
 
 
 @command

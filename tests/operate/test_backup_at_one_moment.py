@@ -200,3 +200,22 @@ async def test_a_slow_page_does_not_restart_the_backup(tmp_path, capsys, monkeyp
         _, pairs = await saved(bank, tmp_path / "file")
         assert total(pairs) == 3 * FIRST_BALANCE
         assert "beginning again" not in capsys.readouterr().err
+
+
+@pytest_twisted.ensureDeferred
+async def test_views_are_kept_alive_at_once_after_a_slow_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    now, fetch = admin_client._Loop.now, consistent_read.RemoteView.fetch
+    fetched = []
+
+    async def slow_validation(*arguments: Any) -> None:
+        monkeypatch.setattr(admin_client._Loop, "now", lambda loop: now() + 20)
+
+    async def noting_fetch(view: consistent_read.RemoteView, fields: bytes = b"") -> None:
+        fetched.append(view.group)
+        await fetch(view, fields)
+
+    monkeypatch.setattr(consistent_read, "read_atomically", slow_validation)
+    monkeypatch.setattr(consistent_read.RemoteView, "fetch", noting_fetch)
+    async with Bank() as bank:
+        await saved(bank, tmp_path / "file")
+    assert fetched[:3] == [1, 2, 0]

@@ -26,7 +26,7 @@ from madkv.operate.backups.backup_stream import (
     temporary_file,
     temporary_file_errors,
 )
-from madkv.operate.backups.consistent_read import read_all
+from madkv.operate.backups.consistent_read import expected_pairs, read_all
 from madkv.status.machines import spread_of
 from madkv.wire import codec
 from madkv.wire.features import EXPIRY_LEVEL
@@ -74,6 +74,7 @@ class _Copy:
         self._began = now()
         self._points: list[BackupPoint] = []
         self._omitted = 0
+        self._expected = expected_pairs(admin)
 
     def run(self) -> Summary:
         """Complete the file, and return its summary."""
@@ -114,7 +115,9 @@ class _Copy:
         writer.page(records)
         show_progress(
             f"partition {len(self._points)} of {len(self._admin.map.replicas)}: "
-            f"{counted(writer.pairs, 'pair')}, {size(writer.data_bytes)}"
+            f"{counted(writer.pairs, 'pair')}, {size(writer.data_bytes)}",
+            min(writer.pairs + self._omitted, self._expected),
+            self._expected,
         )
 
 

@@ -26,6 +26,7 @@ from madkv.limits import BACKUP_IDLE_SECONDS_MAX, KEY_BYTES_MAX
 from madkv.model.ranges import RESTORING_PREFIX, KeyRange, Ownership
 from madkv.operate.admin_client import AdminClient, at_leader, now
 from madkv.operate.backups.backup_file import BackupPoint, Record, gap_in, records_of
+from madkv.status.statuses import furthest_of
 from madkv.wire import codec
 from madkv.wire.boxes import Box, field
 from madkv.wire.pending_calls import Caller
@@ -135,6 +136,15 @@ def _point_of(answer: Box) -> BackupPoint:
     )
 
 
+def expected_pairs(admin: AdminClient, keys: KeyRange = _ALL_KEYS) -> int:
+    """Estimate how many pairs `read_all` reads. Return 0 if that is unknown, as it is for a part of the keys."""
+    cluster = admin.cluster_status
+    if keys != _ALL_KEYS or cluster.partition_map is None:
+        return 0
+    groups = [furthest_of(cluster.statuses, f"s{number}") for number in range(len(cluster.partition_map.replicas))]
+    return sum(each["pairs"] for each in groups) if all("pairs" in each for each in groups) else 0
+
+
 def read_all(admin: AdminClient, begin: Callable[[], object], take: Take, keys: KeyRange = _ALL_KEYS) -> None:
     """Read a range of keys from the groups that own it, except keys attached to leases.
 
@@ -161,6 +171,7 @@ async def _read(calls: CallsInFlight, take: Take, keys: KeyRange) -> None:
         for group, ranges in enumerate(calls.router.map.ranges())
         if any(start in keys or keys.start in KeyRange(start, end) for start, end in ranges)
     ]
+    kept_alive_at = driver.now()  # The first views are already idle while the others are opened.
     for view in views:  # in a fixed order, so that concurrent backups cannot deadlock
         await at_leader(calls, view.group, view.open)
 
@@ -173,7 +184,7 @@ async def _read(calls: CallsInFlight, take: Take, keys: KeyRange) -> None:
     if not is_consistent:
         for view in views:
             await view.holder.abort()  # this also releases the view
-    moment, kept_alive_at = now(), driver.now()
+    moment = now()
     late_ms = {view: int(1000 * (time.monotonic() - view.opened_at)) for view in views} if is_consistent else {}
 
     async def handle(view: RemoteView, point: BackupPoint, page: Box) -> None:
