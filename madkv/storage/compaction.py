@@ -27,6 +27,8 @@ HEADER_PAGES = 3
 """LMDB's two meta pages and its list of tables. The free list is not copied."""
 BLOCK_BYTES = 1 * MIB
 
+Progress = Callable[[int, int], None]
+
 
 class NoRoom(MadKVError):
     """The disk cannot hold the copy next to the data file."""
@@ -37,17 +39,20 @@ def disk_bytes(directory: Path) -> int:
     return 512 * (directory / DATA_FILE).stat().st_blocks
 
 
-def compact(store: DurableStorage, directory: Path, progress: Callable[[int, int], None]) -> None:
+def compact(
+    store: DurableStorage, directory: Path, progress: Progress, trimmed: Progress = lambda done, total: None
+) -> None:
     """Compact the open store in `directory`. Even after a failure, reopen it next and call `restore_reserve`.
 
-    `progress` receives the bytes copied, and an estimate of their total. Raises MadKVError or OSError.
+    `progress` receives the bytes copied, and an estimate of their total. Before that, `trimmed` receives the same for
+    the deleted log entries. Raises MadKVError or OSError.
     """
     path, temporary = directory / DATA_FILE, directory / COMPACTING_FILE
-    needed, free = _trimmed_bytes(store, LOG_BYTES_KEPT), store.file.free_bytes
+    needed, free = _trimmed_bytes(store, LOG_BYTES_KEPT, trimmed), store.file.free_bytes
     if free is not None and needed > free:
         # Keep no log at all. If its keys were deleted, the copy of a store then fits even into the space that the
         # reserve leaves free for small files.
-        needed = _trimmed_bytes(store, 0)
+        needed = _trimmed_bytes(store, 0, trimmed)
         if needed > (available := free + max(0, disk_bytes(directory) - store.file.used_bytes)):
             raise NoRoom(
                 f"the copy of {path} needs {needed / MIB:,.1f} MiB, and its disk has {available / MIB:,.1f} MiB: free "
@@ -70,10 +75,10 @@ def compact(store: DurableStorage, directory: Path, progress: Callable[[int, int
     sync_directory(directory)
 
 
-def _trimmed_bytes(store: DurableStorage, log_bytes_kept: int) -> int:
+def _trimmed_bytes(store: DurableStorage, log_bytes_kept: int, progress: Progress) -> int:
     """Trim the log, and return the size of the copy."""
     with suppress(DiskFull):
-        store.trim_log(log_bytes_kept)
+        store.trim_log(log_bytes_kept, progress)
     room = store.room()
     return store.file.used_bytes if room is None else room.data + room.inactive + room.log + HEADER_PAGES * room.page
 

@@ -25,6 +25,10 @@ class MemoryMap:
         """Have the kernel read single pages. LMDB can ask for that only when it opens the file."""
         self._advise(0, self._end - self._start, mmap.MADV_RANDOM)
 
+    def use_read_ahead(self) -> None:
+        """Have the kernel read the surroundings of each missing page too, as it does by default."""
+        self._advise(0, self._end - self._start, mmap.MADV_NORMAL)
+
     def populate(self, offset: int, size_bytes: int) -> None:
         """Map these cached pages now. That saves page faults, and some hosts evict unmapped pages within seconds."""
         self._advise(offset, size_bytes, _MADV_POPULATE_READ)
