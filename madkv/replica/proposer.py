@@ -74,9 +74,6 @@ class Proposer:
             if not is_reading and not self._disk_work.holds_applies:  # Otherwise a cycle follows the disk's job.
                 self._schedule_cycle()  # Apply the batch first, so that its retries are recognised.
             return
-        if not self._space.take_batch_turn():
-            throttled["full_disk"] += 1
-            return
         if self._was_slow:
             self._was_slow = False
             self.proposals.answer_retries(self._fsm.recorded)

@@ -18,7 +18,7 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from madkv.errors import NotLeader
 from madkv.limits import EXPIRY_EVENTS_MAX, KIB
 from madkv.replica.replica import Replica
-from madkv.replica.space import PINNED_BATCH_SECONDS, TIGHT_FLUSH_ROWS
+from madkv.replica.space import TIGHT_FLUSH_ROWS
 from madkv.server.txn.footprints import NO_END
 from madkv.server.txn.turns import Deferral, Owner, Turn, TurnQueue
 from madkv.state.operations import Expire
@@ -113,8 +113,7 @@ class Expirer:
         if deadline_ms is None or not self._replica.leads:
             return
         now, now_ms = self._clock.seconds(), self._replica.now_ms()
-        interval = PINNED_BATCH_SECONDS if self._replica.space.is_pacing else INTERVAL_SECONDS
-        seconds = max((deadline_ms + 1 - now_ms) / 1000, self._proposed_at + interval - now)
+        seconds = max((deadline_ms + 1 - now_ms) / 1000, self._proposed_at + INTERVAL_SECONDS - now)
         if seconds > 0:
             self._wait(min(max(seconds, 0.001), POLL_SECONDS))
             return
@@ -127,9 +126,6 @@ class Expirer:
     def _submit(self, watermark_ms: int, read: object) -> None:
         """Propose a round, or hand it to the turn that defers it."""
         if isinstance(read, NotLeader):  # A leader with a wrong sum serves again if no intact voter takes over.
-            self._wait(POLL_SECONDS)
-            return
-        if self._only_hides and self._fsm.expiry.upcoming(watermark_ms, 0) == []:
             self._wait(POLL_SECONDS)
             return
         found = self._conflict(watermark_ms, (self, 0))
@@ -171,23 +167,12 @@ class Expirer:
 
     # --- Rounds -------------------------------------------------------------------------------------------------------
 
-    @property
-    def _only_hides(self) -> bool:
-        """Whether rounds only advance the watermark, and delete nothing.
-
-        That is so while disk space is tight and a backup or snapshot pins LMDB's pages: a delete would then take space
-        and free none.
-        """
-        return self._replica.space.is_pacing and self._clock.seconds() >= self._hurries_until
-
     def _deletions(self) -> int:
         """Return the number of hidden keys that the next round deletes.
 
         While there is a backlog, the key count must fall with each round, however many keys clients write.
         """
         now, keys = self._clock.seconds(), self._fsm.expiry.count
-        if self._only_hides:
-            return 0
         self._keys_target = (keys if self._keys_target is None else min(keys, self._keys_target)) - DELETES_MIN
         if self._if_idle != (self._fsm.last_applied, self.reads):
             self._active_at = now

@@ -28,10 +28,10 @@ from itertools import islice, takewhile
 from madkv.state.listeners import Listeners
 from madkv.state.pairs import Pairs
 from madkv.state.prepared import PreparedTransactions
-from madkv.storage.records import EXPIRY_KEY, INDEX_START
+from madkv.storage.records import EXPIRY_KEY, INDEX_BY_KEY, INDEX_START
 from madkv.wire.ttls import NO_TTL
 
-_BY_DEADLINE, _END, _BY_KEY = INDEX_START, b"~e", b"~k"
+_BY_DEADLINE, _END, _BY_KEY = INDEX_START, b"~e", INDEX_BY_KEY
 _NAME_AT = len(_BY_DEADLINE) + 8
 _NAME_BYTES, _DIGEST_BYTES = 480, 16
 MISSES_MAX = 10_000

@@ -13,6 +13,7 @@ from madkv.storage.data_file import DataFile
 from madkv.storage.journal import RECORD_BYTES, Journal
 from madkv.storage.log_table import PIECE_BYTES
 from madkv.storage.meta_table import MetaTable
+from madkv.storage.read_views import ReadViews
 from madkv.storage.replaced import ReplacedRecords
 from madkv.storage.scatter import rewritten_pages
 from madkv.storage.snapshot import PAIRS, SESSIONS
@@ -27,6 +28,7 @@ class FlushWriter:
     state: tuple[CheckedTable, CheckedTable]
     """The active tables, indexed by PAIRS and SESSIONS."""
     meta_table: MetaTable
+    views: ReadViews
     in_pieces: bool
     keeps_sums: bool
 
@@ -48,6 +50,7 @@ class FlushWriter:
             self._change(self.state[table], [row[1:] for row in rows])
 
     def _change(self, table: CheckedTable, changes: list[tuple[bytes, bytes | None]]) -> None:
+        self.views.save(self.txn, table, changes)
         if table.sum is None or not self.keeps_sums:
             table.change(self.txn, changes, self.in_pieces)
             return

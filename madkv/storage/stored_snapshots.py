@@ -1,6 +1,6 @@
 """Reads the replicated state from LMDB's tables and the journal, and writes a snapshot's chunks into tables."""
 
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
 from contextlib import closing
 from itertools import groupby, takewhile
 from operator import itemgetter
@@ -14,18 +14,19 @@ from madkv.storage.checked_table import CheckedTable
 from madkv.storage.journal import Journal
 from madkv.storage.log_table import read_entries
 from madkv.storage.overlay import with_changes
+from madkv.storage.read_views import ReadView
 from madkv.storage.reader import Reader
 from madkv.storage.records import EXPIRY_KEY, INDEX_START, Damaged, Meta, seal
-from madkv.storage.snapshot import PAIRS, SESSIONS, SnapshotHead, SnapshotReader, records_of
+from madkv.storage.snapshot import PAIRS, SESSIONS, SnapshotHead, records_of
 from madkv.storage.sums import summand
 from madkv.storage.tables import Tables
 from madkv.storage.views import reading
 
 
 def snapshot_in(
-    txn: Reader, tables: Tables, meta: Meta, journal: Journal | None, path: Path, chunk_bytes: int | None
-) -> SnapshotReader:
-    """Return the snapshot that a transaction sees, given its Meta and its journal. The snapshot then owns `txn`."""
+    view: ReadView, txn: Reader, tables: Tables, meta: Meta, journal: Journal | None
+) -> tuple[SnapshotHead, list[Iterator[tuple[bytes, bytes]]]]:
+    """Return the head and the tables of a snapshot, given a view that is being opened, and what it sees."""
     state = [tables.checked(meta.generation, each) for each in (PAIRS, SESSIONS)]
     term = meta.snapshot_term
     if meta.applied_index > meta.snapshot_index:
@@ -37,10 +38,7 @@ def snapshot_in(
     except ValueError as error:
         raise Damaged(str(error)) from None
     head = SnapshotHead(meta.applied_index, term, meta.applied_configuration, level=level)
-    records = [
-        with_changes(records_in(txn, state[each], path, verifies_sum=True), changes[each]) for each in (PAIRS, SESSIONS)
-    ]
-    return SnapshotReader(head, records, chunk_bytes, txn.close)
+    return head, [with_changes(view.records(state[each]), changes[each]) for each in (PAIRS, SESSIONS)]
 
 
 def stage_chunk(txn: Any, tables: Tables, generation: int, chunk: bytes, in_pieces: bool) -> list[int]:
@@ -71,11 +69,11 @@ def sessions_in(txn: Any, table: CheckedTable, path: Path, journal: Journal | No
 
 
 def records_in(
-    txn: Any, table: CheckedTable, path: Path, start: bytes = b"", *, verifies_sum: bool = False
+    txn: Any, table: CheckedTable, path: Path, start: bytes = b""
 ) -> Generator[tuple[bytes, bytes], None, None]:
-    """Yield the records of a table from `start` on. Only a walk over all of them can verify the sum. Raises Damaged."""
+    """Yield the records of a table from `start` on. Raises Damaged."""
     with reading(path):
-        yield from table.copy().records(txn, start, verifies_sum)
+        yield from table.copy().records(txn, start)
 
 
 def _changes_in(journal: Journal | None) -> tuple[Table, Table]:

@@ -53,9 +53,13 @@ class Sum(NamedTuple):
             raise Damaged("the record of a table's sum has the wrong length")
         return cls(*_SUM.unpack(data))
 
+    def matches(self, total: int) -> bool:
+        """Return whether the table's records may add up to this."""
+        return not self.is_complete or total & _MASK == self.total
+
     def verify(self, total: int) -> None:
         """Raise Damaged unless the table's records should add up to this."""
-        if self.is_complete and total & _MASK != self.total:
+        if not self.matches(total):
             raise Damaged(SUM_DIFFERS)
 
 
@@ -68,6 +72,8 @@ class TableSum:
         self.name = name
         self._key = SUM_PREFIX + name
         self.audits: set[Audit] = set()
+        self.committing: dict[int, Deltas] = {}
+        """The changes of the commit in progress, by its serial, for an audit that begins meanwhile."""
         self.adopted: int | None = None
         """What a partial sum lacks, according to an audit. The next flush stores it."""
 
@@ -91,6 +97,7 @@ class TableSum:
         """Account for all of a commit's changes to the table. `before` must have been read before any of them."""
         serial = before.serial + 1
         self.put(txn, Sum(serial, before.is_complete, before.total + sum([delta for _, delta in deltas])))
+        self.committing = {serial: deltas}
         for audit in self.audits.copy():
             audit.note(serial, deltas)
 
@@ -121,7 +128,9 @@ class Audit:
         self._unseen: dict[int, Deltas] = {}  # the later commits, by serial
         self._lock = threading.Lock()
         if table_sum is not None:
-            table_sum.audits.add(self)
+            with self._lock:
+                table_sum.audits.add(self)
+                self._unseen |= table_sum.committing
 
     def close(self) -> None:
         """End the audit."""

@@ -17,7 +17,6 @@ from madkv.replica.backpressure import BATCH_BYTES_MAX, IDLE_MS, SESSIONS_MAX
 from madkv.replica.space import (
     BOOKKEEPING_BYTES_MAX,
     FREED_BYTES_MAX,
-    PINNED_BATCH_SECONDS,
     REFUSING_SECONDS,
     growth_of,
 )
@@ -121,14 +120,11 @@ def test_free_pages_alone_admit_only_short_writes_in_entries_of_one_page(monkeyp
     assert max(len(entry.payload) for entry in entries) < 4096
 
 
-def test_free_pages_admit_long_writes_in_pieces_unless_they_may_be_pinned(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_free_pages_admit_long_writes_in_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     group = Single()
     monkeypatch.setattr(FakeStorage, "is_fragmented", True)
     leave_room(group, monkeypatch, Room(0, free_pages=100 * MIB))
     assert group.write((PUT, 1, b"a", bytes(MIB))) == [False]
-    group.replica.space.pin(lambda: None)
-    group.clock.advance(1)
-    assert type(group.write((PUT, 2, b"b", bytes(MIB)))[0]) is OutOfSpace
 
 
 def test_long_values_that_await_a_flush_count_against_the_end_of_the_file(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -358,35 +354,6 @@ def test_a_commit_is_retried_on_a_file_system_that_does_not_report_its_size(monk
     assert not results
     group.leave(AMPLE)
     assert results == [[False]] and not group.replica.space.is_waiting and group.replica.space.spare_bytes
-
-
-@pytest.mark.parametrize(
-    ("free_bytes", "is_pinned", "is_paced"), [(FULL, True, True), (FULL, False, False), (AMPLE, True, False)]
-)
-def test_batches_are_paced_only_while_pages_are_pinned_and_space_is_tight(
-    free_bytes: int, is_pinned: bool, is_paced: bool
-) -> None:
-    group = Single()
-    group.leave(free_bytes)
-    unpin = group.replica.space.pin(lambda: pytest.fail("the reader was aborted"))
-    if not is_pinned:
-        unpin()
-    results = [group.call(single(DELETE, b"k")) for _ in range(3)]
-    assert [bool(each) for each in results] == [True, not is_paced, not is_paced]
-    group.clock.pump([PINNED_BATCH_SECONDS / 8] * 12)
-    assert results == [[[False]]] * 3
-
-
-def test_a_blocked_commit_aborts_only_the_readers_that_preceded_it() -> None:
-    group, aborted = Single(), []
-    group.leave(EXHAUSTED)
-    unpin = group.replica.space.pin(lambda: aborted.append(unpin()))
-    group.leave(EXHAUSTED)
-    assert not aborted
-    group.call(single(DELETE, b"k"))
-    group.replica.space.pin(lambda: pytest.fail("the later reader was aborted"))
-    group.leave(EXHAUSTED)
-    assert len(aborted) == 1 and group.replica.space.is_blocked
 
 
 def test_an_idle_store_polls_only_while_space_is_tight() -> None:

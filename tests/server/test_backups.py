@@ -10,9 +10,9 @@ from twisted.internet.defer import Deferred, fail
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
-from madkv.errors import NotLeader
+from madkv.errors import Busy, NotLeader
 from madkv.levels import LATEST
-from madkv.limits import BACKUP_IDLE_SECONDS_MAX, BACKUP_SECONDS_MAX, BACKUPS_MAX
+from madkv.limits import BACKUP_IDLE_SECONDS_MAX, BACKUPS_MAX
 from madkv.model.ranges import KeyRange, Ownership
 from madkv.raft.configuration import Configuration, Member
 from madkv.server import backups
@@ -32,7 +32,7 @@ from madkv.wire.writes import GRANT, PREPARE, TRANSACT, single
 from tools.fixtures.connections import Client
 from tools.fixtures.replicas import Alone
 from tools.fixtures.servers import server_factory
-from tools.sim.disk_space import AMPLE, FULL
+from tools.sim.disk_space import AMPLE
 from tools.sim.fake_storage import FakeDisk, FakeStorage
 
 ME = Member(0, bytes(16))
@@ -77,13 +77,12 @@ class BackupsTest(SynchronousTestCase):
         self.fsm, self.replica, pairs = alone.fsm, alone.replica, alone.pairs
         self.replica.propose(AssignRanges(OWNED), lambda outcome: None)
         self.factory = server_factory(self.clock, self.replica, b"s0", b"", ownership=lambda: self.fsm.ownership)
-        self.file = SimpleNamespace(used_bytes=3 << 29)
         host: Any = SimpleNamespace(
             group="s0",
             replica=self.replica,
             fsm=self.fsm,
             pairs=pairs,
-            storage=SimpleNamespace(audit=Audit, file=self.file),
+            storage=SimpleNamespace(audit=Audit),
         )
         self.reads: list[Callable[[], None]] = []
         self.backups = Backups(
@@ -140,27 +139,6 @@ class BackupsTest(SynchronousTestCase):
     def leave(self, free_bytes: int) -> None:
         self.storage._disk.free_bytes = free_bytes
         self.clock.advance(1)
-
-    def test_a_backup_that_uses_up_the_reserve_releases_its_pages_and_names_the_cause(self) -> None:
-        self.fill()
-        self.leave(FULL)
-        cursor = self.ask(waits=True)[b"cursor"]
-        self.leave(FULL)
-        self.assertTrue(self.storage.open_now)
-        self.leave(FULL - 1)
-        self.assertEqual(self.storage.open_now, [])
-        self.assertIn(b"disk is too full", self.ask(cursor)[b"_error_description"])
-        self.assertEqual(len(self.rest(self.ask())), MANY)
-
-    def test_an_aborted_backup_keeps_its_view_until_its_page_is_read(self) -> None:
-        self.fill()
-        self.leave(FULL)
-        self.holds_reads = True
-        self.client.send(codec.BACKUP, b"")
-        self.leave(FULL - 1)
-        self.assertTrue(self.storage.open_now)
-        self.reads.pop()()
-        self.assertEqual(self.storage.open_now, [])
 
     @pytest.mark.gate
     def test_a_backup_does_not_see_later_writes(self) -> None:
@@ -281,7 +259,7 @@ class BackupsTest(SynchronousTestCase):
         self.put(b"c1", b"later")
         news = self.client.call(codec.WATCH, WatchRange(b"", None, box[b"position"]).request())
         self.assertEqual([changed for _, changed in decode_changes(news[b"changes"])], [[(b"c1", b"later")]])
-        for _ in range(int(BACKUP_SECONDS_MAX / BACKUP_IDLE_SECONDS_MAX) + 1):
+        for _ in range(3):
             self.clock.advance(BACKUP_IDLE_SECONDS_MAX - 1)
             box = self.ask(box[b"cursor"], waits=True)
         self.assertEqual(self.rest(box), expected)
@@ -290,9 +268,6 @@ class BackupsTest(SynchronousTestCase):
         cursors = [self.ask(waits=True)[b"cursor"] for _ in range(BACKUPS_MAX + 1)]
         self.assertEqual(len(self.storage.open_now), 1)
         self.assert_error(self.ask(cursors[0]), b"SCAN_EXPIRED")
-        self.file.used_bytes += self.file.used_bytes + 1
-        self.assert_error(self.ask(cursors[-1], waits=True), b"SCAN_EXPIRED")
-        self.assertEqual(self.storage.open_now, [])
 
     def test_a_disconnect_closes_the_backup(self) -> None:
         self.fill()
@@ -302,9 +277,6 @@ class BackupsTest(SynchronousTestCase):
         self.assertEqual((self.storage.open_now, len(self.backups)), ([], 0))
 
     def test_a_backup_still_being_read_counts_after_a_disconnect(self) -> None:
-        """Each backup takes a slot in LMDB's reader table. If that fills up, the store is unreadable and the leader
-        fails.
-        """
         self.fill()
         clients = [Client(self.factory) for _ in range(BACKUPS_MAX)]
         self.holds_reads = True
@@ -338,32 +310,20 @@ class BackupsTest(SynchronousTestCase):
         self.assert_error(self.ask(cursor), b"SCAN_EXPIRED")
 
     @pytest.mark.gate
-    def test_a_backup_expires_at_its_deadline(self) -> None:
-        self.assert_error(self.page_after_the_deadline(), b"SCAN_EXPIRED")
-        self.assertEqual(self.storage.open_now, [])
-
-    @pytest.mark.gate
-    def test_a_large_store_has_more_time(self) -> None:
-        self.file.used_bytes = 5 << 30
-        self.assertIn(b"cursor", self.page_after_the_deadline())
-
-    def page_after_the_deadline(self) -> Any:
+    def test_a_backup_that_makes_progress_has_no_deadline(self) -> None:
         self.fill(3 * PAGE_PAIRS)
         box = self.ask()
         self.holds_reads = True
         self.client.send(codec.BACKUP, field(b"cursor", box[b"cursor"]))
-        self.clock.rightNow += BACKUP_SECONDS_MAX
+        self.clock.rightNow += 86_400
         self.reads.pop()()
-        (box,) = self.client.answers()
-        return box
+        self.assertIn(b"cursor", self.client.answers()[0])
 
-    @pytest.mark.gate
-    def test_a_backup_is_aborted_if_the_data_file_grows_too_much(self) -> None:
-        self.fill(2 * MANY)
-        box = self.ask()
-        self.file.used_bytes += self.file.used_bytes + 1
-        self.assert_error(self.ask(box[b"cursor"]), b"SCAN_EXPIRED")
-        self.assertEqual(self.storage.open_now, [])
+    def test_a_backup_starts_over_if_its_view_ends(self) -> None:
+        cursor = self.ask(waits=True)[b"cursor"]
+        self.backups._in_thread = lambda work: fail(Busy("no room for the old values"))
+        self.assert_error(self.ask(cursor), b"SCAN_EXPIRED")
+        self.assertEqual((self.storage.open_now, self.storage.damage), ([], ""))
 
     def test_only_one_page_is_read_at_a_time(self) -> None:
         self.fill()

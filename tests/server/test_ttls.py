@@ -11,7 +11,6 @@ from madkv.levels import LATEST, LeaseLimits
 from madkv.limits import EXPIRY_SECONDS_MAX, RETRY_SECONDS_MAX, SCAN_PAGE_BYTES, TURN_SECONDS_MAX, VALUE_BYTES_MAX
 from madkv.model.ranges import KeyRange, Ownership
 from madkv.replica.interfaces import Tuning
-from madkv.replica.space import PINNED_BATCH_SECONDS
 from madkv.server import expirer, watches
 from madkv.server.expirer import DELETES_MAX, DELETES_MIN, HURRY_SECONDS, INTERVAL_SECONDS, QUIET_SECONDS
 from madkv.state.operations import AssignRanges, RaiseLevel
@@ -260,20 +259,6 @@ class DeletionTest(WithExpiringKeys):
         self.hide(4200)
         self.assertEqual(self.scan(b"a")[0], [])
         self.assertEqual(self.deleted_in_a_round(), DELETES_MAX)
-
-    def test_expired_keys_are_hidden_but_not_deleted_while_a_backup_pins_a_full_disk(self) -> None:
-        keys = self.fill(b"a", range(1, 1000, 10))
-        self.replica.space.is_tight, index = True, self.replica.last_applied
-        unpin = self.replica.space.pin(self.fail)
-        self.wait(1 + 2 * PINNED_BATCH_SECONDS)
-        self.assertLessEqual(self.replica.last_applied - index, 3 + 1 / PINNED_BATCH_SECONDS)
-        self.assertEqual((self.get(keys[-1]), self.fsm.expiring_keys), (None, len(keys)))
-        index = self.replica.last_applied
-        self.wait(1)
-        self.assertLessEqual(self.replica.last_applied - index, 1, "only a Tick is left to append")
-        unpin()
-        self.wait(1)
-        self.assertEqual(self.fsm.expiring_keys, 0)
 
     def test_expiry_continues_while_the_leader_refuses_writes(self) -> None:
         (key,) = self.fill(b"a", [1])

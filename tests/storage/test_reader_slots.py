@@ -28,7 +28,7 @@ def take_free_slots(store: DurableStorage, stack: ExitStack) -> int:
     """Open readers until there is no slot for another, and return their number."""
     for count in range(READERS_MAX):
         try:
-            stack.callback(store.open_pairs()[1])
+            stack.callback(store.open_view().close)
         except Busy:
             return count
     raise AssertionError("no slot is reserved for the store's own reader")
@@ -39,7 +39,7 @@ def test_a_closed_reader_frees_its_slot_although_it_is_still_referenced(store: D
     for _ in range(READERS_MAX):
         (pairs, close_pairs), (get_row, close_rows) = store.open_pairs(), store.open_rows()
         snapshot, walk, rows = store.open_snapshot(1), store.walk(), store.rows(b"")
-        assert (next(pairs), next(walk), next(rows), get_row(b"s")) == ((b"a", b"1"), (b"a", b"1"), (b"s", b"3"), b"3")
+        assert (next(pairs), next(walk), next(rows), get_row(b"~k")) == ((b"a", b"1"), (b"a", b"1"), (b"s", b"3"), None)
         for close in (close_pairs, close_rows, snapshot.close, store.release_reader):
             close()
         kept += pairs, close_pairs, get_row, close_rows, snapshot, walk, rows
@@ -72,13 +72,9 @@ def test_an_idle_store_keeps_one_slot_for_itself(store: DurableStorage) -> None:
     assert len(store.file.environment.readers().splitlines()[1:]) == 1
 
 
-def test_a_view_that_gets_only_one_of_its_two_slots_frees_it(store: DurableStorage) -> None:
+def test_a_view_holds_no_slot_between_its_steps(store: DurableStorage) -> None:
     fsm = StateMachine(OverlaidPairs(store))
     fsm._executor.expiry.count = 1  # a view then also reads the expiry index
-    with ExitStack() as stack:
-        _, close = store.open_pairs()
-        take_free_slots(store, stack)
-        close()
-        with pytest.raises(Busy) as refusal:
-            fsm.read_view()
-        assert take_free_slots(store, stack) == 1, refusal  # its traceback still refers to the view
+    with closing(fsm.read_view()) as view, closing(store.open_snapshot(1)), ExitStack() as stack:
+        assert next(iter(view)) == (b"a", b"1") and not view.deadline_of(b"a")
+        assert take_free_slots(store, stack) == READERS_MAX - 1

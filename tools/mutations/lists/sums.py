@@ -6,9 +6,21 @@ SNAPSHOTS, BACKUPS, VERIFIER = "storage/stored_snapshots.py", "server/backups.py
 BOTH_TABLES = "for table in PAIRS, SESSIONS:"
 
 IN_PROCESS: list[Mutation] = [
-    ("a snapshot does not verify the pairs", SNAPSHOTS, [("verifies_sum=True", "verifies_sum=each != PAIRS")]),
-    ("a snapshot does not verify the sessions", SNAPSHOTS, [("verifies_sum=True", "verifies_sum=each != SESSIONS")]),
-    ("a backup does not verify the pairs", "storage/durable.py", [("verifies_sum=True", "verifies_sum=False")]),
+    (
+        "a snapshot does not verify the pairs",
+        SNAPSHOTS,
+        [("records(state[each])", "records(state[each], bytes(each == PAIRS))")],
+    ),
+    (
+        "a snapshot does not verify the sessions",
+        SNAPSHOTS,
+        [("records(state[each])", "records(state[each], bytes(each == SESSIONS))")],
+    ),
+    (
+        "a backup does not verify the pairs",
+        "storage/durable.py",
+        [("records(self._pairs, start)", "records(self._pairs, start or bytes(1))")],
+    ),
     ("a backup does not verify the deadlines", BACKUPS, [("host.storage.audit(SESSIONS)", "Audit(SESSIONS)")]),
     ("a backup stops before the unpurged pairs", BACKUPS, [("    if is_whole:", "    if False:")]),
     ("check verifies no sum", "storage/check.py", [("self._check_sum(name, sums)", "pass")]),
