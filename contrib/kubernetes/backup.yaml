@@ -19,7 +19,7 @@ spec:
   jobTemplate:
     spec:
       backoffLimit: 3
-      activeDeadlineSeconds: 14400 # A job that waited for ever would keep the next night's from starting.
+      activeDeadlineSeconds: 82800 # 23 hours. A job that waited for ever would keep the next night's from starting.
       template:
         spec:
           restartPolicy: Never

@@ -74,7 +74,7 @@ spec:
             httpGet: {path: /healthz, port: http}
             periodSeconds: 2
             timeoutSeconds: 3
-            failureThreshold: 60
+            failureThreshold: 1800 # An hour, since a start reads the log of each partition.
           livenessProbe:
             httpGet: {path: /healthz, port: http}
             periodSeconds: 10

@@ -119,3 +119,13 @@ def test_the_pods_serve_through_an_update_a_lost_volume_and_a_restore(tmp_path: 
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "was restored" in done.stdout
+
+
+def test_the_deadlines_allow_for_100_gb_in_50_partitions() -> None:
+    """The disk reads 1,400 scattered pages a second. A backup reads all pages, and a start those of each log."""
+    bytes_per_second = 1400 * 4096
+    job = find("CronJob", "madkv-backup")["spec"]["jobTemplate"]["spec"]
+    assert 2.5 * 100e9 / bytes_per_second < job["activeDeadlineSeconds"] < 24 * 3600
+    [machine] = template_of(find("StatefulSet", "madkv"))["spec"]["containers"]
+    probe = machine["startupProbe"]
+    assert 50 * (128 << 20) / bytes_per_second < probe["periodSeconds"] * probe["failureThreshold"]
