@@ -115,6 +115,8 @@ class Summary:
     """The number of pairs that have a TTL."""
     copies: int = 0
     """The store's number of copies; 0 if it had no limit, or if version 0.4.0 or older wrote the file."""
+    longest_ttl_ms: int = attrs.field(default=0, eq=False)
+    """Only a reader sets this."""
 
     @property
     def pairs(self) -> int:
@@ -445,7 +447,8 @@ class BackupReader:
         ttls: list[int] = []
         if kind == TTLS:
             ttls = [ttl_ms for (ttl_ms,) in _TTL.iter_unpack(body)]
-            if max(ttls, default=0) > TTL_MS_MAX:
+            self.summary.longest_ttl_ms = max([self.summary.longest_ttl_ms, *ttls])
+            if self.summary.longest_ttl_ms > TTL_MS_MAX:
                 raise self._damaged(f"a key has an impossible TTL, {max(ttls) // 1000:,} s")
             self.summary.expiring_keys += len(ttls) - ttls.count(0)
             kind, body = self._frame()

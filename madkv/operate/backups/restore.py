@@ -27,7 +27,9 @@ from madkv.client.blocking import BlockingClient
 from madkv.client.io.system import monotonic_seconds
 from madkv.errors import Denied, MadKVError, OutcomeUnknown, Rejected
 from madkv.host.console import fail, say, show_progress, tell
+from madkv.limits import EXPIRY_SECONDS_MAX
 from madkv.model.arguments import check_seconds
+from madkv.model.partitions import group_name
 from madkv.model.ranges import RESTORING_PREFIX
 from madkv.model.wording import counted, size
 from madkv.operate.admin_client import LEADERLESS_SECONDS_MAX, AdminClient, now
@@ -37,6 +39,8 @@ from madkv.operate.backups.backup_file import BackupReader, Record, Summary
 from madkv.operate.backups.backup_stream import stdin_reader, temporary_file
 from madkv.operate.backups.bulk_write import Count, Precheck, write_all
 from madkv.operate.spread import confirm
+from madkv.status.statuses import Statuses, group_of
+from madkv.wire.features import EXPIRY_LEVEL
 from madkv.wire.transactions import encode_number, token_at
 from madkv.wire.writes import RAISE_TOKEN
 
@@ -103,6 +107,19 @@ def _with_progress(what: str, reader: BackupReader, age: _Age) -> Iterator[Recor
         yield record
         if not number % 1000:
             report(reader.position, reader.size)
+
+
+def _may_refuse_ttls(summary: Summary, statuses: Statuses, partitions: int) -> bool:
+    """Return False if each partition could take all keys with a TTL. That saves a pass over the backup."""
+
+    def takes_all(partition: int) -> bool:
+        return any(
+            status.get("level", 0) >= EXPIRY_LEVEL and status.get("expiring_keys_max", 0) >= summary.expiring_keys
+            for status in group_of(statuses, group_name(partition)).values()
+            if status
+        )
+
+    return summary.longest_ttl_ms > 1000 * EXPIRY_SECONDS_MAX or not all(map(takes_all, range(partitions)))
 
 
 def _check_ttls(reader: BackupReader, managers: str, age: _Age) -> None:
@@ -179,7 +196,9 @@ def restore(
                     refused = FAILED
                     layout.apply(admin, wanted)
                     admin = AdminClient(managers)
-            if summary.expiring_keys:  # Their limit is per partition, so this follows the splits.
+            # The limit on TTLs is per partition, so this follows the splits.
+            statuses = admin.cluster_status.statuses
+            if summary.expiring_keys and _may_refuse_ttls(summary, statuses, len(admin.map.replicas)):
                 _check_ttls(reread(), managers, age)
         except (MadKVError, OSError) as error:
             return fail("restore", error if refused == NOT_STARTED else f"not complete: {error}; {_REPEAT}", refused)
