@@ -145,7 +145,7 @@ def test_a_view_equals_a_plain_transaction(tmp_path, monkeypatch, small_steps, l
         raise_level(store, level)
         run = Interleaving(store, monkeypatch)
         while run.seen["views"] < views:
-            run.random.choice([run.read, run.write, run.write])()
+            run.random.choice([run.read, run.read, run.write])()
             assert store.read_views.memory_bytes <= read_views.MEMORY_BYTES_MAX
     assert run.seen.keys() >= {"merges", "flushes", "failed commits", "spills"}
     assert any("during a commit" in each for each in run.seen)
@@ -173,6 +173,12 @@ def test_snapshots_beside_a_writer_thread_have_the_state_of_their_index(tmp_path
                 views.append((snapshot, readers.submit(list, records_in(snapshot)), states[snapshot.head.last_index]))
             writing.result()
             store.written(batch)
+
+
+def test_a_commit_just_before_a_steps_transaction_is_undone(store, monkeypatch):
+    pairs, _ = store.open_pairs()
+    monkeypatch.setattr(read_views, "Reader", lambda environment: overwrite(store, b"newer") or Reader(environment))
+    assert next(pairs) == (FILLED_KEYS[PAIRS][0], b"new")
 
 
 def test_an_open_view_does_not_grow_the_file(store):

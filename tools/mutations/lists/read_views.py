@@ -14,7 +14,7 @@ MUTATIONS: list[Mutation] = [
         "records are saved after the commit",
         VIEWS,
         [
-            ("view.save(txn, table, changes)\n\n", "self.old = Reader(self.file.environment)\n\n"),
+            ("view.save(txn, table, changes)\n\n", "self.old = self.file.environment.begin()\n\n"),
             (
                 "            view.release_transaction(committed)\n",
                 "            for each in committed if view._first_txn is None else ():\n"
