@@ -8,6 +8,7 @@ import pytest
 from madkv.storage.batch import Batch
 from madkv.storage.directory import CRASHED_FILE, record_damage
 from madkv.storage.records import Damaged, index_key
+from madkv.storage.trees import PageFile
 from tests.storage.pages import spoil
 from tools.fixtures.stores import commit, entries, entry, opened
 
@@ -88,3 +89,15 @@ def test_a_damaged_list_of_tables_raises_damaged(store, tmp_path):
 def test_an_error_that_py_lmdb_has_wrapped_raises_damaged(store):
     with pytest.raises(Damaged), store.file.commit():
         raise SystemError from lmdb.CorruptedError("mdb_cursor_get")
+
+
+def test_a_start_after_a_crash_does_not_walk_the_pairs(tmp_path, monkeypatch):
+    with closing(opened(str(tmp_path))) as store:
+        commit(store, Batch(entries=entries(1, 1), pairs=PAIRS, applied_index=1))
+    record_damage(tmp_path, "a zeroed page")
+    (tmp_path / CRASHED_FILE).touch()
+    pages = []
+    read = PageFile.read
+    monkeypatch.setattr(PageFile, "read", lambda *arguments: pages.append(read(*arguments)) or pages[-1])
+    opened(str(tmp_path)).close()
+    assert not any(b"value/0300" in page for page in pages)
