@@ -219,3 +219,13 @@ async def test_views_are_kept_alive_at_once_after_a_slow_start(tmp_path: Path, m
     async with Bank() as bank:
         await saved(bank, tmp_path / "file")
     assert fetched[:3] == [1, 2, 0]
+
+
+@pytest_twisted.ensureDeferred
+async def test_the_progress_counts_the_pairs_of_all_partitions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    done = []
+    monkeypatch.setattr("madkv.operate.backups.backup.expected_pairs", lambda admin: 1000)
+    monkeypatch.setattr("madkv.operate.backups.backup.show_progress", lambda text, *share: done.extend(share[:1]))
+    async with Bank() as bank:
+        _, pairs = await saved(bank, tmp_path / "file")
+    assert done[-1] == len(pairs)

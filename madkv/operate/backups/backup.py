@@ -116,7 +116,7 @@ class _Copy:
         show_progress(
             f"partition {len(self._points)} of {len(self._admin.map.replicas)}: "
             f"{counted(writer.pairs, 'pair')}, {size(writer.data_bytes)}",
-            min(writer.pairs + self._omitted, self._expected),
+            min(writer.summary.pairs + writer.pairs + self._omitted, self._expected),
             self._expected,
         )
 
