@@ -68,6 +68,8 @@ class Turn:
     ranges: Footprint
     reply: Callable[[bool], None] | None = None
     """The callback that reports to the client whether the turn has started. None while no request is outstanding."""
+    seconds: float = TURN_SECONDS_MAX
+    """How long it may defer writes after its grant."""
     earlier: int = 0
     """The number of overlapping turns ahead of this one."""
     later: list["Turn"] = attrs.field(factory=list)
@@ -110,7 +112,9 @@ class TurnQueue:
 
     # --- Turns --------------------------------------------------------------------------------------------------------
 
-    def request(self, owner: Owner, ranges: Footprint, reply: Callable[[bool], None]) -> None:
+    def request(
+        self, owner: Owner, ranges: Footprint, reply: Callable[[bool], None], seconds: float = TURN_SECONDS_MAX
+    ) -> None:
         """Call `reply` with True when the client may run its transaction, or with False after TURN_WAIT_SECONDS.
 
         If the client then repeats the request, the turn keeps its place in the queue. If there are too many turns, the
@@ -129,7 +133,7 @@ class TurnQueue:
             if turn.may_try:
                 self._notify(turn, True)
             return
-        turn = Turn(owner, ranges, reply)
+        turn = Turn(owner, ranges, reply, seconds)
         if sum([other.size for other in self.turns.values()]) + turn.size > TURNS_MAX:
             reply(True)
             return
@@ -195,7 +199,7 @@ class TurnQueue:
         if pause:
             turn.is_over, turn.owner = True, (owner[0], turn)
             self.turns[turn.owner] = turn
-            self.pending.when_applied(partial(self._pause, turn, min(pause, TURN_SECONDS_MAX)))
+            self.pending.when_applied(partial(self._pause, turn, min(pause, turn.seconds)))
         else:
             self._start_next(turn, turn.streak_since)
 
@@ -258,7 +262,7 @@ class TurnQueue:
             self.pending.when_applied(partial(self._drain, turn, True))
         else:
             turn.may_try = True
-            self._wait(turn, TURN_SECONDS_MAX)
+            self._wait(turn, turn.seconds)
             self._notify(turn, True)
 
     def _after_lock_wait(self, turn: Turn) -> None:
