@@ -19,7 +19,9 @@ def rewritten_pages(txn: Any, table: Any, changes: Table) -> Iterator[float]:
     stat = txn.stat(table)
     if len(changes) < 2 or not stat["leaf_pages"]:
         return
-    keys, page_records = sorted(changes), max(1, stat["entries"] // stat["leaf_pages"])
+    keys = sorted(changes)
+    # A cursor reads the first page of each long value that it passes, so such pages count too.
+    page_records = max(1, stat["entries"] // (stat["leaf_pages"] + stat["overflow_pages"]))
     places = range(0, len(keys) - 1, -(-len(keys) // SAMPLES))
     pages_left = stat["leaf_pages"]
     for at in places:

@@ -48,7 +48,7 @@ MEMORY_BYTES_MIN = 1 << 30
 """The replicas' buffers take hundreds of MiB, however small the files are."""
 LOAD_SECONDS = 30
 UNLIMITED_SECONDS = 7 * 86400
-POLL_SECONDS = 1
+POLL_SECONDS = 3
 PROGRESS_SECONDS = 60
 SAMPLE_PAGES = 100
 ADDRESSES = [f"127.0.0.1:{25777 + 10 * machine}" for machine in range(MACHINES + 1)]
