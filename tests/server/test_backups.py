@@ -27,6 +27,7 @@ from madkv.wire.boxes import Box, blob, field
 from madkv.wire.changes import WatchRange, decode_changes
 from madkv.wire.transactions import Change, ReadSet, encode_number, encode_transaction
 from madkv.wire.ttls import NO_TTL, WITH_TTLS, take_ttls
+from madkv.wire.turns import read_request
 from madkv.wire.two_phase import RESOLVE_COMMIT, PreparedTransaction, TransactionId, encode_prepare
 from madkv.wire.writes import GRANT, PREPARE, TRANSACT, single
 from tools.fixtures.connections import Client
@@ -263,6 +264,27 @@ class BackupsTest(SynchronousTestCase):
             self.clock.advance(BACKUP_IDLE_SECONDS_MAX - 1)
             box = self.ask(box[b"cursor"], waits=True)
         self.assertEqual(self.rest(box), expected)
+
+    def test_a_turn_lasts_longer_only_while_its_backup_looks_for_a_moment(self) -> None:
+        def delay_of_a_write() -> float:
+            began, writer = self.clock.seconds(), Client(self.factory)
+            self.client.call(*read_request(codec.TURN_VERSION, [b"c"], 1, {(b"c", b"d"): False}))
+            writer.send(codec.PUT, field(b"key", b"c") + blob(b"value", b""))
+            while not writer.answers():
+                self.clock.advance(0.25)
+            return self.clock.seconds() - began
+
+        self.ask(waits=True)
+        self.assertEqual(delay_of_a_write(), 0.25)
+        self.clock.advance(9.75)
+        self.ask(waits=True)
+        self.assertEqual(delay_of_a_write(), 1)
+        self.clock.advance(600)
+        box = self.ask(waits=True)
+        self.assertEqual(delay_of_a_write(), 4)
+        self.rest(box)
+        self.clock.advance(5)
+        self.assertEqual(delay_of_a_write(), 0.25)
 
     def test_a_new_parked_backup_replaces_the_previous_one(self) -> None:
         cursors = [self.ask(waits=True)[b"cursor"] for _ in range(BACKUPS_MAX + 1)]

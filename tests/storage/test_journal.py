@@ -1,6 +1,8 @@
 """A flush that is spread over several commits leaves the same state, wherever a restart or a reader meets it."""
 
+from contextlib import closing, contextmanager
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 from twisted.internet.task import Clock
@@ -14,6 +16,7 @@ from madkv.storage.durable import DIRECT_PAGES, DurableStorage
 from madkv.storage.journal import JOURNAL_PREFIX, RECORD_BYTES
 from madkv.storage.read_only import read_stopped_manager
 from madkv.storage.records import Damaged, DiskFull
+from madkv.storage.scatter import rewritten_pages
 from madkv.storage.snapshot import PAIRS, SnapshotHead, SnapshotReader, records_of
 from madkv.wire.features import JOURNAL_LEVEL
 from madkv.wire.transactions import encode_expiring
@@ -150,3 +153,24 @@ def test_the_reader_of_a_stopped_manager_sees_the_journal(tmp_path):
     assert store.journal is not None
     store.close()
     assert read_stopped_manager(path)[1] == [(b"row", b"1")]
+
+
+def test_among_long_values_the_estimate_passes_one_record_for_each_sample(tmp_path) -> None:
+    """With a cold cache, each costs the commit a disk read."""
+    keys = [b"%03d" % number for number in range(200)]
+    with closing(opened(str(tmp_path))) as store:
+        commit(store, Batch(entries=entries(1, 1), applied_index=1, pairs=dict.fromkeys(keys, bytes(3000))))
+        txn, reached = store._read(), []
+
+        @contextmanager
+        def cursor(db):
+            with txn.cursor(db=db) as real:
+                yield real
+                reached.append(real.key())
+
+        list(
+            rewritten_pages(
+                SimpleNamespace(stat=txn.stat, cursor=cursor), store._pairs_table, dict.fromkeys(keys[::50])
+            )
+        )
+    assert reached == keys[:150:50]

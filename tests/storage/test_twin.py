@@ -93,6 +93,10 @@ class Twins(RuleBasedStateMachine):
     @precondition(lambda self: self.pending is not None)
     @rule()
     def adopt(self) -> None:
+        if isinstance(self.pending, SnapshotHead):  # That ends the real store's views.
+            self.drain_readers()
+            if self.opened is not None:
+                self.read_pairs()
         self.both("written" if isinstance(self.pending, Batch) else "installed", self.pending)
         self.pending = None
 
