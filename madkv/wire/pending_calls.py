@@ -58,6 +58,8 @@ class Caller:
     """The callback for messages that the server pushes; None if it must not push any."""
     is_certificate_replaced: "Callable[[], bool] | None" = None
     """With TLS, a function that tells whether a new connection would present another certificate."""
+    holds_view = False
+    """Whether the server has a read view for this connection. A new leader lacks it, so a failover is no help."""
     _on_stall: "Callable[[], object] | None" = None
 
     def __init__(self, try_seconds: float) -> None:
@@ -79,8 +81,8 @@ class Caller:
 
     @property
     def is_stalled(self) -> bool:
-        """Whether a request is outstanding, and nothing has arrived for STALL_SECONDS."""
-        return bool(self._waiting) and self._silent_seconds() >= STALL_SECONDS
+        """Whether a request is outstanding, and nothing has arrived for STALL_SECONDS. But see `holds_view`."""
+        return bool(self._waiting) and not self.holds_view and self._silent_seconds() >= STALL_SECONDS
 
     def report_stalls(self, on_stall: "Callable[[], object]") -> None:
         """Call `on_stall` every STALL_SECONDS while the connection `is_stalled`."""

@@ -11,6 +11,7 @@ from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.task import deferLater
 from twisted.internet.threads import deferToThread
 
+from madkv.limits import STALL_SECONDS
 from madkv.operate import admin_client
 from madkv.operate.backups import consistent_read
 from madkv.operate.backups.backup import backup
@@ -39,7 +40,7 @@ class Bank(Cluster):
                 replica=group.replica,
                 fsm=group.fsm,
                 pairs=group.pairs,
-                storage=SimpleNamespace(audit=Audit, file=SimpleNamespace(used_bytes=0)),
+                storage=SimpleNamespace(audit=Audit),
             )
             backups = Backups(
                 clock=network,
@@ -229,3 +230,22 @@ async def test_the_progress_counts_the_pairs_of_all_partitions(tmp_path: Path, m
     async with Bank() as bank:
         _, pairs = await saved(bank, tmp_path / "file")
     assert done[-1] == len(pairs)
+
+
+@pytest.mark.usefixtures("clock_without_stalls")
+@pytest_twisted.ensureDeferred
+async def test_an_election_during_a_slow_page_does_not_restart_the_backup(tmp_path, capsys) -> None:
+    async with Bank(replicas=3) as bank:
+        first = backups_of(bank.groups[0])
+        resume = first.resume
+
+        async def deposed(cursor: int, owner: Any, *, waits: bool) -> bytes:
+            first.resume = resume
+            bank.groups[0].servers[1].factory.leader_news.publish(99, 1)
+            await deferLater(network, 4 * STALL_SECONDS)
+            return await resume(cursor, owner, waits=waits)
+
+        first.resume = deposed
+        _, pairs = await saved(bank, tmp_path / "file")
+        assert "beginning again" not in capsys.readouterr().err
+        assert total(pairs) == 3 * FIRST_BALANCE

@@ -113,6 +113,7 @@ class RemoteView(GroupRead):
     async def fetch(self, fields: bytes = b"") -> None:
         """Request the next page, or only keep the view alive if `fields` is _WAITS. Raises ReadViewLost."""
         holder = self.holder
+        holder.holds_view = True
         holder.try_seconds = max(holder.try_seconds, PAGE_SECONDS_MAX)
         try:
             self.answer = await holder.call(codec.BACKUP, field(b"cursor", self.answer[b"cursor"]) + fields)
