@@ -26,8 +26,8 @@ from madkv.storage.records import INDEX_BY_KEY, SUM_DIFFERS, Damaged, DiskFull
 from madkv.storage.saved_records import FREE_BYTES_MIN, SavedRecords
 from madkv.storage.snapshot import PAIRS, records_of
 from tests import SEED
-from tests.storage.test_sums import KEYS as FILLED_KEYS
-from tests.storage.test_sums import filled, flush_of, lose_a_write
+from tests.storage.filled_store import KEYS as FILLED_KEYS
+from tests.storage.filled_store import filled, flush_of, lose_a_write
 from tools.fixtures.stores import commit, install, opened, pieces_of, raise_level
 
 KEYS = sorted(INDEX_BY_KEY + b"%02d" % number + end for number in range(20) for end in (b"", b"\0", b"\xff" * 507))

@@ -21,29 +21,11 @@ from madkv.storage.records import SUM_DIFFERS, Damaged, DiskFull, seal
 from madkv.storage.snapshot import PAIRS, SESSIONS
 from madkv.storage.sums import SUM_PREFIX, SUMS_LEVEL, summand
 from tests import SEED
-from tests.storage.pages import pages_with, read_pages, write_page
-from tools.fixtures.stores import commit, entries, install, opened, pieces_of, raise_level
+from tests.storage.filled_store import KEYS, filled, flush_of, lose_a_write
+from tests.storage.pages import read_pages
+from tools.fixtures.stores import commit, install, opened, pieces_of, raise_level
 
-KEYS = [b"pair/%04d" % number for number in range(1000)], [b"row/%04d" % number for number in range(1000)]
 each_table = pytest.mark.parametrize("table", [PAIRS, SESSIONS], ids=["pairs", "sessions"])
-
-
-def flush_of(store, pairs, sessions, totals=None):
-    index = store.last_index + 1
-    return Batch(entries=entries(index, index), pairs=pairs, sessions=sessions, applied_index=index, totals=totals)
-
-
-def filled(path, level=SUMS_LEVEL):
-    store = opened(str(path))
-    raise_level(store, level)
-    commit(store, flush_of(store, *(dict.fromkeys(keys, b"new") for keys in KEYS)))
-    return store
-
-
-def lose_a_write(path, table):
-    key = KEYS[table][500]
-    for number, page in pages_with(path, key).items():
-        write_page(path, number, page.replace(key + seal(key, b"new"), key + seal(key, b"old")))
 
 
 def verify(store, table):
