@@ -67,7 +67,7 @@ class _View:
         self._has_deadlines = bool(attached or expiry.count)
         try:
             self._get_row, self._close_index = pairs.open_index() if expiry.count else ({}.get, lambda: None)
-        except BaseException:  # such as Busy, if `view` has taken the last reader slot
+        except BaseException:  # such as Busy, if no reader slot is free
             view.close()
             raise
         self._watermark_ms = expiry.watermark_ms

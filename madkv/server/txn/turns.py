@@ -5,7 +5,7 @@ at commit time alone decides whether a transaction takes effect.
 
 A turn covers a set of keys and ranges. It starts once all earlier overlapping turns are released, and then defers new
 writes to its keys. It is granted once the earlier writes and locks on them have drained. It is released when its
-transaction arrives, when its connection closes, or TURN_SECONDS_MAX after the grant. The writes that it deferred run
+transaction arrives, when its connection closes, or `Turn.seconds` after the grant. The writes that it deferred run
 before the next turn. After a long streak of turns, their keys are left open briefly, so that transactions without a
 turn can succeed.
 

@@ -286,7 +286,7 @@ class Life:
             if time.monotonic() - shown_at > PROGRESS_SECONDS:
                 shown_at = time.monotonic()
                 complain("; ".join([f"  waiting for {what}", *changes(spread_of(statuses) or {})]))
-            time.sleep(POLL_SECONDS)
+            time.sleep(POLL_SECONDS)  # Machines send no notice when a step has ended.
 
     def _sample(self, *command_pids: int) -> Statuses:
         """Update the meter, and return the statuses. Raises ServiceError if the run cannot go on."""
