@@ -1,4 +1,4 @@
-"""Forwards a released import path: the manual of e9d9a0f refers AMP scripts to it for the encoding of ranges."""
+"""Forwards a released import path: the manual of 0.1.0 refers AMP scripts to it for the encoding of ranges."""
 
 from madkv.model.ranges import EVERYTHING, NOTHING, KeyRange, Ownership
 

@@ -21,7 +21,7 @@ _RELEASED = {
     "cluster down": "keep root",
     **{f"cluster {name}": "root" for name in ("status", "kill-node", "start-node", "replace-disk", "rolling-restart")},
 }
-"""The long options of each command in release 846bc90, apart from --help."""
+"""The long options of each command in the third release of 0.1.0, apart from --help."""
 _STORE = f"address dir managers {_TLS}"
 _ADDED = {
     "start": "allow-partial-transactions like listen log-format log-level partitions peers secret-file splits tls-name",

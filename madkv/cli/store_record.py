@@ -24,7 +24,7 @@ CONNECT_SECONDS_MAX = 1.0
 
 
 def record_in(root: Path) -> MachineRecord:
-    """Return a directory's addresses, TLS mode and cluster id. Release 846bc90 wrote no record, so infer them there."""
+    """Return a directory's addresses, TLS mode and cluster id. Version 0.1.0 wrote no record, so infer them there."""
     record = read_record(root)
     if record is None:
         try:
@@ -36,7 +36,7 @@ def record_in(root: Path) -> MachineRecord:
         record = MachineRecord(address, TLSMode.MANAGED, peers=_cached_peers(root, address))
     elif not record.cluster:  # The machine has not served yet.
         return record
-    # The record's cluster id is outdated after an --alone start that has not served yet, or that release 846bc90 ran.
+    # The record's cluster id is outdated after an --alone start that has not served yet, or that version 0.1.0 ran.
     with suppress(OSError, MadKVError):
         for path in root.glob(f"m.*/{IDENTITY_FILE}"):
             cluster = read_identity(path.parent).cluster

@@ -1,4 +1,4 @@
-"""A compatibility alias, needed to unpickle the changes that were pickled by release 0e996ea."""
+"""A compatibility alias, needed to unpickle the changes that were pickled by version 0.1.0."""
 
 from madkv.client.coordination.watches import Change
 

@@ -391,5 +391,5 @@ class Machine:
             # write.
             if not is_disk_full(error):
                 self._process.fail(Rejected(explain(error)))
-        if record.partitions < state.settings.partitions:  # Release 846bc90 did not record the partition count.
+        if record.partitions < state.settings.partitions:  # Version 0.1.0 did not record the partition count.
             self._process.fail(lost_node(self._directory.root, f"s{record.partitions}.{record.number}"))

@@ -75,13 +75,13 @@ class MachineCertificates:
         settle(self.directory)
         authority, key, hosts = Authority(self.directory), own_key(self.directory), self._hosts
         ca, now = authority.certificate, datetime.datetime.now(datetime.UTC)
-        # Release 846bc90 took the CA's validity period from the local clock, which may have been wrong.
+        # Version 0.1.0 took the CA's validity period from the local clock, which may have been wrong.
         if not ca.not_valid_before_utc <= now <= ca.not_valid_after_utc:
             ca = authority_certificate(authority.key, EPOCH, FOREVER, ca.subject)
             write_durably(self.directory / f"{CA}.pem", ca.public_bytes(Encoding.PEM).decode())
         uris = [f"{SCHEME}{OPERATOR}/{ascii_host(hosts[0])}", *map(name_of, nodes)]
         links = [link for known, link in links_in(read_table(self.directory)).items() if known != hash_of(ca)]
-        # The current CA comes last, because release 846bc90 checks an invitation's fingerprint only against the last
+        # The current CA comes last, because version 0.1.0 checks an invitation's fingerprint only against the last
         # certificate of the chain.
         chain = authority.certify(key.public_key(), uris, hosts, since=EPOCH), *links, ca
         text = "".join(each.public_bytes(Encoding.PEM).decode() for each in chain)

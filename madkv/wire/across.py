@@ -1,4 +1,4 @@
-"""`madkv.wire.two_phase` under the names of release 846bc90, whose manual refers AMP scripts to this module."""
+"""`madkv.wire.two_phase` under the names of version 0.1.0, whose manual refers AMP scripts to this module."""
 
 from typing import NamedTuple
 

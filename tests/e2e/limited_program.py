@@ -1,4 +1,4 @@
-"""A program that may write `web/` and read `config/`. It also runs with the client of release 846bc90.
+"""A program that may write `web/` and read `config/`. It also runs with the client of 0.1.0's third release.
 
 Arguments: the store's address, the directory of its certificate, and the name of the error that it expects. A partition
 starts at `web/m`, and the operator writes keys between its two prefixes.

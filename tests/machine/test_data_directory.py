@@ -1,4 +1,4 @@
-"""Locking and reading `madkv start` data directories, including those written by release 846bc90."""
+"""Locking and reading `madkv start` data directories, including those written by version 0.1.0."""
 
 import os
 from collections.abc import Iterator
@@ -104,7 +104,7 @@ def test_the_record_of_a_released_directory_is_inferred(directory: DataDirectory
 
 
 def test_changes_by_the_release_override_the_record(directory: DataDirectory) -> None:
-    """After a rollback, release 846bc90 may have served at another address, or forced a new cluster."""
+    """After a rollback, version 0.1.0 may have served at another address, or forced a new cluster."""
     directory.save(RECORD)
     create(directory.root, "m.1", "s0.1", "s1.1", cluster="forced")
     directory.copy_address(("moved", 1))
@@ -222,7 +222,7 @@ def test_only_one_process_can_lock_the_directory(directory: DataDirectory) -> No
         second.lock()
     second.abandon()
     assert directory.root.exists()
-    # Release 846bc90 locks only the node directories.
+    # Version 0.1.0 locks only the node directories.
     released = Directory(directory.root / "m.0", None, "m.0", b"d" * 16)
     directory.abandon()
     with pytest.raises(MadKVError, match="is in use by"):

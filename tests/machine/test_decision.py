@@ -44,7 +44,7 @@ DIRECTORIES = {
 }
 """The directory states.
 
-`single` last served on loopback, `old` joined under release 846bc90, and `forcing` was interrupted during --alone.
+`single` last served on loopback, `old` joined under version 0.1.0, and `forcing` was interrupted during --alone.
 """
 MODES: dict[str, dict[str, object]] = {
     "plain": {},

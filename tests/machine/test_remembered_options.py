@@ -36,7 +36,7 @@ def test_every_join_option_that_led_to_the_store_may_stay_on_the_command_line() 
         assert start(record, request, "theirs") == record
 
 
-@pytest.mark.parametrize("is_original_known", [True, False], ids=["recorded", "joined under 846bc90"])
+@pytest.mark.parametrize("is_original_known", [True, False], ids=["recorded", "joined under 0.1.0"])
 def test_the_original_invitation_may_stay_after_the_ca_was_replaced(is_original_known: bool) -> None:
     original, *later = (Request(OWN, OWN, join=(FIRST,), invitation=Secret("", ca, ca.encode())) for ca in "abc")
     record = start(JOINED, original) if is_original_known else attrs.evolve(JOINED, join=None)

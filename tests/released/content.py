@@ -1,4 +1,4 @@
-"""The contents of the archived stores. Releases from 846bc90 on run this file, so it uses only that release's API.
+"""The contents of the archived stores. Every release with format level 4 runs this file, so it uses only 0.1.0's API.
 
     content.py ADDRESSES PREFIX     writes everything under the prefix, and prints a receipt as JSON
     content.py ADDRESSES            writes keys that expire a few seconds later

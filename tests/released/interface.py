@@ -3,7 +3,7 @@
     PYTHON_OF_A_RELEASE tests/released/interface.py >tests/released/COMMIT.json
 
 The recorder runs against old and new versions alike, so it imports only released module paths, and it ignores messages
-and help text. Never regenerate a release's record. The record for 0e996ea also covers e9d9a0f.
+and help text. Never regenerate a release's record. That of 0.1.0's second release also covers the first.
 """
 
 import argparse

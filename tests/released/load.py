@@ -1,4 +1,4 @@
-"""A load generator that validates every response. It uses only the released API, so 846bc90 and later can run it.
+"""A load generator that validates every response. Every release with format level 4 can run it.
 
     load.py ADDRESSES NAME
 

@@ -25,7 +25,7 @@ NOT_PYTHON = {"madkv.json", "madkv.rules.yml", "madkv.server.host.ReplicaHost", 
 PEER_PROTOCOL = {"madkv/wire/peer.py", "madkv/server/peers.py"}
 """wire.md names these files, but for the protocol between replicas, which is not a public interface."""
 INTERNAL = {"check_values", "fromBytes", "toBytes"}
-"""A server's validation of requests, which shared a file with an encoding in 0e996ea, and hooks of AMP arguments."""
+"""A server's validation of requests, which shared a file with an encoding in 0.1.0, and hooks of AMP arguments."""
 TWO_PHASE_SCRIPT = """
 from madkv.wire import across, transactions
 
@@ -96,7 +96,7 @@ def test_the_modules_that_define_a_documented_encoding_keep_their_names_and_para
 
 
 @pytest.mark.gate
-def test_a_script_with_the_names_of_846bc90_encodes_as_it_did_in_that_release() -> None:
+def test_a_script_with_the_names_of_0_1_0_encodes_as_it_did_in_that_release() -> None:
     roots = released.shared(released.THIRD), ROOT
     old, new = (subprocess.check_output(released.python(root, TWO_PHASE_SCRIPT), text=True) for root in roots)
     assert new == old != ""

@@ -1,4 +1,4 @@
-"""Clients of release 846bc90 and of this version share a semaphore. The old client runs the actual released code."""
+"""Clients of version 0.1.0 and of this version share a semaphore. The old client runs the actual released code."""
 
 import subprocess
 from concurrent.futures import ThreadPoolExecutor

@@ -56,7 +56,7 @@ def test_a_store_of_level_5_keeps_its_data_rights_and_denials(writer: str, tmp_p
 @pytest.mark.parametrize("commit", RELEASES)
 def test_a_backup_is_restored_with_all_its_pairs_and_higher_fencing_tokens(commit: str, tmp_path: Path) -> None:
     receipts = json.loads((unpack(archive_of(commit, BACKUP), tmp_path) / MANIFEST).read_text())["receipts"]
-    # Backups of 846bc90 leave out keys with a TTL. Later ones have them, and --age keeps them whatever the clock says.
+    # Backups of 0.1.0 leave out keys with a TTL. Later ones have them, and --age keeps them whatever the clock says.
     expiring, age = ({}, ()) if commit == released.THIRD else (EXPIRING, ("--age", "0"))
     with StoreProcess(tmp_path / "new") as machine, BlockingClient(machine.address) as store:
         done = madkv("restore", tmp_path / BACKUP, *age, "--managers", machine.address)

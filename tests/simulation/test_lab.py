@@ -230,7 +230,7 @@ def test_a_scenario_that_modified_replicas_cannot_reach_is_reported(monkeypatch)
 # --- Session files --------------------------------------------------------------------------------------------------
 
 
-def test_a_session_saved_by_release_846bc90_replays_identically():
+def test_a_session_saved_by_version_0_1_0_replays_identically():
     """The file uses every action of that release, and also holds the final state that the release computed."""
     text = Path(__file__).with_name("lab_session_846bc90.json").read_bytes()
     saved, view = json.loads(text), json.loads(json.dumps(view_of(Lab(read_session(text)))))

@@ -179,7 +179,7 @@ class DyingNewcomerTest(MachinesTestCase):
         self.assertTrue(counts["growth: newcomer lost"], "nothing else stood in the way")
 
     def test_level_4_changes_one_voter_at_a_time(self) -> None:
-        """Release 846bc90 could not read a joint configuration."""
+        """Version 0.1.0 could not read a joint configuration."""
         self.begin(0, 4)
         self.grow(3)
         counts = self.simulation.world.counts

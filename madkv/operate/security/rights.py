@@ -48,7 +48,7 @@ class Current:
 
 def admin_client_in(root: Path) -> AdminClient:
     """Return a client of the store that has this data directory. It presents the machine's own certificate."""
-    record = read_record(root)  # Release 846bc90 wrote none.
+    record = read_record(root)  # Version 0.1.0 wrote none.
     host, port = (
         parse_address(read_text(root / ADDRESSES_FILE, errors="replace"))
         if record is None
