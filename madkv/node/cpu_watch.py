@@ -4,21 +4,17 @@ It has a timer of its own, because a replica may have none: a sole voter that se
 """
 
 import time
-from collections import deque
 from math import inf
 
 from twisted.application.internet import TimerService
 from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 
-from madkv.replica.disk_delay import LOG_EVERY_SECONDS, STARVED_SECONDS
+from madkv.replica.cpu_shortage import SustainedCpuShortage
+from madkv.replica.disk_delay import LOG_EVERY_SECONDS
 
 SAMPLE_SECONDS = 2.03
 """Not a multiple of 0.1 s, the usual period of a CPU quota. Otherwise every sample could fall into its start."""
-SAMPLES = 20
-LATE_SAMPLES_MIN = 7
-BUSY_SHARE_MIN = 0.03
-"""A process that uses less of a core is idle. Its timers may be late because the system saves power."""
 
 
 class CpuWatch(TimerService):
@@ -29,7 +25,7 @@ class CpuWatch(TimerService):
     def __init__(self, clock: IReactorTime) -> None:
         super().__init__(SAMPLE_SECONDS, self._sample)
         self.clock = self._clock = clock
-        self._are_late: deque[bool] = deque(maxlen=SAMPLES)
+        self._shortage = SustainedCpuShortage()
         self._started_at = 0.0
         self._cpu_seconds = 0.0
         self._starved_at = -inf
@@ -44,8 +40,8 @@ class CpuWatch(TimerService):
         late_seconds = (now - self._started_at) % SAMPLE_SECONDS
         used_seconds = time.process_time() - self._cpu_seconds
         self._cpu_seconds += used_seconds
-        self._are_late.append(late_seconds >= STARVED_SECONDS and used_seconds >= BUSY_SHARE_MIN * SAMPLE_SECONDS)
-        if sum(self._are_late) < LATE_SAMPLES_MIN:
+        self._shortage.timer_fired(late_seconds, busy_share=used_seconds / SAMPLE_SECONDS)
+        if not self._shortage.is_starved:
             return
         if now - self._starved_at >= LOG_EVERY_SECONDS:
             self.log.warn("this process cannot keep up with the calls, so they are slowed down: give it more CPU")

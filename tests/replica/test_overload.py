@@ -3,6 +3,7 @@
 from twisted.logger import capturedLogs, formatEvent
 
 from madkv.raft.messages import Heartbeat
+from madkv.replica.cpu_shortage import CpuShortage
 from madkv.replica.disk_delay import DiskDelay
 from tests.replica.stepped import TICK_SECONDS, ReplicaTestCase, put
 
@@ -63,9 +64,10 @@ class OverloadTests(ReplicaTestCase):
 
     def test_only_a_process_with_enough_cpu_time_blames_its_disk(self):
         for late_seconds, remedies in (0.001, ["IOPS"]), (0.02, []):
-            delay = DiskDelay(self.group.clock)
+            cpu = CpuShortage()
+            delay = DiskDelay(self.group.clock, cpu)
             with capturedLogs() as events:
                 for _ in range(50):
-                    delay.timer_fired(late_seconds)
+                    cpu.timer_fired(late_seconds)
                     delay.add(0.1, is_flush=False, is_merge=True)
             self.assertEqual([formatEvent(each).split()[-1] for each in events], remedies)
