@@ -14,6 +14,11 @@ _HEAD = struct.Struct(">QH")  # epoch, number of ranges
 _RANGE = struct.Struct(">HBH")  # length of the start, whether there is an end, its length
 
 
+def key_after(key: bytes) -> bytes:
+    """Return the lowest possible key that is greater than `key`."""
+    return key + b"\0"
+
+
 @attrs.frozen(order=True)
 class KeyRange:
     """The half-open range from `start` to `end`. An `end` of None means that the range is unbounded."""

@@ -157,7 +157,7 @@ class Following:
         assert self.installing_index == last_index
         self.installing_index = None
         state.log.snapshot_installed(last_index, keeps_suffix=self._keeps_suffix)
-        later = [each for each in state.configurations if each[0] > last_index] if self._keeps_suffix else []
+        later = [(at, each) for at, each in state.configurations if at > last_index] if self._keeps_suffix else []
         state.configurations = [(last_index, configuration), *later]
         state.note_configuration()
         state.commit_index = max(state.commit_index, last_index)

@@ -103,8 +103,11 @@ class ReadIndex:
         if not self.rounds:
             return
         confirmed = self.confirmed_round
-        while self.rounds and self.rounds[0][0] <= confirmed:
-            _, index, reads = self.rounds.popleft()
+        while self.rounds:
+            number, index, reads = self.rounds[0]
+            if number > confirmed:
+                return
+            self.rounds.popleft()
             self._release(reads, index)
 
     def take_reads(self) -> list[Hashable]:

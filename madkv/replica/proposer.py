@@ -21,6 +21,7 @@ from madkv.replica.read_ahead import ReadAhead
 from madkv.replica.space import NEARLY_FULL, Space
 from madkv.state.operations import SINCE, CloseSession, OpenSession, Operation, RaiseLevel, Tick, encode
 from madkv.throttles import throttled
+from madkv.wire.features import BASIC_LEVEL
 
 
 def not_leader(core: RaftCore) -> NotLeader:
@@ -98,7 +99,7 @@ class Proposer:
             self.proposals.notify(callers[0], Busy(NEARLY_FULL))
             return
         level = level or self._fsm.level
-        assert SINCE.get(type(operation), 1) <= level, "call `GroupLevel.require` first"
+        assert SINCE.get(type(operation), BASIC_LEVEL) <= level, "call `GroupLevel.require` first"
         time_ms = self.time.now_ms()
         payload = encode(time_ms, operation, level)
         is_level = isinstance(operation, RaiseLevel)
@@ -124,7 +125,10 @@ class Proposer:
         """Shorten the ticks until the core's next deadline, if `tick` is needed earlier."""
         if self.term is None or (due_ms := self._fsm.tick_due_ms) is None:
             return ticks
-        return min(ticks or CLOCK_TICKS_MAX, CLOCK_TICKS_MAX if due_ms > self._fsm.time_ms else 1)
+        is_overdue = due_ms <= self._fsm.time_ms
+        if is_overdue:
+            return 1
+        return min(ticks or CLOCK_TICKS_MAX, CLOCK_TICKS_MAX)
 
     def interrupt_callers(self) -> None:
         """Fail all pending proposals: queued ones with NotLeader, appended ones with Interrupted."""

@@ -35,7 +35,7 @@ class Authoriser(CommandAuthoriser):
 
     Some decisions need the group's latest table, which a new leader may not have applied yet. Those methods say so,
     and may only be called while a request is dispatched. On a follower they raise NotLeader. On a leader that lacks
-    the table they raise Throttled, and the request is dispatched again once the table is known.
+    the table they raise Postponed, and the request is dispatched again once the table is known.
     """
 
     _service: ServerContext

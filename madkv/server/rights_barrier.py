@@ -12,7 +12,7 @@ from twisted.internet.interfaces import IReactorTime
 from madkv.errors import MadKVError
 from madkv.model.rights import Table
 from madkv.replica.replica import Replica
-from madkv.rpc.backpressure import Throttled
+from madkv.rpc.backpressure import Postponed
 from madkv.rpc.protocol import BoxProtocol
 from madkv.state.operations import SetRights
 
@@ -38,14 +38,14 @@ class RightsBarrier:
         self._open_in = term
         return True
 
-    def hold(self, connection: BoxProtocol) -> Throttled:
+    def hold(self, connection: BoxProtocol) -> Postponed:
         """Return the exception that holds a connection until the barrier opens, or the leadership is lost."""
         is_first = not self._held
         self._held[connection] = None
         if is_first and not self._proposed:
             # A read is released only once the leader has applied an entry of its own term, which opens the barrier.
             self._replica.read(b"", self._wake)
-        return Throttled()
+        return Postponed()
 
     def propose(self, table: Table, applied: Callable[[], None] | None = None) -> None:
         """As the leader, propose a table, unless an earlier one is not applied yet. Call `applied` once it is."""

@@ -3,13 +3,24 @@
 import struct
 
 from madkv.limits import KEY_BYTES_MAX
+from madkv.wire.boxes import ASK, COMMAND, field
 from madkv.wire.writes import CLIENT_KINDS, DELETE, HEAD_BYTES, WRITE_BYTES, Writes
 
-_TAG_AT = 8
-_TAG_ENDS = {b"\0\4_ask\0%c" % length: _TAG_AT + length for length in range(1, 20)}
+_LENGTH_BYTES = 2  # before each name and value in a box
+_BOX_END = bytes(_LENGTH_BYTES)
+_TAG_BYTES_MAX = 19
+
+
+def _name(name: bytes) -> bytes:
+    """Encode the start of a field, up to its value's length."""
+    return len(name).to_bytes(_LENGTH_BYTES) + name
+
+
+_TAG_AT = len(_name(ASK)) + _LENGTH_BYTES
+_TAG_ENDS = {_name(ASK) + length.to_bytes(_LENGTH_BYTES): _TAG_AT + length for length in range(1, _TAG_BYTES_MAX + 1)}
 """Where the tag ends, by the bytes before it."""
-_GET = b"\0\x08_command\0\3Get\0\3key"
-_WRITE = b"\0\x08_command\0\5Write\0\6writes"
+_GET = field(COMMAND, b"Get") + _name(b"key")
+_WRITE = field(COMMAND, b"Write") + _name(b"writes")
 _WRITE_HEAD = struct.Struct(f">{len(_WRITE)}xHQQHBQHI")  # all between the tag and the key
 _NUMBERS_BYTES = HEAD_BYTES + WRITE_BYTES
 
@@ -20,17 +31,21 @@ def parse_lone_request(data: bytes) -> tuple[bytes, bytes | Writes] | None:
     Return None for a write that `take_writes` would reject. Its value fits into one field, so it cannot be too long.
     """
     tag_end = _TAG_ENDS.get(data[:_TAG_AT])
-    if tag_end is None or data[-2:] != b"\0\0":
+    if tag_end is None or not data.endswith(_BOX_END):
         return None
-    tag, end = data[_TAG_AT:tag_end], len(data) - 2
+    tag = data[_TAG_AT:tag_end]
+    end = len(data) - _LENGTH_BYTES
     if data.startswith(_GET, tag_end):
-        key_at = tag_end + len(_GET) + 2
-        return (tag, data[key_at:end]) if key_at + int.from_bytes(data[key_at - 2 : key_at]) == end else None
+        length_at = tag_end + len(_GET)
+        key_at = length_at + _LENGTH_BYTES
+        key_bytes = int.from_bytes(data[length_at:key_at])
+        return (tag, data[key_at:end]) if key_at + key_bytes == end else None
     key_at = tag_end + _WRITE_HEAD.size
     if key_at > end or not data.startswith(_WRITE, tag_end):
         return None
     length, session, floor, count, kind, sequence, key_bytes, value_bytes = _WRITE_HEAD.unpack_from(data, tag_end)
-    begin, value_at = key_at - _NUMBERS_BYTES, key_at + key_bytes
+    begin = key_at - _NUMBERS_BYTES
+    value_at = key_at + key_bytes
     if (
         count == 1
         and begin + length == value_at + value_bytes == end

@@ -13,6 +13,17 @@ from madkv.wire import codec
 from madkv.wire.boxes import Box, blob, field, parse_boxes
 
 _FALSE, _TRUE, _NONE, _VALUE, _ERROR, _AGAIN = range(6)
+_LENGTH_BYTES = 4
+
+LONE_BOOLEANS = {bytes([_FALSE]): False, bytes([_TRUE]): True}
+"""The encodings of a single outcome that only says whether the key existed, and their meanings."""
+LONE_NONE = bytes([_NONE])
+"""The encoding of a single outcome that is None."""
+LONE_VALUE_PREFIX = bytes([_VALUE])
+LONE_VALUE_AT = len(LONE_VALUE_PREFIX) + _LENGTH_BYTES
+"""Where the value starts in the encoding of a single outcome that has LONE_VALUE_PREFIX."""
+_LONE_BOOLEAN_RESPONSE = b"\0\7_answer%b%b\0\x08outcomes\0\1%c\0\0"
+"""The template of a whole box. It takes the tag's length, the tag and the outcome."""
 
 
 class AskAgain:
@@ -63,7 +74,7 @@ def encode_outcomes(outcomes: Sequence[bool | int | bytes | MadKVError | AskAgai
             kinds.append(_VALUE)
             bytes_left -= len(outcome)
             data = outcome
-        parts += (len(data).to_bytes(4), data)
+        parts += (len(data).to_bytes(_LENGTH_BYTES), data)
     return bytes(kinds) + b"".join(parts)
 
 
@@ -76,7 +87,7 @@ def answer_writes(tag: bytes, outcomes: Sequence[bool | int | bytes | MadKVError
     for a lock would keep its sequence number and hold back the floor, until the session had no room for new writes.
     """
     if len(outcomes) == 1 and type(found := outcomes[0]) is bool:  # Fast path for a single Put or Delete.
-        return b"\0\7_answer%b%b\0\x08outcomes\0\1%c\0\0" % (len(tag).to_bytes(2), tag, found)
+        return _LONE_BOOLEAN_RESPONSE % (len(tag).to_bytes(2), tag, found)
     data = encode_outcomes(outcomes)
     if (
         _AGAIN in data[: len(outcomes)]
@@ -104,7 +115,7 @@ def decode_outcomes(data: bytes, count: int) -> list[Outcome]:
     if _VALUE in kinds or _ERROR in kinds:
         for position, kind in enumerate(kinds):
             if kind in (_VALUE, _ERROR):
-                begin = at + 4
+                begin = at + _LENGTH_BYTES
                 at = begin + int.from_bytes(data[at:begin])
                 outcomes[position] = data[begin:at] if kind == _VALUE else _error_in(data[begin:at])
     if at != len(data):

@@ -11,8 +11,9 @@ from madkv.client.core.scan import RangeRead
 from madkv.client.core.write_queue import Write
 from madkv.errors import MadKVError, TimedOut, WrongPartition
 from madkv.wire import codec
-from madkv.wire.boxes import blob
-from madkv.wire.writes import DELETE, KINDS, SWAP, encode_write
+from madkv.wire.boxes import blob, field
+from madkv.wire.outcomes import LONE_BOOLEANS, LONE_NONE, LONE_VALUE_AT, LONE_VALUE_PREFIX
+from madkv.wire.writes import BASIC_KINDS, KINDS, SWAP, encode_write
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -26,8 +27,6 @@ if TYPE_CHECKING:
 
     T = TypeVar("T")
 
-_FOUND = {b"\0": False, b"\1": True}
-"""The encoded outcomes of a single write that only says whether its key existed."""
 _RETURN_BYTES = frozenset(number for number, kind in KINDS.items() if kind.returns_bytes)
 
 
@@ -54,8 +53,7 @@ class FastPath:
         caller = self._caller(key)
         if caller is None:
             return self.run(calls.get(key))
-        size = len(key)
-        value = caller.call_fast(codec.GET, b"\0\3key%c%c%b" % (size >> 8, size & 255, key), b"value")
+        value = caller.call_fast(codec.GET, field(b"key", key), b"value")
         if value is not None:
             return value
         self._connections.clear()
@@ -73,8 +71,8 @@ class FastPath:
         """Execute a write of one key, and return its outcome."""
         calls = self.calls
         caller = self._caller(key)
-        # An older server may lack the kinds above DELETE. The slow path knows which, and explains the refusal.
-        if caller is not None and (kind <= DELETE or caller.takes_writes >= codec.TTL_VERSION):
+        # An older server may have only the basic kinds. The slow path knows which it has, and explains the refusal.
+        if caller is not None and (kind in BASIC_KINDS or caller.takes_writes >= codec.TTL_VERSION):
             group = calls.router.group_of(key)
             writer = calls.writer(group)
             session = writer.session
@@ -85,12 +83,13 @@ class FastPath:
                 data = blob(b"writes", encode_write(index, kind, sequence, key, value))
                 outcome = caller.call_fast(codec.WRITE, data, b"outcomes")
                 if kind not in _RETURN_BYTES:
-                    if outcome in _FOUND:
-                        return _FOUND[outcome]
-                elif outcome == b"\2" and kind == SWAP:
+                    if outcome in LONE_BOOLEANS:
+                        return LONE_BOOLEANS[outcome]
+                elif outcome == LONE_NONE and kind == SWAP:
                     return None
-                elif outcome is not None and outcome[:1] == b"\3":
-                    return outcome[5:]
+                elif outcome is not None and outcome.startswith(LONE_VALUE_PREFIX):
+                    return outcome[LONE_VALUE_AT:]
+                # The response is late or unusual, so the slow path takes over the write that was sent.
                 self._connections.clear()
                 write = Write(kind, key, value)
                 write.waiter = self.loop.waiter()

@@ -96,8 +96,8 @@ DIVERGENCE: list[Mutation] = [
         MACHINE,
         [
             (
-                "        if kind > DELETE:\n",
-                '        if not key.startswith(self.rights.rights_of_program("web").write):\n            return Locked(LOCKED)\n        if kind > DELETE:\n',
+                "        if kind not in BASIC_KINDS:\n",
+                '        if not key.startswith(self.rights.rights_of_program("web").write):\n            return Locked(LOCKED)\n        if kind not in BASIC_KINDS:\n',
             )
         ],
     ),

@@ -129,7 +129,7 @@ MUTATIONS: list[Mutation] = [
         "another election while the others save their votes",
         "core.py",
         [
-            ("= 0, 3 * min(self.stalled_ticks, SLOW_TICKS_MAX)", "= 0, 0"),
+            ("_voting_ticks = 3 * min(self.stalled_ticks, SLOW_TICKS_MAX)", "_voting_ticks = 0"),
         ],
     ),
     (
@@ -302,7 +302,7 @@ MUTATIONS: list[Mutation] = [
     (
         "part of a long message confirms a read",
         "core.py",
-        [("self.send_now(HeartbeatReply, peer, round=0)", "self.send_now(HeartbeatReply, peer, round=1 << 40)")],
+        [("self.send_now(HeartbeatReply, peer, round=NO_ROUND)", "self.send_now(HeartbeatReply, peer, round=1 << 40)")],
     ),
     (
         "leader cut off never steps down",
