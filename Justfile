@@ -41,6 +41,7 @@ mod docs 'justmod/docs.just'
 
 python := quote(justfile_directory() / "justmod/python")
 just := quote(just_executable())
+bind := "module= just=" + just + " root=" + quote(justfile_directory()) + '; . "$root/justmod/arguments.sh"'
 
 # list the recipes
 [private]
@@ -56,7 +57,7 @@ tree:
 [no-exit-message]
 [positional-arguments]
 start *options:
-    @MADKV_UNDER_JUST=1 exec {{ python }} -m madkv.cli start ${MADKV_TLS:+--tls-cert "$MADKV_TLS/s0.pem" --tls-key "$MADKV_TLS/s0.key"} "$@"
+    @fixed=0; {{ bind }}; MADKV_UNDER_JUST=1 exec {{ python }} -m madkv.cli start ${MADKV_TLS:+--tls-cert "$MADKV_TLS/s0.pem" --tls-key "$MADKV_TLS/s0.key"} "$@"
 
 # grow a cluster from one machine to three under load, kill the first, and check every response (15 seconds)
 [no-exit-message]

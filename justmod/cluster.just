@@ -1,5 +1,6 @@
 python := quote(justfile_directory() / "justmod/python")
 just := quote(just_executable())
+bind := "module=cluster:: just=" + just + " root=" + quote(justfile_directory()) + '; . "$root/justmod/arguments.sh"'
 
 # The option root= (default ./backer.cluster) selects the cluster.
 
@@ -24,19 +25,19 @@ status *options:
 [no-exit-message]
 [positional-arguments]
 kill-node node *options:
-    @exec {{ python }} -m tools.recipes.operate kill-node "$@"
+    @fixed=1; {{ bind }}; exec {{ python }} -m tools.recipes.operate kill-node {{ quote(node) }} "$@"
 
 # restart a node on its existing directory, and wait until it has caught up
 [no-exit-message]
 [positional-arguments]
 start-node node *options:
-    @exec {{ python }} -m tools.recipes.operate start-node "$@"
+    @fixed=1; {{ bind }}; exec {{ python }} -m tools.recipes.operate start-node {{ quote(node) }} "$@"
 
 # replace a node's disk with an empty one, if its group keeps a quorum, and wait until it has caught up
 [no-exit-message]
 [positional-arguments]
 replace-disk node *options:
-    @exec {{ python }} -m tools.recipes.operate replace-disk "$@"
+    @fixed=1; {{ bind }}; exec {{ python }} -m tools.recipes.operate replace-disk {{ quote(node) }} "$@"
 
 # restart the nodes one at a time without disrupting clients: leaders transfer leadership first
 [no-exit-message]

@@ -1,10 +1,9 @@
 python := quote(justfile_directory() / "justmod/python")
 just := quote(just_executable())
+bind := "module=p1:: just=" + just + " root=" + quote(justfile_directory()) + '; . "$root/justmod/arguments.sh"'
 logs := "/tmp/madkv-p1"
 
-# Trailing options are passed through as "$@". Older versions of `just` require a default for them, which arrives as one
-# empty argument; `set --` drops it. The tools detect an option in the position of the address, so the options must
-# directly follow the address.
+# `bind` tells options from arguments, and leaves the options in "$@" (see arguments.sh).
 
 # list this module's recipes
 [private]
@@ -35,13 +34,13 @@ kill:
 [no-exit-message]
 [positional-arguments]
 server listen="0.0.0.0:3777" *options="":
-    @shift; [ "$*" ] || set --; exec {{ python }} -m tools.recipes.node run s0 madkv-server --listen {{ quote(listen) }} "$@" >&2
+    @fixed=1; {{ bind }}; exec {{ python }} -m tools.recipes.node run s0 madkv-server --listen {{ quote(listen) }} "$@" >&2
 
 # run the line client: PUT, SWAP, GET, DELETE, SCAN or STOP on stdin, responses on stdout
 [no-exit-message]
 [positional-arguments]
 client server="127.0.0.1:3777" *options="":
-    @shift; [ "$*" ] || set --; exec {{ python }} -m madkv.client --server {{ quote(server) }} "$@"
+    @fixed=1; {{ bind }}; exec {{ python }} -m madkv.client --server {{ quote(server) }} "$@"
 
 # run testcase 1 against the running server, without a log
 [no-exit-message]
@@ -64,34 +63,35 @@ test4 server="127.0.0.1:3777": (_test "4" server)
 test5 server="127.0.0.1:3777": (_test "5" server)
 
 [no-exit-message]
-_test num server:
-    @exec {{ python }} -m tools.course.testcase {{ num }} --module p1 --just {{ just }} --address {{ quote(server) }}
+[positional-arguments]
+_test num server="127.0.0.1:3777" *options="":
+    @fixed=2; {{ bind }}; exec {{ python }} -m tools.course.testcase {{ num }} --module p1 --just {{ just }} --address {{ quote(server) }} "$@"
 
 # run the service in the foreground: in project 1, the server
 [no-exit-message]
 [positional-arguments]
 service listen="0.0.0.0:3777" *options="":
-    @shift; [ "$*" ] || set --; exec {{ python }} -m tools.recipes.node run s0 madkv-server --listen {{ quote(listen) }} "$@" >&2
+    @fixed=1; {{ bind }}; exec {{ python }} -m tools.recipes.node run s0 madkv-server --listen {{ quote(listen) }} "$@" >&2
 
 # run testcase 1 to 5 against the running server, step by step
 [no-exit-message]
 [positional-arguments]
 testcase num server="127.0.0.1:3777" *options="":
-    @shift 2; [ "$*" ] || set --; exec {{ python }} -m tools.course.testcase {{ quote(num) }} --module p1 --just {{ just }} \
+    @fixed=2; {{ bind }}; exec {{ python }} -m tools.course.testcase {{ quote(num) }} --module p1 --just {{ just }} \
         --log {{ quote(logs / "tests/test" + num + ".log") }} --address {{ quote(server) }} "$@"
 
 # fuzz the running server with NCLIS clients and check every response; conflict=yes: they share their keys
 [no-exit-message]
 [positional-arguments]
 fuzz nclis conflict="no" server="127.0.0.1:3777" *options="":
-    @shift 3; [ "$*" ] || set --; exec {{ python }} -m tools.course.fuzz {{ quote(nclis) }} {{ quote(conflict) }} --module p1 --just {{ just }} \
+    @fixed=3; {{ bind }}; exec {{ python }} -m tools.course.fuzz {{ quote(nclis) }} {{ quote(conflict) }} --module p1 --just {{ just }} \
         --log {{ quote(logs / "fuzz/fuzz-" + nclis + "-" + conflict + ".log") }} --address {{ quote(server) }} "$@"
 
 # run YCSB workload a to f with NCLIS clients against the running server
 [no-exit-message]
 [positional-arguments]
 bench nclis wload server="127.0.0.1:3777" *options="":
-    @shift 3; [ "$*" ] || set --; exec {{ python }} --with=bench -m tools.bench.run {{ quote(nclis) }} {{ quote(wload) }} --module p1 --just {{ just }} \
+    @fixed=3; {{ bind }}; exec {{ python }} --with=bench -m tools.bench.run {{ quote(nclis) }} {{ quote(wload) }} --module p1 --just {{ just }} \
         --log {{ quote(logs / "bench/bench-" + nclis + "-" + replace(lowercase(wload), "/", "-") + ".log") }} \
         --address {{ quote(server) }} "$@"
 

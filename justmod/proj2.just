@@ -1,10 +1,9 @@
 python := quote(justfile_directory() / "justmod/python")
 just := quote(just_executable())
+bind := "module=p2:: just=" + just + " root=" + quote(justfile_directory()) + '; . "$root/justmod/arguments.sh"'
 logs := "/tmp/madkv-p2"
 
-# Trailing options are passed through as "$@". Older versions of `just` require a default for them, which arrives as one
-# empty argument; `set --` drops it. The tools detect an option in the position of the address, so the options must
-# directly follow the address.
+# `bind` tells options from arguments, and leaves the options in "$@" (see arguments.sh).
 #
 # Before `just` 1.36, a default cannot refer to another parameter. So that of `backer_path` names it in angle brackets,
 # and the recipe fills it in.
@@ -38,7 +37,7 @@ kill:
 [no-exit-message]
 [positional-arguments]
 manager man_port="3666" servers="127.0.0.1:3777,127.0.0.1:3778,127.0.0.1:3779" backer_path="./backer.m.<man_port>" *options="":
-    @shift 3; [ "$*" ] || set --; exec {{ python }} -m tools.recipes.node run m madkv-manager \
+    @fixed=3; {{ bind }}; exec {{ python }} -m tools.recipes.node run m madkv-manager \
         --man-port {{ quote(man_port) }} --servers {{ quote(servers) }} \
         --backer {{ quote(replace(backer_path, "<man_port>", man_port)) }} "$@" >&2
 
@@ -46,7 +45,7 @@ manager man_port="3666" servers="127.0.0.1:3777,127.0.0.1:3778,127.0.0.1:3779" b
 [no-exit-message]
 [positional-arguments]
 server id="0" manager="127.0.0.1:3666" api_port="3777" backer_path="./backer.s<id>" *options="":
-    @shift 4; [ "$*" ] || set --; exec {{ python }} -m tools.recipes.node run s{{ quote(id) }} madkv-server --partition {{ quote(id) }} \
+    @fixed=4; {{ bind }}; exec {{ python }} -m tools.recipes.node run s{{ quote(id) }} madkv-server --partition {{ quote(id) }} \
         --managers {{ quote(manager) }} --api-port {{ quote(api_port) }} \
         --backer {{ quote(replace(backer_path, "<id>", id)) }} "$@" >&2
 
@@ -54,13 +53,13 @@ server id="0" manager="127.0.0.1:3666" api_port="3777" backer_path="./backer.s<i
 [no-exit-message]
 [positional-arguments]
 client manager="127.0.0.1:3666" *options="":
-    @shift; [ "$*" ] || set --; exec {{ python }} -m madkv.client --managers {{ quote(manager) }} "$@"
+    @fixed=1; {{ bind }}; exec {{ python }} -m madkv.client --managers {{ quote(manager) }} "$@"
 
 # run one node in the foreground: the manager m, or a server s0, s1, s2
 [no-exit-message]
 [positional-arguments]
 service node="s0" manager="127.0.0.1:3666" servers="127.0.0.1:3777,127.0.0.1:3778,127.0.0.1:3779" backer_prefix="./backer" *options="":
-    @shift 4; [ "$*" ] || set --; exec {{ python }} -m tools.recipes.node p2 {{ quote(node) }} {{ quote(manager) }} \
+    @fixed=4; {{ bind }}; exec {{ python }} -m tools.recipes.node p2 {{ quote(node) }} {{ quote(manager) }} \
         {{ quote(servers) }} {{ quote(backer_prefix) }} "$@" >&2
 
 # run testcase 1 on a temporary cluster, without a log
@@ -75,30 +74,28 @@ _test num:
 [no-exit-message]
 [positional-arguments]
 testcase num="1" *options="":
-    @shift; [ "$*" ] || set --; exec {{ python }} -m tools.course.testcase {{ quote(num) }} --module p2 --just {{ just }} \
+    @fixed=1; {{ bind }}; exec {{ python }} -m tools.course.testcase {{ quote(num) }} --module p2 --just {{ just }} \
         --log {{ quote(logs / "tests/test" + num + ".log") }} "$@"
 
 # fuzz the running service with 5 clients and check every response; the first two arguments only name the log
 [no-exit-message]
 [positional-arguments]
 fuzz nservers="1" crashing="no" manager="127.0.0.1:3666" *options="":
-    @shift 3; [ "$*" ] || set --; \
-    for word in {{ quote(nservers) }} {{ quote(crashing) }}; do case "$word" in -* | *=*) set -- "$word" "$@" ;; esac; done; \
-    exec {{ python }} -m tools.course.fuzz 5 yes --module p2 --just {{ just }} \
+    @fixed=3; {{ bind }}; exec {{ python }} -m tools.course.fuzz 5 yes --module p2 --just {{ just }} \
         --log {{ quote(logs / "fuzz/fuzz-" + nservers + "-" + crashing + ".log") }} --address {{ quote(manager) }} "$@"
 
 # like fuzz, on a temporary cluster, while servers are killed and restarted
 [no-exit-message]
 [positional-arguments]
 crashfuzz nservers="3" crash="1" *options="":
-    @shift 2; [ "$*" ] || set --; exec {{ python }} -m tools.faults.crashfuzz p2 {{ quote(nservers) }} {{ quote(crash) }} \
+    @fixed=2; {{ bind }}; exec {{ python }} -m tools.faults.crashfuzz p2 {{ quote(nservers) }} {{ quote(crash) }} \
         --just {{ just }} --log {{ quote(logs / "fuzz/fuzz-" + nservers + "-yes.log") }} "$@"
 
 # run YCSB workload a to f with NCLIS clients against the running service; the third argument only names the log
 [no-exit-message]
 [positional-arguments]
 bench nclis wload nservers="1" manager="127.0.0.1:3666" *options="":
-    @shift 4; [ "$*" ] || set --; exec {{ python }} --with=bench -m tools.bench.run {{ quote(nclis) }} {{ quote(wload) }} --module p2 --just {{ just }} \
+    @fixed=4; {{ bind }}; exec {{ python }} --with=bench -m tools.bench.run {{ quote(nclis) }} {{ quote(wload) }} --module p2 --just {{ just }} \
         --log {{ quote(logs / "bench/bench-" + nclis + "-" + replace(lowercase(wload), "/", "-") + "-" + nservers + ".log") }} \
         --address {{ quote(manager) }} "$@"
 

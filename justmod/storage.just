@@ -1,5 +1,6 @@
 python := quote(justfile_directory() / "justmod/python")
 just := quote(just_executable())
+bind := "module=storage:: just=" + just + " root=" + quote(justfile_directory()) + '; . "$root/justmod/arguments.sh"'
 
 # list this module's recipes
 [private]
@@ -10,13 +11,13 @@ default:
 [no-exit-message]
 [positional-arguments]
 crash images *options="":
-    @shift; [ "$*" ] || set --; exec {{ python }} -m tools.storage.crash {{ quote(images) }} "$@"
+    @fixed=1; {{ bind }}; exec {{ python }} -m tools.storage.crash {{ quote(images) }} "$@"
 
 # kill a writing process ROUNDS times, and verify its data each time; option: seed=
 [no-exit-message]
 [positional-arguments]
 kill rounds *options="":
-    @shift; [ "$*" ] || set --; exec {{ python }} -m tools.storage.kill {{ quote(rounds) }} "$@"
+    @fixed=1; {{ bind }}; exec {{ python }} -m tools.storage.kill {{ quote(rounds) }} "$@"
 
 # measure a store of 1,000,000 keys of 1 KB against its limits (two minutes, 9 GB of disk); option: keys=
 [no-exit-message]

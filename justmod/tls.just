@@ -1,5 +1,6 @@
 python := quote(justfile_directory() / "justmod/python")
 just := quote(just_executable())
+bind := "module=tls:: just=" + just + " root=" + quote(justfile_directory()) + '; . "$root/justmod/arguments.sh"'
 
 # list this module's recipes
 [private]
@@ -10,4 +11,4 @@ default:
 [no-exit-message]
 [positional-arguments]
 make project="p3" *options="":
-    @shift; [ "$*" ] || set --; exec {{ python }} -m tools.recipes.certificates {{ quote(project) }} "$@"
+    @fixed=1; {{ bind }}; exec {{ python }} -m tools.recipes.certificates {{ quote(project) }} "$@"

@@ -17,7 +17,6 @@ from tests.processes import ROOT, ServerProcess
 from tests.wrong_clients import just_script
 from tools.harness import forking
 from tools.harness.cluster import Cluster
-from tools.recipes import node
 from tools.recipes.node import command, with_certificates
 
 pytestmark = pytest.mark.slow
@@ -154,16 +153,11 @@ def test_tls_is_refused_for_an_existing_plaintext_cluster(tmp_path: Path, monkey
 @pytest.mark.gate
 def test_each_node_gets_its_own_certificate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert with_certificates("s0.1", ["--splits=g"]) == ["--splits=g"]
-    (tmp_path / "tls").mkdir()
-    monkeypatch.setattr(node, "ROOT", tmp_path)
-    named = authority.options_of(tmp_path / "tls", "s0.1")
-    assert with_certificates("s0.1", ["--splits=g", "tls=yes"]) == [*named, "--splits=g"]
     directory = tmp_path / "elsewhere"
     directory.mkdir()
     monkeypatch.setenv("MADKV_TLS", str(directory))
     elsewhere = authority.options_of(directory, "m")
     assert with_certificates("m", []) == elsewhere
-    assert with_certificates("m", ["tls=no"]) == []
     assert with_certificates("m", ["--tls-ca=x"]) == ["--tls-ca=x"]
     words = command("p2", ["m", "127.0.0.1:1", "127.0.0.1:2", "backer", "--splits=g"])
     assert words[-len(elsewhere) - 1 :] == [*elsewhere, "--splits=g"]

@@ -168,16 +168,6 @@ def test_the_http_option_is_passed_to_a_node(option: str, words: list[str]) -> N
     lists = [MANAGERS, MANAGER_P2PS, "3", SERVERS, SERVER_P2PS, "./backer"]
     usual = node_tool.command("p3", ["s0.0", *lists])
     assert node_tool.command("p3", ["s0.0", *lists, option]) == [*usual, *words]
-    if not option.startswith("-"):
-        default = node_tool.command("p3", ["s0.0", node_tool.MANAGERS["p3"], *lists[1:]])
-        assert node_tool.command("p3", ["s0.0", option, *lists[1:]]) == [*default, *words]
-
-
-def test_the_default_managers_are_those_of_the_recipes() -> None:
-    for project, number in (("p2", 2), ("p3", 3)):
-        recipes = (ROOT / "justmod" / f"proj{number}.just").read_text()
-        (line,) = (line for line in recipes.splitlines() if line.startswith("service "))
-        assert f'="{node_tool.MANAGERS[project]}"' in line
 
 
 def test_a_node_keeps_its_files_under_the_prefix_and_its_id() -> None:
@@ -256,12 +246,3 @@ def shown(*recipe: str) -> str:
 )
 def test_recipes_accept_the_specified_arguments(recipe: list[str], words: str) -> None:
     assert words in shown(*recipe)
-
-
-def test_help_is_not_parsed_as_an_address(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A recipe forwards whatever is in the position of its address argument."""
-    became: list[list[str]] = []
-    monkeypatch.setattr(node_tool, "become", lambda options: became.append(list(options)) or 0)
-    for words in (["--listen", "--help"], ["--help"]):
-        assert node_tool.main(["run", "s0", "madkv-server", *words]) == 0
-    assert became == [["madkv-server", "--help"]] * 2

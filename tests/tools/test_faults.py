@@ -50,7 +50,8 @@ def case(name: str) -> type[Case]:
     ("name", "words", "why"),
     [
         ("chaos", "seconds=nan", "seconds must be more than 0, not nan"),
-        ("chaos", "rounds=3", "unrecognized arguments: rounds=3"),
+        ("chaos", "rounds=3", "unrecognized arguments: rounds=3; usage: "),
+        ("chaos", "Time_Bounds=x", "time-bounds: invalid choice"),
         ("chaos", "rf=-3", "rf must be at least 0, not -3"),
         ("killall", "rounds=0", "rounds: must be at least 1, not 0"),
         ("killall", "clients=101", "clients must be 1 to 100, not 101"),

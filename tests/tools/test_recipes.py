@@ -1,6 +1,7 @@
 """The recipes as a user sees them in a terminal: listings, a testcase of each project, and Ctrl-C handling."""
 
 import json
+import os
 import re
 import signal
 import subprocess
@@ -9,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from madkv import BlockingClient
 from madkv.host.ports import free_ports
 from tests.processes import ROOT, free_address
 from tests.shell.terminal import SECONDS_MAX, Terminal
@@ -85,3 +87,17 @@ def test_ctrl_c_stops_a_foreground_recipe_without_an_error(tmp_path, command, re
             terminal.type("\x03")
         assert terminal.process.wait(SECONDS_MAX) == 128 + signal.SIGINT
         assert not re.search("error|Traceback", terminal.read_rest())
+
+
+@pytest.mark.gate
+def test_a_node_under_nohup_survives_a_hangup():
+    command = ["nohup", *JUST, "p1::server", "listen=127.0.0.1:0"]
+    streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+    with subprocess.Popen(command, start_new_session=True, text=True, **streams) as job:
+        try:
+            address = next(line.split()[-1] for line in job.stdout if "serving clients on" in line)
+            os.killpg(job.pid, signal.SIGHUP)
+            with BlockingClient(address, timeout=SECONDS_MAX) as client:
+                assert client.get("key") is None
+        finally:
+            os.killpg(job.pid, signal.SIGKILL)
