@@ -1,6 +1,7 @@
 """The AMP argument types of `madkv.wire.commands`, and the parser of its declarations."""
 
-from typing import Any
+from collections.abc import Iterable
+from typing import Any, SupportsIndex, SupportsInt
 
 from twisted.protocols import amp
 
@@ -10,12 +11,38 @@ from madkv.wire.changes import decode_changes, encode_changes
 from madkv.wire.codec import decode_pairs, encode_pairs
 
 
-def _bytes(value: bytes) -> bytes:
-    assert isinstance(value, bytes)
-    return value
+class _Checked(amp.Argument):
+    """An argument whose type is checked before it is sent. AMP's own errors do not say what an argument must be."""
+
+    types: tuple[type, ...] = bytes, bytearray, memoryview
+    """The accepted types. Errors name the first."""
+
+    def toBox(self, name: bytes, strings: dict[bytes, bytes], objects: dict[str, Any], proto: Any) -> None:
+        """Encode the value. Raises TypeError."""
+        self._checked(name.decode(), objects)
+        super().toBox(name, strings, objects, proto)
+
+    def _checked(self, name: str, objects: dict[str, Any]) -> Any:
+        if self.optional and objects.get(name) is None:
+            return None
+        value = objects[name]
+        if not isinstance(value, self.types):
+            advice = "; write b'...', or call .encode()" if isinstance(value, str) and bytes in self.types else ""
+            raise TypeError(f"{name} must be {self.types[0].__name__}, not {type(value).__name__}{advice}")
+        return value
 
 
-class Blob(amp.Argument):
+class String(_Checked, amp.String):
+    """At most 65,535 bytes."""
+
+
+class Integer(_Checked, amp.Integer):
+    """An integer. AMP truncates other numbers."""
+
+    types = int, SupportsInt, SupportsIndex
+
+
+class Blob(_Checked):
     """Bytes of any length. If they exceed AMP's limit of 65,535 bytes, they are split over several fields."""
 
     def fromBox(self, name: bytes, strings: dict[bytes, bytes], objects: dict[str, Any], proto: Any) -> None:
@@ -27,20 +54,19 @@ class Blob(amp.Argument):
 
     def toBox(self, name: bytes, strings: dict[bytes, bytes], objects: dict[str, Any], proto: Any) -> None:
         """Encode the value, and split it over several fields if necessary."""
-        value = objects.get(name.decode())
-        if value is None and not self.optional:
-            raise KeyError(name)
+        value = self._checked(name.decode(), objects)
         if value is not None:
             strings.update(split_blob(name, self.toBytes(value)))
 
-    fromBytes: Any = staticmethod(_bytes)
-    toBytes: Any = staticmethod(_bytes)
+    fromBytes: Any = bytes
+    toBytes: Any = bytes
     """Decode and encode the value."""
 
 
 class Pairs(Blob):
     """A list of (key, value) in key order."""
 
+    types = list, Iterable
     fromBytes = staticmethod(decode_pairs)
     toBytes = staticmethod(encode_pairs)
 
@@ -48,6 +74,7 @@ class Pairs(Blob):
 class Changes(Blob):
     """A list of (index of a log entry, [(key, new value or None if it was deleted), ...])."""
 
+    types = list, Iterable
     fromBytes = staticmethod(decode_changes)
     toBytes = staticmethod(encode_changes)
 
@@ -55,7 +82,7 @@ class Changes(Blob):
 _Arguments = list[tuple[bytes, amp.Argument]]
 _Errors = dict[type[Exception], bytes]
 
-_TYPES = {kind.__name__: kind for kind in (amp.String, amp.Integer, amp.Boolean, Blob, Pairs, Changes)}
+_TYPES = {kind.__name__: kind for kind in (String, Integer, amp.Boolean, Blob, Pairs, Changes)}
 _REFUSALS: tuple[type[errors.MadKVError], ...] = (
     errors.InvalidArgument,
     errors.Busy,

@@ -217,6 +217,25 @@ def test_a_missing_blob_is_none_only_if_optional() -> None:
         amp.String().toBox(b"value", strings, {}, None)
 
 
+@pytest.mark.parametrize(
+    ("wrong", "message"),
+    [
+        ({"key": "k"}, "key must be bytes, not str; write b'...'"),
+        ({"key": 5}, "key must be bytes, not int$"),
+        ({"value": "v"}, "value must be bytes, not str; write"),
+        ({"value": 5}, "value must be bytes, not int$"),
+        ({"value": None}, "value must be bytes, not NoneType"),
+        ({"seconds": "5"}, "seconds must be int, not str$"),
+        ({"session": b"5"}, "session must be int, not bytes"),
+    ],
+)
+def test_an_argument_of_the_wrong_type_is_explained(wrong, message) -> None:
+    right = {"key": bytearray(b"k"), "value": b"v", "seconds": 5.0, "floor": None}
+    assert commands.PutFor.makeArguments(right, None) == {b"key": b"k", b"value": b"v", b"seconds": b"5"}
+    with pytest.raises(TypeError, match=message):
+        commands.PutFor.makeArguments(right | wrong, None)
+
+
 # --- Pairs ----------------------------------------------------------------------------------------------------------
 
 
