@@ -3,6 +3,8 @@
 `justw` and `justmod/python` run this when `.venv/ready` is stale, passing the package set that the recipe needs. It
 uses only the standard library. `ready` is written last, so an interrupted installation is never mistaken for a complete
 one and is simply redone. Concurrent runs are serialised by a lock; all but the first find nothing to do.
+
+A `.venv` that something else has made, such as `uv sync`, gets the packages that it lacks, but is never emptied.
 """
 
 import fcntl
@@ -36,6 +38,8 @@ VENV = ROOT / ".venv"
 PYTHON = str(VENV / "bin" / "python")
 READY = VENV / "ready"
 LOG = VENV / "install.log"
+ADOPTED = "adopted"
+"""The name of a file in .venv that says that this script has not made it."""
 # Builds without profile-guided optimisation, which is pyenv's default, run about 20% slower. Debian's builds use it,
 # but reveal that only through an empty PGO_PROF_USE_FLAG.
 PROBE = """
@@ -193,14 +197,59 @@ def refuse_a_link() -> None:
 
 
 def empty_venv() -> None:
-    """Empty or create .venv, removing the stamp first."""
+    """Empty or create .venv, removing the stamp first. The log's file stays, as the sign that this script made it."""
     READY.unlink(missing_ok=True)
     VENV.mkdir(exist_ok=True)
-    for entry in VENV.iterdir():
+    LOG.write_bytes(b"")
+    for entry in set(VENV.iterdir()) - {LOG}:
         if entry.is_dir() and not entry.is_symlink():
             shutil.rmtree(entry)
         else:
             entry.unlink()
+
+
+def create(lock: int) -> Interpreter:
+    """Make an empty environment, and return its interpreter."""
+    interpreter = choose()
+    say(f"making .venv with {interpreter.name} …")
+    if not interpreter.optimised:
+        say("this Python was built without optimisation, so MadKV runs a fifth slower than it could")
+    empty_venv()
+    run([interpreter.path, "-I", "-m", "venv", str(VENV)], lock)
+    return interpreter
+
+
+def is_foreign() -> bool:
+    """Return whether .venv has contents that this script has not created."""
+    names = {entry.name for entry in VENV.glob("*")}
+    return ADOPTED in names or (bool(names) and LOG.name not in names)
+
+
+def adopt() -> Interpreter:
+    """Return the interpreter of a foreign .venv, or give up if the recipes cannot use it."""
+    remedy = "It was not made by ./justw, which leaves it alone. Remove or rename it, and try again"
+    interpreter = ask(PYTHON)
+    if interpreter is None or interpreter.version < OLDEST:
+        give_up(f"{VENV} has no working Python 3.11 or newer. {remedy}")
+    if stamp() and stamp()[0] != str(ROOT):
+        give_up(f"{VENV} was made for {stamp()[0]}, and its scripts still point there. {remedy}")
+    if named := os.environ.get("MADKV_PYTHON"):
+        wanted = ask(named)
+        if wanted is None or wanted.version != interpreter.version:
+            give_up(f"{VENV} has {interpreter.name}, but MADKV_PYTHON is {named}. {remedy}")
+        interpreter = wanted
+    (VENV / ADOPTED).touch()
+    return interpreter
+
+
+def installer(lock: int) -> list[str]:
+    """Return the command that installs packages. An environment of uv gets them from uv, with the user's settings."""
+    settings = VENV / "pyvenv.cfg"
+    if shutil.which("uv") and settings.exists() and "\nuv = " in settings.read_text():
+        return ["uv", "pip", "install", "--python", PYTHON]
+    if not any(VENV.glob("lib/*/site-packages/pip/__init__.py")):
+        run([PYTHON, "-I", "-m", "ensurepip"], lock)
+    return [PYTHON, "-I", "-m", "pip", "install"]
 
 
 def can_be_updated() -> bool:
@@ -226,16 +275,11 @@ def install(needed: str, lock: int) -> None:
         if not is_ready(sets[0]):  # otherwise, recipes that need fewer sets keep working meanwhile
             os.utime(READY, (0, 0))  # stale until the installation completes
     else:
-        interpreter = choose()
+        interpreter = adopt() if is_foreign() else create(lock)
         made_for = [str(ROOT), interpreter.path, interpreter.name]
         sets = sets[: 1 + sets.index(needed)]
-        say(f"making .venv with {interpreter.name} …")
-        if not interpreter.optimised:
-            say("this Python was built without optimisation, so MadKV runs a fifth slower than it could")
-        empty_venv()
-        run([interpreter.path, "-I", "-m", "venv", str(VENV)], lock)
     say(f"installing {SETS[needed]} …")
-    run([PYTHON, "-I", "-m", "pip", "install", "-e", f".[{','.join(sets)}]"], lock)
+    run([*installer(lock), "-e", f".[{','.join(sets)}]"], lock)
     run([PYTHON, "-I", "-c", COMPILE], lock)
     fresh = VENV / "ready.new"
     fresh.write_text("\n".join([*made_for, " ".join(sets)]) + "\n")
@@ -245,16 +289,9 @@ def install(needed: str, lock: int) -> None:
 
 def is_ready(needed: str) -> bool:
     """Repeat the `ready` check of environment.sh, now that we hold the lock."""
-    made_for = stamp()
-    named = os.environ.get("MADKV_PYTHON")
-    return (
-        made_for[:1] == [str(ROOT)]
-        and (not named or made_for[1:2] == [named])
-        and needed in " ".join(made_for[3:4]).split()
-        and all(os.access(VENV / "bin" / program, os.X_OK) for program in ("python", "just"))
-        and READY.stat().st_mtime_ns == (ROOT / "setup.py").stat().st_mtime_ns
-        and not any(VENV.glob("lib/*/site-packages/madkv/__init__.py"))
-    )
+    script = Path(__file__).resolve().with_name("environment.sh")
+    command = ["/bin/sh", "-c", '. "$0"; root=$1; ready "$2"', str(script), str(ROOT), needed]
+    return subprocess.run(command, cwd=ROOT).returncode == 0
 
 
 def main(needed: str) -> None:

@@ -2,6 +2,11 @@
 # and has the package set (see bootstrap.py), `ensure SET` returns without starting a process, because every benchmark
 # client goes through it.
 
+has_package() {
+    set -- .venv/lib/*/site-packages/"$1"/__init__.py
+    [ -f "$1" ]
+}
+
 # .venv/ready holds the checkout path, the requested interpreter, its version, and the installed sets. Its mtime is that
 # of the setup.py it was built from.
 ready() {
@@ -9,9 +14,9 @@ ready() {
     [ setup.py -nt .venv/ready ] && return 1
     [ setup.py -ot .venv/ready ] && return 1
     # Without -e, `pip install .` replaces the link to the sources by a copy, which would ignore all edits.
-    for copy in .venv/lib/*/site-packages/madkv/__init__.py; do
-        [ -f "$copy" ] && return 1
-    done
+    has_package madkv && return 1
+    # `uv sync` removes the sets that go beyond `dev`.
+    case $1 in peers | fuzz) has_package pysyncobj || return 1 ;; esac
     { IFS= read -r made_for && IFS= read -r made_with && read -r _ && read -r sets; } <.venv/ready || return 1
     [ "$made_for" = "$root" ] || return 1
     case " $sets " in *" $1 "*) ;; *) return 1 ;; esac
@@ -22,7 +27,7 @@ ready() {
 ensure() {
     ready "$1" && return
     for candidate in ${MADKV_PYTHON:+"$MADKV_PYTHON"} python3 python3.14 python3.13 python3.12 python3.11 \
-        "${PYENV_ROOT:-$HOME/.pyenv}"/versions/*/bin/python3; do
+        "${PYENV_ROOT:-$HOME/.pyenv}"/versions/*/bin/python3 .venv/bin/python; do
         if "$candidate" -c 'import fcntl, sys; sys.exit(sys.version_info < (3, 11))' </dev/null >/dev/null 2>&1; then
             "$candidate" -I justmod/bootstrap.py "$1" </dev/null >&2 || exit 1
             return

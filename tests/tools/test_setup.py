@@ -186,6 +186,7 @@ def test_a_checkout_by_git_for_windows_starts(checkout: Path) -> None:
 
 
 def test_a_missing_python_is_reported(checkout: Path) -> None:
+    shutil.rmtree(checkout / ".venv")
     empty = checkout / "empty"
     empty.mkdir()
     environment = {"PATH": str(empty), "HOME": str(empty)}
@@ -291,6 +292,21 @@ def test_an_environment_of_another_checkout_is_left_alone(tmp_path: Path, made_f
     assert (root / ".venv").is_symlink()
 
 
+@pytest.mark.parametrize(
+    ("version", "why"),
+    [("3 10 4", "no working Python 3.11"), ("", "no working Python"), ("3 13 0", "but MADKV_PYTHON is")],
+)
+@pytest.mark.parametrize("files", [[], ["adopted", "install.log"]])
+def test_an_unusable_environment_of_the_user_is_left_alone(tmp_path, version, why, files) -> None:
+    shutil.copytree(ROOT / "justmod", tmp_path / "justmod")
+    shutil.copy2(ROOT / "setup.py", tmp_path)
+    make_files(tmp_path / ".venv", "lib/precious.py", *files)
+    make_interpreter(tmp_path / ".venv/bin", "python", version)
+    done = bootstrap_in(tmp_path)
+    assert (tmp_path / ".venv/lib/precious.py").exists()
+    assert done.returncode == 1 and why in done.stderr and "Remove or rename it" in done.stderr
+
+
 # --- Package sets -----------------------------------------------------------------------------------------------------
 
 
@@ -309,6 +325,7 @@ class Installer:
             monkeypatch.setattr(bootstrap, name, root / path)
         python = make_interpreter(root / ".venv/bin", "python", "3 12 1")
         make_interpreter(root / ".venv/bin", "just", "")
+        make_files(root, ".venv/install.log")
         monkeypatch.setattr(bootstrap.fcntl, "flock", lambda *_: None)  # normally released at process exit
         monkeypatch.setattr(bootstrap, "PYTHON", python)
         monkeypatch.setattr(bootstrap, "empty_venv", lambda: None)
@@ -347,6 +364,16 @@ def test_an_installed_copy_of_the_sources_is_replaced(installer: Installer, tmp_
     installer.need("bench")
     make_files(tmp_path, INSTALLED_COPY)
     assert installer.need("recipes") == ".[recipes,bench]"
+
+
+def test_a_set_that_uv_has_removed_is_installed_again(installer: Installer, tmp_path: Path) -> None:
+    package = ".venv/lib/python3.12/site-packages/pysyncobj/__init__.py"
+    installer.need("peers")
+    make_files(tmp_path, package)
+    assert installer.need("peers") == ""
+    (tmp_path / package).unlink()
+    assert installer.need("dev") == ""
+    assert "peers" in installer.need("peers")
 
 
 def test_installed_sets_keep_working_if_an_addition_fails(installer: Installer) -> None:
