@@ -105,7 +105,8 @@ class ReadIndex:
         confirmed = self.confirmed_round
         while self.rounds:
             number, index, reads = self.rounds[0]
-            if number > confirmed:
+            is_confirmed = number <= confirmed
+            if not is_confirmed:
                 return
             self.rounds.popleft()
             self._release(reads, index)
