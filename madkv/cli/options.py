@@ -42,17 +42,27 @@ def add_command(
     return command
 
 
+class _StoreAddresses(argparse.Action):
+    """Also records the option's spelling: unlike `--address`, `--managers` refuses a server."""
+
+    def __call__(self, parser: object, options: argparse.Namespace, values: object, name: str | None = None) -> None:
+        options.managers = values
+        options.may_be_server = name == "--address"
+
+
 def add_managers(command: argparse.ArgumentParser, note: str = "") -> None:
     """Add `--address` and `--dir` to an operator command. `note` is inserted into the help text of `--address`."""
     command.add_argument(
         "--address",
         "--managers",
+        action=_StoreAddresses,
         dest="managers",
         type=_normalise,
         default=Default(DEFAULT_ADDRESS),
         metavar="A,B,C",
         help=f"HOST:PORT of machines or managers{note}; {_ADDRESS_DEFAULT}",
     )
+    command.set_defaults(may_be_server=True)
     _add_directory(command)
 
 
