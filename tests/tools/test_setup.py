@@ -108,6 +108,18 @@ def test_justw_extracts_tls_from_its_arguments(checkout: Path) -> None:
     assert call(checkout, f"{checkout}/justw", *words, MADKV_TLS="/there")[0] == ["/there", *named]
 
 
+def test_justw_passes_tls_on_where_the_recipe_needs_it(checkout: Path) -> None:
+    def last_word(*words):
+        return call(checkout, f"{checkout}/justw", *words)[0][-1]
+
+    assert last_word("chaos::partitions", "tls=no") == "tls=no"
+    assert last_word("p2::service", "m", "tls=yes") == "m"
+    (checkout / "tls=yes.m").mkdir()
+    assert last_word("p2::service", "m", "tls=yes") == "tls=yes"
+    (checkout / "backer.m").mkdir()
+    assert last_word("p2::service", "m", "tls=yes") == "m"
+
+
 def test_justw_without_tls_clears_the_tls_variables(checkout: Path) -> None:
     """`tls=no` overrides the environment, even for recipes that have no such option."""
     just = checkout / ".venv" / "bin" / "just"

@@ -44,7 +44,7 @@ class Invocation:
         self._recipe = recipe
         self._defaults = defaults
         self._known_options = OPTIONS.get(recipe.rpartition("::")[2])
-        self._typed = _without_defaults(words, list(defaults.values()))
+        self._typed = _without_defaults(words, defaults)
         self._arguments: dict[str, str] = {}
         self._options: list[str] = []
         self.tls: str | None = None
@@ -62,8 +62,14 @@ class Invocation:
                 self._take_assignment(assignment, position, follows_flag)
             elif FLAG.match(word) or follows_flag or not unfilled:
                 self._options.append(word)
-            else:
+            elif not self._options or len(defaults) == 1:
                 self._set(unfilled.pop(0), word)
+            elif "crashing" in defaults and position < len(defaults):
+                # An option may stand in for one of the arguments that only name a fuzzer's log.
+                self._set(list(defaults)[position], word)
+            else:
+                # It is unclear whether the option stands in for an argument, or was inserted before one.
+                raise UsageError(f"write {shlex.join(self._options)} after all arguments; {self._usage()}")
             follows_flag = bool(FLAG.match(word)) and "=" not in word
 
     def words(self) -> list[str] | None:
@@ -81,7 +87,7 @@ class Invocation:
     def _take_assignment(self, assignment: re.Match[str], position: int, follows_flag: bool) -> None:
         word, name, value = assignment[0], assignment[1].lower().replace("-", "_"), assignment[2]
         if name in self._defaults:
-            self._set(name, os.path.expanduser(value))
+            self._set(name, f"./{value}" if ASSIGNMENT.match(value) else os.path.expanduser(value))
         elif name == "tls" and value in TLS_COMMANDS:
             self.tls = value
         elif follows_flag:  # It may be that flag's value.
@@ -111,10 +117,14 @@ class Invocation:
         return None
 
     def _correction(self, position: int, name: str, value: str) -> str:
-        if similar := difflib.get_close_matches(name, [*self._defaults, *(self._known_options or ())]):
+        known = [*self._defaults, *(self._known_options or ())]
+        if similar := difflib.get_close_matches(name, known) or [each for each in known if name in each.split("_")]:
             return f"Did you mean: {self._command_with(position, f'{similar[0]}={value}')}"
-        dashed = f"--{name.replace('_', '-')}={value}"
-        return f"The options that --help lists need their dashes: {self._command_with(position, dashed)}"
+        flag = f"--{name.replace('_', '-')}"
+        advice = f"If --help lists {flag}, write: {self._command_with(position, f'{flag}={value}')}"
+        if list(self._defaults)[position:] in (["backer_path"], ["backer_prefix"]):
+            advice += f"\nIf it is a directory, write: {self._command_with(position, f'./{self._typed[position]}')}"
+        return advice
 
     def _command_with(self, position: int, word: str) -> str:
         return shlex.join(["./justw", self._recipe, *self._typed[:position], word, *self._typed[position + 1 :]])
@@ -125,11 +135,17 @@ class Invocation:
         return " ".join(["usage: ./justw", self._recipe, *arguments, *options, "[OPTIONS]"])
 
 
-def _without_defaults(words: Sequence[str], defaults: Sequence[str | None]) -> list[str]:
+def _without_defaults(words: Sequence[str], defaults: dict[str, str | None]) -> list[str]:
     """Return the words that the user typed. `just` has appended the defaults of the remaining parameters."""
     typed = list(words)
-    while 0 < len(typed) <= len(defaults) and typed[-1] == defaults[len(typed) - 1]:
-        typed.pop()
+    if len(typed) == len(defaults):
+        for name, default in reversed(defaults.items()):
+            # In `p2::server 1 --api-port 3777`, the value happens to be the default of its position.
+            flag = f"--{name.replace('_', '-')}"
+            is_flag_value = len(typed) > 1 and typed[-2] in (flag, f"{flag}s")
+            if typed[-1] != default or is_flag_value:
+                break
+            typed.pop()
     return typed
 
 
