@@ -222,7 +222,11 @@ def create(lock: int) -> Interpreter:
 def is_foreign() -> bool:
     """Return whether .venv has contents that this script has not created."""
     names = {entry.name for entry in VENV.glob("*")}
-    return ADOPTED in names or (bool(names) and LOG.name not in names)
+    if ADOPTED in names or (names and LOG.name not in names):
+        return True
+    # After a failed first installation, the user may have filled it with uv.
+    installers = VENV.glob("lib/*/site-packages/madkv-*.dist-info/INSTALLER")
+    return READY.name not in names and any(path.read_text().strip() == "uv" for path in installers)
 
 
 def adopt() -> Interpreter:

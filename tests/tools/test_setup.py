@@ -25,6 +25,7 @@ ROOT = Path(__file__).resolve().parents[2]
 # Put a working interpreter first, so that no test waits on broken ones.
 PATH = f"{Path(sys.executable).parent}:{os.defpath}"
 INSTALLED_COPY = ".venv/lib/python3.12/site-packages/madkv/__init__.py"
+INSTALLER = "lib/python3.12/site-packages/madkv-1.dist-info/INSTALLER"
 FAKE_INTERPRETER = '#!/bin/sh\nprintf "%s|" "$PWD" "$0" "$@"\n'
 FAKE_BOOTSTRAP = """
 import os, sys
@@ -308,11 +309,13 @@ def test_an_environment_of_another_checkout_is_left_alone(tmp_path: Path, made_f
     ("version", "why"),
     [("3 10 4", "no working Python 3.11"), ("", "no working Python"), ("3 13 0", "but MADKV_PYTHON is")],
 )
-@pytest.mark.parametrize("files", [[], ["adopted", "install.log"]])
+@pytest.mark.parametrize("files", [[], ["adopted", "install.log"], ["install.log", INSTALLER]])
 def test_an_unusable_environment_of_the_user_is_left_alone(tmp_path, version, why, files) -> None:
     shutil.copytree(ROOT / "justmod", tmp_path / "justmod")
     shutil.copy2(ROOT / "setup.py", tmp_path)
     make_files(tmp_path / ".venv", "lib/precious.py", *files)
+    if INSTALLER in files:
+        (tmp_path / ".venv" / INSTALLER).write_text("uv")
     make_interpreter(tmp_path / ".venv/bin", "python", version)
     done = bootstrap_in(tmp_path)
     assert (tmp_path / ".venv/lib/precious.py").exists()

@@ -94,7 +94,7 @@ def measure_outage(seconds: int, *, is_frozen: bool) -> bool:
                 (store.pause if is_frozen else store.kill)(machine)
             site.wait_for_request(timed_out=True)
             began = time.monotonic()
-            time.sleep(seconds)
+            time.sleep(seconds)  # the outage that is measured
             ended = time.monotonic()
         finally:
             for machine in store.machines:
