@@ -412,7 +412,7 @@ def test_a_blocking_lock_is_exclusive_renewed_and_released_after_an_exception(se
             while lock.seconds_left <= left:
                 left = lock.seconds_left
                 store.get(name)
-                time.sleep(0.01)
+                time.sleep(0.01)  # A renewal sends no notice.
             lock.put(name + b"/here", b"")
             _ = 1 / 0
         assert store.scan(name, name + b"~") == []
