@@ -2,6 +2,7 @@
 
 import pytest
 
+from tools.sim.faults.cluster import PROBE_SECONDS_MAX, QUIET_SECONDS
 from tools.sim.queues import JOBS_PER_CLIENT, QueueSimulation
 from tools.sim.seeds import QUEUES_FIRST
 
@@ -20,14 +21,16 @@ def test_a_seed_determines_the_run():
 
 
 def test_the_probes_of_a_killed_client_do_not_count_as_blocked(logged_failures):
-    seed = 4465725886
-    simulation = QueueSimulation(seed)
-    probe = simulation.nemesis._probe
+    simulation = QueueSimulation(QUEUES_FIRST)
+    nemesis = simulation.nemesis
+    start_faults = nemesis.start
 
-    def probe_and_kill(alive):
-        probe(alive)
-        simulation.clients[0].kill()  # as a poisonous job may
+    def probe_and_kill():
+        nemesis._probe(nemesis.faults[1:])
+        for client in simulation.clients:
+            client.kill()  # as a poisonous job may
+        simulation.world.later(PROBE_SECONDS_MAX, start_faults)
 
-    simulation.nemesis._probe = probe_and_kill
-    assert simulation.run(seed).counts["probes"] > 0
+    nemesis.start = lambda: simulation.world.later(QUIET_SECONDS, probe_and_kill)
+    assert simulation.run(QUEUES_FIRST).counts["probes"] > 0
     logged_failures.clear()
