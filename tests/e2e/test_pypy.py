@@ -73,10 +73,11 @@ class Abandoned(Exception):
 
 def test_finished_and_abandoned_backups_leave_no_reader_slot_behind(store: Store) -> None:
     assert BACKUPS > READERS_MAX
-    admin, records, slots_during = AdminClient(store.address, store.operator), [], []
+    admin = AdminClient(store.address, store.operator)
+    records = []
 
     def abandon(point: object, page: object) -> None:
-        slots_during.append(max(store.reader_slots()))
+        store.wait_until(lambda: store.reader_slots() == [1, 1, 1], "an open view without a reader slot")
         raise Abandoned
 
     for number in range(BACKUPS):
@@ -87,7 +88,6 @@ def test_finished_and_abandoned_backups_leave_no_reader_slot_behind(store: Store
                 read_all(admin, records.clear, abandon)
         # Each node keeps one slot for its own reads. Only a collection would free a slot that it had merely dropped.
         store.wait_until(lambda: store.reader_slots() == [1, 1, 1], "the release of the reader slots")
-    assert min(slots_during) > 1, "the test does not see a backup's slots"
 
 
 def test_the_metrics_report_the_pauses_of_the_collector(store: Store) -> None:
