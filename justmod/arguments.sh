@@ -3,6 +3,8 @@
 # `just` fills the parameters by position, so an option may have landed in one of them. If so, tools/recipes/arguments.py
 # prints a command that runs the recipe again, with each word in its place.
 
+. "$root/justmod/nohup.sh" # This shell may have to wait for a whole installation.
+
 may_be_misplaced() {
     position=0
     for word; do
