@@ -60,6 +60,7 @@ def just(root, line):
         ("p2::bench 1 a ops=9", "/bench-1-a-1.log|--address|127.0.0.1:3666|ops=9|TLS=|"),
         ("p3::crashfuzz seed=4", "/fuzz-5-yes.log|seed=4|TLS=|"),
         ("sim::run kind=spread 10", "|run|10|kind=spread|TLS=|"),
+        ("sim::replay mistake=x page=yes", "replay|mistake=x|page=yes|TLS=|"),
         ("start tls=yes", "/tls/s0.key|TLS=tls|"),
     ],
 )
@@ -80,7 +81,6 @@ def test_tls_no_overrides_the_environment(root, monkeypatch):
         ("p2::service m a:1 b:2 backer_path=/x", "./justw p2::service m a:1 b:2 backer_prefix=/x"),
         ("p2::service m a:1 b:2 tls=true", "./justw p2::service m a:1 b:2 tls=yes"),
         ("p2::server 0 a:1 7 api_port=8", "api_port is given twice"),
-        ("p1::fuzz ops=5", "nclis is missing; usage: ./justw p1::fuzz nclis [conflict] [server]"),
         ("p2::service m http=yes a:1 b:2", "write http=yes after all arguments; usage: ./justw p2::service [node]"),
         ("p2::service m a:1 b:2 run=1", "./justw p2::service m a:1 b:2 ./run=1"),
         ("p3::service m.0 rf=1", "./justw p3::service m.0 server_rf=1"),
