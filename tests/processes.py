@@ -26,6 +26,7 @@ from madkv.host.ports import free_ports
 from madkv.status import query
 from tests.waiting import wait_until
 from tools.harness import forking
+from tools.harness.ports import free_port_range
 
 ROOT = Path(__file__).resolve().parents[1]
 TWISTD = Path(sys.executable).with_name("twistd")
@@ -174,7 +175,8 @@ class StoreProcess(Process):
     """
 
     def __init__(self, directory: Path, *words: str, files: int | None = None) -> None:
-        address = () if (directory / "ADDRESSES").exists() else (free_address(),)
+        partitions = int(words[words.index("--partitions") + 1]) if "--partitions" in words else 0
+        address = () if (directory / "ADDRESSES").exists() else (f"127.0.0.1:{free_port_range(1 + partitions)}",)
         command = madkv_command("start", *address, "--dir", directory, *words)
         super().__init__(command if files is None else with_files(files, command))
         try:
