@@ -80,7 +80,7 @@ def test_a_plan_ends_with_its_range(count):
 def test_a_long_walk_reads_ahead_for_several_parts_at_once():
     span = Span(b"a", None, 10, BULK_BYTES // 4)
     assert [span.in_bulk(number) for number in range(5)] == [
-        whole := [Span(b"a", None, 45, BULK_BYTES * 9 // 8)],
+        whole := [Span(b"a", None, 40, BULK_BYTES)],
         [],
         [],
         [],
