@@ -152,7 +152,6 @@ def test_each_node_gets_the_command_line_for_its_role(shape: Topology, node: str
 
 
 def test_with_http_each_node_gets_its_own_additional_port() -> None:
-    """Each node gets an additional port. Recipes also accept `http=` directly after the node."""
     shape = Topology.local(range(1, 28), 2, 3, 3, p2p=True)
     for at, node in enumerate(shape.nodes()):
         assert shape.command(node, "d")[-2:] == ["--http", f"127.0.0.1:{19 + at}"]
