@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.processes import ROOT
+from tools.common.options import Parser
 
 pytestmark = pytest.mark.gate
 
@@ -61,6 +62,7 @@ def just(root, line):
         ("p3::crashfuzz seed=4", "/fuzz-5-yes.log|seed=4|TLS=|"),
         ("sim::run kind=spread 10", "|run|10|kind=spread|TLS=|"),
         ("sim::replay mistake=x page=yes", "replay|mistake=x|page=yes|TLS=|"),
+        ("bench::cpu tls=yes runs=1", "|runs=1|TLS=tls|"),
         ("start tls=yes", "/tls/s0.key|TLS=tls|"),
     ],
 )
@@ -75,6 +77,15 @@ def test_tls_no_overrides_the_environment(root, monkeypatch):
     assert just(root, "p1::client tls=no").stdout.endswith("|127.0.0.1:3777|TLS=|")
 
 
+@pytest.mark.parametrize(("settings", "true", "false"), [({}, "no", "yes"), ({"always_tls": True}, "yes", "no")])
+def test_a_tool_without_the_option_accepts_only_the_tls_mode_that_it_uses(settings, true, false, capsys):
+    parser = Parser(**settings)
+    parser.parse_args([f"tls={true}"])
+    with pytest.raises(SystemExit):
+        parser.parse_args([f"tls={false}"])
+    assert f"unrecognized arguments: tls={false}; usage: " in capsys.readouterr().err
+
+
 @pytest.mark.parametrize(
     ("line", "advice"),
     [
@@ -84,6 +95,7 @@ def test_tls_no_overrides_the_environment(root, monkeypatch):
         ("p2::service m http=yes a:1 b:2", "write http=yes after all arguments; usage: ./justw p2::service [node]"),
         ("p2::service m a:1 b:2 run=1", "./justw p2::service m a:1 b:2 ./run=1"),
         ("p3::service m.0 rf=1", "./justw p3::service m.0 server_rf=1"),
+        ("p1::fuzz ops=5", "nclis is missing; usage: ./justw p1::fuzz nclis [conflict]"),
         ("start dir=/x", "./justw start --dir=/x"),
     ],
 )

@@ -1,23 +1,17 @@
 """The recipes' setup scripts, tested without a real installation, which needs half a minute and a network."""
 
-import io
 import os
 import pwd
 import shutil
 import subprocess
 import sys
-import tarfile
-import threading
 from collections.abc import Iterator
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from tests.needs import need
-from tools.course import ycsb
-from tools.recipes import clean
+from tests.tools.files import make_files
 
 pytestmark = pytest.mark.slow
 
@@ -114,6 +108,8 @@ def test_justw_passes_tls_on_where_the_recipe_needs_it(checkout: Path) -> None:
         return call(checkout, f"{checkout}/justw", *words)[0][-1]
 
     assert last_word("chaos::partitions", "tls=no") == "tls=no"
+    assert last_word("bench::idle", "tls=yes") == last_word("bench", "idle", "tls=yes") == "tls=yes"
+    assert last_word("cluster::up", "tls=no") == "tls=no"
     assert last_word("p2::service", "m", "tls=yes") == "m"
     (checkout / "tls=yes.m").mkdir()
     assert last_word("p2::service", "m", "tls=yes") == "tls=yes"
@@ -432,128 +428,3 @@ def test_a_failed_installation_says_why(
         bootstrap.run(["/bin/sh", "-c", 'echo "$0"; exit 1', line], lock.fileno())
     *shown, last = capsys.readouterr().err.splitlines()
     assert shown == [f"  {line}"] and last.startswith("madkv: the installation failed: ") and said in last
-
-
-# --- tree and clean --------------------------------------------------------------------------------------------------
-
-
-def make_files(root: Path, *names: str) -> None:
-    for name in names:
-        (root / name).parent.mkdir(parents=True, exist_ok=True)
-        (root / name).write_text("")
-
-
-def test_clean_removes_only_build_artefacts(tmp_path: Path) -> None:
-    make_files(tmp_path, "madkv.egg-info/x", ".ruff_cache/x", ".coverage.1", "madkv/__pycache__/a.pyc", "report/r.md")
-    make_files(tmp_path, "twisted/plugins/dropin.cache", ".venv/lib/__pycache__/b.pyc", "madkv/a.py", "ycsb/bin/ycsb")
-    found = sorted(str(path.relative_to(tmp_path)) for path in clean.by_products(tmp_path))
-    expected = [".coverage.1", ".ruff_cache", "madkv.egg-info", "madkv/__pycache__", "twisted/plugins/dropin.cache"]
-    assert found == expected
-
-
-@pytest.mark.parametrize("tool", ["check", "recipes.clean", "recipes.kill", "recipes.tree", "course.ycsb"])
-def test_outside_a_checkout_nothing_is_done(tmp_path: Path, tool: str) -> None:
-    """For an installed MadKV, the parent directory holds unrelated packages."""
-    for name in ("madkv", "tools"):
-        shutil.copytree(ROOT / name, tmp_path / name, ignore=shutil.ignore_patterns("__pycache__"))
-    make_files(tmp_path, "other.egg-info/x", "build/lib.py", "dist/main.py", ".coverage.1")
-    before = sorted(tmp_path.glob("**/*.*"))
-    done = subprocess.run(
-        [sys.executable, "-B", "-m", f"tools.{tool}"], cwd=tmp_path, capture_output=True, text=True, timeout=20
-    )
-    assert (done.returncode, done.stdout) == (1, "")
-    assert (
-        done.stderr
-        == f"madkv: {tmp_path} is not a checkout of MadKV (it has no Justfile), so there is nothing to do here\n"
-    )
-    assert sorted(tmp_path.glob("**/*.*")) == before
-
-
-# --- YCSB ------------------------------------------------------------------------------------------------------------
-
-
-def archive(*names: str) -> bytes:
-    packed = io.BytesIO()
-    with tarfile.open(fileobj=packed, mode="w:gz") as tar:
-        for name in names:
-            entry = tarfile.TarInfo(name)
-            entry.size = 5
-            tar.addfile(entry, io.BytesIO(b"hello"))
-    return packed.getvalue()
-
-
-@pytest.fixture
-def release() -> Iterator[str]:
-    good = archive("ycsb-0.17.0/bin/ycsb", "ycsb-0.17.0/workloads/workloada")
-    bodies = {
-        "/good": good,
-        "/cut": good[: len(good) // 2],
-        "/other": archive("something/else"),
-        "/outside": archive("ycsb-0.17.0/bin/ycsb", "../outside"),
-        "/page": b"<html>log in first</html>",
-    }
-
-    class Handler(BaseHTTPRequestHandler):
-        def do_GET(self) -> None:
-            body = bodies.get(self.path)
-            self.send_response(200 if body is not None else 404)
-            self.end_headers()
-            self.wfile.write(body or b"")
-
-        def log_message(self, format: str, *args: object) -> None:
-            pass
-
-    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
-        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
-        thread.start()
-        yield f"http://127.0.0.1:{server.server_port}"
-        server.shutdown()
-        thread.join()
-
-
-def fetch(monkeypatch: pytest.MonkeyPatch, root: Path, url: str) -> int:
-    monkeypatch.setattr(ycsb, "checkout", lambda: root)
-    monkeypatch.setenv("MADKV_YCSB_URL", url)
-    monkeypatch.setenv("no_proxy", "127.0.0.1")
-    return ycsb.main()
-
-
-def test_ycsb_is_fetched_once(tmp_path: Path, release: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert fetch(monkeypatch, tmp_path, f"{release}/good") == 0
-    assert (tmp_path / "ycsb" / "bin" / "ycsb").read_text() == "hello"
-    assert fetch(monkeypatch, tmp_path, f"{release}/missing") == 0
-    assert [path.name for path in tmp_path.iterdir()] == ["ycsb"]
-
-
-def test_ycsb_unpacks_without_tarfile_filters(tmp_path: Path, release: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Python before 3.11.4 has no extraction filters."""
-    unpack = tarfile.TarFile.extractall
-
-    def extractall(self: Any, path: Any = ".", members: Any = None, *, numeric_owner: bool = False) -> None:
-        self.extraction_filter = lambda member, _: member
-        unpack(self, path, members, numeric_owner=numeric_owner)
-
-    monkeypatch.setattr(tarfile.TarFile, "extractall", extractall)
-    monkeypatch.delattr(tarfile, "data_filter", raising=False)
-    root = tmp_path / "root"
-    root.mkdir()
-    assert fetch(monkeypatch, root, f"{release}/outside") == 1
-    assert not list(root.iterdir()) and not (tmp_path / "outside").exists()
-    assert fetch(monkeypatch, root, f"{release}/good") == 0
-    assert (root / "ycsb" / "bin" / "ycsb").read_text() == "hello"
-
-
-@pytest.mark.parametrize("path", ["/cut", "/other", "/outside", "/page", "/missing", None])
-def test_a_failed_ycsb_download_leaves_nothing_behind(
-    tmp_path: Path,
-    release: str,
-    monkeypatch: pytest.MonkeyPatch,
-    capsys: pytest.CaptureFixture[str],
-    path: str | None,
-) -> None:
-    root = tmp_path / "root"
-    root.mkdir()
-    assert fetch(monkeypatch, root, f"{release}{path}" if path else "http://127.0.0.1:1/nobody-here") == 1
-    announced, *error = capsys.readouterr().err.splitlines()
-    assert announced.startswith("fetching") and len(error) == 1
-    assert list(root.iterdir()) == [] and not (tmp_path / "outside").exists()

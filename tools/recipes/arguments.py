@@ -73,12 +73,20 @@ class Invocation:
             follows_flag = bool(FLAG.match(word)) and "=" not in word
 
     def words(self) -> list[str] | None:
-        """Return all arguments and then the options, or None if a required argument is missing.
+        """Return all arguments and then the options. Raises UsageError.
 
-        The program then gets the words as they are: an option such as `--help` or `mistake=` may replace that argument.
+        An option such as `--help` or `mistake=` may replace a required argument. The result is then None, and the
+        program gets the words as they are.
         """
-        arguments = [value for value in (self._defaults | self._arguments).values() if value is not None]
-        return [*arguments, *self._options] if len(arguments) == len(self._defaults) else None
+        arguments = []
+        for name, value in (self._defaults | self._arguments).items():
+            if value is not None:
+                arguments.append(value)
+            elif len(self._defaults) == 1 or any(map(FLAG.match, self._options)):
+                return None
+            else:
+                raise UsageError(f"{name} is missing; {self._usage()}")
+        return [*arguments, *self._options]
 
     def _take_assignment(self, assignment: re.Match[str], position: int, follows_flag: bool) -> None:
         word, name, value = assignment[0], assignment[1].lower().replace("-", "_"), assignment[2]
@@ -164,12 +172,12 @@ def main() -> int:
         words.pop()
     try:
         invocation = Invocation(recipe, defaults, words)
+        arranged = invocation.words()
     except UsageError as error:
         complain(f"madkv {recipe}: {error}")
         return 2
     if invocation.tls:
         print(TLS_COMMANDS[invocation.tls])
-    arranged = invocation.words()
     if arranged is not None and arranged != words:
         print("exec", shlex.join([*just, recipe, *arranged]))
     return 0
