@@ -1,0 +1,41 @@
+"""Compares a key with its neighbours, without reading their values.
+
+An LMDB cursor reads the first page of each long value that it steps on. With a cold cache, stepping to both neighbours
+would triple the disk reads of a Put. So their keys are taken from the leaf page, which the lookup has just read.
+"""
+
+from typing import Any
+
+import attrs
+
+from madkv.storage.data_file import RANDOM_RECORD_BYTES_MAX, table_bytes
+from madkv.storage.records import Damaged
+from madkv.storage.trees import PageFile, Tree
+
+LEAVES_PER_OVERFLOW_PAGE_MAX = 10
+"""In a table with fewer overflow pages, a cursor hardly ever steps on a long value."""
+
+
+@attrs.frozen
+class KeyOrder:
+    """The order of the keys in the table `name`. Threads may share it."""
+
+    _file: PageFile
+    _name: bytes
+
+    @staticmethod
+    def pays_off(stat: dict[str, int], is_random_access: bool) -> bool:
+        """Return whether a table with these statistics should use it. It costs more CPU time than a cursor does.
+
+        A file without random access is small enough to stay cached, unless its records are too long for that mode.
+        """
+        if stat["leaf_pages"] > LEAVES_PER_OVERFLOW_PAGE_MAX * stat["overflow_pages"]:
+            return False
+        return is_random_access or table_bytes(stat) > RANDOM_RECORD_BYTES_MAX * stat["entries"]
+
+    def confirms(self, txn: Any, key: bytes) -> bool:
+        """Return whether a key exists and is in order, as of a read transaction. If not, a cursor must decide."""
+        try:
+            return self._file.is_in_order(Tree.decode(txn.get(self._name)), key)
+        except (Damaged, OSError):
+            return False
