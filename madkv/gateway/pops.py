@@ -1,7 +1,7 @@
 """Recognises pops: commands that remove an element, and report it only in their reply. No I/O.
 
 After a timeout, nobody would learn which element such a command has taken. So the executor waits for its commit.
-For the same reason, it stops sending that commit when the client leaves.
+For the same reason, it stops sending that commit when the client gives up: see `presence`.
 """
 
 from madkv.gateway.resp import NULL_ARRAY, Reply, Words

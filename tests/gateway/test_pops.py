@@ -15,6 +15,7 @@ from madkv.gateway.factory import Gateway
 from tests.gateway.in_process import Client
 
 TIMEOUT_SECONDS = 10
+WORKER_TIMEOUT_SECONDS = 0.1
 DONE = ["ping", "done"]
 SCRIPTS = {
     "POP": "return redis.call('rpop', 'list')",
@@ -145,9 +146,47 @@ async def test_a_stalled_pop_holds_up_no_other_connection_beyond_the_timeout(fil
 async def test_a_worker_that_leaves_before_its_commit_takes_nothing(filled):
     leaving = [send(filled, "rpop list") for _ in range(3)]
     waiting = send(filled, "rpop list")
+    filled.reactor.advance(WORKER_TIMEOUT_SECONDS)
     for worker in leaving:
         worker.connection.connectionLost()
-    assert b"job" in await replies_of(waiting)
+    assert b"job" in await waiting.read_until(b"\r\n")
+
+
+@pytest.mark.parametrize("commands", ["rpop list", "reset; rpop list"])
+@ensureDeferred
+async def test_a_worker_that_gives_up_with_quit_takes_nothing(filled, commands):
+    worker = send(filled, commands)
+    filled.reactor.advance(WORKER_TIMEOUT_SECONDS)
+    worker.send(["quit"])
+    worker.connection.connectionLost()
+    assert b"job" in await replies_of(send(filled, "rpop list"))
+
+
+@pytest.mark.parametrize("store_seconds", [0, TIMEOUT_SECONDS / 2])
+@pytest.mark.parametrize(
+    "commands",
+    [
+        "rpop list",
+        "incr n; rpush list more; lpop list 2",
+        "multi; incr n; rpop list; exec",
+        "eval POP 0",
+        pytest.param("rpush list more; lpop list; " * 50 + "lpop list", id="long"),
+    ],
+)
+@ensureDeferred
+async def test_a_pop_runs_if_its_sender_closes_without_waiting(filled, commands, store_seconds):
+    filled.reactor.advance(TIMEOUT_SECONDS)
+    send(filled, commands).connection.connectionLost()
+    filled.reactor.advance(store_seconds)
+    assert (await replies_of(send(filled, "rpush list last"))).startswith(b":1\r\n")
+
+
+@ensureDeferred
+async def test_a_pop_that_nobody_awaits_keeps_its_timeout(filled, commits):
+    send(filled, "rpop list").connection.connectionLost()
+    answer = await commits.get()
+    filled.reactor.advance(TIMEOUT_SECONDS)
+    assert answer.called and not filled.executor.timeouts.deadlines
 
 
 @ensureDeferred
@@ -177,6 +216,7 @@ async def test_a_shared_commit_is_resent_only_for_the_worker_that_waits(
 
     def lose(writer, index, floor, replica, batch, response=None):
         monkeypatch.undo()
+        filled.reactor.advance(WORKER_TIMEOUT_SECONDS)
         leaving.connection.connectionLost()
         answered(writer, index, floor, replica, batch, ProtocolError("the connection is closed"))
 
@@ -192,6 +232,6 @@ async def test_a_shared_commit_is_resent_only_for_the_worker_that_waits(
     monkeypatch.setattr(Writer, "_send", send_and_lose)
     producer = send(filled, "rpush list second third")
     leaving, waiting = send(filled, "lpop list"), send(filled, "lpop list")
-    assert delivered in await replies_of(waiting)
+    assert delivered in await waiting.read_until(b"\r\n")
     assert leaving.connection not in filled.connections.values()
     assert (await replies_of(send(filled, "llen list"))).startswith(b":%d" % left)
