@@ -88,6 +88,25 @@ def test_a_long_walk_reads_ahead_for_several_parts_at_once():
     ]
 
 
+@pytest.mark.parametrize("reverse", [False, True])
+def test_a_step_that_cannot_be_prefetched_is_walked(reverse):
+    view = RecordingView(b"%04d" % number for number in range(1000))
+    view.prefetch = lambda *_, has_deadlines: False
+    (plan,) = Accesses(steps=[Span(b"", None, 10_000, 1 << 30, reverse)]).plans(has_deadlines=False)
+    view.run(plan)
+    assert view.visited == set(view.keys)
+
+
+def test_expired_keys_are_read_as_soon_as_they_are_listed():
+    view = RecordingView(b"%04d" % number for number in range(1000))
+    view.get = view.exists
+    (plan,) = Accesses(sweep=(b"", 1, 1000)).plans(has_deadlines=True)
+    next(plan)
+    for job in plan.send([view.keys]):
+        job(view)
+    assert view.visited == set(view.keys)
+
+
 def test_only_writes_that_return_a_value_read_it():
     accesses = Accesses()
     writes = single(PUT, b"p", b"v"), single(SWAP, b"s", b"v"), single(DELETE_RANGE, b"a", encode_range_delete(b"b", 7))
