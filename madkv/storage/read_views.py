@@ -13,6 +13,7 @@ the view keeps the transaction in which it was opened until that commit ends. Th
 A view that cannot go on raises Busy at its next step. It never makes a write fail.
 """
 
+import errno
 import threading
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
@@ -29,13 +30,20 @@ from madkv.storage.checked_table import STEP_ROWS, CheckedTable, Rows, take_rows
 from madkv.storage.data_file import DataFile
 from madkv.storage.reader import Reader
 from madkv.storage.records import Damaged, unseal, unseal_all
-from madkv.storage.saved_records import ABSENT, SavedRecords
+from madkv.storage.saved_records import ABSENT, FREE_BYTES_MIN, SavedRecords
 from madkv.storage.sums import Audit, Sum, summand
 from madkv.storage.trees import END
 from madkv.storage.views import reading
 
 MEMORY_BYTES_MAX = 2 * MIB
 """The saved records that all views of one store keep in memory. A machine may have many stores."""
+SHARED_MEMORY_BYTES_MAX = 32 * MIB
+"""A store whose disk has no room for a file may keep more, until all views of the process have this much together.
+
+A disk stays full after keys were deleted, because a data file never shrinks.
+"""
+SPILL_FREE_BYTES_MIN = FREE_BYTES_MIN + 2 * SHARED_MEMORY_BYTES_MAX
+"""With less free space, a file of half-empty pages would hold fewer records than the shared memory."""
 FIRST_STEP_BYTES = 4 * KIB
 """A walk begins with a small step, because a snapshot takes it on the reactor thread."""
 STEP_BYTES = 128 * KIB
@@ -66,11 +74,28 @@ class _Step:
     following: bytes
 
 
+class SharedMemory:
+    """The open views of several stores, and the limit for their saved records. Each store's threads use it."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self._bytes_max = bytes_max
+        self.views: set[ReadView] = set()
+
+    @property
+    def is_exhausted(self) -> bool:
+        """Whether the saved records in memory exceed the limit."""
+        return _memory_bytes(self.views) > self._bytes_max
+
+
+_PROCESS_MEMORY = SharedMemory(SHARED_MEMORY_BYTES_MAX)
+
+
 class ReadViews:
     """The open views of one store. The reactor thread opens them, and the writing thread saves records for them."""
 
-    def __init__(self, file: DataFile) -> None:
+    def __init__(self, file: DataFile, shared_memory: SharedMemory = _PROCESS_MEMORY) -> None:
         self.file = file
+        self.shared_memory = shared_memory
         self.views: set[ReadView] = set()
         self._lock = threading.Lock()
         self._committing: list[tuple[CheckedTable, Changes]] = []
@@ -87,6 +112,7 @@ class ReadViews:
                 view.close()
                 raise
             self.views.add(view)
+            self.shared_memory.views.add(view)
             if not self._committing:
                 view.release_transaction([])
 
@@ -110,7 +136,16 @@ class ReadViews:
     @property
     def memory_bytes(self) -> int:
         """The size of the saved records that are in memory."""
-        return sum(part.saved.memory_bytes for view in self.views.copy() for part in view.parts)
+        return _memory_bytes(self.views)
+
+    @property
+    def must_spill(self) -> bool:
+        """Whether a view that has just saved records in memory must move them to a file."""
+        if self.memory_bytes <= MEMORY_BYTES_MAX:
+            return False
+        free_bytes = self.file.free_bytes
+        has_room = free_bytes is None or free_bytes >= SPILL_FREE_BYTES_MIN
+        return has_room or self.shared_memory.is_exhausted
 
     def close_all(self, why: str) -> None:
         """End all views, with this reason for their readers."""
@@ -134,6 +169,7 @@ class ReadView:
         self._why_closed = self._why_closed or why  # This comes first, so that the writer stops taking the lock.
         with self._lock:
             self._owner.views.discard(self)
+            self._owner.shared_memory.views.discard(self)
             self.release_transaction([])
             for part in self.parts:
                 part.saved.clear()
@@ -148,7 +184,7 @@ class ReadView:
                 try:
                     yield
                 except (OSError, lmdb.Error) as error:
-                    self.close(f"the server cannot keep the old values of the keys that have changed: {error}")
+                    self.close(_explain(error))
                 except Damaged:  # The table no longer has this record, so the next view can succeed.
                     self.close("the old value of a key that has changed is damaged")
             if self._why_closed:
@@ -208,7 +244,7 @@ class ReadView:
             with self._locked():
                 rows, _ = take_rows(((key, _record_of(txn, part.table, key)) for key in keys), STEP_BYTES)
                 part.saved.add(rows)
-                if part.saved.memory_bytes and self._owner.memory_bytes > MEMORY_BYTES_MAX:
+                if part.saved.memory_bytes and self._owner.must_spill:
                     part.saved.spill()
             del keys[: len(rows)]
 
@@ -297,6 +333,19 @@ class ReadView:
                 start = step.following
         if count or not expected.matches(total):
             raise Busy("the records that were read do not match their table's count and sum")
+
+
+def _memory_bytes(views: set[ReadView]) -> int:
+    return sum(part.saved.memory_bytes for view in views.copy() for part in view.parts)
+
+
+def _explain(error: Exception) -> str:
+    """Return the operator's message for a failure of the saved records."""
+    problem = f"the server cannot keep the old values of the keys that have changed: {error}"
+    code = error.errno if isinstance(error, OSError) else getattr(error, "code", None)
+    if code in (errno.ENOSPC, errno.EDQUOT):
+        return f"{problem}; free space on its disk or enlarge it, or else write less meanwhile"
+    return problem
 
 
 def _record_of(txn: Any, table: CheckedTable, key: bytes) -> bytes:

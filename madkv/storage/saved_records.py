@@ -13,7 +13,7 @@ from typing import Any
 
 import lmdb
 
-from madkv.limits import MIB
+from madkv.limits import KIB, MIB
 from madkv.storage.checked_table import Rows, take_rows
 from madkv.storage.data_file import DataFile
 from madkv.storage.environment import LIBRARY
@@ -25,6 +25,8 @@ FREE_BYTES_MIN = 16 * MIB
 """The file leaves this much of the disk to clients' writes, in addition to the store's preallocated reserve."""
 MAP_AHEAD_BYTES = 64 * MIB
 """More than one transaction adds to the file."""
+SPILL_STEP_BYTES = 128 * KIB
+"""A spill checks the free space this often, so that a large one cannot fill the disk."""
 
 
 class SavedRecords:
@@ -76,7 +78,10 @@ class SavedRecords:
             max_spare_txns=0,
         )
         self._files.callback(self._spilled.close)
-        self.add(rows)
+        while rows:
+            step, _ = take_rows(rows, SPILL_STEP_BYTES)
+            self.add(step)
+            del rows[: len(step)]
 
     def check_room(self) -> None:
         """Raise OSError if there is a file, and clients' writes may soon need its space."""

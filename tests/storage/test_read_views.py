@@ -20,7 +20,7 @@ from madkv.storage.batch import Batch
 from madkv.storage.checked_table import CheckedTable
 from madkv.storage.data_file import DataFile
 from madkv.storage.overlay import with_changes
-from madkv.storage.read_views import ReadView
+from madkv.storage.read_views import ReadView, ReadViews, SharedMemory
 from madkv.storage.reader import Reader
 from madkv.storage.records import INDEX_BY_KEY, SUM_DIFFERS, Damaged, DiskFull
 from madkv.storage.saved_records import FREE_BYTES_MIN, SavedRecords
@@ -209,6 +209,7 @@ def test_deleting_everything_takes_bounded_memory_and_leaves_no_file(store, tmp_
 
 @pytest.mark.parametrize("has_spilled", [False, True])
 def test_a_full_disk_ends_the_view_and_not_the_write(store, monkeypatch, small_steps, has_spilled):
+    store.read_views = ReadViews(store.file, SharedMemory(60_000))
     pairs, _ = store.open_pairs()
     if has_spilled:
         overwrite(store, b"newer")
@@ -224,6 +225,51 @@ def test_a_view_with_few_changes_needs_no_disk_space(store, monkeypatch):
     pairs, _ = store.open_pairs()
     overwrite(store, None)
     assert dict(pairs) == dict.fromkeys(FILLED_KEYS[PAIRS], b"new")
+
+
+def view_with_saved(store, mebibytes):
+    """Return the pairs and the `close` of a view that needs this much of old values."""
+    keys = FILLED_KEYS[PAIRS][:mebibytes]
+    overwrite(store, bytes(MIB), keys)
+    view = store.open_pairs()
+    overwrite(store, None, keys)
+    return view
+
+
+def mebibytes_in(pairs):
+    return sum(value == bytes(MIB) for _, value in pairs)
+
+
+def test_on_a_full_disk_the_views_of_all_stores_share_32_mib(store, tmp_path_factory, monkeypatch):
+    monkeypatch.setattr(DataFile, "free_bytes", 0)
+    with closing(filled(tmp_path_factory.mktemp("other"))) as other:
+        first, close_first = view_with_saved(store, 28)
+        too_much, _ = view_with_saved(other, 5)
+        assert mebibytes_in(islice(first, 1)) == 1
+        with pytest.raises(Busy, match=r"No space left.*free space on its disk.*write less"):
+            next(too_much)
+        close_first()
+        later, _ = view_with_saved(other, 6)
+        assert mebibytes_in(later) == 6
+
+
+def test_a_view_returns_the_shared_memory_once_the_disk_has_room(store, monkeypatch):
+    with monkeypatch.context() as full_disk:
+        full_disk.setattr(DataFile, "free_bytes", 0)
+        pairs, _ = view_with_saved(store, 4)
+    overwrite(store, None)
+    assert store.read_views.memory_bytes == 0
+    assert mebibytes_in(pairs) == 4
+
+
+def test_a_large_spill_stops_when_the_disk_runs_low(store, monkeypatch):
+    saved = SavedRecords(store.file)
+    saved.add([(key, bytes(MIB)) for key in KEYS[:4]])
+    free_bytes = iter([FREE_BYTES_MIN])
+    monkeypatch.setattr(DataFile, "free_bytes", property(lambda file: next(free_bytes, FREE_BYTES_MIN - MIB)))
+    with pytest.raises(OSError, match="No space left"):
+        saved.spill()
+    saved.clear()
 
 
 def test_installing_a_snapshot_ends_the_views(store):
