@@ -31,7 +31,9 @@ EIGHTH = "34025152"
 """Version 0.6.0, which added load shedding of TLS handshakes. It also supports levels up to 7."""
 NINTH = "cc326487"
 """Version 0.7.0, which added zones and the sums of tables, and supports levels up to 8."""
-COMMITS = (RELEASED, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH)
+TENTH = "ef825821"
+"""Version 0.8.0, whose read views keep only the old values of changed keys. It also supports levels up to 8."""
+COMMITS = (RELEASED, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH)
 NEWEST = COMMITS[-1]
 SHARED = ROOT / ".released"
 
