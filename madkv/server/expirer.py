@@ -32,9 +32,9 @@ POLL_SECONDS = 0.25
 leader's group time jumps forward once it has applied its log.
 """
 DELETES_MIN, DELETES_MAX = 10, 1000
-"""The number of hidden keys that a round deletes: DELETES_MIN while clients are active, and DELETES_MAX at full speed.
-On top of DELETES_MIN, it deletes one for each key that got a TTL since the last round, so that deletion keeps up with
-the writes.
+"""The number of hidden keys that a round deletes: DELETES_MAX at full speed. While clients are active, it deletes
+DELETES_MIN for each interval since the last round, and one for each key that got a TTL meanwhile, so that deletion
+keeps up with the writes.
 """
 ROUND_ENTRIES_MAX = 100
 """The maximum number of entries in a round. It needs several only after more than DELETES_MAX keys got a TTL."""
@@ -173,7 +173,11 @@ class Expirer:
         While there is a backlog, the key count must fall with each round, however many keys clients write.
         """
         now, keys = self._clock.seconds(), self._fsm.expiry.count
-        self._keys_target = (keys if self._keys_target is None else min(keys, self._keys_target)) - DELETES_MIN
+        if self._keys_target is None:
+            self._keys_target = keys - DELETES_MIN
+        else:
+            intervals = max(1, int((now - self._proposed_at) / INTERVAL_SECONDS))  # A busy leader's rounds are long.
+            self._keys_target = min(keys, self._keys_target) - min(intervals * DELETES_MIN, DELETES_MAX)
         if self._if_idle != (self._fsm.last_applied, self.reads):
             self._active_at = now
         least = DELETES_MAX if now >= self._active_at + QUIET_SECONDS or now < self._hurries_until else 0

@@ -232,6 +232,13 @@ class DeletionTest(WithExpiringKeys):
         self.wait(QUIET_SECONDS + 3 * INTERVAL_SECONDS)
         self.assertEqual(self.fsm.expiring_keys, 0)
 
+    def test_a_late_round_deletes_as_much_as_punctual_ones_would_have(self) -> None:
+        self.hide(500)
+        before = self.fsm.expiring_keys
+        self.call(codec.GET, key=b"z")
+        self.clock.advance(20.5 * INTERVAL_SECONDS)
+        self.assertEqual(before - self.fsm.expiring_keys, 20 * DELETES_MIN)
+
     @pytest.mark.gate
     def test_deletion_keeps_up_with_large_transactions(self) -> None:
         left = len(self.hide(100))
