@@ -22,6 +22,7 @@ Reason = Literal[
     "cold_follower",
     "lagging_follower",
     "full_disk",
+    "long_job",
 ]
 
 throttled: Counter[Reason] = Counter()

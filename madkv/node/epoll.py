@@ -18,6 +18,7 @@ from typing import Any
 from twisted.internet.epollreactor import EPollReactor
 from twisted.logger import Logger
 
+from madkv.rpc.protocol import Priority
 from madkv.throttles import throttled
 from twisted import version
 
@@ -163,16 +164,15 @@ class DaemonReactor(EPollReactor):
 
     doIteration = doPoll
 
-    def _rank(self, event: tuple[int, int]) -> int:
+    def _rank(self, event: tuple[int, int]) -> tuple[int, int]:
         """Return an event's rank after an iteration that ran out of time.
 
-        The longest-waiting descriptor goes first, so that none starves. Peer connections follow, since a leader that
-        neglects them is deposed, and then the rest.
+        The longest-waiting descriptor goes first, so that none starves. The others follow by their priority.
         """
         descriptor = event[0]
         rank = self._backlog.get(descriptor, len(self._backlog))
-        is_urgent = getattr(self._selectables.get(descriptor), "is_urgent", False)
-        return 1 if is_urgent and rank else 2 * rank
+        priority = getattr(self._selectables.get(descriptor), "priority", Priority.CLIENT)
+        return priority if rank else 0, rank
 
 
 def epoll_reactor() -> EPollReactor:

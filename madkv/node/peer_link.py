@@ -30,7 +30,7 @@ from madkv.raft.messages import Message, SnapshotChunk
 from madkv.rpc.client import CONNECTION_ERRORS, RPCClientProtocol, dial
 from madkv.rpc.keepalive import DeadPeerDetector
 from madkv.rpc.log_throttle import TransientFailureLog
-from madkv.rpc.protocol import why_lost
+from madkv.rpc.protocol import Priority, why_lost
 from madkv.wire import codec
 from madkv.wire.boxes import Box
 from madkv.wire.codec import take_answer_field, take_answer_integer
@@ -91,7 +91,7 @@ class OutgoingProtocol(RPCClientProtocol):
     def connectionMade(self) -> None:
         """Start dead-peer detection."""
         super().connectionMade()
-        self.prioritise()  # A long Append takes several writes, and the heartbeats queue behind it.
+        self.prioritise(Priority.PEER)  # A long Append takes several writes, and the heartbeats queue behind it.
         if ISystemHandle.providedBy(self.transport):
             handle: Any = self.transport.getHandle()
             seconds = PEER_UNACKNOWLEDGED_SECONDS_MAX

@@ -11,6 +11,7 @@
 
 from collections import deque
 from collections.abc import Callable
+from enum import IntEnum
 from functools import partial
 from typing import Any
 
@@ -31,6 +32,9 @@ from madkv.wire.boxes import Box, Rest, parse_boxes
 FLUSH_BYTES = 64 * 1024
 """Boxes sent while handling one read are coalesced into writes of about this size at most."""
 
+READ_BYTES = 64 * 1024
+"""How much Twisted reads from a connection in one reactor iteration."""
+
 BATCH_RESPONSES = 8
 """How many responses share one system call when a connection has many requests in flight. One system call per response
 would cost as much as computing the response, whereas a single call for all of them would leave the client idle in the
@@ -44,6 +48,16 @@ divide this time among themselves.
 
 BOX_OVERHEAD = 400
 """The minimum memory overhead of a parsed box, which dominates when boxes are tiny."""
+
+
+class Priority(IntEnum):
+    """The order in which a busy DaemonReactor serves connections."""
+
+    PEER = 1
+    """A leader that neglects its heartbeats is deposed."""
+    JOB = 2
+    """A backup, a split or a comparison has one connection, and would starve among hundreds of clients."""
+    CLIENT = 3
 
 
 def why_lost(reason: Failure) -> str:
@@ -84,6 +98,7 @@ class BoxProtocol(Protocol):
     box_bytes_max = BOX_BYTES_MAX
     """The maximum box size."""
     _encrypt: Callable[[bytes], bytes] | None = None
+    _prioritised: Any = None  # the TCP transport, after `prioritise`
 
     def __init__(self, clock: IReactorTime, admission: Admission | None = None) -> None:
         """Prepare a connection. `admission` belongs to the accepting port, and is None for outgoing connections."""
@@ -160,10 +175,14 @@ class BoxProtocol(Protocol):
             self._next_slice = self._clock.callLater(0, self._resume_slice)
             self._stop_reading()
 
-    def prioritise(self) -> None:
-        """Have a busy DaemonReactor read and write this connection before those of clients."""
-        descriptor = getattr(self.transport, "transport", self.transport)  # unwrap a TLS transport
-        descriptor.is_urgent = True
+    def prioritise(self, priority: Priority) -> None:
+        """Serve this connection before those of clients, and in whole boxes. The remote side must be authorised.
+
+        A box of 1 MiB otherwise takes 16 reactor iterations, and those are long in a busy process.
+        """
+        self._prioritised = getattr(self.transport, "transport", self.transport)  # unwrap a TLS transport
+        self._prioritised.priority = priority
+        self._prioritised.SEND_LIMIT = BOX_BYTES_MAX
 
     def drop(self, why: str) -> None:
         """Abort the connection, and log the reason."""
@@ -312,8 +331,10 @@ class BoxProtocol(Protocol):
         if consumed and self._partial_box_timer is not None:
             self._partial_box_timer.cancel()
             self._partial_box_timer = None
+            self._update_read_size()
         self._handle()
         if self._rest or self._partial_box_timer is not None:
+            self._update_read_size()
             self._update_partial_box_timer()
         if self._rest or self._boxes or self._is_holding:
             self._waiting_bytes = waiting_bytes + len(data)
@@ -321,6 +342,11 @@ class BoxProtocol(Protocol):
                 self._report(progressed=consumed > 0)
             else:
                 self._fragment_received(len(data), progressed=consumed > 0)
+
+    def _update_read_size(self) -> None:
+        """Use long reads only while a box is incomplete, because each read allocates its full size."""
+        if self._prioritised is not None:
+            self._prioritised.bufferSize = BOX_BYTES_MAX if self._rest else READ_BYTES
 
     def _handle(self) -> None:
         if self._handling:

@@ -12,7 +12,7 @@ from twisted.internet.protocol import connectionDone
 from twisted.protocols.policies import ProtocolWrapper
 from twisted.python.failure import Failure
 
-from madkv.rpc.protocol import send_now, unsent_in
+from madkv.rpc.protocol import READ_BYTES, send_now, unsent_in
 from madkv.rpc.tls_records import Records, records_of
 
 
@@ -57,7 +57,11 @@ class TLSStream(ProtocolWrapper):
         self._flush()
 
     def dataReceived(self, data: bytes) -> None:
-        """Deliver the plaintext of all records that this data completes, in one piece."""
+        """Deliver the plaintext of all records that this data completes."""
+        if len(data) > READ_BYTES:  # OpenSSL's input buffer never shrinks, so keep it small.
+            for at in range(0, len(data), READ_BYTES):
+                self.dataReceived(data[at : at + READ_BYTES])
+            return
         if not self._is_established and not self.disconnecting:
             self._handshake(data)
             data = b""  # OpenSSL has it, including any records after the handshake

@@ -25,6 +25,7 @@ from madkv.model.status import Status
 from madkv.node.dialling import Dialler, connect_to
 from madkv.node.replica_host import ReplicaHost
 from madkv.rpc.client import CONNECTION_ERRORS, RPCClientProtocol
+from madkv.rpc.protocol import Priority
 from madkv.server.digests import Digests
 from madkv.wire import codec
 from madkv.wire.boxes import Box
@@ -75,7 +76,8 @@ class Comparer:
     async def compare(self, start: bytes, replicas: Collection[int], *, is_bulk: bool = False) -> Verdict[int]:
         """Compare the range from `start` on, and blame the replicas that differ from a majority.
 
-        `is_bulk` announces that the other ranges follow without pauses.
+        `is_bulk` says that the other ranges follow without pauses. They are then large, because each costs a Raft
+        round, which is slow in a busy group.
 
         Raises Busy unless a majority of the voters, including the leader, has compared equal.
         """
@@ -91,7 +93,9 @@ class Comparer:
     async def _compare(self, start: bytes, replicas: Collection[int], is_bulk: bool) -> Verdict[int]:
         mark, now = MARK_MIN + int.from_bytes(os.urandom(7)), self._clock.seconds()
         asked = [number for number in sorted(replicas) if self._left_out.get(number, -inf) <= now]
-        expecting = await self._ask_each(asked, step="expect_small", mark=mark, start=start, bulk=is_bulk or None)
+        expecting = await self._ask_each(asked, step="expect_small", mark=mark, start=start)
+        if is_bulk:  # Only the step for small ranges leaves out damaged replicas, so it comes first.
+            expecting = await self._ask_each(expecting, step="expect", mark=mark, start=start)
         for leader in sorted(expecting, key=lambda number: number != self._leader):
             if await self._ask_each([leader], step="mark", mark=mark):
                 self._leader = leader
@@ -148,6 +152,7 @@ class Comparer:
                 raise Busy("it has left the group")
             to = NodeId(self._node.setup.partition, number)
             connection = await connect_to(self._node, to, self.addresses[number], 2 * MARK_SECONDS_MAX)
+            connection.prioritise(Priority.JOB)
             self._connections[number] = connection
         response: Box = await connection.call(codec.COMPARE, fields)
         return response

@@ -108,6 +108,7 @@ class Seat:
         self._number = number
         self.state_machine, self.now_ms = group.fsm, group.replica.now_ms
         self.core, self.read_ahead = group.replica.core, None
+        self.damage = group.replica.damage
 
     def propose(self, operation: Operation, answered: Callback) -> None:
         if refusal := self._group.refusal_of(self._number):
@@ -121,7 +122,7 @@ class Seat:
             return
         self._group.replica.propose(operation, answered)
 
-    def read(self, key: bytes, released: Callable[[Any], None], reader: Hashable) -> None:
+    def read(self, key: bytes, released: Callable[[Any], None], reader: Hashable = None) -> None:
         if refusal := self._group.refusal_of(self._number):
             released(refusal)
         else:

@@ -16,6 +16,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
 from madkv.client.blocking import BlockingClient
+from madkv.rpc.protocol import Priority
 from tests import throttling
 from tests.processes import ROOT, Process
 
@@ -41,7 +42,7 @@ class Reader:
         case.addCleanup(self._other.close)
         self.again()
         self._case, self.what, self._error = case, what, error
-        self.is_urgent = False
+        self.priority = Priority.CLIENT
         case.reactor.addReader(self)
         case.addCleanup(case.reactor.removeReader, self)
 
@@ -121,14 +122,15 @@ class DaemonReactorTest(SynchronousTestCase):
         self.assertEqual([round(seconds, -2) for seconds in waits], [1000, 3000])
         third.cancel()
 
-    def test_peer_connections_have_priority_over_clients(self) -> None:
+    def test_peers_have_priority_over_jobs_and_jobs_over_clients(self) -> None:
         self.patch(daemon_reactor, "ITERATION_SECONDS", 0.0)
-        readers = {what: Reader(self, what) for what in "abcd"}
-        readers["d"].is_urgent = True
+        readers = {what: Reader(self, what) for what in "abcde"}
+        readers["d"].priority = Priority.JOB
+        readers["e"].priority = Priority.PEER
         self.reactor.doIteration(0)
         self.patch(daemon_reactor, "ITERATION_SECONDS", SECONDS_MAX)
         self.reactor.doIteration(0)
-        self.assertEqual(self.done, ["a", "b", "d", "c"])
+        self.assertEqual(self.done, ["a", "b", "e", "d", "c"])
 
     def test_peer_connections_do_not_starve_clients(self) -> None:
         self.patch(daemon_reactor, "ITERATION_SECONDS", 0.0)
@@ -136,7 +138,7 @@ class DaemonReactorTest(SynchronousTestCase):
             Reader(self, what)
         urgent = [Reader(self, what) for what in "xy"]
         for reader in urgent:
-            reader.is_urgent = True
+            reader.priority = Priority.PEER
         for _ in range(6):
             self.reactor.doIteration(0)
             for reader in urgent:

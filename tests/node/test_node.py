@@ -54,6 +54,7 @@ class Leading:
         server.service = SimpleNamespace(confirm_epoch=lambda epoch: None)
         server._balancer = SimpleNamespace(answered=lambda preferred: None)
         server._splitter = SimpleNamespace(follow=lambda assignment: None)
+        server._catch_up = SimpleNamespace(follow=lambda assignment: None)
         server._reachability = SimpleNamespace(answered=lambda missed, found: None)
         server._node = SimpleNamespace(may_begin_serving=lambda ready: True)
         self.hurries = False

@@ -24,6 +24,7 @@ from madkv.node.peers import PeerLinks
 from madkv.raft.bounds import DEFAULT_BOUNDS
 from madkv.raft.messages import ENTRY_OVERHEAD_BYTES, Append, Entry, EntryKind, Heartbeat, Message
 from madkv.replica.snapshot_transfer import WINDOW_CHUNKS
+from madkv.rpc.protocol import Priority
 from madkv.rpc.tls import Credentials
 from tests.certified import Certificates
 from tests.waiting import wait_in_reactor
@@ -275,4 +276,5 @@ async def test_shutdown_does_not_hang_on_a_peer_that_does_not_read() -> None:
 async def test_both_ends_of_a_link_have_priority_over_clients() -> None:
     """Otherwise the rest of a long Append, and the heartbeats behind it, would wait for every busy client."""
     async with Replicas(0, 1) as replicas:
-        assert sum(getattr(each, "is_urgent", False) for each in network.getReaders()) == 2 * len(replicas.links)
+        priorities = [getattr(each, "priority", None) for each in network.getReaders()]
+        assert priorities.count(Priority.PEER) == 2 * len(replicas.links)

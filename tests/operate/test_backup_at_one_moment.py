@@ -1,6 +1,7 @@
 """`madkv backup` takes a consistent snapshot across partitions."""
 
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -13,7 +14,7 @@ from twisted.internet.threads import deferToThread
 
 from madkv.limits import STALL_SECONDS
 from madkv.operate import admin_client
-from madkv.operate.backups import consistent_read
+from madkv.operate.backups import consistent_read, moment
 from madkv.operate.backups.backup import backup
 from madkv.operate.backups.backup_file import BackupReader, Summary
 from madkv.server.backups import Backups
@@ -34,23 +35,22 @@ class Bank(Cluster):
         super().__init__(*THREE, replicas=replicas)
         self.client = ClientOf("deferred", managers=self.managers_text)
         for number, group in enumerate(self.groups):
-            service = group.servers[0].factory
-            host: Any = SimpleNamespace(
-                group=f"s{number}",
-                replica=group.replica,
-                fsm=group.fsm,
-                pairs=group.pairs,
-                storage=SimpleNamespace(audit=Audit),
-            )
-            backups = Backups(
-                clock=network,
-                host=host,
-                ownership=service.ownership,
-                lock_waits=service.lock_waits,
-                in_thread=deferToThread,
-            )
             for server in group.servers:
-                server.factory.backups = backups
+                service = server.factory
+                host: Any = SimpleNamespace(
+                    group=f"s{number}",
+                    replica=service.replica,
+                    fsm=group.fsm,
+                    pairs=group.pairs,
+                    storage=SimpleNamespace(audit=Audit),
+                )
+                service.backups = Backups(
+                    clock=network,
+                    host=host,
+                    ownership=service.ownership,
+                    lock_waits=service.lock_waits,
+                    in_thread=deferToThread,
+                )
 
     async def __aenter__(self) -> "Bank":
         self.store = await self.client.__aenter__()
@@ -60,7 +60,7 @@ class Bank(Cluster):
 
     async def __aexit__(self, *error: Any) -> None:
         await self.client.__aexit__(*error)
-        assert not any(len(backups_of(group)) for group in self.groups)
+        assert not any(len(server.factory.backups) for group in self.groups for server in group.servers)
         await super().__aexit__(*error)
 
     async def transfer(self) -> None:
@@ -75,7 +75,7 @@ class Bank(Cluster):
 
 
 def backups_of(group: Group) -> Backups:
-    """Return the backup handler of a group's servers."""
+    """Return the backup handler of a group's first server."""
     backups = group.servers[0].factory.backups
     assert backups is not None
     return backups
@@ -165,12 +165,11 @@ async def test_all_read_views_are_reopened_if_one_leader_is_lost(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Later partitions' read views stay open while the first is read. If one is lost, all are reopened."""
-    monkeypatch.setattr(consistent_read, "BACKUP_IDLE_SECONDS_MAX", -1)
+    monkeypatch.setattr(consistent_read, "KEEP_ALIVE_SECONDS", -1)
     async with Bank(replicas=2) as bank:
-        last = backups_of(bank.groups[2])
-        resume, asked = last.resume, []
+        asked = []
 
-        async def lost(cursor: int, owner: Any, *, waits: bool) -> bytes:
+        async def lost(resume: Any, cursor: int, owner: Any, *, waits: bool) -> bytes:
             asked.append(waits)
             if asked == [True, True]:
                 await bank.transfer()
@@ -178,7 +177,8 @@ async def test_all_read_views_are_reopened_if_one_leader_is_lost(
                 await bank.groups[2].move_lead(1)
             return await resume(cursor, owner, waits=waits)
 
-        last.resume = lost  # type: ignore[method-assign]
+        for server in bank.groups[2].servers:
+            server.factory.backups.resume = partial(lost, server.factory.backups.resume)
         _, pairs = await saved(bank, tmp_path / "file")
         assert pairs == {b"a": b"99", b"i": b"100", b"q": b"101"}
         assert asked == [True, True, True, True, False]
@@ -208,14 +208,16 @@ async def test_views_are_kept_alive_at_once_after_a_slow_start(tmp_path: Path, m
     now, fetch = admin_client._Loop.now, consistent_read.RemoteView.fetch
     fetched = []
 
-    async def slow_validation(*arguments: Any) -> None:
+    async def slow_validation(*arguments: Any) -> bool:
+        await moment.open_at_one_moment(*arguments)
         monkeypatch.setattr(admin_client._Loop, "now", lambda loop: now() + 20)
+        return True
 
-    async def noting_fetch(view: consistent_read.RemoteView, fields: bytes = b"") -> None:
+    async def noting_fetch(view: consistent_read.RemoteView, *, waits: bool = False) -> None:
         fetched.append(view.group)
-        await fetch(view, fields)
+        await fetch(view, waits=waits)
 
-    monkeypatch.setattr(consistent_read, "read_atomically", slow_validation)
+    monkeypatch.setattr(consistent_read, "open_at_one_moment", slow_validation)
     monkeypatch.setattr(consistent_read.RemoteView, "fetch", noting_fetch)
     async with Bank() as bank:
         await saved(bank, tmp_path / "file")
@@ -249,3 +251,65 @@ async def test_an_election_during_a_slow_page_does_not_restart_the_backup(tmp_pa
         _, pairs = await saved(bank, tmp_path / "file")
         assert "beginning again" not in capsys.readouterr().err
         assert total(pairs) == 3 * FIRST_BALANCE
+
+
+def hold_back_turns(bank: Bank, groups: list[int]) -> list[Callable[[], None]]:
+    """Make a backup need a turn, and keep these groups' first grants from it. Return the functions that send them."""
+    grants: list[Callable[[], None]] = []
+
+    def hold_back(queue: Any, owner: Any, ranges: Any, reply: Any) -> None:
+        del queue.preempt
+        queue.preempt(owner, ranges, lambda is_granted: grants.append(partial(reply, is_granted)))
+
+    for number in groups:
+        queue = bank.groups[number].servers[0].factory.turn_queue
+        queue.preempt = partial(hold_back, queue)
+    before_next_read(bank.groups[2], bank.transfer)
+    return grants
+
+
+@pytest.mark.usefixtures("clock_without_stalls")
+@pytest_twisted.ensureDeferred
+async def test_a_backup_asks_all_partitions_for_its_turn_at_once(tmp_path) -> None:
+    async with Bank() as bank:
+        grants = hold_back_turns(bank, [0, 1, 2])
+        saving = Deferred.fromCoroutine(saved(bank, tmp_path / "file"))
+        await wait_in_reactor(network, lambda: len(grants) == 3)
+        deferred_put = bank.store.put(b"b", b"")
+        for grant in grants:
+            grant()
+        _, pairs = await saving
+        await deferred_put
+        assert pairs == {b"a": b"99", b"i": b"100", b"q": b"101"}
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_silent_partition_ends_the_turn_in_the_others(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("madkv.server.txn.turns.BACKUP_TURN_SECONDS_MAX", 3600)
+    monkeypatch.setattr(admin_client, "ATTEMPT_SECONDS_MAX", 3600)
+    async with Bank() as bank:
+        grants = hold_back_turns(bank, [1])
+        saving = Deferred.fromCoroutine(saved(bank, tmp_path / "file"))
+        await wait_in_reactor(network, lambda: bool(grants))
+        turns = bank.groups[0].servers[0].factory.turn_queue
+        await wait_in_reactor(network, lambda: any(turn.is_over for turn in turns.turns.values()))
+        _, pairs = await saving
+        assert total(pairs) == 3 * FIRST_BALANCE
+
+
+@pytest_twisted.ensureDeferred
+async def test_views_are_renewed_while_another_partition_is_unavailable(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(moment, "KEEP_ALIVE_SECONDS", 0.05)
+    async with Bank() as bank:
+        second = backups_of(bank.groups[1])
+        begin = second.begin
+        opened = []
+
+        async def counted(*arguments: Any, **options: bool) -> bytes:
+            opened.append(options)
+            return await begin(*arguments, **options)
+
+        second.begin = counted
+        before_next_read(bank.groups[2], lambda: wait_in_reactor(network, lambda: len(opened) >= 3))
+        _, pairs = await saved(bank, tmp_path / "file")
+        assert len(opened) >= 3 and total(pairs) == 3 * FIRST_BALANCE

@@ -13,6 +13,7 @@ from madkv.errors import TLSError
 from madkv.model.roles import CLIENT
 from madkv.rpc import tls_records
 from madkv.rpc.endpoint import endpoint_to
+from madkv.rpc.protocol import READ_BYTES
 from madkv.rpc.tls import Credentials
 from madkv.rpc.tls_records import RECORD_BYTES, DirectRecords, Records
 from tests.certified import LOOPBACK, Certificates
@@ -131,3 +132,14 @@ def test_a_connection_that_ends_without_close_notify_is_lost(ends: tuple[End, En
     client.transport.connectionLost(connectionDone)
     assert client.reason.check(ConnectionLost)
     assert client.sent(b"too late") == b""
+
+
+def test_a_long_read_is_decrypted_in_parts(ends: tuple[End, End], monkeypatch: pytest.MonkeyPatch) -> None:
+    """OpenSSL would otherwise keep a buffer of that size for as long as the connection lasts."""
+    client, server = ends
+    parts: list[bytes] = []
+    monkeypatch.setattr(server, "dataReceived", parts.append)
+    message = bytes(range(251)) * 2000
+    server.transport.dataReceived(client.sent(message))
+    assert b"".join(parts) == message
+    assert max(map(len, parts)) <= READ_BYTES + RECORD_BYTES

@@ -12,11 +12,12 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.errors import Busy, NotLeader
 from madkv.levels import LATEST
-from madkv.limits import BACKUP_IDLE_SECONDS_MAX, BACKUPS_MAX
+from madkv.limits import BACKUP_IDLE_SECONDS_MAX, BACKUPS_MAX, PAGE_BYTES_MAX, SCAN_PAGE_BYTES, VALUE_BYTES_MAX
 from madkv.model.ranges import KeyRange, Ownership
 from madkv.raft.configuration import Configuration, Member
+from madkv.rpc.protocol import Priority
 from madkv.server import backups
-from madkv.server.backups import Backups
+from madkv.server.backups import STEP_PAGES, Backups
 from madkv.server.txn.lock_waits import POLL_SECONDS
 from madkv.state.operations import AssignRanges, RaiseLevel, Settle
 from madkv.storage.memory import next_page
@@ -41,6 +42,7 @@ OWNED = Ownership(3, (KeyRange(b"b", b"d"), KeyRange(b"m", None)))
 PAGE_PAIRS = 400
 """Fewer than in production, so that a few writes fill several pages."""
 MANY = PAGE_PAIRS + 100
+TURN: Any = read_request(codec.TURN_VERSION, [b"c"], 1, {(b"c", b"d"): False})
 
 
 class Storage(FakeStorage):
@@ -209,8 +211,11 @@ class BackupsTest(SynchronousTestCase):
         self.assertEqual(self.rest(box), {b"c1": b"new"})
         self.replica.propose(single(PREPARE, b"c1", encode_prepare(txn)), answers.append)
         self.client.send(codec.BACKUP)
+        later_prepare = {(b"c2", b"c3"): True}
+        self.assertIsNone(self.factory.lock_waits.claimed(later_prepare))
         self.clock.pump([POLL_SECONDS] * 5)
         self.assert_error(self.client.answers()[0], b"BUSY")
+        self.assertEqual(self.factory.lock_waits.claimed(later_prepare), b"c2", "the retry must not starve")
 
     def test_an_empty_group_returns_one_empty_page(self) -> None:
         box = self.ask()
@@ -268,23 +273,66 @@ class BackupsTest(SynchronousTestCase):
     def test_a_turn_lasts_longer_only_while_its_backup_looks_for_a_moment(self) -> None:
         def delay_of_a_write() -> float:
             began, writer = self.clock.seconds(), Client(self.factory)
-            self.client.call(*read_request(codec.TURN_VERSION, [b"c"], 1, {(b"c", b"d"): False}))
+            self.client.call(*TURN)
             writer.send(codec.PUT, field(b"key", b"c") + blob(b"value", b""))
             while not writer.answers():
                 self.clock.advance(0.25)
             return self.clock.seconds() - began
 
-        self.ask(waits=True)
         self.assertEqual(delay_of_a_write(), 0.25)
-        self.clock.advance(9.75)
-        self.ask(waits=True)
-        self.assertEqual(delay_of_a_write(), 1)
-        self.clock.advance(600)
+        self.clock.advance(1)
         box = self.ask(waits=True)
         self.assertEqual(delay_of_a_write(), 4)
         self.rest(box)
         self.clock.advance(5)
         self.assertEqual(delay_of_a_write(), 0.25)
+
+    def test_a_backups_turn_waits_for_no_other_turn(self) -> None:
+        """Their clients may in turn be waiting for this backup in another group."""
+        active, queued, other_backup = (Client(self.factory) for _ in range(3))
+        self.assertIn(b"outcomes", active.call(*TURN))
+        queued.send(*TURN)
+        for backup in self.client, other_backup:
+            self.ask(client=backup, waits=True)
+            self.assertIn(b"outcomes", backup.call(*TURN))
+        self.assertNotIn(b"outcomes", queued.answers()[0])
+        queued.send(*TURN)
+        self.assertEqual(queued.answers(), [])
+        self.client.call(codec.TURN, codec.integer(b"turn", 1))
+        self.assertIn(b"outcomes", queued.answers()[0])
+
+    def test_a_backup_leaves_writers_as_much_time_as_its_last_turn_took(self) -> None:
+        self.ask(waits=True)
+        self.client.call(*TURN)
+        self.clock.advance(0.5)
+        self.client.call(codec.TURN, codec.integer(b"turn", 1))
+        self.client.send(*TURN)
+        self.assertEqual(self.client.answers(), [])
+        self.clock.advance(0.5)
+        self.assertIn(b"outcomes", self.client.answers()[0])
+
+    def test_pages_are_large_but_fit_into_a_backup_file(self) -> None:
+        sizes = [SCAN_PAGE_BYTES - 10] * 4 + [VALUE_BYTES_MAX, 1, VALUE_BYTES_MAX]
+        for number, size in enumerate(sizes):
+            self.put(b"c%d" % number, bytes(size))
+        box = self.ask(waits=True)
+        pages = []
+        while b"cursor" in box:
+            box = self.ask(box[b"cursor"])
+            pages.append(codec.take_blob(box, b"pairs"))
+        self.assertEqual([len(value) for _, value in codec.decode_pairs(b"".join(pages))], sizes)
+        self.assertEqual(len(codec.decode_pairs(pages[0])), 4)
+        self.assertLessEqual(max(map(len, pages)), PAGE_BYTES_MAX)
+
+    def test_only_an_authorised_job_gets_priority(self) -> None:
+        for command in codec.BACKUP, codec.COMPARE, codec.INGEST:
+            client = Client(self.factory, "madkv://client/alice")
+            client.call(command)
+            self.assertFalse(hasattr(client.transport, "priority"))
+        for command in codec.BACKUP, codec.COMPARE:
+            operator = Client(self.factory, "madkv://operator/bob", "madkv://client/bob")
+            operator.call(command)
+            self.assertIs(operator.transport.priority, Priority.JOB)
 
     def test_a_new_parked_backup_replaces_the_previous_one(self) -> None:
         cursors = [self.ask(waits=True)[b"cursor"] for _ in range(BACKUPS_MAX + 1)]
@@ -334,7 +382,7 @@ class BackupsTest(SynchronousTestCase):
     @pytest.mark.gate
     def test_a_backup_that_makes_progress_has_no_deadline(self) -> None:
         self.fill(3 * PAGE_PAIRS)
-        box = self.ask()
+        box = self.ask(waits=True)
         self.holds_reads = True
         self.client.send(codec.BACKUP, field(b"cursor", box[b"cursor"]))
         self.clock.rightNow += 86_400
@@ -349,7 +397,7 @@ class BackupsTest(SynchronousTestCase):
 
     def test_only_one_page_is_read_at_a_time(self) -> None:
         self.fill()
-        cursor = self.ask()[b"cursor"]
+        cursor = self.ask(waits=True)[b"cursor"]
         self.holds_reads = True
         self.client.send(codec.BACKUP, field(b"cursor", cursor))
         self.assert_error(self.ask(cursor), b"SCAN_EXPIRED")
@@ -360,7 +408,7 @@ class BackupsTest(SynchronousTestCase):
     def test_a_view_is_closed_only_after_its_thread_finishes(self) -> None:
         """This includes shutdown: the store is closed only afterwards."""
         self.fill()
-        cursor = self.ask()[b"cursor"]
+        cursor = self.ask(waits=True)[b"cursor"]
         self.holds_reads = True
         self.client.send(codec.BACKUP, field(b"cursor", cursor))
         closing: Deferred[None] = Deferred.fromCoroutine(self.backups.close())
@@ -373,9 +421,34 @@ class BackupsTest(SynchronousTestCase):
         (box,) = self.client.answers()
         self.assert_error(box, b"SCAN_EXPIRED")
 
+    def start_reading_ahead(self) -> Box:
+        """Return a backup's first page, while a thread reads its second step."""
+        self.patch(backups, "next_page", partial(next_page, pairs_max=1))
+        self.fill(2 * STEP_PAGES - 1)
+        self.holds_reads = True
+        self.client.send(codec.BACKUP)
+        self.reads.pop()()
+        self.assertEqual(len(self.reads), 1)
+        return self.client.answers()[0]
+
+    def test_the_next_pages_are_read_before_the_client_asks(self) -> None:
+        box = self.start_reading_ahead()
+        self.reads.pop()()
+        self.assertEqual(len(self.rest(box)), 2 * STEP_PAGES - 1)
+
+    def test_a_view_that_is_read_ahead_outlasts_its_client_and_delays_the_shutdown(self) -> None:
+        self.start_reading_ahead()
+        self.client.protocol.connectionLost()
+        closing: Deferred[None] = Deferred.fromCoroutine(self.backups.close())
+        self.assertEqual((len(self.storage.open_now), len(self.backups)), (1, 1))
+        self.assertNoResult(closing)
+        self.reads.pop()()
+        self.successResultOf(closing)
+        self.assertEqual(self.storage.open_now, [])
+
     def test_damaged_data_fails_this_backup_and_all_later_ones(self) -> None:
         self.fill()
-        cursor = self.ask()[b"cursor"]
+        cursor = self.ask(waits=True)[b"cursor"]
         damaged = Damaged("data.mdb: a record is damaged")
         self.backups._in_thread = lambda work: fail(damaged)
         box = self.ask(cursor)

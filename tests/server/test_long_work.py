@@ -17,7 +17,10 @@ from madkv.model.status import Status
 from madkv.raft.configuration import Configuration
 from madkv.replica.disk import outcome_of
 from madkv.replica.verifier import UPGRADE_POLL_SECONDS, Verifier
+from madkv.server.job_throttle import JobThrottle
 from madkv.server.splitter import Splitter
+from madkv.server.txn.lock_waits import LockWaits
+from madkv.server.txn.turns import TurnQueue
 from madkv.state.operations import AssignRanges, RaiseLevel
 from madkv.storage.directory import Directory
 from madkv.storage.durable import DurableStorage
@@ -42,7 +45,8 @@ class Source(Splitter):
         )
         node: Any = SimpleNamespace(reactor=self.clock, registration=SimpleNamespace(hurry=self._publish))
         host: Any = SimpleNamespace(group="s0", verifier=self.verifier, **vars(alone))
-        super().__init__(node, host)
+        self.turns = TurnQueue(self.clock, LockWaits(self.clock, alone.fsm))
+        super().__init__(node, host, JobThrottle(self.clock, self.turns))
         self._apply(RaiseLevel(LATEST))
         self._apply(AssignRanges(Ownership(1, (KeyRange(b""),))))
         for number in range(8):
@@ -86,12 +90,12 @@ class Source(Splitter):
 
 
 @pytest.fixture(name="source")
-def running_source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Source]:
+def running_source(request: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Source]:
     monkeypatch.setattr("madkv.storage.checked_table.STEP_RECORDS", 2)
     monkeypatch.setattr("madkv.server.split_copy.BATCH_RECORDS", 3)
     directory = Directory(tmp_path, "c", "s0.0", ME.disk)
     with closing(DurableStorage(directory, Configuration(frozenset({ME})), sync=False)) as storage:
-        source = Source(storage)
+        source = getattr(request, "param", Source)(storage)
         yield source
         source.stop()
         source.alone.replica.stop()
@@ -129,3 +133,28 @@ def test_a_purge_reports_its_share_if_this_leader_has_copied_the_keys(source: So
     assert source.finish(source._purge(b"k")) is None
     assert [each["split_purged_percent"] for each in source.seen] == ([0, 33, 66] if is_same_leader else [None] * 3)
     assert source.facts == {}
+
+
+class OutrunSource(Source):
+    """All keys change during each batch, except those that a turn covers."""
+
+    batches = 0
+    _send_changed = Splitter._send_changed
+
+    async def _send(self, *arguments: Any, **options: Any) -> Any:
+        self.batches += 1
+        assert self.batches < 100, "the split does not end"
+        for key in (b"k%d" % number for number in range(8)):
+            if not self.turns.blocking({(key, key + b"\0"): True}, (None, 0)):
+                self._apply(single(PUT, key, b"newer"))
+        return {}
+
+
+@pytest.mark.parametrize("source", [OutrunSource], indirect=True)
+@pytest.mark.parametrize("limit", ["records", "bytes"])
+def test_a_split_ends_although_its_keys_change_faster_than_it_copies(source, limit, monkeypatch) -> None:
+    if limit == "bytes":  # The changes then pile up only before the fence.
+        monkeypatch.setattr("madkv.server.split_copy.BATCH_RECORDS", 1000)
+        monkeypatch.setattr("madkv.server.split_copy.BATCH_BYTES", 1)
+    assert source.attempt() is None
+    assert not source.turns.turns

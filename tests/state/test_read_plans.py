@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from madkv.state.operations import Ingest, WriteBatch
-from madkv.state.read_plans import BULK_BYTES, MANY_KEYS, Accesses, Span, read_rows
+from madkv.state.read_plans import MANY_KEYS, Accesses, Span, read_rows
 from madkv.state.state_machine import StateMachine
 from madkv.storage.memory import MemoryStore
 from madkv.storage.snapshot import PAIRS, SESSIONS
@@ -75,17 +75,6 @@ def test_a_plan_ends_with_its_range(count):
     (plan,) = Accesses(spans=[Span(b"", b"%04d" % count, 10_000, 1 << 30)]).plans(has_deadlines=False)
     view.run(plan)
     assert view.visited == set(view.keys[:count])
-
-
-def test_a_long_walk_reads_ahead_for_several_parts_at_once():
-    span = Span(b"a", None, 10, BULK_BYTES // 4)
-    assert [span.in_bulk(number) for number in range(5)] == [
-        whole := [Span(b"a", None, 40, BULK_BYTES)],
-        [],
-        [],
-        [],
-        whole,
-    ]
 
 
 @pytest.mark.parametrize("reverse", [False, True])

@@ -115,7 +115,7 @@ class LockWaits:
         """
         waiters = self._waiters_of(transaction)
         if claim:
-            waiters.claims.setdefault(tuple(condensed(claim).items()), began)
+            self._claim(transaction, claim, began)
         if self._clock.seconds() - began >= WAIT_SECONDS:
             return False
         waiters.retry.append(retry)
@@ -127,15 +127,26 @@ class LockWaits:
         self._waiters_of(transaction).turns.append(retry)
         self._poll(transaction)
 
-    async def wait_for_writers(self) -> None:
-        """Wait until all currently prepared transactions that write here are resolved. Raises Locked."""
-        began, transactions = self._clock.seconds(), self.prepared.transactions
-        for transaction in [each for each, txn in transactions.items() if txn.changes]:
+    async def wait_for_writers(self, claim: Footprint) -> None:
+        """Wait until all currently prepared transactions that write here are resolved. Raises Locked.
+
+        After a timeout, `claim` holds off new ones. In a busy group, each retry would otherwise time out on those.
+        """
+        began = self._clock.seconds()
+        for transaction in self._writers():
             while transaction in self.prepared.transactions:
                 resolved: Deferred[None] = Deferred()
                 if not self.wait(transaction, began, partial(resolved.callback, None)):
+                    for each in self._writers():
+                        self._claim(each, claim, began)
                     raise Blocked(transaction)
                 await resolved
+
+    def _writers(self) -> list[TransactionId]:
+        return [each for each, txn in self.prepared.transactions.items() if txn.changes]
+
+    def _claim(self, transaction: TransactionId, claim: Footprint, began: float) -> None:
+        self._waiters_of(transaction).claims.setdefault(tuple(condensed(claim).items()), began)
 
     def _waiters_of(self, transaction: TransactionId) -> _Waiters:
         if transaction not in self._waiters:

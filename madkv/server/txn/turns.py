@@ -20,6 +20,9 @@ third conflict on, it asks for whole partitions if the conflict was on a key out
 If the client waited long between its first and its last turn, it renews them all at once, so that their time limits
 start together. If one of the groups is unreachable, it releases its turns in the others.
 
+A backup asks all groups at once, so it could deadlock with clients that keep to partition order. Its turn therefore
+never queues behind another client's (`TurnQueue.preempt`).
+
 A turn cannot defer the expiry of a lease, which deletes its keys. But leases expire only in steps of 0.5 s, so an
 attempt can finish between two steps.
 """
@@ -33,6 +36,7 @@ import attrs
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 from madkv.limits import (
+    BACKUP_TURN_SECONDS_MAX,
     TURN_RANGE_KEYS,
     TURN_RENEWED_SECONDS_MAX,
     TURN_SECONDS_MAX,
@@ -70,6 +74,7 @@ class Turn:
     """The callback that reports to the client whether the turn has started. None while no request is outstanding."""
     seconds: float = TURN_SECONDS_MAX
     """How long it may defer writes after its grant."""
+    is_for_backup: bool = False
     earlier: int = 0
     """The number of overlapping turns ahead of this one."""
     later: list["Turn"] = attrs.field(factory=list)
@@ -137,15 +142,36 @@ class TurnQueue:
         if sum([other.size for other in self.turns.values()]) + turn.size > TURNS_MAX:
             reply(True)
             return
-        for other in self.turns.values():
-            if any(overlap(mine, its) for mine in ranges for its in other.ranges):
-                other.later.append(turn)
-                turn.earlier += 1
+        for other in self._overlapping(ranges):
+            other.later.append(turn)
+            turn.earlier += 1
         self.turns[owner] = turn
         if turn.earlier:
             self._wait(turn, TURN_WAIT_SECONDS)
         else:
             self._start(turn)
+
+    def preempt(self, owner: Owner, ranges: Footprint, reply: Callable[[bool], None]) -> None:
+        """Like `request`, for a backup. It releases the turns that are in its way, and their clients ask again.
+
+        If another backup has a turn, this one proceeds without. The pause after a backup's turn is respected, so that
+        backups leave half of the time to other clients.
+        """
+        if owner not in self.turns:
+            others = self._overlapping(ranges)
+            if any(other.is_for_backup and not other.is_over for other in others):
+                reply(True)
+                return
+            for other in reversed(others):  # In queue order, each release would start the next turn.
+                while not other.is_for_backup and self.turns.get(other.owner) is other:
+                    self.release(other.owner)  # A second release ends the pause after the turn.
+        self.request(owner, ranges, reply, BACKUP_TURN_SECONDS_MAX)
+        if owner in self.turns:
+            self.turns[owner].is_for_backup = True
+
+    def _overlapping(self, ranges: Footprint) -> list[Turn]:
+        turns = self.turns.values()
+        return [turn for turn in turns if any(overlap(mine, its) for mine in ranges for its in turn.ranges)]
 
     def renew(self, owner: Owner, reply: Callable[[bool], None]) -> None:
         """Propose the writes that a turn has deferred, and grant it again. Call `reply` with whether that happened."""
@@ -254,7 +280,7 @@ class TurnQueue:
         assert turn.began is not None
         if (transaction := self._locks.ahead_of(turn.ranges, turn.began)) is not None:
             self._locks.wait_as_turn(transaction, partial(self._after_lock_wait, turn))
-            if self._clock.seconds() - turn.began >= TURN_SECONDS_MAX:
+            if self._clock.seconds() - turn.began >= turn.seconds:
                 self._flush(turn)  # the transaction may take seconds to recover, and locks only some of the keys
         elif (other := self._deferring_ahead_of(turn, turn.began)) is not None:
             other.behind_deferred.append(partial(self._drain, turn, False))
@@ -269,11 +295,11 @@ class TurnQueue:
         """Continue draining after a lock wait.
 
         A read-only turn may be granted although the lock is still held. If it has already deferred writes for
-        TURN_SECONDS_MAX, propose them first, or they would wait as long again after the grant.
+        its time limit, propose them first, or they would wait as long again after the grant.
         """
         assert turn.began is not None
         is_reader = not (turn.is_over or any(turn.ranges.values()))
-        if is_reader and self._clock.seconds() - turn.began >= TURN_SECONDS_MAX:
+        if is_reader and self._clock.seconds() - turn.began >= turn.seconds:
             self._flush(turn)
         self._drain(turn, False)
 

@@ -6,7 +6,7 @@ MUTATIONS: list[Mutation] = [
     (
         "a finished backup stays in a reference cycle",
         "server/backups.py",
-        [("self.view.close()", "self.view.close()\n        self.itself = self")],
+        [("self.view.close()", "self.view.close()\n            self.itself = self")],
     ),
     (
         "a closed reader keeps its transaction",

@@ -70,13 +70,15 @@ class DamageSimulation(MachineSimulation):
 
     @contextmanager
     def _patched(self) -> Iterator[None]:
+        range_pairs = self.world.rng.choice((3, 2048))
         patches = {
             "madkv.node.healer.set_aside": self._set_aside,
             "madkv.node.healer.free_bytes": self._room_for_a_second_file,
             "madkv.replica.scrub.FIRST_SECONDS": SCRUB_SECONDS / 2,
             "madkv.replica.scrub.PERIOD_SECONDS": SCRUB_SECONDS,
             "madkv.replica.scrub.STEP_BYTES": 1024,
-            "madkv.server.digests.SMALL_RANGE": (self.world.rng.choice((3, 2048)), MIB),
+            "madkv.server.digests.SMALL_RANGE": (range_pairs, MIB),
+            "madkv.server.digests.RANGE_PAIRS": range_pairs,
         }
         with ExitStack() as stack:
             for name, value in patches.items():

@@ -1,0 +1,171 @@
+"""A split or a new replica that its writers outrun defers their writes until it has made up for them."""
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from twisted.internet.task import Clock
+
+from madkv.limits import JOB_TURN_SECONDS, JOB_TURN_SECONDS_MAX
+from madkv.node.membership import SILENT_TICKS, Membership
+from madkv.raft.configuration import Configuration, Member
+from madkv.raft.progress import Flow, Progress
+from madkv.server.catch_up import CatchUp
+from madkv.server.job_throttle import JobThrottle
+from madkv.server.txn.lock_waits import LockWaits
+from madkv.server.txn.turns import Deferral, TurnQueue
+from madkv.state.state_machine import StateMachine
+from madkv.storage.memory import MemoryStore
+from madkv.wire.turns import key_range
+from tests import throttling
+
+STEP_SECONDS = 0.25
+STEP = 100
+"""The work that a job does in each step."""
+BACKLOG = 50 * STEP
+KEYS = b"a", b"z"
+
+
+class Race:
+    """A job's backlog, and a writer with one call in flight. Each call adds `burst` to the backlog."""
+
+    def __init__(self, calls_per_step, burst=1):
+        self.clock: Any = Clock()
+        self.turns = TurnQueue(self.clock, LockWaits(self.clock, StateMachine(MemoryStore())))
+        self.throttle = JobThrottle(self.clock, self.turns)
+        self.calls_per_step = calls_per_step
+        self.burst = burst
+        self.backlog = BACKLOG
+        self.sent_at = None
+        self.longest_seconds = 0.0
+
+    def write_for_a_step(self):
+        footprint = {key_range(b"k"): True}
+        for _ in range(self.calls_per_step):
+            if self.sent_at is None:
+                self.sent_at = self.clock.seconds()
+                if found := self.turns.blocking(footprint, (None, 0)):
+                    found[1].deferred.append(Deferral(footprint, self.sent_at, self.written))
+                else:
+                    self.written()
+        self.clock.advance(STEP_SECONDS)
+
+    def written(self):
+        self.longest_seconds = max(self.longest_seconds, self.clock.seconds() - self.sent_at)
+        self.backlog += self.burst
+        self.sent_at = None
+
+    def step(self, done=STEP):
+        self.write_for_a_step()
+        self.backlog -= done
+        self.report(done)
+
+    def report(self, done):
+        self.throttle.update(KEYS, done=done, backlog=self.backlog)
+
+    def finishes(self, steps_max=3 * BACKLOG // STEP):
+        for _ in range(steps_max):
+            self.step(min(STEP, self.backlog))
+            if self.backlog <= STEP:
+                return True
+        return False
+
+
+def test_writers_that_do_not_outrun_a_job_never_wait():
+    race = Race(STEP // 2)
+    assert race.finishes()
+    assert race.longest_seconds == 0
+
+
+@pytest.mark.parametrize("speed", [1, 2, 10])
+@throttling.counts("long_job")
+def test_faster_writers_wait_briefly_until_the_job_ends(speed):
+    race = Race(speed * STEP)
+    assert race.finishes()
+    assert 0 < race.longest_seconds <= JOB_TURN_SECONDS
+    race.throttle.reset()
+    assert race.sent_at is None and not race.clock.getDelayedCalls()
+
+
+def test_turns_get_longer_if_the_deferred_writes_undo_them():
+    race = Race(1, burst=6 * STEP)
+    assert race.finishes(steps_max=200)
+    assert JOB_TURN_SECONDS < race.longest_seconds <= JOB_TURN_SECONDS_MAX
+
+
+@pytest.mark.parametrize("still_reports", [True, False])
+def test_a_stuck_job_keeps_nobody_waiting(still_reports):
+    race = Race(2 * STEP)
+    race.step()
+    race.step()
+    assert race.turns.turns
+    for _ in range(20):
+        race.write_for_a_step()
+        if still_reports:
+            race.report(0)
+    assert not race.turns.turns
+    assert race.longest_seconds < 2 * JOB_TURN_SECONDS
+
+
+LEADER, SECOND, THIRD, LEARNER, OTHER = (Member(number, bytes(16)) for number in range(5))
+VOTERS = frozenset({LEADER, SECOND, THIRD})
+
+
+class Join(Race):
+    """The backlog is the lag of a learner, whose writers are twice as fast as it is."""
+
+    def __init__(self):
+        super().__init__(2 * STEP)
+        self.progress = Progress(next_index=1, flow=Flow.REPLICATE)
+        members = Configuration(VOTERS, frozenset({LEARNER}))
+        self.core: Any = SimpleNamespace(configuration=members, progress={LEARNER: self.progress}, term=1, ticks=0)
+        self.assignment: Any = SimpleNamespace(wanted=members, is_changing=False)
+        host: Any = SimpleNamespace(replica=SimpleNamespace(core=self.core))
+        self.catch_up = CatchUp(core=self.core, membership=Membership(host), throttle=self.throttle)
+
+    def report(self, done):
+        self.progress.match_index += done
+        self.core.commit_index = self.progress.match_index + self.backlog
+        self.catch_up.follow(self.assignment)
+
+    def fall_behind_again(self):
+        self.backlog = 0
+        self.report(BACKLOG)
+        self.backlog = BACKLOG
+
+
+def test_a_new_replica_catches_up_with_faster_writers():
+    join = Join()
+    assert join.finishes()
+    join.catch_up.stop()
+    assert not join.turns.turns
+
+
+@pytest.mark.parametrize("state", ["silent", "receives a snapshot", "is an old standby"])
+def test_writers_do_not_wait_for_other_learners(state):
+    join = Join()
+    if state == "silent":
+        join.core.ticks = SILENT_TICKS + 1
+    elif state == "receives a snapshot":
+        join.progress.snapshot()
+    else:
+        join.fall_behind_again()
+    assert not join.finishes(steps_max=10)
+    assert join.longest_seconds == 0
+
+
+@pytest.mark.parametrize("need", ["promoted", "a move", "a voter has left", "a second standby"])
+def test_writers_wait_for_a_standby_whose_vote_is_needed(need):
+    join = Join()
+    join.fall_behind_again()
+    if need == "promoted":
+        join.assignment.wanted = Configuration(VOTERS - {THIRD} | {LEARNER})
+    elif need == "a move":
+        join.assignment.is_changing = True
+    elif need == "a voter has left":
+        join.assignment.wanted = Configuration(VOTERS - {THIRD}, frozenset({LEARNER}))
+    else:
+        join.core.progress[OTHER] = Progress(next_index=1)
+        join.assignment.wanted = join.core.configuration = Configuration(VOTERS, frozenset({LEARNER, OTHER}))
+    assert not join.finishes(steps_max=20)
+    assert join.backlog < BACKLOG
