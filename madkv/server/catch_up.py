@@ -28,6 +28,7 @@ class CatchUp:
         self._have_caught_up: set[Member] = set()
         self._awaited: set[Member] = set()
         self._match_index = 0  # of the slowest awaited learner
+        self._commit_index = 0
 
     def follow(self, assignment: Assignment) -> None:
         """As the leader, check the learners' progress. While one lags, assignments arrive several times a second."""
@@ -44,9 +45,10 @@ class CatchUp:
             self._throttle.reset()
         elif awaited:
             done = match_index - self._match_index
-            self._throttle.update((b"", NO_END), done=done, backlog=core.commit_index - match_index)
+            self._throttle.update((b"", NO_END), done=done, added=core.commit_index - self._commit_index)
         self._awaited = awaited
         self._match_index = match_index
+        self._commit_index = core.commit_index
 
     def stop(self) -> None:
         """Defer no more writes, because the leader has changed or the server is stopping."""

@@ -22,29 +22,29 @@ WRITERS_SHARE = 0.5
 class JobThrottle:
     """The turns of one job. Call `update` after each of its steps, and `reset` at its end."""
 
-    def __init__(self, clock: IReactorTime, turns: TurnQueue) -> None:
+    def __init__(self, clock: IReactorTime, turns: TurnQueue, credit_max: float = inf) -> None:
+        """Writers that have been slow may later exceed their share, by at most `credit_max`."""
         self._clock = clock
         self._turns = turns
-        self._backlog_max: float | None = None
-        self._backlog_after_turn = inf
+        self._credit_max = credit_max
+        self._debt = 0.0  # how much the writers have added beyond their share
+        self._debt_after_turn = inf
         self._turn_seconds = JOB_TURN_SECONDS
         self._turn_ends_at = inf
 
-    def update(self, keys: Range, *, done: int, backlog: int) -> None:
-        """Take or release a turn for `keys`. The step's work and the remaining backlog must have the same unit."""
-        if self._backlog_max is None:
-            self._backlog_max = backlog + done
-        self._backlog_max = max(0, self._backlog_max - (1 - WRITERS_SHARE) * done)
-        if backlog <= self._backlog_max:
-            self._backlog_after_turn = inf
+    def update(self, keys: Range, *, done: int, added: int) -> None:
+        """Take or release a turn for `keys`, given the step's work and the writers' additions in the same unit."""
+        self._debt = max(-self._credit_max, self._debt + added - WRITERS_SHARE * done)
+        if self._debt <= 0:
+            self._debt_after_turn = inf
             self._release()
             return
         now = self._clock.seconds()
         if now >= self._turn_ends_at:
             # The deferred writes run between two turns. If clients pipeline them, they can undo a whole turn's work.
-            if backlog >= self._backlog_after_turn:
+            if self._debt >= self._debt_after_turn:
                 self._turn_seconds = min(2 * self._turn_seconds, JOB_TURN_SECONDS_MAX)
-            self._backlog_after_turn = backlog
+            self._debt_after_turn = self._debt
             self._release()
         if done:
             throttled["long_job"] += 1
@@ -54,9 +54,9 @@ class JobThrottle:
             self._turns.request((self, 0), {keys: False}, lambda is_granted: None, timeout_seconds)
 
     def reset(self) -> None:
-        """Release any turn, and forget the backlog."""
-        self._backlog_max = None
-        self._backlog_after_turn = inf
+        """Release any turn, and forget the writers' debt."""
+        self._debt = 0.0
+        self._debt_after_turn = inf
         self._turn_seconds = JOB_TURN_SECONDS
         self._release()
 

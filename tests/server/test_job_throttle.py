@@ -37,6 +37,7 @@ class Race:
         self.burst = burst
         self.backlog = BACKLOG
         self.sent_at = None
+        self.added = 0
         self.longest_seconds = 0.0
 
     def write_for_a_step(self):
@@ -53,6 +54,7 @@ class Race:
     def written(self):
         self.longest_seconds = max(self.longest_seconds, self.clock.seconds() - self.sent_at)
         self.backlog += self.burst
+        self.added += self.burst
         self.sent_at = None
 
     def step(self, done=STEP):
@@ -61,7 +63,8 @@ class Race:
         self.report(done)
 
     def report(self, done):
-        self.throttle.update(KEYS, done=done, backlog=self.backlog)
+        added, self.added = self.added, 0
+        self.throttle.update(KEYS, done=done, added=added)
 
     def finishes(self, steps_max=3 * BACKLOG // STEP):
         for _ in range(steps_max):

@@ -17,7 +17,6 @@ from madkv.model.status import Status
 from madkv.raft.configuration import Configuration
 from madkv.replica.disk import outcome_of
 from madkv.replica.verifier import UPGRADE_POLL_SECONDS, Verifier
-from madkv.server.job_throttle import JobThrottle
 from madkv.server.splitter import Splitter
 from madkv.server.txn.lock_waits import LockWaits
 from madkv.server.txn.turns import TurnQueue
@@ -46,7 +45,7 @@ class Source(Splitter):
         node: Any = SimpleNamespace(reactor=self.clock, registration=SimpleNamespace(hurry=self._publish))
         host: Any = SimpleNamespace(group="s0", verifier=self.verifier, **vars(alone))
         self.turns = TurnQueue(self.clock, LockWaits(self.clock, alone.fsm))
-        super().__init__(node, host, JobThrottle(self.clock, self.turns))
+        super().__init__(node, host, self.turns)
         self._apply(RaiseLevel(LATEST))
         self._apply(AssignRanges(Ownership(1, (KeyRange(b""),))))
         for number in range(8):
@@ -143,7 +142,7 @@ class OutrunSource(Source):
 
     async def _send(self, *arguments: Any, **options: Any) -> Any:
         self.batches += 1
-        assert self.batches < 100, "the split does not end"
+        assert self.batches < 40, "the split does not end"
         for key in (b"k%d" % number for number in range(8)):
             if not self.turns.blocking({(key, key + b"\0"): True}, (None, 0)):
                 self._apply(single(PUT, key, b"newer"))
@@ -158,3 +157,12 @@ def test_a_split_ends_although_its_keys_change_faster_than_it_copies(source, lim
         monkeypatch.setattr("madkv.server.split_copy.BATCH_BYTES", 1)
     assert source.attempt() is None
     assert not source.turns.turns
+
+
+@pytest.mark.parametrize("source", [OutrunSource], indirect=True)
+def test_writers_cannot_make_a_split_resend_their_keys_after_every_page(source) -> None:
+    for number in range(30):
+        source._apply(single(PUT, b"later%d" % number, b""))
+    assert source.attempt() is None
+    pages = 13
+    assert source.batches <= 3 * pages
