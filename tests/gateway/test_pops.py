@@ -1,5 +1,7 @@
 """A pop whose commit has begun outlasts the timeout, because only its reply has the element."""
 
+import socket
+
 import pytest
 from pytest_twisted import async_yield_fixture, ensureDeferred
 from twisted.internet import reactor
@@ -178,6 +180,18 @@ async def test_a_pop_runs_if_its_sender_closes_without_waiting(filled, commands,
     filled.reactor.advance(TIMEOUT_SECONDS)
     send(filled, commands).connection.connectionLost()
     filled.reactor.advance(store_seconds)
+    assert (await replies_of(send(filled, "rpush list last"))).startswith(b":1\r\n")
+
+
+@ensureDeferred
+async def test_a_pop_runs_although_a_busy_gateway_notices_the_close_late(filled):
+    sender = send(filled, "rpop list")
+    ours, theirs = socket.socketpair()
+    with ours:
+        theirs.close()
+        sender.connection.transport.fileno = ours.fileno
+        filled.reactor.advance(10 * WORKER_TIMEOUT_SECONDS)
+        sender.connection.connectionLost()
     assert (await replies_of(send(filled, "rpush list last"))).startswith(b":1\r\n")
 
 
