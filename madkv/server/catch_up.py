@@ -2,11 +2,12 @@
 
 import attrs
 
-from madkv.limits import VOTERS_MAX
-from madkv.node.membership import Membership, is_silent
+from madkv.limits import JOB_STUCK_SECONDS, VOTERS_MAX
+from madkv.node.membership import Membership
 from madkv.raft.configuration import Member
 from madkv.raft.core import RaftCore
 from madkv.raft.progress import Flow
+from madkv.replica.interfaces import TICK_SECONDS
 from madkv.server.job_throttle import JobThrottle
 from madkv.server.registration import Assignment
 from madkv.server.txn.footprints import NO_END
@@ -33,7 +34,9 @@ class CatchUp:
     def follow(self, assignment: Assignment) -> None:
         """As the leader, check the learners' progress. While one lags, assignments arrive several times a second."""
         core = self._core
-        responsive = {each for each in core.configuration.learners if not is_silent(core, each)}
+        long_ago = core.ticks - JOB_STUCK_SECONDS / TICK_SECONDS  # Heartbeats queue behind a slow learner's entries.
+        heard = {peer for peer, progress in core.progress.items() if progress.heard_tick > long_ago}
+        responsive = core.configuration.learners & heard
         lagging = {each for each in responsive if not self._membership.has_caught_up(each)}
         self._have_caught_up &= core.configuration.learners
         self._have_caught_up |= responsive - lagging
@@ -56,7 +59,7 @@ class CatchUp:
         self._throttle.reset()
 
 
-def _needs_standbys(assignment: Assignment, responsive: set[Member]) -> bool:
+def _needs_standbys(assignment: Assignment, responsive: frozenset[Member]) -> bool:
     """Return whether the managers wait for a standby, in order to move a replica, replace a voter or add two."""
     voters = len(assignment.wanted.voters)
     may_grow = len(responsive & assignment.wanted.learners) >= 2 and voters + 2 <= VOTERS_MAX

@@ -6,10 +6,11 @@ from typing import Any
 import pytest
 from twisted.internet.task import Clock
 
-from madkv.limits import JOB_TURN_SECONDS, JOB_TURN_SECONDS_MAX
+from madkv.limits import JOB_STUCK_SECONDS, JOB_TURN_SECONDS, JOB_TURN_SECONDS_MAX
 from madkv.node.membership import SILENT_TICKS, Membership
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.progress import Flow, Progress
+from madkv.replica.interfaces import TICK_SECONDS
 from madkv.server.catch_up import CatchUp
 from madkv.server.job_throttle import JobThrottle
 from madkv.server.txn.lock_waits import LockWaits
@@ -102,7 +103,7 @@ def test_a_stuck_job_keeps_nobody_waiting(still_reports):
     race.step()
     race.step()
     assert race.turns.turns
-    for _ in range(20):
+    for _ in range(int(JOB_STUCK_SECONDS / STEP_SECONDS)):
         race.write_for_a_step()
         if still_reports:
             race.report(0)
@@ -144,11 +145,21 @@ def test_a_new_replica_catches_up_with_faster_writers():
     assert not join.turns.turns
 
 
+def test_a_learner_that_responds_only_every_few_seconds_catches_up():
+    join = Join()
+    for step in range(100):
+        responds = step % 10 == 1
+        join.core.ticks = 0 if responds else SILENT_TICKS + 1
+        join.step(5 * STEP * responds)
+    assert join.backlog < 0.75 * BACKLOG
+    assert join.longest_seconds <= JOB_TURN_SECONDS
+
+
 @pytest.mark.parametrize("state", ["silent", "receives a snapshot", "is an old standby"])
 def test_writers_do_not_wait_for_other_learners(state):
     join = Join()
     if state == "silent":
-        join.core.ticks = SILENT_TICKS + 1
+        join.core.ticks = JOB_STUCK_SECONDS / TICK_SECONDS
     elif state == "receives a snapshot":
         join.progress.snapshot()
     else:
