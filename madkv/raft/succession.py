@@ -59,7 +59,9 @@ def successors(
         for replica, offer in state.offers.items():
             # Disks fill up together. If the leadership has come back, passing it on again would only make it circle.
             counts = replica == voter.replica or (reason is Reason.FULL_DISK and offer.term < state.term)
-            if counts and state.ticks - offer.tick < len(voters) * offer.timeout_ticks / BLOCKED_SHARES[reason]:
+            blocked_ticks = len(voters) * offer.timeout_ticks  # if each voter in turn ignores its offer
+            pause_ticks = blocked_ticks / BLOCKED_SHARES[reason]
+            if counts and state.ticks - offer.tick < pause_ticks:
                 return False
         return True
 

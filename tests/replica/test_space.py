@@ -72,7 +72,7 @@ def test_only_writes_that_add_data_count_as_growth() -> None:
         return growth_of((kinds.TRANSACT, 1, b"k", encode_transaction(ReadSet(), [Change(b"k", value)])))
 
     assert transaction(b"") and not transaction(None)
-    others = kinds.KINDS.keys() - {kinds.TRANSACT, kinds.PREPARE, kinds.COMMIT}
+    others = set(range(kinds.PUT, kinds.REFUSE + 1)) - {kinds.TRANSACT, kinds.PREPARE, kinds.COMMIT}
     growing = {kinds.KINDS[kind].name for kind in others if growth_of((kind, 1, b"k", encode_number(1)))}
     assert growing == {"put", "swap", "add", "put_for", "grant", "expire"}
 

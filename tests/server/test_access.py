@@ -140,19 +140,11 @@ class OneReplicaTest(SynchronousTestCase):
             self.operator.write(DELETE_RANGE, start, encode_range_delete(before))
         return [formatEvent(each).split("'")[1] for each in events]
 
-    def test_an_old_workers_clean_up_of_a_chord_is_not_logged_and_hides_no_other_delete(self) -> None:
-        chord = b"celery/shop/chords/5f-3a"
-        first_batch = chord + b"/", chord + b"0"
-        later_batch = chord + b"/parts/1000", chord + b"0"
-        self.assertEqual(self.logged_deletes(first_batch, later_batch, (b"users/", b"users0")), ["users/"])
-
-    def test_a_delete_of_more_than_one_chord_is_logged(self) -> None:
+    def test_a_delete_of_more_than_one_cache_is_a_warning(self) -> None:
         for start, before in (
-            (b"celery/shop/chords/", b"celery/shop/chords0"),
-            (b"celery/shop/chords/a/", b"celery/shop/chords/b0"),
-            (b"celery/shop/chords/a/", None),
-            (b"celery/shop/queues/chords/", b"celery/shop/queues/chords0"),
-            (b"songs/celery/shop/chords/a/", b"songs/celery/shop/chords/a0"),
+            (b"django/a/", b"django/b0"),
+            (b"django/a/", None),
+            (b"songs/django/a/", b"songs/django/a0"),
         ):
             self.clock.advance(LOG_THROTTLE_SECONDS)
             self.assertEqual(self.logged_deletes((start, before)), [start.decode()])

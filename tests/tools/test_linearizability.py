@@ -454,3 +454,9 @@ class Weakening(SynchronousTestCase):
     def test_a_timeout_returns_the_best_counterexample_so_far(self) -> None:
         steps = [Step(0, 1, None, b"one"), Step(2, 3, b"one", Mark.KEEP), Step(4, 5, None, Mark.KEEP)]
         self.assertEqual(explain.shortest(b"k", steps, lambda: True).steps, steps)
+
+
+@pytest.mark.parametrize("returned_ns", [2, None])
+def test_an_operation_without_a_model_is_refused(returned_ns):
+    with pytest.raises(ValueError, match="no model of the operation ROTATE"):
+        check([Operation(0, "ROTATE", b"k", b"v", 1, returned_ns)])
