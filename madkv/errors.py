@@ -163,7 +163,7 @@ class OutOfFiles(MadKVError):
 
 
 class OutcomeUnknown(MadKVError):
-    """A write may or may not have taken effect. Its response was lost, and the client cannot ask for it again."""
+    """A write may or may not have taken effect. Its response was lost, and no retry can establish the outcome."""
 
 
 class TimedOut(MadKVError):
