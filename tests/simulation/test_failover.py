@@ -2,7 +2,7 @@
 
 import pytest
 
-from tools.scenes import failover
+from tools.scenes import deposed, failover
 from tools.scenes.scene import Scene
 from tools.sim import elections
 
@@ -10,7 +10,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize("script", failover.SCRIPTS)
+@pytest.mark.parametrize("script", [*failover.SCRIPTS, *deposed.SCRIPTS])
 def test_the_failover_scenes_pass_for_many_seeds(script) -> None:
     for seed in range(20):
         Scene(script, seed).run(seed)

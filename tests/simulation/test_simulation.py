@@ -12,6 +12,7 @@ from madkv.replica.overlap import Overlap
 from madkv.storage.batch import Batch
 from tests import SEED
 from tests.processes import ROOT
+from tools.sim.clients import Client
 from tools.sim.fake_storage import FakeDisk, FakeStorage
 from tools.sim.group_simulation import GroupSimulation
 from tools.sim.seeds import MACHINES_FIRST, SPREAD_FIRST, simulation_for
@@ -80,3 +81,20 @@ def test_a_single_error_in_a_tick_fails_the_simulation(seed, monkeypatch):
     monkeypatch.setattr(Overlap, "tick", fail_once)
     with pytest.raises(Exception, match="in a tick"):
         simulation_for(seed).run(seed)
+
+
+def test_an_assertion_in_the_callback_of_a_read_fails_the_simulation():
+    class Doubting(Client):
+        has_failed = False
+
+        def _read_from(self, pairs):
+            if not self.has_failed and not isinstance(pairs, Exception):
+                self.has_failed = True
+                raise AssertionError("in a callback")
+            return super()._read_from(pairs)
+
+    class Simulation(GroupSimulation):
+        client_type = Doubting
+
+    with pytest.raises(AssertionError, match="in a callback"):
+        Simulation(1).run(1)

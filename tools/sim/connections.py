@@ -39,6 +39,13 @@ class Connections:
             if to is not sender:
                 self.close(sender, to)
 
+    def reset_all_of(self, sender: Host, members: Sequence[Host]) -> None:
+        """Like `close_all_of`, but the others notice at once, even if the sender is cut off, as behind a firewall."""
+        self.close_all_of(sender, members)
+        for to in members:
+            if to is not sender:
+                to.connection_changed(sender.member, is_open=False)
+
     def close(self, sender: Host, to: Host) -> None:
         """Close one connection. The sender reconnects as soon as it can."""
         world, pair = self._world, (sender.number, to.number)

@@ -118,8 +118,7 @@ class HandoverSimulation(GroupSimulation):
     def _check_answer(self, machine: Machine, result: object) -> None:
         if machine.disk_image.damage == SUM_DIFFERS:
             self.world.counts["handover: stale leader refuses"] += 1
-            if not isinstance(result, MadKVError):
-                self.world.later(0, self.world.fail, AssertionError(f"{machine} answers despite its wrong sum"))
+            assert isinstance(result, MadKVError), f"{machine} answers despite its wrong sum"
 
     def _count_reasons(self, machine: Machine) -> int:
         assert machine.replica is not None

@@ -6,6 +6,7 @@ from madkv.levels import LATEST, SESSION_LIMITS
 from madkv.model.ranges import EVERYTHING, KeyRange, Ownership
 from madkv.raft.configuration import Configuration
 from madkv.raft.replacement import next_step
+from madkv.raft.succession import Reason
 from madkv.state.operations import AssignRanges
 from madkv.state.state_machine import StateMachine
 from tools.sim.group import Group, Machine, has_ttls
@@ -14,6 +15,8 @@ from tools.sim.world import Conditions, Network, World
 
 SILENCE_SECONDS = 7.0
 """How long a replica stays isolated. This exceeds the leader's snapshot transfer timeout."""
+DEPOSED_SECONDS = 2.5
+"""How long a leader that is replaced early stays isolated or paused. This leaves time for an election."""
 
 
 class Faults:
@@ -53,6 +56,7 @@ class Faults:
             (self._restart_some, 10),
             (self._cut_one_off, 2),
             (self._cut_leader_off, 5),
+            (self._depose_leader, 12),
             (self._split, 3),
             (self._cut_one_way, 3),
             (self._heal_network, 5),
@@ -181,10 +185,14 @@ class Faults:
         """Isolate a replica for longer than the snapshot transfer timeout."""
         machine = self.world.rng.choice(self.group.machines)
         self._record_fault("long silence", str(machine))
-        isolated = machine.number
-        cut = {pair for other in range(len(self.group.machines)) for pair in ((isolated, other), (other, isolated))}
+        self._isolate_for(machine, SILENCE_SECONDS)
+
+    def _isolate_for(self, machine: Machine, seconds: float, *, may_send: bool = False) -> None:
+        cut = {(other.number, machine.number) for other in self.group.machines}
+        if not may_send:
+            cut |= {(to, sender) for sender, to in cut}
         self.network.cut |= cut
-        self.world.later(SILENCE_SECONDS, lambda: self.network.cut.difference_update(cut))
+        self.world.later(seconds, lambda: self.network.cut.difference_update(cut))
 
     def _slow_machine(self) -> None:
         """Delay a machine's timers, so that disk completions can overtake timers that were due earlier."""
@@ -231,6 +239,41 @@ class Faults:
                 return
             leader.replica.propose(AssignRanges(whole), lambda outcome: None)
         self.world.later(0.5, lambda: self._own_again(whole))
+
+    # --- Leaders that are replaced before they expect it --------------------------------------------------------------
+
+    def _depose_leader(self) -> None:
+        """Let the others elect a successor before an election timeout has passed on the leader's own clock."""
+        leader = self.group.leader
+        if leader is not None and len(self.group.machines) > 2:
+            ways = self._depose_by_offer, self._depose_by_resets, self._depose_by_restarts, self._depose_by_pause
+            self.world.rng.choice(ways)(leader)
+
+    def _depose_by_offer(self, leader: Machine) -> None:
+        assert leader.replica is not None
+        leader.touch()
+        if leader.replica.hand_over(Reason.SHUTDOWN):
+            self._record_fault("deaf after an offer", str(leader))
+            self._isolate_for(leader, DEPOSED_SECONDS, may_send=True)
+
+    def _depose_by_resets(self, leader: Machine) -> None:
+        self._record_fault("all links reset", str(leader))
+        self._isolate_for(leader, DEPOSED_SECONDS)
+        self.group.connections.reset_all_of(leader, self.group.machines)
+
+    def _depose_by_restarts(self, leader: Machine) -> None:
+        """A follower that restarts forgets that it has just heard from a leader."""
+        self._record_fault("followers restart", str(leader))
+        self._isolate_for(leader, DEPOSED_SECONDS)
+        for machine in self._up():
+            if machine is not leader:
+                machine.crash()
+                machine.start()
+
+    def _depose_by_pause(self, leader: Machine) -> None:
+        self._record_fault("paused", str(leader))
+        self._isolate_for(leader, DEPOSED_SECONDS)
+        leader.clock.pause(DEPOSED_SECONDS)
 
     # --- Disk replacement ---------------------------------------------------------------------------------------------
 

@@ -65,6 +65,10 @@ GUARANTEES = (
         "A follower's match index increases monotonically (Figure 2)",
         "The leader has lowered a follower's match index.",
     ),
+    Guarantee(
+        r"serves a read without entry (?P<entry>\d+)",
+        "A read reflects every entry that was committed before it began (8)",
+    ),
     Guarantee(r"not linearizable", LINEARIZABILITY),
     Guarantee(
         r"no progress|forever|does not catch up|not converge|not rejoin",
