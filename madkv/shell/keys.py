@@ -181,6 +181,9 @@ def increment(options: Namespace, client: BlockingClient, output: BinaryIO) -> i
 @command
 def delete(options: Namespace, client: BlockingClient, output: BinaryIO) -> int:
     """Implement `madkv delete`."""
+    *ignored, prefix = options.prefix or [b""]
+    if ignored:
+        tell("madkv delete: only the last --prefix counts; run the command once for each")
     if options.keys:
         keys, existed = list(map(check_key, options.keys)), list[bool]()
         try:
@@ -190,8 +193,8 @@ def delete(options: Namespace, client: BlockingClient, output: BinaryIO) -> int:
                 raise
             raise OutcomeUnknown(f"{error}; at least {sum(existed):,} of the keys were deleted") from None
         count = sum(existed)
-    elif options.prefix or options.all:
-        count = delete_with_progress(client, prefix=options.prefix or b"")
+    elif prefix or options.all:
+        count = delete_with_progress(client, prefix=prefix)
     else:  # most likely an unset shell variable
         raise InvalidArgument("--prefix is empty; to delete every key, use --all")
     output.write(b"%d\n" % count)

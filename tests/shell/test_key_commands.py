@@ -164,6 +164,7 @@ def test_list_escapes_pairs_and_delete_counts_the_keys_it_removes(madkv: Script,
         *('"a/\\n"\t', 'a/x y\t{"p": "C:\\t"}', 'b\t"\\"\\xff"', 'c\t"\\""')
     ]
     assert madkv("list", "b", "--json") == Done(0, b'{"key": "b"}\n')
+    assert "only the last --prefix counts" in madkv("delete", "--prefix", "a/", "--prefix", "none/").stderr
     assert madkv("delete", "--prefix", "a/") == Done(0, b"2\n")
     assert madkv("delete", "a/") == Done(0, b"0\n")
     assert madkv("delete", "--all") == Done(0, b"2\n")
