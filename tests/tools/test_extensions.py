@@ -67,7 +67,7 @@ def test_append_works_in_all_clients_and_passes_the_tests_of_kinds(tmp_path):
     (copy / "tests/test_append.py").write_text(CLIENTS)
     python(copy, "-m", "tests.released.directories")
     files = "test_append", "wire/test_write_kinds", "client/test_refused_writes", "server/test_access_matrix"
-    python(copy, "-m", "pytest", "-q", *[f"tests/{name}.py" for name in files])
+    python(copy, "-m", "pytest", "-q", "tests/wire/test_boxes.py", *[f"tests/{name}.py" for name in files])
 
 
 def test_the_simulator_accepts_append_unless_it_prepends(tmp_path):
