@@ -19,10 +19,11 @@ PARTS = {name: words.split() for name, words in re.findall(r'^    \[(\w+)\]="(.*
 STAGES = re.findall(r"^stage_(\w+)\(\)", SCRIPT, re.M)
 FAKE = """#!/bin/sh
 echo "recipe's seed: $MADKV_SEED"
+echo "recipe's Python: $MADKV_PYTHON"
 echo "$*" >>"$CALLS"
 [ "$(grep -c "" "$CALLS")" != "$FAILING" ]
 """
-"""Prints its seed, records its arguments, and fails if this call's number is $FAILING."""
+"""Prints its seed and its Python, records its arguments, and fails if this call's number is $FAILING."""
 
 
 @pytest.fixture
@@ -35,8 +36,9 @@ def ci(tmp_path):
     for name in "justw", "justmod/python", ".ci/install-pypy":
         (root / name).write_text(FAKE)
         (root / name).chmod(0o755)
-    installers = "prepare", "install_engine", "install_python", "enter_copy", "stage_lowest"
+    installers = "prepare", "install_engine", "enter_copy", "stage_lowest"
     overrides = "".join(f"{name}() {{ :; }}\n" for name in installers)
+    overrides += 'install_python() { echo "python$1"; }\n'
     (root / ".ci/run").write_text(SCRIPT.replace("\nrun prepare\n", f"\n{overrides}run prepare\n"))
     assert overrides in (root / ".ci/run").read_text()
 
@@ -65,6 +67,12 @@ def test_the_gate_is_the_default_and_reports_the_cpu_time_of_each_stage(ci):
     done, calls = ci()
     assert re.findall(r"^  ok +(\w+) +\d+ s, CPU +\d+ s", done.stdout, re.M) == ["prepare", *PARTS["gate"]]
     assert calls[0] == "test seed=0"
+
+
+def test_the_course_stage_runs_the_default_tests_on_python_3_12_and_later_stages_keep_their_python(ci):
+    done, calls = ci("course", "test", MADKV_PYTHON="python3.13")
+    assert calls[0] == "test fast=yes seed=0 --stage=test"
+    assert re.findall("recipe's Python: (.*)", done.stdout) == ["python3.12", "python3.13"]
 
 
 @pytest.mark.gate
