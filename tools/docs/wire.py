@@ -6,12 +6,14 @@ from pathlib import Path
 
 from twisted.protocols import amp
 
-from madkv.wire.commands import COMMANDS, Blob, Introduce, KnownLevel, Pairs, PeerHello, Raft
+from madkv.wire.commands import COMMANDS, Blob, GetMap, Introduce, KnownLevel, Pairs, PeerHello, Raft
 from tools.docs.markdown import notice, table
 
 PATH = Path(__file__).resolve().parents[2] / "docs/reference/wire.md"
 PRIVATE = PeerHello, KnownLevel, Raft, Introduce
 """The commands between nodes, which are not a public interface."""
+OF_OPERATORS = "Compare Holder Ingest ListPrograms RaiseLevel Sample SyncRights TransferLeader Usage".split()
+"""The servers' commands that only operators and nodes may call. The page is for authors of clients."""
 FOR_MANAGERS = re.compile(r"For (managers|the managers'|(any|the) machine)")
 """How the docstring of a command begins if only managers accept it."""
 SESSION_FIELDS = {b"session", b"sequence", b"floor"}
@@ -21,13 +23,12 @@ TYPES = {Pairs: " (pairs)", Blob: " (blob)", amp.Integer: " (integer)", amp.Bool
 
 def page() -> str:
     """Return docs/reference/wire.md, with a current table below each of its two notices."""
-    public = [each for each in COMMANDS if each not in PRIVATE]
-    of_managers = [each for each in public if FOR_MANAGERS.match(each.__doc__ or "")]
-    of_servers = [each for each in public if each not in of_managers]
+    listed = [each for each in COMMANDS if each not in PRIVATE and each.__name__ not in OF_OPERATORS]
+    of_servers = [each for each in listed if not FOR_MANAGERS.match(each.__doc__ or "")]
     marker = notice("madkv/wire/commands.py", "Do not edit this table.") + "\n\n"
     parts = re.split(rf"{re.escape(marker)}(?:\|.*\n)*", PATH.read_text(encoding="utf-8"))
     assert len(parts) == 3, f"{PATH.name} must have this line twice: {marker}"
-    return f"{parts[0]}{marker}{_table(of_servers)}\n{parts[1]}{marker}{_table(of_managers)}\n{parts[2]}"
+    return f"{parts[0]}{marker}{_table(of_servers)}\n{parts[1]}{marker}{_table([GetMap])}\n{parts[2]}"
 
 
 def _table(commands: Iterable[type[amp.Command]]) -> str:
