@@ -82,7 +82,9 @@ def check(*command: str | Path) -> None:
 
 
 def test_the_examples_pass_mypy(project: Path, mypy_cache: Path) -> None:
-    options = ["--config-file=", "--check-untyped-defs", "--follow-imports=silent", f"--cache-dir={mypy_cache}"]
+    ini = project / "mypy.ini"
+    ini.write_text("[mypy]\n[mypy-celery]\nignore_missing_imports = True\n")  # Celery has no annotations.
+    options = [f"--config-file={ini}", "--check-untyped-defs", "--follow-imports=silent", f"--cache-dir={mypy_cache}"]
     check(sys.executable, "-m", "mypy", *options, "--enable-error-code=deprecated", *project.glob("*.py"))
 
 
