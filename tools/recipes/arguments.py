@@ -63,6 +63,9 @@ class Invocation:
             elif FLAG.match(word) or follows_flag or not unfilled:
                 self._options.append(word)
             elif not self._options or len(defaults) == 1:
+                # Skip the parameters that were given by name. If no other is left, `_set` refuses the word.
+                while len(unfilled) > 1 and unfilled[0] in self._arguments:
+                    unfilled.pop(0)
                 self._set(unfilled.pop(0), word)
             elif "crashing" in defaults and position < len(defaults):
                 # An option may stand in for one of the arguments that only name a fuzzer's log.
