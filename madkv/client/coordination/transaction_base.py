@@ -21,9 +21,6 @@ class Transaction(ABC):
 
     Reads are repeatable: reading a key or range twice gives the same result. Like the client's own methods, they return
     a value, a coroutine or a Deferred. `put` and `delete` are buffered until the commit, and are never awaited.
-
-    Below format level 7, `exists`, `keys`, `key_info` and `expire` may read values after all, and `expire` writes the
-    value again.
     """
 
     @abstractmethod
