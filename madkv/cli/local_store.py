@@ -15,7 +15,7 @@ from madkv.model.addresses import (
     DEFAULT_ADDRESS,
     as_address_list,
     parse_address,
-    parse_addresses,
+    parse_store_addresses,
     show_address,
 )
 from madkv.tls import TLSFiles
@@ -28,6 +28,8 @@ def locate(directory: Path | None, given: str | None) -> tuple[str, TLSFiles | N
     store at the default address, and stores in the documented directories. Raises MadKVError if the variable is
     malformed, if `directory` holds no readable store, or if another store has taken its address.
     """
+    if given is not None:
+        given = as_address_list(given)
     if directory is not None:
         from madkv.cli.store_record import choose, files_in, record_in
 
@@ -37,7 +39,7 @@ def locate(directory: Path | None, given: str | None) -> tuple[str, TLSFiles | N
         return given, files or default_tls_files(given, None)
     if given is None and (variable := os.environ.get(ADDRESS_VARIABLE)):
         try:
-            given = ",".join(map(show_address, parse_addresses(as_address_list(variable))))
+            given = ",".join(map(show_address, parse_store_addresses(variable)))
         except InvalidArgument as error:
             raise InvalidArgument(f"${ADDRESS_VARIABLE}: {error}") from None
     if given is None:

@@ -6,10 +6,13 @@ from typing import TypeAlias
 
 from madkv.client.certificates import PLACES
 from madkv.errors import MadKVError
-from madkv.model.addresses import ADDRESS_VARIABLE, DEFAULT_ADDRESS, parse_addresses, show_address
+from madkv.model.addresses import ADDRESS_VARIABLE, DEFAULT_ADDRESS, DEFAULT_PORT, parse_store_addresses, show_address
 from madkv.tls import OPTIONS, VARIABLES
 
-_ADDRESS_DEFAULT = f"default: ${ADDRESS_VARIABLE}, else {DEFAULT_ADDRESS} or the store on this machine"
+_ADDRESS_DEFAULT = (
+    f"a lone HOST means port {DEFAULT_PORT}; "
+    f"default: ${ADDRESS_VARIABLE}, else {DEFAULT_ADDRESS} or the store on this machine"
+)
 
 
 class Default(str):
@@ -98,10 +101,10 @@ def add_tls(command: argparse.ArgumentParser, *, is_operator: bool) -> None:
 
 
 def _normalise(addresses: str) -> str:
-    """Strip spaces and a trailing comma. An invalid list is returned unchanged, for the command to report."""
+    """Rewrite a list to HOST:PORT,HOST:PORT. An invalid list is returned unchanged, for the command to report."""
     if isinstance(addresses, Default):
         return addresses
     try:
-        return ",".join(map(show_address, parse_addresses(addresses)))
+        return ",".join(map(show_address, parse_store_addresses(addresses)))
     except MadKVError:
         return addresses

@@ -61,7 +61,7 @@ class MadKVStorage(Backend, Storage, MovingWindowSupport, SlidingWindowCounterSu
     ) -> None:
         super().__init__(uri, wrap_exceptions)
         self.key_prefix = key_prefix
-        self._connect_backend((uri or "").split("://")[-1].removesuffix("/"), timeout, tls, fail_fast)
+        self._connect_backend((uri or "").split("://", 1)[-1].removesuffix("/"), timeout, tls, fail_fast)
         self._namespace = Namespace("limits", key_prefix)
 
     @property

@@ -14,7 +14,7 @@ from madkv.host.local_addresses import advertised, is_local, resolve
 from madkv.limits import PARTITIONS_MAX, REPLICAS_MAX
 from madkv.machine.data_directory import DEFAULT_ADDRESS
 from madkv.machine.decision import Request, Secret
-from madkv.model.addresses import WILDCARDS, Address, is_loopback, parse_addresses, show_address
+from madkv.model.addresses import WILDCARDS, Address, is_loopback, parse_store_addresses, show_address
 from madkv.model.settings import Settings, about
 from madkv.model.zones import check_zone
 from madkv.monitor.option import parse_http
@@ -50,7 +50,7 @@ def request_of(options: argparse.Namespace, record: MachineRecord | None) -> Req
         listen,
         names,
         new=options.new,
-        join=() if options.join is None else tuple(parse_addresses(options.join)),
+        join=() if options.join is None else tuple(parse_store_addresses(options.join)),
         peers=peers,
         alone=options.alone,
         allow_partial=options.allow_partial_transactions,
@@ -100,7 +100,7 @@ def why_wait(options: argparse.Namespace) -> str:
 
 
 def _peers(options: argparse.Namespace) -> tuple[Address, ...]:
-    return () if options.peers is None else tuple(sorted(parse_addresses(options.peers)))
+    return () if options.peers is None else tuple(sorted(parse_store_addresses(options.peers)))
 
 
 def _addresses(

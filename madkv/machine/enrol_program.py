@@ -24,7 +24,7 @@ from madkv.host.console import fail, say, tell
 from madkv.host.small_files import read_bytes
 from madkv.machine.enrol import redeem, write_self_signed
 from madkv.machine.enrol_service import NOT_ENROLLED
-from madkv.model.addresses import Address, parse_addresses, show_address
+from madkv.model.addresses import Address, parse_store_addresses, show_address
 from madkv.model.backoff import Backoff
 from madkv.pki.authority import DEFAULT_CLIENT, describe_program_certificate, files, has_signed, private_pem
 from madkv.pki.declarations import MACHINE, PROGRAM, ProgramSecret, read_secret
@@ -54,7 +54,7 @@ def run(options: argparse.Namespace) -> int:
                 "--join requires --secret: copy the whole line that `madkv invite` printed. For a program that "
                 "`madkv start --program` declares, pass --secret-file instead"
             )
-        addresses = parse_addresses(options.join)
+        addresses = parse_store_addresses(options.join)
         if options.secret:
             _by_invitation(directory, addresses, options.secret)
         else:

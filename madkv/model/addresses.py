@@ -50,23 +50,25 @@ def parse_addresses(text: str) -> list[Address]:
     return addresses
 
 
+def parse_store_addresses(text: str) -> list[Address]:
+    """Parse the addresses of a store to connect to, in the syntax of `as_address_list`. Raises InvalidArgument."""
+    return parse_addresses(as_address_list(text))
+
+
 def as_address_list(text: str) -> str:
-    """Rewrite the backends' forms `madkv://A,B/` and `A;B` for `parse_addresses`."""
+    """Rewrite a store's addresses, as a user gives them to any command, client or backend, to HOST:PORT,HOST:PORT.
+
+    Each is `[madkv://]HOST[:PORT][/]`, and commas or semicolons separate them. The default port is the same for
+    machines, servers and managers. Malformed addresses are left for `parse_addresses` to report.
+    """
     parts = text.replace(";", ",").split(",")
-    return ",".join(part.strip().removeprefix("madkv://").removesuffix("/") for part in parts)
+    return ",".join(_with_default_port(part.strip().removeprefix("madkv://").removesuffix("/")) for part in parts)
 
 
-def with_default_port(text: str) -> str:
+def _with_default_port(text: str) -> str:
     """Add the default port to a lone host. A lone number is more likely a port, and stays invalid."""
     is_host = (_is_host(text) and not {":", "/"} & set(text) and not text.isdigit()) or text.endswith("]")
     return f"{text}:{DEFAULT_PORT}" if is_host else text
-
-
-def require_ports(text: str | None) -> str | None:
-    """Return a command's addresses unchanged. Raises InvalidArgument for a lone host, which only a program may give."""
-    if text is not None:
-        parse_addresses(text)
-    return text
 
 
 def parse_nodes(text: str) -> dict[str, Address]:

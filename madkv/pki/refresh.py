@@ -20,7 +20,7 @@ from madkv.client.io.event_loop import Loop, Unreachable
 from madkv.errors import InvalidArgument, MadKVError, Rejected, TLSError, UnknownCommand
 from madkv.host import console
 from madkv.limits import ATTEMPT_SECONDS_MAX, RETRY_SECONDS_MAX, TLS_RETRY_SECONDS_MAX
-from madkv.model.addresses import Address, parse_addresses, show_address
+from madkv.model.addresses import Address, parse_store_addresses, show_address
 from madkv.model.backoff import Backoff
 from madkv.pki.authority import CA, DEFAULT_CLIENT, DIRECTORY, files, has_signed
 from madkv.pki.rotation import hash_of
@@ -46,7 +46,7 @@ def run(options: argparse.Namespace) -> int:
         directory = options.dir
         if directory == Path(DIRECTORY) and not directory.exists():
             directory = Path(os.environ.get(DIRECTORY_VARIABLE) or directory)
-        return refresh(directory, parse_addresses(options.refresh)[0])
+        return refresh(directory, parse_store_addresses(options.refresh)[0])
 
     return console.run("certificates", work)
 

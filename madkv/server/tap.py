@@ -7,7 +7,7 @@ from twisted.logger import Logger
 from twisted.python import usage
 
 from madkv.limits import PARTITIONS_MAX
-from madkv.model.addresses import parse_address, parse_addresses
+from madkv.model.addresses import parse_address, parse_store_addresses
 from madkv.node.daemon import daemon
 from madkv.node.options import COMMON_OPTIONS, NodeOptions, Setup, usage_errors
 from madkv.server.clustered import ClusteredServer
@@ -51,7 +51,7 @@ class Options(NodeOptions):
         if not self["backer"]:
             raise usage.UsageError("--backer is needed with --managers: where to keep the data")
         with usage_errors("managers"):
-            self["managers"] = parse_addresses(self["managers"])
+            self["managers"] = parse_store_addresses(self["managers"])
         self["setup"] = self.setup(self.number("partition", 0, PARTITIONS_MAX - 1), "api-port")
 
     def _ignored(self) -> str:

@@ -17,7 +17,6 @@ from madkv.client.io.fast_path import FastPath
 from madkv.errors import ClusterUnreachable, InternalError, InvalidArgument, MadKVError, OutcomeUnknown, TimedOut
 from madkv.host.console import clear_progress, fail, show_progress, tell
 from madkv.limits import VALUE_BYTES_MAX
-from madkv.model.addresses import require_ports
 from madkv.model.arguments import check_key, range_of
 from madkv.model.wording import counted
 from madkv.shell.jsonl import format_line
@@ -51,8 +50,8 @@ def command(work: Callable[[Namespace, BlockingClient, BinaryIO], int]) -> Calla
         try:
             with (
                 BlockingClient(
-                    require_ports(options.server),
-                    managers=require_ports(options.managers),
+                    options.server,
+                    managers=options.managers,
                     notice=notice,
                     timeout=options.timeout or None,
                 ) as client,
@@ -121,6 +120,8 @@ def put(options: Namespace, client: BlockingClient, output: BinaryIO) -> int:
         client.put(key, value, options.seconds)
     elif not client.compare_and_swap(key, None, value, options.seconds):
         return fail("put", f"the key {show(key)} exists already", UNMET)
+    if options.value == b"-" and not options.has_double_dash:  # For `import` and `restore`, a dash means stdin.
+        tell("madkv put: stored a dash. To store stdin, omit VALUE; if you mean a dash, write -- before it")
     return DONE
 
 

@@ -28,7 +28,6 @@ from madkv.client.blocking.background import block_signals
 from madkv.client.blocking.leases import BlockingLock
 from madkv.client.io.system import monotonic_seconds
 from madkv.errors import LockTaken, MadKVError
-from madkv.model.addresses import require_ports
 from madkv.shell.descendants import adopt_orphans, terminate_tree
 
 EXIT_TAKEN, EXIT_FAILED, EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND = 124, 125, 126, 127
@@ -107,7 +106,7 @@ def _keep(
     value = f"{socket.gethostname()}:{command.front}".encode()
     try:
         with (
-            BlockingClient(require_ports(server), managers=require_ports(managers), notice=say) as client,
+            BlockingClient(server, managers=managers, notice=say) as client,
             client.lock(os.fsencode(name), seconds, value, wait) as lock,
         ):
             return command.run(lock)

@@ -38,7 +38,7 @@ def test_help_lists_the_options_and_commands(option: str) -> None:
         (),
         ("--server",),
         ("127.0.0.1:3777",),
-        ("--server", "127.0.0.1"),
+        ("--server", "127.0.0.1:"),
         ("--server", "127.0.0.1:0"),
         ("--server", "127.0.0.1:65536"),
         ("--server", "127.0.0.1:http"),

@@ -449,7 +449,7 @@ def test_backup_and_restore_report_a_missing_manager_or_an_unusable_file(file: P
     nobody = free_address()
     path = tmp_path / "file"
     assert madkv_refusal(2, "backup", path, "--managers", nobody) == f"no manager answers at {nobody}"
-    assert madkv_refusal(2, "backup", path, "--managers", "x").startswith("managers: 'x' is not an address")
+    assert madkv_refusal(2, "backup", path, "--managers", "x:").startswith("managers: 'x:' is not an address")
     assert os.listdir(tmp_path) == []
     assert madkv_refusal(2, "restore", file, "--managers", nobody) == f"no manager answers at {nobody}"
     assert "No such file" in madkv_refusal(2, "restore", path, "--managers", nobody)

@@ -356,9 +356,9 @@ def test_transfer_to_an_invalid_target_is_refused(cluster: Cluster) -> None:
         (("1", "--group", "s0.1", *managers), 2, "--group s0.1: a group is m, s0, s1 and so on"),
         (("s0.1", "--managers", nobody), 2, f"no manager answers at {nobody}"),
         (
-            ("m.1", "--managers", "nonsense"),
+            ("m.1", "--managers", "non:sense"),
             2,
-            "managers: 'nonsense' is not an address; write HOST:PORT, such as 127.0.0.1:3777",
+            "managers: 'non:sense' is not an address; write HOST:PORT, such as 127.0.0.1:3777",
         ),
     ):
         assert transfer(*words) == (expected, "", f"madkv transfer-leader: {why}")

@@ -1,13 +1,20 @@
 """Parsing of HOST:PORT from users and from other nodes."""
 
+import subprocess
+import sys
+from pathlib import Path
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from madkv import BlockingClient
 from madkv.cli import main
+from madkv.cli.local_store import locate
 from madkv.errors import InvalidArgument
 from madkv.limits import AMP_VALUE_BYTES_MAX, HOST_CHARACTERS_MAX
 from madkv.model.addresses import parse_address, parse_addresses, show_address
+from madkv.server.tap import Options
 from tests.processes import free_address
 
 LONG_LABEL = "".join(chr(0x4E00 + number % 20_000) for number in range(AMP_VALUE_BYTES_MAX // 3))
@@ -81,3 +88,32 @@ def test_parsing_and_formatting_round_trip(text: str) -> None:
     except InvalidArgument:
         return
     assert parse_address(show_address(address)) == address
+
+
+@pytest.mark.parametrize("text", ["kv0,[::1],kv2:1", "madkv://kv0,[::1],kv2:1/", "kv0; madkv://[::1]:3777; kv2:1"])
+def test_commands_clients_and_servers_share_one_syntax(text: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    meant = "kv0:3777,[::1]:3777,kv2:1"
+    monkeypatch.setenv("MADKV_ADDRESS", text)
+    assert locate(None, text)[0] == locate(None, None)[0] == meant
+    with BlockingClient() as client:
+        assert list(client._known_addresses.given) == parse_addresses(meant)
+    options = Options()
+    options.parseOptions(["--managers", text, "--backer", "unused"])
+    assert options["managers"] == parse_addresses(meant)
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "madkv.client --server",
+        pytest.param("madkv.cli certificates --refresh", marks=pytest.mark.slow),
+        pytest.param("madkv.cli certificates --secret s --join", marks=pytest.mark.slow),
+        pytest.param("madkv.cli start --join", marks=pytest.mark.slow),
+        pytest.param("madkv.cli start --peers", marks=pytest.mark.slow),
+    ],
+)
+def test_a_lone_host_has_the_default_port_in_other_options(words: str, tmp_path: Path) -> None:
+    """The duplicate shows how the list was read, without a connection."""
+    command = [sys.executable, "-m", *words.split(), "localhost;madkv://localhost:3777"]
+    done = subprocess.run(command, cwd=tmp_path, input="", capture_output=True, text=True, timeout=60)
+    assert "localhost:3777 is listed twice" in done.stderr

@@ -101,14 +101,14 @@ def test_stdin_is_stored_and_printed_byte_for_byte(madkv: Script, value: bytes) 
     ("words", "key", "value"),
     [
         (["k", ""], b"k", b""),
-        (["k", "-"], b"k", b"-"),
+        (["--", "k", "-"], b"k", b"-"),
         (["k", "-5"], b"k", b"-5"),
         (["k", b"\xe9"], b"k", b"\xe9"),
         (["--", "-k", "--help"], b"-k", b"--help"),
         (["--", "--", "--"], b"--", b"--"),
         (["k", "--if-absent", "v"], b"k", b"v"),
         (["k", "--seconds", "900", "-7"], b"k", b"-7"),
-        (["k", "--if-absent", "-"], b"k", b"-"),
+        (["k", "--if-absent", "--", "-"], b"k", b"-"),
         (["k", "--if-absent", "--", "--"], b"k", b"--"),
     ],
 )
@@ -235,7 +235,7 @@ def test_list_transfers_values_only_if_it_prints_them(
 def test_the_variable_may_be_a_url_but_a_command_needs_the_port(madkv: Script, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MADKV_ADDRESS", f"madkv://{os.environ['MADKV_ADDRESS']}/")
     assert madkv("put", "k", "v") == Done(0)
-    assert "'localhost' is not an address" in madkv("get", "k", "--address", "localhost").stderr
+    assert "'3777' is not an address" in madkv("get", "k", "--address", "3777").stderr
 
 
 def test_list_prints_ordinary_text_verbatim(madkv: Script, store: BlockingClient) -> None:
@@ -398,10 +398,12 @@ def test_all_commands_take_the_address_alike(
 ) -> None:
     commands = [["status"], ["list"], ["client"]]
     assert [madkv(*words).status for words in commands] == [0] * 3
-    monkeypatch.setenv("MADKV_ADDRESS", "nowhere")
+    monkeypatch.setenv("MADKV_ADDRESS", "no:where")
     for words in commands:
-        assert "$MADKV_ADDRESS: 'nowhere' is not an address" in madkv(*words).stderr
+        assert "$MADKV_ADDRESS: 'no:where' is not an address" in madkv(*words).stderr
         assert madkv(*words, "--address", durable_store.address).status == 0
+        for option in "--address", "--managers":
+            assert madkv(*words, option, f"madkv://{durable_store.address}/").status == 0
 
 
 def test_the_line_client_takes_its_address_from_the_environment(store: BlockingClient) -> None:
@@ -443,3 +445,10 @@ def test_an_import_shows_progress_and_stops_at_ctrl_c(
         terminal.type("\x03")
         terminal.wait_for("madkv import: interrupted before it was complete")
         assert terminal.process.wait(SECONDS_MAX) == 130
+
+
+@pytest.mark.parametrize("words", [["k", "-"], ["k", "--if-absent", "-"]])
+def test_put_remarks_that_a_dash_is_not_stdin(madkv: Script, store: BlockingClient, words: list[str]) -> None:
+    done = madkv("put", *words, stdin=b"unused")
+    assert done.status == 0 and "stored a dash. To store stdin, omit VALUE" in done.stderr
+    assert store.get("k") == b"-"

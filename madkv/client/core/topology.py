@@ -13,14 +13,7 @@ from collections.abc import Iterable
 
 from madkv.client.core.detours import Detours
 from madkv.errors import InvalidArgument
-from madkv.model.addresses import (
-    Address,
-    as_address_list,
-    parse_address,
-    parse_addresses,
-    show_address,
-    with_default_port,
-)
+from madkv.model.addresses import Address, as_address_list, parse_address, parse_addresses, show_address
 from madkv.model.partitions import PartitionMap
 
 TYPE_CHECKING = False
@@ -80,7 +73,7 @@ def addresses_as_text(given: str | Address | Iterable[str | Address]) -> str:
     listed: list[Any] = list(given) if isinstance(given, Iterable) and not isinstance(given, str | bytes) else [given]
     if len(listed) == 2 and str(listed[1]).isdigit():  # one (host, port) pair
         listed = [listed]
-    return ",".join(map(with_default_port, as_address_list(",".join(map(_format_address, listed))).split(",")))
+    return as_address_list(",".join(map(_format_address, listed)))
 
 
 def _format_address(address: str | Address) -> str:
