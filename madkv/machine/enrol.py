@@ -15,6 +15,7 @@ from madkv.host.small_files import read_bytes
 from madkv.limits import ATTEMPT_SECONDS_MAX
 from madkv.machine.decision import STARTING_SECONDS_MAX
 from madkv.model.addresses import Address, show_address
+from madkv.model.advice import unreachable_store
 from madkv.pki.authority import CA, DEFAULT_CLIENT, EPOCH, FOREVER, files, has_signed
 from madkv.pki.invitations import Secret, fingerprint
 from madkv.pki.machine_certificates import own_key
@@ -72,7 +73,7 @@ def wait_for(address: Address) -> None:
             socket.create_connection(address, ATTEMPT_SECONDS_MAX).close()
             return
         if time.monotonic() >= deadline:
-            raise Rejected(f"no response from {show_address(address)}: start the store there first")
+            raise Rejected(f"no response from {show_address(address)}: {unreachable_store(address[1])}")
         time.sleep(POLL_SECONDS)  # There is no notification when another process starts listening.
 
 

@@ -12,7 +12,7 @@ from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.internet.interfaces import IAddress
 from twisted.internet.protocol import Factory
 
-from madkv.errors import MadKVError, ProtocolError, Rejected, Removed, TLSError
+from madkv.errors import Busy, MadKVError, ProtocolError, Rejected, Removed, TLSError
 from madkv.host.os_errors import holder_of_port
 from madkv.limits import UNIDENTIFIED_MAX
 from madkv.machine.answers import Answer, Peer
@@ -126,7 +126,8 @@ class StartupPort(Factory):
     """Listens on a machine's ports until its nodes exist.
 
     It responds only to other starting machines. That is enough for the managers' leader, which considers a joining
-    machine reachable as long as its port accepts connections.
+    machine reachable as long as its port accepts connections. The exception is a store that cannot bootstrap: no node
+    exists that could tell clients why, so this port does.
     """
 
     noisy = False
@@ -138,12 +139,18 @@ class StartupPort(Factory):
         """This machine's --peers list while it has no store and is not joining one; otherwise empty."""
         self.expected_by = ""
         """The cluster id of the last replica that connected here expecting to find a peer."""
+        self.refusal = ""
+        """The reason with which Hello is refused. If it is empty, Hello gets no response."""
         self.connections: dict[BoxProtocol, None] = {}
         self._ports: dict[int, Any] = {}
 
     def announce_empty(self, peers: Sequence[Address]) -> None:
         """Set the --peers list that this port reports. Pass none once the machine has a store, or is joining one."""
         self.empty_among = peers
+
+    def refuse_clients(self, why: str) -> None:
+        """Set `refusal`. It must be empty during a join, because the managers' leader expects a silent port."""
+        self.refusal = why
 
     def note_expected_by(self, cluster: str) -> None:
         """Record that a replica of this cluster has connected, expecting to find a peer here."""
@@ -202,6 +209,8 @@ class _StartupProtocol(BoxProtocol):
         port = self._startup_port
         if box.get(COMMAND) == codec.PEER_HELLO and box.get(b"cluster", b"").isalnum():
             port.note_expected_by(box[b"cluster"].decode())
+        elif box.get(COMMAND) == codec.HELLO and port.refusal:
+            self.send(codec.answer_error(box.get(ASK, b""), Busy(port.refusal)))
         elif box.get(COMMAND) == codec.STATUS and b"starting" in box:
             status: Status = {"token": port.token, "empty_among": ",".join(map(show_address, port.empty_among))}
             self.send(codec.answer(box.get(ASK, b""), blob(b"status", json.dumps(status).encode())))

@@ -26,8 +26,9 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from madkv.errors import Busy, InvalidArgument, MadKVError, ProtocolError, Rejected
+from madkv.errors import Busy, Interrupted, InvalidArgument, MadKVError, NotLeader, ProtocolError, Rejected
 from madkv.manager.cluster_state import cluster_id
+from madkv.model.advice import first_start
 from madkv.model.settings import Settings, check_ports
 from madkv.raft.configuration import DISK_ID_BYTES, Configuration, Member
 from madkv.rpc.client import CONNECTION_ERRORS
@@ -137,6 +138,8 @@ class Bootstrap:
     """The failure callback, which receives the reason why this manager cannot join the group."""
     _is_stopped: bool = attrs.field(init=False, default=False)
     _responses: dict[int, IntroduceResponse] = attrs.field(init=False, factory=dict)
+    _with_store: set[int] = attrs.field(init=False, factory=set)
+    """The peers whose last response was a temporary refusal, as from a group that exists but has no leader."""
     _pending: dict[int, Deferred[None]] = attrs.field(init=False, factory=dict)
     _timers: dict[int, IDelayedCall] = attrs.field(init=False, factory=dict)
 
@@ -160,6 +163,10 @@ class Bootstrap:
         self._timers.clear()
         for pending in list(self._pending.values()):
             pending.cancel()
+
+    def explain(self, waiting: str) -> str:
+        """Add the rule for a first start to a message about waiting, unless a peer has shown that the group exists."""
+        return waiting if self._with_store else f"{waiting.rstrip('.')}; {first_start('managers')}"
 
     # --- Incoming requests --------------------------------------------------------------------------------------------
 
@@ -215,6 +222,7 @@ class Bootstrap:
             self._decide(response.first)
             return
         self._responses[peer] = response
+        self._with_store.discard(peer)
         self._failures.emit(peer, f"m.{peer}: found, and its directory is empty, too")
         self._decide_if_possible()
 
@@ -224,7 +232,9 @@ class Bootstrap:
         elif failure.check(Rejected):
             self._fail(failure.getErrorMessage())
         elif failure.check(*_EXPECTED):
-            self._failures.emit(peer, f"m.{peer}: waiting for it: {failure.getErrorMessage()}")
+            if failure.check(NotLeader, Busy, Interrupted):
+                self._with_store.add(peer)
+            self._failures.emit(peer, self.explain(f"m.{peer}: waiting for it: {failure.getErrorMessage()}"))
         else:
             self.log.failure("the request to m.{peer} failed unexpectedly", failure, peer=peer)
 

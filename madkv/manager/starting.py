@@ -22,7 +22,8 @@ class StartingManagerProtocol(StartingProtocol):
 
     def refusal(self) -> Busy:
         """Return the error, which callers retry."""
-        return Busy("this manager is waiting for the others")
+        waiting = self._service.status().get("waiting", "for the others")
+        return Busy(f"this manager is waiting {waiting}")
 
 
 class StartingManager(ManagerService):

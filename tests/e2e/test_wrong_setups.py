@@ -370,7 +370,7 @@ def test_a_wrong_order_is_refused_before_bootstrap(tmp_path: Path) -> None:
         servers = []
         for replica in (0, 1):
             servers.append(server := stack.enter_context(Process(group.server(replica))))
-            server.wait_for("registered; waiting until every replica of the group has registered")
+            server.wait_for("registered; waiting until every replica of the group has registered: .* first start")
         line = refusal(group.server(2))
         assert line.startswith(f"the managers' --servers has {HOSTS[1]}"), line
         assert " for s0.2, but s0.1 answers there: start each server at its address in that list. " in line

@@ -157,7 +157,10 @@ class RegistrationTest(SynchronousTestCase):
         group.register_all(0)
         group.register(1, 1)
         self.assertEqual(group.fsm.missing(), ["s1.0", "s1.2"])
-        self.assertEqual(group.fsm.waiting_message(), "waiting for s1.0, s1.2 (4 of 6 registered)")
+        self.assertEqual(
+            group.fsm.waiting_message(),
+            "waiting for s1.0, s1.2 (4 of 6 registered): a cluster's first start needs all servers",
+        )
         group.register(1, 0)
         group.register(1, 2)
         self.assertIsNone(group.fsm.waiting_message())
@@ -166,7 +169,7 @@ class RegistrationTest(SynchronousTestCase):
 
     def test_a_long_list_of_missing_servers_is_abbreviated(self) -> None:
         line = Machine(rf=1, partitions=50).fsm.waiting_message()
-        self.assertEqual(line, "waiting for s0, s1, s2, s3, s4, s5, s6, s7 and 42 more (0 of 50 registered)")
+        self.assertIn("waiting for s0, s1, s2, s3, s4, s5, s6, s7 and 42 more (0 of 50 registered)", line)
 
 
 class ReplacementTest(SynchronousTestCase):

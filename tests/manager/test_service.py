@@ -392,7 +392,10 @@ class OtherRequestsTest(SynchronousTestCase):
         manager.found()
         manager.register_all(0)
         manager.register(1, 1)
-        self.assertEqual(self.call(manager, codec.GET_MAP), (b"BUSY", "waiting for s1.0, s1.2 (4 of 6 registered)"))
+        self.assertEqual(
+            self.call(manager, codec.GET_MAP),
+            (b"BUSY", "waiting for s1.0, s1.2 (4 of 6 registered): a cluster's first start needs all servers"),
+        )
         manager.register_all(1)
         box = manager.client.call(codec.GET_MAP)
         found = PartitionMap.decode(join_blob(box, b"map") or b"")

@@ -15,7 +15,8 @@ from madkv.host.console import fail, say, tell
 from madkv.host.local_addresses import advertised
 from madkv.host.os_errors import explain_write
 from madkv.host.small_files import read_text
-from madkv.model.addresses import parse_address, show_address
+from madkv.model.addresses import Address, is_loopback, parse_address, show_address
+from madkv.model.advice import leave_loopback
 from madkv.model.rights import OPEN, Row, Table
 from madkv.operate.security import rights
 from madkv.operate.security.access import describe, rights_given
@@ -24,6 +25,7 @@ from madkv.pki.authority import DIRECTORY, check_client_name
 from madkv.pki.identity import identity_in
 from madkv.storage.directory import ADDRESSES_FILE, DATA_FILE, READERS_FILE
 from madkv.storage.files import is_disk_full, is_locked
+from madkv.storage.machine_record import read_record
 from madkv.storage.mount_points import remove_directory
 
 
@@ -39,14 +41,19 @@ def invite(options: argparse.Namespace) -> int:
             raise InvalidArgument("--read and --write are for a program: give its name. A machine may do everything")
         if not (root / ADDRESSES_FILE).exists():
             raise Rejected(f"there is no store in {root}: run this on one of the store's machines, and pass its --dir")
+        address = parse_address(read_text(root / ADDRESSES_FILE, errors="replace"))
         if not (root / DIRECTORY).exists():
-            raise Rejected(
+            refusal = (
                 f"the store in {root} does not issue its own certificates, so it has no invitations. Without TLS, "
                 "machines and programs need only its address. With your own CA, issue their certificates yourself"
             )
+            advice = _loopback_advice(root, address)
+            raise Rejected(f"{advice}. For now, {refusal}" if advice else refusal)
         if (root / DIRECTORY).stat().st_uid != os.geteuid():
             raise Rejected(f"{root} belongs to another user: run this as the user of the store")
-        here = show_address(advertised(parse_address(read_text(root / ADDRESSES_FILE, errors="replace"))))
+        here = show_address(advertised(address))
+        if not options.program and (advice := _loopback_advice(root, address)):
+            tell(f"warning: {advice}")
         row, is_pending = _make_row(root, options.program, given) if options.program else (None, False)
         revocations = row.revocations if row else None
         secret = invitations.invite(root / DIRECTORY, options.program, revocations, is_row_pending=is_pending)
@@ -67,6 +74,20 @@ def invite(options: argparse.Namespace) -> int:
     )
     say(f"madkv {what} --join {here} --secret {secret}")
     return 0
+
+
+def _loopback_advice(root: Path, address: Address) -> str:
+    """Return how to add a host to a store that listens only on loopback; empty for any other. Raises MadKVError."""
+    host, port = address
+    if not is_loopback(host):
+        return ""
+    record = read_record(root)
+    if record is not None and not is_loopback((record.listen or record.address)[0]):
+        return ""
+    return (
+        f"this store listens only on loopback ({show_address(address)}), so other hosts cannot reach it. "
+        f"To let them, {leave_loopback(port)}"
+    )
 
 
 def _is_running(root: Path) -> bool:
