@@ -21,6 +21,12 @@ if may_be_misplaced "$@"; then
     rerun=$("$root/justmod/python" -m tools.recipes.arguments "$just" "$module$0" "$@") || exit
     eval "$rerun"
 fi
+# Logs record their command (tools/course/facts.py).
+export MADKV_RECIPE="$module$0"
+for word; do
+    MADKV_RECIPE="$MADKV_RECIPE
+$word"
+done
 shift "$fixed"
 # Older versions of `just` require a default for the options, which arrives as one empty argument.
 [ "$*" ] || set --

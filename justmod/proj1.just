@@ -91,7 +91,7 @@ fuzz nclis conflict="no" server="127.0.0.1:3777" *options="":
 [no-exit-message]
 [positional-arguments]
 bench nclis wload server="127.0.0.1:3777" *options="":
-    @fixed=3; {{ bind }}; exec {{ python }} --with=bench -m tools.bench.run {{ quote(nclis) }} {{ quote(wload) }} --module p1 --just {{ just }} \
+    @fixed=3; {{ bind }}; exec {{ python }} -m tools.bench.run {{ quote(nclis) }} {{ quote(wload) }} --module p1 --just {{ just }} \
         --log {{ quote(logs / "bench/bench-" + nclis + "-" + replace(lowercase(wload), "/", "-") + ".log") }} \
         --address {{ quote(server) }} "$@"
 
@@ -99,7 +99,7 @@ bench nclis wload server="127.0.0.1:3777" *options="":
 [no-exit-message]
 [positional-arguments]
 all *options:
-    @exec {{ python }} --with=bench -m tools.bench.everything p1 --just {{ just }} "$@"
+    @exec {{ python }} -m tools.bench.everything p1 --just {{ just }} "$@"
 
 # write the report with its plots to report/proj1.md, and list any missing results
 [no-exit-message]

@@ -95,7 +95,7 @@ crashfuzz nservers="3" crash="1" *options="":
 [no-exit-message]
 [positional-arguments]
 bench nclis wload nservers="1" manager="127.0.0.1:3666" *options="":
-    @fixed=4; {{ bind }}; exec {{ python }} --with=bench -m tools.bench.run {{ quote(nclis) }} {{ quote(wload) }} --module p2 --just {{ just }} \
+    @fixed=4; {{ bind }}; exec {{ python }} -m tools.bench.run {{ quote(nclis) }} {{ quote(wload) }} --module p2 --just {{ just }} \
         --log {{ quote(logs / "bench/bench-" + nclis + "-" + replace(lowercase(wload), "/", "-") + "-" + nservers + ".log") }} \
         --address {{ quote(manager) }} "$@"
 
@@ -103,7 +103,7 @@ bench nclis wload nservers="1" manager="127.0.0.1:3666" *options="":
 [no-exit-message]
 [positional-arguments]
 all *options:
-    @exec {{ python }} --with=bench -m tools.bench.everything p2 --just {{ just }} "$@"
+    @exec {{ python }} -m tools.bench.everything p2 --just {{ just }} "$@"
 
 # write the report with its plots to report/proj2.md, and list any missing results
 [no-exit-message]

@@ -109,7 +109,7 @@ crashfuzz server_rf="5" crash="" *options="":
 [no-exit-message]
 [positional-arguments]
 bench nclis wload server_rf="3" managers="127.0.0.1:3666,127.0.0.1:3667,127.0.0.1:3668" *options="":
-    @fixed=4; {{ bind }}; exec {{ python }} --with=bench -m tools.bench.run {{ quote(nclis) }} {{ quote(wload) }} --module p3 --just {{ just }} \
+    @fixed=4; {{ bind }}; exec {{ python }} -m tools.bench.run {{ quote(nclis) }} {{ quote(wload) }} --module p3 --just {{ just }} \
         --log {{ quote(logs / "bench/bench-" + nclis + "-" + replace(lowercase(wload), "/", "-") + "-" + server_rf + ".log") }} \
         --address {{ quote(managers) }} "$@"
 
@@ -117,7 +117,7 @@ bench nclis wload server_rf="3" managers="127.0.0.1:3666,127.0.0.1:3667,127.0.0.
 [no-exit-message]
 [positional-arguments]
 all *options:
-    @exec {{ python }} --with=bench -m tools.bench.everything p3 --just {{ just }} "$@"
+    @exec {{ python }} -m tools.bench.everything p3 --just {{ just }} "$@"
 
 # write the report with its plots to report/proj3.md, and list any missing results
 [no-exit-message]

@@ -93,10 +93,13 @@ def test_a_run_counts_every_call(address: str, tmp_path: Path, workload: str, ki
     assert re.search(r"^# driver: [\d.]+ us of CPU a call", done.stdout, re.MULTILINE)
 
 
-def test_a_run_accepts_a_non_empty_store(address: str) -> None:
-    for seed in ("1", "2"):
-        done = bench(address, "2", "e", "ops=50", f"records={300 // int(seed)}", f"seed={seed}")
+def test_a_run_warns_of_an_earlier_runs_records_and_keeps_them(address: str) -> None:
+    first, second, third = [bench(address, "2", "e", "ops=50", f"records={count}") for count in (600, 150, 500)]
+    for done in (first, second, third):
         assert (done.returncode, HEADING in done.stdout) == (0, True), done.stderr
+    assert "WARNING" not in first.stdout
+    assert re.search(r"earlier run .* scans returned [34]\.\d times as many .* To start afresh", second.stdout)
+    assert re.search(r": 5\d\d of the inserts overwrote one", third.stdout)
 
 
 @pytest.mark.parametrize(

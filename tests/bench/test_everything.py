@@ -7,7 +7,7 @@ import attrs
 import pytest
 
 from tests.bench.benches import STANDIN
-from tools.bench import everything, machine
+from tools.bench import everything
 from tools.bench.projects import PROJECTS, Configuration, Project, read_result
 
 pytestmark = pytest.mark.slow
@@ -27,9 +27,10 @@ def test_only_missing_configurations_are_run(small: Project, tmp_path: Path, cap
     assert "2 of 2 runs to do (quick)" in out
     assert "[2 of 2] ./justw p1::bench 2 e" in out
     assert set(small.results(tmp_path)) == {"bench-1-a", "bench-2-e"}
-    record = machine.read_record(tmp_path)
-    assert record["machine"]["cores"] == str(os.cpu_count())
-    assert {run["form"] for run in record["runs"].values()} == {"quick"}
+    for result in small.results(tmp_path).values():
+        assert f" {os.cpu_count()} cores" in result.facts["driver's machine"]
+        assert (result.facts["form"], result.facts["nodes' machines"]) == ("quick", "all on the driver's machine")
+        assert "earlier run" not in result.text
 
     broken = small.configuration("bench-2-e").log(tmp_path)
     broken.write_text("\n".join(broken.read_text().splitlines()[:-3]))

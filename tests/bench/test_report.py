@@ -10,6 +10,7 @@ from matplotlib.image import imread
 from tools.bench import report
 from tools.bench.projects import PROJECTS, Configuration, read_result
 from tools.bench.results import Latency, Phase, format_results
+from tools.bench.setups import UNKNOWN
 from tools.common.checkout import ROOT
 
 pytestmark = pytest.mark.slow
@@ -152,11 +153,63 @@ def test_cluster_reports_have_all_verdicts_and_plots(module: str, tmp_path: Path
     out = tmp_path / "out"
     assert report.main([module, "--logs", str(tmp_path / "logs"), "--out", str(out)]) == 0
     text = (out / f"proj{project.number}.md").read_text()
-    assert "madkv:" not in text and "No result yet" not in text
+    assert "madkv:" not in text and "has no log" not in text
     plots_made = {path.name for path in (out / f"plots-{module}").iterdir()}
     assert plots_made == {f"{figure.name}.png" for figure in project.figures}
     for configuration in project.configurations:
         if configuration.kind == "testcase":
             assert "Testcase: PASSED" in text
         elif configuration.kind == "fuzz":
-            assert f"| `{configuration.command}` | PASSED |" in text
+            assert f"{configuration.name}.log | {UNKNOWN} | PASSED |" in text
+
+
+# --- statements about runs --------------------------------------------------------------------------------------------
+
+
+def report_of(directory, module, heads):
+    """Return the report of the named logs, each of which begins with the given lines."""
+    for name, head in heads.items():
+        configuration = PROJECTS[module].configuration(name)
+        write_log(configuration, directory)
+        log = configuration.log(directory)
+        log.write_text(f"{head}\n{log.read_text()}")
+    assert report.main([module, "partial=yes", "--logs", str(directory), "--out", str(directory)]) == 0
+    return (directory / f"proj{module[1]}.md").read_text()
+
+
+@pytest.mark.parametrize("module", ["p2", "p3"])
+def test_a_report_needs_no_testcases_and_leaves_open_what_the_logs_lack(module, tmp_path):
+    for configuration in PROJECTS[module].configurations:
+        if configuration.kind != "testcase":
+            write_log(configuration, tmp_path)
+    assert report.main([module, "--logs", str(tmp_path), "--out", str(tmp_path)]) == 0
+    text = (tmp_path / f"proj{module[1]}.md").read_text()
+    for fact in ("command", "hosts", "driver's machine", "partitions", "replicas", "records", "empty at the start"):
+        assert f"| {fact} | {UNKNOWN} |" in text
+    assert "test1 has no log" in text and "fuzz-5-yes, the log shows no injected crash" in text
+
+
+def test_the_logs_of_an_earlier_version_give_their_sizes_and_kills(tmp_path):
+    heads = {
+        "bench-1-a-5": "# YCSB workload a: 1 client, 700 records, 90 operations each",
+        "fuzz-5-yes": "  [  0.41 s, 380 calls completed] killed (SIGKILL): s0.3, s0.0",
+    }
+    text = report_of(tmp_path, "p3", heads)
+    assert "| records | 700 |" in text and "| operations per client | 90 |" in text
+    assert "no injected crash" not in text
+
+
+def test_a_figure_warns_of_runs_that_are_misnamed_distorted_or_not_comparable(tmp_path):
+    heads = {
+        "bench-10-e-1": "# replicas: 1\n# TLS: no\n# pairs per scan: 254\n# WARNING: records of an earlier run",
+        "bench-10-e-5": "# replicas: 3\n# TLS: yes",
+    }
+    text = report_of(tmp_path, "p3", heads)
+    assert "in bench-10-e-5, the number of replicas was 3, but the log's name says 5." in text
+    assert "in bench-10-e-1, records of an earlier run distort" in text and "a scan returned 254 pairs" in text
+    assert "mixes runs whose logs differ in: TLS." in text
+
+
+def test_a_logged_command_stays_text(tmp_path):
+    text = report_of(tmp_path, "p1", {"fuzz-1-no": "# command: x | <b>"})
+    assert "| x &#124; &#60;b&#62; | PASSED |" in text

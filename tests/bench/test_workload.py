@@ -12,6 +12,7 @@ from tools.bench.workload import (
     DEFAULTS,
     Call,
     CoreWorkload,
+    Tally,
     check_reply,
     read_properties,
     workload_text,
@@ -277,7 +278,7 @@ SCAN = Call("SCAN", b"SCAN b d", b"b", True, -1, [b"b", b"d"])
     ],
 )
 def test_valid_responses_are_accepted(call: Call, reply: bytes) -> None:
-    assert check_reply(call, reply) is None
+    assert check_reply(call, reply, Tally()) is None
 
 
 @pytest.mark.parametrize(
@@ -305,6 +306,6 @@ def test_valid_responses_are_accepted(call: Call, reply: bytes) -> None:
     ],
 )
 def test_invalid_responses_are_rejected(call: Call, reply: bytes, why: str) -> None:
-    found = check_reply(call, reply)
+    found = check_reply(call, reply, Tally())
     assert found is not None
     assert why in found

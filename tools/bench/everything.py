@@ -16,16 +16,18 @@ from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
+import attrs
+
 from madkv.errors import MadKVError
 from madkv.local.interrupts import interrupt_on_terminate
 from madkv.pki import authority as making
-from tools.bench.machine import BY_HAND, form_name, form_of, note_run, read_record
 from tools.bench.projects import PROJECTS, Configuration, Project, Result, read_result
 from tools.common.checkout import revision
 from tools.common.entry_point import run_tool
 from tools.common.logs import logs_of
 from tools.common.options import Parser, add_shared
 from tools.common.transcript import duration
+from tools.course.facts import COMMAND_VARIABLE, format_facts, local_service_facts
 from tools.harness.cluster import Cluster
 from tools.harness.service import Service
 from tools.recipes import certificates
@@ -41,6 +43,11 @@ QUICK_SECONDS = 1.0
 QUICK_REPEATS = 3
 """Short benchmarks are noisy, so they are repeated and the run with the median throughput is kept."""
 QUICK_FUZZ_OPS = 300
+
+
+def form_name(quick: bool, tls: bool) -> str:
+    """Return the form that a run's log records."""
+    return ("quick" if quick else "full") + (" over TLS" if tls else "")
 
 
 def options_of(configuration: Configuration, quick: bool, seconds: float) -> list[str]:
@@ -72,13 +79,11 @@ def missing_configurations(
     project: Project, logs: Path, quick: bool, again: bool, tls: bool = False
 ) -> list[Configuration]:
     """Return the configurations still to run, in report order."""
-    record = read_record(logs)
-    enough = (form_name(quick, tls), form_name(False, tls), BY_HAND)
+    enough = (form_name(quick, tls), form_name(False, tls), None)  # A run that was made by hand has no form.
     todo = []
     for configuration in project.configurations:
         result = read_result(configuration, logs)
-        form = form_of(record, configuration.name, configuration.log(logs))
-        if again or result is None or not (result.passed and result.is_ours) or form not in enough:
+        if again or result is None or not (result.passed and result.is_ours) or result.facts.get("form") not in enough:
             todo.append(configuration)
     return todo
 
@@ -100,16 +105,34 @@ def launched(
     return nullcontext() if configuration.launches_its_own else Service.solo(just)
 
 
-def run_one(
-    configuration: Configuration, just: str, logs: Path, options: Sequence[str], tls: bool, repeats: int = 1
+def run_configuration(
+    configuration: Configuration, just: str, logs: Path, quick: bool, seconds: float, tls: bool
 ) -> bool:
-    """Run one configuration against a fresh service and return whether it passed. Raises ServiceError.
+    """Write a configuration's log, and return whether it passed. Raises ServiceError.
 
-    If a benchmark is repeated, the log with the median throughput is kept.
+    Each repetition of a quick benchmark gets a service of its own, or it would meet the records of the one before.
     """
     log = configuration.log(logs)
     log.parent.mkdir(parents=True, exist_ok=True)
     log.unlink(missing_ok=True)
+    results = []
+    for _ in range(QUICK_REPEATS if quick and configuration.kind == "bench" else 1):
+        result = run_once(configuration, just, logs, options_of(configuration, quick, seconds), tls)
+        if result is None:
+            return False
+        results.append(result)
+        log.unlink()  # Without its form, the log would pass for that of a run by hand after an interrupt.
+    result = median_of(results) if configuration.kind == "bench" else results[0]
+    facts = {"form": form_name(quick, tls)}
+    if not configuration.launches_its_own:
+        facts |= local_service_facts(Path(tempfile.gettempdir()) if configuration.cluster else None)
+    log.write_text(f"{format_facts(facts)}\n{result.text}")
+    return result.passed
+
+
+def run_once(configuration: Configuration, just: str, logs: Path, options: Sequence[str], tls: bool) -> Result | None:
+    """Run a configuration against a fresh service. Return None if it gave no result. Raises ServiceError."""
+    log = configuration.log(logs)
     command = [sys.executable, "-m", *configuration.tool_words, "--just", just, "--log", str(log), *options]
     with (
         tempfile.TemporaryDirectory(prefix="madkv-run-") as root,
@@ -118,35 +141,26 @@ def run_one(
     ):
         if service:
             command += ["--address", service.address]
-        results: list[Result] = []
-        for _ in range(repeats):
-            # Show the tool's progress on a terminal; elsewhere it would be interleaved with our output.
-            tool = subprocess.Popen(
-                command,
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.DEVNULL,
-                stderr=None if sys.stderr.isatty() else stderr,
-                start_new_session=True,
-            )
-            try:
-                status = tool.wait()
-            finally:
-                stop_tool(tool)
-            result = read_result(configuration, logs)
-            if status or result is None:
-                break
-            results.append(result)
-        else:
-            if repeats > 1:
-                result = median_of(results)
-                log.write_text(result.text)
+        # Show the tool's progress on a terminal; elsewhere it would be interleaved with our output.
+        tool = subprocess.Popen(
+            command,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+            stderr=None if sys.stderr.isatty() else stderr,
+            start_new_session=True,
+        )
+        try:
+            status = tool.wait()
+        finally:
+            stop_tool(tool)
+        result = read_result(configuration, logs)
         if status or result is None:
             stderr.seek(0)
             sys.stderr.write(stderr.read())
         if result is None:
             words = f"; service output:\n{service.said()}" if service else ""
             print(f"no result (exit status {status}){words}", file=sys.stderr)
-    return result is not None and result.passed and status == 0
+    return result and attrs.evolve(result, passed=result.passed and status == 0)
 
 
 def median_of(results: Sequence[Result]) -> Result:
@@ -191,19 +205,14 @@ def run_all(
         scale = (time.monotonic() - started) / sum(weights[:done]) if done else 1.0
         left = duration(scale * sum(weights[done:]))
         print(f"[{done + 1} of {len(todo)}] {configuration.command}  (about {left} left)", flush=True)
-        run_started = time.monotonic()
         try:
-            repeats = QUICK_REPEATS if quick and configuration.kind == "bench" else 1
-            passed = run_one(configuration, just, logs, options_of(configuration, quick, seconds), tls, repeats)
+            passed = run_configuration(configuration, just, logs, quick, seconds, tls)
         except MadKVError as error:
             print(error, file=sys.stderr)
             passed = False
-        log = configuration.log(logs)
-        if log.exists():
-            note_run(logs, configuration.name, log, form, time.monotonic() - run_started)
         if not passed:
             failed.append(configuration)
-            print(f"    FAILED: {log}", flush=True)
+            print(f"    FAILED: {configuration.log(logs)}", flush=True)
     print(f"{len(todo)} runs in {duration(time.monotonic() - started)}", flush=True)
     if failed:
         print(f"failed: {', '.join(configuration.name for configuration in failed)}", file=sys.stderr)
@@ -225,6 +234,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     arguments = parser.parse_args(argv)
     interrupt_on_terminate()
     project = PROJECTS[arguments.project]
+    chosen = [name for name in ("quick", "seconds", "tls") if getattr(arguments, name) != parser.get_default(name)]
+    options = [f"{name}={getattr(arguments, name)}" for name in chosen]
+    os.environ[COMMAND_VARIABLE] = "\n".join([f"{project.module}::all", *options])
     logs: Path = arguments.logs or logs_of(project.module)
     try:
         logs.mkdir(parents=True, exist_ok=True)

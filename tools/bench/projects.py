@@ -5,6 +5,7 @@ To add a project, add an entry to `PROJECTS` and its text to `tools/bench/prose/
 
 import re
 from collections.abc import Callable, Sequence
+from functools import cached_property
 from pathlib import Path
 from typing import Literal, NamedTuple
 
@@ -12,6 +13,7 @@ import attrs
 
 from tools.bench.results import Phase, parse_results, read_log
 from tools.common.checkout import ROOT
+from tools.course.facts import read_facts
 
 SIZES = (1, 3, 5)
 """Number of servers in project 2, or of replicas in project 3."""
@@ -73,12 +75,17 @@ class Configuration:
         """Whether the tool starts its own service."""
         return self.cluster is None and self.module != "p1"
 
+    @property
+    def is_optional(self) -> bool:
+        """Whether a report can do without the log. The course's template has testcase logs only in project 1."""
+        return self.kind == "testcase" and self.module != "p1"
+
     def log(self, logs: Path) -> Path:
         """Return the log's path under the project's log directory."""
         return logs / _DIRECTORIES[self.kind] / f"{self.name}.log"
 
 
-@attrs.frozen
+@attrs.frozen(slots=False)
 class Result:
     """The contents of a complete log: a verdict, or a benchmark's phases."""
 
@@ -88,6 +95,11 @@ class Result:
     revision: str | None = None
     """Revision that produced the log. Like `checkout`, None if the log does not record it."""
     checkout: str | None = None
+
+    @cached_property
+    def facts(self) -> dict[str, str]:
+        """What the log says about its run."""
+        return read_facts(self.text)
 
     @property
     def is_ours(self) -> bool:

@@ -1,7 +1,8 @@
 """Generate a project's report from the templates in `tools/bench/prose/` and the results in the logs.
 
 The templates are never modified. Each line `<!-- madkv: WHAT ARGUMENT... -->` is a directive: `include FILE`, `about`,
-`machine`, `verdicts`, `log NAME`, `table FIGURE`, `figure FIGURE` or `trend FIGURE`.
+`machine`, `setup fuzz`, `setup bench`, `verdicts`, `log NAME`, `table FIGURE`, `figure FIGURE` or `trend FIGURE`.
+The templates describe the design and the tools. Only directives may say what happened in a run.
 """
 
 import argparse
@@ -12,17 +13,18 @@ import tempfile
 import textwrap
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
 
-from tools.bench.machine import FORMS, form_of, machine_facts, read_record
+from madkv.model.wording import counted
 from tools.bench.plots import draw, points_of
 from tools.bench.projects import PROJECTS, Configuration, Figure, Project, Result, read_result
 from tools.bench.results import KINDS
+from tools.bench.setups import FACTS, FIXME, as_text, cell, doubts, fact_tables, mixture, warnings
 from tools.bench.trends import trend
 from tools.common.checkout import ROOT, revision
 from tools.common.entry_point import run_tool
 from tools.common.logs import logs_of
 from tools.common.options import Parser
+from tools.course.facts import MACHINES, without_facts
 
 PROSE = Path(__file__).parent / "prose"
 DIRECTIVE = re.compile(r"^<!-- madkv: (\w+)((?: [\w.-]+)*) -->$", re.MULTILINE)
@@ -39,7 +41,7 @@ class ReportError(Exception):
 def listing(project: Project, results: Mapping[str, Result], logs: Path) -> str:
     """List every configuration with its command and whether its result is available."""
     width = max(len(each.command) for each in project.configurations)
-    lines = [f"project {project.number} needs {len(project.configurations)} results:"]
+    lines = [f"project {project.number} uses {len(project.configurations)} results:"]
     here = revision()
     for each in project.configurations:
         result = results.get(each.name)
@@ -50,8 +52,18 @@ def listing(project: Project, results: Mapping[str, Result], logs: Path) -> str:
         elif result.revision not in (None, here):
             remark = f"  (revision {result.revision})"
         availability = "there  " if result else "MISSING"
+        if result is None and each.is_optional:
+            availability = "absent "
+            remark += "  (optional)"
         lines.append(f"  {availability}  {each.command:<{width}}  {each.log(logs)}{remark}")
+        if result:
+            lines += [f"           warning: {doubt}" for doubt in doubts(each, result)]
     return "\n".join(lines)
+
+
+def count_missing(project: Project, results: Mapping[str, Result]) -> int:
+    """Return how many of the results that a report needs are missing."""
+    return sum(each.name not in results and not each.is_optional for each in project.configurations)
 
 
 def excerpt(text: str) -> list[str]:
@@ -94,7 +106,6 @@ class Report:
         self._prose = prose
         self._plots = plots
         """Output directory for plots; the text links to it by name."""
-        self._record: dict[str, Any] = read_record(logs)
 
     def text(self) -> str:
         """Render the whole report, drawing its plots as a side effect."""
@@ -110,7 +121,8 @@ class Report:
         directives: dict[str, Callable[..., str]] = {
             "include": lambda name: self._fill(self._read(name)).rstrip(),
             "about": self._about,
-            "machine": self._machine,
+            "machine": lambda: fact_tables(self._results_of(*FACTS), MACHINES),
+            "setup": lambda kind: fact_tables(self._results_of(kind), FACTS[kind]),
             "verdicts": self._verdicts,
             "log": self._excerpt,
             "table": self._table,
@@ -131,14 +143,18 @@ class Report:
     def _figure_called(self, name: str) -> Figure:
         return self._project.figure(name)
 
+    def _results_of(self, *kinds: str) -> dict[str, Result]:
+        return {name: each for name, each in self._results.items() if self._project.configuration(name).kind in kinds}
+
     def _about(self) -> str:
-        forms = [self._form(each) for each in self._project.configurations if each.name in self._results]
-        counted = ", ".join(f"{forms.count(form)} {form}" for form in FORMS if form in forms)
         today = datetime.datetime.now(datetime.UTC).date().isoformat()
         command = f"./justw {self._project.module}::report"
-        lines = [f"*Generated on {today} by `{command}` from {len(forms)} runs ({counted or 'none'})."]
-        if any(form.startswith("quick") for form in forms):
-            lines.append("Quick runs show that everything works; their figures are rougher than those of full ones.")
+        lines = [f"*Generated on {today} by `{command}` from {counted(len(self._results), 'log')}."]
+        if quick := sum(each.facts.get("form", "").startswith("quick") for each in self._results_of("bench").values()):
+            lines.append(
+                f"The figures of {counted(quick, 'quick benchmark')} are rough:"
+                " each is the one with the median throughput among several short runs."
+            )
         here = revision()
         revisions: dict[str, list[str]] = {}
         for name, result in self._results.items():
@@ -146,39 +162,21 @@ class Report:
                 revisions.setdefault(str(result.revision), []).append(name)
         for other, names in revisions.items():
             lines.append(f"From revision {other}, while this report is from {here}: {', '.join(names)}.")
-        missing = len(self._project.configurations) - len(forms)
-        if missing:
-            lines.append(f"{missing} results are still missing.")
+        if missing := count_missing(self._project, self._results):
+            lines.append(f"It still lacks {counted(missing, 'result')}.")
         return " ".join(lines) + "*"
 
-    def _form(self, configuration: Configuration) -> str:
-        return form_of(self._record, configuration.name, configuration.log(self._logs))
-
-    def _mixture(self, figure: Figure) -> str:
-        """Return a warning to follow a plot or table that mixes incomparable runs, or an empty string."""
-        runs: dict[str, list[str]] = {}
-        for each in dict.fromkeys(each for series in figure.series for _, each in series.points):
-            if each.name in self._results:
-                runs.setdefault(self._form(each), []).append(each.name)
-        if len(runs) < 2:
-            return ""
-        listed = "; ".join(f"{form}: {', '.join(names)}" for form, names in sorted(runs.items()))
-        return f"\n\n**This mixes runs of different forms. {listed}.**"
-
-    def _machine(self) -> str:
-        facts = self._record["machine"]
-        lines = ["| | |", "|---|---|"]
-        lines += [f"| {name} | {value} |" for name, value in (facts or machine_facts()).items()]
-        if not facts:
-            lines += ["", "*The runs did not record their machine; this is the one that generated the report.*"]
-        return "\n".join(lines)
+    def _with_warnings(self, text: str, figure: Figure) -> str:
+        runs = list(dict.fromkeys(each for series in figure.series for _, each in series.points))
+        return "\n\n".join([text, *warnings(runs, self._results), *mixture(runs, self._results)])
 
     def _verdicts(self) -> str:
-        lines = ["| run | verdict | log |", "|---|---|---|"]
-        for each in self._project.configurations:
-            if each.kind != "bench":
-                lines.append(f"| `{each.command}` | {self._verdict(each)} | `{each.log(self._logs)}` |")
-        return "\n".join(lines)
+        runs = [each for each in self._project.configurations if each.kind != "bench"]
+        lines = ["| log | command | verdict |", "|---|---|---|"]
+        for each in runs:
+            command = cell(self._results[each.name], "command") if each.name in self._results else ""
+            lines.append(f"| {as_text(str(each.log(self._logs)))} | {command} | {self._verdict(each)} |")
+        return "\n\n".join(["\n".join(lines), *warnings(runs, self._results)])
 
     def _verdict(self, configuration: Configuration) -> str:
         result = self._results.get(configuration.name)
@@ -188,11 +186,11 @@ class Report:
         configuration = self._project.configuration(name)
         result = self._results.get(name)
         if result is None:
-            return f"*No result yet: `{configuration.command}`.*"
-        lines = excerpt(result.text)
+            return f"{FIXME} {name} has no log. Run `{configuration.command}`, or describe your own run."
+        lines = excerpt(without_facts(result.text))
         longest = max((len(run) for line in lines for run in re.findall(r"`+", line)), default=0)
         fence = "`" * max(3, longest + 1)  # a logged value may contain backticks
-        return "\n".join([f"{fence}text", *lines, fence])
+        return "\n".join([f"From the log of {name}:", "", f"{fence}text", *lines, fence])
 
     def _table(self, name: str) -> str:
         figure = self._figure_called(name)
@@ -211,14 +209,15 @@ class Report:
                             f" {each.p99_us} |"
                         )
                         first = "| | | |"
-        return "\n".join(lines) + self._mixture(figure)
+        return self._with_warnings("\n".join(lines), figure)
 
     def _figure(self, name: str) -> str:
         figure = self._figure_called(name)
         self._plots.mkdir(parents=True, exist_ok=True)
         if not draw(figure, self._results, self._plots):
             return f"*No plot of {figure.name} yet: it has no results.*"
-        return f"![{figure.caption}]({self._plots.name}/{figure.name}.png)\n\n*{figure.caption}*{self._mixture(figure)}"
+        image = f"![{figure.caption}]({self._plots.name}/{figure.name}.png)"
+        return self._with_warnings(f"{image}\n\n*{figure.caption}*", figure)
 
 
 def write(project: Project, logs: Path, prose: Path, out: Path, results: Mapping[str, Result]) -> Path:
@@ -250,7 +249,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     logs: Path = arguments.logs or logs_of(project.module)
     results = project.results(logs)
     print(listing(project, results, logs), flush=True)
-    missing = len(project.configurations) - len(results)
+    missing = count_missing(project, results)
     if missing and arguments.partial == "no":
         print(
             f"{missing} results are missing: `./justw {project.module}::all` runs them;"
@@ -263,6 +262,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     except (ReportError, OSError) as error:
         print(f"madkv report: {error}", file=sys.stderr)
         return 1
+    if gaps := path.read_text().count(FIXME):
+        print(
+            f"The report has {counted(gaps, 'FIXME')} for you. Edit a copy, because the next report replaces this one."
+        )
     print(f"written: {path}")
     return 0
 

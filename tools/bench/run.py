@@ -27,6 +27,7 @@ from tools.bench.workload import (
     DEFAULTS,
     Call,
     CoreWorkload,
+    Tally,
     WorkloadError,
     check_reply,
     read_properties,
@@ -36,6 +37,8 @@ from tools.common.checkout import origin
 from tools.common.entry_point import complain, run_tool
 from tools.common.options import CLIENTS_MAX, Parser, add_shared, whole
 from tools.common.transcript import Progress, print_result
+from tools.course.facts import driver_facts, format_facts
+from tools.course.observation import Observation
 from tools.harness.fleet import Completion, Fleet
 from tools.recipes import certificates
 
@@ -43,6 +46,8 @@ READY = Call("READ", b"GET madkv-bench-ready", b"madkv-bench-ready", False, -1, 
 """Warm-up call that every client completes before timing starts, to exclude start-up and connection time."""
 STALL_SECONDS_DEFAULT = 120.0
 SHOWN_CHARACTERS = 200
+EXTRA_PAIRS_SHARE_MAX = 0.05
+"""Scans also meet a few records that other clients of the same run are just inserting."""
 
 
 class BenchError(Exception):
@@ -98,6 +103,7 @@ class Bench:
         """Latencies in the last phase, by kind of call."""
         self.cpu_us_per_call = 0.0
         """The driver's own CPU time per call in the last phase."""
+        self.tally = Tally()
 
     def ready(self) -> None:
         """Wait until every client has completed a call."""
@@ -108,7 +114,7 @@ class Bench:
             for completion in self._completions():
                 waited -= 1
                 assert completion.reply is not None
-                if problem := check_reply(READY, completion.reply):
+                if problem := check_reply(READY, completion.reply, self.tally):
                     raise self._response_error(completion.client, READY.line, completion.reply, problem)
 
     def stop(self) -> None:
@@ -153,7 +159,7 @@ class Bench:
                         in_flight -= 1
                     current[number] = upcoming
                     assert call is not None and reply is not None
-                    if problem := check_reply(call, reply):
+                    if problem := check_reply(call, reply, self.tally):
                         raise self._response_error(number, call.line, reply, problem)
                     if call.kind not in recent:
                         recent[call.kind] = Latencies()
@@ -296,6 +302,23 @@ def overrides(arguments: argparse.Namespace) -> dict[str, str]:
     return properties
 
 
+def distortion(tally: Tally, module: str) -> str | None:
+    """Return a warning if the benchmark has met records that it did not write."""
+    effects = []
+    if tally.overwritten:
+        effects.append(f"{tally.overwritten:,} of the inserts overwrote one")
+    extra_share = tally.pairs_extra / max(1, tally.pairs_wanted)
+    if extra_share > EXTRA_PAIRS_SHARE_MAX:
+        effects.append(f"scans returned {1 + extra_share:.1f} times as many pairs as intended")
+    if not effects:
+        return None
+    if module == "p1":
+        afresh = "restart the in-memory server"
+    else:
+        afresh = "stop all nodes, and start them on new directories (with another backer_prefix)"
+    return f"records of an earlier run distort these figures: {', and '.join(effects)}. To start afresh, {afresh}."
+
+
 def run(arguments: argparse.Namespace) -> str:
     """Run the benchmark and return its output."""
     text = workload_text(arguments.wload)
@@ -311,12 +334,20 @@ def run(arguments: argparse.Namespace) -> str:
         bench.ready()
         # Fetch the map only once the service is known to be up.
         partition_map = bench.partition_map = ask_map(arguments.address)
+        observation = Observation(arguments.address, partition_map)
         load = source.load()
         load_phase = bench.phase("Load", [load] * clients, core.record_count)
         streams = [source.calls(client) for client in range(clients)]
         run_phase = bench.phase("Run", streams, core.operation_count * clients, arguments.seconds)
         cpu_us = bench.cpu_us_per_call
         bench.stop()
+    facts = driver_facts() | observation.facts()
+    facts["time limit"] = f"{arguments.seconds:g} s" if arguments.seconds else "none"
+    if scans := run_phase.latencies.get("SCAN"):
+        facts["pairs per scan"] = f"{(bench.tally.pairs_wanted + bench.tally.pairs_extra) / scans.count:.0f}"
+    if not observation.was_empty and (warning := distortion(bench.tally, arguments.module)):
+        facts["WARNING"] = warning
+    operations = f"up to {core.operation_count}" if arguments.seconds else core.operation_count
     partitions = (
         [f"s{number} {bench.by_partition[number]:,}" for number in range(len(partition_map.replicas))]
         if partition_map
@@ -326,7 +357,7 @@ def run(arguments: argparse.Namespace) -> str:
     of = "the official YCSB" if official else f"the built-in generator, seed {arguments.seed}"
     return "\n".join(
         [
-            f"# YCSB {name}: {counted(clients)}, {core.record_count} records, {core.operation_count} operations each",
+            f"# YCSB {name}: {counted(clients)}, {core.record_count} records, {operations} operations each",
             f"# requests from {of}; every answer was checked",
             origin(),
             f"# driver: {cpu_us:.1f} us of CPU a call in the run phase",
@@ -335,6 +366,7 @@ def run(arguments: argparse.Namespace) -> str:
                 if partitions
                 else []
             ),
+            format_facts(facts),
             format_results({"Load": load_phase, "Run": run_phase}),
         ]
     )

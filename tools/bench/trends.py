@@ -13,7 +13,7 @@ def trend(figure: Figure, results: Mapping[str, Result]) -> str:
     """Return a paragraph or list that describes the figure."""
     match figure.form:
         case "workloads":
-            return _workloads(figure, results)
+            return _workloads(figure, results) + _scan_lengths(figure, results)
         case "throughput":
             return _by_series(figure, results, "throughput")
         case "latency":
@@ -28,11 +28,11 @@ def _by_series(figure: Figure, results: Mapping[str, Result], what: Literal["thr
         if len(points) < 2:
             continue
         lines.append(f"* **{series.label}**: {sentence(points)}")
-        again = [each.command for x, each in series.points if x in outliers(points)]
+        again = [each.name for x, each in series.points if x in outliers(points)]
         if again and what == "throughput":
             lines[-1] += (
-                f" Slower than with fewer and with more clients ({OUTLIER} in the plot), so probably disturbed by other"
-                f" work on the machine; run again: {_listed([f'`{command}`' for command in again])}."
+                f" Slower than with fewer and with more clients ({OUTLIER} in the plot), which may be noise:"
+                f" {_listed(again)}."
             )
     return "\n".join(lines) or "*Too few results to compare.*"
 
@@ -66,7 +66,7 @@ def _latency(points: Points) -> str:
     last_x, last = points[-1]
     text = (
         f"a call takes {_us(first.mean_us)} on average with {_clients(first_x)} and {_us(last.mean_us)} with {last_x},"
-        f" {last.mean_us / first.mean_us:.0f} times as long"
+        f" {last.mean_us / first.mean_us:.1f} times as long"
     )
     text += "; the 99th percentile, of whichever kind of call is slower, goes "
     text += f"from {_us(worst_p99_us(first))} to {_us(worst_p99_us(last))}"
@@ -122,11 +122,14 @@ def _workloads(figure: Figure, results: Mapping[str, Result]) -> str:
     lines.append(f"Mean latency across workloads: {_listed(spans)}.")
     if "SCAN" in means and "READ" in means:
         ratio = min(means["SCAN"]) / (sum(means["READ"]) / len(means["READ"]))
-        lines.append(
-            f"A scan takes {ratio:.1f} times as long as a read, and returns up to a hundred records (about fifty on"
-            " average) where a read returns one."
-        )
+        lines.append(f"A scan takes {ratio:.1f} times as long as a read.")
     return "\n".join(lines)
+
+
+def _scan_lengths(figure: Figure, results: Mapping[str, Result]) -> str:
+    names = [each.name for series in figure.series for _, each in series.points if each.name in results]
+    lengths = [f"{pairs} pairs in {name}" for name in names if (pairs := results[name].facts.get("pairs per scan"))]
+    return f"\n\nOn average, a scan returned {_listed(lengths)}." if lengths else ""
 
 
 def _same(lower: float, higher: float) -> bool:

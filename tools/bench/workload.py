@@ -20,6 +20,7 @@ from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
+import attrs
 from sortedcontainers import SortedList
 
 from tools.bench.generators import AcknowledgedCounter, ScrambledZipfian, SkewedLatest, fnv_hash_64, length, uniform
@@ -73,6 +74,17 @@ class Call(NamedTuple):
     """An INSERT's record number; otherwise -1."""
     records: list[bytes]
     """Keys in a SCAN's range when the call was generated; more may have been added since."""
+
+
+@attrs.define
+class Tally:
+    """What the responses show of records that the benchmark did not know of."""
+
+    overwritten: int = 0
+    """Inserts that found their key."""
+    pairs_wanted: int = 0
+    pairs_extra: int = 0
+    """A scan names its last key, so it also returns any unknown records in its range."""
 
 
 def read_properties(text: str) -> dict[str, str]:
@@ -283,16 +295,18 @@ def scan_call(stored: SortedList, start: bytes, count: int) -> Call:
     return Call("SCAN", b"SCAN %b %b" % (start, end), start, start in records[:1], -1, records)
 
 
-def check_reply(call: Call, reply: bytes) -> str | None:
+def check_reply(call: Call, reply: bytes, tally: Tally) -> str | None:
     """Return the reason why `reply` is not a valid response to `call`, or None if it is valid."""
     kind, key = call.kind, call.key
     if kind == "SCAN":
-        return _check_scan_reply(call, reply)
+        tally.pairs_wanted += len(call.records)
+        return _check_scan_reply(call, reply, tally)
     verb = call.line[: call.line.index(b" ") + 1]
     if not reply.startswith(verb + key + b" "):
         return "it does not echo the call"
     answer = reply[len(verb) + len(key) + 1 :]
     if kind == "INSERT":
+        tally.overwritten += answer == b"found"
         return None if answer in (b"found", b"not_found") else "a PUT must return found or not_found"
     if not answer or b" " in answer or b"\n" in answer:
         return "it is not a single value"
@@ -314,7 +328,7 @@ def _is_exact_scan(call: Call, reply: bytes) -> bool:
     )
 
 
-def _check_scan_reply(call: Call, reply: bytes) -> str | None:
+def _check_scan_reply(call: Call, reply: bytes, tally: Tally) -> str | None:
     if _is_exact_scan(call, reply):
         return None
     if b"\n" not in reply:
@@ -338,4 +352,5 @@ def _check_scan_reply(call: Call, reply: bytes) -> str | None:
     missing = set(call.records).difference(keys)
     if missing:
         return f"{len(missing)} of {len(call.records)} records known to be stored are missing, {min(missing)!r} first"
+    tally.pairs_extra += len(keys) - len(call.records)
     return None

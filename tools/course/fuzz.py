@@ -30,6 +30,8 @@ from tools.common.options import CLIENTS_MAX, Parser, add_seed, add_shared, whol
 from tools.common.transcript import Transcript
 from tools.common.verdict import run_with_verdict
 from tools.course.calls import Plan, sample
+from tools.course.facts import driver_facts, format_facts
+from tools.course.observation import Observation
 from tools.harness.fleet import STOP_SECONDS, Fleet
 from tools.linearizability.checker import Finding, Verdict, check
 from tools.linearizability.explain import describe_violation, shortest
@@ -248,10 +250,12 @@ def fuzz(
     options: argparse.Namespace,
     out: Transcript,
     beside: Callable[[Run], AbstractContextManager[object]] | None = None,
+    is_reported: bool = True,
 ) -> bool:
     """Run the fuzzer, check the history, and return whether it passed.
 
     `beside` returns a context manager that is entered once all clients are up. It stops the run by setting `enough`.
+    With `is_reported`, the output includes the facts that a report needs.
     """
     conflict = options.conflict == "yes"
     run_id = options.run or "".join(secrets.choice("0123456789") for _ in range(RUN_ID_DIGITS))
@@ -271,11 +275,14 @@ def fuzz(
     out.detail(origin())
     about = {"clients": options.nclis, "conflict": options.conflict, "seed": options.seed, "run": run_id}
     failure = None
+    observation = None
     with Fleet(command, options.nclis, expected_to_wait=beside is not None) as fleet:
         run = Run(fleet, plan(), None if beside else options.nclis * calls, options.call_seconds, out)
         try:
             run.ready()
             partition_map = ask_map(options.address)  # fetched only now, since the service may still have been starting
+            if is_reported:
+                observation = Observation(options.address, partition_map)
             run.follow(plan())
             out.detail(f"Keys: {len(run.keys)}, {sample(run.keys)}; each holds this run's id {run_id}")
             answered = len(run.history)
@@ -300,6 +307,8 @@ def fuzz(
                 fleet.stop(grace_seconds=0)
             if options.history:
                 write_history(options.history, about, run.history)
+    if is_reported:
+        out.detail(format_facts(driver_facts() | (observation.facts() if observation else {})))
     if partition_map:
         calls_of_each = by_partition(partition_map, run.history)
         out.detail(f"By partition: {calls_of_each} (a Scan counts in each partition that it touches)")

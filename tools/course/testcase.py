@@ -17,6 +17,7 @@ from tools.common.transcript import Transcript
 from tools.common.verdict import run_with_verdict
 from tools.course.cases import PROJECT_1, Testcase
 from tools.course.cluster_cases import PROJECT_2, PROJECT_3, ClusterTestcase, Stage
+from tools.course.facts import driver_facts, format_facts
 from tools.course.scene import NAMES, Scene, SceneAborted
 from tools.harness.cluster import Cluster
 from tools.harness.fleet import Fleet
@@ -64,6 +65,7 @@ def run_with_clients(
     named = f"{count(clients, 'client')}, {', '.join(NAMES[:clients])}"
     out.say(f"Clients: {named}, started by: {' '.join(command)}")
     out.say(origin())
+    out.say(format_facts({"command": driver_facts()["command"]}))
     out.say("Each line below shows a call and, after the arrow, its response.")
     with Fleet(command, clients, expected_to_wait=options.module != "p1") as fleet:
         scene = Scene(fleet, out)

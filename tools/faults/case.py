@@ -19,6 +19,7 @@ from tools.common.options import Parser, add_shared, check_cluster, whole
 from tools.common.transcript import Transcript
 from tools.common.verdict import judge_time, run_with_verdict
 from tools.course import fuzz
+from tools.course.facts import format_facts, local_service_facts
 from tools.faults.figures import table
 from tools.faults.nemesis import Nemesis
 from tools.harness.cluster import Cluster
@@ -52,6 +53,8 @@ class Case:
     """The number of keys that clients use, or None for the fuzzer's default."""
     has_tls = True
     prints_details = True
+    is_reported = False
+    """Whether a report of the course reads the log."""
     memory_bytes_max = NODE_MEMORY_BYTES
 
     def __init__(self, options: argparse.Namespace) -> None:
@@ -129,10 +132,12 @@ def run(case: Case, root: Path, out: Transcript) -> bool:
         out.hide_details()
     with case.cluster(root) as cluster:
         out.say(f"{cluster}; seed={options.seed}")
+        if case.is_reported:
+            out.detail(format_facts(local_service_facts(root)))
         nemesis = Nemesis(cluster, cluster.partition_map(), case.act, out.say)
         while passed and not nemesis.is_done:
             options.address = cluster.address
-            passed = fuzz.fuzz(options, out, nemesis.beside)
+            passed = fuzz.fuzz(options, out, nemesis.beside, case.is_reported)
             options.run, options.seed = None, options.seed + 1
         passed = stop_and_check(cluster, out) and passed
     if nemesis.faults:

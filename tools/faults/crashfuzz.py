@@ -33,6 +33,7 @@ class CrashFuzz(Case):
     command = "crashfuzz"
     verdict = fuzz.VERDICT
     sizes = ()
+    is_reported = True
 
     @classmethod
     def add_options(cls, parser: argparse.ArgumentParser) -> None:
@@ -70,6 +71,7 @@ class CrashFuzz(Case):
             nodes = [NodeId(partition, None) for partition in range(nodes)]
         elif isinstance(nodes, int):
             leader = nemesis.leader("s0")
+            nemesis.report(f"{leader} leads group s0")
             nodes = [leader, *(node for node in cluster.shape.nodes("s0") if node != leader)][:nodes]
 
         def start() -> None:
