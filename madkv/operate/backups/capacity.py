@@ -1,7 +1,4 @@
-"""Estimates the disk space that restored pairs take, and whether a store's machines have it. No I/O.
-
-The figures follow the measurements in docs/reference/performance.md, under "Disk space of a restore".
-"""
+"""Estimates the disk space that restored pairs take, and whether a store's machines have it. No I/O."""
 
 from collections.abc import Mapping, Sequence
 from operator import add
