@@ -144,13 +144,14 @@ def test_a_manager_does_not_reconfigure_from_stale_state() -> None:
     manager.membership = Membership(manager.host)
     manager._node = SimpleNamespace(
         former=SimpleNamespace(start_polling=lambda: None),
-        setup=SimpleNamespace(ports=(1, 2)),
+        setup=SimpleNamespace(ports=(1, 2), address=("kv0", 1)),
         observe_state=lambda state: None,
         learn=lambda addresses, left: None,
     )
     manager._first = lambda: Configuration(frozenset((A, B)))
     manager._settings = SimpleNamespace(difference=lambda other, **_: None)
     manager._has_warned = True
+    manager._logged_waiting = None
     fsm.settings, fsm.addresses, fsm.level = None, {}, 1
     manager._reconcile()
     assert (len(read), steps) == (1, [])

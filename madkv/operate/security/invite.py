@@ -52,11 +52,11 @@ def invite(options: argparse.Namespace) -> int:
         if (root / DIRECTORY).stat().st_uid != os.geteuid():
             raise Rejected(f"{root} belongs to another user: run this as the user of the store")
         here = show_address(advertised(address))
-        if not options.program and (advice := _loopback_advice(root, address)):
-            tell(f"warning: {advice}")
         row, is_pending = _make_row(root, options.program, given) if options.program else (None, False)
         revocations = row.revocations if row else None
         secret = invitations.invite(root / DIRECTORY, options.program, revocations, is_row_pending=is_pending)
+        if not options.program and (advice := _loopback_advice(root, address)):
+            tell(f"warning: {advice}")
     except MadKVError as error:
         return fail("invite", error, 1)
     except OSError as error:
