@@ -206,7 +206,7 @@ def test_a_figure_warns_of_runs_that_are_misnamed_distorted_or_not_comparable(tm
     }
     text = report_of(tmp_path, "p3", heads)
     assert "in bench-10-e-5, the number of replicas was 3, but the log's name says 5." in text
-    assert "in bench-10-e-1, records of an earlier run distort" in text and "a scan returned 254 pairs" in text
+    assert "in bench-10-e-1, records of an earlier run may distort" in text and "a scan returned 254 pairs" in text
     assert "mixes runs whose logs differ in: TLS." in text
 
 

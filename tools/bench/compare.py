@@ -18,10 +18,10 @@ from tools.bench.cells import CELLS_BY_NAME, Cell, CellFailed, Settings, measure
 from tools.bench.comparison import Record, document, figure_of, measured_cells, pauses_shown, shown
 from tools.bench.comparison_plot import draw
 from tools.bench.disk import add_data
-from tools.bench.machine import machine_facts
 from tools.bench.systems import BY_NAME, DEFAULTS, System, chosen, why_no_tls
 from tools.common.entry_point import complain, run_tool
 from tools.common.options import CLIENTS_MAX, Parser, add_shared, whole
+from tools.harness.hardware import machine_facts
 from tools.recipes import certificates
 
 SECONDS, QUICK_SECONDS = 20.0, 2.0

@@ -8,24 +8,13 @@ import time
 from pathlib import Path
 
 import lmdb
-import psutil
 
 from madkv.host.sync import sync
+from tools.harness.hardware import filesystem_of
 
 IN_MEMORY = ("tmpfs", "ramfs")
 SYNCS = 50
 SYNCED_BYTES = 1024
-
-
-def filesystem_of(directory: Path) -> str:
-    """Return the directory's file system type, taken from the longest matching mount point."""
-    here = directory.resolve()
-    above = [
-        (len(Path(each.mountpoint).parts), each.fstype)
-        for each in psutil.disk_partitions(all=True)
-        if here.is_relative_to(each.mountpoint)
-    ]
-    return max(above, default=(0, "unknown"))[1]
 
 
 def sync_us(directory: Path) -> float:

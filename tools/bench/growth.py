@@ -20,12 +20,12 @@ from madkv.local.interrupts import interrupt_on_terminate
 from tools.bench.cells import CELLS_BY_NAME, Cell, CellFailed, Settings, load_phase, run_phase, workload_of
 from tools.bench.comparison import table
 from tools.bench.disk import add_data
-from tools.bench.machine import machine_facts
 from tools.bench.run import BenchError
 from tools.bench.systems import BY_NAME
 from tools.common.entry_point import complain, run_tool
 from tools.common.options import Parser, whole
 from tools.harness.fleet import Fleet
+from tools.harness.hardware import machine_facts
 
 SYSTEM = "madkv-rf3"
 WORK = [CELLS_BY_NAME[name] for name in "ace"]

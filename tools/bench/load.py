@@ -19,12 +19,12 @@ from madkv.local.interrupts import interrupt_on_terminate
 from tools.bench.cells import PIPELINED, CellFailed, run_pipelined
 from tools.bench.comparison import shown, table
 from tools.bench.disk import add_data, sync_us
-from tools.bench.machine import machine_facts
 from tools.bench.percentiles import PERCENTILES, name_of
 from tools.bench.pipelined import IN_FLIGHT_MAX, KINDS, SIZE_MAX
 from tools.bench.systems import BY_NAME, System, chosen, why_no_tls
 from tools.common.entry_point import complain, run_tool
 from tools.common.options import Parser, add_shared, numbers, whole
+from tools.harness.hardware import machine_facts
 from tools.recipes import certificates
 
 SYSTEM, SYSTEM_WITH_TLS = "madkv-rf3", "madkv-rf3-tls"

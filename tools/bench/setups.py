@@ -19,7 +19,7 @@ COMPARABLE = ("form", "driver's machine", "TLS", "records")
 
 def as_text(value: str) -> str:
     """Escape a log's words for a paragraph or a table in Markdown."""
-    return re.sub(r"[\\`*_\[\]<>|&]", lambda match: f"&#{ord(match[0])};", value)
+    return re.sub(r"[\\`*\[\]<>|&]|(?<![^\W_])_", lambda match: f"&#{ord(match[0])};", value)
 
 
 def cell(result: Result, fact: str) -> str:
@@ -51,7 +51,7 @@ def doubts(configuration: Configuration, result: Result) -> Iterator[str]:
     """Yield the reasons why a result may not be what its name says."""
     facts = result.facts
     if "WARNING" in facts:
-        yield "records of an earlier run distort the figures; repeat the run on an empty service"
+        yield "records of an earlier run may distort the figures; repeat the run on an empty service"
     if configuration.module == "p1" or configuration.kind == "testcase":
         return
     size = configuration.arguments[0 if configuration.kind == "fuzz" else -1]

@@ -8,8 +8,7 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
-from tools.bench.disk import filesystem_of
-from tools.bench.machine import machine_facts
+from tools.harness.hardware import filesystem_of, machine_facts
 
 COMMAND_VARIABLE = "MADKV_RECIPE"
 """The running recipe and its arguments, one on each line. justmod/arguments.sh sets it."""

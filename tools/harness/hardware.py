@@ -6,8 +6,9 @@ import platform
 import re
 from pathlib import Path
 
+import psutil
+
 import madkv
-from tools.bench.disk import filesystem_of
 from tools.common.checkout import revision
 
 
@@ -25,6 +26,17 @@ def machine_facts(data: Path | None = None) -> dict[str, str]:
         "revision": revision(),
         **more,
     }
+
+
+def filesystem_of(directory: Path) -> str:
+    """Return the directory's file system type, taken from the longest matching mount point."""
+    here = directory.resolve()
+    above = [
+        (len(Path(each.mountpoint).parts), each.fstype)
+        for each in psutil.disk_partitions(all=True)
+        if here.is_relative_to(each.mountpoint)
+    ]
+    return max(above, default=(0, "unknown"))[1]
 
 
 def _processor() -> str:
