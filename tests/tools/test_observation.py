@@ -1,5 +1,6 @@
 """A log's facts come from the service that ran, and from the command that was typed."""
 
+import re
 import subprocess
 
 import pytest
@@ -44,3 +45,6 @@ def test_a_recipe_logs_its_command_and_its_service(words, tmp_path):
     assert facts["command"] == f"./justw {' '.join(words)} 'log={log}'"
     assert (facts["clients"], facts["managers"], facts["changes seen"]) == ("2", "0", "none")
     assert "nodes' machines" not in facts, "an address does not show where a server runs"
+    if words[0] == "p1::fuzz":
+        by_kind = re.search(r"a second: (.*)", log.read_text())[1]
+        assert sum(map(int, re.findall(r"\d+", by_kind))) == int(facts["calls"]) == 40

@@ -285,14 +285,12 @@ def fuzz(
                 observation = Observation(options.address, partition_map)
             run.follow(plan())
             out.detail(f"Keys: {len(run.keys)}, {sample(run.keys)}; each holds this run's id {run_id}")
-            answered = len(run.history)
+            warm_up = len(run.history)
             gc.disable()  # the loop creates no reference cycles
             with beside(run) if beside else nullcontext():
                 seconds = run.go()
-            answered = len(run.history) - answered
-            out.detail(
-                f"{answered:,} calls in {seconds:.1f} s, {answered / seconds:,.0f} a second: {count(run.history)}"
-            )
+            timed = run.history[warm_up:]
+            out.detail(f"{len(timed):,} calls in {seconds:.1f} s, {len(timed) / seconds:,.0f} a second: {count(timed)}")
             run.finish()
             run.stop()
         except FuzzFailed as error:
