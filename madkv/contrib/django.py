@@ -70,7 +70,7 @@ class MadKVCache(Backend, BaseCache):
                 f"MadKVCache has no option {unknown[0]}; its OPTIONS are {', '.join(OPTIONS)}"
             )
         self._ignores_outages = as_flag("ignore_outages", options.pop("ignore_outages", None), default=False)
-        addresses = location.replace(";", ",") if isinstance(location, str) else ",".join(location or ())
+        addresses = location if isinstance(location, str) else ",".join(location or ())
         self._connect_backend(addresses, **options)
         self._namespace = Namespace("django", self.key_prefix)
 
