@@ -16,6 +16,7 @@ from madkv.status.statuses import (
     group_of,
     known_leader,
     lag_of,
+    leader_of,
     levels_of,
     slot_state,
 )
@@ -86,9 +87,11 @@ def facts_of(node: NodeId, statuses: Statuses, names: Iterable[str]) -> dict[str
 def data_lines(statuses: Statuses) -> list[str]:
     """Return a line for each partition with the number and size of its pairs, and the size of the file."""
     groups = {node.group: furthest_of(statuses, node.group) for node in statuses if node.group != "m"}
+    # A restarted replica applies its latest writes only once a leader has confirmed them.
+    caveat = " (without a leader, this may leave out recent writes)"
     return [
         f"{group} has {counted(count, 'pair')} of {size(status['pair_bytes'])}, in a file of "
-        f"{size(status['data_bytes'])}"
+        f"{size(status['data_bytes'])}{'' if leader_of(group_of(statuses, group)) else caveat}"
         for group, status in groups.items()
         if (count := status.get("pairs")) is not None
     ]
