@@ -117,3 +117,12 @@ def test_a_lone_host_has_the_default_port_in_other_options(words: str, tmp_path:
     command = [sys.executable, "-m", *words.split(), "localhost;madkv://localhost:3777"]
     done = subprocess.run(command, cwd=tmp_path, input="", capture_output=True, text=True, timeout=60)
     assert "localhost:3777 is listed twice" in done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("words", ["start localhost --join x:", "remove localhost --address x:"])
+def test_a_lone_host_can_name_a_machine(words: str, tmp_path: Path) -> None:
+    """The second address is read last, and ends the command before it connects."""
+    command = [sys.executable, "-m", "madkv.cli", *words.split()]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60)
+    assert "'x:' is not an address" in done.stderr
