@@ -5,11 +5,11 @@ So `store_record` is imported only if there is a directory to read.
 """
 
 import os
-from contextlib import suppress
 from pathlib import Path
 
 from madkv.client.certificates import PLACES, default_tls_files
 from madkv.errors import InvalidArgument, MadKVError
+from madkv.host.console import tell
 from madkv.model.addresses import (
     ADDRESS_VARIABLE,
     DEFAULT_ADDRESS,
@@ -51,10 +51,14 @@ def locate(directory: Path | None, given: str | None) -> tuple[str, TLSFiles | N
 def _address_from(places: list[Path]) -> str:
     """Return the default address if a store listens there, and otherwise that of a store in these directories."""
     from madkv.cli.store_record import accepts, choose, record_in
+    from madkv.storage.machine_record import unfinished_start
 
     records = []
     for place in places:
-        with suppress(MadKVError):  # there is no store here, or it belongs to another user
+        try:
             records.append(record_in(place))
+        except MadKVError:  # there is no store here, or it belongs to another user
+            if why := unfinished_start(place):
+                tell(f"warning: {why}")
     is_default = all(show_address(record.address) == DEFAULT_ADDRESS and not record.peers for record in records)
     return DEFAULT_ADDRESS if is_default or accepts(parse_address(DEFAULT_ADDRESS)) else choose(records, None)

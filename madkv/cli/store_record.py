@@ -17,7 +17,7 @@ from madkv.model.addresses import (
     show_address,
 )
 from madkv.storage.directory import ADDRESSES_FILE, IDENTITY_FILE, read_identity
-from madkv.storage.machine_record import MachineRecord, TLSMode, read_record
+from madkv.storage.machine_record import MachineRecord, TLSMode, read_record, unfinished_start
 from madkv.tls import TLSFiles
 
 CONNECT_SECONDS_MAX = 1.0
@@ -30,7 +30,8 @@ def record_in(root: Path) -> MachineRecord:
         try:
             address = parse_address(read_text(root / ADDRESSES_FILE, errors="replace"))
         except (FileNotFoundError, NotADirectoryError, MadKVError):
-            raise Rejected(f"there is no store in {root}: --dir is the data directory of `madkv start`") from None
+            wrong_place = f"there is no store in {root}: --dir is the data directory of `madkv start`"
+            raise Rejected(unfinished_start(root) or wrong_place) from None
         except OSError as error:
             raise Rejected(explain(error)) from None
         record = MachineRecord(address, TLSMode.MANAGED, peers=_cached_peers(root, address))

@@ -7,6 +7,8 @@ from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransport
 from twisted.logger import capturedLogs, formatEvent
 
+from madkv.cli import main
+from madkv.cli.local_store import locate
 from madkv.client.core.retry import RetryState
 from madkv.client.core.router import Router
 from madkv.errors import Busy, NotLeader
@@ -17,6 +19,8 @@ from madkv.manager.bootstrap import Bootstrap
 from madkv.model.node_id import parse_node
 from madkv.model.partitions import MANAGERS
 from madkv.model.settings import Settings
+from madkv.pki.authority import DIRECTORY
+from madkv.pki.machine_certificates import staging_of
 from madkv.raft.configuration import DISK_ID_BYTES, Member
 from madkv.status.health import ailments
 from madkv.wire import codec
@@ -69,6 +73,20 @@ def test_a_starting_machine_answers_clients_only_to_say_why_it_waits(why: str) -
     protocol.box_received({COMMAND: codec.HELLO, ASK: b"1"})
     clock.advance(0)
     assert why.encode() in transport.value() and bool(transport.value()) == bool(why)
+
+
+@pytest.mark.parametrize("is_starting", [True, False])
+def test_commands_state_the_rule_while_the_machine_has_no_certificate_for_them(
+    is_starting, tmp_path, monkeypatch, capsys
+):
+    root = tmp_path / "madkv-data"
+    (staging_of(root / DIRECTORY) if is_starting else root).mkdir(parents=True)
+    monkeypatch.chdir(tmp_path)
+    assert main(["invite"]) == 1
+    with pytest.raises(SystemExit):
+        main(["status", "--dir", str(root)])
+    locate(None, None)
+    assert capsys.readouterr().err.count(RULE) == (3 if is_starting else 0)
 
 
 def test_a_client_reports_a_refusal_until_that_manager_is_silent_too() -> None:

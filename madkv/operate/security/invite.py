@@ -25,7 +25,7 @@ from madkv.pki.authority import DIRECTORY, check_client_name
 from madkv.pki.identity import identity_in
 from madkv.storage.directory import ADDRESSES_FILE, DATA_FILE, READERS_FILE
 from madkv.storage.files import is_disk_full, is_locked
-from madkv.storage.machine_record import read_record
+from madkv.storage.machine_record import read_record, unfinished_start
 from madkv.storage.mount_points import remove_directory
 
 
@@ -40,7 +40,8 @@ def invite(options: argparse.Namespace) -> int:
         elif given is not None:
             raise InvalidArgument("--read and --write are for a program: give its name. A machine may do everything")
         if not (root / ADDRESSES_FILE).exists():
-            raise Rejected(f"there is no store in {root}: run this on one of the store's machines, and pass its --dir")
+            wrong_place = f"there is no store in {root}: run this on one of the store's machines, and pass its --dir"
+            raise Rejected(next(filter(None, map(unfinished_start, places)), wrong_place))
         address = parse_address(read_text(root / ADDRESSES_FILE, errors="replace"))
         if not (root / DIRECTORY).exists():
             refusal = (
