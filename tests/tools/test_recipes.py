@@ -61,6 +61,9 @@ def test_the_teaching_recipes_are_listed_under_learning(module, names):
 def test_a_course_testcase_passes_on_real_processes(recipe, server):
     done = subprocess.run([*JUST, *recipe.format(address=server.address).split()], capture_output=True, text=True)
     assert (done.returncode, done.stdout.splitlines()[-1:]) == (0, ["Testcase 1: PASSED"]), done.stdout + done.stderr
+    from tools.bench.report import excerpt  # At the top, it would make every worker import matplotlib.
+
+    assert "lines omitted" not in "".join(excerpt(done.stdout)), "the report would lack some steps"
 
 
 @pytest.mark.slow

@@ -28,7 +28,8 @@ from tools.course.facts import MACHINES, without_facts
 
 PROSE = Path(__file__).parent / "prose"
 DIRECTIVE = re.compile(r"^<!-- madkv: (\w+)((?: [\w.-]+)*) -->$", re.MULTILINE)
-EXCERPT_LINES_MAX = 40
+EXCERPT_LINES_MAX = 80
+"""Enough for the whole log of each testcase with faults."""
 EXCERPT_COLUMNS_MAX = 110
 CONTINUED = "      "
 """Indentation of a wrapped line's continuation."""
