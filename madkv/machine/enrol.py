@@ -2,7 +2,6 @@
 
 import socket
 import time
-from contextlib import suppress
 from pathlib import Path
 
 from cryptography import x509
@@ -65,13 +64,17 @@ def release(staging: Path, address: Address, secret: str) -> None:
 def wait_for(address: Address) -> None:
     """Wait until a machine accepts connections, since it may still be starting.
 
-    Raises Rejected on a timeout, and OSError if the host is unreachable.
+    Raises Rejected on a timeout, or if the host is unreachable.
     """
     deadline = time.monotonic() + STARTING_SECONDS_MAX
     while True:
-        with suppress(ConnectionRefusedError):
+        try:
             socket.create_connection(address, ATTEMPT_SECONDS_MAX).close()
             return
+        except ConnectionRefusedError:
+            pass
+        except OSError as error:
+            raise Rejected(f"cannot reach {show_address(address)}: {error.strerror or error}") from None
         if time.monotonic() >= deadline:
             raise Rejected(f"no response from {show_address(address)}: {unreachable_store(address[1])}")
         time.sleep(POLL_SECONDS)  # There is no notification when another process starts listening.

@@ -1,12 +1,15 @@
 """Someone who adds a host to a store on loopback learns why that fails, and what to do."""
 
+import socket
 from pathlib import Path
 
 import pytest
 
 from madkv.cli import main
+from madkv.errors import Rejected
 from madkv.machine.answers import Answer, Peer
 from madkv.machine.decision import Local, Request, decide
+from madkv.machine.enrol import wait_for
 from madkv.storage.directory import ADDRESSES_FILE
 
 
@@ -29,3 +32,12 @@ def test_an_unanswered_join_from_another_host_says_how_to_leave_loopback(
     request = Request((own, 1), (own, 1), join=((store, 7),))
     why = decide(request, Local("data"), {(store, 7): Answer(Peer.SILENT)}).why
     assert ("only on loopback" in why) == ("`madkv start HOST:7`" in why) == is_advised
+
+
+def test_an_enrolment_names_the_host_that_it_cannot_reach(monkeypatch: pytest.MonkeyPatch) -> None:
+    def no_such_name(*arguments: object) -> None:
+        raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+
+    monkeypatch.setattr(socket, "getaddrinfo", no_such_name)
+    with pytest.raises(Rejected, match="cannot reach kv0:7: Name or service not known"):
+        wait_for(("kv0", 7))
