@@ -16,8 +16,9 @@ from madkv.model.addresses import (
     parse_address,
     show_address,
 )
+from madkv.model.advice import first_start
 from madkv.storage.directory import ADDRESSES_FILE, IDENTITY_FILE, read_identity
-from madkv.storage.machine_record import MachineRecord, TLSMode, read_record, unfinished_start
+from madkv.storage.machine_record import MachineRecord, TLSMode, read_record
 from madkv.tls import TLSFiles
 
 CONNECT_SECONDS_MAX = 1.0
@@ -30,8 +31,10 @@ def record_in(root: Path) -> MachineRecord:
         try:
             address = parse_address(read_text(root / ADDRESSES_FILE, errors="replace"))
         except (FileNotFoundError, NotADirectoryError, MadKVError):
-            wrong_place = f"there is no store in {root}: --dir is the data directory of `madkv start`"
-            raise Rejected(unfinished_start(root) or wrong_place) from None
+            why = f"there is no store in {root}: --dir is the data directory of `madkv start`"
+            if os.path.isdir(root):  # A machine that waits for its peers may have no files yet.
+                why += f". A machine that is still starting logs why: {first_start('machines')}"
+            raise Rejected(why) from None
         except OSError as error:
             raise Rejected(explain(error)) from None
         record = MachineRecord(address, TLSMode.MANAGED, peers=_cached_peers(root, address))

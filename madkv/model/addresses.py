@@ -29,7 +29,8 @@ def parse_address(text: str, *, port_min: int = 1) -> Address:
     is_number = port.isascii() and port.isdigit() and len(port) <= 5
     if not (colon and _is_host(host) and is_number and port_min <= int(port) <= PORT_MAX):
         shown = text if len(text) <= HOST_CHARACTERS_MAX else f"{text[:40]}…"
-        raise InvalidArgument(f"{shown!r} is not an address; write HOST:PORT, such as 127.0.0.1:3777")
+        example = "[::1]:3777" if "::" in text else DEFAULT_ADDRESS
+        raise InvalidArgument(f"{shown!r} is not an address; write HOST:PORT, such as {example}")
     return host, int(port)
 
 

@@ -1,5 +1,7 @@
 """While a new cluster lacks a node, messages say that a first start needs all. In an existing one, they do not."""
 
+from pathlib import Path
+
 import pytest
 from twisted.internet.defer import fail
 from twisted.internet.error import ConnectionRefusedError
@@ -75,18 +77,16 @@ def test_a_starting_machine_answers_clients_only_to_say_why_it_waits(why: str) -
     assert why.encode() in transport.value() and bool(transport.value()) == bool(why)
 
 
-@pytest.mark.parametrize("is_starting", [True, False])
-def test_commands_state_the_rule_while_the_machine_has_no_certificate_for_them(
-    is_starting, tmp_path, monkeypatch, capsys
-):
+@pytest.mark.parametrize(("content", "times"), [(staging_of(Path(DIRECTORY)), 3), ("", 1), ("../elsewhere", 0)])
+def test_commands_that_cannot_ask_a_waiting_machine_state_the_rule(content, times, tmp_path, monkeypatch, capsys):
     root = tmp_path / "madkv-data"
-    (staging_of(root / DIRECTORY) if is_starting else root).mkdir(parents=True)
+    (root / content).resolve().mkdir(parents=True)
     monkeypatch.chdir(tmp_path)
     assert main(["invite"]) == 1
     with pytest.raises(SystemExit):
         main(["status", "--dir", str(root)])
     locate(None, None)
-    assert capsys.readouterr().err.count(RULE) == (3 if is_starting else 0)
+    assert capsys.readouterr().err.count(RULE) == times
 
 
 def test_a_client_reports_a_refusal_until_that_manager_is_silent_too() -> None:

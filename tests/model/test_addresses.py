@@ -126,3 +126,8 @@ def test_a_lone_host_can_name_a_machine(words: str, tmp_path: Path) -> None:
     command = [sys.executable, "-m", "madkv.cli", *words.split()]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60)
     assert "'x:' is not an address" in done.stderr
+
+
+def test_a_refused_ipv6_address_gets_an_example_with_brackets() -> None:
+    with pytest.raises(InvalidArgument, match=r"such as \[::1\]:3777"):
+        parse_address("fd00::1:3777")

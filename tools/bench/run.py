@@ -306,7 +306,7 @@ def distortion(tally: Tally, module: str) -> str | None:
     """Return a warning if the benchmark has met records that it did not write."""
     effects = []
     if tally.overwritten:
-        effects.append(f"{tally.overwritten:,} of the inserts overwrote one")
+        effects.append(f"{tally.overwritten:,} of the inserts overwrote one (counting the load phase)")
     extra_share = tally.pairs_extra / max(1, tally.pairs_wanted)
     if extra_share > EXTRA_PAIRS_SHARE_MAX:
         effects.append(f"scans returned {1 + extra_share:.1f} times as many pairs as intended")
