@@ -1,6 +1,7 @@
 """Reads single pages of a running store's data file, without LMDB."""
 
 import os
+import sys
 from pathlib import Path
 
 from madkv.storage.trees import PageFile
@@ -12,7 +13,7 @@ class LiveFile(PageFile):
     def __init__(self, path: Path, page_bytes: int) -> None:
         super().__init__(path, page_bytes)
         self.path = path
-        if hasattr(os, "posix_fadvise"):
+        if sys.platform != "darwin" and hasattr(os, "posix_fadvise"):
             os.posix_fadvise(self._file, 0, 0, os.POSIX_FADV_RANDOM)  # The kernel must not add to a read.
 
     @property
@@ -23,7 +24,7 @@ class LiveFile(PageFile):
     def request(self, number: int, count: int) -> None:
         """Have the kernel begin to read adjacent pages into the page cache."""
         self._check_bounds(number, count)
-        if hasattr(os, "posix_fadvise"):
+        if sys.platform != "darwin" and hasattr(os, "posix_fadvise"):
             os.posix_fadvise(self._file, number * self.page_bytes, count * self.page_bytes, os.POSIX_FADV_WILLNEED)
 
     def _check_bounds(self, number: int, count: int) -> None:
