@@ -33,7 +33,9 @@ NINTH = "cc326487"
 """Version 0.7.0, which added zones and the sums of tables, and supports levels up to 8."""
 TENTH = "ef825821"
 """Version 0.8.0, whose read views keep only the old values of changed keys. It also supports levels up to 8."""
-COMMITS = (RELEASED, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH)
+ELEVENTH = "1e6486fd"
+"""Version 0.9.0, whose long jobs end on a saturated store. It also supports levels up to 8."""
+COMMITS = (RELEASED, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH, ELEVENTH)
 NEWEST = COMMITS[-1]
 SHARED = ROOT / ".released"
 
