@@ -1,5 +1,9 @@
 """The partition map: the key ranges that each partition owns, and the addresses of its replicas. No I/O.
 
+Clients find a replica's address by its number, so a number that no replica has cannot be left out. Such a *vacant slot*
+repeats the address of the next replica or, at the end of the list, of the last one. That padding is only for routing:
+to show or count replicas, use `addresses_of` and `name_at`.
+
 The line client loads this module before its first call, so it keeps its imports minimal.
 """
 
@@ -56,6 +60,19 @@ class PartitionMap:
     def partition_of(self, key: bytes) -> int:
         """Return the partition that owns `key`."""
         return self.owners[bisect_right(self.starts, key) - 1]
+
+    def addresses_of(self, partition: int) -> list[Address]:
+        """Return the address of each of a partition's replicas once. A position in this list is no replica number."""
+        return list(dict.fromkeys(self.replicas[partition]))
+
+    def name_at(self, partition: int, slot: int) -> str:
+        """Return the name of the replica whose address is in a slot, or that of its group if the number is unknown."""
+        slots = self.replicas[partition]
+        same = [each for each, address in enumerate(slots) if address == slots[slot]]
+        # If the list ends with a repeated address, any of those slots may be the replica's own.
+        is_ambiguous = len(same) > 1 and same[-1] == len(slots) - 1
+        group = group_name(partition)
+        return group if is_ambiguous or len(slots) == 1 else f"{group}.{same[-1]}"
 
     def pieces(self, start: bytes, end: bytes) -> list[tuple[int, bytes, bytes | None]]:
         """Split the inclusive range from `start` to `end` at partition boundaries, in key order.

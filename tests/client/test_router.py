@@ -364,6 +364,75 @@ class TriesTests(SynchronousTestCase):
             self.assertEqual(len(set(asked[call])), len(asked[call]))
 
 
+class VacantSlotTests(SynchronousTestCase):
+    """Replica N is at kvN:1. The map repeats an address for each number that no replica has."""
+
+    def router(self, *slots: int) -> Router:
+        """Return a router whose map has the addresses of these replicas."""
+        router = Router(None, "m:1")
+        router.map = PartitionMap(5, "c", [b""], [0], [[(f"kv{number}", 1) for number in slots]])
+        return router
+
+    def failed_round(self, router: Router, first: int, errors: dict[int, Exception]) -> tuple[RetryState, Exception]:
+        """Try each slot once. A replica that is up passes the handshake, and then fails with its error."""
+        router.fail_over(0, router.preferred(0), first)
+        tries = RetryState(router, 0)
+        while True:
+            slot = tries.choose()
+            number = int(router.addresses(0)[slot][0].removeprefix("kv"))
+            why = errors[number]
+            if not isinstance(why, ConnectionRefusedError):
+                hello = {b"version": b"1", b"boot": b"", b"role": b"server", b"cluster": b"c"}
+                try:
+                    router.check_hello(0, slot, hello | {b"node": b"s0.%d" % number})
+                except NotLeader as vacant:
+                    why = vacant
+            if tries.failed(why):
+                return tries, why
+
+    def notices(self, router: Router, errors: dict[int, Exception]) -> set[str]:
+        """Return the notices after a round, whichever slot it begins with."""
+        rounds = (self.failed_round(router, first, errors) for first in range(len(router.addresses(0))))
+        return {tries.notice(why) for tries, why in rounds}
+
+    def test_a_notice_names_no_replica_that_does_not_exist(self) -> None:
+        down: dict[int, Exception] = dict.fromkeys(range(4), ConnectionRefusedError("refused"))
+        for slots, names in (
+            ((1, 1, 2, 3), ["s0.1 at kv1:1", "s0.2 at kv2:1", "s0.3 at kv3:1"]),
+            ((0, 1, 2, 2), ["s0.0 at kv0:1", "s0.1 at kv1:1", "s0 at kv2:1"]),
+            ((0, 1, 3, 3), ["s0.0 at kv0:1", "s0.1 at kv1:1", "s0 at kv3:1"]),
+            ((1, 1), ["s0 at kv1:1"]),
+        ):
+            expected = {f"waiting for {name}: refused" for name in names}
+            self.assertEqual(self.notices(self.router(*slots), down), expected)
+
+    def test_a_lost_quorum_is_not_blamed_on_a_vacant_slot(self) -> None:
+        down = ConnectionRefusedError("refused")
+        (notice,) = self.notices(self.router(0, 1, 2, 2), {0: NotLeader("no leader is known"), 1: down, 2: down})
+        self.assertIn("has no leader, and s0.1 at kv1:1, s0 at kv2:1 are unreachable", notice)
+
+    def test_a_call_reports_the_error_of_the_replica_and_not_of_a_vacant_slot(self) -> None:
+        self.assertEqual(self.notices(self.router(1, 1), {1: TimeoutError("late")}), {"waiting for s0 at kv1:1: late"})
+
+    def test_a_replica_that_responds_through_a_detour_is_not_unreachable(self) -> None:
+        """No detour leads to a vacant slot's replica, so the attempts there end with a connection error."""
+        tries = RetryState(self.router(1, 1, 3, 3, 4), 0)
+        down, leaderless = OSError("no route"), NotLeader("no leader is known")
+        for why in (down, leaderless, down, leaderless, leaderless):
+            tries.choose()
+            tries.failed(why)
+        self.assertEqual(tries.missing(), [])
+
+    def test_a_wrong_node_at_a_repeated_address_is_reported_once(self) -> None:
+        tries, stranger = RetryState(self.router(1, 1, 2), 0), Rejected("a stranger")
+        warnings = []
+        for _ in range(2):
+            tries.choose()
+            tries.failed(stranger)
+            warnings.append(tries.warning(stranger))
+        self.assertEqual(warnings, ["trying other nodes: a stranger", None])
+
+
 class HelloTests(SynchronousTestCase):
     def hello(self, role: bytes, node: bytes = b"x", cluster: bytes = b"") -> Box:
         fields = codec.integer(b"version", codec.PROTOCOL_VERSION) + field(b"boot", b"life")

@@ -96,4 +96,4 @@ def test_a_client_reports_a_refusal_until_that_manager_is_silent_too() -> None:
         for error in first, silence:
             tries.choose()
             tries.failed(error)
-        assert tries.reason(silence) is first
+        assert tries.reason() is first

@@ -308,7 +308,7 @@ def test_a_name_with_a_space_can_be_limited_and_revoked(manager, monkeypatch):
 @pytest.mark.parametrize("has_own_ca", [True, False])
 def test_only_a_store_that_issues_certificates_shows_a_newest_ca(has_own_ca, monkeypatch, capsys):
     status = SimpleNamespace(statuses={"m.0": {"ca": "ab12"}})
-    groups = SimpleNamespace(map=SimpleNamespace(replicas=[]), cluster_status=status, has_tls=True)
+    groups = SimpleNamespace(mapped_servers=[], cluster_status=status, has_tls=True)
     monkeypatch.setattr(access, "AdminClient", lambda _: groups)
     monkeypatch.setattr(rights, "read", lambda _: rights.Current(CLOSED, has_own_ca))
     assert main(["access", "--address", "127.0.0.1:1"]) == 0

@@ -6,7 +6,9 @@ import subprocess
 import pytest
 
 from madkv import BlockingClient
+from madkv.model.partitions import PartitionMap
 from tests.processes import ROOT, ServerProcess
+from tests.status.canned import Store
 from tools.common.options import JUST
 from tools.course.facts import read_facts
 from tools.course.observation import Observation
@@ -33,6 +35,14 @@ def test_a_cluster_is_described_with_the_faults_during_a_run(tmp_path):
     assert f"{other} restarted" in changes and changes.count("restarted") == 1
     sizes = {"managers": "1", "partitions": "2", "replicas": "3"}
     assert facts == {"hosts": "127.0.0.1", **sizes, "TLS": "no", "empty at the start": "yes"}
+
+
+def test_vacant_slots_do_not_count_as_replicas(monkeypatch):
+    statuses = Store(3, 3).poll().statuses
+    monkeypatch.setattr(Observation, "_statuses", lambda self: statuses)
+    monkeypatch.setattr(Observation, "_is_empty", lambda self: None)
+    padded = PartitionMap(3, "c", [b""], [0], [[("kv0", 1), ("kv1", 1), ("kv2", 1), ("kv2", 1)]])
+    assert Observation("kv0:1", padded).facts()["replicas"] == "3"
 
 
 @pytest.mark.parametrize("words", [["p1::fuzz", "2", "yes"], ["p1::bench", "2", "a"]], ids=["fuzz", "bench"])

@@ -36,7 +36,7 @@ class Observation:
         if not self._before:
             return {}
         given = parse_addresses(self._address)
-        partitions = self._map.replicas if self._map else [given]
+        partitions = list(map(self._map.addresses_of, range(len(self._map.replicas)))) if self._map else [given]
         hosts = dict.fromkeys(host for addresses in (given, *partitions) for host, _ in addresses)
         has_tls = any("certificate_days" in status for status in self._before.values() if status)
         facts = {

@@ -208,10 +208,9 @@ def _connected(admin: AdminClient) -> Connected:
             tell(f"warning: the programs that are connected to {address} are unknown: {error}")
             return Counter()
 
-    servers = {  # A vacant slot repeats the address of the next replica, whose entry then replaces it.
-        f"{group_name(group)}@{show_address(address)}": (group, replica)
-        for group, addresses in enumerate(admin.map.replicas)
-        for replica, address in enumerate(addresses)
+    servers = {
+        f"{group_name(group)}@{show_address(admin.map.replicas[group][replica])}": (group, replica)
+        for group, replica in (node.place for node in admin.mapped_servers)
     }
     with ThreadPoolExecutor(PARALLEL_QUERIES_MAX) as pool:
         return sum(pool.map(at, sorted(servers)), Counter())
