@@ -60,5 +60,8 @@ def _address_from(places: list[Path]) -> str:
         except MadKVError:  # there is no store here, or it belongs to another user
             if why := unfinished_start(place):
                 tell(f"warning: {why}")
-    is_default = all(show_address(record.address) == DEFAULT_ADDRESS and not record.peers for record in records)
+    is_default = all(
+        show_address(record.address) == DEFAULT_ADDRESS and not record.pending_address and not record.peers
+        for record in records
+    )
     return DEFAULT_ADDRESS if is_default or accepts(parse_address(DEFAULT_ADDRESS)) else choose(records, None)

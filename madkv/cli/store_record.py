@@ -43,8 +43,15 @@ def record_in(root: Path) -> MachineRecord:
     # The record's cluster id is outdated after an --alone start that has not served yet, or that version 0.1.0 ran.
     with suppress(OSError, MadKVError):
         for path in root.glob(f"m.*/{IDENTITY_FILE}"):
-            cluster = read_identity(path.parent).cluster
-            return MachineRecord(record.address, record.tls, cluster, peers=record.peers, listen=record.listen)
+            return MachineRecord(
+                record.address,
+                record.tls,
+                read_identity(path.parent).cluster,
+                peers=record.peers,
+                listen=record.listen,
+                pending_address=record.pending_address,
+                pending_listen=record.pending_listen,
+            )
     return record
 
 
@@ -69,7 +76,7 @@ def files_in(root: Path, record: MachineRecord) -> TLSFiles | None:
 
 def choose(records: list[MachineRecord], files: TLSFiles | None) -> str:
     """Return the address of the first running machine, falling back to a running peer and then to the first machine."""
-    own = [(record, _dialled(at)) for record in records for at in (record.address, record.listen) if at is not None]
+    own = [(record, address) for record in records for address in _own_addresses(record)]
     taken = {}
     for record, address in own:
         if accepts(address):
@@ -83,7 +90,13 @@ def choose(records: list[MachineRecord], files: TLSFiles | None) -> str:
         return peer
     for address, cluster in taken.items():
         raise Rejected(f"cluster {cluster} is not running: {show_address(address)} now belongs to another store")
-    return show_address(own[0][1])
+    return show_address(_dialled(records[0].address))
+
+
+def _own_addresses(record: MachineRecord) -> list[Address]:
+    """Return the addresses at which a machine may run. Pending ones come first: another store may have the old ones."""
+    addresses = record.pending_address, record.pending_listen, record.address, record.listen
+    return list(dict.fromkeys(_dialled(each) for each in addresses if each is not None))
 
 
 def _running_peer(records: list[MachineRecord], files: TLSFiles | None) -> str | None:

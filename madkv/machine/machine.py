@@ -352,7 +352,14 @@ class Machine:
     def _complete_record(self) -> None:
         request = self.request
         self._directory.copy_address(request.address)
-        self.file.update(cluster=self.cluster, address=request.address, listen=request.listen, names=request.names)
+        self.file.update(
+            cluster=self.cluster,
+            address=request.address,
+            listen=request.listen,
+            names=request.names,
+            pending_address=None,
+            pending_listen=None,
+        )
         self._directory.end_join()
 
     @property

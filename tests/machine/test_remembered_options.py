@@ -17,15 +17,27 @@ OWN, LOOPBACK, FIRST, MOVED = ("kv1", 1), ("127.0.0.1", 1), ("kv0", 1), ("kv9", 
 JOINED = MachineRecord(OWN, TLSMode.OFF, "ours", 1, peers={0: FIRST}, is_founder=False)
 
 
-def start(record: MachineRecord, request: Request, cluster: str = "ours", ca: bytes | None = None) -> MachineRecord:
-    """Return a member's record after a start at which `cluster` responds at every address. Raises Rejected."""
+def begin(record: MachineRecord, request: Request, cluster: str = "ours", ca: bytes | None = None) -> MachineRecord:
+    """Return the record with which a member's nodes start, if `cluster` responds at every address. Raises Rejected."""
     local = Local("data", Phase.MEMBER, record, authority=ca)
     planned = plan(request, local)
     startup = Startup(None, DataDirectory(Path("data")), None, token="")  # type: ignore[arg-type]
     startup._request, startup._local, startup._source = request, local, planned.source
     decision = decide(request, local, dict.fromkeys(planned.queried, Answer(Peer.NODE, cluster=cluster)))
-    after = attrs.evolve(startup._record_after(decision), address=request.address)
-    return MachineRecord.from_json(after.to_json())
+    return MachineRecord.from_json(startup._record_after(decision).to_json())
+
+
+def start(record: MachineRecord, request: Request, cluster: str = "ours", ca: bytes | None = None) -> MachineRecord:
+    """Return a member's record once it serves. Raises Rejected."""
+    return attrs.evolve(begin(record, request, cluster, ca), address=request.address, pending_address=None)
+
+
+@pytest.mark.parametrize("moved", [Request(MOVED, MOVED), Request(OWN, OWN, listen=("0.0.0.0", 2))])
+def test_a_new_address_is_pending_and_not_remembered_until_the_machine_has_served(moved: Request) -> None:
+    record = begin(JOINED, moved)
+    assert (record.as_started.address, record.as_started.listen) == (moved.address, moved.listen)
+    assert (record.address, record.listen) == (OWN, None)
+    assert begin(record, Request(OWN, OWN)) == begin(JOINED, Request(OWN, OWN))
 
 
 def test_every_join_option_that_led_to_the_store_may_stay_on_the_command_line() -> None:

@@ -52,6 +52,8 @@ def invite(options: argparse.Namespace) -> int:
             raise Rejected(f"{advice}. For now, {refusal}" if advice else refusal)
         if (root / DIRECTORY).stat().st_uid != os.geteuid():
             raise Rejected(f"{root} belongs to another user: run this as the user of the store")
+        if _is_running(root) and (record := read_record(root)) is not None:
+            address = record.pending_address or address
         here = show_address(advertised(address))
         row, is_pending = _make_row(root, options.program, given) if options.program else (None, False)
         revocations = row.revocations if row else None

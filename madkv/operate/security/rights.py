@@ -52,7 +52,7 @@ def admin_client_in(root: Path) -> AdminClient:
     host, port = (
         parse_address(read_text(root / ADDRESSES_FILE, errors="replace"))
         if record is None
-        else record.listen or record.address
+        else record.as_started.listen or record.as_started.address
     )
     files = TLSFiles(*(str(root / DIRECTORY / name) for name in FILES))
     return AdminClient(show_address((LOOPBACK if host in WILDCARDS else host, port)), files)
