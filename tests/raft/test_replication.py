@@ -256,6 +256,22 @@ class LeaderTest(SynchronousTestCase):
         group.run(5 * HEARTBEAT_TICKS)
         self.assertEqual((progress.match_index, progress.in_flight_bytes), (101, 0))
 
+    def test_a_peer_that_has_fallen_behind_gets_small_steps_that_outpace_the_writers(self) -> None:
+        self.patch(group_module, "BOUNDS", Bounds(catch_up_bytes=1000))
+        for latest_bytes, step_bytes in (100, 1000), (2000, 4000):
+            group = Group(3)
+            leader = group.elect(1)
+            for size_bytes in [100] * 200 + [latest_bytes]:
+                leader.core.propose(bytes(size_bytes))
+            group.run(5 * HEARTBEAT_TICKS, without(3))
+            progress = leader.core.progress[member(3)]
+            progress.replicate()
+            sent = [each for each in leader.core.ready().messages if isinstance(each, Append)]
+            self.assertApproximates(sum(entry.size_bytes for each in sent for entry in each.entries), step_bytes, 500)
+            self.assertTrue(leader.core.leading.has_more_to_send, "the next step must not wait for a reply")
+            group.run(5 * HEARTBEAT_TICKS)
+            self.assertEqual(progress.match_index, leader.core.log.last_index)
+
     def test_a_lost_append_is_sent_again(self) -> None:
         """Section 5.3: a leader retries indefinitely, even without new proposals."""
         for lost in (Append, AppendReply):
