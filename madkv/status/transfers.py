@@ -15,12 +15,18 @@ def transfer_to(node: NodeId, statuses: Statuses) -> Transfer | None:
 
 
 def transfer_lines(statuses: Statuses) -> list[str]:
-    """Return a line for each transfer, also if its receiver is not listed yet."""
-    return [
-        f"{node.group}.{replica} is receiving a snapshot: {describe(transfer)}"
+    """Return a line for each transfer, also if its receiver is not listed yet, and one line for those that wait."""
+    transfers = [
+        (f"{node.group}.{replica}", replica, transfer)
         for node, status in statuses.items()
         for replica, transfer in (status or {}).get("transfers", {}).items()
     ]
+    busy = {replica for _, replica, transfer in transfers if transfer["sent_bytes"]}
+    waiting = [name for name, replica, transfer in transfers if replica in busy and not transfer["sent_bytes"]]
+    lines = [f"{name} is receiving a snapshot: {describe(each)}" for name, _, each in transfers if name not in waiting]
+    if waiting:
+        lines.append(f"waiting for a snapshot, because a machine receives one at a time: {' '.join(waiting)}")
+    return lines
 
 
 def describe(transfer: Transfer) -> str:

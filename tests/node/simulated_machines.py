@@ -19,6 +19,7 @@ from madkv.model.settings import Settings
 from madkv.node.node import Node
 from madkv.node.options import Setup
 from madkv.node.replica_host import Dependencies
+from madkv.node.snapshot_queue import SnapshotQueue
 from madkv.raft.configuration import Configuration
 from madkv.replica.disk import InlineDisk
 from madkv.replica.interfaces import Tuning
@@ -84,6 +85,7 @@ class Machine:
         internet.names[self.name] = self.ip
         internet.dark.discard(self.ip)
         self.reactor = Reactor(internet, self.ip, LocalClock(self.store.world, lambda: None), lambda: None)
+        self.snapshots = SnapshotQueue(self.reactor)
         moved_from = None if self.previous == self.address else self.previous
         self.previous, self.exit_message = self.address, ""
         setup = Setup(

@@ -12,7 +12,7 @@ from madkv.operate.status import facts
 from madkv.replica.transfer_meter import RATE_SECONDS, TransferMeter
 from madkv.status.query import read_status
 from madkv.status.survey import ClusterStatus
-from madkv.status.transfers import describe
+from madkv.status.transfers import describe, transfer_lines
 from madkv.status.warnings import warnings
 
 GIB = 1024 * MIB
@@ -56,6 +56,17 @@ def test_json_and_the_page_show_a_transfer(meter: TransferMeter) -> None:
     cluster = ClusterStatus(0.0, {parse_node("s0.0"): leader, parse_node("s0.1"): {}}, None, [])
     assert [node["transfer"] for node in facts(cluster)["nodes"]] == [None, meter.facts()]
     assert View("s0.0").update(cluster)["transfers"] == [f"s0.1 is receiving a snapshot: {line}"]
+
+
+def test_snapshots_that_wait_for_another_share_a_line(meter: TransferMeter) -> None:
+    unsent = meter.facts()
+    line = send(meter, range(3), MIB)
+    transfers = {"s0.0": {"2": unsent}, "s1.1": {"2": meter.facts(), "0": unsent}, "s2.1": {"2": unsent}}
+    assert transfer_lines({parse_node(node): {"transfers": each} for node, each in transfers.items()}) == [
+        f"s1.2 is receiving a snapshot: {line}",
+        f"s1.0 is receiving a snapshot: {describe(unsent)}",
+        "waiting for a snapshot, because a machine receives one at a time: s0.2 s2.2",
+    ]
 
 
 @pytest.mark.parametrize("transfers", [[], {"1": 1}, {"1": {"percent": 1}}])

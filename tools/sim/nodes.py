@@ -23,6 +23,7 @@ from madkv.model.settings import Settings
 from madkv.node import node
 from madkv.node.options import Setup
 from madkv.node.replica_host import Dependencies, ReplicaHost
+from madkv.node.snapshot_queue import SnapshotQueue
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.core import RaftCore
 from madkv.raft.messages import Message
@@ -283,6 +284,7 @@ class _Process:
     def __init__(self, place: Node, reactor: Any) -> None:
         self.reactor = reactor
         self.admission = Admission(reactor, CONNECTIONS_MAX)
+        self.snapshots = SnapshotQueue(reactor)
         self._place = place
 
     @property

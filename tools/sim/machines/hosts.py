@@ -32,6 +32,7 @@ from madkv.model.addresses import Address
 from madkv.node.node import Node
 from madkv.node.process import EXIT_REMOVED
 from madkv.node.replica_host import Dependencies, ReplicaHost
+from madkv.node.snapshot_queue import SnapshotQueue
 from madkv.raft.configuration import Configuration, Member
 from madkv.replica.interfaces import Tuning
 from madkv.rpc.admission import Admission
@@ -215,6 +216,7 @@ class Process:
         site.retired.append(self)
         self.reactor = _Reactor(site.internet, place.ip, LocalClock(site.world, lambda: None), self._enter)
         self.admission = Admission(cast(Any, self.reactor), CONNECTIONS_MAX)
+        self.snapshots = SnapshotQueue(cast(Any, self.reactor))
         self.nodes: list[Node[Any]] = []
         self._stopping: list[Node[Any]] = []
         self.is_serving = False
