@@ -40,6 +40,7 @@ class SpreadStatus(TypedDict, total=False):
     at_rest: bool
     silent: list[int]
     moves: list[str]
+    queued: list[str]  # those of `moves` that have not begun, the most urgent first
     to_split: int
     copied_bytes: int
     waits: list[str]

@@ -1,5 +1,6 @@
 """A real manager of a spread store. Its machines and their groups are models that register when the test says so."""
 
+import json
 from collections import Counter
 from itertools import count
 from typing import Any
@@ -50,6 +51,8 @@ class SpreadCluster(Manager):
         """The machines without free disk space."""
         self.stalled: set[int] = set()
         """The partitions whose groups commit no change of their members."""
+        self.lags: dict[tuple[int, int], int] = {}
+        """By how many entries some standbys lag, by their partition and machine. The others catch up at once."""
         self._disks = (b"%016d" % each for each in count(1))
         self.found().apply(RaiseLevel(LATEST))
         self.apply(Move(((MANAGERS, 0, at(0)),)))
@@ -96,12 +99,15 @@ class SpreadCluster(Manager):
         return self._register((partition, number), server, has_vote=has_vote, **report)
 
     def register_leader(self, partition: int, **report: Any) -> Assignment:
-        """Register as a group's leader, whose standbys have caught up unless they are silent."""
+        """Register as a group's leader, whose standbys have caught up unless they are silent or in `lags`."""
         committed = self.committed[partition]
         silent = frozenset(each for each in committed.learners if each.replica in self.silent)
-        members = {"ready": Configuration(committed.voters, committed.learners - silent)}
+        lags = {each.replica: self.lags.get((partition, each.replica), 0) for each in committed.learners}
+        caught_up = frozenset(each for each in committed.learners - silent if not lags[each.replica])
+        members = {"ready": Configuration(committed.voters, caught_up)}
         members["silent"] = Configuration(frozenset(), silent)
-        report = {"epoch": self.fsm.epoch, **members, **report}
+        learners = json.dumps({number: [lag, 0] for number, lag in lags.items()})
+        report = {"epoch": self.fsm.epoch, "learners": learners, **members, **report}
         return Assignment.read(self.register_server(partition, self._live_voters(partition)[0], **report))
 
     def _live_voters(self, partition: int) -> list[int]:

@@ -275,3 +275,11 @@ def test_the_operator_learns_that_a_lost_machine_keeps_its_vote_among_the_manage
     cluster.rounds(2 * LOST_SECONDS)
     assert cluster.layout() == [{0, 1, 3}]
     assert waits_of(cluster) == ["10.0.0.2:3777 is given up, but its manager still votes: start it, or remove it"]
+
+
+def test_three_voters_go_on_alone_if_the_fourth_is_lost_and_the_fifth_removed() -> None:
+    """With the vote of the lost machine, they would survive no further loss."""
+    cluster = spread_cluster(6, copies=5)
+    assert cluster.apply(Remove(cluster.fsm.slots[MANAGERS, 4].disk)) is None
+    lost = frozenset({3, 5})
+    assert Allocator(cluster.fsm, Conditions(lost, lost)).wanted() == {0: {0, 1, 2}}
