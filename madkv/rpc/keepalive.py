@@ -3,8 +3,8 @@
 The kernel would retransmit for many minutes with exponential backoff, so a connection would stay blocked long after the
 network has recovered. A stopped or overloaded process is different: its host still acknowledges segments or window
 probes, and the connection must be kept. Linux's TCP_USER_TIMEOUT cannot tell the two apart, so this module polls
-TCP_INFO. Keepalive probes can tell them apart, but Linux sends none while data is unacknowledged, so they are used only
-on other systems.
+TCP_INFO. Keepalive probes can tell them apart, but Linux sends none while data is outstanding, so there they cover only
+idle connections. On other systems they cover all.
 
 Checks piggyback on outgoing data. A timer is needed only to check the last data sent before an idle period.
 """
@@ -24,9 +24,13 @@ POLLS = 4
 """The number of timer-driven polls before the host is considered dead."""
 POLL_SECONDS_MIN = 0.1
 """The minimum poll interval."""
-_INFO = struct.Struct("=2xBB20xI28xI")
-"""Fields of Linux's struct tcp_info: retransmissions, unanswered probes, unacknowledged segments, and milliseconds
-since the last acknowledgement.
+IDLE_PROBES = 5
+"""On Linux, the number of unanswered keepalive probes after which an idle connection closes. No message waits for it,
+so it can tolerate more packet loss than a busy one.
+"""
+_INFO = struct.Struct("=2xBB20xI28xI84xI")
+"""Fields of Linux's struct tcp_info: retransmissions, unanswered probes, unacknowledged segments, milliseconds since
+the last acknowledgement, and unsent bytes.
 """
 
 
@@ -35,7 +39,7 @@ class DeadPeerDetector:
 
     def __init__(self, clock: IReactorTime, handle: Any, seconds: float, on_dead: Callable[[], None]) -> None:
         """Monitor the socket `handle`. After about `seconds` without an acknowledgement, either `on_dead` is called or
-        the kernel closes the connection.
+        the kernel closes the connection. For an idle connection, see IDLE_PROBES.
         """
         self._clock = clock
         self._handle = handle
@@ -45,7 +49,9 @@ class DeadPeerDetector:
         self._silent_since: float | None = None
         self._next_poll: IDelayedCall | None = None
         self._earliest_poll = clock.seconds()
-        if sys.platform != "linux":
+        if sys.platform == "linux":
+            _send_probes(handle, IDLE_PROBES)
+        else:
             self._earliest_poll = inf
             _send_probes(handle, seconds)
 
@@ -63,7 +69,7 @@ class DeadPeerDetector:
     def _poll(self) -> None:
         now = self._clock.seconds()
         self._earliest_poll = now + POLL_SECONDS_MIN
-        retransmits, probes, unacked, silent_ms = tcp_info(self._handle, _INFO)
+        retransmits, probes, unacked, silent_ms, unsent_bytes = tcp_info(self._handle, _INFO)
         is_silent = (retransmits or probes) and silent_ms >= self._interval * 1000
         if not is_silent:
             self._silent_since = None
@@ -72,7 +78,8 @@ class DeadPeerDetector:
         elif now - self._silent_since >= self._seconds - self._interval:
             self._on_dead()
             return
-        if unacked or retransmits or probes:
+        # Data that a local firewall or a missing route holds back counts as unsent, not as unacknowledged.
+        if unacked or unsent_bytes or retransmits or probes:
             self._next_poll = self._clock.callLater(self._interval, self._poll)
 
 

@@ -16,7 +16,7 @@ class Handle:
     """A fake socket with scripted TCP_INFO values."""
 
     def __init__(self) -> None:
-        self.sent_again = self.probes = self.waiting = self.silent_ms = self.polls = 0
+        self.sent_again = self.probes = self.waiting = self.unsent = self.silent_ms = self.polls = 0
         self.options: dict[int, int] = {}
 
     def getsockopt(self, level: int, option: int, size: int) -> bytes:
@@ -24,7 +24,7 @@ class Handle:
         self.polls += 1
         waiting, silent_ms = (number.to_bytes(4, sys.byteorder) for number in (self.waiting, self.silent_ms))
         data = bytes([1, 0, self.sent_again, self.probes]) + bytes(20) + waiting + bytes(28) + silent_ms
-        return data[:size]
+        return (data + bytes(84) + self.unsent.to_bytes(4, sys.byteorder))[:size]
 
     def setsockopt(self, level: int, option: int, value: int) -> None:
         assert level == socket.IPPROTO_TCP
@@ -48,7 +48,7 @@ class Monitored:
             self.clock.advance(0.1)
 
 
-linux = pytest.mark.skipif(sys.platform != "linux", reason="other systems use keepalive probes")
+linux = pytest.mark.skipif(sys.platform != "linux", reason="other systems use only keepalive probes")
 
 
 @linux
@@ -84,6 +84,31 @@ def test_traffic_needs_no_timer() -> None:
     assert monitored.handle.polls == 20
     monitored.send_and_wait(60, sent_again=3, silent_ms=50_000)
     assert len(monitored.gone) == 1
+
+
+@linux
+def test_a_last_message_that_the_local_firewall_holds_back_is_noticed() -> None:
+    """Linux counts it as unsent, and begins to probe only later. It sends no keepalive probes meanwhile."""
+    monitored = Monitored()
+    monitored.send_and_wait(0.2, unsent=100, silent_ms=50_000)
+    monitored.handle.probes = 1
+    monitored.clock.pump(40 * [0.1])
+    assert len(monitored.gone) == 1
+
+
+@linux
+def test_the_kernel_probes_an_idle_connection_without_a_timer() -> None:
+    """Followers send each other nothing, and Linux's default is to probe after two hours."""
+    clock: Any = Clock()
+    with socket.socket() as handle:
+        DeadPeerDetector(clock, handle, SECONDS, pytest.fail)
+        idle, interval, count = (
+            handle.getsockopt(socket.IPPROTO_TCP, option)
+            for option in (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL, socket.TCP_KEEPCNT)
+        )
+    assert idle + interval * count <= 6
+    assert count >= 5, "occasional packet loss must not close it"
+    assert not clock.getDelayedCalls()
 
 
 def test_macos_uses_tcp_keepalive_probes_instead_of_a_timer(monkeypatch: pytest.MonkeyPatch) -> None:
