@@ -83,6 +83,7 @@ class Status(TypedDict, total=False):
     level: int
     leader: int | None
     leaderless_seconds: int
+    unreached_seconds: dict[str, int]  # by replica number, for how long it has had no connection to that peer
     stalled_seconds: int
     first: int
     last: int

@@ -214,6 +214,7 @@ class Link:
         self._peer = self._name
         self._failures = TransientFailureLog(self._reactor, self._links.log)
         self._was_lost = self.is_stopped = False
+        self._unreached_since: float | None = None  # None before `start`, and while connected
         self._backoff = Backoff(RETRY_SECONDS_MIN, RETRY_SECONDS_MAX)
         self._next_attempt: IDelayedCall | None = None
         self._running: Deferred[Any] = succeed(None)
@@ -229,6 +230,11 @@ class Link:
         if self.protocol is None:
             known = [*self._seen_at[:-1], *known, self._address, *self._hints[-1:]]
         return [*dict.fromkeys(filter(None, known))]
+
+    @property
+    def unreached_seconds(self) -> int:
+        """Return for how long this link has been trying to connect; 0 while it is connected."""
+        return 0 if self._unreached_since is None else int(self._reactor.seconds() - self._unreached_since)
 
     @property
     def _cached(self) -> list[Address]:
@@ -251,6 +257,7 @@ class Link:
 
     def start(self) -> None:
         """Start connecting."""
+        self._unreached_since = self._reactor.seconds()
         self._running = Deferred.fromCoroutine(self._keep_connected())
         self._running.addErrback(lambda failure: failure.trap(CancelledError))
 
@@ -401,6 +408,7 @@ class Link:
             self.is_stopped = True
             return "a different disk responded"
         self.protocol, self._found = protocol, address
+        self._unreached_since = None
         self._seen_at, self._hints = (), []
         if not self._guest_disk or self._name not in links.address_cache:
             links.address_cache.record({self._name: advertised_in(response, address[0]) or address})
@@ -422,6 +430,8 @@ class Link:
 
     async def _close(self, protocol: OutgoingProtocol) -> None:
         """Close a connection. During shutdown, first allow time to flush pending output."""
+        if self.protocol is not None:
+            self._unreached_since = self._reactor.seconds()
         self.protocol = None
         if not self._links.is_stopped or not protocol.open:
             await protocol.abort()

@@ -3,9 +3,10 @@
 from collections import Counter
 from typing import Any
 
-from madkv.model.zones import survives_any_zone
+from madkv.model.zones import Zones, survives_any_zone
+from madkv.status.cuts import cuts_in
 from madkv.status.machines import machines_of, spare_machines, spread_of
-from madkv.status.quorum import can_vote, voters_of
+from madkv.status.quorum import can_vote, elects_without, voters_of
 from madkv.status.statuses import Statuses, group_of, groups_of, levels_of, recorded_zones, zones_of
 from madkv.wire.features import ZONES_LEVEL
 
@@ -16,10 +17,15 @@ def survives(statuses: Statuses) -> bool | None:
     if not zones or spare_machines(statuses) is None:
         return None
     confirmed = dict(zones.items() & recorded_zones(statuses).items())
-    return all(
-        survives_any_zone(confirmed, voters_of(statuses, group), _working(statuses, group))
-        for group in groups_of(statuses)
-    )
+    return all(_group_survives(statuses, group, confirmed) for group in groups_of(statuses))
+
+
+def _group_survives(statuses: Statuses, group: str, zones: Zones) -> bool:
+    """A voter that is damaged or has no label is not relied on."""
+    voters = voters_of(statuses, group)
+    reliable = _working(statuses, group) & zones.keys()
+    survivors = [{number for number in reliable if zones[number] != zone} for zone in set(zones.values())]
+    return bool(zones) and all(elects_without(statuses, group, voters - each) for each in survivors)
 
 
 def _working(statuses: Statuses, group: str) -> set[int]:
@@ -65,6 +71,8 @@ def _cause(statuses: Statuses) -> str:
     unfit = {n for group in groups_of(statuses) for n in voters_of(statuses, group) - _working(statuses, group)}
     if faulty := [each.address for each in machines if each.number in unfit or not each.answers]:
         return f"not every machine works, so start or repair {', '.join(faulty)}"
+    if any(cuts_in(group_of(statuses, group)) for group in groups_of(statuses)):
+        return "some machines cannot connect to each other, so repair the network"
     if zones != recorded_zones(statuses) or len(machines) == 3 or spread.get("moves") or "splitting" in spread:
         return "the copies and votes are not in place yet, so wait"
     if not spread.get("copies"):

@@ -293,3 +293,67 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: madkv, instance: "a:1", group: s1}
             exp_annotations: {summary: "The certificate of a program that uses a:1 expires soon. `madkv status` names the program."}
+
+  - name: one alert for a machine that cannot connect to a running one, and none for a peer that is down or restarts
+    interval: 5s
+    input_series:
+      - series: madkv_info{job="madkv", instance="a:1", node="s0.1", group="s0", cluster="aaaa"}
+        values: 1x20
+      - series: madkv_info{job="madkv", instance="b:1", node="m.2", group="m", cluster="aaaa"}
+        values: 1x20
+      - series: madkv_raft_term{job="madkv", instance="b:1"}
+        values: 1x20
+      - series: madkv_colocated_raft_term{job="madkv", instance="b:1", group="s0"}
+        values: 1x20
+      - series: madkv_peer_connected{job="madkv", instance="a:1", replica="2"}
+        values: 0x10 1x9
+      - series: madkv_colocated_peer_connected{job="madkv", instance="a:1", group="m", replica="2"}
+        values: 0x10 1x9
+      # Machine 0 is down, but another store has a machine with that number.
+      - series: madkv_peer_connected{job="madkv", instance="a:1", replica="0"}
+        values: 0x20
+      - series: madkv_info{job="madkv", instance="c:1", node="s0.0", group="s0", cluster="bbbb"}
+        values: 1x20
+      - series: madkv_raft_term{job="madkv", instance="c:1"}
+        values: 1x20
+      # Machine 3 starts after a long time, and is connected a moment later.
+      - series: madkv_peer_connected{job="madkv", instance="a:1", replica="3"}
+        values: 0x8 1x11
+      - series: madkv_info{job="madkv", instance="d:1", node="s0.3", group="s0", cluster="aaaa"}
+        values: _x8 1x12
+      - series: madkv_raft_term{job="madkv", instance="d:1"}
+        values: _x8 1x12
+    alert_rule_test:
+      - eval_time: 25s
+        alertname: MadKVLinkDown
+      - eval_time: 40s
+        alertname: MadKVLinkDown
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: aaaa, instance: "a:1", replica: "2"}
+            exp_annotations:
+              summary: "a:1 cannot connect to machine or replica 2, which is running. One more failure may stop the store: see `madkv status`."
+      - eval_time: 60s
+        alertname: MadKVLinkDown
+
+  - name: a separate daemon cannot connect to a server that started without a number, and a manager is down
+    interval: 5s
+    input_series:
+      - series: madkv_info{job="madkv", instance="a:1", node="s0", group="s0", cluster="aaaa"}
+        values: 1x20
+      - series: madkv_raft_term{job="madkv", instance="a:1"}
+        values: 1x20
+      - series: madkv_info{job="madkv", instance="b:1", node="s0.1", group="s0", cluster="aaaa"}
+        values: 1x20
+      - series: madkv_peer_connected{job="madkv", instance="b:1", replica="0"}
+        values: 0x20
+      - series: madkv_info{job="madkv", instance="b:2", node="m.1", group="m", cluster="aaaa"}
+        values: 1x20
+      - series: madkv_peer_connected{job="madkv", instance="b:2", replica="0"}
+        values: 0x20
+    alert_rule_test:
+      - eval_time: 40s
+        alertname: MadKVLinkDown
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: aaaa, instance: "b:1", replica: "0"}
+            exp_annotations:
+              summary: "b:1 cannot connect to machine or replica 0, which is running. One more failure may stop the store: see `madkv status`."

@@ -42,6 +42,14 @@ class Store:
         assert isinstance(status, dict)
         status |= fields
 
+    def cut(self, source: int, target: int, groups: Collection[str] = ()) -> None:
+        """Let one machine report that it has long had no connection to another; by default in all groups."""
+        for group in groups or {parse_node(name).group for name in self.slots}:
+            status = self.responses[f"{group}@kv{source}:1"]
+            assert isinstance(status, dict)
+            status.setdefault("unreached_seconds", {})[str(target)] = 60
+            self.change(f"{group}@kv{target}:1", uptime=60.0)
+
     def poll(self, down: Collection[int] = (), why: str = "", given: str = "kv0:1") -> survey.ClusterStatus:
         def respond(address: str) -> Status | str:
             if any(address.endswith(f"kv{number}:1") for number in down):

@@ -39,6 +39,17 @@ def test_spread_voters_survive_a_zone(store):
     assert (cluster.remarks, groups_at_risk(store)) == ([], 0)
 
 
+@pytest.mark.parametrize(
+    ("letters", "cut", "survives"), [("abc", (1, 2), False), ("aabbc", (2, 3), False), ("aabcc", (0, 3), True)]
+)
+def test_the_voters_outside_each_zone_must_be_able_to_elect_a_leader(letters, cut, survives):
+    store = zoned(letters, len(letters))
+    store.cut(*cut)
+    cluster = store.poll()
+    assert facts(cluster)["survives_zone"] is survives
+    assert any("some machines cannot connect to each other" in line for line in cluster.warnings) != survives
+
+
 def test_a_store_without_labels_says_nothing():
     store = zoned("---")
     cluster = store.poll()

@@ -245,6 +245,11 @@ class _Links:
         """Return no peers, since the simulated network has no connections."""
         return {}
 
+    @property
+    def unreached_seconds(self) -> dict[int, int]:
+        """Return no peers: there are no connections that could be missing."""
+        return {}
+
     def expect(self, replica: int, address: Address | None = None) -> None:
         """Do nothing: the simulated network needs no addresses."""
 

@@ -194,7 +194,7 @@ function showMachines(view) {
   sync(byId("machines"), view.machines, (machine) => machine.number, "machine", (item, parts, machine) => showMachine(view, item, parts, machine));
   const survives = view.survives ? `survives the loss of ${counted(view.survives, "machine")}` : "survives no loss of a machine";
   const orZone = view.survives_zone ? ", or of any one zone" : "";
-  setText(byId("survives"), known(view.survives) ? survives + orZone : "no majority responds");
+  setText(byId("survives"), known(view.survives) ? survives + orZone : "no majority is reachable");
 }
 
 function counted(howMany, noun) {

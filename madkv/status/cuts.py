@@ -1,0 +1,69 @@
+"""Finds the cuts in a cluster: running nodes that cannot connect to each other. No I/O.
+
+Each node reports the peers to which it has no connection. Versions up to 0.9.0 report none, so their own connections
+are assumed to work.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+from madkv.model.node_id import NodeId
+from madkv.model.status import Status
+from madkv.status.statuses import Statuses, group_of, groups_of
+
+CUT_SECONDS = 10
+"""A connection between two running nodes that is missing for this long is a cut. A node retries every second."""
+
+
+class Cut(NamedTuple):
+    """A node, and a member of its group to which it cannot connect."""
+
+    source: NodeId
+    target: NodeId
+
+
+def cuts_in(group: Statuses) -> list[Cut]:
+    """Return the cuts among the members of one group."""
+    running = {node: status for node, status in group.items() if status and _is_running(status)}
+    return [
+        Cut(source, target)
+        for source, status in running.items()
+        for target, peer in running.items()
+        # The time for which the peer was down does not count.
+        if min(status.get("unreached_seconds", {}).get(str(target.place[1]), 0), peer.get("uptime", 0)) >= CUT_SECONDS
+    ]
+
+
+def _is_running(status: Status) -> bool:
+    """A node that responded late may have been paused until now, and its peers may have been asked before that."""
+    return status.get("role") != "starting" and not status.get("was_slow")
+
+
+def cut_problems(statuses: Statuses, machines: Mapping[str, str]) -> Iterator[str]:
+    """Yield one line for each pair of machines, or of separate daemons, with a cut between them.
+
+    `machines` maps the name of each node that a machine runs to that machine's address.
+    """
+
+    def name_of(node: NodeId) -> str:
+        return machines.get(str(node), str(node))
+
+    cut_groups: dict[tuple[str, str], set[str]] = defaultdict(set)
+    for group in groups_of(statuses):
+        for source, target in cuts_in(group_of(statuses, group)):
+            cut_groups[name_of(source), name_of(target)].add(group)
+    hosted: dict[str, set[str]] = defaultdict(set)
+    for node in statuses:
+        hosted[name_of(node)].add(node.group)
+    for (one, other), groups in sorted(cut_groups.items()):
+        if (other, one) not in cut_groups:
+            line = f"{one} cannot connect to {other}"
+        elif one < other:
+            line = f"{one} and {other} cannot connect to each other"
+            groups = groups | cut_groups[other, one]
+        else:
+            continue
+        if groups != hosted[one] & hosted[other]:  # With `--partitions`, each group has its own port.
+            line += f" in {', '.join(group for group in groups_of(statuses) if group in groups)}"
+        yield f"{line}: check the firewalls and routes between them, and see their logs"
