@@ -297,6 +297,42 @@ async def test_a_silent_partition_ends_the_turn_in_the_others(tmp_path, monkeypa
         assert total(pairs) == 3 * FIRST_BALANCE
 
 
+@pytest.mark.parametrize("slow", [[2], [0, 1, 2]])
+@pytest.mark.usefixtures("clock_without_stalls")
+@pytest_twisted.ensureDeferred
+async def test_only_slow_partitions_keep_their_turn_while_a_slow_one_is_awaited(slow, tmp_path, monkeypatch) -> None:
+    """A slow partition's leader keeps responding, but its earlier writes are applied only when the test says so."""
+    monkeypatch.setattr("madkv.server.txn.turns.BACKUP_TURN_SECONDS_MAX", 3600)
+    monkeypatch.setattr("madkv.server.txn.turns.TURN_WAIT_SECONDS", 0.05)
+    monkeypatch.setattr(moment, "BACKUP_PAUSE_SECONDS_MAX", 0.5)
+    monkeypatch.setattr(moment, "BACKUP_SLOW_SECONDS", 0.4)
+    monkeypatch.setattr(moment, "_are_current", lambda groups, views: groups.pause(0))  # A turn is always needed.
+    async with Bank() as bank:
+        queues = [group.servers[0].factory.turn_queue for group in bank.groups]
+        draining: list[Callable[[], None]] = []
+        for number in slow:
+            monkeypatch.setattr(queues[number].pending, "when_applied", draining.append)
+        saving = Deferred.fromCoroutine(saved(bank, tmp_path / "file"))
+
+        def has_turn(number: int) -> bool:
+            return bool(queues[number].active_ranges)
+
+        def drain() -> bool:
+            while draining:
+                draining.pop()()
+            return saving.called
+
+        await wait_in_reactor(network, lambda: has_turn(2))
+        await wait_in_reactor(network, lambda: not any(map(has_turn, range(3))))
+        drain()
+        await wait_in_reactor(network, lambda: all(map(has_turn, slow)))
+        await deferLater(network, 0.6)
+        assert [number for number in range(3) if has_turn(number)] == slow
+        await wait_in_reactor(network, drain)
+        _, pairs = await saving
+        assert total(pairs) == 3 * FIRST_BALANCE
+
+
 @pytest_twisted.ensureDeferred
 async def test_views_are_renewed_while_another_partition_is_unavailable(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(moment, "KEEP_ALIVE_SECONDS", 0.05)

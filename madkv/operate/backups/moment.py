@@ -8,16 +8,29 @@ defer new writes (`madkv.server.txn.turns`). It opens the views again, validates
 validation decides whether the views are consistent, so a turn that is lost or expires costs just another attempt.
 
 Writers wait during the turn, so the client retries no request in it. It waits for failed groups between turns.
+
+A group grants the turn once its earlier writes are applied, and a slow one must not keep the others' writers waiting.
+So the client releases the turn after BACKUP_PAUSE_SECONDS_MAX, and notes which groups were slow. In later attempts it
+asks those first, and the others only once those have granted the turn. The limit does not apply to the slow groups, so
+a backup also ends if all are slow.
 """
 
 import random
-from typing import Any
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, TypeVar
 
 from madkv.client.core.groups import Groups
 from madkv.client.core.scan import read_atomically
 from madkv.errors import Busy
 from madkv.host.console import tell
-from madkv.limits import ATTEMPT_SECONDS_MAX, BACKUP_TURN_SECONDS_MAX, BACKUP_TURN_SILENCE_SECONDS, RETRY_SECONDS_MIN
+from madkv.limits import (
+    ATTEMPT_SECONDS_MAX,
+    BACKUP_PAUSE_SECONDS_MAX,
+    BACKUP_SLOW_SECONDS,
+    BACKUP_TURN_SECONDS_MAX,
+    RETRY_SECONDS_MIN,
+)
 from madkv.operate.admin_client import at_leader
 from madkv.operate.backups.remote_view import KEEP_ALIVE_SECONDS, RemoteView
 from madkv.wire import codec
@@ -27,6 +40,10 @@ ROUNDS_IN_TURN = 2
 """A turn defers neither the expiry of a lease, nor a write that was already waiting for a lock."""
 QUIET_ATTEMPTS = 3
 """After this many attempts, the operator is told why."""
+SLOW_GRANT_SECONDS_MAX = 2 * KEEP_ALIVE_SECONDS
+"""How long a slow group may take to grant the turn. That includes the pause after the previous attempt's turn."""
+
+T = TypeVar("T")
 
 
 async def open_at_one_moment(groups: Groups, views: list[RemoteView]) -> bool:
@@ -34,6 +51,7 @@ async def open_at_one_moment(groups: Groups, views: list[RemoteView]) -> bool:
     # A server has few places for backups. They queue for the first group's, or each might get only some of the others.
     await at_leader(groups, views[0].group, views[0].open)
     attempts = 0
+    slow: set[RemoteView] = set()
     while len(views) > 1:
         await _open_all(groups, views)
         if not _all_have(views, b"position"):
@@ -42,11 +60,13 @@ async def open_at_one_moment(groups: Groups, views: list[RemoteView]) -> bool:
             await read_atomically(groups, [*views])
             return _all_have(views, b"position")  # The leaders may have changed.
         began = groups.driver.now()
+        turn = _Turn(groups, views)
         try:
             if not await _are_current(groups, views):
-                await _reopen_in_turn(groups, views)
+                await turn.reopen_views(slow)
             break
         except groups.retryable as why:
+            slow |= turn.slow_views()
             attempts += 1
             if attempts == QUIET_ATTEMPTS:
                 tell(f"waiting for one moment in all partitions: {why}")
@@ -82,31 +102,68 @@ async def _are_current(groups: Groups, views: list[RemoteView]) -> bool:
     return all(await groups.driver.gather([view.is_current() for view in views]))
 
 
-async def _reopen_in_turn(groups: Groups, views: list[RemoteView]) -> None:
-    """Replace the views with ones of one moment. Raises one of the retryable errors otherwise."""
-    number = next(groups.turns)
-    try:
-        await groups.driver.gather([_take_turn(groups, view, number) for view in views])
-        for _ in range(ROUNDS_IN_TURN):
-            await groups.driver.gather([view.open(view.holder) for view in views])
-            if await _are_current(groups, views):
-                return
-        raise Busy("their keys keep changing")
-    finally:
+class _Turn:
+    """One attempt's turn in all groups."""
+
+    def __init__(self, groups: Groups, views: list[RemoteView]) -> None:
+        self._driver = groups.driver
+        self._views = views
+        self._number = next(groups.turns)
+        self._seconds = dict.fromkeys(views, 0.0)  # how long each group has taken to respond, in total
+
+    def slow_views(self) -> set[RemoteView]:
+        """Return the views whose groups have been slow in this turn."""
+        return {view for view, seconds in self._seconds.items() if seconds >= BACKUP_SLOW_SECONDS}
+
+    async def reopen_views(self, slow: set[RemoteView]) -> None:
+        """Replace the views with ones of one moment. Raises one of the retryable errors otherwise."""
+        try:
+            deadline = self._driver.now() + SLOW_GRANT_SECONDS_MAX
+            await self._ask([view for view in self._views if view in slow], partial(self._take, deadline))
+            await self._pause_and_reopen([view for view in self._views if view not in slow])
+        finally:
+            self._release(self._views)
+            for view in self._views:
+                view.holder.try_seconds = ATTEMPT_SECONDS_MAX
+
+    async def _pause_and_reopen(self, quick: list[RemoteView]) -> None:
+        """Take the turn in the remaining groups, for a limited time. Open and validate all views."""
+        deadline = self._driver.now() + BACKUP_PAUSE_SECONDS_MAX
+        stop_timer = self._driver.call_later(BACKUP_PAUSE_SECONDS_MAX, partial(self._release, quick))
+        try:
+            await self._ask(quick, partial(self._take, deadline))
+            for _ in range(ROUNDS_IN_TURN):
+                await self._ask(self._views, lambda view: view.open(view.holder))
+                if all(await self._ask(self._views, RemoteView.is_current)):
+                    return
+            raise Busy("their keys keep changing")
+        finally:
+            stop_timer()
+
+    async def _ask(self, views: list[RemoteView], request: Callable[[RemoteView], Awaitable[T]]) -> list[T]:
+        """Make a request for each of these views at once, and measure how long each takes."""
+        began = self._driver.now()
+
+        async def timed(view: RemoteView) -> T:
+            try:
+                return await request(view)
+            finally:
+                self._seconds[view] += self._driver.now() - began
+
+        return await self._driver.gather([timed(view) for view in views])
+
+    async def _take(self, deadline: float, view: RemoteView) -> None:
+        """Wait until a group has applied its earlier writes. Its leader responds every second, and to a release."""
+        holder = view.holder
+        holder.try_seconds = BACKUP_PAUSE_SECONDS_MAX
+        keys = [view.begin or b"\0"]
+        request = read_request(holder.takes_writes, keys, self._number, dict.fromkeys(view.ranges, False))
+        assert request is not None, "a server that preempts knows turns"
+        while take_values(await holder.call(*request), keys) is None:
+            if self._driver.now() >= deadline:
+                raise Busy(f"s{view.group} has too many writes in progress")
+
+    def _release(self, views: list[RemoteView]) -> None:
         for view in views:
-            view.holder.try_seconds = ATTEMPT_SECONDS_MAX
             if view.holder.open:
-                view.holder.send(codec.unanswered(codec.TURN, codec.integer(b"turn", number)))
-
-
-async def _take_turn(groups: Groups, view: RemoteView, number: int) -> None:
-    """Wait until a group has applied its earlier writes. Its leader responds every second meanwhile."""
-    holder = view.holder
-    holder.try_seconds = BACKUP_TURN_SILENCE_SECONDS
-    keys = [view.begin or b"\0"]
-    request = read_request(holder.takes_writes, keys, number, dict.fromkeys(view.ranges, False))
-    assert request is not None, "a server that preempts knows turns"
-    deadline = groups.driver.now() + KEEP_ALIVE_SECONDS
-    while take_values(await holder.call(*request), keys) is None:
-        if groups.driver.now() > deadline:
-            raise Busy(f"s{view.group} has too many writes in progress")
+                view.holder.send(codec.unanswered(codec.TURN, codec.integer(b"turn", self._number)))
