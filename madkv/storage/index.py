@@ -35,6 +35,10 @@ class LogIndex:
         """The approximate size of the entries after `snapshot_index`."""
         return self._sizes.size_bytes
 
+    def bytes_between(self, after: int, last: int) -> int:
+        """Return the approximate size of the entries after `after`, up to `last`. Only those in the log count."""
+        return self._sizes.total_at(last) - self._sizes.total_at(after)
+
     def term_of(self, index: int) -> int | None:
         """Return the term of the entry at `index`, or None if it is outside the log."""
         if not self.snapshot_index <= index <= self.last_index:
@@ -129,14 +133,14 @@ class _Sizes:
 
     def truncate(self, last_index: int) -> None:
         """Discard everything after `last_index`."""
-        self._total = self._total_at(last_index)
+        self._total = self.total_at(last_index)
         self._last_index = last_index
         kept = max(1, bisect_right(self._indexes, last_index))
         del self._indexes[kept:], self._totals[kept:]
 
     def compact(self, index: int) -> None:
         """Discard everything before `index`."""
-        total = self._total_at(index)
+        total = self.total_at(index)
         gone = bisect_right(self._indexes, index)
         self._indexes[:gone], self._totals[:gone] = [index], [total]
 
@@ -144,7 +148,8 @@ class _Sizes:
         """Return the first mark that is followed by at most `bytes_kept` bytes, or else the last mark."""
         return self._indexes[min(bisect_left(self._totals, self._total - bytes_kept), len(self._indexes) - 1)]
 
-    def _total_at(self, index: int) -> int:
+    def total_at(self, index: int) -> int:
+        """Return the cumulative size at `index`, or at the nearer end of the log if it is outside."""
         after = bisect_left(self._indexes, index)
         if after == len(self._indexes):
             next_index, next_total = self._last_index, self._total

@@ -50,6 +50,10 @@ class VolatileStorage:
         """Return a new group's state, at the latest format level since there are no other members to wait for."""
         return [(LEVEL_KEY, encode_level(LATEST))]
 
+    def bytes_between(self, after: int, last: int) -> int:
+        """Return 0: there is no stored log."""
+        return 0
+
     def compaction_point(self, entries_kept: int, bytes_kept: int) -> int:
         """Return 0: there is no stored log to compact."""
         return 0

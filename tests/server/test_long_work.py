@@ -7,16 +7,17 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.task import Clock
 
-from madkv.errors import Busy, MadKVError
+from madkv.errors import Busy, MadKVError, OutOfSpace
 from madkv.levels import LATEST
 from madkv.model.ranges import KeyRange, Ownership
 from madkv.model.status import Status
 from madkv.raft.configuration import Configuration
 from madkv.replica.disk import outcome_of
 from madkv.replica.verifier import UPGRADE_POLL_SECONDS, Verifier
+from madkv.server.split_copy import Copy
 from madkv.server.splitter import Splitter
 from madkv.server.txn.lock_waits import LockWaits
 from madkv.server.txn.turns import TurnQueue
@@ -166,3 +167,78 @@ def test_writers_cannot_make_a_split_resend_their_keys_after_every_page(source) 
     assert source.attempt() is None
     pages = 13
     assert source.batches <= 3 * pages
+
+
+class WrittenSource(Source):
+    """Writers put `values` during each batch, under keys that have been copied. It counts the batches with a turn."""
+
+    values: tuple[bytes, ...] = ()
+    batches = 0
+    deferred_batches = 0
+    _send_changed = Splitter._send_changed
+
+    def fill(self, count: int, value: bytes) -> None:
+        for number in range(count):
+            self._apply(single(PUT, b"later%d" % number, value))
+
+    async def _send(self, *arguments: Any, **options: Any) -> Any:
+        self.batches += 1
+        assert self.batches < 100, "the split does not end"
+        if self.turns.turns:
+            self.deferred_batches += 1
+        elif self._copy is not None and self._copy.page_starts:
+            for number, value in enumerate(self.values):
+                self._apply(single(PUT, b"k/%d/%d" % (self.batches, number), value))
+        return {}
+
+
+@pytest.fixture(name="small_batches")
+def batches_of_twenty_short_records(source: Source, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("madkv.server.split_copy.BATCH_RECORDS", 20)
+    monkeypatch.setattr("madkv.server.split_copy.BATCH_BYTES", 2000)
+    source._throttle._credit_max = 2000
+
+
+@pytest.mark.usefixtures("small_batches")
+@pytest.mark.parametrize("source", [WrittenSource], indirect=True)
+def test_short_writes_do_not_wait_for_a_split_of_long_values(source) -> None:
+    source.fill(20, bytes(1000))
+    source.values = (b"",) * 4
+    assert source.attempt() is None
+    assert source.deferred_batches == 0
+
+
+@pytest.mark.usefixtures("small_batches")
+@pytest.mark.parametrize("source", [WrittenSource], indirect=True)
+def test_a_few_long_writes_cannot_outrun_a_split_of_short_values(source) -> None:
+    source.fill(200, b"")
+    source.values = (bytes(2000),) * 2
+    pages = 11
+    assert source.attempt() is None
+    assert source.batches <= 3 * pages
+
+
+def test_a_key_that_changes_again_adds_only_the_growth_of_its_value(source: Source) -> None:
+    with closing(Copy(source.alone.fsm, source.alone.pairs, KeyRange(b"k"), 1)) as copy:
+        copy.cursor = None
+        copy.note([(b"k", bytes(500_000))])
+        assert copy.take_added_work() > 500_000
+        copy.note([(b"k", bytes(500_000)), (b"k", bytes(600_000))])
+        assert copy.take_added_work() == 100_000
+
+
+def test_writers_do_not_wait_for_a_target_that_is_full(source: Source) -> None:
+    async def refuse(command: bytes, fields: bytes) -> None:
+        raise OutOfSpace("the machines of the new partition lack disk space")
+
+    for _ in range(2):
+        source._throttle.update((b"k", b"l"), done=1, added=10_000_000)
+    assert source.turns.turns
+    assignment: Any = SimpleNamespace(ownership=source.alone.fsm.ownership)
+    source._assignment = assignment
+    target: Any = SimpleNamespace(call=refuse)
+    with closing(Copy(source.alone.fsm, source.alone.pairs, KeyRange(b"k"), 1)) as copy:
+        sending = Deferred.fromCoroutine(Splitter._send(source, target, 1, copy, [b"a record"]))
+        sending.addErrback(lambda failure: failure.trap(CancelledError))
+        assert not source.turns.turns
+        sending.cancel()
