@@ -20,6 +20,7 @@ from madkv.model.addresses import Address, show_address
 from madkv.model.partitions import MANAGERS
 from madkv.model.settings import Settings
 from madkv.node.replica_host import ReplicaHost
+from madkv.raft.bounds import Bounds
 from madkv.replica.interfaces import Tuning
 from madkv.storage.directory import Identity
 from madkv.wire import codec
@@ -45,9 +46,16 @@ SYNCS_MAX = 24
 """The approximate number of file and directory syncs during a first start."""
 TUNINGS = (
     Tuning(reads_slice_seconds=1.0),
-    # A short log forces joining machines to catch up from snapshots.
+    # A short log forces joining machines to catch up from snapshots. Small chunks make those wait for each other.
     Tuning(
-        reads_slice_seconds=1.0, flush_writes=5, short_flush_rows=2, merge_rows=1, log_entries_kept=5, restart_ticks=0
+        reads_slice_seconds=1.0,
+        flush_writes=5,
+        short_flush_rows=2,
+        merge_rows=1,
+        log_entries_kept=5,
+        restart_ticks=0,
+        chunk_bytes=300,
+        bounds=Bounds(catch_up_bytes=100),
     ),
 )
 MUST_HAPPEN = tuple(
