@@ -148,6 +148,14 @@ def test_a_move_without_progress_holds_up_no_other_until_it_goes_on():
     assert cluster.filling() == [(0, 2)]
 
 
+def test_further_moves_avoid_a_machine_on_which_one_makes_no_progress():
+    cluster = SlowCluster(5, "013", "013", "012", "012")
+    cluster.stuck.add((0, 4))
+    cluster.command(drain=3)
+    cluster.rounds(2 * STALLED_SECONDS)
+    assert cluster.filling() == [(0, 4), (1, 2)]
+
+
 def test_a_receiver_that_returns_finishes_its_move_before_it_gets_another():
     cluster = SlowCluster(4, "013", "013")
     cluster.command(drain=3)
