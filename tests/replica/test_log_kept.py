@@ -3,7 +3,8 @@
 from twisted.logger import capturedLogs, formatEvent
 
 from madkv.limits import MIB
-from madkv.replica import disk_work
+from madkv.raft.messages import SnapshotChunk
+from madkv.replica import disk_work, snapshot_transfer
 from madkv.storage.room import RESERVE_BYTES_MIN
 from tests.replica.stepped import ELECTION_TICKS_MAX, Group, Machine, ReplicaTestCase, put
 from tools.sim.disk_space import AMPLE
@@ -35,6 +36,16 @@ class LogKeptTest(ReplicaTestCase):
         applied = {machine.replica.last_applied for machine in group.machines}
         self.assertEqual(applied, {leader.replica.core.commit_index})
         return leader.replica.counted["snapshots_begun"]
+
+    def test_a_snapshot_of_several_chunks_begins_with_a_small_one(self) -> None:
+        """It is repeated for as long as the receiver is busy with another snapshot."""
+        self.patch(snapshot_transfer, "FIRST_CHUNK_BYTES", 100)
+        group, leader = self.filled(log_bytes_held_max=2000, restart_ticks=0)
+        group.isolated = {2}
+        self.write(group, leader, 150)
+        self.assertEqual(self.snapshots_after(group, leader), 1)
+        first, second, *_ = sorted({each.offset for each in group.delivered if isinstance(each, SnapshotChunk)})
+        self.assertLess(second - first, 2000)
 
     def test_a_large_snapshot_completes_under_write_load(self) -> None:
         """The log meanwhile outgrows `log_bytes_held_max`, but a new snapshot would take just as long."""
