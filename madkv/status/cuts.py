@@ -47,7 +47,7 @@ def cut_problems(statuses: Statuses, machines: Mapping[str, str]) -> Iterator[st
     """
 
     def name_of(node: NodeId) -> str:
-        return machines.get(str(node), str(node))
+        return machines.get(str(node)) or str(node)  # A machine that was just removed has no address.
 
     cut_groups: dict[tuple[str, str], set[str]] = defaultdict(set)
     for group in groups_of(statuses):

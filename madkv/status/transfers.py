@@ -3,6 +3,7 @@
 from madkv.model.node_id import NodeId
 from madkv.model.status import Transfer
 from madkv.model.wording import size
+from madkv.status.machines import is_partitioned
 from madkv.status.statuses import Statuses, group_of, leader_of
 from madkv.tls import span
 
@@ -22,6 +23,8 @@ def transfer_lines(statuses: Statuses) -> list[str]:
         for replica, transfer in (status or {}).get("transfers", {}).items()
     ]
     busy = {replica for _, replica, transfer in transfers if transfer["sent_bytes"]}
+    if is_partitioned(statuses):  # Each replica has a process of its own, and waits for no other.
+        busy = set()
     waiting = [name for name, replica, transfer in transfers if replica in busy and not transfer["sent_bytes"]]
     lines = [f"{name} is receiving a snapshot: {describe(each)}" for name, _, each in transfers if name not in waiting]
     if waiting:

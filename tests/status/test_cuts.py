@@ -9,7 +9,7 @@ from madkv.model.node_id import parse_node
 from madkv.monitor.view import View
 from madkv.operate.status import facts
 from madkv.status import machines
-from madkv.status.cuts import CUT_SECONDS
+from madkv.status.cuts import CUT_SECONDS, cut_problems
 from madkv.status.query import read_status
 from madkv.status.quorum import can_elect, why_needed
 from madkv.status.statuses import group_of
@@ -45,6 +45,11 @@ def test_a_cut_of_some_partitions_ports_names_their_groups():
     cluster = store.poll()
     assert cluster.ailments == [f"kv1:1 cannot connect to kv2:1 in s0, s2{ADVICE}"]
     assert machines.tolerance(cluster.statuses) == 0
+
+
+def test_a_machine_that_has_no_address_any_more_is_named_by_its_nodes():
+    statuses = group_of(with_cuts(Store(3, 3), (1, 2)).poll().statuses, "s0")
+    assert list(cut_problems(statuses, {"s0.1": "kv1:1", "s0.2": ""})) == ["kv1:1 cannot connect to s0.2" + ADVICE]
 
 
 def test_separate_daemons_are_named_by_their_nodes():

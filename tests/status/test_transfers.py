@@ -67,6 +67,8 @@ def test_snapshots_that_wait_for_another_share_a_line(meter: TransferMeter) -> N
         f"s1.0 is receiving a snapshot: {describe(unsent)}",
         "waiting for a snapshot, because a machine receives one at a time: s0.2 s2.2",
     ]
+    with_own_processes = {parse_node(node): {"transfers": each} for node, each in transfers.items()}
+    assert len(transfer_lines(with_own_processes | {parse_node("m.0"): {"partition_ports": 3}})) == 4
 
 
 @pytest.mark.parametrize("transfers", [[], {"1": 1}, {"1": {"percent": 1}}])
