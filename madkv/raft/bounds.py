@@ -40,7 +40,7 @@ class Bounds:
     append_entries: int = 1024
     """Limits per Append. The entry that reaches a limit is included, so `append_bytes` may be exceeded."""
     catch_up_bytes: int = MIB // 8
-    """The size of the one Append in a Ready for a peer that has fallen behind, unless the writers add more."""
+    """The size of the one Append in a Ready for a voter that has fallen behind, unless the writers add more."""
     in_flight_bytes: int = 8 * MIB
     """The flow-control window: the maximum size of the unacknowledged entries sent to one peer."""
     ready_bytes: int = MIB

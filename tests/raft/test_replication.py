@@ -256,7 +256,7 @@ class LeaderTest(SynchronousTestCase):
         group.run(5 * HEARTBEAT_TICKS)
         self.assertEqual((progress.match_index, progress.in_flight_bytes), (101, 0))
 
-    def test_a_peer_that_has_fallen_behind_gets_small_steps_that_outpace_the_writers(self) -> None:
+    def test_a_voter_that_has_fallen_behind_gets_small_steps_that_outpace_the_writers(self) -> None:
         self.patch(group_module, "BOUNDS", Bounds(catch_up_bytes=1000))
         for latest_bytes, step_bytes in (100, 1000), (2000, 4000):
             group = Group(3)
@@ -271,6 +271,18 @@ class LeaderTest(SynchronousTestCase):
             self.assertTrue(leader.core.leading.has_more_to_send, "the next step must not wait for a reply")
             group.run(5 * HEARTBEAT_TICKS)
             self.assertEqual(progress.match_index, leader.core.log.last_index)
+
+    def test_a_learner_that_has_fallen_behind_gets_whole_appends(self) -> None:
+        self.patch(group_module, "BOUNDS", Bounds(catch_up_bytes=1000))
+        group = Group(3)
+        leader = group.elect(1)
+        leader.core.propose_configuration(Configuration(frozenset({member(1), member(2)}), frozenset({member(3)})))
+        for _ in range(20):
+            leader.core.propose(bytes(100))
+        group.run(5 * HEARTBEAT_TICKS, without(3))
+        leader.core.progress[member(3)].replicate()
+        (append,) = [each for each in leader.core.ready().messages if isinstance(each, Append)]
+        self.assertEqual(append.entries[-1].index, leader.core.log.last_index)
 
     def test_a_lost_append_is_sent_again(self) -> None:
         """Section 5.3: a leader retries indefinitely, even without new proposals."""
