@@ -119,7 +119,10 @@ def verify(root: Path) -> None:
         machines.start(range(len(ADDRESSES)), None)
         machines.wait_until_healthy()
         status = machines.status()
-        assert placement(status) == manifest["placement"]
+        recorded = manifest["placement"]
+        # Up to 0.9.0, the status repeated an address for each vacant slot.
+        recorded["partitions"] = [[ranges, sorted(set(replicas))] for ranges, replicas in recorded["partitions"]]
+        assert placement(status) == recorded
         assert status["zones"] == manifest.get("zones", [])
         assert status["last_backup"] is not None
         assert " 600 s" in madkv("status", "--address", machines.managers).stdout, "the delay before a repair"
