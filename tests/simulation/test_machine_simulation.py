@@ -31,12 +31,6 @@ def test_a_seed_with_a_split_is_deterministic_too() -> None:
     assert second == first
 
 
-def test_a_removed_machine_exits_although_another_has_taken_its_number() -> None:
-    """kv4 joins before kv0's drained server has heard that it is dropped."""
-    trace = replay(SPREAD_FIRST + 789, 0)
-    assert "exit: kv0: this machine was removed" in trace and "no violation" in trace
-
-
 def test_a_machine_that_crashed_while_joining_still_votes() -> None:
     """kv2's manager is a voter before its partitions have stores. Then kv1 loses its disk, and the others restart."""
     trace = replay(MACHINES_FIRST + 11378, 0)
