@@ -247,3 +247,15 @@ def test_a_join_may_outlast_the_store_of_the_manager_that_handles_it(store, monk
     assert state.settings is not None and state is not store.replica("m", 0).fsm
     probes[0].callback(SLOW)
     store.heal(case)
+
+
+def test_the_comparison_before_a_rebuild_needs_a_majority_of_the_present_voters(store: DamagedStore) -> None:
+    """Just after a join, a replica may know neither the third machine nor that the group has three votes."""
+    store.begin(3)
+    for node in store.hosts[1].process.nodes:
+        if node.setup.group == "s0":
+            node.comparer.follow({number: node.comparer.addresses[number] for number in (0, 1)}, {0})
+            node.comparer.follow = lambda addresses, voters: None
+    store.damage("s0", 0, Flaw.WRONG)
+    store.obstacle(case := store.damage("s0", 1))
+    store.until(lambda: "too few intact replicas respond" in store._facts(case)["rebuild_waits"])
