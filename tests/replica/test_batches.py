@@ -215,7 +215,7 @@ class BatchesTest(ReplicaTestCase):
         group, leader, session = self.begin()
         cycles: list[bool] = []
         handle_ready = leader.replica._handle_ready
-        self.patch(leader.replica, "_handle_ready", lambda: cycles.append(True) or handle_ready())
+        self.patch(leader.replica._cycles, "_handle_ready", lambda: cycles.append(True) or handle_ready())
         self.submit(leader, puts(session, 1, b"a"))
         group.settle()
         self.assertEqual((self.answers, len(cycles)), ([[False]], 2))

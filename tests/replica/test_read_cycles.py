@@ -23,7 +23,7 @@ class ReadCyclesTest(ReplicaTestCase):
 
     def test_reads_need_neither_a_ready_nor_a_tick(self) -> None:
         group, leader = self.begin()
-        with mock.patch.object(leader.replica, "_handle_ready") as handle_ready:
+        with mock.patch.object(leader.replica._cycles, "_handle_ready") as handle_ready:
             first = leader.read(b"k")
             group.clock.advance(0)
             during_the_round = leader.read(b"k")
@@ -71,7 +71,7 @@ class ReadCyclesTest(ReplicaTestCase):
         rng, results = Random(seed), []
         group, leader = self.begin(rng.choice((1, 3, 5)))
         if not has_read_cycles:
-            self.patch(leader.replica, "_wake_for_reads", leader.replica._wake)
+            self.patch(leader.replica._cycles, "wake_for_reads", leader.replica._cycles.wake)
         for step in range(30):
             if step == 20:
                 group.isolated = {0}

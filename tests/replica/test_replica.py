@@ -274,7 +274,7 @@ class FarBehindTest(ReplicaTestCase):
             handle_ready()
             applied.append(follower.state_machine.last_applied - before)
 
-        self.patch(follower, "_handle_ready", count)
+        self.patch(follower._cycles, "_handle_ready", count)
         for number in range(100):
             leader.propose(put(b"k", b"%d" % number))
         group.settle()

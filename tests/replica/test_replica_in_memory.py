@@ -115,7 +115,7 @@ class ReplicaInMemoryTest(SynchronousTestCase):
             (len(replica._proposals), replica._proposals.waiting_bytes, replica._disk_work.unwritten_bytes), (0, 0, 0)
         )
         self.assertEqual(
-            (len(replica._to_apply), len(replica._reads.released), len(core.leading.reads.rounds)), (0, 0, 0)
+            (len(replica._applier.waiting), len(replica._reads.released), len(core.leading.reads.rounds)), (0, 0, 0)
         )
 
     def test_a_value_larger_than_the_tail_is_evicted(self) -> None:

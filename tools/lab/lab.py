@@ -197,7 +197,7 @@ class Lab:
                 machine.touch()
                 replica.core.elapsed = 0
                 replica.core.campaign()
-                replica._wake()
+                replica._cycles.wake()
 
     def _set_link(self, one: Machine, other: Machine, *, is_down: bool) -> None:
         self.network.set_link(one.number, other.number, is_down=is_down)

@@ -8,8 +8,8 @@ MUTATIONS: list[Mutation] = [
         "replica.py",
         [
             (
-                "                self._wake_for_reads()\n\n    def peek",
-                "                self._wake_for_reads()\n            else:\n"
+                "                self._cycles.wake_for_reads()\n\n    def peek",
+                "                self._cycles.wake_for_reads()\n            else:\n"
                 "                leading.reads.rounds[-1][2].append(leading.reads.waiting.pop())\n\n    def peek",
             )
         ],

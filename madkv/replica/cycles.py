@@ -1,0 +1,109 @@
+"""Decides when a replica processes what its core has ready.
+
+On a real disk a cycle runs after the reactor's other work, so requests that arrive together share one Ready and one
+commit. Cycles never nest: an event that a callback causes during one is handled by the next.
+
+An event that only adds or releases reads is followed by a *read cycle*, which is cheaper because it needs no Ready. A
+full cycle does everything that a read cycle does, and so can always replace it.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+import attrs
+
+from madkv.replica.interfaces import Storage
+from madkv.replica.ticks import EVERY_TICK, Ticks
+
+STOPPED, IDLE, RUNNING, REPEATING, YIELDING = range(5)
+"""The phases. A running cycle is REPEATING once it needs another Ready, and YIELDING once its time is up."""
+NO_CYCLE, READ_CYCLE, FULL_CYCLE = range(3)
+"""The plans: what the reactor will run next."""
+
+
+@attrs.define(eq=False, slots=False, kw_only=True)
+class Cycles:
+    """One replica's scheduler."""
+
+    _handle_ready: Callable[[], None]
+    _handle_reads: Callable[[], bool]
+    """Returns False if the reads need a full cycle."""
+    _failed: Callable[[Exception], None]
+    _soon: Callable[[Callable[[], None]], Any]
+    _is_immediate: bool
+    """Whether the disk is in memory, so that waiting for further requests gains nothing."""
+    _ticks: Ticks
+    _storage: Storage
+    phase: int = attrs.field(default=STOPPED, init=False)
+    plan: int = attrs.field(default=NO_CYCLE, init=False)
+
+    def wake(self) -> None:
+        """Ensure that a Ready is handled."""
+        if self.phase == IDLE:
+            if self._is_immediate:
+                self.run()
+            else:
+                self.schedule()
+        elif self.phase == RUNNING:
+            self.phase = REPEATING
+
+    def wake_for_reads(self) -> None:
+        """Like `wake`, after an event that has only added or released reads."""
+        if self.phase != IDLE or self._is_immediate:
+            self.wake()
+        elif self.plan == NO_CYCLE:
+            self.plan = READ_CYCLE
+            self._soon(self.run)
+
+    def schedule(self, plan: int = FULL_CYCLE) -> None:
+        """Run a cycle after the reactor's other work."""
+        if self.plan == NO_CYCLE:
+            self._soon(self.run)
+        if plan > self.plan:
+            self.plan = plan
+
+    def yield_to_reactor(self) -> None:
+        """Handle no further Ready in this cycle, and schedule the next."""
+        if self.phase != STOPPED:
+            self.phase = YIELDING
+            self.schedule()
+
+    def run(self) -> None:
+        """Run a cycle now: a full one, unless only a read cycle is planned."""
+        plan, self.plan = self.plan, NO_CYCLE
+        if self.phase == STOPPED:
+            return
+        self.phase = RUNNING
+        try:
+            # An idle leader needs a full cycle to restart its ticks, which repeat a lost heartbeat.
+            if plan != READ_CYCLE or self._ticks.ahead != EVERY_TICK or not self._handle_reads():
+                if self._ticks.ahead > EVERY_TICK:
+                    self._ticks.catch_up()
+                self._handle_ready()
+                while self.phase == REPEATING:
+                    self.phase = RUNNING
+                    self._handle_ready()
+            elif self.phase == REPEATING:  # A read's callback has made a request.
+                self.schedule()
+        except Exception as error:
+            self._failed(error)
+        if self.phase != STOPPED:
+            self.phase = IDLE
+            self._storage.release_reader()
+            if self._ticks.ahead != EVERY_TICK:
+                self._ticks.plan()
+
+    def run_inside(self, function: Callable[..., None], *arguments: Any) -> None:
+        """Call a function as if in a cycle, so that any work that it causes runs after it."""
+        is_nested = self.phase != IDLE
+        if not is_nested:
+            self.phase = RUNNING
+        try:
+            function(*arguments)
+        except Exception as error:
+            self._failed(error)
+        if not is_nested and self.phase != STOPPED:
+            has_work, self.phase = self.phase == REPEATING, IDLE
+            self._storage.release_reader()
+            if has_work:
+                self.wake()
