@@ -5,7 +5,8 @@ from twisted.trial.unittest import SynchronousTestCase
 from madkv.raft.bounds import ELECTION_TICKS, HEARTBEAT_TICKS, Bounds
 from madkv.raft.messages import Append, AppendReply, EntryKind, Heartbeat, Message
 from tests.raft import group as group_module
-from tests.raft.group import Group, Node, entry, make_message, member, without
+from tests.raft.group import Group, entry, make_message, without
+from tools.sim.cores.group import Node, member
 
 
 def acknowledge(group: Group, sender: int, to: int, index: int) -> None:

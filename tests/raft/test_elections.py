@@ -18,7 +18,8 @@ from madkv.raft.messages import (
     Vote,
     VoteReply,
 )
-from tests.raft.group import ELECTION, Group, Node, entry, make_message, member, pre_vote, vote, without
+from tests.raft.group import Group, entry, make_message, pre_vote, vote, without
+from tools.sim.cores.group import ELECTION, Node, member
 
 SIZES = range(1, 10)
 

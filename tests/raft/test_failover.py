@@ -8,7 +8,8 @@ import pytest
 from madkv.raft.bounds import ELECTION_TICKS, STALLED_TICKS
 from madkv.raft.core import Role
 from madkv.raft.messages import Heartbeat, PreVote, PreVoteReply, Vote
-from tests.raft.group import ELECTION, Group, make_message, member, without
+from tests.raft.group import Group, make_message, without
+from tools.sim.cores.group import ELECTION, member
 
 SURVIVORS = without(1)
 

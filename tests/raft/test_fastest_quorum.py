@@ -4,7 +4,8 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.raft.leadership import LARGE_BATCH
 from madkv.raft.messages import Append, AppendReply, Heartbeat
-from tests.raft.group import Group, Node, member, without
+from tests.raft.group import Group, without
+from tools.sim.cores.group import Node, member
 
 
 def entries_for(group: Group) -> list[int]:

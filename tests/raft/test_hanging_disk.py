@@ -7,7 +7,8 @@ from twisted.trial.unittest import SynchronousTestCase
 from madkv.raft.bounds import ELECTION_TICKS, STALLED_TICKS
 from madkv.raft.core import Role
 from madkv.raft.messages import Append, AppendReply, Heartbeat, HeartbeatReply, Message, PreVote, TimeoutNow
-from tests.raft.group import ELECTION, Group, Node, entry, make_message
+from tests.raft.group import Group, entry, make_message
+from tools.sim.cores.group import ELECTION, Node
 
 
 class HangingDiskTest(SynchronousTestCase):

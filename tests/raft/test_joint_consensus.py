@@ -7,7 +7,8 @@ import pytest
 from madkv.raft.bounds import ELECTION_TICKS
 from madkv.raft.configuration import Configuration
 from madkv.raft.core import Role
-from tests.raft.group import ELECTION, Group, Node, member, members, without
+from tests.raft.group import Group, members, without
+from tools.sim.cores.group import ELECTION, Node, member
 
 
 def group_of(old: tuple[int, ...], new: tuple[int, ...]) -> tuple[Group, Node, Configuration]:

@@ -7,7 +7,8 @@ from twisted.trial.unittest import SynchronousTestCase
 from madkv.raft.configuration import Configuration
 from madkv.raft.log import RaftLog
 from madkv.raft.messages import Entry
-from tests.raft.group import Disk, entry, members
+from tests.raft.group import entry, members
+from tools.sim.cores.disk import Disk
 
 BIG = 10**9
 

@@ -7,7 +7,8 @@ from twisted.trial.unittest import SynchronousTestCase
 from madkv.raft.bounds import ELECTION_TICKS
 from madkv.raft.core import Role
 from madkv.raft.messages import Append, Heartbeat, HeartbeatReply
-from tests.raft.group import ELECTION, Group, make_message, member, without
+from tests.raft.group import Group, make_message, without
+from tools.sim.cores.group import ELECTION, member
 
 
 def only_to_the_leader(message):

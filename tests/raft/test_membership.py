@@ -19,7 +19,8 @@ from madkv.raft.messages import (
     Vote,
     VoteReply,
 )
-from tests.raft.group import ELECTION, Group, Node, make_message, member, members, without
+from tests.raft.group import Group, make_message, members, without
+from tools.sim.cores.group import ELECTION, Node, member
 
 
 def voters(*numbers: int) -> Configuration:

@@ -20,7 +20,8 @@ from madkv.raft.messages import (
     Vote,
     VoteReply,
 )
-from tests.raft.group import Group, entry, make_message, member, without
+from tests.raft.group import Group, entry, make_message, without
+from tools.sim.cores.group import member
 
 
 def append(
@@ -276,6 +277,16 @@ class EntriesTest(SynchronousTestCase):
         assert leader.writing is not None
         sizes.append(len(leader.writing.entries))
         self.assertEqual(sizes, [1, 1, 1, 2])
+
+    def test_a_held_acknowledgement_does_not_carry_over_to_the_next_leader(self) -> None:
+        """While the disk is busy, the leader of term 2 replaces entries 2 to 4. It must not hear that 4 is stored."""
+        group = Group(3)
+        group.deliver(append(1, (0, 0), [1]))
+        group.deliver(append(1, (1, 1), [1, 1, 1]))
+        group.deliver(append(2, (1, 1), [2], sender=3))
+        group.write()
+        group.write()
+        self.assertEqual([(reply.term, reply.match_index) for reply in group.sent(AppendReply, to=3)], [(2, 2)])
 
     def test_a_completed_write_is_matched_by_index_and_term(self) -> None:
         """Entries 2 and 3 from term 1 are replaced while being written. That write must not count for the new

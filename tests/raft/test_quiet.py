@@ -8,7 +8,8 @@ from twisted.trial.unittest import SynchronousTestCase
 from madkv.raft.bounds import ELECTION_TICKS, HEARTBEAT_TICKS, IDLE_HEARTBEAT_TICKS
 from madkv.raft.core import Role
 from madkv.raft.messages import Heartbeat
-from tests.raft.group import ELECTION, Group, without
+from tests.raft.group import Group, without
+from tools.sim.cores.group import ELECTION
 
 
 class IdleTest(SynchronousTestCase):

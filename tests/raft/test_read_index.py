@@ -6,7 +6,8 @@ from madkv.raft.bounds import ELECTION_TICKS, HEARTBEAT_TICKS, IDLE_HEARTBEAT_TI
 from madkv.raft.configuration import Configuration
 from madkv.raft.core import ReleasedRead, Role
 from madkv.raft.messages import Append, AppendReply, Heartbeat, HeartbeatReply
-from tests.raft.group import ELECTION, Group, Node, make_message, member, members, without
+from tests.raft.group import Group, make_message, members, without
+from tools.sim.cores.group import ELECTION, Node, member
 
 
 class ReadIndexTest(SynchronousTestCase):

@@ -9,7 +9,8 @@ from madkv.raft.configuration import Configuration
 from madkv.raft.messages import Append, AppendRefusal, AppendReply, Entry, Heartbeat, HeartbeatReply, Message
 from madkv.raft.progress import Flow
 from tests.raft import group as group_module
-from tests.raft.group import ELECTION, Group, Node, entry, make_message, member, members, without
+from tests.raft.group import Group, entry, make_message, members, without
+from tools.sim.cores.group import ELECTION, Node, member
 
 
 def append(

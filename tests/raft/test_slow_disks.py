@@ -10,7 +10,8 @@ from twisted.trial.unittest import SynchronousTestCase
 from madkv.raft.bounds import ELECTION_TICKS, SLOW_TICKS_MAX, STALLED_TICKS
 from madkv.raft.core import Role
 from madkv.raft.messages import PreVoteReply, VoteReply
-from tests.raft.group import Group, Node, make_message, member, pre_vote, vote
+from tests.raft.group import Group, make_message, pre_vote, vote
+from tools.sim.cores.group import Node, member
 
 pytestmark = pytest.mark.slow
 

@@ -17,7 +17,8 @@ from madkv.raft.messages import (
     SnapshotReply,
 )
 from madkv.raft.progress import Flow
-from tests.raft.group import ELECTION, STREAM_TIMEOUT_TICKS, Group, Node, entry, make_message, member, members, without
+from tests.raft.group import Group, entry, make_message, members, without
+from tools.sim.cores.group import ELECTION, STREAM_TIMEOUT_TICKS, Node, member
 
 
 def chunk(last_index: int, last_term: int, term: int = 5, voters: Iterable[int] = (1, 2, 3)) -> SnapshotChunk:

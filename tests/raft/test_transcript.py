@@ -18,5 +18,5 @@ def test_a_failure_is_reported_with_the_last_events_of_the_group():
     with pytest.raises(StopIteration):
         hook.send(report)
     ((_, text),) = report.sections
-    assert "to 2: RequestVote for term 1" in text
-    assert text.splitlines()[-1].split() == "2 at tick 0 follower, term 1, committed 0 starts again".split()
+    assert "to r2: RequestVote for term 1" in text
+    assert text.splitlines()[-1].split() == "r2 at tick 0 follower, term 1, committed 0 starts again".split()

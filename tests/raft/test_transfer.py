@@ -7,7 +7,8 @@ from madkv.raft.configuration import Configuration
 from madkv.raft.core import Role
 from madkv.raft.messages import Append, TimeoutNow, Vote
 from madkv.raft.succession import Reason
-from tests.raft.group import ELECTION, Group, make_message, member, members, without
+from tests.raft.group import Group, make_message, members, without
+from tools.sim.cores.group import ELECTION, member
 
 
 class TransferTest(SynchronousTestCase):

@@ -14,7 +14,6 @@ import attrs
 
 from madkv.errors import InvalidArgument, OutOfSpace, Rejected
 from madkv.manager.placement import ClusterFSM
-from madkv.raft import messages
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.messages import Append, Entry, EntryKind, HardState, SnapshotChunk, SpaceReport
 from madkv.ranges import KeyRange, Ownership
@@ -25,7 +24,7 @@ from madkv.storage import records
 from madkv.storage.batch import Batch
 from madkv.storage.directory import Identity
 from madkv.storage.memory import MemoryStore
-from madkv.wire import transactions, two_phase, writes
+from madkv.wire import peer, transactions, two_phase, writes
 from madkv.wire.peer import Encoder
 from tools.sim.fake_storage import FakeDisk, FakeStorage
 
@@ -75,6 +74,7 @@ SERVERS = (
     *(write(kind, b"k%d" % number, b"", 1, number, 1) for number, kind in enumerate([*KINDS, *KINDS], 1)),
 )
 MANAGERS = (FOUND, Register(0, 0, b"d" * 16, ()), Register(1, 0, b"f" * 16, ()), FillManager(1, b"e" * 16))
+LAST_MESSAGE_OF_LEVEL_1 = 12
 
 
 def message_of(kind: Any) -> Any:
@@ -110,9 +110,8 @@ def snapshot(rows: dict[bytes, bytes | None]) -> bytes:
 def formats() -> dict[str, str]:
     """Return all encoded samples as hex strings, keyed by name."""
     found = {f"entry {number}": operations.encode(1234, each) for number, each in enumerate(OPERATIONS)}
-    kinds = [kind for kind in vars(messages).values() if isinstance(kind, type) and issubclass(kind, messages.Message)]
-    for kind in kinds:
-        if kind.__name__ not in ("Message", "SpaceReport", "DamageReport"):  # The reports came with later levels.
+    for number, kind in peer._NUMBERS.items():
+        if number <= LAST_MESSAGE_OF_LEVEL_1:
             name = "SnapshotPiece" if kind is SnapshotChunk else kind.__name__  # the name used in level1.json
             found[f"message {name}"] = Encoder().encode(message_of(kind))
     servers, managers = rows_after(StateMachine(MemoryStore()), SERVERS), rows_after(ClusterFSM(), MANAGERS)

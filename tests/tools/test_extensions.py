@@ -92,7 +92,7 @@ def test_the_page_quotes_the_real_trace(with_lease):
 
 
 def test_random_seeds_catch_the_lease(with_lease):
-    assert "the deposed leader" in python(with_lease, "-c", GROUP_SEEDS, status=1)
+    assert "serves a read without entry" in python(with_lease, "-c", GROUP_SEEDS, status=1)
 
 
 def test_the_files_that_the_page_names_exist(tmp_path):

@@ -4,12 +4,13 @@ Tests and simulations check them after every step; production never does. A viol
 invariants are those in Figure 3 of the Raft paper, and those that `RaftCore` documents for its fields.
 """
 
-from collections.abc import Iterable
-from itertools import pairwise
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
 
 import attrs
 
-from madkv.raft.configuration import Configuration, Member
+from madkv.model.ranges import Ownership
+from madkv.raft.configuration import Member
 from madkv.raft.core import RaftCore, Role
 from madkv.raft.messages import Entry, HardState
 from madkv.raft.progress import Flow
@@ -54,17 +55,6 @@ def check_state(core: RaftCore) -> None:
     check_progress(core)
 
 
-def check_configurations(core: RaftCore) -> None:
-    """Check the membership changes in a replica's log, without relying on the rules that the leader applies."""
-    for (_, before), (index, after) in pairwise(core.configurations):
-        assert not (before.is_joint and after.is_joint), "a joint configuration is completed before the next starts"
-        assert _quorums_overlap(before, after), f"entry {index} allows a quorum that is disjoint from an earlier one"
-
-
-def _quorums_overlap(one: Configuration, other: Configuration) -> bool:
-    return any(len(ours ^ theirs) <= 1 for ours in one.voter_sets for theirs in other.voter_sets)
-
-
 def check_progress(core: RaftCore, before: CoreState | None = None) -> None:
     """Check a leader's progress for each peer. If it was already the leader, check that no match index decreased.
 
@@ -97,6 +87,15 @@ def check_step(before: CoreState, core: RaftCore) -> CoreState:
     assert after.commit_index >= before.commit_index, "commit_index never decreases"
     assert after.applied_index >= before.applied_index, "nothing is applied twice"
     return after
+
+
+class Log(NamedTuple):
+    """What a group has committed in a simulation."""
+
+    group: str
+    committed: Mapping[int, Entry]
+    first_ownership: Ownership | None
+    """What its state machine begins with; None for the managers."""
 
 
 class GroupHistory:

@@ -8,6 +8,7 @@ from twisted.python.failure import Failure
 
 from tools.linearizability.history import Operation
 from tools.sim.cluster_clients import ClientHost
+from tools.sim.faults.mix import Mix
 from tools.sim.faults.nodes import GroupFaults
 from tools.sim.operator import Operator
 
@@ -51,6 +52,7 @@ class Nemesis:
         self.is_quiet = False
         """Whether a group is kept down, and no other fault is injected."""
         self._count = 0
+        self._mix = Mix(self.world.rng)
         self._probes = 0
         self._waits_for_call = False
 
@@ -86,17 +88,8 @@ class Nemesis:
             return
         rng = self.world.rng
         if not self.is_quiet:
-            fault = rng.choices(
-                (
-                    self._strike_a_group,
-                    self._strike_in_a_call,
-                    self._kill_a_client,
-                    self._cut_hosts,
-                    self._take_group_down,
-                ),
-                (20, 10, 1, 2, 1),
-            )[0]
-            fault()
+            faults = {self._strike_in_a_call: 10, self._kill_a_client: 1, self._cut_hosts: 2, self._take_group_down: 1}
+            self._mix.choose(faults, {self._strike_a_group: 20})()  # The groups' own mixes include the repairs.
         self.world.later(rng.choice((0.05, 0.2, 0.6, 1.5)), self._next_fault)
 
     def _disrupt_bootstrap(self, deadline: float) -> None:

@@ -14,6 +14,7 @@ from madkv.raft.messages import AppendReply, Heartbeat, HeartbeatReply, Message,
 from madkv.state.operations import Operation, Result
 from tools.linearizability.history import Operation as Recorded
 from tools.sim.group import Group
+from tools.sim.rules.disks import missing_on_disk
 from tools.sim.trace.calls import add_calls
 from tools.sim.trace.describe import (
     GLOBAL_NOTES,
@@ -26,7 +27,6 @@ from tools.sim.trace.describe import (
 from tools.sim.trace.events import TRAFFIC, Arrow, Event, Kind, Lane, Trace
 from tools.sim.trace.executed import Executed
 from tools.sim.trace.replicas import ReplicaRecorder
-from tools.sim.trace.rules import message_violation
 from tools.sim.world import World
 
 KINDS_OF_NOTES = {
@@ -165,7 +165,7 @@ class _GroupRecorder:
         if isinstance(message, HeartbeatReply) and core is not None and core.leader != message.to:
             kind, text = Kind.MESSAGE, f"rejects {self.name(message.to)} as leader: it is in term {message.term}"
         if message is not None and core is not None:
-            wrong = wrong or message_violation(self._group.machines[sender], core, message)
+            wrong = wrong or missing_on_disk(self._group.machines[sender].disk_image, core, message)
         known = self._sent.get((sender, text))
         if known is None:
             known = self._trace.add(self._lane(sender), kind, text, entries, term, wrong)

@@ -1,4 +1,4 @@
-"""Checks replicas' messages and commits against Raft's rules, using the contents of their disks.
+"""Finds the commits and compactions that a trace marks as wrong, using the contents of the disks.
 
 The observed code may be mutated, so the checks trust none of its state except the terms in its log.
 """
@@ -6,35 +6,8 @@ The observed code may be mutated, so the checks trust none of its state except t
 from collections.abc import Sequence
 
 from madkv.raft.core import RaftCore
-from madkv.raft.messages import AppendReply, Message, VoteReply
 from tools.sim.group import Machine
-
-
-def is_on_disk(machine: Machine, index: int, term: int | None) -> bool:
-    """Return whether a machine's disk has an entry, or a snapshot that includes it."""
-    disk_image = machine.disk_image
-    first = disk_image.meta.snapshot_index + 1 if disk_image.meta is not None else 1
-    if index < first:
-        return True
-    return index - first < len(disk_image.log) and disk_image.log[index - first].term == term
-
-
-def message_violation(machine: Machine, core: RaftCore, message: Message) -> str:
-    """Return the rule that a replica breaks by sending a message, or ""."""
-    saved = machine.disk_image.hard_state
-    if message.term > saved.term:
-        return f"its disk holds only term {saved.term}"
-    if (
-        isinstance(message, VoteReply)
-        and message.granted
-        and (saved.term, saved.voted_for) != (message.term, message.to)
-    ):
-        return "its disk does not hold this vote" if saved.term == message.term else ""
-    if isinstance(message, AppendReply):
-        index = message.match_index
-        if message.term == core.term and not is_on_disk(machine, index, core.log.term_of(index)):
-            return f"entry {index} is not on its disk"
-    return ""
+from tools.sim.rules.disks import is_on_disk
 
 
 def commit_violation(machines: Sequence[Machine], core: RaftCore, index: int) -> str:
@@ -46,7 +19,11 @@ def commit_violation(machines: Sequence[Machine], core: RaftCore, index: int) ->
     if term is None or not voters <= {machine.member for machine in machines}:
         return ""  # The entry was compacted, or a since-replaced disk may have acknowledged it.
     for each in core.configuration.voter_sets:
-        holders = [str(machine) for machine in machines if machine.member in each and is_on_disk(machine, index, term)]
+        holders = [
+            str(machine)
+            for machine in machines
+            if machine.member in each and is_on_disk(machine.disk_image, index, term)
+        ]
         if 2 * len(holders) <= len(each):
             return f"entry {index} is on the disks of {', '.join(holders) or 'none'} only, of {len(each)} voters"
     return ""

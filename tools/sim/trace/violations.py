@@ -11,6 +11,7 @@ import attrs
 from tools.linearizability.checker import Finding, check
 from tools.linearizability.explain import describe_violation, shortest
 from tools.linearizability.history import Operation
+from tools.sim.rules.rule import Rule, RuleViolation
 from tools.sim.trace.calls import LINEARIZABILITY
 from tools.sim.trace.describe import OF_SESSION
 from tools.sim.trace.events import Event, Kind, Lane, State, Trace, Violation
@@ -65,10 +66,7 @@ GUARANTEES = (
         "A follower's match index increases monotonically (Figure 2)",
         "The leader has lowered a follower's match index.",
     ),
-    Guarantee(
-        r"serves a read without entry (?P<entry>\d+)",
-        "A read reflects every entry that was committed before it began (8)",
-    ),
+    Guarantee(r"is never answered", Rule.ONE_ANSWER.value),
     Guarantee(r"not linearizable", LINEARIZABILITY),
     Guarantee(
         r"no progress|forever|does not catch up|not converge|not rejoin",
@@ -100,26 +98,41 @@ GUARANTEES = (
 OTHERWISE = Guarantee("", "A replica never fails on an internal error")
 
 
+def guarantee_of(failure: Exception, broken: str = "") -> tuple[Guarantee, dict[str, str]]:
+    """Return the guarantee that a failure violates, and the `entry` and `term` that it concerns, if they are known.
+
+    `broken` describes earlier events that broke a rule.
+    """
+    if isinstance(failure, RuleViolation):
+        entry = re.search(r"entry (?P<entry>\d+)", str(failure))
+        found = entry or re.search(r"term (?P<term>\d+)", str(failure))
+        return Guarantee("", failure.rule.value), found.groupdict() if found else {}
+    for text, each in product((_words_of(failure), broken), GUARANTEES):
+        if found := re.search(each.pattern, text):
+            return each, found.groupdict()
+    return OTHERWISE, {}
+
+
+def _words_of(failure: Exception) -> str:
+    return str(failure) if isinstance(failure, AssertionError) and str(failure) else _stopped(failure)
+
+
 def judge(trace: Trace, failure: Exception, history: Sequence[Operation]) -> None:
     """Append an explanation of a failure to the trace."""
-    words = str(failure) if isinstance(failure, AssertionError) and str(failure) else _stopped(failure)
-    broken = "; ".join(event.text for event in trace.events if event.breaks_rule)
-    found, guarantee = None, OTHERWISE
-    for text, each in product((words, broken), GUARANTEES):
-        if found := re.search(each.pattern, text):
-            guarantee = each
-            break
+    words = _words_of(failure)
+    guarantee, about = guarantee_of(failure, "; ".join(event.text for event in trace.events if event.breaks_rule))
     if "not linearizable" in words and "TTLs" not in words:  # the history of TTLs has its own checker
         reasons, chain = _of_history(trace, check(history))
     else:
-        about = found.groupdict() if found is not None else {}
         entry, term = int(about.get("entry") or 0), int(about.get("term") or 0)
         reasons = _whereabouts(trace, entry) + _outcomes(words) + _leaders_of(trace, term, entry)
         if not reasons:
             entry, reasons = _missing(trace)
         reasons += [guarantee.shown] if guarantee.shown else []
-        chain = _of_raft(trace, entry, term, with_messages=words.startswith("A replica stops"))
-        reasons = reasons or [words]
+        chain = _of_raft(
+            trace, entry, term, with_messages=words.startswith("A replica stops") or isinstance(failure, RuleViolation)
+        )
+        reasons = [words, *reasons] if isinstance(failure, RuleViolation) else reasons or [words]
     _append_violation(trace, guarantee.text, reasons, chain)
 
 

@@ -1,0 +1,99 @@
+"""Applies a group's log in two further processes, whose hashes differ, and compares the results.
+
+Python orders a set of bytes or strings by their hashes, which differ between processes. A state machine that lets this
+order reach an outcome or a row makes real replicas disagree. Simulated ones share a process, and so never would.
+"""
+
+import os
+import pickle
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+from typing import Any
+from zlib import crc32
+
+import attrs
+
+from madkv.levels import SESSION_LIMITS
+from madkv.manager.placement import ClusterFSM
+from madkv.model.ranges import Ownership
+from madkv.raft.messages import EntryKind
+from madkv.state.operations import decode
+from madkv.state.state_machine import StateMachine
+from madkv.storage.memory import MemoryStore
+from tools.sim.invariants import Log
+from tools.sim.rules.rule import Rule, RuleViolation
+
+HASH_SEEDS = 1, 2
+TABLES_EVERY = 16
+ROWS_EXPIRED_MAX = 3
+"""With a low limit, it matters which sessions expire first."""
+
+Payloads = list[bytes | None]
+"""A log's operations, with None for the other entries."""
+
+
+def check_hash_order(log: Log) -> None:
+    """Check the known start of a group's log. Raises RuleViolation if the two processes disagree."""
+    payloads: Payloads = []
+    while entry := log.committed.get(len(payloads) + 1):
+        payloads.append(entry.payload if entry.kind in (EntryKind.OPERATION, EntryKind.LEVEL) else None)
+    processes: list[Any] = _processes_of(os.getpid())
+    for process in processes:
+        pickle.dump((payloads, log.first_ownership), process.stdin)
+        process.stdin.flush()
+    for index, sums in enumerate(zip(*[pickle.load(process.stdout) for process in processes], strict=True), 1):
+        if len(set(sums)) > 1:
+            seeds = " and ".join(map(str, HASH_SEEDS))
+            what = f"the results of {log.group} up to entry {index} differ between PYTHONHASHSEED={seeds}"
+            raise RuleViolation(Rule.HASH_ORDER, what)
+
+
+@cache
+def _processes_of(parent: int) -> list["subprocess.Popen[bytes]"]:
+    """Start the processes, which exit with their parent. A forked parent gets its own."""
+    return [
+        subprocess.Popen(
+            [sys.executable, "-m", "tools.sim.hash_order"],
+            cwd=Path(__file__).resolve().parents[2],
+            env=os.environ | {"PYTHONHASHSEED": str(seed)},
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            start_new_session=True,  # Ctrl-C is for the parent.
+        )
+        for seed in HASH_SEEDS
+    ]
+
+
+def _results(payloads: Payloads, first_ownership: Ownership | None) -> Iterator[int]:
+    """Yield a checksum for each entry: of its outcome, of what watchers see, and every so often of the tables."""
+    results: list[object] = []
+    pairs = MemoryStore()
+    fsm: Any = ClusterFSM()
+    if first_ownership is not None:
+        limits = {
+            level: attrs.evolve(each, rows_expired_max=ROWS_EXPIRED_MAX) for level, each in SESSION_LIMITS.items()
+        }
+        fsm = StateMachine(pairs, first_ownership, limits)
+        fsm.history.added.append(results.append)
+    for index, payload in enumerate(payloads, 1):
+        results.append(fsm.skip(index) if payload is None else fsm.apply(index, *decode(payload)))
+        if index % TABLES_EVERY == 0 or index == len(payloads):
+            results += sorted(fsm.take_changes().items()), [*pairs.pairs()], [*pairs.index.pairs()]
+        yield crc32(repr(results).encode())
+        results.clear()
+
+
+def main() -> None:
+    """Answer the parent's requests until it exits."""
+    with suppress(EOFError, BrokenPipeError):
+        while True:
+            pickle.dump([*_results(*pickle.load(sys.stdin.buffer))], sys.stdout.buffer)
+            sys.stdout.buffer.flush()
+
+
+if __name__ == "__main__":
+    main()
