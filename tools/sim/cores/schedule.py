@@ -19,12 +19,24 @@ from tools.sim.rules.referee import Referee
 
 SIZES = 1, 2, 3, 3, 3, 3, 4, 4, 5, 5, 7
 STEPS = 200, 300, 300, 600
+ELECTION_ROUNDS = 5
+"""An election takes this many rounds of disk commits and deliveries."""
 REORDER_WINDOW = 20
 """Each delivery picks from this many of the oldest messages."""
 MUST_HAPPEN = tuple(
     f"schedule: {each}"
     for each in (
-        *("restarts", "partitions", "stalled disks", "delays", "aimed faults", "timeouts", "transfers", "overlaps"),
+        *(
+            "restarts",
+            "partitions",
+            "stalled disks",
+            "delays",
+            "aimed faults",
+            "timeouts",
+            "elections",
+            "transfers",
+            "overlaps",
+        ),
         *("changes", "joint changes", "truncations", "compactions", "snapshots installed"),
     )
 )
@@ -74,7 +86,8 @@ class Schedule:
             self._stall_a_disk: 1,
             self._delay_a_message: 1,
             self._change_connection: 1.5,
-            self._time_out: 3,
+            self._time_out: 2,
+            self._replace_leader: 2,
             self._transfer: 1,
             self._change_members: 3,
             self._change_voters_jointly: 3,
@@ -150,7 +163,9 @@ class Schedule:
                 self._strike(occasion, message)
 
     def _propose(self) -> None:
-        node = self._node()
+        self._propose_at(self._node())
+
+    def _propose_at(self, node: Node) -> None:
         for _ in range(self._rng.choice((1, 1, 5))):
             self._requests += 1
             node.core.propose(b"%d" % self._requests + bytes(self._rng.choice((0, 0, 200))))
@@ -224,8 +239,8 @@ class Schedule:
         node = self.group.nodes[rng.choice((message.sender, message.to))]
         self._note("aimed faults", node, f"is struck just after {occasion}")
         rng.choice((self._crash, self._isolate, self._stall, self._delay_messages_of))(node)
-        if rng.random() < 0.6:
-            self._time_out()
+        if rng.random() < 0.7:
+            self._hold_election(node)
 
     def _restart(self) -> None:
         """Crash and restart one node or, one time in ten, all of them."""
@@ -273,7 +288,7 @@ class Schedule:
     def _delay_a_message(self) -> None:
         if network := self.group.network:
             self._delayed.append(message := network.pop(self._rng.randrange(len(network))))
-            self._note("delays", self.group.nodes[message.sender], f"has a {type(message).__name__} held up")
+            self._note("delays", self.group.nodes[message.sender], f"has its {type(message).__name__} held up")
 
     def _delay_messages_of(self, node: Node) -> None:
         who, network = node.core.member, self.group.network
@@ -282,14 +297,63 @@ class Schedule:
         network[:] = [message for message in network if who not in (message.sender, message.to)]
 
     def _time_out(self) -> None:
+        self._campaign(self._any())
+
+    def _campaign(self, candidate: Node) -> None:
         """Let the followers forget their leader, and one node campaign."""
         for node in self.group.nodes.values():
             if node.core.role is not Role.LEADER:
                 node.core.leader = None
-        node = self._any()
-        self._note("timeouts", node, "reaches its election timeout, and no follower hears its leader")
-        node.core.campaign()
-        self._after(node)
+        self._note("timeouts", candidate, "reaches its election timeout, and no follower hears its leader")
+        candidate.core.campaign()
+        self._after(candidate)
+
+    def _replace_leader(self) -> None:
+        self._hold_election(self._any())
+
+    def _replicate_only_to(self, follower: Node, leader: Node) -> None:
+        """Let a leader's last few batches reach a single node. That is how logs come to differ, as in Figure 7."""
+        group, who = self.group, follower.core.member
+        for _ in range(self._rng.randint(1, 3)):
+            self._propose_at(leader)
+            if leader.core.leading is not None:
+                leader.core.leading.extend_batch()
+                self._after(leader)
+            arriving = [message for message in group.network if message.to == who]
+            group.network = [message for message in group.network if message.to != who]
+            for message in arriving:
+                group.deliver(message)
+
+    def _hold_election(self, absent: Node) -> None:
+        """Let a whole election take place, while one node hears nothing of it and all earlier messages wait.
+
+        Random steps rarely complete one before the next fault. A leader takes part only after a restart.
+        """
+        rng, group = self._rng, self.group
+        for leader in group.leaders:
+            if rng.random() < 0.5:
+                self._replicate_only_to(absent, leader)
+            if leader is not absent and rng.random() < 0.6:
+                self._crash(leader)
+        voters = [node for node in group.nodes.values() if node is not absent and node.core.role is not Role.LEADER]
+        if not (candidates := [node for node in voters if node.core.is_voter]):
+            return
+        waiting, group.network = group.network, []
+        self._campaign(candidate := rng.choice(candidates))
+        present = {node.core.member for node in voters}
+        for _ in range(ELECTION_ROUNDS):
+            for node in voters:
+                if node.is_busy and node.core.member not in self._stalled:
+                    node.write()
+                    self._after(node)
+            batch, group.network = group.network, []
+            for message in batch:
+                if message.to in present and candidate.core.role is not Role.LEADER:
+                    group.deliver(message)
+                else:
+                    waiting.append(message)
+        self._counts["elections"] += candidate.core.role is Role.LEADER
+        group.network += waiting
 
     def _change_connection(self) -> None:
         """Tell a replica that a connection has closed or reopened, preferably its leader's."""

@@ -288,7 +288,7 @@ class Referee:
             wakes = step(message)
             if _state_of(core) != before:
                 self._fail(
-                    Rule.OLDER_TERM, core, f"acts on a {kind.__name__} of term {message.term}, in term {core.term}"
+                    Rule.OLDER_TERM, core, f"acts on {kind.__name__} of term {message.term}, in term {core.term}"
                 )
             return wakes
         self._note(core, record, message)
@@ -296,9 +296,7 @@ class Referee:
         last_index, last_term, elapsed, led = log.last_index, log.last_term, core.elapsed, core.role is Role.LEADER
         wakes = step(message)
         if core.term < message.term and kind in _PROVES_TERM:
-            self._fail(
-                Rule.NEWER_TERM, core, f"stays in term {core.term} after a {kind.__name__} of term {message.term}"
-            )
+            self._fail(Rule.NEWER_TERM, core, f"stays in term {core.term} after {kind.__name__} of term {message.term}")
         if kind in _FROM_LEADER and (core.elapsed or core.role is not Role.FOLLOWER):
             self._fail(
                 Rule.TIMER, core, f"goes on as before, although the leader of term {message.term} has contacted it"
@@ -346,7 +344,7 @@ class Referee:
             return  # It promises nothing.
         record = self._records[core.member]
         if missing := missing_on_disk(record.disk, core, message):
-            self._fail(Rule.DURABLE, core, f"sends a {type(message).__name__} in term {message.term}, but {missing}")
+            self._fail(Rule.DURABLE, core, f"sends {type(message).__name__} in term {message.term}, but {missing}")
         if message.term > record.promised.term:
             record.promised, record.acknowledged = HardState(message.term), (0, 0)
         if core.commit_index != record.commit_index:
