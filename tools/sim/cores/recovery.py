@@ -1,7 +1,6 @@
 """Checks the liveness of a group of cores, once a schedule's faults have stopped."""
 
 from collections.abc import Callable, Collection
-from itertools import pairwise
 from random import Random
 
 from madkv.raft.bounds import SLOW_TICKS_MAX
@@ -19,8 +18,8 @@ Reaches = Callable[[Message], bool]
 
 
 def check_recovery(group: CoreGroup, rng: Random) -> None:
-    """Check that the group serves, and catches all members up. A third of the runs each test one more situation."""
-    if rng.random() < 1 / 3:
+    """Check that the group serves, and catches all members up. Some runs test further situations."""
+    if rng.random() < 0.5:
         _serve_with_a_majority(group, rng)
     leader = _serve(group, (), lambda message: True)
     for peer, progress in leader.core.progress.items():
@@ -70,12 +69,11 @@ def _serve_with_a_majority(group: CoreGroup, rng: Random) -> None:
     group.collect()
     group.network.clear()
     cores = [node.core for node in group.nodes.values()]
-    logs = [core.configurations for core in cores]
     committed = max(index for core in cores for index, _ in core.configurations if index <= core.commit_index)
-    possible = [each for log in logs for (_, each), (end, _) in pairwise(log) if end > committed]
-    possible += [log[-1][1] for log in logs]
+    possible = [each for core in cores for index, each in core.configurations if index >= committed]
     down: set[Member] = set()
-    for who in rng.sample([*group.nodes], len(group.nodes)):
+    leaders = [node.core.member for node in group.leaders if rng.random() < 0.7]
+    for who in *leaders, *rng.sample([*group.nodes], len(group.nodes)):
         if all(is_majority(group.nodes.keys() - down - {who}, configuration) for configuration in possible):
             down.add(who)
     how, reaches = rng.choice(

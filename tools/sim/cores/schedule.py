@@ -1,7 +1,7 @@
 """A random schedule: a seed determines the order of a group's requests, messages, disk commits, ticks and faults."""
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from random import Random
 
 from madkv.raft.bounds import Bounds
@@ -21,6 +21,7 @@ SIZES = 1, 2, 3, 3, 3, 3, 4, 4, 5, 5, 7
 STEPS = 200, 300, 300, 600
 ELECTION_ROUNDS = 5
 """An election takes this many rounds of disk commits and deliveries."""
+SMOOTH_ROUNDS = 4
 REORDER_WINDOW = 20
 """Each delivery picks from this many of the oldest messages."""
 MUST_HAPPEN = tuple(
@@ -105,6 +106,7 @@ class Schedule:
             self._read: rng.choice((1, 5)),
             self._overlap: rng.choice((0, 5)),
             self._compact: rng.choice((0, 2, 6)),
+            self._run_smoothly: rng.choice((0, 1, 2)),
         }
 
     def _any(self) -> Node:
@@ -138,11 +140,8 @@ class Schedule:
 
     def _write(self) -> None:
         """Complete the current job on some disks."""
-        for who, node in self.group.nodes.items():
-            if node.is_busy and who not in self._stalled and self._rng.random() < self._disk_speeds[who]:
-                self._counts["snapshots installed"] += node.is_installing
-                node.write()
-                self._after(node)
+        nodes, speeds = self.group.nodes, self._disk_speeds
+        self._complete_commits(node for who, node in nodes.items() if self._rng.random() < speeds[who])
 
     def _deliver(self) -> None:
         """Deliver, drop or duplicate a few messages."""
@@ -193,11 +192,41 @@ class Schedule:
         node.compact()
         self._counts["compactions"] += node.disk.snapshot_index > before
 
+    def _run_smoothly(self) -> None:
+        """Let the nodes that no fault hinders complete a request, and compact their logs. The others fall behind."""
+        group, rng = self.group, self._rng
+        self._request_at(self._node())
+        for _ in range(SMOOTH_ROUNDS):
+            self._complete_commits(group.nodes.values())
+            batch, group.network = group.network, []
+            for message in batch:
+                if (message.sender, message.to) not in self._blocked:
+                    group.deliver(message)
+        for node in group.nodes.values():
+            if rng.random() < 0.5:
+                node.compact()
+
+    def _complete_commits(self, nodes: Iterable[Node]) -> None:
+        for node in nodes:
+            if node.is_busy and node.core.member not in self._stalled:
+                self._counts["snapshots installed"] += node.is_installing
+                node.write()
+                self._after(node)
+
+    def _request_at(self, node: Node) -> None:
+        """Propose writes, and sometimes a membership change after them."""
+        self._propose_at(node)
+        if self._rng.random() < 0.3:
+            self._change_members_at(node)
+
     # --- An operator's requests ---------------------------------------------------------------------------------------
 
     def _change_members(self) -> None:
+        self._change_members_at(self._node())
+
+    def _change_members_at(self, node: Node) -> None:
         """Add or remove a voter or a learner."""
-        node, who = self._node(), self._any().core.member
+        who = self._any().core.member
         configuration = node.core.configuration
         voters, learners = configuration.voters - {who}, configuration.learners - {who}
         match self._rng.randrange(3):
@@ -315,7 +344,7 @@ class Schedule:
         """Let a leader's last few batches reach a single node. That is how logs come to differ, as in Figure 7."""
         group, who = self.group, follower.core.member
         for _ in range(self._rng.randint(1, 3)):
-            self._propose_at(leader)
+            self._request_at(leader)
             if leader.core.leading is not None:
                 leader.core.leading.extend_batch()
                 self._after(leader)
@@ -342,10 +371,7 @@ class Schedule:
         self._campaign(candidate := rng.choice(candidates))
         present = {node.core.member for node in voters}
         for _ in range(ELECTION_ROUNDS):
-            for node in voters:
-                if node.is_busy and node.core.member not in self._stalled:
-                    node.write()
-                    self._after(node)
+            self._complete_commits(voters)
             batch, group.network = group.network, []
             for message in batch:
                 if message.to in present and candidate.core.role is not Role.LEADER:
@@ -354,6 +380,10 @@ class Schedule:
                     waiting.append(message)
         self._counts["elections"] += candidate.core.role is Role.LEADER
         group.network += waiting
+        if candidate.core.role is Role.LEADER and rng.random() < 0.4:  # The new leader moves on without that node.
+            self._isolate(absent)
+            self._run_smoothly()
+            self._heal()
 
     def _change_connection(self) -> None:
         """Tell a replica that a connection has closed or reopened, preferably its leader's."""

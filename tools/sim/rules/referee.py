@@ -75,6 +75,8 @@ class _Record:
     """The index and term of the last entry that it has acknowledged in that term."""
     eligible: set[tuple[Member, int]] = attrs.Factory(set)
     """The candidates whose logs were up-to-date when they asked, with the terms of their elections."""
+    mismatches: set[tuple[int, int]] = attrs.Factory(set)
+    """The terms of leaders, each with an index at which it has found that it lacks that leader's entry."""
     offered_terms: set[int] = attrs.Factory(set)
     pre_votes: defaultdict[int, set[Member]] = attrs.Factory(lambda: defaultdict(set))
     votes: defaultdict[int, set[Member]] = attrs.Factory(lambda: defaultdict(set))
@@ -111,6 +113,7 @@ class Referee:
             VoteReply: self._sent_support,
             Append: self._sent_append,
             AppendReply: self._sent_acknowledgement,
+            AppendRefusal: self._sent_refusal,
             Heartbeat: self._sent_heartbeat,
             SnapshotChunk: self._sent_chunk,
             TimeoutNow: self._sent_offer,
@@ -303,6 +306,9 @@ class Referee:
             )
         if kind in (Vote, PreVote) and core.elapsed < elapsed and not led and core.hard_state.voted_for is None:
             self._fail(Rule.TIMER, core, f"restarts its timer for r{message.sender.replica}, without voting for it")
+        is_free = core.hard_state == (message.term, None) and core.leader is None and not core.lost_index
+        if isinstance(message, Vote) and is_free and (message.last_term, message.last_index) >= (last_term, last_index):
+            self._fail(Rule.GRANT, core, f"refuses its vote to r{message.sender.replica} in term {message.term}")
         if isinstance(message, Append) and last_index >= log.first_index and log.term_of(last_index) != last_term:
             old = self._prefixes[last_index, last_term]
             if all(old.term_of(entry.index) in (entry.term, None) for entry in message.entries):
@@ -324,6 +330,11 @@ class Referee:
                 term.acknowledged[peer] = max(term.acknowledged[peer], message.match_index)
             else:
                 term.confirmed[peer] = max(term.confirmed[peer], term.round_starts.get(message.round, 0))
+        elif isinstance(message, Heartbeat):  # It may make a follower ask for the end of its log to be compared.
+            record.mismatches.add((message.term, core.log.last_index + 1))
+        elif isinstance(message, Append):
+            if self._log_of(core).term_of(message.previous_index) != message.previous_term:
+                record.mismatches.add((message.term, message.previous_index))
         elif isinstance(message, Vote | PreVote):
             if (message.last_term, message.last_index) >= (core.log.last_term, core.log.last_index):
                 election = message.campaign_term if isinstance(message, PreVote) else message.term
@@ -392,6 +403,10 @@ class Referee:
             self._fail(Rule.ACKNOWLEDGEMENT, core, f"{what}, but has not stored that leader's entry")
         if is_current:
             record.acknowledged = max(record.acknowledged, (index, wanted))
+
+    def _sent_refusal(self, core: RaftCore, record: _Record, message: AppendRefusal) -> None:
+        if (message.term, message.previous_index) not in record.mismatches:
+            self._fail(Rule.REFUSAL, core, f"refuses what follows entry {message.previous_index}, although it has that")
 
     def _sent_heartbeat(self, core: RaftCore, record: _Record, message: Heartbeat) -> None:
         term = self._term_led_by(core, message.term)

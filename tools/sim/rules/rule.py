@@ -13,6 +13,7 @@ class Rule(Enum):
     TIMER = "Contact with the leader restarts the election timer, and a refused candidate does not (5.2)"
     ONE_VOTE = "A replica votes for at most one candidate in a term (5.2)"
     UP_TO_DATE = "A replica supports only a candidate whose log is at least as up-to-date as its own (5.4.1)"
+    GRANT = "A replica that has neither voted nor a leader in a term votes for an up-to-date candidate (Figure 2)"
     CAMPAIGN = "Only a voter campaigns, after a majority's PreVotes or the leader's offer (dissertation 9.6)"
     ELECTED = "Only a replica with the votes of a majority leads a term (5.2)"
     TRANSFER = "A leader offers its leadership only to a voter that has its whole log (dissertation 3.10)"
@@ -20,6 +21,7 @@ class Rule(Enum):
     CHECK_QUORUM = "A leader that hears from no majority steps down (dissertation 6.2)"
     # Replication.
     LOG_MATCHING = "Log Matching: logs that agree on an entry's index and term are identical up to it (5.3)"
+    REFUSAL = "A follower refuses entries only if its log lacks the one before them (Figure 2)"
     CONFLICT = "A follower removes entries only if they conflict with the leader's (5.3)"
     ACKNOWLEDGEMENT = "A follower acknowledges only entries that it shares with the leader of that term (5.3)"
     MATCH_INDEX = "A leader relies only on acknowledgements that it has received in its term (5.3)"
