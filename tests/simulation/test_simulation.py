@@ -2,11 +2,14 @@
 
 import subprocess
 import sys
+from random import Random
+from types import SimpleNamespace
 
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.raft.configuration import Configuration
+from madkv.raft.log import RaftLog
 from madkv.raft.messages import HardState
 from madkv.replica.overlap import Overlap
 from madkv.storage.batch import Batch
@@ -14,8 +17,10 @@ from tests import SEED
 from tests.processes import ROOT
 from tools.sim.clients import Client
 from tools.sim.fake_storage import FakeDisk, FakeStorage
+from tools.sim.faults.mix import Mix
 from tools.sim.group_simulation import GroupSimulation
-from tools.sim.seeds import MACHINES_FIRST, SPREAD_FIRST, simulation_for
+from tools.sim.rules.rule import Rule
+from tools.sim.seeds import MACHINES_FIRST, SCHEDULES_FIRST, SPREAD_FIRST, attempt, replay_seed, simulation_for
 from tools.sim.world import SimulatedDisk, World
 
 
@@ -81,6 +86,23 @@ def test_a_single_error_in_a_tick_fails_the_simulation(seed, monkeypatch):
     monkeypatch.setattr(Overlap, "tick", fail_once)
     with pytest.raises(Exception, match="in a tick"):
         simulation_for(seed).run(seed)
+
+
+def test_a_failed_schedule_names_its_rule_and_replays(monkeypatch, capsys):
+    monkeypatch.setattr(RaftLog, "is_up_to_date", lambda *_: True)
+    outcomes = map(attempt, range(SCHEDULES_FIRST, SCHEDULES_FIRST + 100))
+    seed, why = next(each for each in outcomes if isinstance(each, tuple))
+    assert why.endswith(f"violated: {Rule.UP_TO_DATE.value}")
+    assert replay_seed(seed, SimpleNamespace(page="no", detail="story")) == 1
+    trace = capsys.readouterr().out
+    assert "PreVote" in trace and f"{why.splitlines()[0]}\n\nViolated guarantee: {Rule.UP_TO_DATE.value}" in trace
+
+
+def test_each_seed_has_its_own_mix_but_keeps_its_repairs():
+    faults, repair = {(lambda: None): 1 for _ in range(20)}, lambda: None
+    mixes = [Mix(Random(seed)).weigh(faults, {repair: 1}) for seed in range(20)]
+    assert len({frozenset(fault for fault in faults if not mix[fault]) for mix in mixes}) > 10
+    assert all(mix[repair] and sum(map(mix.get, faults)) == pytest.approx(20) for mix in mixes)
 
 
 def test_an_assertion_in_the_callback_of_a_read_fails_the_simulation():

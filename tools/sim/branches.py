@@ -1,7 +1,6 @@
 """Run seeds, and list the branches of `madkv/raft` and `madkv/replica` that none of them takes.
 
-Passing seeds say nothing about those. The options are those of `sim::run`. Before Python 3.14, the measurement makes
-the run three times as long.
+Passing seeds say nothing about those. Before Python 3.14, the measurement makes the run several times as long.
 """
 
 import json
@@ -14,6 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from tools.common.entry_point import run_tool
+from tools.common.options import Parser
+from tools.sim.__main__ import add_run_options
 
 ROOT = Path(__file__).resolve().parents[2]
 SETTINGS = """\
@@ -41,6 +42,9 @@ def untaken(file: str, measured: dict[str, Any]) -> Iterator[str]:
 
 def main() -> int:
     """Run the command and return the exit status of the seeds."""
+    parser = Parser(prog="./justw sim::branches", description=__doc__)
+    add_run_options(parser)
+    parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="madkv-branches-") as directory:
         settings, report = Path(directory, "settings"), Path(directory, "report.json")
         settings.write_text(SETTINGS.format(directory=directory))
@@ -49,9 +53,6 @@ def main() -> int:
             environment = os.environ | {"COVERAGE_RCFILE": str(settings)}
             return subprocess.call([sys.executable, "-m", "coverage", *arguments], cwd=ROOT, env=environment)
 
-        if {"-h", "--help"} & {*sys.argv}:
-            print(__doc__, flush=True)
-            return coverage("run", "-m", "tools.sim", "run", "--help")
         status = coverage("run", "-m", "tools.sim", "run", *sys.argv[1:])
         if status > 1 or coverage("combine", "--quiet") or coverage("json", "--quiet", "-o", str(report)):
             return status or 1

@@ -48,8 +48,13 @@ def check_hash_order(log: Log) -> None:
     for index, sums in enumerate(zip(*[pickle.load(process.stdout) for process in processes], strict=True), 1):
         if len(set(sums)) > 1:
             seeds = " and ".join(map(str, HASH_SEEDS))
-            what = f"the results of {log.group} up to entry {index} differ between PYTHONHASHSEED={seeds}"
-            raise RuleViolation(Rule.HASH_ORDER, what)
+            what = f"in {log.group}, entry {index} has different results with PYTHONHASHSEED={seeds}"
+            tables = f", or the last {TABLES_EVERY} leave different tables" * _has_tables(index, payloads)
+            raise RuleViolation(Rule.HASH_ORDER, what + tables)
+
+
+def _has_tables(index: int, payloads: Payloads) -> bool:
+    return index % TABLES_EVERY == 0 or index == len(payloads)
 
 
 @cache
@@ -81,7 +86,7 @@ def _results(payloads: Payloads, first_ownership: Ownership | None) -> Iterator[
         fsm.history.added.append(results.append)
     for index, payload in enumerate(payloads, 1):
         results.append(fsm.skip(index) if payload is None else fsm.apply(index, *decode(payload)))
-        if index % TABLES_EVERY == 0 or index == len(payloads):
+        if _has_tables(index, payloads):
             results += sorted(fsm.take_changes().items()), [*pairs.pairs()], [*pairs.index.pairs()]
         yield crc32(repr(results).encode())
         results.clear()

@@ -29,6 +29,11 @@ MUTATIONS: list[Mutation] = [
         [("self.history.clear(last_applied)", "self.history.count or self.history.clear(last_applied)")],
     ),
     (
+        "a lease's keys expire in the order of their hashes",
+        "state/leases.py",
+        [("for key in list(reversed(lease.keys)):", "for key in set(lease.keys):")],
+    ),
+    (
         "a held acknowledgement of an old term goes to the new leader",
         "raft/following.py",
         [(" and held.to == leader and held.term == state.term", "")],

@@ -287,6 +287,7 @@ class CoreGroup:
         """Start a read on a node. Its result must reflect everything that is committed now."""
         node = self[number]
         node.read_starts[request] = self.checks.read_begun(node.core)
+        self.transcript.add(node.core, "is asked for a read")
         node.core.read(request)
 
     def check_state_machine(self, index: int, state: bytes) -> None:

@@ -30,9 +30,15 @@ def check_recovery(group: CoreGroup, rng: Random) -> None:
         _let_a_follower_return(group, leader, rng)
     if rng.random() < 1 / 3:
         _isolate(group, leader)
-    for node in group.nodes.values():
-        if node.read_starts and node.core.role is not Role.LEADER:
-            raise RuleViolation(Rule.ONE_ANSWER, f"r{node.core.member.replica} does not lead, but keeps a read")
+    _await_reads(group)
+
+
+def _await_reads(group: CoreGroup) -> None:
+    for _ in range(TICKS_MAX):
+        if not (waiting := [who for who, node in group.nodes.items() if node.read_starts]):
+            return
+        _run(group, lambda message: True)
+    raise RuleViolation(Rule.ONE_ANSWER, f"a read at {names(waiting)} is neither released nor refused")
 
 
 def _run(group: CoreGroup, reaches: Reaches) -> None:

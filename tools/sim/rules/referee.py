@@ -438,7 +438,8 @@ class Referee:
     def read_served(self, core: RaftCore, start: ReadStart, index: int) -> None:
         """Check a read that is answered with the state as of `index`."""
         if index < start.commit_index:
-            self._fail(Rule.FRESH_READ, core, f"serves a read without entry {start.commit_index}")
+            what = f"serves a read without entry {start.commit_index}, which was committed before the read began"
+            self._fail(Rule.FRESH_READ, core, f"{what}; its state is as of entry {index}")
         terms = (self._terms.get(number) for number in range(start.term, core.term + 1))
         if not any(term is not None and term.has_confirmed(start.number) for term in terms):
             self._fail(

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Callable, Iterable, Sequence
+from copy import copy
 from itertools import product
 from pathlib import Path
 from traceback import extract_tb
@@ -125,15 +126,26 @@ def judge(trace: Trace, failure: Exception, history: Sequence[Operation]) -> Non
         reasons, chain = _of_history(trace, check(history))
     else:
         entry, term = int(about.get("entry") or 0), int(about.get("term") or 0)
-        reasons = _whereabouts(trace, entry) + _outcomes(words) + _leaders_of(trace, term, entry)
-        if not reasons:
-            entry, reasons = _missing(trace)
+        part = _of_named_group(trace, words)
+        reasons = _whereabouts(part, entry) + _outcomes(words) + _leaders_of(part, term, entry)
+        if not reasons and not isinstance(failure, RuleViolation):
+            entry, reasons = _missing(part)
         reasons += [guarantee.shown] if guarantee.shown else []
         chain = _of_raft(
-            trace, entry, term, with_messages=words.startswith("A replica stops") or isinstance(failure, RuleViolation)
+            part, entry, term, with_messages=words.startswith("A replica stops") or isinstance(failure, RuleViolation)
         )
         reasons = [words, *reasons] if isinstance(failure, RuleViolation) else reasons or [words]
     _append_violation(trace, guarantee.text, reasons, chain)
+
+
+def _of_named_group(trace: Trace, words: str) -> Trace:
+    """Leave out the other groups, if a failure begins with the name of one. They use the same indexes and terms."""
+    if (named := re.match(r"(?:in )?(m|s\d+)[,.]", words)) is None:
+        return trace
+    part = copy(trace)
+    part.lanes = [lane for lane in trace.lanes if lane.group in (named[1], None)]
+    part.events = [event for event in trace.events if event.lane is None or event.lane in part.lanes]
+    return part
 
 
 def _stopped(failure: Exception) -> str:
