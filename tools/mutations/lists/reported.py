@@ -38,4 +38,14 @@ MUTATIONS: list[Mutation] = [
         "raft/following.py",
         [(" and held.to == leader and held.term == state.term", "")],
     ),
+    (
+        "a follower refuses entries that begin before its own snapshot",
+        "raft/following.py",
+        [("if previous < state.commit_index:", "if log.first_index - 1 <= previous < state.commit_index:")],
+    ),
+    (
+        "a configuration survives the snapshot that discards its entry",
+        "raft/following.py",
+        [(" if at > last_index] if self._keeps_suffix else []", " if at > last_index]")],
+    ),
 ]

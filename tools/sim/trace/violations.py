@@ -68,6 +68,11 @@ GUARANTEES = (
         "The leader has lowered a follower's match index.",
     ),
     Guarantee(r"is never answered", Rule.ONE_ANSWER.value),
+    Guarantee(r"a call starves", "On a healthy store, each call finishes within a bound, whatever other clients do"),
+    Guarantee(
+        r"was reported as|went back from|a copy of \w+ has|of a live copy|a watcher's copy",
+        "A watch reports each change once and in order, or restarts",
+    ),
     Guarantee(r"not linearizable", LINEARIZABILITY),
     Guarantee(
         r"no progress|forever|does not catch up|not converge|not rejoin",
