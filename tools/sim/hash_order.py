@@ -8,6 +8,7 @@ import os
 import pickle
 import subprocess
 import sys
+import traceback
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import cache
@@ -45,7 +46,10 @@ def check_hash_order(log: Log) -> None:
     for process in processes:
         pickle.dump((payloads, log.first_ownership), process.stdin)
         process.stdin.flush()
-    for index, sums in enumerate(zip(*[pickle.load(process.stdout) for process in processes], strict=True), 1):
+    responses = [pickle.load(process.stdout) for process in processes]
+    for response in responses:
+        assert not isinstance(response, str), f"another process cannot apply the log of {log.group}: {response}"
+    for index, sums in enumerate(zip(*responses, strict=True), 1):
         if len(set(sums)) > 1:
             seeds = " and ".join(map(str, HASH_SEEDS))
             what = f"in {log.group}, entry {index} has different results with PYTHONHASHSEED={seeds}"
@@ -93,10 +97,16 @@ def _results(payloads: Payloads, first_ownership: Ownership | None) -> Iterator[
 
 
 def main() -> None:
-    """Answer the parent's requests until it exits."""
+    """Answer the parent's requests until it exits: with the checksums, or with an error."""
     with suppress(EOFError, BrokenPipeError):
         while True:
-            pickle.dump([*_results(*pickle.load(sys.stdin.buffer))], sys.stdout.buffer)
+            request = pickle.load(sys.stdin.buffer)
+            response: list[int] | str
+            try:
+                response = [*_results(*request)]
+            except Exception:
+                response = traceback.format_exc()
+            pickle.dump(response, sys.stdout.buffer)
             sys.stdout.buffer.flush()
 
 
