@@ -114,8 +114,12 @@ def test_a_lost_machine_keeps_its_votes_if_no_other_can_take_them() -> None:
 def test_votes_are_exchanged_one_at_a_time() -> None:
     """With all three at once, the leader would find no successor among the voters."""
     cluster = spread_cluster(6)
+    cluster.lags = {(0, number): 5000 for number in (3, 4, 5)}  # Each move stalls, so that the next one begins.
     for number in cluster.voters(0):
         cluster.command(drain=number)
+    cluster.rounds(3 * LOST_SECONDS)
+    assert (cluster.layout(), cluster.voters(0)) == ([set(range(6))], {0, 1, 2})
+    cluster.lags.clear()
     for _ in range(20):
         before = cluster.voters(0)
         cluster.round()
