@@ -54,7 +54,7 @@ def test_repairs_count_the_room_that_earlier_ones_will_take():
     cluster.silent.add(2)
     cluster.disks.append(1000)
     cluster.join()
-    cluster.rounds(80)
+    cluster.rounds(160)  # long enough for a third repair, which would begin once the second has stalled
     assert cluster.load()[3] == 2
 
 
