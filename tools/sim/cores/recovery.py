@@ -77,6 +77,8 @@ def _serve_with_a_majority(group: CoreGroup, rng: Random) -> None:
     cores = [node.core for node in group.nodes.values()]
     committed = max(index for core in cores for index, _ in core.configurations if index <= core.commit_index)
     possible = [each for core in cores for index, each in core.configurations if index >= committed]
+    pending = [core.leading.pending_change for core in cores if core.leading is not None]
+    possible += [change.configuration for change in pending if change is not None]
     down: set[Member] = set()
     leaders = [node.core.member for node in group.leaders if rng.random() < 0.7]
     for who in *leaders, *rng.sample([*group.nodes], len(group.nodes)):
