@@ -8,7 +8,6 @@ from typing import Any
 
 import attrs
 
-from madkv.storage.data_file import RANDOM_RECORD_BYTES_MAX, table_bytes
 from madkv.storage.records import Damaged
 from madkv.storage.trees import PageFile, Tree
 
@@ -24,14 +23,12 @@ class KeyOrder:
     _name: bytes
 
     @staticmethod
-    def pays_off(stat: dict[str, int], is_random_access: bool) -> bool:
+    def pays_off(stat: dict[str, int], is_large: bool) -> bool:
         """Return whether a table with these statistics should use it. It costs more CPU time than a cursor does.
 
-        A file without random access is small enough to stay cached, unless its records are too long for that mode.
+        It saves only disk reads, so it is of no use in a file that stays cached.
         """
-        if stat["leaf_pages"] > LEAVES_PER_OVERFLOW_PAGE_MAX * stat["overflow_pages"]:
-            return False
-        return is_random_access or table_bytes(stat) > RANDOM_RECORD_BYTES_MAX * stat["entries"]
+        return is_large and stat["leaf_pages"] <= LEAVES_PER_OVERFLOW_PAGE_MAX * stat["overflow_pages"]
 
     def confirms(self, txn: Any, key: bytes) -> bool:
         """Return whether a key exists and is in order, as of a read transaction. If not, a cursor must decide."""
