@@ -2,11 +2,11 @@
 
 from contextlib import closing
 from typing import Any
-from zlib import crc32
 
 import attrs
 
 from madkv.limits import LOG_BYTES_KEPT, REPLAY_BYTES
+from madkv.storage.checksum import crc32
 from madkv.storage.data_file import DataFile, table_bytes
 from madkv.storage.index import LogIndex
 from madkv.storage.log_table import KEY_BYTES, is_further_piece, joined, read_entries

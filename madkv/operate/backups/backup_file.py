@@ -27,7 +27,6 @@ import os
 import stat
 import struct
 import sys
-import zlib
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
@@ -43,6 +42,7 @@ from madkv.host.sync import sync
 from madkv.limits import EXPIRY_SECONDS_MAX, KEY_BYTES_MAX, PAGE_BYTES_MAX, PARTITIONS_MAX
 from madkv.model.arguments import check_key, check_value
 from madkv.model.ranges import KeyRange
+from madkv.storage.checksum import crc32
 from madkv.wire.codec import Pair, decode_pairs, encode_pairs
 
 MAGIC = b"MadKV backup 1\n"
@@ -243,7 +243,7 @@ class BackupEncoder:
 
     def _frame(self, kind: int, body: bytes) -> None:
         head = _FRAME.pack(kind, len(body))
-        self._write(head + body + _CRC.pack(zlib.crc32(body, zlib.crc32(head))))
+        self._write(head + body + _CRC.pack(crc32(body, crc32(head))))
 
     def _write(self, data: bytes) -> None:
         self._digest.update(data)
@@ -462,7 +462,7 @@ class BackupReader:
         if length > PAGE_BYTES_MAX:
             raise self._damaged(f"a part has an impossible length, {length:,} bytes")
         body, crc = self._exactly(length), self._exactly(_CRC.size)
-        if _CRC.unpack(crc)[0] != zlib.crc32(body, zlib.crc32(head)):
+        if _CRC.unpack(crc)[0] != crc32(body, crc32(head)):
             raise self._damaged("a checksum does not match")
         self._digest.update(head + body + crc)
         self.position += len(head) + len(body) + len(crc)
