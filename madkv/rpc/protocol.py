@@ -78,14 +78,14 @@ def send_now(transport: Any, data: bytes) -> bytes:
     Twisted's transport would wait for the next reactor iteration, and need two more system calls.
     """
     if getattr(transport, "dataBuffer", None) == b"" and transport._tempDataLen == 0 and transport.connected:
+        # Twisted sends longer data in parts. Otherwise the kernel could buffer megabytes of unread responses, which
+        # Admission cannot count.
+        if len(data) > transport.SEND_LIMIT:
+            return data
         try:
-            # Limit the size. Otherwise the kernel could buffer megabytes of unread responses, which Admission cannot
-            # count.
-            return data[transport.socket.send(data[: transport.SEND_LIMIT]) :]
-        except BlockingIOError:
-            pass
+            return data[transport.socket.send(data) :]
         except OSError:
-            return b""  # the connection is lost, and the reactor will notice
+            pass  # Twisted tries again, and tells a transient error, such as ENOBUFS, from a lost connection.
     return data
 
 
@@ -247,7 +247,7 @@ class BoxProtocol(Protocol):
     def held_bytes(self) -> int:
         """Return the memory used by this connection's buffered input and output."""
         waiting_bytes = self._waiting_bytes + BOX_OVERHEAD * len(self._boxes) if self._boxes else 0
-        return len(self._rest) + waiting_bytes + self.unsent_bytes
+        return self._rest.size_bytes + waiting_bytes + self.unsent_bytes
 
     @property
     def read_bytes(self) -> int | None:
@@ -338,7 +338,7 @@ class BoxProtocol(Protocol):
             self._update_partial_box_timer()
         if self._rest or self._boxes or self._is_holding:
             self._waiting_bytes = waiting_bytes + len(data)
-            if len(self._rest) < LONG_BOX_BYTES:
+            if self._rest.size_bytes < LONG_BOX_BYTES:
                 self._report(progressed=consumed > 0)
             else:
                 self._fragment_received(len(data), progressed=consumed > 0)

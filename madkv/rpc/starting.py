@@ -79,7 +79,7 @@ class StartingProtocol(RPCServerProtocol):
             return
         # Without their tags, the requests take effect on the new connection and get no second response.
         boxes = [[field(*each) for each in box.items() if each[0] != ASK] for box in self._replayed.values()]
-        unhandled = b"".join([b"".join(fields) + b"\0\0" for fields in boxes]) + bytes(self._rest)
+        unhandled = b"".join([b"".join(fields) + b"\0\0" for fields in boxes]) + b"".join(self._rest)
         successor = self.hand_over(service)
         if successor is not None and self._has_spoken:
             successor.dataReceived(unhandled)

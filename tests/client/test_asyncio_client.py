@@ -224,7 +224,7 @@ async def test_a_response_may_arrive_in_chunks() -> None:
         for at in range(0, len(data), 65_537):
             piece = data[at : at + 65_537]
             peer.writer.write(piece)
-            while len(connection._partial) < at + len(piece) and not first.done():
+            while connection._partial.size_bytes < at + len(piece) and not first.done():
                 await asyncio.sleep(0)
             if at < 3 * 65_537:
                 skip(ATTEMPT_SECONDS_MAX / 2)  # in total, this exceeds a call's timeout

@@ -1,9 +1,11 @@
 """The base protocol: time and memory bounds, backpressure, and direct socket writes."""
 
+import errno
 import random
 from collections import deque
 from collections.abc import Callable
 from typing import Any
+from unittest import mock
 
 from twisted.internet.error import ConnectionAborted
 from twisted.internet.task import Clock
@@ -210,9 +212,9 @@ class BoxProtocolTest(SynchronousTestCase):
         while not self.transport.disconnecting:
             self.protocol.dataReceived(piece)
             sent += len(piece)
-            self.assertLessEqual(len(self.protocol._rest), BOX_BYTES_MAX + READ_BYTES)
+            self.assertLessEqual(self.protocol._rest.size_bytes, BOX_BYTES_MAX + READ_BYTES)
         self.assertLessEqual(sent, BOX_BYTES_MAX + 2 * len(piece))
-        self.assertEqual(self.protocol._rest, b"")
+        self.assertEqual(self.protocol._rest, [])
 
     def test_foreign_protocols_are_identified_in_the_log(self) -> None:
         for data, word in (
@@ -324,6 +326,16 @@ class SocketTest(SocketCase):
             return self.peer.recv(most)
         except BlockingIOError:
             return b""
+
+    def test_data_is_not_skipped_after_a_transient_error(self) -> None:
+        """macOS and the BSDs report ENOBUFS while network buffers are scarce, and the connection stays open."""
+        protocol = Collector(self.clock)
+        self.connect(protocol)
+        with mock.patch("socket.socket.send", side_effect=OSError(errno.ENOBUFS, "No buffer space available")):
+            protocol.send(box(1))
+        protocol.send(box(2))
+        self.reactor.doIteration(0)
+        self.assertEqual(self.read(), box(1) + box(2))
 
     def test_unsent_data_is_freed_on_close(self) -> None:
         """Transport and protocol form a cycle, so their buffers could otherwise linger until garbage collection."""

@@ -1,6 +1,7 @@
 """Boxes and commands are byte-compatible with Twisted's AMP, and respect their limits."""
 
 import re
+import sys
 from collections.abc import Callable
 from typing import Any
 
@@ -18,7 +19,7 @@ from madkv.node.clones import Incarnation
 from madkv.raft.configuration import Configuration, Member
 from madkv.server.registration import Claim
 from madkv.wire import codec, commands
-from madkv.wire.boxes import Box, blob, field, join_blob, parse_boxes, split_blob
+from madkv.wire.boxes import Box, Rest, blob, field, join_blob, parse_boxes, split_blob
 from madkv.wire.commands import COMMANDS
 from tools.fixtures.peers import hello_fields
 
@@ -89,6 +90,36 @@ def test_any_chunking_gives_the_same_boxes(sent: list[Box], sizes: list[int]) ->
         position += size
         rest = rest[parse_boxes(rest, found) :]
     assert found == sent and rest == b""
+
+
+@pytest.mark.parametrize("piece_bytes", [1, 7, 4095, 4096, 65_536, 65_547])
+def test_a_partial_box_is_joined_exactly_when_it_is_complete(piece_bytes: int) -> None:
+    data = blob(b"value", content(70_000 if piece_bytes < 10 else 200_000), field(b"key", b"k"), END)
+    rest = Rest()
+    pieces = [data[at : at + piece_bytes] for at in range(0, len(data), piece_bytes)]
+    assert [rest.joined(piece, BOX_BYTES_MAX) for piece in pieces] == [None] * (len(pieces) - 1) + [data]
+    assert (rest, rest.size_bytes) == ([], 0)
+
+
+@pytest.mark.parametrize("size", INTERESTING_BLOBS)
+def test_a_blob_consists_of_its_chunks_as_fields(size: int) -> None:
+    fields = b"".join(field(*chunk) for chunk in split_blob(b"value", content(size)))
+    assert blob(b"value", content(size), b"before", b"after") == b"before" + fields + b"after"
+
+
+@pytest.mark.skipif(sys.implementation.name != "cpython", reason="needs tracemalloc")
+def test_a_long_value_is_copied_once_into_a_response_and_once_out_of_it() -> None:
+    import tracemalloc
+
+    value = content(MIB)
+    data = codec.answer_value(b"1", value)
+    for work in lambda: codec.answer_value(b"1", value), lambda: codec.take_value(parsed_whole(data)):
+        tracemalloc.start()
+        try:
+            work()
+            assert tracemalloc.get_traced_memory()[1] < 1.2 * MIB
+        finally:
+            tracemalloc.stop()
 
 
 def test_boxes_parse_one_byte_at_a_time() -> None:

@@ -11,7 +11,7 @@ from madkv.model.settings import Settings
 from madkv.raft.configuration import Configuration, Member
 from madkv.server.registration import Assignment
 from madkv.wire import codec, commands, peer
-from madkv.wire.boxes import Box, blob, join_blob, next_field_end, parse_boxes, split_blob
+from madkv.wire.boxes import Box, Rest, blob, join_blob, parse_boxes, split_blob
 from madkv.wire.changes import decode_changes, encode_changes
 from madkv.wire.keys import encode_keys, take_keys
 from madkv.wire.transactions import encode_number
@@ -29,19 +29,18 @@ def boxes(data: bytes) -> None:
     if consumed is not None:
         assert [dict(box) for box in amp.parseString(stream[:consumed])] == whole
     pieces: list[Box] = []
-    rest, needed, is_rejected = b"", 0, False
+    rest, buffer, is_rejected = b"", Rest(), False
     for at in range(0, len(stream), chunk):
         rest += stream[at : at + chunk]
-        before = len(pieces)
+        joined = buffer.joined(stream[at : at + chunk], bytes_max)
         taken = refused(ProtocolError, lambda: parse_boxes(rest, pieces, bytes_max))  # noqa: B023 called at once
         if taken is None:
             is_rejected = True
             break
-        assert len(rest) >= needed or len(pieces) == before, "a box was parsed before the predicted length had arrived"
+        assert joined == (rest if taken else None), "the buffer must wait exactly until a box is complete"
         if taken:
             rest = rest[taken:]
-        needed = next_field_end(rest) if rest else 0
-        assert not rest or needed > len(rest), "buffered bytes must be waiting for more input"
+            assert not buffer.keep(rest), "buffered bytes must be waiting for more input"
     if is_rejected:
         assert consumed is None, "rejected in chunks but accepted in one pass"
     else:
