@@ -121,14 +121,14 @@ def test_the_benchmark_with_rights_runs_its_clients_as_a_restricted_program(tmp_
 
 
 @pytest.mark.parametrize("name", ["madkv-rf3", "etcd-thin"])
-@pytest.mark.parametrize("cell", ["pipe-write", "pipe-read"])
-def test_pipelined_cells_report_results(name: str, cell: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("cell", "keys"), [("pipe-write", 10_000), ("pipe-read", 10_000), ("pipe-read-1m", 67)])
+def test_pipelined_cells_report_results(name: str, cell: str, keys: int, tmp_path: Path) -> None:
     (system,) = (each for each in SYSTEMS if each.name == name)
     needed(system)
     figures = measure(system, CELLS_BY_NAME[cell], 0, settings_in(tmp_path))
-    assert figures["keys"] == 10_000
-    assert figures["calls"] >= 64 and figures["unfinished"] == 0
-    assert figures["latency_us"]["p50"] > 0 and figures["client_cpu_us"] > 0
+    assert figures["keys"] == keys
+    assert figures["calls"] >= (64 if keys == 10_000 else 8) and figures["unfinished"] == 0
+    assert figures["latency_us"]["p50"] > 0 and figures["client_cpu_us"] > 0 and figures["server_cpu_us"] > 0
 
 
 def test_large_calls_respect_flow_control(tmp_path: Path) -> None:

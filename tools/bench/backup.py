@@ -22,8 +22,8 @@ from madkv.local.interrupts import interrupt_on_terminate
 from madkv.model.node_id import NodeId
 from madkv.operate.backups.backup_file import verify
 from madkv.shell.jsonl import format_line
-from tools.bench.cells import cpu_of
 from tools.bench.comparison import table
+from tools.bench.cpu import cpu_of
 from tools.bench.disk import add_data
 from tools.common.entry_point import complain, run_tool
 from tools.common.options import Parser, numbers, whole

@@ -11,10 +11,9 @@ from pathlib import Path
 from typing import Any
 
 import attrs
-import psutil
 
 from madkv.errors import MadKVError
-from tools.bench.cpu import cpu_seconds
+from tools.bench.cpu import cpu_of
 from tools.bench.disk import commit_us, sync_us
 from tools.bench.failover import FREEZE, KILL, measure_pauses
 from tools.bench.peers.launch import Deployment
@@ -97,11 +96,25 @@ _ONLY_PUTS = {
     "requestdistribution": "uniform",
     "recordcount": "100",
 }
+_PIPELINED_VALUES = (
+    ("", "1 KB", 1024, 64),
+    ("-16k", "16 KB", 16_000, 64),
+    ("-100k", "100 KB", 100_000, 16),
+    ("-1m", "1 MB", 1_000_000, 8),
+)
+"""The end of a cell's name, the size of its values in words and in bytes, and its calls in flight."""
 CELLS: tuple[Cell, ...] = (
     *(Cell(letter, f"YCSB {letter.upper()}", letter) for letter in "abcdef"),
     Cell("put-1", "Put 1 KB, 1 client", "a", _ONLY_PUTS, clients=1),
-    Cell("pipe-write", "64 Puts in flight", pipelined=("kind=write", "in-flight=64", "size=1024")),
-    Cell("pipe-read", "64 Gets in flight", pipelined=("kind=read", "in-flight=64", "size=1024")),
+    *(
+        Cell(
+            f"pipe-{kind}{suffix}",
+            f"{call} {size}, {in_flight} in flight",
+            pipelined=(f"kind={kind}", f"in-flight={in_flight}", f"size={size_bytes}"),
+        )
+        for kind, call in (("write", "Put"), ("read", "Get"))
+        for suffix, size, size_bytes, in_flight in _PIPELINED_VALUES
+    ),
 )
 FAILOVER_CELLS = (
     Cell("kill", "the leader is killed", fault=KILL),
@@ -158,17 +171,6 @@ def measure(system: System, cell: Cell, repetition: int, settings: Settings) -> 
         **disk,
         "whole_seconds": round(time.monotonic() - started, 1),
     }
-
-
-def cpu_of(pids: Iterable[int]) -> float:
-    """Return the total CPU seconds of the processes, ignoring any that have exited."""
-    total = 0.0
-    for pid in pids:
-        try:
-            total += cpu_seconds(psutil.Process(pid))
-        except psutil.NoSuchProcess:
-            pass
-    return total
 
 
 def workload_of(cell: Cell, settings: Settings, records: int, seed: int) -> CoreWorkload:
@@ -259,7 +261,7 @@ def run_pipelined(deployment: Deployment, options: Iterable[str], seconds: float
     if not deployment.pipelined:
         raise CellFailed("this store has no pipelined client")
     command = [sys.executable, "-m", "tools.bench.pipelined", *deployment.pipelined, *options]
-    cpu_started = cpu_of(deployment.pids)
+    command += [f"--server={pid}" for pid in deployment.pids]
     try:
         done = subprocess.run(command, capture_output=True, text=True, timeout=seconds + PIPELINE_GRACE_SECONDS)
     except subprocess.TimeoutExpired:
@@ -267,5 +269,4 @@ def run_pipelined(deployment: Deployment, options: Iterable[str], seconds: float
     if done.returncode:
         raise CellFailed(f"the pipelined client failed: {done.stderr.strip() or done.returncode}")
     figures: dict[str, Any] = json.loads(done.stdout)
-    calls = figures["calls"] + figures["keys"]  # server CPU time includes loading
-    return {**figures, "server_cpu_us": (cpu_of(deployment.pids) - cpu_started) / max(1, calls) * 1e6}
+    return figures

@@ -147,7 +147,7 @@ def ratios(record: Record) -> list[str]:
     return [
         "## MadKV, rf 3, relative to each store (Redis: rf 1)",
         "Throughput ratios, except for Put with 1 client: a latency ratio, where lower is better. The "
-        "pipelined rows use one connection and 1 KiB values.",
+        "pipelined rows use one connection.",
         ratio_table(record),
     ]
 
@@ -239,7 +239,6 @@ def rate_sections(record: Record) -> list[str]:
         "## Latency of all calls, median / 99th percentile, ms",
         latency_table(record),
         "## CPU per call, all server processes / client, us",
-        "In the pipelined rows server CPU includes the load phase.",
         cpu_table(record),
         "## Number of runs and their spread, (max - min) / median",
         spread_table(record),

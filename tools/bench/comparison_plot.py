@@ -33,7 +33,7 @@ def draw(record: Record, path: Path) -> None:
         clients = f"YCSB, {record['settings']['clients']} clients"
         panel(grid[0][0], f"{clients}: calls per second", *heights(record, ycsb, throughput), count)
         panel(grid[1][0], f"{clients}: 99th percentile, ms", *heights(record, ycsb, latency("p99"), 1000))
-        pipelined = [cell for cell in cells if cell.pipelined]
+        pipelined = [cell for cell in cells if cell.name in ("pipe-write", "pipe-read")]  # Tables have the other sizes.
         panel(grid[0][1], "calls per second", *heights(record, pipelined, throughput), count)
         single = [cell for cell in cells if cell.by_latency]
         panel(grid[1][1], "median, us", *heights(record, single, latency("p50")), count)
@@ -70,7 +70,7 @@ def heights(
     record: Record, cells: Sequence[Cell], figure: Callable[[Run], float | None], unit: float = 1
 ) -> tuple[list[str], Heights]:
     """Return the categories and each store's heights. A store without data is included so that colours match."""
-    categories = [cell.title.removeprefix("YCSB ") for cell in cells]
+    categories = [cell.title.removeprefix("YCSB ").replace(", ", ",\n") for cell in cells]
     found: dict[str, dict[str, float]] = {}
     for name, system in record["systems"].items():
         medians = [median_of(runs_of(record, name, cell.name), figure) for cell in cells]

@@ -11,7 +11,7 @@ import statistics
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import psutil
 
@@ -40,6 +40,17 @@ def cpu_seconds(process: psutil.Process) -> float:
     """Return the user plus system time of a process so far."""
     times = process.cpu_times()
     return float(times.user + times.system)
+
+
+def cpu_of(pids: Iterable[int]) -> float:
+    """Return the total CPU seconds of the processes, ignoring any that have exited."""
+    total = 0.0
+    for pid in pids:
+        try:
+            total += cpu_seconds(psutil.Process(pid))
+        except psutil.NoSuchProcess:
+            pass
+    return total
 
 
 def client_process(pid: int) -> psutil.Process:

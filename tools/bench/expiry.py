@@ -23,8 +23,9 @@ from madkv.client.aio import AsyncClient
 from madkv.client.blocking import BlockingClient
 from madkv.errors import MadKVError
 from madkv.local.interrupts import interrupt_on_terminate
-from tools.bench.cells import CELLS_BY_NAME, CellFailed, Settings, cpu_of, load_phase, run_phase, workload_of
+from tools.bench.cells import CELLS_BY_NAME, CellFailed, Settings, load_phase, run_phase, workload_of
 from tools.bench.comparison import table
+from tools.bench.cpu import cpu_of
 from tools.bench.disk import add_data
 from tools.bench.peers.launch import Deployment
 from tools.bench.run import BenchError

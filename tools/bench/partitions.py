@@ -25,8 +25,8 @@ from madkv.model.node_id import NodeId
 from madkv.operate.admin import transfer_to
 from madkv.operate.admin_client import AdminClient
 from madkv.status.query import ask_status
-from tools.bench.cells import cpu_of
 from tools.bench.comparison import table
+from tools.bench.cpu import cpu_of
 from tools.bench.disk import add_data
 from tools.bench.pipelined import key_of
 from tools.common.checkout import ROOT

@@ -17,6 +17,7 @@ from twisted.internet import selectreactor, task
 from twisted.internet.defer import Deferred, gatherResults
 
 from madkv.client.api import TwistedClient
+from tools.bench.cpu import cpu_of
 from tools.bench.pipeline import Figures, Pipeline
 from tools.bench.workload import VALUE_CHARACTERS
 from tools.common.entry_point import complain, run_tool
@@ -40,7 +41,7 @@ class Target(Protocol):
 
     async def connect(self) -> None: ...
 
-    def put(self, key: bytes, value: bytes) -> Deferred[bool]: ...
+    def put(self, key: bytes, value: bytes) -> Deferred[Any]: ...
 
     def get(self, key: bytes) -> Deferred[bytes | None]: ...
 
@@ -103,8 +104,8 @@ async def measure(reactor: Any, options: argparse.Namespace) -> Figures:
         if answer is None or len(answer) != options.size:
             raise IncorrectResponse(f"a record of {options.size} bytes was read as {answer and len(answer)} bytes")
 
-    def check_found(found: bool) -> None:
-        if not found:
+    def check_found(found: bool | None) -> None:
+        if found is False:
             raise IncorrectResponse("a previously stored record was reported missing")
 
     def write() -> Deferred[Any]:
@@ -115,12 +116,14 @@ async def measure(reactor: Any, options: argparse.Namespace) -> Figures:
 
     pipeline = Pipeline(reactor, write if options.kind == "write" else read, options.in_flight)
     cpu_started = time.process_time()
+    servers_cpu_started = cpu_of(options.server)
     running = pipeline.open(options.rate, options.seconds) if options.rate else pipeline.closed(options.seconds)
     figures = await running
     cpu_us = (time.process_time() - cpu_started) / max(1, figures["calls"]) * 1e6
+    servers_cpu_us = (cpu_of(options.server) - servers_cpu_started) / max(1, figures["calls"]) * 1e6
     if not figures["unfinished"]:
         await target.close()
-    return {**figures, "keys": count, "client_cpu_us": cpu_us}
+    return {**figures, "keys": count, "client_cpu_us": cpu_us, "server_cpu_us": servers_cpu_us}
 
 
 def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
@@ -135,6 +138,7 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--rate", type=float, default=0, help="calls per second, 0 for a closed loop (the default)")
     parser.add_argument("--seconds", type=float, default=20, help="duration (default: %(default)s)")
     parser.add_argument("--seed", type=whole, default=1, help="(default: %(default)s)")
+    parser.add_argument("--server", type=whole, action="append", default=[], help="a process whose CPU time counts")
     options = parser.parse_args(argv)
     if not (1 <= options.in_flight <= IN_FLIGHT_MAX and 1 <= options.size <= SIZE_MAX):
         parser.error(f"in-flight must be 1 to {IN_FLIGHT_MAX}, size 1 to {SIZE_MAX}")

@@ -72,6 +72,7 @@ class Load:
             client = PipelinedEtcd(self._reactor, self._address)
             await client.connect()
             self._client = client
+        exists: bool | None
         try:
             if calls.reads:
                 exists = await client.get(key) is not None
@@ -82,7 +83,7 @@ class Load:
             self._failed += 1
             self._client = None if self._client is client else self._client
             return
-        if not exists and not calls.may_miss:
+        if exists is False and not calls.may_miss:
             raise IncorrectResponse(f"the stored key {key!r} was reported missing")
 
 

@@ -89,10 +89,10 @@ class PipelinedEtcd:
         host, port = parse_address(self._address)
         await connectProtocol(TCP4ClientEndpoint(self._reactor, host, port), self._protocol)
 
-    def put(self, key: bytes, value: bytes) -> Deferred[bool]:
-        """Set the value; fires with whether the key existed."""
-        message = etcd.PutRequest(key=key, value=value, prev_kv=True).SerializeToString()
-        return self._protocol.call(etcd.PUT, message).addCallback(_existed)
+    def put(self, key: bytes, value: bytes) -> Deferred[None]:
+        """Set the value. To tell whether the key existed, etcd would have to read and send its old value."""
+        message = etcd.PutRequest(key=key, value=value).SerializeToString()
+        return self._protocol.call(etcd.PUT, message).addCallback(lambda _: None)
 
     def get(self, key: bytes) -> Deferred[bytes | None]:
         """Read a key; fires with its value, or None."""
@@ -105,10 +105,6 @@ class PipelinedEtcd:
         closed: Deferred[None] = Deferred()
         self._reactor.callLater(0, closed.callback, None)
         return closed
-
-
-def _existed(response: bytes) -> bool:
-    return bool(etcd.PutResponse.FromString(response).HasField("prev_kv"))
 
 
 def _value(response: bytes) -> bytes | None:

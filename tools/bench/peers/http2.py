@@ -26,7 +26,7 @@ class RpcError(Exception):
     """A call or the connection failed; the message gives the peer's reason."""
 
 
-def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
+def frame(kind: int, flags: int, stream: int, payload: bytes | memoryview = b"") -> bytes:
     """Encode a frame."""
     return struct.pack("!IBI", len(payload) << 8 | kind, flags, stream) + payload
 
@@ -46,7 +46,7 @@ class Connection:
         self._stream_windows: dict[int, int] = {}
         """Remaining send window of each stream whose request is not yet fully sent."""
         self._frame_bytes = FRAME_BYTES_DEFAULT
-        self._unsent: deque[tuple[int, bytes]] = deque()
+        self._unsent: deque[tuple[int, memoryview]] = deque()
         self._messages: dict[int, list[bytes]] = {}
         self._received = b""
         self._consumed = 0
@@ -75,7 +75,7 @@ class Connection:
             self._window -= len(body)
             return stream, opening + struct.pack("!IBI", len(body) << 8 | DATA, END_STREAM, stream) + body
         self._stream_windows[stream] = self._initial_stream_window
-        self._unsent.append((stream, body))
+        self._unsent.append((stream, memoryview(body)))
         return stream, opening + self._send_what_fits()
 
     def receive(self, data: bytes) -> tuple[list[tuple[int, bytes]], bytes]:
