@@ -51,6 +51,7 @@ def _allows_many_open_files() -> bool:
 
 
 REQUIREMENTS = {
+    "btrfs": _program("mkfs.btrfs", package="btrfs-progs"),
     "compiler": Requirement(compiler, "no C compiler (on Debian, install gcc and libc6-dev)"),
     "chromium": Requirement(find_chromium, "no chromium (on Debian, install chromium)"),
     "FUSE": Requirement(

@@ -2,22 +2,22 @@
 
 import errno
 import fcntl
-import logging
 import os
 import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from madkv.host.sync import sync
 from madkv.storage import directory, files
-from madkv.storage.directory import Directory, WrongDirectory, locked_for_reading
-from madkv.storage.files import file_system, reserve
+from madkv.storage.directory import WrongDirectory, locked_for_reading
+from madkv.storage.files import file_system, file_system_warning, free_bytes, reserve
 from tests.needs import need_linux
-from tools.fixtures.stores import DISK, opened
+from tools.fixtures.stores import opened
 
 HOLD = """
 import lmdb, sys
@@ -64,15 +64,18 @@ def test_macos_flushes_the_drive_cache(tmp_path: Path, monkeypatch: pytest.Monke
 
 
 def test_the_file_system_type_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    device = os.stat(tmp_path).st_dev
+    """The table has another device number than the directory, as for a subvolume of Btrfs."""
+    need_linux("the table of mounts in /proc")
+    command = ["findmnt", "--noheadings", "--output=ID", "--target", tmp_path]
+    number = subprocess.run(command, capture_output=True, text=True, check=True).stdout.split()[-1]
     mounts = tmp_path / "mountinfo"
     mounts.write_text(
-        "22 1 0:999 / /proc rw - proc proc rw\n"
-        f"36 22 {os.major(device)}:{os.minor(device)} /a\\040b {tmp_path} rw,noatime shared:1 - nfs4 host:/a rw\n"
+        "9999999 1 0:999 / /proc rw - proc proc rw\n"
+        f"{number} 22 0:998 /a\\040b {tmp_path} rw,noatime shared:1 - nfs4 host:/a rw\n"
     )
     monkeypatch.setattr(files, "_MOUNTS", mounts)
     assert file_system(tmp_path) == "nfs4"
-    mounts.write_text("22 1 0:999 / /proc rw - proc proc rw\n")
+    mounts.write_text("9999999 1 0:999 / /proc rw - proc proc rw\n")
     assert file_system(tmp_path) == ""
     mounts.unlink()
     assert file_system(tmp_path) is None
@@ -105,15 +108,30 @@ def test_a_local_store_opens_next_to_tools_that_read_it(open_elsewhere: Path) ->
     opened(str(open_elsewhere)).close()
 
 
-def test_a_network_file_system_is_warned_about(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize(
+    ("kind", "text"),
+    [
+        ("nfs", " is on a network file system (nfs): keep a node's data on a local disk"),
+        ("zfs", "/data.mdb is copy-on-write (zfs), so a full disk would also stop reads and deletes: give its dataset"),
+    ],
+)
+def test_an_unsuitable_file_system_is_warned_about(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, text: str
 ) -> None:
-    """The node still starts."""
-    Directory(tmp_path / "local", None, "n", DISK).close()
-    assert not caplog.records
-    monkeypatch.setattr(directory, "file_system", lambda path: "nfs")
-    store = opened(str(tmp_path / "far"))
-    store.close()
-    (warning,) = caplog.records
-    assert warning.levelno == logging.WARNING
-    assert warning.getMessage().startswith(f"{tmp_path}/far is on a network file system (nfs): keep a node's data on a")
+    monkeypatch.setattr(files, "file_system", lambda path: "ext4")
+    assert not file_system_warning(tmp_path / "data.mdb")
+    monkeypatch.setattr(files, "file_system", lambda path: kind)
+    assert file_system_warning(tmp_path / "data.mdb").startswith(f"{tmp_path}{text}")
+
+
+def test_the_free_space_of_a_file_is_what_its_project_quota_leaves(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """XFS and ext4 report such a quota only for directories."""
+
+    def statvfs(path: Path) -> SimpleNamespace:
+        return SimpleNamespace(f_blocks=1000, f_frsize=512, f_bavail=2 if path == tmp_path else 1000)
+
+    (tmp_path / "file").touch()
+    monkeypatch.setattr(os, "statvfs", statvfs)
+    assert free_bytes(tmp_path / "file") == free_bytes(tmp_path) == 1024
