@@ -103,6 +103,7 @@ class Status(TypedDict, total=False):
     pairs: int
     pair_bytes: int
     data_bytes: int
+    page_bytes: int
     log_bytes: int
     live_bytes: int
     preload_bytes_max: int

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from madkv.errors import MadKVError
-from madkv.limits import MIB
+from madkv.limits import KIB, MIB
 from madkv.model.ranges import KeyRange
 from madkv.operate import spread
 from madkv.operate.backups import layout
@@ -62,6 +62,13 @@ def test_the_estimate_is_near_the_measured_disk_space(value_bytes: int, pairs: i
     assert 0.95 < (footprint.kept_bytes + footprint.log_bytes) / (measured_mib * MIB) < 1.15
 
 
+def test_the_estimate_uses_the_largest_pages_of_the_machines() -> None:
+    """A value of 9 KB takes three pages of 4 KiB, or one of 16 KiB. Version 0.9.0 reports no size."""
+    for statuses, size_bytes in ({"a": {}, "b": None}, 12 * KIB), ({"a": {}, "b": {"page_bytes": 16 * KIB}}, 16 * KIB):
+        ranges = layout._measure([b""], [(b"key", bytes(9000), 0)], layout._page_size(statuses))
+        assert ranges[b""].page_bytes == size_bytes
+
+
 def test_six_machines_hold_what_three_cannot() -> None:
     assert shortages([800, 800], 3, [1000] * 6) == []
     assert shortages([800, 800], 3, [1000] * 3) == [f"kv{number} lacks 878.0 MiB for s0 s1" for number in range(3)]
@@ -75,7 +82,9 @@ def test_a_large_partition_needs_enough_large_disks() -> None:
 
 
 def test_the_footprints_follow_the_splits_of_both_store_and_backup() -> None:
-    ranges = layout._measure([b"", b"c", b"m", b"x"], [(key, b"", 0) for key in (b"a", b"m", b"n", b"x", b"y", b"z")])
+    ranges = layout._measure(
+        [b"", b"c", b"m", b"x"], [(key, b"", 0) for key in (b"a", b"m", b"n", b"x", b"y", b"z")], 4096
+    )
     keys, footprints = layout._after_splits({b"": 0, b"m": 1}, [b"x", b"m", b"c"], ranges)
     assert keys == [b"x", b"c"] and [each.record_bytes // 15 for each in footprints] == [1, 2, 3, 0]
 
@@ -83,7 +92,9 @@ def test_the_footprints_follow_the_splits_of_both_store_and_backup() -> None:
 def test_interleaved_partitions_become_contiguous_ones_of_similar_size() -> None:
     groups = [(KeyRange(b"", b"b"), KeyRange(b"c", b"d")), (KeyRange(b"b", b"c"), KeyRange(b"d"))]
     summary = Summary(points=[(BackupPoint("", each, 1, 1, TIME), 0, 0) for each in groups])
-    ranges = layout._measure([b"", b"b", b"c", b"d"], [(key, b"", 0) for key in (b"a", b"b", b"c", b"d", b"e", b"f")])
+    ranges = layout._measure(
+        [b"", b"b", b"c", b"d"], [(key, b"", 0) for key in (b"a", b"b", b"c", b"d", b"e", b"f")], 4096
+    )
     assert layout._split_keys(summary, ranges, {b"": 0}) == [b"d"]
     assert layout._split_keys(summary, ranges, {b"": 0, b"b": 1, b"c": 0, b"d": 1}) == []
 
@@ -95,7 +106,7 @@ def test_a_store_with_the_same_interleaved_ranges_gets_only_the_later_splits() -
         (KeyRange(b"f"),),
     ]
     summary = Summary(points=[(BackupPoint("", each, 1, 1, TIME), 0, 0) for each in groups])
-    ranges = layout._measure([b"", b"b", b"c", b"d", b"f"], [(b"%c" % key, b"", 0) for key in b"abcdef"])
+    ranges = layout._measure([b"", b"b", b"c", b"d", b"f"], [(b"%c" % key, b"", 0) for key in b"abcdef"], 4096)
     assert layout._split_keys(summary, ranges, {b"": 0, b"b": 1, b"c": 0, b"d": 1}) == [b"f"]
 
 

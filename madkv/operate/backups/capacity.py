@@ -8,7 +8,9 @@ import attrs
 from madkv.limits import KIB, MIB
 from madkv.model.wording import counted, size
 
-PAGE_BYTES, PAGE_HEADER_BYTES, RECORD_OVERHEAD_BYTES = 4096, 16, 14
+PAGE_BYTES = 4096
+"""The usual size of LMDB's pages, which is assumed for machines that do not report theirs."""
+PAGE_HEADER_BYTES, RECORD_OVERHEAD_BYTES = 16, 14
 TTL_ROW_BYTES, TTL_ROWS = 24, 3
 """A key with a TTL is also in two indexes, whose pages are not full."""
 EMPTY_BYTES, RESERVE_SHARE, RESERVE_BYTES_MAX = 13 * MIB, 8, 64 * MIB
@@ -30,15 +32,17 @@ class Footprint:
     record_bytes: int = 0
     short_bytes: int = 0
 
-    def add(self, key_bytes: int, value_bytes: int, *, has_ttl: bool = False, count: int = 1) -> None:
-        """Account for `count` pairs of this size."""
+    def add(
+        self, key_bytes: int, value_bytes: int, page_size: int = PAGE_BYTES, *, has_ttl: bool = False, count: int = 1
+    ) -> None:
+        """Account for `count` pairs of this size, on pages of `page_size` bytes."""
         record = key_bytes + value_bytes + RECORD_OVERHEAD_BYTES
-        if (per_page := (PAGE_BYTES - PAGE_HEADER_BYTES) // record) > 1:
+        if (per_page := (page_size - PAGE_HEADER_BYTES) // record) > 1:
             # When sorted keys split a page, its last record moves to the new one. Appends avoid that, but a restore
             # cannot count on them: its keys may arrive below stored ones, and machines of version 0.5.0 do not append.
-            pages = PAGE_BYTES // (per_page - 1)
+            pages = page_size // (per_page - 1)
         else:
-            pages = -(-(record + PAGE_HEADER_BYTES) // PAGE_BYTES) * PAGE_BYTES
+            pages = -(-(record + PAGE_HEADER_BYTES) // page_size) * page_size
         self.page_bytes += count * (pages + has_ttl * TTL_ROWS * (key_bytes + TTL_ROW_BYTES))
         self.record_bytes += count * record
         self.short_bytes += count * record * (record <= SHORT_BYTES_MAX)

@@ -20,7 +20,7 @@ from madkv.model.spread import COPIES
 from madkv.operate import spread
 from madkv.operate.admin_client import POLL_SECONDS, AdminClient
 from madkv.operate.backups.backup_file import Record, Summary
-from madkv.operate.backups.capacity import EMPTY_BYTES, Fit, Footprint
+from madkv.operate.backups.capacity import EMPTY_BYTES, PAGE_BYTES, Fit, Footprint
 from madkv.operate.queries import key_text
 from madkv.status import partitions
 from madkv.status.machines import is_partitioned, machines_of, spread_of
@@ -53,7 +53,7 @@ def plan(admin: AdminClient, summary: Summary, records: Iterable[Record], *, che
         raise MadKVError(f"{absent[0]} does not respond: start or remove it first")
     admin.fetch_latest_map()
     owners = dict(zip(admin.map.starts, admin.map.owners, strict=True))
-    ranges = _measure(sorted(owners.keys() | _owners_in(summary).keys()), records)
+    ranges = _measure(sorted(owners.keys() | _owners_in(summary).keys()), records, _page_size(statuses))
     splitting = facts.get("splitting", "").encode("latin-1")
     wanted = _split_keys(summary, ranges, owners)
     if splitting and splitting not in wanted:
@@ -125,7 +125,7 @@ def advise(statuses: Statuses, store_partitions: int, summary: Summary) -> None:
         return
     share = Footprint()
     for _, pairs, size_bytes in summary.points:
-        share.add(0, size_bytes // max(1, pairs), count=pairs // store_partitions)
+        share.add(0, size_bytes // max(1, pairs), _page_size(statuses), count=pairs // store_partitions)
     if (spread_of(statuses) or {}).get("copies") or Fit([share] * store_partitions, 0, room).shortages():
         tell(
             f"the backup has {len(summary.points)} partitions and this store has {store_partitions}, so the pairs may "
@@ -145,15 +145,20 @@ def _room(statuses: Statuses) -> dict[str, int]:
     return room
 
 
+def _page_size(statuses: Statuses) -> int:
+    """Return the largest size of the nodes' pages, in bytes. Many ARM machines have more than 4 KiB."""
+    return max((status or {}).get("page_bytes", PAGE_BYTES) for status in statuses.values())
+
+
 def _owners_in(summary: Summary) -> Owners:
     return {each.start: number for number, (point, _, _) in enumerate(summary.points) for each in point.ranges}
 
 
-def _measure(starts: Sequence[bytes], records: Iterable[Record]) -> dict[bytes, Footprint]:
+def _measure(starts: Sequence[bytes], records: Iterable[Record], page_size: int) -> dict[bytes, Footprint]:
     """Return the footprint of each range. `starts` are sorted, and so is the result."""
     footprints = [Footprint() for _ in starts]
     for key, value, ttl_ms in records:
-        footprints[bisect_right(starts, key) - 1].add(len(key), len(value), has_ttl=ttl_ms > 0)
+        footprints[bisect_right(starts, key) - 1].add(len(key), len(value), page_size, has_ttl=ttl_ms > 0)
     return dict(zip(starts, footprints, strict=True))
 
 
