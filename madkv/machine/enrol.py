@@ -15,7 +15,7 @@ from madkv.limits import ATTEMPT_SECONDS_MAX
 from madkv.machine.decision import STARTING_SECONDS_MAX
 from madkv.model.addresses import Address, show_address
 from madkv.model.advice import unreachable_store
-from madkv.pki.authority import CA, DEFAULT_CLIENT, EPOCH, FOREVER, files, has_signed
+from madkv.pki.authority import CA, DEFAULT_CLIENT, EPOCH, FOREVER, files, suits_as_anchor
 from madkv.pki.invitations import Secret, fingerprint
 from madkv.pki.machine_certificates import own_key
 from madkv.pki.refresh import ask_machine, fetch_chain, refresh
@@ -47,8 +47,8 @@ def redeem(staging: Path, address: Address, secret: str, *, is_machine: bool) ->
     path = staging / (f"{CA}.key" if is_machine else f"{DEFAULT_CLIENT}.pem")
     write_durably(path, codec.take_answer_field(response, b"pem").decode())
     path.chmod(0o600)
-    if not is_machine and (authority != chain[-1] or not has_signed(authority, authority)):
-        refresh(staging, address)  # The store has replaced its CA, before or since the invitation.
+    if not is_machine and (authority != chain[-1] or not suits_as_anchor(authority)):
+        refresh(staging, address)  # For example, the store has replaced its CA since the invitation.
     return chain
 
 

@@ -54,6 +54,7 @@ FOREVER = datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC)
 """RFC 5280's value for a certificate that does not expire."""
 ONE_DAY = datetime.timedelta(days=1)
 _CA_NAME = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "MadKV CA")])
+_NO_INTERMEDIATES = x509.BasicConstraints(ca=True, path_length=0)
 
 AuthorityKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey | ed25519.Ed25519PrivateKey
 
@@ -95,10 +96,11 @@ class Authority:
         """Return the certificate that holders of this CA's certificates should trust.
 
         After a store has replaced its CA, the previous CA has signed this one under the same name. By default, OpenSSL
-        accepts only a chain that ends in a self-signed certificate, so this returns one for the same key.
+        accepts only a chain that ends in a self-signed certificate, so this returns one for the same key. See
+        `suits_as_anchor` for the other case.
         """
         own = self.certificate
-        if own.issuer != own.subject or has_signed(own, own):
+        if suits_as_anchor(own):
             return own
         return authority_certificate(self.key, own.not_valid_before_utc, own.not_valid_after_utc, own.subject)
 
@@ -163,11 +165,12 @@ def authority_certificate(
     name: x509.Name = _CA_NAME,
     serial: int | None = None,
     signer: Authority | None = None,
+    path_length: int | None = None,
 ) -> x509.Certificate:
     """Return the certificate of a CA. By default it is self-signed, and its serial number is random."""
     builder = (
         x509.CertificateBuilder(name, name, key.public_key(), serial or x509.random_serial_number(), begins, ends)
-        .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+        .add_extension(x509.BasicConstraints(ca=True, path_length=path_length), critical=True)
         .add_extension(_usage(signs=True), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
     )
@@ -175,6 +178,20 @@ def authority_certificate(
         return builder.sign(key, _digest_for(key))
     # Only the key identifiers distinguish two CAs with the same name.
     return builder.add_extension(signer.key_id, critical=False).sign(signer.key, _digest_for(signer.key))
+
+
+def suits_as_anchor(authority: x509.Certificate) -> bool:
+    """Return whether programs should trust a CA's certificate as it is, rather than a new one for the same key.
+
+    A store's first CA has a path length of 0 if it is derived from a secret, or was made by version 0.9.0 or earlier.
+    Go counts the links to later CAs towards that, contrary to RFC 5280.
+    """
+    if authority.issuer != authority.subject:
+        return True
+    is_of_store = authority.subject == _CA_NAME and authority.not_valid_after_utc == FOREVER
+    if is_of_store and _NO_INTERMEDIATES in (each.value for each in authority.extensions):
+        return False
+    return has_signed(authority, authority)
 
 
 def has_signed(issuer: x509.Certificate, certificate: x509.Certificate) -> bool:

@@ -81,9 +81,10 @@ class MachineCertificates:
             write_durably(self.directory / f"{CA}.pem", ca.public_bytes(Encoding.PEM).decode())
         uris = [f"{SCHEME}{OPERATOR}/{ascii_host(hosts[0])}", *map(name_of, nodes)]
         links = [link for known, link in links_in(read_table(self.directory)).items() if known != hash_of(ca)]
-        # The current CA comes last, because version 0.1.0 checks an invitation's fingerprint only against the last
-        # certificate of the chain.
-        chain = authority.certify(key.public_key(), uris, hosts, since=EPOCH), *links, ca
+        # Java needs each certificate to be followed by its issuer. The current CA also comes last, because that is
+        # where MadKV looks for it when it enrols.
+        issuers = [ca, *reversed(links), ca] if links else [ca]
+        chain = authority.certify(key.public_key(), uris, hosts, since=EPOCH), *issuers
         text = "".join(each.public_bytes(Encoding.PEM).decode() for each in chain)
         write_durably(self.directory / f"{DEFAULT_CLIENT}.pem", text)
 
@@ -122,7 +123,7 @@ def derive_authority(secret: str) -> tuple[x509.Certificate, AuthorityKey]:
     """Derive a CA from a shared secret. The result is identical on every machine, as Ed25519 is deterministic."""
     seed = Scrypt(b"MadKV CA 1", length=32, n=2**14, r=8, p=1).derive(secret.encode())
     key = ed25519.Ed25519PrivateKey.from_private_bytes(seed)
-    return authority_certificate(key, EPOCH, FOREVER, serial=1), key
+    return authority_certificate(key, EPOCH, FOREVER, serial=1, path_length=0), key  # as in every version
 
 
 def copy_authority(directory: Path, staging: Path) -> None:

@@ -22,7 +22,7 @@ from madkv.host import console
 from madkv.limits import ATTEMPT_SECONDS_MAX, RETRY_SECONDS_MAX, TLS_RETRY_SECONDS_MAX
 from madkv.model.addresses import Address, parse_store_addresses, show_address
 from madkv.model.backoff import Backoff
-from madkv.pki.authority import CA, DEFAULT_CLIENT, DIRECTORY, files, has_signed
+from madkv.pki.authority import CA, DEFAULT_CLIENT, DIRECTORY, files, has_signed, suits_as_anchor
 from madkv.pki.rotation import hash_of
 from madkv.rpc.unverified import UnverifiedConnection
 from madkv.storage.directory import write_durably
@@ -69,7 +69,7 @@ def refresh(directory: Path, address: Address) -> str:
             f"the CA of {show_address(address)} does not descend from the one in {path}: it is in another store, or "
             "has not caught up. Nothing was changed"
         )
-    if newest.issuer == newest.subject and not has_signed(newest, newest):
+    if not suits_as_anchor(newest):
         newest = _self_signed(newest, address, mine)
     if trusted == [newest]:
         return f"{path} already has the newest CA, {hash_of(newest).hex()}"
@@ -107,10 +107,11 @@ def _self_signed(link: x509.Certificate, address: Address, mine: TLSFiles) -> x5
         why = "it runs an older version of MadKV"
     except (MadKVError, OSError, ValueError) as error:
         why = str(error)
-    console.tell(
-        f"warning: {show_address(address)} gave no self-signed certificate of its CA: {why}. MadKV's clients need "
-        "none; for other TLS clients, run `madkv certificates --refresh HOST:PORT` later"
-    )
+    if not has_signed(link, link):
+        console.tell(
+            f"warning: {show_address(address)} gave no self-signed certificate of its CA: {why}. MadKV's clients need "
+            "none; for other TLS clients, run `madkv certificates --refresh HOST:PORT` later"
+        )
     return link
 
 

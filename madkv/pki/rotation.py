@@ -1,7 +1,7 @@
 """The files with which a `madkv start` machine follows changes of its store's CA.
 
-Each CA signs the certificate of the next, under the same name. Such *links* are self-issued, so they do not count
-towards the path length. A machine presents all of them, and a program that trusts any earlier CA can follow them.
+Each CA signs the certificate of the next, under the same name. A machine presents all of these *links*, and a
+program that trusts any earlier CA can follow them.
 
     machines.json    the rights table without its programs: machines' keys, and the certificates of all CAs
     next-HASH.key    the key of a CA that this machine has created or fetched, but does not use yet
