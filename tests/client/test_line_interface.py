@@ -89,6 +89,21 @@ def test_only_spaces_and_line_ends_separate_words(server: ServerProcess, asked: 
         run(server.address, b"DELETE sp\n")
 
 
+def test_a_gap_that_separates_no_words_is_named(server: ServerProcess) -> None:
+    lines = {
+        b"PUT a\tb": b"has a tab,",
+        b"GET\ta": b"has a tab,",
+        b"PUT a\xc2\xa0b": b"has a no-break space,",
+        b"PUT\xa0a\xa0b": b"has a no-break space,",
+        "SCAN a\u3000b".encode(): b"has the character '\\u3000',",
+        "PUT à".encode(): b"too few words",
+    }
+    complaints = run(server.address, b"\n".join(lines)).stderr.splitlines()
+    for complaint, expected in zip(complaints, lines.values(), strict=True):
+        assert expected in complaint
+    assert b"space" not in complaints[-1]
+
+
 # --- Comments, extra words and encodings ------------------------------------------------------------------------------
 
 
