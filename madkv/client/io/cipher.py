@@ -48,7 +48,7 @@ class Cipher:
         self.tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=host.removesuffix("."))
 
     def handshake(self, sock: socket.socket, received: bytes, has_priority: bool = False) -> bool:
-        """Advance the handshake, and return whether it is complete. Raises TLSError, or OSError from `send`."""
+        """Advance the handshake, and return whether it is complete. Raises TLSError, or OSError from `sendall`."""
         if received:
             self._incoming.write(received)
         is_complete = False
@@ -63,7 +63,7 @@ class Cipher:
         data = self._outgoing.read()
         if has_priority and not received:
             data = with_priority(data)
-        sock.send(data)  # the send buffer of a new connection has room for all of it
+        sock.sendall(data)  # This fails the connection unless its empty send buffer has room for all of it.
         return is_complete
 
     def _send_alert(self, sock: socket.socket) -> None:
