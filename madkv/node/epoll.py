@@ -26,8 +26,8 @@ ITERATION_SECONDS = 0.02
 """Roughly how long one iteration handles socket events before timers, such as heartbeats, get to run."""
 WAIT_SECONDS_MAX = 3600.0
 """The longest poll timeout. epoll rejects more than 24 days."""
-TWISTED_MAX = 26, 10
-"""The latest Twisted release that DaemonReactor was tested with."""
+TWISTED_YEAR_MAX = 26
+"""The latest year of Twisted's releases that setup.py allows."""
 PRIVATE = (
     *("_cancellations", "_disconnectSelectable", "_doReadOrWrite", "_justStopped", "_newTimedCalls"),
     *("_pendingTimedCalls", "_poller", "_selectables", "_started"),
@@ -177,12 +177,8 @@ class DaemonReactor(EPollReactor):
 
 def epoll_reactor() -> EPollReactor:
     """Return a DaemonReactor if it is compatible with this Twisted release, or else Twisted's own reactor."""
-    if (version.major, version.minor) <= TWISTED_MAX:
+    if int(version.major) <= TWISTED_YEAR_MAX:
         reactor = DaemonReactor()
         if all(hasattr(reactor, name) for name in PRIVATE):
             return reactor
-    DaemonReactor.log.warn(
-        "this version of MadKV is not tuned for Twisted {version}: it works, but uses a few percent more CPU",
-        version=version.short(),
-    )
     return EPollReactor()

@@ -7,6 +7,7 @@ import sys
 import threading
 import time
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -286,4 +287,36 @@ def test_a_daemon_falls_back_on_an_unknown_twisted_release(module: str, name: st
             assert client.get(b"k") == b"v"
         assert server.stop() == 0
         assert "reactor class: twisted.internet.epollreactor.EPollReactor" in server.output
-        assert "is not tuned for Twisted" in server.output
+        assert "heartbeats have no priority" in server.output
+
+
+def test_the_reactor_accepts_every_twisted_release_that_can_be_installed(monkeypatch: pytest.MonkeyPatch) -> None:
+    (first_refused,) = re.findall(r'"Twisted>=[\d.]+,<(\d+)"', (ROOT / "setup.py").read_text())
+    monkeypatch.setattr(daemon_reactor, "version", SimpleNamespace(major=int(first_refused) - 1, minor=12))
+    assert isinstance(daemon_reactor.epoll_reactor(), daemon_reactor.DaemonReactor)
+
+
+TAC = """
+{first_import}
+from twisted.application import internet, service
+from madkv.server import tap
+
+application = service.Application("shop")
+ticks = iter(range(10**9))
+internet.TimerService(0.05, lambda: print("tick", next(ticks))).setServiceParent(application)
+options = tap.Options()
+options.parseOptions(["--listen", "127.0.0.1:0"])
+tap.makeService(options).setServiceParent(application)
+"""
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("first_import", ["", "from twisted.internet import reactor"])
+def test_a_server_runs_beside_a_timer_in_a_tac_file(tmp_path: Path, first_import: str) -> None:
+    (tac := tmp_path / "shop.tac").write_text(TAC.format(first_import=first_import))
+    with Process([Path(sys.executable).with_name("twistd"), "-n", "--pidfile=", "-y", tac]) as server:
+        with BlockingClient(server.wait_for(r"serving clients on (\S+)")[1]) as client:
+            assert client.get(b"k") is None
+        server.wait_for("tick 3")
+        assert server.stop() == 0
+        assert ("heartbeats have no priority" in server.output) == bool(first_import)

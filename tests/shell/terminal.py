@@ -50,6 +50,11 @@ class Terminal:
         self.process.wait()
         os.close(self._master)
 
+    def hang_up(self) -> None:
+        """Close the terminal, as closing its window does."""
+        with open(os.devnull, "rb") as nothing:
+            os.dup2(nothing.fileno(), self._master, inheritable=False)
+
     def type(self, text: str) -> None:
         """Type text; Enter is \\r."""
         unsent = text.encode()

@@ -3,17 +3,21 @@
 import json
 import os
 import re
+import shlex
 import signal
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 
+import psutil
 import pytest
 
 from madkv import BlockingClient
 from madkv.host.ports import free_ports
 from tests.processes import ROOT, free_address
 from tests.shell.terminal import SECONDS_MAX, Terminal
+from tests.waiting import wait_until
 
 JUST = [str(Path(sys.executable).with_name("just")), "--justfile", str(ROOT / "Justfile")]
 COMMON = "deps build clean kill server client service fuzz bench report"
@@ -90,6 +94,30 @@ def test_ctrl_c_stops_a_foreground_recipe_without_an_error(tmp_path, command, re
             terminal.type("\x03")
         assert terminal.process.wait(SECONDS_MAX) == 128 + signal.SIGINT
         assert not re.search("error|Traceback", terminal.read_rest())
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize(("options", "is_in_shell"), [("", False), ("--secure", False), ("--secure", True)])
+def test_a_node_exits_when_its_window_closes(tmp_path, options, is_in_shell):
+    """With TLS, any other SIGHUP reloads the certificates."""
+    command = [*JUST, "start", "--dir", str(tmp_path / "data"), free_address(), *options.split()]
+    with Terminal(["bash", "--norc"] if is_in_shell else command, tmp_path) as terminal:
+        if is_in_shell:
+            terminal.type(shlex.join(command) + "\r")
+        terminal.wait_for("serving on")
+        children = psutil.Process(terminal.process.pid).children(recursive=True)
+        (node,) = (each for each in children if "madkv.cli" in each.cmdline())
+        try:
+            if options:
+                certificate = tmp_path / "data" / "tls" / "client.pem"
+                before = certificate.read_bytes()
+                node.send_signal(signal.SIGHUP)
+                wait_until(lambda: certificate.read_bytes() != before)
+            terminal.hang_up()
+            node.wait(SECONDS_MAX)
+        finally:
+            with suppress(psutil.NoSuchProcess):
+                node.kill()
 
 
 @pytest.mark.gate

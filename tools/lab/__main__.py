@@ -10,6 +10,7 @@ from typing import Any
 from twisted.internet import reactor as installed
 from twisted.internet.error import CannotListenError
 
+from madkv.host.terminal import Terminal
 from madkv.local.options import whole
 from madkv.node.process import sigint_status
 from tools.common.entry_point import complain, run_tool
@@ -52,6 +53,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     reactor.callWhenRunning(print, f"the laboratory is at {url} until Ctrl-C", flush=True)
     if options.open == "yes" and has_display():
         reactor.callInThread(webbrowser.open, url)
+    Terminal().watch()
     reactor.run()
     return sigint_status()
 
