@@ -40,6 +40,7 @@ def fill_and_halve(machine: StoreProcess) -> None:
 
 def main(disk: Path) -> None:
     subprocess.run(["btrfs", "subvolume", "create", disk / "home"], check=True)  # It has its own device number.
+    subprocess.run(["chattr", "+c", disk / "home"], check=True)  # Compression needs copy-on-write.
     data, backup = disk / "home" / "data", disk.parent / "backup"
     with StoreProcess(data) as machine:
         fill_and_halve(machine)
@@ -53,6 +54,8 @@ def main(disk: Path) -> None:
         assert machine.stop() == 0 and WARNING in machine.output
     subprocess.run(["btrfs", "filesystem", "resize", "max", disk], check=True)  # The compacted copy needs room.
     assert madkv("compact", data).returncode == 0
+    files = subprocess.run(["lsattr", *data.glob("*/*.mdb")], capture_output=True, text=True, check=True).stdout
+    assert ["C" in line.split()[0] for line in files.splitlines()] == [True] * 4, files
     with StoreProcess(data) as machine:
         fill_and_halve(machine)
         assert machine.stop() == 0 and WARNING not in machine.output
