@@ -19,7 +19,7 @@ from madkv.node.clones import Incarnation
 from madkv.raft.configuration import Configuration, Member
 from madkv.server.registration import Claim
 from madkv.wire import codec, commands
-from madkv.wire.boxes import Box, Rest, blob, field, join_blob, parse_boxes, split_blob
+from madkv.wire.boxes import Box, Rest, blob, blob_of_parts, field, join_blob, parse_boxes, split_blob
 from madkv.wire.commands import COMMANDS
 from tools.fixtures.peers import hello_fields
 
@@ -105,6 +105,13 @@ def test_a_partial_box_is_joined_exactly_when_it_is_complete(piece_bytes: int) -
 def test_a_blob_consists_of_its_chunks_as_fields(size: int) -> None:
     fields = b"".join(field(*chunk) for chunk in split_blob(b"value", content(size)))
     assert blob(b"value", content(size), b"before", b"after") == b"before" + fields + b"after"
+
+
+@given(st.lists(st.sampled_from([0, 1, 2, 1000, AMP_VALUE_BYTES_MAX - 1, AMP_VALUE_BYTES_MAX, 150_000]), max_size=6))
+def test_a_blob_of_parts_is_that_of_their_concatenation(sizes: list[int]) -> None:
+    parts = [content(size) for size in sizes]
+    fields = b"".join(field(*chunk) for chunk in split_blob(b"value", b"".join(parts)))
+    assert blob_of_parts(b"value", parts, b"before", b"after") == b"before" + fields + b"after"
 
 
 @pytest.mark.skipif(sys.implementation.name != "cpython", reason="needs tracemalloc")

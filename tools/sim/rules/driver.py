@@ -51,7 +51,7 @@ class Requests:
     ) -> None:
         core, number = self._replica.core, self._begin()
         term, last_index = core.led_term, core.log.last_index
-        data = operation.data if isinstance(operation, Writes) else b""
+        data = bytes(operation.data) if isinstance(operation, Writes) else b""
         self._copies[data] += 1
 
         def answered(result: Any) -> None:
