@@ -26,7 +26,7 @@ MUTATIONS: list[Mutation] = [
         "pki/rotation.py",
         [("        _void_invitations_of_machines(directory)\n", "")],
     ),
-    ("only the newest link shown", "pki/machine_certificates.py", [("since=EPOCH), *links, ca", "since=EPOCH), ca")]),
+    ("only the newest link shown", "pki/machine_certificates.py", [("[ca, *reversed(links), ca]", "[ca]")]),
     ("--refresh trusts any CA", "pki/refresh.py", [(" or not _descends(newest, links, trusted)", "")]),
     (
         "a removal with an outdated table",
