@@ -27,7 +27,7 @@ class Terminal:
         # Only the session leader gets the signal. A shell passes it on to its jobs, but `just` does not.
         if self.has_just_closed(timeout_ms=None) and os.getsid(0) == os.getpgrp():
             os.kill(os.getpid(), signal.SIGHUP)
-        time.sleep(HANGUP_SECONDS)
+        time.sleep(HANGUP_SECONDS)  # A node that outlives this, as after `disown`, must reload on later signals.
         self._descriptor = None
 
     def has_just_closed(self, timeout_ms: int | None = 0) -> bool:
