@@ -221,6 +221,24 @@ class ChangesTest(SynchronousTestCase):
         self.assertEqual([node.core.member for node in group.leaders], [member(2)])
         self.assertEqual(group[2].core.configuration, voters(2))
 
+    def test_a_learner_campaigns_if_its_log_blocks_an_election(self) -> None:
+        """S1 promotes the learner S4, but nobody receives that entry. S2 is elected, reaches only S4, and fails.
+
+        S1 needs the vote of S4, whose log ends in a later term. S3 needs the vote of S1, whose log is longer. So only
+        S4 can win, and its first entry lets a voter succeed it.
+        """
+        group = Group(4, Random(1).randrange, learners=[4])
+        group.elect(1).core.propose_configuration(voters(1, 2, 3, 4))
+        group.settle(without(1))
+        group.elect(2, lambda message: without(1)(message) and (not isinstance(message, Append) or without(3)(message)))
+        self.assertEqual([group[number].core.log.last_term for number in (1, 2, 3, 4)], [1, 2, 1, 2])
+        group.run(6 * ELECTION, without(2))
+        self.assertIn([node.core.member for node in group.leaders], ([member(1)], [member(3)]))
+        self.assertEqual(group.leader.core.commit_index, group.leader.core.log.last_index)
+        self.assertEqual(group.leader.core.configuration, Configuration(members(1, 2, 3), members(4)))
+        group.run(4 * ELECTION, without(1, 3))
+        self.assertEqual(group[4].core.role, Role.FOLLOWER, "the learner keeps campaigning")
+
     def test_a_removed_member_does_not_disrupt_the_group(self) -> None:
         """Section 4.2.3: unaware of its removal, the member requests votes. The others ignore it while they have a
         leader.

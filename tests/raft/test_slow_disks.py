@@ -222,6 +222,19 @@ class SlowDisksTest(SynchronousTestCase):
         self.assertEqual((leader.core.role, leader.core.term), (Role.LEADER, 1))
         self.assertEqual(leader.payloads, [b"value"])
 
+    def test_a_leader_that_hears_a_quorum_rejects_pre_votes_after_a_slow_commit(self) -> None:
+        """Otherwise a follower that returns would win an election with the vote of the healthy leader."""
+        group = SlowGroup(3, {})
+        leader = group.elect(1)
+        group.commit_ticks = dict.fromkeys((1, 2, 3), SLOW)
+        leader.core.propose(b"value")
+        group.advance(SLOW + 2)
+        self.assertTrue(leader.core.peers_may_be_writing)
+        group.commit_ticks = {}
+        group[2].core.campaign()
+        group.settle()
+        self.assertEqual((leader.core.role, leader.core.term), (Role.LEADER, 1))
+
     @pytest.mark.gate
     def test_an_isolated_leader_with_a_hung_disk_eventually_steps_down(self) -> None:
         """The leader's own disk hangs, so it cannot tell whether its peers are busy writing."""

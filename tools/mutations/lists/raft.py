@@ -308,7 +308,7 @@ MUTATIONS: list[Mutation] = [
         "leader cut off never steps down",
         "leadership.py",
         [
-            ("if not state.configuration.is_quorum({*self._active_peers(), state.member}):", "if False:"),
+            ("if state.configuration.is_quorum({*self._active_peers(), state.member}):", "if True:"),
         ],
     ),
     (
@@ -321,12 +321,7 @@ MUTATIONS: list[Mutation] = [
     (
         "leader takes followers that write for dead ones",
         "leadership.py",
-        [
-            (
-                "if state.elapsed >= ELECTION_TICKS and not state.peers_may_be_writing:",
-                "if state.elapsed >= ELECTION_TICKS:",
-            ),
-        ],
+        [("elif not state.peers_may_be_writing:", "else:")],
     ),
     (
         "match index goes back",

@@ -75,6 +75,8 @@ class _Record:
     """The index and term of the last entry that it has acknowledged in that term."""
     eligible: set[tuple[Member, int]] = attrs.Factory(set)
     """The candidates whose logs were up-to-date when they asked, with the terms of their elections."""
+    blocks_election: bool = False
+    """Whether an older log has asked for its PreVote since it last had a leader."""
     mismatches: set[tuple[int, int]] = attrs.Factory(set)
     """The terms of leaders, each with an index at which it has found that it lacks that leader's entry."""
     offered_terms: set[int] = attrs.Factory(set)
@@ -165,6 +167,8 @@ class Referee:
             self._fail(
                 Rule.LATEST_CONFIGURATION, core, what if used != wanted else "uses other members than its log says"
             )
+        if core.leader is not None:
+            record.blocks_election = False
         if core.role is Role.LEADER:
             self._check_leader(core, log)
         self._check_promises(core, record)
@@ -177,7 +181,8 @@ class Referee:
             self._fail(
                 Rule.NEWER_TERM, core, f"moves from term {before} to term {core.term}, which no peer has reported"
             )
-        if core.member not in log.configuration.voters and log.configuration_index <= core.commit_index:
+        may_be_voter = core.member in log.configuration.voters or log.configuration_index > core.commit_index
+        if not may_be_voter and not (record.blocks_election and core.member in log.configuration.learners):
             self._fail(Rule.CAMPAIGN, core, f"campaigns in term {core.term}, although it knows that it is no voter")
         support = record.pre_votes[core.term] | {core.member}
         if before not in record.offered_terms and not is_majority(support, log.configuration):
@@ -204,7 +209,8 @@ class Referee:
 
     def _check_leader(self, core: RaftCore, log: Prefix) -> None:
         term = self._term_led_by(core, core.term)
-        if core.member not in log.configuration.voters and log.configuration_index <= core.commit_index:
+        is_removed = core.member not in log.configuration.voters and log.configuration_index <= core.commit_index
+        if is_removed and log.term_of(core.commit_index) == core.term:
             self._fail(
                 Rule.REMOVED_LEADER, core, f"still leads, although entry {log.configuration_index} has removed it"
             )
@@ -339,6 +345,8 @@ class Referee:
             if (message.last_term, message.last_index) >= (core.log.last_term, core.log.last_index):
                 election = message.campaign_term if isinstance(message, PreVote) else message.term
                 record.eligible.add((message.sender, election))
+            elif isinstance(message, PreVote):
+                record.blocks_election = True
         elif isinstance(message, VoteReply) and message.granted:
             record.votes[message.term].add(message.sender)
         elif isinstance(message, PreVoteReply) and message.granted:

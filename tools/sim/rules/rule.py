@@ -14,7 +14,7 @@ class Rule(Enum):
     ONE_VOTE = "A replica votes for at most one candidate in a term (5.2)"
     UP_TO_DATE = "A replica supports only a candidate whose log is at least as up-to-date as its own (5.4.1)"
     GRANT = "A replica that has neither voted nor a leader in a term votes for an up-to-date candidate (Figure 2)"
-    CAMPAIGN = "Only a voter campaigns, after a majority's PreVotes or the leader's offer (dissertation 9.6)"
+    CAMPAIGN = "A voter, or a learner that blocks an election, campaigns only after PreVotes or an offer (diss. 9.6)"
     ELECTED = "Only a replica with the votes of a majority leads a term (5.2)"
     TRANSFER = "A leader offers its leadership only to a voter that has its whole log (dissertation 3.10)"
     UNDISTURBED = "A replica that returns does not depose a healthy leader (dissertation 9.6)"
