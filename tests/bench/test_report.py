@@ -202,12 +202,26 @@ def test_the_logs_of_an_earlier_version_give_their_sizes_and_kills(tmp_path):
 def test_a_figure_warns_of_runs_that_are_misnamed_distorted_or_not_comparable(tmp_path):
     heads = {
         "bench-10-e-1": "# replicas: 1\n# TLS: no\n# pairs per scan: 254\n# WARNING: records of an earlier run",
+        "bench-10-e-3": "# replicas: 3\n# TLS: yes",
         "bench-10-e-5": "# replicas: 3\n# TLS: yes",
     }
     text = report_of(tmp_path, "p3", heads)
-    assert "in bench-10-e-5, the number of replicas was 3, but the log's name says 5." in text
+    assert "in bench-10-e-5, the number of replicas was 3, but the log's name says 5, so the figures omit it." in text
     assert "in bench-10-e-1, records of an earlier run may distort" in text and "a scan returned 254 pairs" in text
     assert "mixes runs whose logs differ in: TLS." in text
+
+
+def test_a_run_on_a_service_of_another_size_is_in_no_table_or_plot(tmp_path):
+    text = report_of(tmp_path, "p2", {"bench-10-e-1": "# partitions: 3"})
+    assert "the number of partitions was 3, but the log's name says 1, so the figures omit it." in text
+    assert "| 1 server |" not in text and "1 server:" not in text
+    assert not list(tmp_path.glob("plots-p2/*.png"))
+
+
+def test_the_list_of_results_shows_the_command_that_made_a_log(tmp_path):
+    report_of(tmp_path, "p2", {"fuzz-3-yes": "# command: ./justw p2::fuzz 3 yes"})
+    listed = report.listing(PROJECTS["p2"], PROJECTS["p2"].results(tmp_path), tmp_path)
+    assert re.search(r"there +\./justw p2::fuzz 3 yes +\S+/fuzz-3-yes.log", listed)
 
 
 def test_a_logged_command_stays_text(tmp_path):

@@ -18,7 +18,7 @@ from madkv.model.wording import counted
 from tools.bench.plots import draw, points_of
 from tools.bench.projects import PROJECTS, Configuration, Figure, Project, Result, read_result
 from tools.bench.results import KINDS
-from tools.bench.setups import FACTS, FIXME, as_text, cell, doubts, fact_tables, mixture, warnings
+from tools.bench.setups import FACTS, FIXME, as_text, cell, doubts, fact_tables, is_misnamed, mixture, warnings
 from tools.bench.trends import trend
 from tools.common.checkout import ROOT, revision
 from tools.common.entry_point import run_tool
@@ -40,8 +40,10 @@ class ReportError(Exception):
 
 
 def listing(project: Project, results: Mapping[str, Result], logs: Path) -> str:
-    """List every configuration with its command and whether its result is available."""
-    width = max(len(each.command) for each in project.configurations)
+    """List every configuration, whether its result is available, and the command that made it or would make it."""
+    commands = {each.name: each.command for each in project.configurations}
+    commands |= {name: result.facts["command"] for name, result in results.items() if "command" in result.facts}
+    width = max(map(len, commands.values()))
     lines = [f"project {project.number} uses {len(project.configurations)} results:"]
     here = revision()
     for each in project.configurations:
@@ -56,7 +58,7 @@ def listing(project: Project, results: Mapping[str, Result], logs: Path) -> str:
         if result is None and each.is_optional:
             availability = "absent "
             remark += "  (optional)"
-        lines.append(f"  {availability}  {each.command:<{width}}  {each.log(logs)}{remark}")
+        lines.append(f"  {availability}  {commands[each.name]:<{width}}  {each.log(logs)}{remark}")
         if result:
             lines += [f"           warning: {doubt}" for doubt in doubts(each, result)]
     return "\n".join(lines)
@@ -103,6 +105,10 @@ class Report:
     def __init__(self, project: Project, results: Mapping[str, Result], logs: Path, prose: Path, plots: Path) -> None:
         self._project = project
         self._results = results
+        self._plotted = {
+            name: result for name, result in results.items() if not is_misnamed(project.configuration(name), result)
+        }
+        """The results for figures, whose labels come from the logs' names."""
         self._logs = logs
         self._prose = prose
         self._plots = plots
@@ -128,7 +134,7 @@ class Report:
             "log": self._excerpt,
             "table": self._table,
             "figure": self._figure,
-            "trend": lambda name: trend(self._figure_called(name), self._results),
+            "trend": lambda name: trend(self._figure_called(name), self._plotted),
         }
 
         def replace(match: re.Match[str]) -> str:
@@ -169,7 +175,7 @@ class Report:
 
     def _with_warnings(self, text: str, figure: Figure) -> str:
         runs = list(dict.fromkeys(each for series in figure.series for _, each in series.points))
-        return "\n\n".join([text, *warnings(runs, self._results), *mixture(runs, self._results)])
+        return "\n\n".join([text, *warnings(runs, self._results), *mixture(runs, self._plotted)])
 
     def _verdicts(self) -> str:
         runs = [each for each in self._project.configurations if each.kind != "bench"]
@@ -200,7 +206,7 @@ class Report:
             "|---|---|--:|---|--:|--:|--:|--:|--:|",
         ]
         for series in figure.series:
-            for x, run in points_of(series, self._results):
+            for x, run in points_of(series, self._plotted):
                 first = f"| {x} | {series.label} | {run.throughput:,.0f} |"
                 for kind in KINDS:
                     if kind in run.latencies:
@@ -215,8 +221,8 @@ class Report:
     def _figure(self, name: str) -> str:
         figure = self._figure_called(name)
         self._plots.mkdir(parents=True, exist_ok=True)
-        if not draw(figure, self._results, self._plots):
-            return f"*No plot of {figure.name} yet: it has no results.*"
+        if not draw(figure, self._plotted, self._plots):
+            return self._with_warnings(f"*No plot of {figure.name} yet: it has no results.*", figure)
         image = f"![{figure.caption}]({self._plots.name}/{figure.name}.png)"
         return self._with_warnings(f"{image}\n\n*{figure.caption}*", figure)
 

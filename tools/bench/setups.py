@@ -47,6 +47,20 @@ def _table(headings: list[str], rows: list[list[str]]) -> str:
     return "\n".join(f"| {' | '.join(row)} |" for row in [headings, ["---"] * len(headings), *rows])
 
 
+def _named_size(configuration: Configuration) -> tuple[str, str]:
+    """Return what the name of a run of project 2 or 3 counts, and its number."""
+    size = configuration.arguments[0 if configuration.kind == "fuzz" else -1]
+    return "partitions" if configuration.module == "p2" else "replicas", size
+
+
+def is_misnamed(configuration: Configuration, result: Result) -> bool:
+    """Return whether a log shows a service of another size than its name says."""
+    if configuration.module == "p1" or configuration.kind == "testcase":
+        return False
+    counted, size = _named_size(configuration)
+    return result.facts.get(counted, size) != size
+
+
 def doubts(configuration: Configuration, result: Result) -> Iterator[str]:
     """Yield the reasons why a result may not be what its name says."""
     facts = result.facts
@@ -54,12 +68,12 @@ def doubts(configuration: Configuration, result: Result) -> Iterator[str]:
         yield "records of an earlier run may distort the figures; repeat the run on an empty service"
     if configuration.module == "p1" or configuration.kind == "testcase":
         return
-    size = configuration.arguments[0 if configuration.kind == "fuzz" else -1]
-    counted = "partitions" if configuration.module == "p2" else "replicas"
+    counted, size = _named_size(configuration)
     if counted not in facts:
         yield f"only the log's name gives the number of {counted}; confirm it"
     elif facts[counted] != size:
-        yield f"the number of {counted} was {facts[counted]}, but the log's name says {size}"
+        omitted = ", so the figures omit it" if configuration.kind == "bench" else ""
+        yield f"the number of {counted} was {facts[counted]}, but the log's name says {size}{omitted}"
     if configuration.kind == "fuzz" and configuration.arguments[1] == "yes" and "killed" not in facts:
         yield "the log shows no injected crash; if you caused any by hand, say which"
 
