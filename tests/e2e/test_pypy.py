@@ -13,7 +13,6 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from madkv import BlockingClient
 from madkv.limits import KIB, NODE_MEMORY_BYTES
-from madkv.model.node_id import NodeId
 from madkv.operate.admin_client import AdminClient
 from madkv.operate.backups.consistent_read import read_all
 from madkv.storage.data_file import READERS_MAX
@@ -40,9 +39,7 @@ class Store(Machines):
     def __init__(self, root: Path) -> None:
         super().__init__(root, 1, tls=True, partitions=2, splitting=["--splits", "m"])
         self.http = free_address()
-
-    def command(self, node: NodeId) -> list[str]:
-        return [*super().command(node), "--http", self.http, "--log-level", "info"]
+        self.options = "--http", self.http, "--log-level", "info"
 
     def reader_slots(self) -> list[int]:
         """Return how many LMDB reader slots each node holds."""

@@ -17,7 +17,6 @@ class NumberedMachines(Machines):
     def __init__(self, root: Path) -> None:
         super().__init__(root, 5)
         self.addresses = self.shape.managers
-        self._options: tuple[str, ...] = ()
 
     def __enter__(self) -> Self:
         return self
@@ -25,12 +24,9 @@ class NumberedMachines(Machines):
     def directory(self, node: NodeId) -> Path:
         return self.root / str(node.replica)
 
-    def command(self, node: NodeId) -> list[str]:
-        return [*super().command(node), *self._options]
-
     def launch(self, number: int, *options: str) -> None:
         """Start a machine with an empty log. A new one joins the store."""
-        self._options = options
+        self.options = options
         self.log(self.machines[number]).unlink(missing_ok=True)
         self.start(self.machines[number])
 

@@ -3,7 +3,6 @@
 import json
 import os
 import re
-import signal
 import subprocess
 import time
 from collections.abc import Callable, Iterable, Sequence
@@ -12,11 +11,13 @@ from pathlib import Path
 from typing import Any, Self
 from unittest import mock
 
-from tests.processes import ROOT, Process, madkv, madkv_command, patient_queries, wait_until_it_survives
-from tools.harness import forking, released
+from madkv.local.cluster import STATE
+from tests.processes import ROOT, madkv, madkv_command, patient_queries, wait_until_it_survives
+from tools.harness import forking, machines, released
 
 WAIT_SECONDS_MAX = 120.0
 POLL_SECONDS = 0.2
+MACHINES_MAX = 4
 
 
 def wait_until(condition: Callable[[], object], describe: Callable[[], object]) -> None:
@@ -48,18 +49,24 @@ class Machines:
     def __init__(self, root: Path, addresses: Sequence[str], tls: bool, partitions: int = 1) -> None:
         self.root, self.addresses, self.tls, self.partitions = root, list(addresses), tls, partitions
         self.copies: int | None = None
-        self.processes: dict[int, Process] = {}
-        self._environment = mock.patch.dict(os.environ, {"MADKV_CERTIFICATES": f"{root}/kv0/tls"} if tls else {})
+        self._launcher = machines.Machines(root, MACHINES_MAX)
+        self._ids = self._launcher.machines
         self._patches = ExitStack()
 
     def __enter__(self) -> Self:
-        self._patches.enter_context(self._environment)
+        self._patches.enter_context(mock.patch.dict(os.environ))
         self._patches.enter_context(patient_queries())
+        self.root.mkdir(exist_ok=True)
+        self._launcher.prepare()
+        if self.tls:
+            os.environ["MADKV_CERTIFICATES"] = f"{self.directory(0)}/tls"
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.kill(*self.processes)
+        self._launcher.kill(*self._ids)
         self._patches.close()
+        for path in self.root / STATE, *map(self._launcher.log, self._ids):
+            path.unlink(missing_ok=True)  # The root may be archived as a release's store.
 
     @property
     def managers(self) -> str:
@@ -67,7 +74,7 @@ class Machines:
         return ",".join(self.addresses)
 
     def directory(self, number: int) -> Path:
-        return self.root / f"kv{number}"
+        return self._launcher.directory(self._ids[number])
 
     def create(self, installed: Path | None) -> None:
         """Start the first machine, and join the others in order."""
@@ -99,20 +106,25 @@ class Machines:
     def start(self, numbers: Iterable[int], installed: Path | None, *words: str) -> None:
         """Start machines without waiting for them."""
         for number in numbers:
-            self.processes[number] = Process(command(installed, "start", *words, "--dir", self.directory(number)))
+            self._launcher.programs[self._ids[number]] = command(installed)
+            self._launcher.arguments[self._ids[number]] = words
+            self._launcher.start(self._ids[number])
 
     def stop(self, *numbers: int) -> None:
         """Shut machines down sequentially with SIGTERM."""
         for number in numbers:
-            assert self.processes[number].stop() == 0, self._output()
-            del self.processes[number]
+            self._launcher.process(self._ids[number]).terminate()
+            assert self.wait_for_exit(number) == 0, self._launcher.said()
+
+    def wait_for_exit(self, number: int) -> int:
+        """Wait until a machine has exited, and return its status."""
+        status = self._launcher.process(self._ids[number]).wait(WAIT_SECONDS_MAX)
+        self.kill(number)  # mark the exit as expected
+        return status
 
     def kill(self, *numbers: int) -> None:
         """Kill machines simultaneously."""
-        for number in numbers:
-            self.processes[number].signal(signal.SIGKILL)
-        for number in numbers:
-            self.processes.pop(number).wait()
+        self._launcher.kill(*(self._ids[number] for number in numbers))
 
     def status(self) -> dict[str, Any]:
         """Return the output of `madkv status --json`; an empty object if no manager answers."""
@@ -123,11 +135,11 @@ class Machines:
         servers = self.partitions * (self.copies or len(self.addresses))
 
         def is_healthy() -> bool:
-            assert all(process.is_running for process in self.processes.values()), self._output()
+            self._launcher.check("before the store was healthy")
             status = self.status()
             return bool(status.get("well")) and len(status["nodes"]) == len(self.addresses) + servers
 
-        wait_until(is_healthy, lambda: f"{self.status()}\n{self._output()}")
+        wait_until(is_healthy, lambda: f"{self.status()}\n{self._launcher.said()}")
         if len(self.addresses) >= 3:
             wait_until_it_survives(self.managers, (len(self.addresses) - 1) // 2)
 
@@ -136,6 +148,3 @@ class Machines:
         for group in ("m", "s0"):
             done = madkv("transfer-leader", f"{group}.{number}", "--managers", self.managers)
             assert done.returncode == 0, done.stderr
-
-    def _output(self) -> str:
-        return "\n".join(f"machine {number}:\n{process.output}" for number, process in self.processes.items())

@@ -75,7 +75,7 @@ def populate(machines: Machines, installed: Path, name: str) -> dict[str, Any]:
     machines.join(SECOND, installed, inviter=installed)
     shutil.copytree(machines.directory(1) / "tls", root / f"{name}_removed")
     run(installed, "remove", machines.addresses.pop(), "--managers", FIRST)
-    machines.processes.pop(1).wait()
+    machines.wait_for_exit(1)
     shutil.rmtree(machines.directory(1))
     machines.wait_until_healthy()
     return dict(json.loads(written), secret=secret)

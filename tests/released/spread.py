@@ -80,7 +80,7 @@ def populate(machines: Machines, installed: Path, has_zones: bool) -> dict[str, 
     machines.partitions, machines.copies = 2, COPIES
     machines.join(ADDRESSES[-1], installed, inviter=installed)
     wait_until(is_balanced, machines.status)
-    machines.kill(*machines.processes)
+    machines.kill(*range(len(machines.addresses)))
     for node in machines.root.glob("kv*/[ms]*.[0-9]"):
         subprocess.run([*released.python(installed, FLUSH), node], cwd=ROOT, check=True)
     for number in range(len(ADDRESSES)):

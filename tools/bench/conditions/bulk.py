@@ -241,6 +241,4 @@ BULK_ROWS = {
 
 def _store_of(system: System, root: Path) -> Store:
     """Return a store with fixed addresses, since a template contains them."""
-    store = Store(system, root, None, 1, ADDRESSES)
-    store.peer_addresses = PEER_ADDRESSES
-    return store
+    return Store(system, root, None, 1, ADDRESSES, PEER_ADDRESSES)

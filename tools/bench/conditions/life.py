@@ -57,7 +57,7 @@ FLUSHING = "import madkv.limits as limits; limits.FLUSH_WRITES = 1"
 """Only entries that have been flushed can be compacted."""
 REMOVED = 3
 """The exit status of a machine that has been removed."""
-SPLIT_BEGINS = b"copies keys to its new partition"
+SPLIT_BEGINS = "copies keys to its new partition"
 BACKUP_RESTARTS = "beginning again"
 
 
@@ -89,7 +89,7 @@ class Life:
         self._restarts = 0
 
     async def run(self, *, only_fill: bool) -> None:
-        """Fill the store unless that has been done, and take all steps. A failure leaves only the machines' log."""
+        """Fill the store unless that has been done, and take all steps. A failure leaves only the machines' logs."""
         try:
             with ExitStack() as stack:
                 stack.callback(self._delete_unless_filled)
@@ -114,7 +114,7 @@ class Life:
                 await self._step("a restore", self._restore)
                 await self._step("a comparison", self._compare)
         except BaseException:
-            complain(f"the machines' log is in {self._store.log}")
+            complain(f"the machines' logs are in {self._root}")
             raise
 
     def interrupt(self) -> None:
@@ -203,10 +203,10 @@ class Life:
 
     def _split(self) -> None:
         kept = self._partition_pairs // 2
-        before = self._store.log.read_bytes().count(SPLIT_BEGINS)
+        before = self._store.count_in_logs(SPLIT_BEGINS)
         self._madkv("split", "--yes", key_of(kept).decode())
         self._wait("the purge", lambda found: _is_settled(found) and furthest_of(found, "s0")["pairs"] <= kept)
-        self._restarts = self._store.log.read_bytes().count(SPLIT_BEGINS) - before - 1
+        self._restarts = self._store.count_in_logs(SPLIT_BEGINS) - before - 1
 
     def _kill(self) -> str:
         machine = self._store.leader()[0]

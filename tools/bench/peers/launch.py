@@ -13,7 +13,7 @@ from pathlib import Path
 import attrs
 
 from madkv.host.ports import free_ports
-from madkv.pki import authority
+from tools.bench.peers.etcd_members import EtcdMembers
 from tools.harness.service import START_SECONDS_MAX, Service, ServiceError, is_listening
 
 HOST = "127.0.0.1"
@@ -91,7 +91,7 @@ def _output_of(*command: str) -> str:
     return subprocess.run(command, capture_output=True, text=True, check=True).stdout
 
 
-def _wait_for_leader(addresses: Sequence[str], leads: Callable[[str], bool], service: Service) -> str:
+def _wait_for_leader(addresses: Sequence[str], leads: Callable[[str], bool], service: Service | EtcdMembers) -> str:
     """Wait for a leader and return its address. Raises ServiceError on timeout."""
     deadline = time.monotonic() + LEADER_SECONDS_MAX
     why = "no node reports being the leader"
@@ -106,58 +106,45 @@ def _wait_for_leader(addresses: Sequence[str], leads: Callable[[str], bool], ser
     raise ServiceError(f"no leader within {LEADER_SECONDS_MAX:g} s ({why}); node output:\n{service.said()}")
 
 
-def _etcd_tls_options(certificates: Path) -> list[str]:
-    """Issue certificates, and return the options with which a member requires them of clients and peers."""
-    authority.make(certificates, {"s0": [HOST]}, [authority.DEFAULT_CLIENT])
-    files = authority.files(certificates, "s0")
-    options = f"trusted-ca-file={files.ca}", f"cert-file={files.certificate}", f"key-file={files.key}"
-    return [f"{side}{option}" for side in ("--", "--peer-") for option in (*options, "client-cert-auth")]
-
-
 @contextmanager
 def etcd(root: Path, client: str, tls: bool = False) -> Iterator[Deployment]:
     """Run three members, with line clients from the module `client` connected to the leader."""
     # Imported lazily: its dependencies may not be installed.
     from tools.bench.peers import etcd_thin
 
-    ports = free_ports(6)
-    certificates = root.absolute() / "certificates"
-    scheme, suffix, secure = ("https", certificates, _etcd_tls_options(certificates)) if tls else ("http", "", [])
-    urls = [f"{scheme}://{HOST}:{port}" for port in ports]
-    cluster = ",".join(f"n{number}={urls[number + 3]}" for number in range(3))
-    commands = [
-        [
-            *("etcd", "--name", f"n{number}", "--data-dir", str(root / f"n{number}")),
-            *("--listen-client-urls", urls[number], "--advertise-client-urls", urls[number]),
-            *("--listen-peer-urls", urls[number + 3], "--initial-advertise-peer-urls", urls[number + 3]),
-            *("--initial-cluster", cluster, "--initial-cluster-state", "new"),
-            *("--logger", "zap", "--log-level", "warn", *secure),
-        ]
-        for number in range(3)
-    ]
-    with Service([], commands, ports[:3]) as service:
-        addresses = [f"{HOST}:{port}{suffix}" for port in ports[:3]]
+    bound = [f"{HOST}:{port}" for port in free_ports(6)]
+    members = EtcdMembers(root, bound[:3], bound[3:], founders=3, tls=tls)
+    addresses = [f"{address}{members.certificates if tls else ''}" for address in bound[:3]]
 
-        def find_leader() -> str:
-            return _wait_for_leader(addresses, lambda each: etcd_thin.status(each, QUERY_TIMEOUT_SECONDS)[1], service)
+    def pids() -> list[int]:
+        return [members.process(member).pid for member in members.machines]
 
-        def recover(pid: int, was_killed: bool) -> None:
-            number = service.pids.index(pid)
-            if was_killed:
-                service.restart(number)
-            _wait_for_leader([addresses[number]], lambda each: etcd_thin.serves(each, QUERY_TIMEOUT_SECONDS), service)
+    def find_leader() -> str:
+        return _wait_for_leader(addresses, lambda each: etcd_thin.status(each, QUERY_TIMEOUT_SECONDS)[1], members)
 
+    def recover(pid: int, was_killed: bool) -> None:
+        number = pids().index(pid)
+        if was_killed:
+            members.kill(members.machines[number])  # This waits for the exit.
+            members.start(members.machines[number])
+        _wait_for_leader([addresses[number]], lambda each: etcd_thin.serves(each, QUERY_TIMEOUT_SECONDS), members)
+
+    try:
+        for member in members.machines:
+            members.start(member)
         leader = find_leader()
         yield Deployment(
             client=[sys.executable, "-m", f"tools.bench.peers.{client}", leader],
-            pids=service.pids,
+            pids=pids(),
             pipelined=["etcd", leader] if client == "etcd_thin" and not tls else [],
             members=Members(
                 [sys.executable, "-m", "tools.bench.peers.etcd_failover", ",".join(addresses)],
-                lambda: service.pids[addresses.index(find_leader())],
+                lambda: pids()[addresses.index(find_leader())],
                 recover,
             ),
         )
+    finally:
+        members.kill(*members.machines)
 
 
 @contextmanager

@@ -1,0 +1,48 @@
+"""The members of a temporary etcd cluster. They are started and stopped like MadKV's machines."""
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from madkv.local.cluster import LOOPBACK
+from madkv.model.node_id import NodeId
+from madkv.pki import authority
+from tools.harness.machines import Machines
+
+
+class EtcdMembers(Machines):
+    """The first `founders` members form the cluster. A later one must be added through etcd's API before it starts."""
+
+    def __init__(
+        self, root: Path, addresses: Sequence[str], peer_addresses: Sequence[str], founders: int, tls: bool = False
+    ) -> None:
+        super().__init__(root, len(addresses), tls, addresses=addresses)
+        self._scheme = "https" if tls else "http"
+        self._founders = founders
+        self.peer_urls = [f"{self._scheme}://{address}" for address in peer_addresses]
+
+    def prepare(self) -> None:
+        """Issue certificates. The environment stays as it is, because only MadKV's clients read it."""
+        if self.tls and not self.certificates.exists():
+            authority.make(self.certificates, {"s0": [LOOPBACK]}, [authority.DEFAULT_CLIENT])
+
+    def directory(self, node: NodeId) -> Path:
+        """Return a member's data directory."""
+        return self.root / f"machine{node.replica}" / "data"
+
+    def command(self, node: NodeId) -> list[str]:
+        """Return a member's start command. With TLS, it requires certificates of clients and peers."""
+        number = self.machines.index(node)
+        url, peer_url = f"{self._scheme}://{self.shape.address(node)}", self.peer_urls[number]
+        members = ",".join(f"n{each}={self.peer_urls[each]}" for each in range(max(self._founders, number + 1)))
+        command = [
+            *self.programs.get(node, ["etcd"]),
+            *(f"--name=n{number}", f"--data-dir={self.directory(node).absolute()}", "--log-level=error"),
+            *(f"--listen-client-urls={url}", f"--advertise-client-urls={url}", f"--initial-cluster={members}"),
+            *(f"--listen-peer-urls={peer_url}", f"--initial-advertise-peer-urls={peer_url}", *self.options),
+            f"--initial-cluster-state={'new' if number < self._founders else 'existing'}",
+        ]
+        if self.tls:
+            files = authority.files(self.certificates, "s0")
+            options = f"trusted-ca-file={files.ca}", f"cert-file={files.certificate}", f"key-file={files.key}"
+            command += [f"{side}{option}" for side in ("--", "--peer-") for option in (*options, "client-cert-auth")]
+        return command
