@@ -73,7 +73,7 @@ def test_a_stored_result_is_a_copy(call):
 
 
 def test_the_manual_lists_exactly_the_commands_of_the_gateway():
-    table = (ROOT / "docs/reference/gateway.md").read_text().partition("| group | commands |\n")[2].partition("\n\n")[0]
+    table = (ROOT / "docs/use/redis.md").read_text().partition("| group | commands |\n")[2].partition("\n\n")[0]
     cells = [re.sub(r" \(.*?\)", "", row.split("|")[2]) for row in table.splitlines()[1:]]
     listed = {name.strip().lower().replace(" ", "|") for cell in cells for name in cell.split(",")}
     assert listed == {each.name for each in COMMANDS.values()}

@@ -41,6 +41,5 @@ class MetricsTest(SynchronousTestCase):
         text = Metrics("s0", lambda: [NodeInternals(service)], float).text().decode()
         exported = dict(re.findall(r'madkv_throttled_total\{reason="(\w+)"\} (.*)', text))
         self.assertEqual(float(exported["flood"]), throttled["flood"])
-        for page in "operate/troubleshooting.md", "internals/architecture.md":
-            explained = (ROOT / "docs" / page).read_text()
-            self.assertEqual([reason for reason in exported if f"`{reason}`" not in explained], [])
+        explained = (ROOT / "docs/operate/troubleshooting.md").read_text()
+        self.assertEqual([reason for reason in exported if f"`{reason}`" not in explained], [])

@@ -255,7 +255,7 @@ def test_reissuing_certificates_widens_no_rights(manager, monkeypatch, tmp_path,
     (tmp_path / ADDRESSES_FILE).write_text("127.0.0.1:1")
     before = rights.commit(None, lambda _: CLOSED)
     documented = re.search(
-        "`madkv (certificates --ca .*?)`", (Path(__file__).parents[2] / "docs/reference/certificates.md").read_text()
+        "`madkv (certificates --ca .*?)`", (Path(__file__).parents[2] / "docs/operate/security.md").read_text()
     )
     assert main(shlex.split(documented[1].replace("DIR/tls", "tls"))) == 0
     assert manager.fsm.rights == before and len(list(tmp_path.glob("*/operator.pem"))) == 2
