@@ -2,6 +2,9 @@
 
 An LMDB cursor reads the first page of each long value that it steps on. With a cold cache, stepping to both neighbours
 would triple the disk reads of a Put. So their keys are taken from the leaf page, which the lookup has just read.
+
+A Put or a Delete does not read the value that it replaces. So if a flipped key is still in order, and is itself written
+before a scrub comes by, only a comparison of the replicas finds that.
 """
 
 from typing import Any

@@ -3,7 +3,8 @@
 Each machine has a CPU quota, so that nine fit on two cores and the servers are the limit. The data is on tmpfs: 9,000
 pairs of 1 KB, in three copies. There is no TLS, etcd has one thread, and each caller has one call in flight. The host's
 speed varies, so each round is paired with one on a control: three machines with one partition. Rates and ratios are
-medians. If the load generator uses nearly a whole core, it is the limit, and the rate is too low.
+medians. If the load generator uses nearly a whole core, it is the limit, and the rate is too low. A tenth of a core
+distorts timers, so compare with etcd at `cores=0.4 machines=3`.
 """
 
 import argparse
