@@ -67,7 +67,8 @@ def refresh(directory: Path, address: Address) -> str:
     if newest is None or not _descends(newest, links, trusted):
         raise Rejected(
             f"the CA of {show_address(address)} does not descend from the one in {path}: it is in another store, or "
-            "has not caught up. Nothing was changed"
+            "has not caught up. Nothing was changed. If the store was restored with an older CA, invite the program "
+            "again"
         )
     if not suits_as_anchor(newest):
         newest = _self_signed(newest, address, mine)

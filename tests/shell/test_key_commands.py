@@ -406,6 +406,13 @@ def test_all_commands_take_the_address_alike(
             assert madkv(*words, option, f"madkv://{durable_store.address}/").status == 0
 
 
+@pytest.mark.parametrize("store", ["durable_store"], indirect=True)
+def test_status_accepts_the_addresses_of_machines_that_have_yet_to_join(
+    madkv: Script, durable_store: StoreProcess
+) -> None:
+    assert madkv("status", "--address", f"{durable_store.address},{free_address()},{free_address()}").status == 0
+
+
 def test_the_line_client_takes_its_address_from_the_environment(store: BlockingClient) -> None:
     done = subprocess.run([sys.executable, "-m", "madkv.client"], input=b"GET k\n", capture_output=True, cwd=ROOT)
     assert (done.returncode, done.stdout) == (0, b"GET k null\n")
