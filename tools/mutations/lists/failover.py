@@ -15,7 +15,7 @@ MUTATIONS: list[Mutation] = [
     (
         "the next leader inherits the suspicion",
         _CORE,
-        [("        if leader is not None:\n            self.suspicion = None\n", "")],
+        [("        if leader is not None:\n            self.suspicion = None\n", "        if leader is not None:\n")],
     ),
     ("votes are ignored while the suspect's timer runs", _CORE, [("() and self.suspicion is None", "()")]),
     ("a follower grants a PreVote to a lower rank", _CORE, [("            and not outranks\n", "")]),
