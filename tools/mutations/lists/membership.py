@@ -43,6 +43,7 @@ MUTATIONS: list[Mutation] = [
         "raft/state.py",
         [(" and not self.configuration.is_joint", "")],
     ),
+    ("a learner never campaigns", "raft/core.py", [("self._blocks_election = True", "pass")]),
     ("a dead learner gets a vote", "raft/pending_change.py", [("promoted <= alive and ", "")]),
     (
         "an earlier heartbeat shows that a learner is alive",

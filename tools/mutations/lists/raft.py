@@ -323,7 +323,6 @@ MUTATIONS: list[Mutation] = [
         "leadership.py",
         [("elif not state.peers_may_be_writing:", "else:")],
     ),
-    ("a learner never campaigns", "core.py", [("self._blocks_election = True", "pass")]),
     (
         "match index goes back",
         "progress.py",
