@@ -12,6 +12,7 @@ from typing import Any, Self
 from unittest import mock
 
 from madkv.local.cluster import STATE
+from madkv.storage.files import length
 from tests.processes import ROOT, madkv, madkv_command, patient_queries, wait_until_it_survives
 from tools.harness import forking, machines, released
 
@@ -51,6 +52,7 @@ class Machines:
         self.copies: int | None = None
         self._launcher = machines.Machines(root, MACHINES_MAX)
         self._ids = self._launcher.machines
+        self._log_offsets: dict[int, int] = {}  # where each machine's latest run begins in its log
         self._patches = ExitStack()
 
     def __enter__(self) -> Self:
@@ -108,6 +110,7 @@ class Machines:
         for number in numbers:
             self._launcher.programs[self._ids[number]] = command(installed)
             self._launcher.arguments[self._ids[number]] = words
+            self._log_offsets[number] = length(self._launcher.log(self._ids[number]))
             self._launcher.start(self._ids[number])
 
     def stop(self, *numbers: int) -> None:
@@ -137,11 +140,17 @@ class Machines:
         def is_healthy() -> bool:
             self._launcher.check("before the store was healthy")
             status = self.status()
-            return bool(status.get("well")) and len(status["nodes"]) == len(self.addresses) + servers
+            is_well = bool(status.get("well")) and len(status["nodes"]) == len(self.addresses) + servers
+            return is_well and not any(map(self._is_starting, self._log_offsets))
 
         wait_until(is_healthy, lambda: f"{self.status()}\n{self._launcher.said()}")
         if len(self.addresses) >= 3:
             wait_until_it_survives(self.managers, (len(self.addresses) - 1) // 2)
+
+    def _is_starting(self, number: int) -> bool:
+        """A machine answers `status` before it has written its address, without which `invite` finds no store."""
+        said = self._launcher.log(self._ids[number]).read_bytes()[self._log_offsets[number] :]
+        return self._launcher.is_running(self._ids[number]) and b"serving on" not in said
 
     def lead(self, number: int) -> None:
         """Make a machine the leader of both groups."""
