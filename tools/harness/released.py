@@ -35,7 +35,9 @@ TENTH = "ef825821"
 """Version 0.8.0, whose read views keep only the old values of changed keys. It also supports levels up to 8."""
 ELEVENTH = "1e6486fd"
 """Version 0.9.0, whose long jobs end on a saturated store. It also supports levels up to 8."""
-COMMITS = (RELEASED, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH, ELEVENTH)
+TWELFTH = "ef5dceae"
+"""Version 0.10.0, which reports cuts between machines. It also supports levels up to 8."""
+COMMITS = (RELEASED, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH, ELEVENTH, TWELFTH)
 NEWEST = COMMITS[-1]
 SHARED = ROOT / ".released"
 
