@@ -34,6 +34,7 @@ from madkv.model.addresses import ascii_host, parse_address
 from madkv.model.roles import CLIENT, OPERATOR, SCHEME, name_of
 from madkv.model.topology import Topology, addresses
 from madkv.storage.directory import make_directory, sync_directory, write_durably
+from madkv.storage.files import keep_checksums
 from madkv.storage.mount_points import is_vacant, move_files, names_in
 from madkv.tls import CA_DAYS, DAYS, PROGRAM_DAYS, VARIABLES, TLSFiles
 
@@ -249,6 +250,7 @@ def write(directory: Path, file: str, certificates: Iterable[x509.Certificate], 
         except FileExistsError:
             raise CertificatesError(f"{path} exists already, and nothing is overwritten") from None
         with open(written, "wb") as opened:
+            keep_checksums(path)
             opened.write(data)
             opened.flush()
             sync(written)
