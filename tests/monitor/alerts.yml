@@ -1,17 +1,16 @@
 # Alert tests for `promtool test rules`: two clusters with a group s0 each, scraped by one Prometheus.
+# test_alerts.py also runs them with labels on the targets.
 rule_files: [madkv.rules.yml]
 evaluation_interval: 5s
 tests:
   - name: the group s0 of one cluster loses its leader, that of the other one has one
     interval: 5s
     input_series:
-      - series: madkv_info{job="madkv", instance="a:1", node="s0.0", group="s0", cluster="aaaa"}
-        values: 1x40
-      - series: madkv_info{job="madkv", instance="b:1", node="s0.0", group="s0", cluster="bbbb"}
-        values: 1x40
-      - series: madkv_raft_is_leader{job="madkv", instance="a:1"}
+      - series: madkv_labelled_raft_has_leader{job="madkv", instance="a:1", madkv_cluster="aaaa", madkv_group="s0", madkv_replica="0"}
         values: 1 1 1 0x37
-      - series: madkv_raft_is_leader{job="madkv", instance="b:1"}
+      - series: madkv_labelled_raft_has_leader{job="madkv", instance="a:2", madkv_cluster="aaaa", madkv_group="s0", madkv_replica="1"}
+        values: 0x40
+      - series: madkv_labelled_raft_has_leader{job="madkv", instance="b:1", madkv_cluster="bbbb", madkv_group="s0", madkv_replica="0"}
         values: 1x40
     alert_rule_test:
       - eval_time: 10s
@@ -19,49 +18,43 @@ tests:
       - eval_time: 25s
         alertname: MadKVNoLeader
         exp_alerts:
-          - exp_labels: {severity: critical, cluster: aaaa, group: s0}
+          - exp_labels: {severity: critical, madkv_cluster: aaaa, madkv_group: s0}
             exp_annotations: {summary: "Group s0 has no leader. Its keys can be neither read nor written."}
 
-  - name: the same where the targets have a label `cluster` of their own, and each cluster has its scrape job
+  - name: the same where each cluster has its scrape job, and both use one address
     interval: 5s
     input_series:
-      - series: madkv_info{job="madkv-a", instance="n:1", group="s0", cluster="prod", exported_cluster="aaaa"}
-        values: 1x40
-      - series: madkv_info{job="madkv-b", instance="n:1", group="s0", cluster="prod", exported_cluster="bbbb"}
-        values: 1x40
-      - series: madkv_raft_is_leader{job="madkv-a", instance="n:1", cluster="prod"}
+      - series: madkv_labelled_raft_has_leader{job="madkv-a", instance="n:1", madkv_cluster="aaaa", madkv_group="s0", madkv_replica="0"}
         values: 0x40
-      - series: madkv_raft_is_leader{job="madkv-b", instance="n:1", cluster="prod"}
+      - series: madkv_labelled_raft_has_leader{job="madkv-b", instance="n:1", madkv_cluster="bbbb", madkv_group="s0", madkv_replica="0"}
         values: 1x40
-      - series: up{job="madkv-a", instance="n:1", cluster="prod"}
+      - series: up{job="madkv-a", instance="n:1"}
         values: 0x40
     alert_rule_test:
       - eval_time: 10s
         alertname: MadKVNoLeader
         exp_alerts:
-          - exp_labels: {severity: critical, cluster: prod, exported_cluster: aaaa, group: s0}
+          - exp_labels: {severity: critical, madkv_cluster: aaaa, madkv_group: s0}
             exp_annotations: {summary: "Group s0 has no leader. Its keys can be neither read nor written."}
       - eval_time: 30s
         alertname: MadKVNodeDown
         exp_alerts:
-          - exp_labels: {severity: critical, job: madkv-a, instance: "n:1", cluster: prod}
+          - exp_labels: {severity: critical, job: madkv-a, instance: "n:1"}
             exp_annotations:
               summary: "n:1 is down. If another replica fails, its group may lose quorum."
 
   - name: a replica is persistently behind
     interval: 5s
     input_series:
-      - series: madkv_info{job="madkv", instance="a:1", group="s0", cluster="aaaa"}
-        values: 1x40
-      - series: madkv_raft_peer_lag_entries{job="madkv", instance="a:1", replica="1"}
+      - series: madkv_labelled_raft_peer_lag_entries{job="madkv", instance="a:1", madkv_cluster="aaaa", madkv_group="s0", madkv_replica="1"}
         values: 8649x40
-      - series: madkv_raft_peer_lag_entries{job="madkv", instance="a:1", replica="2"}
+      - series: madkv_labelled_raft_peer_lag_entries{job="madkv", instance="a:1", madkv_cluster="aaaa", madkv_group="s0", madkv_replica="2"}
         values: 20x40
     alert_rule_test:
       - eval_time: 60s
         alertname: MadKVReplicaBehind
         exp_alerts:
-          - exp_labels: {severity: warning, cluster: aaaa, group: s0, replica: "1"}
+          - exp_labels: {severity: warning, madkv_cluster: aaaa, madkv_group: s0, madkv_replica: "1"}
             exp_annotations:
               summary: "s0.1 is persistently 8649 entries behind its leader. Its disk or network is slow, or it needs a snapshot."
 
@@ -83,27 +76,21 @@ tests:
   - name: a partition nears its limit of keys with a TTL; one alert for all its replicas, and none below level 4
     interval: 5s
     input_series:
-      - series: madkv_info{job="madkv", instance="a:1", group="s0", cluster="aaaa"}
-        values: 1x3
-      - series: madkv_info{job="madkv", instance="a:2", group="s0", cluster="aaaa"}
-        values: 1x3
-      - series: madkv_info{job="madkv", instance="b:1", group="s0", cluster="bbbb"}
-        values: 1x3
-      - series: madkv_expiring_keys{job="madkv", instance="a:1"}
+      - series: madkv_labelled_expiring_keys{job="madkv", instance="a:1", madkv_cluster="aaaa", madkv_group="s0", madkv_replica="0"}
         values: 799 800 0
-      - series: madkv_expiring_keys{job="madkv", instance="a:2"}
+      - series: madkv_labelled_expiring_keys{job="madkv", instance="a:2", madkv_cluster="aaaa", madkv_group="s0", madkv_replica="1"}
         values: 799 800 0
-      - series: madkv_expiring_keys{job="madkv", instance="b:1"}
+      - series: madkv_labelled_expiring_keys{job="madkv", instance="b:1", madkv_cluster="bbbb", madkv_group="s0", madkv_replica="0"}
         values: 0x3
-      - series: madkv_colocated_expiring_keys{job="madkv", instance="a:1", group="s1"}
+      - series: madkv_labelled_expiring_keys{job="madkv", instance="a:1", madkv_cluster="aaaa", madkv_group="s1", madkv_replica="0"}
         values: 0 0 950
-      - series: madkv_expiring_keys_max{job="madkv", instance="a:1"}
+      - series: madkv_labelled_expiring_keys_max{job="madkv", instance="a:1", madkv_cluster="aaaa", madkv_group="s0", madkv_replica="0"}
         values: 1000x3
-      - series: madkv_expiring_keys_max{job="madkv", instance="a:2"}
+      - series: madkv_labelled_expiring_keys_max{job="madkv", instance="a:2", madkv_cluster="aaaa", madkv_group="s0", madkv_replica="1"}
         values: 1000x3
-      - series: madkv_expiring_keys_max{job="madkv", instance="b:1"}
+      - series: madkv_labelled_expiring_keys_max{job="madkv", instance="b:1", madkv_cluster="bbbb", madkv_group="s0", madkv_replica="0"}
         values: 0x3
-      - series: madkv_colocated_expiring_keys_max{job="madkv", instance="a:1", group="s1"}
+      - series: madkv_labelled_expiring_keys_max{job="madkv", instance="a:1", madkv_cluster="aaaa", madkv_group="s1", madkv_replica="0"}
         values: 1000x3
     alert_rule_test:
       - eval_time: 0s
@@ -111,13 +98,13 @@ tests:
       - eval_time: 5s
         alertname: MadKVExpiringKeysNearLimit
         exp_alerts:
-          - exp_labels: {severity: warning, cluster: aaaa, group: s0}
+          - exp_labels: {severity: warning, madkv_cluster: aaaa, madkv_group: s0}
             exp_annotations:
               summary: "s0 is at 80% of its limit of keys with a TTL. At the limit, no further key can get one."
       - eval_time: 10s
         alertname: MadKVExpiringKeysNearLimit
         exp_alerts:
-          - exp_labels: {severity: warning, cluster: aaaa, group: s1}
+          - exp_labels: {severity: warning, madkv_cluster: aaaa, madkv_group: s1}
             exp_annotations:
               summary: "s1 is at 95% of its limit of keys with a TTL. At the limit, no further key can get one."
 
@@ -156,17 +143,15 @@ tests:
   - name: the managers on machines have no leader, while partition 0 has one
     interval: 5s
     input_series:
-      - series: madkv_info{job="madkv", instance="a:1", node="s0.0", group="s0", cluster="aaaa"}
+      - series: madkv_labelled_raft_has_leader{job="madkv", instance="a:1", madkv_cluster="aaaa", madkv_group="s0", madkv_replica="0"}
         values: 1x10
-      - series: madkv_raft_is_leader{job="madkv", instance="a:1"}
-        values: 1x10
-      - series: madkv_colocated_raft_is_leader{job="madkv", instance="a:1", group="m"}
+      - series: madkv_labelled_raft_has_leader{job="madkv", instance="a:1", madkv_cluster="aaaa", madkv_group="m", madkv_replica="0"}
         values: 0x10
     alert_rule_test:
       - eval_time: 20s
         alertname: MadKVNoLeader
         exp_alerts:
-          - exp_labels: {severity: critical, cluster: aaaa, group: m}
+          - exp_labels: {severity: critical, madkv_cluster: aaaa, madkv_group: m}
             exp_annotations: {summary: "Group m has no leader. Its keys can be neither read nor written."}
 
   - name: a disk has room for a snapshot of either partition, but not of both
@@ -297,31 +282,23 @@ tests:
   - name: one alert for a machine that cannot connect to a running one, and none for a peer that is down or restarts
     interval: 5s
     input_series:
-      - series: madkv_info{job="madkv", instance="a:1", node="s0.1", group="s0", cluster="aaaa"}
+      - series: madkv_labelled_raft_has_leader{job="madkv", instance="b:1", madkv_cluster="aaaa", madkv_group="m", madkv_replica="2"}
         values: 1x20
-      - series: madkv_info{job="madkv", instance="b:1", node="m.2", group="m", cluster="aaaa"}
+      - series: madkv_labelled_raft_has_leader{job="madkv", instance="b:1", madkv_cluster="aaaa", madkv_group="s0", madkv_replica="2"}
         values: 1x20
-      - series: madkv_raft_term{job="madkv", instance="b:1"}
-        values: 1x20
-      - series: madkv_colocated_raft_term{job="madkv", instance="b:1", group="s0"}
-        values: 1x20
-      - series: madkv_peer_connected{job="madkv", instance="a:1", replica="2"}
+      - series: madkv_labelled_peer_connected{job="madkv", instance="a:1", madkv_cluster="aaaa", madkv_group="s0", madkv_replica="2"}
         values: 0x10 1x9
-      - series: madkv_colocated_peer_connected{job="madkv", instance="a:1", group="m", replica="2"}
+      - series: madkv_labelled_peer_connected{job="madkv", instance="a:1", madkv_cluster="aaaa", madkv_group="m", madkv_replica="2"}
         values: 0x10 1x9
       # Machine 0 is down, but another store has a machine with that number.
-      - series: madkv_peer_connected{job="madkv", instance="a:1", replica="0"}
+      - series: madkv_labelled_peer_connected{job="madkv", instance="a:1", madkv_cluster="aaaa", madkv_group="s0", madkv_replica="0"}
         values: 0x20
-      - series: madkv_info{job="madkv", instance="c:1", node="s0.0", group="s0", cluster="bbbb"}
-        values: 1x20
-      - series: madkv_raft_term{job="madkv", instance="c:1"}
+      - series: madkv_labelled_raft_has_leader{job="madkv", instance="c:1", madkv_cluster="bbbb", madkv_group="s0", madkv_replica="0"}
         values: 1x20
       # Machine 3 starts after a long time, and is connected a moment later.
-      - series: madkv_peer_connected{job="madkv", instance="a:1", replica="3"}
+      - series: madkv_labelled_peer_connected{job="madkv", instance="a:1", madkv_cluster="aaaa", madkv_group="s0", madkv_replica="3"}
         values: 0x8 1x11
-      - series: madkv_info{job="madkv", instance="d:1", node="s0.3", group="s0", cluster="aaaa"}
-        values: _x8 1x12
-      - series: madkv_raft_term{job="madkv", instance="d:1"}
+      - series: madkv_labelled_raft_has_leader{job="madkv", instance="d:1", madkv_cluster="aaaa", madkv_group="s0", madkv_replica="3"}
         values: _x8 1x12
     alert_rule_test:
       - eval_time: 25s
@@ -329,31 +306,157 @@ tests:
       - eval_time: 40s
         alertname: MadKVLinkDown
         exp_alerts:
-          - exp_labels: {severity: critical, cluster: aaaa, instance: "a:1", replica: "2"}
+          - exp_labels: {severity: critical, job: madkv, instance: "a:1", madkv_cluster: aaaa, madkv_replica: "2"}
             exp_annotations:
               summary: "a:1 cannot connect to machine or replica 2, which is running. One more failure may stop the store: see `madkv status`."
       - eval_time: 60s
         alertname: MadKVLinkDown
 
-  - name: a separate daemon cannot connect to a server that started without a number, and a manager is down
+  - name: a separate daemon cannot connect to a server, and a manager is down
     interval: 5s
     input_series:
-      - series: madkv_info{job="madkv", instance="a:1", node="s0", group="s0", cluster="aaaa"}
-        values: 1x20
-      - series: madkv_raft_term{job="madkv", instance="a:1"}
-        values: 1x20
-      - series: madkv_info{job="madkv", instance="b:1", node="s0.1", group="s0", cluster="aaaa"}
-        values: 1x20
-      - series: madkv_peer_connected{job="madkv", instance="b:1", replica="0"}
+      - series: madkv_labelled_raft_has_leader{job="madkv", instance="a:1", madkv_cluster="aaaa", madkv_group="s0", madkv_replica="0"}
         values: 0x20
-      - series: madkv_info{job="madkv", instance="b:2", node="m.1", group="m", cluster="aaaa"}
-        values: 1x20
-      - series: madkv_peer_connected{job="madkv", instance="b:2", replica="0"}
+      - series: madkv_labelled_peer_connected{job="madkv", instance="b:1", madkv_cluster="aaaa", madkv_group="s0", madkv_replica="0"}
+        values: 0x20
+      - series: madkv_labelled_peer_connected{job="madkv", instance="b:2", madkv_cluster="aaaa", madkv_group="m", madkv_replica="0"}
         values: 0x20
     alert_rule_test:
       - eval_time: 40s
         alertname: MadKVLinkDown
         exp_alerts:
-          - exp_labels: {severity: critical, cluster: aaaa, instance: "b:1", replica: "0"}
+          - exp_labels: {severity: critical, job: madkv, instance: "b:1", madkv_cluster: aaaa, madkv_replica: "0"}
             exp_annotations:
               summary: "b:1 cannot connect to machine or replica 0, which is running. One more failure may stop the store: see `madkv status`."
+
+  - name: during an upgrade, the leader still runs a version without the labelled metrics
+    interval: 5s
+    input_series:
+      - series: madkv_raft_is_leader{job="madkv", instance="old:1"}
+        values: 1x10
+      - series: madkv_raft_is_leader{job="madkv", instance="a:1"}
+        values: 0x10
+      - series: madkv_labelled_raft_has_leader{job="madkv", instance="a:1", madkv_cluster="aaaa", madkv_group="s0", madkv_replica="1"}
+        values: 1x10
+    alert_rule_test:
+      - eval_time: 40s
+        alertname: MadKVNoLeader
+
+  - name: a lost disk is not replaced
+    interval: 5s
+    input_series:
+      - series: madkv_labelled_disks{job="madkv", instance="a:1", madkv_cluster="aaaa", madkv_group="m", madkv_replica="0", madkv_state="vacant"}
+        values: 1x20
+      - series: madkv_labelled_disks{job="madkv", instance="b:1", madkv_cluster="bbbb", madkv_group="m", madkv_replica="0", madkv_state="vacant"}
+        values: 0x20
+      - series: madkv_labelled_disks{job="madkv", instance="b:1", madkv_cluster="bbbb", madkv_group="m", madkv_replica="0", madkv_state="registered"}
+        values: 6x20
+    alert_rule_test:
+      - eval_time: 55s
+        alertname: MadKVDiskGivenUp
+      - eval_time: 65s
+        alertname: MadKVDiskGivenUp
+        exp_alerts:
+          - exp_labels: {severity: critical, madkv_cluster: aaaa}
+            exp_annotations: {summary: "A disk was declared lost, and its node has not yet been restarted on an empty directory."}
+
+  - name: one replica of a machine has a stalled disk, is cut off, and has seen many leaders; a certificate is due
+    interval: 5s
+    input_series:
+      - series: madkv_disk_stalled_seconds{job="madkv", instance="a:1"}
+        values: 0x10
+      - series: madkv_colocated_disk_stalled_seconds{job="madkv", instance="a:1", group="s1"}
+        values: 0+5x10
+      - series: madkv_raft_has_leader{job="madkv", instance="a:1"}
+        values: 1x10
+      - series: madkv_colocated_raft_has_leader{job="madkv", instance="a:1", group="s1"}
+        values: 0x10
+      - series: madkv_raft_leader_changes_total{job="madkv", instance="a:1"}
+        values: 1x10
+      - series: madkv_colocated_raft_leader_changes_total{job="madkv", instance="a:1", group="s1"}
+        values: 1+1x10
+      - series: madkv_certificate_due_timestamp_seconds{job="madkv", instance="a:1"}
+        values: 20x10
+    alert_rule_test:
+      - eval_time: 40s
+        alertname: MadKVDiskStalled
+        exp_alerts:
+          - exp_labels: {severity: critical, job: madkv, instance: "a:1", group: s1}
+            exp_annotations: {summary: "The disk of a:1 has stalled. The node can neither lead nor follow."}
+      - eval_time: 40s
+        alertname: MadKVReplicaCutOff
+        exp_alerts:
+          - exp_labels: {severity: critical, job: madkv, instance: "a:1", group: s1}
+            exp_annotations: {summary: "a:1 has no contact with a leader."}
+      - eval_time: 40s
+        alertname: MadKVLeaderChanges
+        exp_alerts:
+          - exp_labels: {severity: warning, job: madkv, instance: "a:1", group: s1}
+            exp_annotations: {summary: "The group of a:1 changes leader frequently: overload, a slow disk or a bad network."}
+      - eval_time: 15s
+        alertname: MadKVCertificateExpires
+      - eval_time: 40s
+        alertname: MadKVCertificateExpires
+        exp_alerts:
+          - exp_labels: {severity: warning, job: madkv, instance: "a:1"}
+            exp_annotations: {summary: "The certificate of a:1 expires soon. Peers and clients will then reject it."}
+
+  - name: syncs and puts are slow on one machine, while gets are fast
+    interval: 5s
+    input_series:
+      - series: madkv_sync_seconds_bucket{job="madkv", instance="a:1", le="0.01"}
+        values: 0x10
+      - series: madkv_sync_seconds_bucket{job="madkv", instance="a:1", le="1.0"}
+        values: 0+10x10
+      - series: madkv_sync_seconds_bucket{job="madkv", instance="a:1", le="+Inf"}
+        values: 0+10x10
+      - series: madkv_colocated_call_seconds_bucket{job="madkv", instance="a:1", group="s1", call="put", le="0.01"}
+        values: 0x10
+      - series: madkv_colocated_call_seconds_bucket{job="madkv", instance="a:1", group="s1", call="put", le="1.0"}
+        values: 0+10x10
+      - series: madkv_colocated_call_seconds_bucket{job="madkv", instance="a:1", group="s1", call="put", le="+Inf"}
+        values: 0+10x10
+      - series: madkv_colocated_call_seconds_bucket{job="madkv", instance="a:1", group="s1", call="get", le="0.01"}
+        values: 0+10x10
+      - series: madkv_colocated_call_seconds_bucket{job="madkv", instance="a:1", group="s1", call="get", le="1.0"}
+        values: 0+10x10
+      - series: madkv_colocated_call_seconds_bucket{job="madkv", instance="a:1", group="s1", call="get", le="+Inf"}
+        values: 0+10x10
+      - series: madkv_call_seconds_bucket{job="madkv", instance="b:1", call="put", le="0.01"}
+        values: 0+10x10
+      - series: madkv_call_seconds_bucket{job="madkv", instance="b:1", call="put", le="1.0"}
+        values: 0+10x10
+      - series: madkv_call_seconds_bucket{job="madkv", instance="b:1", call="put", le="+Inf"}
+        values: 0+10x10
+    alert_rule_test:
+      - eval_time: 40s
+        alertname: MadKVDiskSlow
+        exp_alerts:
+          - exp_labels: {severity: warning, job: madkv, instance: "a:1"}
+            exp_annotations: {summary: "The disk of a:1 is slow. Each write waits for it."}
+      - eval_time: 40s
+        alertname: MadKVCallsSlow
+        exp_alerts:
+          - exp_labels: {severity: warning, job: madkv, instance: "a:1", call: put}
+            exp_annotations: {summary: "The server-side p99 latency of put on a:1 exceeds 500 ms."}
+
+  - name: calls fail with Busy, with an internal error, and with an error that is normal
+    interval: 5s
+    input_series:
+      - series: madkv_call_errors_total{job="madkv", instance="a:1", error="Busy"}
+        values: 0+100x10
+      - series: madkv_call_errors_total{job="madkv", instance="a:1", error="NotLeader"}
+        values: 0+100x10
+      - series: madkv_colocated_call_errors_total{job="madkv", instance="a:1", group="s1", error="InternalError"}
+        values: 0 1x9
+    alert_rule_test:
+      - eval_time: 40s
+        alertname: MadKVCallsRefused
+        exp_alerts:
+          - exp_labels: {severity: warning, job: madkv, instance: "a:1", error: Busy}
+            exp_annotations: {summary: "a:1 is overloaded and is rejecting requests."}
+      - eval_time: 40s
+        alertname: MadKVBug
+        exp_alerts:
+          - exp_labels: {severity: warning, job: madkv, instance: "a:1", group: s1, error: InternalError}
+            exp_annotations: {summary: "a:1 had an internal error. Its log has a traceback."}

@@ -5,6 +5,7 @@ import urllib.error
 import urllib.request
 from typing import Any
 
+import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.processes import ROOT
@@ -16,6 +17,12 @@ ONLY_WITH_TLS = ("madkv_certificate_expires_timestamp_seconds", "madkv_certifica
 Samples = dict[str, dict[tuple[tuple[str, str], ...], float]]
 """Values by sample name and sorted labels."""
 RULES = ROOT / "contrib" / "prometheus" / "madkv.rules.yml"
+
+
+def alert_expressions() -> dict[str, str]:
+    """Return the expression of each supplied alert, by its name."""
+    (group,) = yaml.safe_load(RULES.read_text())["groups"]
+    return {rule["alert"]: rule["expr"] for rule in group["rules"]}
 
 
 def get(url: str, path: str = "", method: str = "GET") -> tuple[int, dict[str, str], str]:

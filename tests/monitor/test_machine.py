@@ -31,13 +31,14 @@ def test_metrics_status_and_notices_report_standby_and_dead_machines(tmp_path: P
         wait_until(lambda: samples(url).get("madkv_disks", {}).get((("state", "standby"),)) == 2)
         metrics = samples(url)
         assert value(metrics, "madkv_zone_risk_groups") == 0
-        assert len(metrics["madkv_info"]) == 1, "alerts join with it by instance"
+        assert len(metrics["madkv_info"]) == 1, "queries join with it by instance"
+        places = [dict(labels) for labels in metrics["madkv_labelled_raft_has_leader"]]
+        assert {(each["madkv_group"], each["madkv_replica"]) for each in places} == {("m", "1"), ("s0", "1")}
         assert (value(metrics, "madkv_raft_is_voter"), value(metrics, "madkv_raft_is_standby")) == (0, 1)
         assert value(metrics, "madkv_colocated_raft_is_standby", group="m") == 1
-        absent = {"raft_peer_lag_entries", "transactions_oldest_seconds", "expiring_keys", "expiring_keys_max"}
-        absent |= {"last_backup_timestamp_seconds"}
+        absent = {"transactions_oldest_seconds"}
         used = re.findall(r"colocated_(?:\)\?)?(\w+)", RULES.read_text())
-        assert {name for name in used if f"madkv_colocated_{name}" not in metrics} == absent, "leaders, servers"
+        assert {name for name in used if f"madkv_colocated_{name}" not in metrics} == absent, "only servers have it"
         wait_until(lambda: get_json(url, "/readyz")[0] == 200)
 
         third = stack.enter_context(StoreProcess(tmp_path / "2", "--join", first.address))

@@ -29,23 +29,15 @@ tests:
   - name: a backup is old unless any server of its cluster knows a recent one, and one cluster has none
     interval: 2m
     input_series:
-      - series: madkv_info{job="madkv", instance="a:1", cluster="aaaa"}
-        values: 1x800
-      - series: madkv_info{job="madkv", instance="b:1", cluster="bbbb"}
-        values: 1x800
-      - series: madkv_info{job="madkv", instance="b:2", cluster="bbbb"}
-        values: 1x800
-      - series: madkv_info{job="madkv", instance="c:1", cluster="cccc"}
-        values: 1x800
-      - series: madkv_colocated_last_backup_timestamp_seconds{job="madkv", instance="a:1", group="s0"}
+      - series: madkv_labelled_last_backup_timestamp_seconds{job="madkv", instance="a:1", madkv_cluster="aaaa", madkv_group="s0", madkv_replica="0"}
         values: 600x800
-      - series: madkv_colocated_last_backup_timestamp_seconds{job="madkv", instance="a:1", group="s1"}
+      - series: madkv_labelled_last_backup_timestamp_seconds{job="madkv", instance="a:1", madkv_cluster="aaaa", madkv_group="s1", madkv_replica="0"}
         values: 600x800
-      - series: madkv_last_backup_timestamp_seconds{job="madkv", instance="b:1"}
+      - series: madkv_labelled_last_backup_timestamp_seconds{job="madkv", instance="b:1", madkv_cluster="bbbb", madkv_group="s0", madkv_replica="0"}
         values: 600x800
-      - series: madkv_last_backup_timestamp_seconds{job="madkv", instance="b:2"}
+      - series: madkv_labelled_last_backup_timestamp_seconds{job="madkv", instance="b:2", madkv_cluster="bbbb", madkv_group="s0", madkv_replica="1"}
         values: 600x400 48000x399
-      - series: madkv_last_backup_timestamp_seconds{job="madkv", instance="c:1"}
+      - series: madkv_labelled_last_backup_timestamp_seconds{job="madkv", instance="c:1", madkv_cluster="cccc", madkv_group="s0", madkv_replica="0"}
         values: 0x800
     alert_rule_test:
       - eval_time: 25h
@@ -55,26 +47,24 @@ tests:
       - eval_time: 26h30m
         alertname: MadKVBackupOld
         exp_alerts:
-          - exp_labels: {severity: warning, cluster: aaaa}
+          - exp_labels: {severity: warning, madkv_cluster: aaaa}
             exp_annotations: {summary: "The last backup succeeded 1d 2h 20m 0s ago. See the log of the job that runs `madkv backup`."}
       - eval_time: 26h30m
         alertname: MadKVNoBackup
         exp_alerts:
-          - exp_labels: {severity: warning, cluster: cccc}
+          - exp_labels: {severity: warning, madkv_cluster: cccc}
             exp_annotations: {summary: "The store has never been backed up. Schedule `madkv backup`."}
 
   - name: the voters stay crowded in a zone
     interval: 1m
     input_series:
-      - series: madkv_zone_risk_groups{job="madkv", instance="a:1"}
+      - series: madkv_labelled_zone_risk_groups{job="madkv", instance="a:1", madkv_cluster="c", madkv_group="m", madkv_replica="0"}
         values: 0 2x35
-      - series: madkv_info{job="madkv", instance="a:1", cluster="c"}
-        values: 1x36
     alert_rule_test:
       - eval_time: 30m
         alertname: MadKVZoneRisk
       - eval_time: 32m
         alertname: MadKVZoneRisk
         exp_alerts:
-          - exp_labels: {severity: warning, cluster: c}
+          - exp_labels: {severity: warning, madkv_cluster: c}
             exp_annotations: {summary: "The failure of one zone may stop the store. `madkv status` says what to do."}

@@ -12,7 +12,7 @@ from prometheus_client.core import Metric
 
 from madkv.gateway.monitor import _Metrics
 from madkv.histogram import Histogram
-from madkv.monitor.metrics import _Daemon, _Pauses
+from madkv.monitor.metrics import LABELLED, _Daemon, _Pauses
 from tools.docs.markdown import document, table
 
 TEXT = Path(__file__).with_suffix(".md")
@@ -25,7 +25,11 @@ EXPORTED_TYPES = {"info": "gauge"}
 def page() -> str:
     """Return docs/reference/metrics.md."""
     text = TEXT.read_text(encoding="utf-8").strip()
-    blocks = [text.replace("{nodes}", _table(of_nodes())).replace("{gateway}", _table(_of_gateway()))]
+    nodes = of_nodes()
+    copied = sorted(name.replace(LABELLED, "madkv_") for name in nodes if name.startswith(LABELLED))
+    text = text.replace("{copied}", ", ".join(f"`{name}`" for name in copied))
+    originals = {name: metric for name, metric in nodes.items() if not name.startswith(LABELLED)}
+    blocks = [text.replace("{nodes}", _table(originals)).replace("{gateway}", _table(_of_gateway()))]
     return document(
         "Metrics", "madkv/monitor/metrics.py, madkv/gateway/monitor.py and metrics.md in tools/docs", blocks
     )
@@ -36,7 +40,7 @@ def of_nodes() -> dict[str, Metric]:
     node = MagicMock()
     node.service.status.return_value.__contains__.return_value = True
     node.storage.file.commit_times = node.storage.file.sync_times = node.storage.batch_entries = Histogram()
-    daemon = _Daemon("node", lambda: [node], dict)
+    daemon = _Daemon("s0", lambda: [node], dict)
     of_leader = list(daemon.collect())
     node.replica.core.led_term = None
     return _by_name([*of_leader, *daemon.collect(), *_Pauses().collect()])
