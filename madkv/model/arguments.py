@@ -22,7 +22,8 @@ if TYPE_CHECKING:  # avoids imports during the line client's start-up
 def _encode(text: object, what: str) -> bytes:
     """Return an argument that is not `bytes` as UTF-8."""
     if not isinstance(text, str):
-        raise InvalidArgument(f"keys and values are bytes or str; this {what} is of type {type(text).__name__}")
+        advice = f"; pass bytes({what})" if isinstance(text, (bytearray, memoryview)) else ""
+        raise InvalidArgument(f"keys and values are bytes or str; this {what} is of type {type(text).__name__}{advice}")
     try:
         return text.encode()
     except UnicodeEncodeError as error:
@@ -42,7 +43,7 @@ def check_key(key: bytes | str) -> bytes:
 
 def check_keys(keys: object) -> None:
     """Check that the argument of `get_many` is an iterable of keys rather than a single key."""
-    if isinstance(keys, (bytes, str)) or not hasattr(keys, "__iter__"):
+    if isinstance(keys, (bytes, str, bytearray, memoryview)) or not hasattr(keys, "__iter__"):
         raise InvalidArgument(f"get_many takes a list of keys, not {type(keys).__name__}")
 
 

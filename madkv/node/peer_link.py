@@ -119,7 +119,7 @@ class OutgoingProtocol(RPCClientProtocol):
         if self.detector is not None:
             self.detector.stop()
         if not self.disconnected.called:  # it may have been cancelled
-            self.disconnected.callback(self._why_dropped or why_lost(reason))
+            self.disconnected.callback(str(self._why_dropped) or why_lost(reason))
 
 
 class PeerEvents(Protocol):

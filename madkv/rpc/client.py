@@ -9,6 +9,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.internet.protocol import connectionDone
 from twisted.python.failure import Failure
 
+from madkv.errors import ProtocolError, TLSError
 from madkv.limits import ATTEMPT_SECONDS_MAX, CONNECT_SECONDS_MAX
 from madkv.model.addresses import Address
 from madkv.rpc.endpoint import ATTEMPT_SECONDS, connect, endpoint_to
@@ -52,7 +53,7 @@ class RPCClientProtocol(BoxProtocol, Caller):
         Caller.__init__(self, try_seconds)
         self._now = clock.seconds
         self._later = lambda seconds, do: clock.callLater(seconds, do).cancel
-        self._why_dropped = ""
+        self._why_dropped: str | ProtocolError = ""
         self.closed: Deferred[None] = Deferred()
         """Fires once the connection is closed and all pending requests have failed."""
 
@@ -67,7 +68,7 @@ class RPCClientProtocol(BoxProtocol, Caller):
         find = getattr(self.transport, "fileno", None)
         return None if find is None else find()
 
-    def drop(self, why: str) -> None:
+    def drop(self, why: str | ProtocolError) -> None:
         """Abort the connection, and fail all pending requests with this reason."""
         self._why_dropped = why
         super().drop(why)
@@ -100,7 +101,7 @@ class RPCClientProtocol(BoxProtocol, Caller):
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         """Fail all pending requests."""
         super().connectionLost(reason)
-        self.fail_all(self._why_dropped or why_lost(reason))
+        self.fail_all(self._why_dropped or (reason.value if reason.check(TLSError) else why_lost(reason)))
         self.closed.callback(None)
 
 

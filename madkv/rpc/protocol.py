@@ -184,7 +184,7 @@ class BoxProtocol(Protocol):
         self._prioritised.priority = priority
         self._prioritised.SEND_LIMIT = BOX_BYTES_MAX
 
-    def drop(self, why: str) -> None:
+    def drop(self, why: str | ProtocolError) -> None:
         """Abort the connection, and log the reason."""
         if self.open:
             self.log_closed(f"closed the connection from {self.peer}: {why}")
@@ -324,7 +324,7 @@ class BoxProtocol(Protocol):
             consumed = parse_boxes(data, self._boxes, self.box_bytes_max)
         except ProtocolError as error:
             # Also discard the complete boxes before the invalid data: their responses could no longer be sent.
-            self.drop(str(error))
+            self.drop(error.with_traceback(None))
             return
         if consumed < len(data):
             self._rest.keep(data[consumed:])

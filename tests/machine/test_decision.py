@@ -304,3 +304,14 @@ def test_a_join_that_the_release_began_needs_its_command_again() -> None:
 def test_a_half_joined_machine_says_how_to_join_the_store_that_replaced_its_own() -> None:
     decision = decide(Request(OWN, OWN, join=(PEER,)), DIRECTORIES["joining"], {PEER: ANSWERS["foreign"]})
     assert decision.action is Action.RESUME and "never finished joining cluster ours; an empty --dir" in decision.why
+
+
+@pytest.mark.parametrize("others", [(PEER, STRANGER), (STRANGER, PEER)])
+@pytest.mark.parametrize("directory", ["empty", "single"])
+def test_a_waiting_machine_names_a_peer_that_refuses_it_rather_than_a_silent_one(
+    directory: str, others: tuple[Address, Address]
+) -> None:
+    answers = {OWN: Answer(Peer.SELF), PEER: ANSWERS["incompatible"], STRANGER: ANSWERS["silent"]}
+    request = Request(OWN, OWN, peers=(OWN, *others), insecure=True)
+    why = decide(request, DIRECTORIES[directory], answers, "").why
+    assert why.startswith("kv2:1 is unreachable") and "another CA" in why

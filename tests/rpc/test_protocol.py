@@ -230,7 +230,7 @@ class BoxProtocolTest(SynchronousTestCase):
             lines: list[str] = []
             protocol, transport = Collector(self.clock), StringTransport()
             protocol.makeConnection(transport)
-            protocol.drop, real_drop = lambda why, lines=lines: lines.append(why), protocol.drop  # type: ignore
+            protocol.drop, real_drop = lambda why, lines=lines: lines.append(str(why)), protocol.drop  # type: ignore
             protocol.dataReceived(data)
             self.assertEqual(len(lines), 1)
             self.assertIn(word, lines[0])

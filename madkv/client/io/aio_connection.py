@@ -41,7 +41,7 @@ class AsyncConnection(asyncio.BufferedProtocol, Caller):
         self._later = lambda seconds, do: loop.call_later(seconds, do).cancel
         self.waiter, self.succeed, self.fail = loop.create_future, succeed, fail
         self._buffer = memoryview(bytearray(READ_BYTES))
-        self._why_closed = ""
+        self._why_closed: str | ProtocolError = ""
         self._is_lost = loop.create_future()
 
     def fileno(self) -> int:
@@ -57,7 +57,7 @@ class AsyncConnection(asyncio.BufferedProtocol, Caller):
     def send(self, data: bytes) -> None:
         self._transport.write(data if self._cipher is None else self._cipher.encrypt(data))
 
-    def drop(self, why: str) -> None:
+    def drop(self, why: str | ProtocolError) -> None:
         if self.open:
             self.open = False
             self._why_closed = why
@@ -87,7 +87,7 @@ class AsyncConnection(asyncio.BufferedProtocol, Caller):
             elif plaintext is not None:
                 self.eof_received()
         except ProtocolError as error:
-            self.drop(str(error))
+            self.drop(error.with_traceback(None))
 
     def eof_received(self) -> None:
         """Close the connection, because the server will not read any more requests."""
