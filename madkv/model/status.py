@@ -84,6 +84,7 @@ class Status(TypedDict, total=False):
     leader: int | None
     leaderless_seconds: int
     unreached_seconds: dict[str, int]  # by replica number, for how long it has had no connection to that peer
+    awaited_peers: list[int]  # the replicas to which it has had no connection since its start
     stalled_seconds: int
     first: int
     last: int
@@ -91,6 +92,7 @@ class Status(TypedDict, total=False):
     applied: int
     durable_applied: int
     apply_lag_seconds: int
+    is_behind: bool  # It may be unable to acknowledge a new write within a few seconds.
     forgotten: int
     voters: list[str]
     learners: list[str]

@@ -41,6 +41,11 @@ class SnapshotQueue:
             self._timeout = self._clock.callLater(STUCK_SECONDS, self._begin_next)
         receiver(chunk)
 
+    def overtake(self, receiver: Receiver) -> None:
+        """Begin a replica's waiting snapshot now, beside the current one."""
+        if receiver in self._waiting:
+            receiver(self._waiting.pop(receiver))
+
     def remove(self, receiver: Receiver) -> None:
         """Forget a replica, because it has its last chunk or is stopping."""
         self._waiting.pop(receiver, None)

@@ -1,6 +1,6 @@
 """Makes sure that a partition's new replicas catch up, however fast its clients write."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 
 import attrs
 
@@ -36,6 +36,8 @@ class CatchUp:
 
     _core: RaftCore
     _membership: Membership
+    _connected: Container[Member]
+    """The peers whose connection to this replica is open. Those of a process that was killed close at once."""
     _bytes_between: Callable[[int, int], int]
     """The size of the stored entries after one index, up to another."""
     _new_throttle: Callable[[], JobThrottle]
@@ -49,7 +51,8 @@ class CatchUp:
         core = self._core
         learners = core.configuration.learners.intersection(assignment.wanted.members, core.progress)
         long_ago = core.ticks - JOB_SILENCE_SECONDS / TICK_SECONDS
-        responsive = frozenset(each for each in learners if core.progress[each].heard_tick > long_ago)
+        heard = [each for each in learners if core.progress[each].heard_tick > long_ago]
+        responsive = frozenset(each for each in heard if each in self._connected)
         lagging = {each for each in learners if not self._membership.has_caught_up(each)}
         self._have_caught_up &= learners
         self._have_caught_up |= learners - lagging

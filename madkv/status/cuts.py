@@ -6,6 +6,7 @@ are assumed to work.
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
+from math import inf
 from typing import NamedTuple
 
 from madkv.model.node_id import NodeId
@@ -30,9 +31,15 @@ def cuts_in(group: Statuses) -> list[Cut]:
         Cut(source, target)
         for source, status in running.items()
         for target, peer in running.items()
-        # The time for which the peer was down does not count.
-        if min(status.get("unreached_seconds", {}).get(str(target.place[1]), 0), peer.get("uptime", 0)) >= CUT_SECONDS
+        if _lacks_connection(status, target.place[1], peer)
     ]
+
+
+def _lacks_connection(status: Status, number: int, peer: Status) -> bool:
+    """A connection that has not worked since either end started counts at once, as a reboot may have brought a cut."""
+    seconds = status.get("unreached_seconds", {}).get(str(number))  # rounded down
+    is_lasting = seconds is not None and (seconds >= CUT_SECONDS or seconds + 1 > peer.get("uptime", inf))
+    return is_lasting or number in status.get("awaited_peers", ())
 
 
 def _is_running(status: Status) -> bool:
@@ -50,6 +57,7 @@ def cut_problems(statuses: Statuses, machines: Mapping[str, str]) -> Iterator[st
         return machines.get(str(node)) or str(node)  # A machine that was just removed has no address.
 
     cut_groups: dict[tuple[str, str], set[str]] = defaultdict(set)
+    started = {name_of(node) for node, status in statuses.items() if (status or {}).get("uptime", inf) < CUT_SECONDS}
     for group in groups_of(statuses):
         for source, target in cuts_in(group_of(statuses, group)):
             cut_groups[name_of(source), name_of(target)].add(group)
@@ -57,13 +65,14 @@ def cut_problems(statuses: Statuses, machines: Mapping[str, str]) -> Iterator[st
     for node in statuses:
         hosted[name_of(node)].add(node.group)
     for (one, other), groups in sorted(cut_groups.items()):
+        is_early = one in started or other in started
         if (other, one) not in cut_groups:
-            line = f"{one} cannot connect to {other}"
+            line = f"{one} {'has yet to' if is_early else 'cannot'} connect to {other}"
         elif one < other:
-            line = f"{one} and {other} cannot connect to each other"
+            line = f"{one} and {other} {'have yet to' if is_early else 'cannot'} connect to each other"
             groups = groups | cut_groups[other, one]
         else:
             continue
         if groups != hosted[one] & hosted[other]:  # With `--partitions`, each group has its own port.
             line += f" in {', '.join(group for group in groups_of(statuses) if group in groups)}"
-        yield f"{line}: check the firewalls and routes between them, and see their logs"
+        yield line if is_early else f"{line}: check the firewalls and routes between them, and see their logs"

@@ -6,7 +6,7 @@ from typing import Any
 from madkv.model.zones import Zones, survives_any_zone
 from madkv.status.cuts import cuts_in
 from madkv.status.machines import machines_of, spare_machines, spread_of
-from madkv.status.quorum import can_vote, elects_without, voters_of
+from madkv.status.quorum import elects_without, reliable_voters, voters_of
 from madkv.status.statuses import Statuses, group_of, groups_of, levels_of, recorded_zones, zones_of
 from madkv.wire.features import ZONES_LEVEL
 
@@ -21,16 +21,11 @@ def survives(statuses: Statuses) -> bool | None:
 
 
 def _group_survives(statuses: Statuses, group: str, zones: Zones) -> bool:
-    """A voter that is damaged or has no label is not relied on."""
+    """A voter that is damaged, behind or without a label is not relied on."""
     voters = voters_of(statuses, group)
-    reliable = _working(statuses, group) & zones.keys()
+    reliable = reliable_voters(statuses, group) & zones.keys()
     survivors = [{number for number in reliable if zones[number] != zone} for zone in set(zones.values())]
     return bool(zones) and all(elects_without(statuses, group, voters - each) for each in survivors)
-
-
-def _working(statuses: Statuses, group: str) -> set[int]:
-    members = group_of(statuses, group).items()
-    return {node.place[1] for node, status in members if status and can_vote(status) and not status.get("damaged")}
 
 
 def facts(statuses: Statuses) -> dict[str, Any]:
@@ -68,9 +63,9 @@ def _cause(statuses: Statuses) -> str:
     sizes = Counter(zone for number, zone in zones.items() if number not in spread.get("draining", ()))
     if len(sizes) < 3:
         return f"it needs three zones and has {len(sizes)}, so add a machine in another zone"
-    unfit = {n for group in groups_of(statuses) for n in voters_of(statuses, group) - _working(statuses, group)}
+    unfit = {n for group in groups_of(statuses) for n in voters_of(statuses, group) - reliable_voters(statuses, group)}
     if faulty := [each.address for each in machines if each.number in unfit or not each.answers]:
-        return f"not every machine works, so start or repair {', '.join(faulty)}"
+        return f"not every machine works, so start, repair or wait for {', '.join(faulty)}"
     if any(cuts_in(group_of(statuses, group)) for group in groups_of(statuses)):
         return "some machines cannot connect to each other, so repair the network"
     if zones != recorded_zones(statuses) or len(machines) == 3 or spread.get("moves") or "splitting" in spread:

@@ -30,6 +30,13 @@ class SnapshotQueueTests(SynchronousTestCase):
         self.arrive("a0", "b0", "c0!")
         self.assertEqual(self.received, ["a0", "c0!"])
 
+    def test_a_snapshot_that_overtakes_ends_no_other(self):
+        self.arrive("a0", "b0", "c0")
+        for _ in range(2):
+            self.queue.overtake(self.receivers["c"])
+        self.arrive("c1!", "a1")
+        self.assertEqual(self.received, ["a0", "c0", "c1!", "a1"])
+
     def test_a_long_snapshot_keeps_its_turn(self):
         self.arrive("a0", "b0")
         for offset in range(1, 5):

@@ -9,19 +9,20 @@ def test_both_ends_report_a_cut_until_the_link_is_back(tmp_path: Path) -> None:
     store = Store(tmp_path, 3)
     _, second, third = store.machines
 
-    def reports() -> list[list[dict[str, int] | None]]:
-        return [[host.status().get("unreached_seconds") for host in machine.hosts] for machine in store.machines]
+    def reports() -> list[list[dict[str, int]]]:
+        return [[host.status()["unreached_seconds"] for host in machine.hosts] for machine in store.machines]
 
-    assert reports() == 3 * [[None, None]]
+    assert reports() == 3 * [[{}, {}]]
     store.internet.break_connections(third.ip)
     store.internet.cut.add(frozenset((second.ip, third.ip)))
     store.run(6.5)
-    assert reports() == [[None, None], 2 * [{"2": 6}], 2 * [{"1": 6}]]
+    assert reports() == [[{}, {}], 2 * [{"2": 6}], 2 * [{"1": 6}]]
 
     third.kill()
     third.start()
     store.run(3.7)
-    assert reports() == [[None, None], 2 * [{"2": 10}], 2 * [{"1": 3}]], "also a link that has never worked"
+    assert reports() == [[{}, {}], 2 * [{"2": 10}], 2 * [{"1": 3}]], "also a link that has never worked"
+    assert [host.status()["awaited_peers"] for host in (*second.hosts, *third.hosts)] == [[], [], [1], [1]]
 
     store.internet.cut.clear()
-    store.until(lambda: reports() == 3 * [[None, None]], seconds=3)
+    store.until(lambda: reports() == 3 * [[{}, {}]], seconds=3)

@@ -175,9 +175,11 @@ class Join(Race):
         self.core.damaged_peers = set()
         self.assignment: Any = SimpleNamespace(wanted=members, is_changing=False)
         host: Any = SimpleNamespace(replica=SimpleNamespace(core=self.core))
+        self.connected = {LEARNER, OTHER}
         self.catch_up = CatchUp(
             core=self.core,
             membership=Membership(host),
+            connected=self.connected,
             bytes_between=self.bytes_between,
             new_throttle=lambda: JobThrottle(self.clock, self.turns),
         )
@@ -242,12 +244,23 @@ def test_a_few_long_writes_wait_for_a_learner_that_receives_short_entries():
     assert join.seconds_deferred(5) > 0
 
 
-STATES = ["silent", "full", "damaged", "is probed", "receives a snapshot", "is not wanted", "is an old standby"]
+STATES = [
+    "silent",
+    "killed",
+    "full",
+    "damaged",
+    "is probed",
+    "receives a snapshot",
+    "is not wanted",
+    "is an old standby",
+]
 
 
 def enter(join, state):
     if state == "silent":
         join.core.ticks = JOB_SILENCE_SECONDS / TICK_SECONDS
+    elif state == "killed":
+        join.connected.clear()
     elif state == "full":
         join.core.full_peers = {LEARNER}
     elif state == "damaged":

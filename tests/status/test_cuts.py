@@ -66,7 +66,7 @@ def test_separate_daemons_are_named_by_their_nodes():
     ("source", "target"),
     [
         pytest.param({"unreached_seconds": {"2": CUT_SECONDS - 1}}, {}, id="a short outage"),
-        pytest.param({}, {"uptime": CUT_SECONDS - 1.0}, id="the peer has just started or joined"),
+        pytest.param({"unreached_seconds": {"2": 3}}, {"uptime": 5.0}, id="a short outage after the peer's start"),
         pytest.param({}, {"role": "starting"}, id="the peer accepts no connections yet"),
         pytest.param({}, {"was_slow": True}, id="the peer was paused"),
         pytest.param({"was_slow": True}, {}, id="the node was paused"),
@@ -78,7 +78,24 @@ def test_a_missing_connection_with_another_cause_is_no_cut(source, target):
     store.cut(1, 2, groups=["s0"])
     store.change("s0@kv1:1", **source)
     store.change("s0@kv2:1", **target)
-    assert not [line for line in store.poll().ailments if "cannot connect" in line]
+    assert not [line for line in store.poll().ailments if "connect" in line]
+
+
+@pytest.mark.parametrize(
+    ("source", "target"),
+    [
+        pytest.param({"awaited_peers": [2], "uptime": 0.5}, {"uptime": 60.0}, id="the node has restarted"),
+        pytest.param({"unreached_seconds": {"2": 2}}, {"uptime": 2.5}, id="the peer has restarted"),
+        pytest.param({"unreached_seconds": {"2": 60}}, {"uptime": 2.5}, id="the peer is back after a long time"),
+    ],
+)
+def test_a_store_is_not_healthy_until_a_restarted_machine_is_connected(source, target):
+    store = Store(3, 3)
+    for group in "m", "s0":
+        store.change(f"{group}@kv1:1", **source)
+        store.change(f"{group}@kv2:1", **target)
+    cluster = store.poll()
+    assert (cluster.ailments, machines.tolerance(cluster.statuses)) == (["kv1:1 has yet to connect to kv2:1"], 0)
 
 
 def test_a_machine_that_is_down_is_reported_only_as_that():

@@ -90,7 +90,7 @@ def test_a_zone_is_named_once_all_of_its_machines_are_silent():
     store, line = zoned("abcabc"), "no machine in zone c answers"
     cluster = store.poll([2, 5])
     assert line in cluster.ailments and line in store.poll([2, 5], Slow()).ailments
-    assert cluster.warnings[0].endswith("start or repair kv2:1, kv5:1")
+    assert cluster.warnings[0].endswith("start, repair or wait for kv2:1, kv5:1")
     assert line not in store.poll([2]).ailments
 
 

@@ -226,6 +226,16 @@ class SimulatedDirectory:
         """Do nothing: there is no lock to release."""
 
 
+@attrs.frozen
+class _Running:
+    """A fake of the incoming connections. Each running member of the node's group counts as connected."""
+
+    _node: Node
+
+    def __contains__(self, member: Member) -> bool:
+        return self._node.group.nodes[member.replica].is_up
+
+
 class _Links:
     """A fake of PeerLinks on the group's simulated network."""
 
@@ -233,6 +243,8 @@ class _Links:
         self._node = node
         self.replicas = {other.number for other in node.group.nodes if other is not node}
         self.send: Callable[[Sequence[Message]], None] = node._send
+        self.incoming = _Running(node)
+        self.awaited: list[int] = []
 
     def start(self) -> None:
         """Do nothing: there are no connections."""
