@@ -32,11 +32,12 @@ def learner_blocks_the_election(scene: Scene) -> None:
     first = scene.elect()
     *voters, learner = first, *(each for each in scene.machines if each is not first)
     everyone = core_of(first).configuration
-    assert first.replica.change_members(Configuration(everyone.voters - {learner.member}, frozenset({learner.member})))
+    assert scene.change_members(first, Configuration(everyone.voters - {learner.member}, frozenset({learner.member})))
     assert scene.run_for(1, scene.write(b"old", first))
     scene.run_for(0.5)
+    scene.network.holds = lambda message: isinstance(message, Append)
+    assert scene.change_members(first, everyone)
     scene.cut(first)
-    assert first.replica.change_members(everyone)
     scene.network.holds = lambda message: isinstance(message, Append) and message.to != learner.member
     assert scene.run_for(10, lambda: core_of(learner).log.last_term > core_of(first).log.last_term)
     scene.lose_power(second := scene.group.leader)

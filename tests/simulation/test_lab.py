@@ -95,11 +95,15 @@ def test_the_quorum_follows_membership_changes():
     student.do("remove voter", 3)
     with pytest.raises(BadSession, match="S1 must first commit"):
         Student(student.lab.session).do("remove voter", 2)
+    student.run_until(lambda: len(student.lab.configuration.voters) == 2)
     student.converge(1, 2)
     assert [replica["isVoter"] for replica in student.view["replicas"]] == [True, True, False]
     student.do("lose power", 2)
     assert "No quorum: 1 of 2 voters up, 2 needed" in student.blockers
+    student.do("restart", 2)
     student.do("add voter", 3)
+    student.run_until(lambda: len(student.lab.configuration.voters) == 3)
+    student.do("lose power", 2)
     student.write(1)
     assert student.response(0) == "done"
 

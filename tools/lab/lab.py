@@ -219,7 +219,7 @@ class Lab:
         )
 
     def _change_membership(self, machine: Machine, *, is_added: bool) -> None:
-        """Propose a single-server membership change at the leader with the highest term."""
+        """Request a single-server membership change at the leader with the highest term."""
         leader, voters = self.group.leader, self.configuration.voters
         if leader is None or leader.replica is None:
             raise BadSession("a membership change needs a leader")
@@ -227,9 +227,20 @@ class Lab:
             raise BadSession(f"{machine} is {'already' if is_added else 'not'} a voter")
         if voters == {machine.member}:
             raise BadSession(f"{machine} is the last voter")
-        leader.touch()
-        if not leader.replica.change_members(Configuration(voters ^ {machine.member})):
+        core = leader.replica.core
+        is_changing = not core.has_stable_configuration or (core.leading is not None and core.leading.pending_change)
+        if is_changing or core.log.term_of(core.commit_index) != core.term:
             raise BadSession(f"{leader} must first commit an entry of its own term and any earlier membership change")
+        self._request_voters(leader, core.term, voters ^ {machine.member})
+
+    def _request_voters(self, leader: Machine, term: int, voters: frozenset[Member]) -> None:
+        """Ask the leader of a term for these voters. A new one first becomes a learner, which must be committed."""
+        if leader.replica is None or leader.replica.core.led_term != term:
+            return
+        core = leader.replica.core
+        if not core.has_stable_configuration or not voters <= core.configuration.members:
+            self.world.later(TUNING.tick_seconds, self._request_voters, leader, term, voters)
+        leader.request_members(Configuration(voters))
 
     # --- Clients ----------------------------------------------------------------------------------------------------
 

@@ -267,6 +267,7 @@ def _membership(script: Script) -> None:
     script.do("lose power", 4)
     script.do("lose power", 5)
     script.do("remove voter", 5)
+    script.run_until(lambda: len(script.lab.configuration.voters) == 4)
     script.converge(1, 2, 3)
 
 
@@ -291,8 +292,8 @@ MEMBERSHIP = Scenario(
     "S4 and S5 have failed permanently. Entry 2 removed S5 from the voters, but the quorum of the remaining four is "
     "still 3, so one more failure would stop the group.",
     (
-        "Select [S4] and press [Remove voter]. The leader appends the new configuration to its log.",
-        "Press [Next milestone]. The entry commits under the new configuration: 2 of 3 voters.",
+        "Select [S4] and press [Remove voter]. The leader sends heartbeats, to see that a quorum responds.",
+        "Press [Next milestone]. The change is appended, and commits under the new configuration: 2 of 3 voters.",
         "Select [S3] and press [Cut power].",
         "Select [S1], press [Client writes], then [Next milestone] ×2.",
     ),

@@ -128,9 +128,8 @@ def voter_comes_back_without_its_disk(scene: Scene) -> None:
     scene.lose_power(blank)
     scene.replace_disk(blank)
     blank.start()
-    assert leader.replica is not None
     voters = core_of(leader).configuration.voters
-    assert leader.replica.change_members(Configuration(voters, frozenset({blank.member})))
+    assert scene.change_members(leader, Configuration(voters, frozenset({blank.member})))
     scene.run_for(SOON_SECONDS)
     scene.lose_power(third)
     scene.run_for(5.0, lambda: core_of(leader).role is not Role.LEADER)
@@ -142,10 +141,9 @@ def voter_leaves(scene: Scene) -> None:
     leader = scene.elect()
     scene.run_for(SOON_SECONDS)
     leaving, third = (machine for machine in scene.machines if machine is not leader)
-    scene.cut(third)
+    scene.network.holds = lambda message: isinstance(message, Append) and message.to == third.member
     scene.run_for(SOON_SECONDS, scene.write(b"new", leader))
-    assert leader.replica is not None
-    leader.replica.change_members(Configuration(core_of(leader).configuration.voters - {leaving.member}))
+    scene.change_members(leader, Configuration(core_of(leader).configuration.voters - {leaving.member}))
     scene.run_for(0.1)
-    scene.heal()
+    scene.network.holds = lambda message: False
     scene.run_for(SOON_SECONDS)

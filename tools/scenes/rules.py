@@ -1,7 +1,7 @@
 """Scenes that each depend on one Raft rule, about logs, majorities or membership changes."""
 
 from madkv.raft.configuration import Configuration
-from madkv.raft.messages import AppendReply, PreVote
+from madkv.raft.messages import Append, AppendReply, PreVote
 from madkv.state.operations import OpenSession
 from tools.scenes.raft import two_entries_at_one_index
 from tools.scenes.scene import CLIENT_ID, ELECTION_SECONDS_MAX, SOON_SECONDS, Scene, core_of, with_settings
@@ -97,44 +97,58 @@ def follower_hears_nothing(scene: Scene) -> None:
     assert core_of(leader).term == term, "a healthy leader was deposed, and clients make no progress during elections"
 
 
-def change_voters(scene: Scene, leader: Machine, *voters: Machine) -> bool:
-    """Ask the leader to change the voters, making all other replicas learners. Return whether it accepted."""
+def change_voters(scene: Scene, leader: Machine, *voters: Machine, at_once: bool = False) -> bool:
+    """Ask the leader to change the voters, making all other replicas learners. Return whether it accepted.
+
+    `at_once` proposes the change to Raft's core, so that only the rules of the dissertation can refuse it.
+    """
     members = frozenset(machine.member for machine in voters)
     everyone = frozenset(machine.member for machine in scene.machines)
     names = ", ".join(map(str, voters))
     scene.world.note(f"The operator asks {leader} to change the voters to", lambda: names)
-    assert leader.replica is not None
-    is_accepted = leader.replica.change_members(Configuration(members, everyone - members))
+    configuration = Configuration(members, everyone - members)
+    if at_once:
+        leader.touch()
+        is_accepted = core_of(leader).propose_configuration(configuration) is not None
+    else:
+        is_accepted = scene.change_members(leader, configuration)
     if not is_accepted:
         scene.world.note(f"{leader} rejects the change of voters to", lambda: names)
     return is_accepted
 
 
+def _replicate_only_to(scene: Scene, follower: Machine) -> None:
+    """Keep new entries from all other followers. They still reply to heartbeats."""
+    scene.network.holds = lambda message: isinstance(message, Append) and message.to != follower.member
+
+
 def _continue_without(scene: Scene, leader: Machine, follower: Machine) -> None:
     """Write to a leader that reaches only one follower. Both then lose power, and the others elect a leader."""
+    others = [machine for machine in scene.machines if machine not in (leader, follower)]
+    scene.cut(leader, *others)
+    scene.cut(follower, *others)
+    scene.network.holds = lambda message: False
     scene.run_for(SOON_SECONDS, scene.write(b"new", leader))
     scene.lose_power(leader, follower)
-    others = [machine for machine in scene.machines if machine not in (leader, follower)]
     scene.run_for(SOON_SECONDS, scene.read(scene.elect(others)))
 
 
-def _cut_off_with_one_of_four(scene: Scene) -> tuple[Machine, Machine, list[Machine]]:
-    """Partition the leader and one follower from the rest. Return the leader, the follower and the rest."""
+def _reach_one_of_four(scene: Scene) -> tuple[Machine, Machine, list[Machine]]:
+    """Let the leader's entries reach only one follower. Return the leader, the follower and the rest."""
     leader = scene.elect()
     scene.run_for(SOON_SECONDS, scene.write(b"old", leader))
     follower, *others = (machine for machine in scene.machines if machine is not leader)
     for removed in (others[1:], others):  # so that a previous change exists and is committed
         assert change_voters(scene, leader, leader, follower, *removed), "operators make no progress"
         scene.run_for(SOON_SECONDS)
-    scene.cut(leader, *others)
-    scene.cut(follower, *others)
+    _replicate_only_to(scene, follower)
     return leader, follower, others
 
 
 @with_settings(replicas=5)
 def voter_is_removed_by_two_of_five(scene: Scene) -> None:
     """A leader reaches one of four followers. The operator removes one of the others."""
-    leader, follower, others = _cut_off_with_one_of_four(scene)
+    leader, follower, others = _reach_one_of_four(scene)
     change_voters(scene, leader, leader, follower, *others[1:])
     _continue_without(scene, leader, follower)
 
@@ -142,12 +156,12 @@ def voter_is_removed_by_two_of_five(scene: Scene) -> None:
 @with_settings(replicas=5)
 def voters_are_removed_in_a_hurry(scene: Scene) -> None:
     """A leader reaches one of four followers. The operator removes two of the others in quick succession."""
-    leader, follower, others = _cut_off_with_one_of_four(scene)
+    leader, follower, others = _reach_one_of_four(scene)
     if scene.world.rng.random() < 0.5:
         scene.write(b"uncommitted", leader)
         scene.run_for(0.02)
     change_voters(scene, leader, leader, follower, *others[1:])
-    change_voters(scene, leader, leader, follower, *others[2:])
+    change_voters(scene, leader, leader, follower, *others[2:], at_once=True)
     _continue_without(scene, leader, follower)
 
 
@@ -159,7 +173,6 @@ def voter_is_replaced_at_once(scene: Scene) -> None:
     follower, third, new = (machine for machine in scene.machines if machine is not leader)
     assert change_voters(scene, leader, leader, follower, third), "operators make no progress"
     scene.run_for(SOON_SECONDS)
-    scene.cut(leader, follower, third)
-    scene.cut(new, follower, third)
+    _replicate_only_to(scene, new)
     change_voters(scene, leader, leader, follower, new)
     _continue_without(scene, leader, new)

@@ -9,6 +9,7 @@ import attrs
 
 from madkv.errors import MadKVError
 from madkv.levels import LATEST
+from madkv.raft.configuration import Configuration
 from madkv.raft.core import RaftCore, Role
 from madkv.raft.messages import Append, Message
 from madkv.replica.interfaces import Tuning
@@ -143,6 +144,17 @@ class Scene:
         assert leader.replica is not None and leader.replica.transfer_leadership(successor.member)
         assert self.run_for(SOON_SECONDS, lambda: core_of(successor).role is Role.CANDIDATE), "clients make no progress"
         return successor
+
+    def change_members(self, leader: Machine, configuration: Configuration) -> bool:
+        """Request a configuration, and wait until the leader appends it or gives up. Return whether it has appended it.
+
+        The leader first needs replies to a heartbeat. So to keep the entry from a voter, hold its Appends.
+        """
+        core = core_of(leader)
+        before = core.last_configuration_index
+        leader.request_members(configuration)
+        self.run_for(ELECTION_SECONDS_MAX, lambda: core.leading is None or core.leading.pending_change is None)
+        return core.last_configuration_index > before
 
     def raise_level(self) -> None:
         """Raise the format level, as an operator would. The leader may refuse."""
