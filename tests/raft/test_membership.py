@@ -239,6 +239,30 @@ class ChangesTest(SynchronousTestCase):
         group.run(4 * ELECTION, without(1, 3))
         self.assertEqual(group[4].core.role, Role.FOLLOWER, "the learner keeps campaigning")
 
+    def test_a_learner_that_has_led_offers_its_leadership(self) -> None:
+        """As above. No time passes after S4 has won, so only its offer can make a voter the leader."""
+        group = Group(4, Random(1).randrange, learners=[4])
+        group.elect(1).core.propose_configuration(voters(1, 2, 3, 4))
+        group.settle(without(1))
+        group.elect(2, lambda message: without(1)(message) and (not isinstance(message, Append) or without(3)(message)))
+        for _ in range(6 * ELECTION):
+            if not group[4].core.elections_won:
+                group.run(1, without(2))
+        self.assertEqual(group[4].core.elections_won, 1)
+        self.assertIn(group.leader.core.member, members(1, 3))
+
+    def test_a_removed_leader_offers_its_leadership_to_a_voter_with_all_committed_entries(self) -> None:
+        """S4 lacks the removal, and could not win. No voter has the write that has arrived since, and none needs it."""
+        group = Group(4)
+        leader = group.elect(1)
+        leader.core.damaged_peers.add(member(2))
+        leader.core.full_peers.add(member(3))  # So S4 would be preferred.
+        leader.core.propose_configuration(voters(2, 3, 4))
+        group.collect()
+        leader.core.propose(b"late")
+        group.settle(lambda message: not isinstance(message, Append) or without(4)(message))
+        self.assertEqual([node.core.member for node in group.leaders], [member(3)])
+
     def test_a_removed_member_does_not_disrupt_the_group(self) -> None:
         """Section 4.2.3: unaware of its removal, the member requests votes. The others ignore it while they have a
         leader.

@@ -44,6 +44,12 @@ MUTATIONS: list[Mutation] = [
         [(" and not self.configuration.is_joint", "")],
     ),
     ("a learner never campaigns", "raft/core.py", [("self._blocks_election = True", "pass")]),
+    ("a leader without a vote makes no offer", "raft/leadership.py", [("state.send_now(TimeoutNow, able[0])", "pass")]),
+    (
+        "a leader without a vote makes its offer to a voter that lags",
+        "raft/leadership.py",
+        [(" if self.progress[voter].match_index >= index]", "]")],
+    ),
     ("a dead learner gets a vote", "raft/pending_change.py", [("promoted <= alive and ", "")]),
     (
         "an earlier heartbeat shows that a learner is alive",

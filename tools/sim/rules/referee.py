@@ -43,6 +43,8 @@ class _Term:
     log: Prefix
     configurations: list[tuple[int, Configuration]]
     """Each one that it has used, after the number of reads that had begun when it took effect."""
+    commit_index: int = 0
+    """The highest index that it has committed."""
     acknowledged: defaultdict[Member, int] = attrs.Factory(lambda: defaultdict(int))
     round_starts: dict[int, int] = attrs.Factory(dict)
     """For each heartbeat round, the number of reads that had begun when it was first sent."""
@@ -205,6 +207,7 @@ class Referee:
             self._fail(
                 Rule.COMMIT, core, f"commits entry {index}, which it knows on {names(holders)}, of the voters {voters}"
             )
+        term.commit_index = index
         self.commit_index = max(self.commit_index, index)
 
     def _check_leader(self, core: RaftCore, log: Prefix) -> None:
@@ -432,9 +435,12 @@ class Referee:
 
     def _sent_offer(self, core: RaftCore, record: _Record, message: TimeoutNow) -> None:
         term, to = self._term_led_by(core, message.term), message.to
-        if to not in term.log.configuration.voters or term.acknowledged[to] < term.log.last.index:
+        voters = term.log.configuration.voters
+        has_resigned = core.member not in voters and term.commit_index >= max(1, term.log.configuration_index)
+        needed = term.commit_index if has_resigned else term.log.last.index
+        if to not in voters or term.acknowledged[to] < needed:
             what = f"offers term {message.term} to r{to.replica}, which has acknowledged {term.acknowledged[to]}"
-            self._fail(Rule.TRANSFER, core, f"{what} of {term.log.last.index} entries, or is no voter")
+            self._fail(Rule.TRANSFER, core, f"{what} of {needed} entries, or is no voter")
 
     # --- Reads --------------------------------------------------------------------------------------------------------
 

@@ -16,7 +16,10 @@ class Rule(Enum):
     GRANT = "A replica that has neither voted nor a leader in a term votes for an up-to-date candidate (Figure 2)"
     CAMPAIGN = "A voter, or a learner that blocks an election, campaigns only after PreVotes or an offer (diss. 9.6)"
     ELECTED = "Only a replica with the votes of a majority leads a term (5.2)"
-    TRANSFER = "A leader offers its leadership only to a voter that has its whole log (dissertation 3.10)"
+    TRANSFER = (
+        "A leader offers its leadership only to a voter that has its whole log, or all committed entries if the leader "
+        "has no vote (dissertation 3.10)"
+    )
     UNDISTURBED = "A replica that returns does not depose a healthy leader (dissertation 9.6)"
     CHECK_QUORUM = "A leader that hears from no majority steps down (dissertation 6.2)"
     # Replication.
