@@ -92,7 +92,7 @@ class Store(SpreadSimulation):
     def __init__(self) -> None:
         super().__init__(SEED)
         self._is_calm = True
-        self.site.started = self._started
+        self.site.started.append(self._started)
         self._is_held: Callable[[Any], bool] = lambda operation: False
         self._held: list[Callable[[], None]] = []
         self.on_proposal: Callable[[Any], object] = lambda operation: None
@@ -138,7 +138,7 @@ class Store(SpreadSimulation):
 
     # --- Proposals ----------------------------------------------------------------------------------------------------
 
-    def _started(self, host: ReplicaHost, first: Configuration) -> None:
+    def _started(self, place: Host, host: ReplicaHost, first: Configuration) -> None:
         replica: Any = host.replica
         propose = replica.propose
 
@@ -150,7 +150,6 @@ class Store(SpreadSimulation):
                 propose(operation, *arguments, **options)
 
         replica.propose = holding
-        self._checks.observe(host, first)
 
     @contextmanager
     def split_held_at(self, is_held: Callable[[Any], bool]) -> Iterator[None]:

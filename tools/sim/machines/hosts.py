@@ -72,8 +72,8 @@ class Site:
     """All processes ever started, kept alive because garbage-collecting them would run their coroutines."""
     firsts: dict[tuple[str, Member], Configuration] = attrs.field(factory=dict)
     """The first configuration with which each replica of each group has created its store."""
-    started: Callable[[ReplicaHost, Configuration], None] = lambda replica, first: None
-    """Called when a replica is about to start."""
+    started: list[Callable[["Host", ReplicaHost, Configuration], None]] = attrs.field(factory=list)
+    """Each is called when a replica is about to start."""
     serving: Callable[[ReplicaHost], None] = lambda replica: None
     """The same, but also for the replicas of a forced new cluster, which have no first configuration."""
     origins: dict[tuple[str, bytes], object] = attrs.field(factory=dict)
@@ -124,6 +124,7 @@ class Host:
         self.has_served = False
         """Whether a process has ever become ready on this directory."""
         self.is_full = False
+        self.is_clone = False
 
     @property
     def address(self) -> Address:
@@ -196,6 +197,7 @@ class Host:
         """Return a stopped host with a snapshot of this one's directory."""
         clone = Host(self.site, label, ip, name)
         shutil.copytree(self.root, clone.root, dirs_exist_ok=True)
+        clone.is_clone = True
         clone.stores = copy.deepcopy(self.stores)
         return clone
 
@@ -293,7 +295,8 @@ class Process:
         serving = create(dependencies)
         self._site.serving(serving.host)
         if (first := self._site.firsts.get((serving.host.group, serving.host.member))) is not None:
-            self._site.started(serving.host, first)
+            for started in self._site.started:
+                started(self.place, serving.host, first)
         return serving
 
     def _driver(self, create: Callable[[], Any]) -> Any:

@@ -54,7 +54,7 @@ class SpreadSimulation(MachineSimulation):
         self._keys[:], self._has_peers = KEYS, False
         self._splits = (b"B",) if seed % 8 == 0 else ()
         self._checks = SpreadChecks(self.errors, self._applied)
-        self.site.started = self._checks.observe
+        self.site.started.append(lambda host, replica, first: self._checks.observe(replica, first))
         self._wishes: list[dict[str, Any]] = []  # the operator's requests that the managers have yet to accept
         self._cuts: list[bytes] = []  # the keys at which the store must end up split
         self._gone: set[Host] = set()
