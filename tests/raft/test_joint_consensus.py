@@ -39,9 +39,9 @@ def test_a_joint_configuration_is_encoded() -> None:
 
 def test_a_joint_configuration_must_start_from_the_current_voters() -> None:
     _, leader, joint = group_of((1, 2, 3), (3, 4, 5))
-    assert leader.core.propose_configuration(Configuration(members(1, 4)).enter_joint(members(4, 5))) is None
-    assert leader.core.propose_configuration(leader.core.configuration.enter_joint(frozenset())) is None
-    assert leader.core.propose_configuration(joint) is not None
+    assert leader.core.leading.propose_configuration(Configuration(members(1, 4)).enter_joint(members(4, 5))) is None
+    assert leader.core.leading.propose_configuration(leader.core.configuration.enter_joint(frozenset())) is None
+    assert leader.core.leading.propose_configuration(joint) is not None
 
 
 def test_only_the_new_voters_may_follow_a_joint_configuration() -> None:
@@ -53,7 +53,7 @@ def test_only_the_new_voters_may_follow_a_joint_configuration() -> None:
 @pytest.mark.parametrize("isolated", [(2, 3), (4, 5)])
 def test_one_set_alone_neither_commits_nor_confirms_reads(isolated: tuple[int, int]) -> None:
     group, leader, joint = group_of((1, 2, 3), (1, 4, 5))
-    index = leader.core.propose_configuration(joint)
+    index = leader.core.leading.propose_configuration(joint)
     group.read(1, "read")
     group.run(ELECTION_TICKS // 2, without(*isolated))
     assert (leader.core.commit_index + 1, leader.core.configuration, leader.reads) == (index, joint, [])
@@ -65,7 +65,7 @@ def test_one_set_alone_neither_commits_nor_confirms_reads(isolated: tuple[int, i
 @pytest.mark.parametrize(("candidate", "isolated"), [(2, (4, 5)), (4, (2, 3))])
 def test_one_set_alone_elects_no_leader(candidate: int, isolated: tuple[int, int]) -> None:
     group, leader, joint = group_of((1, 2, 3), (1, 4, 5))
-    leader.core.propose_configuration(joint)
+    leader.core.leading.propose_configuration(joint)
     group.settle(without(*isolated))
     group.restart(1)
     assert group[candidate].core.configuration == joint
@@ -76,7 +76,7 @@ def test_one_set_alone_elects_no_leader(candidate: int, isolated: tuple[int, int
 def test_a_committed_joint_configuration_is_not_stable() -> None:
     """A leadership transfer postpones the final configuration entry, which is appended once the transfer fails."""
     group, leader, joint = group_of((1,), (1, 2, 3))
-    index = leader.core.propose_configuration(joint)
+    index = leader.core.leading.propose_configuration(joint)
     assert leader.core.transfer_leadership(member(3))
     group.settle(without(3))
     assert leader.core.commit_index == index and not leader.core.has_stable_configuration
@@ -86,7 +86,7 @@ def test_a_committed_joint_configuration_is_not_stable() -> None:
 
 def test_a_leaving_leader_completes_the_change_and_steps_down() -> None:
     group, leader, joint = group_of((1,), (2, 3, 4))
-    leader.core.propose_configuration(joint)
+    leader.core.leading.propose_configuration(joint)
     group.settle()
     assert leader.core.role is Role.FOLLOWER and leader.core.configuration == joint.leave_joint()
 
@@ -127,7 +127,7 @@ def test_a_repeated_request_accepts_the_replies_to_the_first() -> None:
 def test_a_request_does_not_outlive_another_change() -> None:
     group, leader, joint = group_of((1,), (1, 2, 3))
     leader.core.leading.request_configuration(joint)
-    leader.core.propose_configuration(Configuration(members(1), members(2, 3, 4)))
+    leader.core.leading.propose_configuration(Configuration(members(1), members(2, 3, 4)))
     group.settle(without(2))
     group.run(ELECTION_TICKS // 2)
     assert leader.core.configuration == Configuration(members(1), members(2, 3, 4))

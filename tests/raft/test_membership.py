@@ -41,7 +41,7 @@ class BatchTest(SynchronousTestCase):
         group.settle(without(2))
         self.assertEqual(leader.payloads, [])
         leader.core.propose(b"next")
-        leader.core.propose_configuration(Configuration(members(1), members(2)))
+        leader.core.leading.propose_configuration(Configuration(members(1), members(2)))
         group.settle(without(2))
         self.assertEqual(leader.payloads, [b"value", b"next"])
         self.assertEqual(leader.core.commit_index, leader.core.log.last_index)
@@ -106,7 +106,7 @@ class ChangesTest(SynchronousTestCase):
     """Single-server membership changes (4.1 to 4.3)."""
 
     def change(self, group: Group, leader: Node, configuration: Configuration) -> None:
-        self.assertIsNotNone(leader.core.propose_configuration(configuration))
+        self.assertIsNotNone(leader.core.leading.propose_configuration(configuration))
         group.settle()
 
     def test_a_learner_is_added_catches_up_and_becomes_a_voter(self) -> None:
@@ -140,7 +140,7 @@ class ChangesTest(SynchronousTestCase):
         """Section 4.1: a server uses the latest configuration in its log, even if it is not committed."""
         group = Group(4, absent=[4])
         leader = group.elect(1)
-        leader.core.propose_configuration(voters(1, 2, 3, 4))
+        leader.core.leading.propose_configuration(voters(1, 2, 3, 4))
         self.assertEqual(leader.core.configuration, voters(1, 2, 3, 4))
         group.settle(without(3, 4))
         self.assertEqual(leader.core.commit_index, 1)  # two of four voters are not a quorum
@@ -152,7 +152,7 @@ class ChangesTest(SynchronousTestCase):
         """Section 4.1: if the entry is truncated, the server falls back to the previous configuration."""
         group = Group(4, absent=[4])
         old = group.elect(1)
-        old.core.propose_configuration(voters(1, 2, 3, 4))
+        old.core.leading.propose_configuration(voters(1, 2, 3, 4))
         group.settle(without(2, 3, 4))
         self.assertTrue(old.core.configuration.is_quorum(members(1, 2, 4)))
         group.network.clear()
@@ -165,17 +165,16 @@ class ChangesTest(SynchronousTestCase):
         """Section 4.1: a change must commit before the next one starts, or two majorities could be disjoint."""
         group = Group(5, absent=[4, 5])
         leader = group.elect(1)
-        self.assertIsNotNone(leader.core.propose_configuration(voters(1, 2, 3, 4)))
-        self.assertIsNone(leader.core.propose_configuration(voters(1, 2, 3, 4, 5)))
+        self.assertIsNotNone(leader.core.leading.propose_configuration(voters(1, 2, 3, 4)))
+        self.assertIsNone(leader.core.leading.propose_configuration(voters(1, 2, 3, 4, 5)))
         group.settle()
-        self.assertIsNotNone(leader.core.propose_configuration(voters(1, 2, 3, 4, 5)))
+        self.assertIsNotNone(leader.core.leading.propose_configuration(voters(1, 2, 3, 4, 5)))
 
     def test_a_change_of_two_voters_or_to_none_is_rejected(self) -> None:
         group = Group(1)
         leader = group.elect(1)
         for configuration in (voters(), voters(2), voters(1, 2, 3), Configuration({member(1, disk=1)})):
-            self.assertIsNone(leader.core.propose_configuration(configuration))
-        self.assertIsNone(Group(3)[1].core.propose_configuration(voters(1, 2)))
+            self.assertIsNone(leader.core.leading.propose_configuration(configuration))
 
     def test_no_change_before_an_entry_of_the_term_commits(self) -> None:
         """The erratum to section 4.1: a new leader does not know which of its predecessors' changes are committed.
@@ -186,9 +185,9 @@ class ChangesTest(SynchronousTestCase):
         """
         group = Group(3)
         leader = group.elect(1, lambda message: not isinstance(message, Append))
-        self.assertIsNone(leader.core.propose_configuration(voters(1, 2)))
+        self.assertIsNone(leader.core.leading.propose_configuration(voters(1, 2)))
         group.run(2 * HEARTBEAT_TICKS)
-        self.assertIsNotNone(leader.core.propose_configuration(voters(1, 2)))
+        self.assertIsNotNone(leader.core.leading.propose_configuration(voters(1, 2)))
 
     def test_a_removed_leader_stays_until_its_removal_commits(self) -> None:
         """Section 4.2.2: the leader keeps replicating without counting itself, and steps down once its removal
@@ -196,7 +195,7 @@ class ChangesTest(SynchronousTestCase):
         """
         group = Group(3, draw=Random(1).randrange)
         leader = group.elect(1)
-        leader.core.propose_configuration(voters(2, 3))
+        leader.core.leading.propose_configuration(voters(2, 3))
         group.settle(without(3))
         self.assertEqual((leader.core.role, leader.core.commit_index), (Role.LEADER, 1))
         group.run(2 * HEARTBEAT_TICKS)
@@ -213,7 +212,7 @@ class ChangesTest(SynchronousTestCase):
         """
         group = Group(2)
         leader = group.elect(1)
-        leader.core.propose_configuration(voters(2))
+        leader.core.leading.propose_configuration(voters(2))
         group.settle(without(2))
         group.restart(1)
         group.network.clear()
@@ -228,7 +227,7 @@ class ChangesTest(SynchronousTestCase):
         S4 can win, and its first entry lets a voter succeed it.
         """
         group = Group(4, Random(1).randrange, learners=[4])
-        group.elect(1).core.propose_configuration(voters(1, 2, 3, 4))
+        group.elect(1).core.leading.propose_configuration(voters(1, 2, 3, 4))
         group.settle(without(1))
         group.elect(2, lambda message: without(1)(message) and (not isinstance(message, Append) or without(3)(message)))
         self.assertEqual([group[number].core.log.last_term for number in (1, 2, 3, 4)], [1, 2, 1, 2])
@@ -242,7 +241,7 @@ class ChangesTest(SynchronousTestCase):
     def test_a_learner_that_has_led_offers_its_leadership(self) -> None:
         """As above. No time passes after S4 has won, so only its offer can make a voter the leader."""
         group = Group(4, Random(1).randrange, learners=[4])
-        group.elect(1).core.propose_configuration(voters(1, 2, 3, 4))
+        group.elect(1).core.leading.propose_configuration(voters(1, 2, 3, 4))
         group.settle(without(1))
         group.elect(2, lambda message: without(1)(message) and (not isinstance(message, Append) or without(3)(message)))
         for _ in range(6 * ELECTION):
@@ -257,7 +256,7 @@ class ChangesTest(SynchronousTestCase):
         leader = group.elect(1)
         leader.core.damaged_peers.add(member(2))
         leader.core.full_peers.add(member(3))  # So S4 would be preferred.
-        leader.core.propose_configuration(voters(2, 3, 4))
+        leader.core.leading.propose_configuration(voters(2, 3, 4))
         group.collect()
         leader.core.propose(b"late")
         group.settle(lambda message: not isinstance(message, Append) or without(4)(message))
@@ -282,7 +281,7 @@ class ChangesTest(SynchronousTestCase):
         """
         group = Group(2, learners=[2])
         leader = group.elect(1)
-        leader.core.propose_configuration(voters(1, 2))
+        leader.core.leading.propose_configuration(voters(1, 2))
         group.settle(without(2))
         group.restart(1)
         group.network.clear()
@@ -380,7 +379,7 @@ class DisksTest(SynchronousTestCase):
             Configuration(members(1, 3), {who}),
             Configuration({*members(1, 3), who}),
         ):
-            self.assertIsNotNone(leader.core.propose_configuration(configuration))
+            self.assertIsNotNone(leader.core.leading.propose_configuration(configuration))
             group.run(2 * HEARTBEAT_TICKS)
             self.assertEqual(leader.core.commit_index, leader.core.log.last_index)
         self.assertEqual(node.payloads, [b"value"])

@@ -229,7 +229,7 @@ class ReadIndexTest(SynchronousTestCase):
         self.assertIsNone(core.leading.reads.local_read_index, "its no-op is not committed")
         group.settle(without(2, 3))
         self.assertEqual((core.commit_index, core.leading.reads.local_read_index), (3, 3))
-        self.assertEqual(core.propose_configuration(Configuration(members(1, 2), members(3))), 4)
+        self.assertEqual(core.leading.propose_configuration(Configuration(members(1, 2), members(3))), 4)
         self.assertIsNone(core.leading.reads.local_read_index, "there is now a second voter")
         self.assertIsNone(self.leader.core.leading.reads.local_read_index)
 
@@ -240,7 +240,7 @@ class ReadIndexTest(SynchronousTestCase):
         group.read(1, "read")
         group.collect()
         group.network.clear()
-        self.assertEqual(leader.core.propose_configuration(Configuration(members(1))), 2)
+        self.assertEqual(leader.core.leading.propose_configuration(Configuration(members(1))), 2)
         group.settle(without(2))
         self.assertEqual((self.released(leader), leader.core.role), (["read"], Role.LEADER))
         self.assertEqual(leader.core.progress.get(member(2)), None)

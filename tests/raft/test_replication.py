@@ -277,7 +277,9 @@ class LeaderTest(SynchronousTestCase):
         self.patch(group_module, "BOUNDS", Bounds(catch_up_bytes=1000))
         group = Group(3)
         leader = group.elect(1)
-        leader.core.propose_configuration(Configuration(frozenset({member(1), member(2)}), frozenset({member(3)})))
+        leader.core.leading.propose_configuration(
+            Configuration(frozenset({member(1), member(2)}), frozenset({member(3)}))
+        )
         for _ in range(20):
             leader.core.propose(bytes(100))
         group.run(5 * HEARTBEAT_TICKS, without(3))
@@ -437,7 +439,7 @@ class LeaderTest(SynchronousTestCase):
             leader.core.propose(b"value")
         leader.core.ready()
         self.assertTrue(leader.core.leading.has_more_to_send)
-        leader.core.propose_configuration(Configuration(members(1)))
+        leader.core.leading.propose_configuration(Configuration(members(1)))
         self.assertFalse(leader.core.leading.has_more_to_send)
 
     def test_bytes_per_ready_are_bounded(self) -> None:

@@ -72,7 +72,7 @@ class StreamTest(SynchronousTestCase):
         leader.core.propose(b"value")
         group.settle()
         leader.compact()
-        leader.core.propose_configuration(Configuration(members(1, 2, 3), members(4)))
+        leader.core.leading.propose_configuration(Configuration(members(1, 2, 3), members(4)))
         group.run(4 * HEARTBEAT_TICKS)
         self.assertEqual((group[4].state, group[4].core.commit_index), (leader.state, 3))
         self.assertEqual(group[4].core.configuration, leader.core.configuration)

@@ -59,7 +59,7 @@ class TransferTest(SynchronousTestCase):
         """Section 3.10: the leader rejects new proposals, or the target might never catch up."""
         self.leader.core.transfer_leadership(member(2))
         self.assertIsNone(self.leader.core.propose(b""))
-        self.assertIsNone(self.leader.core.propose_configuration(self.leader.core.configuration))
+        self.assertIsNone(self.leader.core.leading.propose_configuration(self.leader.core.configuration))
 
     def test_a_transfer_to_a_failed_target_times_out(self) -> None:
         """Section 3.10: if the transfer outlasts an election timeout, the leader resumes serving requests."""
@@ -170,7 +170,7 @@ class TransferTest(SynchronousTestCase):
         """Sections 4.2.2 and 3.10: a single reply may both commit the removal and show that the target is up to
         date.
         """
-        self.assertIsNotNone(self.leader.core.propose_configuration(Configuration(members(2, 3))))
+        self.assertIsNotNone(self.leader.core.leading.propose_configuration(Configuration(members(2, 3))))
         self.assertTrue(self.leader.core.transfer_leadership(member(3)))
         self.group.settle()
         self.assertIs(self.leader.core.role, Role.FOLLOWER)

@@ -109,7 +109,8 @@ def change_voters(scene: Scene, leader: Machine, *voters: Machine, at_once: bool
     configuration = Configuration(members, everyone - members)
     if at_once:
         leader.touch()
-        is_accepted = core_of(leader).propose_configuration(configuration) is not None
+        leading = core_of(leader).leading
+        is_accepted = leading is not None and leading.propose_configuration(configuration) is not None
     else:
         is_accepted = scene.change_members(leader, configuration)
     if not is_accepted:

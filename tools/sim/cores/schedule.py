@@ -250,7 +250,7 @@ class Schedule:
         self.transcript.add(node.core, f"is asked to make {names(configuration.voters)} the voters")
         if self._rng.random() < 0.3:
             node.core.leading.request_configuration(configuration)
-        elif node.core.propose_configuration(configuration) is not None:
+        elif node.core.leading.propose_configuration(configuration) is not None:
             self._counts["joint changes" if configuration.is_joint else "changes"] += 1
         self._after(node)
 
