@@ -58,6 +58,47 @@ tests:
             exp_annotations:
               summary: "s0.1 is persistently 8649 entries behind its leader. Its disk or network is slow, or it needs a snapshot."
 
+  - name: a voter is behind by few long entries, and so is a standby
+    interval: 5s
+    input_series:
+      - series: madkv_raft_is_behind{job="madkv", instance="voter:1"}
+        values: 0x20
+      - series: madkv_raft_is_voter{job="madkv", instance="voter:1"}
+        values: 1x20
+      - series: madkv_colocated_raft_is_behind{job="madkv", instance="voter:1", group="s1"}
+        values: 1x20
+      - series: madkv_colocated_raft_is_voter{job="madkv", instance="voter:1", group="s1"}
+        values: 1x20
+      - series: madkv_raft_is_behind{job="madkv", instance="standby:1"}
+        values: 1x20
+      - series: madkv_raft_is_voter{job="madkv", instance="standby:1"}
+        values: 0x20
+    alert_rule_test:
+      - eval_time: 60s
+        alertname: MadKVNoSpare
+        exp_alerts:
+          - exp_labels: {severity: critical, job: madkv, instance: "voter:1", group: s1}
+            exp_annotations:
+              summary: "voter:1 cannot acknowledge new writes yet. If another replica fails, they may block."
+
+  - name: a dead machine has left service discovery, and another one is only cut off
+    interval: 5s
+    input_series:
+      - series: madkv_labelled_peer_connected{job="madkv", instance="a:1", madkv_cluster="aaaa", madkv_group="s0", madkv_replica="1"}
+        values: 0x30
+      - series: madkv_labelled_peer_connected{job="madkv", instance="a:1", madkv_cluster="aaaa", madkv_group="s0", madkv_replica="2"}
+        values: 0x30
+      - series: madkv_labelled_raft_has_leader{job="madkv", instance="a:2", madkv_cluster="aaaa", madkv_group="s0", madkv_replica="1"}
+        values: 1x30
+      - series: madkv_labelled_raft_has_leader{job="madkv", instance="b:3", madkv_cluster="bbbb", madkv_group="s0", madkv_replica="2"}
+        values: 1x30
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: MadKVPeerMissing
+        exp_alerts:
+          - exp_labels: {severity: critical, madkv_cluster: aaaa, madkv_replica: "2"}
+            exp_annotations: {summary: "Neither its peers nor Prometheus reach machine or replica 2: see `madkv status`."}
+
   - name: a transaction across partitions does not end
     interval: 5s
     input_series:
