@@ -9,7 +9,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
-from madkv.errors import Rejected
+from madkv.errors import ClusterUnreachable, Rejected
 from madkv.host.small_files import read_bytes
 from madkv.limits import ATTEMPT_SECONDS_MAX
 from madkv.machine.decision import STARTING_SECONDS_MAX
@@ -64,7 +64,7 @@ def release(staging: Path, address: Address, secret: str) -> None:
 def wait_for(address: Address) -> None:
     """Wait until a machine accepts connections, since it may still be starting.
 
-    Raises Rejected on a timeout, or if the host is unreachable.
+    Raises ClusterUnreachable on a timeout, or if the host is unreachable.
     """
     deadline = time.monotonic() + STARTING_SECONDS_MAX
     while True:
@@ -74,9 +74,9 @@ def wait_for(address: Address) -> None:
         except ConnectionRefusedError:
             pass
         except OSError as error:
-            raise Rejected(f"cannot reach {show_address(address)}: {error.strerror or error}") from None
+            raise ClusterUnreachable(f"cannot reach {show_address(address)}: {error.strerror or error}") from None
         if time.monotonic() >= deadline:
-            raise Rejected(f"no response from {show_address(address)}: {unreachable_store(address[1])}")
+            raise ClusterUnreachable(f"no response from {show_address(address)}: {unreachable_store(address[1])}")
         time.sleep(POLL_SECONDS)  # There is no notification when another process starts listening.
 
 

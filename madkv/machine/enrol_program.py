@@ -110,15 +110,16 @@ def _by_invitation(directory: Path, addresses: Sequence[Address], secret: str) -
     else:
         # Create the directory only at the end, because a script may take its existence as proof of success.
         staging = begin(directory)
-    *others, last = addresses
-    for address in others:  # Only the machine that issued the invitation knows it.
+    failures: list[Exception] = []
+    for address in addresses:  # Only the machine that issued the invitation knows it.
         try:
             chain = _redeem(staging, address, secret, directory / _KEY)
             break
         except (MadKVError, OSError) as error:
+            failures.insert(0, error)
+            if len(failures) == len(addresses):
+                raise max(failures, key=lambda each: isinstance(each, Rejected)) from None
             tell(f"trying the next address, since {show_address(address)} failed: {error}")
-    else:
-        chain = _redeem(staging, last, secret, directory / _KEY)
     if not exists:
         staging.rename(directory)
         sync_directory(directory.parent)

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from madkv.cli import main
-from madkv.errors import Rejected
+from madkv.errors import ClusterUnreachable
 from madkv.machine.answers import Answer, Peer
 from madkv.machine.decision import Local, Request, decide
 from madkv.machine.enrol import wait_for
@@ -39,5 +39,5 @@ def test_an_enrolment_names_the_host_that_it_cannot_reach(monkeypatch: pytest.Mo
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 
     monkeypatch.setattr(socket, "getaddrinfo", no_such_name)
-    with pytest.raises(Rejected, match="cannot reach kv0:7: Name or service not known"):
+    with pytest.raises(ClusterUnreachable, match="cannot reach kv0:7: Name or service not known"):
         wait_for(("kv0", 7))
