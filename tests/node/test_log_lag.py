@@ -8,7 +8,7 @@ from twisted.internet.task import LoopingCall
 
 from madkv.limits import READY_LAG_SECONDS_MAX
 from madkv.monitor.probes import BEHIND, process_not_ready
-from madkv.raft.messages import Append, AppendReply, SnapshotChunk
+from madkv.raft.messages import Append, AppendReply, Heartbeat, SnapshotChunk
 from madkv.raft.progress import Flow
 from madkv.replica.interfaces import Tuning
 from madkv.wire.writes import PUT, single
@@ -83,6 +83,22 @@ def test_a_follower_that_returns_is_not_ready_until_it_has_caught_up(store, monk
         assert stays_unready(store, machine)
         assert store.machines[0].hosts[0].replica.core.progress[machine.hosts[0].member].flow is flow
     store.until(lambda: not reasons(machine), 20)
+
+
+@pytest.mark.parametrize("writes", [2, 60], ids=["log", "snapshot"])
+def test_the_heartbeats_that_a_paused_follower_finds_do_not_make_it_ready(store, monkeypatch, writes):
+    machine, queued = store.machines[2], []
+    host = machine.hosts[0]
+    with monkeypatch.context() as patch:
+        patch.setattr(host, "receive", queued.append)
+        patch.setattr(host.replica.core, "tick", lambda: None)
+        store.run(READY_LAG_SECONDS_MAX + 1)
+        write(store, writes)
+    drop(monkeypatch, store.machines[0], carries_data)
+    for message in queued:
+        if isinstance(message, Heartbeat):
+            host.receive(message)
+    assert stays_unready(store, machine)
 
 
 def test_a_follower_that_does_not_acknowledge_one_entry_is_not_ready(store, monkeypatch):

@@ -16,6 +16,7 @@ TRANSFERS = {"2": {"sent_bytes": 0, "total_bytes": 9, "percent": 0}}
     [
         pytest.param({}, {"is_behind": True}, "its leader's log", id="few long entries"),
         pytest.param({"transfers": TRANSFERS}, {"is_behind": True}, "a snapshot", id="a snapshot"),
+        pytest.param({"transfers": TRANSFERS}, {"is_behind": False}, "a snapshot", id="a snapshot has just begun"),
         pytest.param({"transfers": TRANSFERS}, {}, "a snapshot", id="a snapshot for an earlier version"),
     ],
 )
