@@ -3,7 +3,7 @@
 from collections.abc import Collection, Mapping
 
 from madkv.model.node_id import NodeId, is_node, parse_node
-from madkv.model.status import SlotStatus, Status, Transfer
+from madkv.model.status import SlotStatus, Status
 from madkv.status.query import Slow
 
 Statuses = Mapping[NodeId, Status | None]
@@ -83,18 +83,6 @@ def lag_of(status: Status, group: Statuses) -> int | None:
     leader = leader_of(group)
     committed = ((group[leader] if leader else None) or {}).get("commit")
     return None if committed is None or "applied" not in status else max(0, committed - status["applied"])
-
-
-def transfer_to(node: NodeId, statuses: Statuses) -> Transfer | None:
-    """Return the progress of the snapshot that a node is receiving, if its leader reports one."""
-    leader = leader_of(group_of(statuses, node.group))
-    status = (statuses[leader] if leader else None) or {}
-    return status.get("transfers", {}).get(str(node.place[1]))
-
-
-def is_behind(node: NodeId, statuses: Statuses) -> bool:
-    """Return whether a node cannot acknowledge a new write soon. Versions up to 0.10.0 do not say so themselves."""
-    return (statuses[node] or {}).get("is_behind") or transfer_to(node, statuses) is not None
 
 
 def is_forwarded(statuses: Statuses) -> bool:
