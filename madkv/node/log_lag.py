@@ -40,6 +40,7 @@ class LogLag:
             self._leader_commit_index = message.commit_index
         elif type(message) is SnapshotChunk:
             self._leader_commit_index = message.last_index
+            self._current_at = self._timed_since = -inf
         elif type(message) is Heartbeat or type(message) is HeartbeatReply:
             now = self._clock.seconds()
             if now - self._heard_at > READY_LAG_SECONDS_MAX:

@@ -101,6 +101,17 @@ def test_the_heartbeats_that_a_paused_follower_finds_do_not_make_it_ready(store,
     assert stays_unready(store, machine)
 
 
+def test_a_follower_is_behind_from_the_first_chunk_even_after_a_short_absence(store, monkeypatch):
+    host = store.machines[2].hosts[0]
+    with monkeypatch.context() as patch:
+        patch.setattr(host, "receive", lambda message: None)
+        write(store, 40)
+    chunks = []
+    monkeypatch.setattr(host, "_receive_chunk", lambda chunk: chunks.append(chunk))
+    store.until(lambda: bool(chunks), 1)
+    assert host.log_lag.is_behind
+
+
 def test_a_follower_that_does_not_acknowledge_one_entry_is_not_ready(store, monkeypatch):
     with monkeypatch.context() as patch:
         drop(patch, store.machines[2], lambda each: isinstance(each, AppendReply))
