@@ -186,6 +186,7 @@ class PlaybookSimulation(SpreadSimulation):
                 if spare < allowed or not core.has_stable_configuration or not members <= core.configuration.members:
                     return f"{name} survives {spare} losses, not {allowed}: it has {core.configuration} on {members}"
                 wanted = state.wanted(MANAGERS if name == "m" else int(name[1:])).voters
-                if voters != wanted and len(wanted) % 2:  # Otherwise the group waits for another machine.
+                # With an even number, or a standby that was lost before its promotion, the group waits for a machine.
+                if voters != wanted and len(wanted) % 2 and wanted - voters <= members:
                     return f"{name} has not followed the managers: it has {core.configuration}"
         return ""
