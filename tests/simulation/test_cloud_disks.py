@@ -58,6 +58,35 @@ def test_writes_that_the_disk_can_sustain_stay_fast():
     assert not [each for each in events if "the disk" in each["log_format"]]
 
 
+@pytest.mark.parametrize("event", ["scrub", "restart"])
+def test_an_event_on_all_replicas_does_not_make_their_journals_due_at_once(event):
+    scene = CloudScene()
+    scene.open_loop(750)
+    scene.until(lambda: all(each.disk_image.journal for each in scene.machines), 60)
+    scene.run_for(2 if event == "scrub" else 10)
+    for machine in scene.machines:
+        if event == "scrub":
+            scene.replica(machine).flush_soon()
+        elif machine is not scene.first:
+            scene.lose_power(machine)
+            machine.start()
+    scene.run_for(0 if event == "scrub" else 1)
+    scene.latencies.clear()
+    scene.run_for(4)
+    assert max(scene.latencies) < 0.1
+
+
+def test_a_requested_flush_follows_the_running_merge_under_steady_writes():
+    scene = CloudScene()
+    scene.open_loop(750)
+    storage = scene.replica(scene.first)._storage
+    scene.until(lambda: storage.journal, 60)
+    scene.run_for(1)
+    scene.replica(scene.first).flush_soon()
+    wanted = core_of(scene.first).applied_index
+    scene.until(lambda: storage.applied_index >= wanted, 0.9 * FLUSH_ROWS / 750)
+
+
 def test_more_writes_are_slowed_down_evenly_and_reported():
     scene = CloudScene()
     for _ in range(256):
@@ -70,17 +99,15 @@ def test_more_writes_are_slowed_down_evenly_and_reported():
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize(("is_fragmented", "is_large"), [(False, False), (True, False), (False, True)])
-def test_a_fragmented_file_and_a_large_table_get_smaller_flushes(is_fragmented, is_large, monkeypatch):
-    if is_large:
-        monkeypatch.setattr("madkv.replica.disk_work.LARGE_TABLE_BYTES", 0)
+@pytest.mark.parametrize("is_fragmented", [False, True])
+def test_a_fragmented_file_gets_smaller_flushes(is_fragmented):
     scene = CloudScene()
     storage = scene.replica(scene.first)._storage
     storage.is_fragmented, flushed = is_fragmented, storage.applied_index
     for number in range(30):
         scene.replica(scene.first).propose(single(PUT, b"%d" % number, bytes(100_000)), lambda outcome: None)
         scene.run_for(0.1)
-    assert (storage.applied_index > flushed) is (is_fragmented or is_large)
+    assert (storage.applied_index > flushed) is is_fragmented
 
 
 @pytest.mark.gate

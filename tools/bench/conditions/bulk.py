@@ -38,8 +38,8 @@ AS_IF_LARGE = (
     f"import madkv.storage.data_file as f; f.RANDOM_ACCESS_BYTES = 64 << 20; f.FILE_AHEAD_BYTES = {AHEAD_BYTES}; "
     "import madkv.replica.disk_work as w; w.LARGE_TABLE_BYTES = 64 << 20"
 )
-"""Lowers the thresholds of 1 GiB, so that a small store takes the paths of a large one."""
-SCATTERING = "import madkv.replica.disk_work as w; w.LARGE_TABLE_BYTES = 0"
+"""Lowers the thresholds of 1 GiB, so that a small store takes the paths of a large one. The last ended with 0.10.0."""
+SCATTERING = "import madkv.limits as limits; limits.FLUSH_BYTES //= 8"
 """Small flushes scatter a table's pages over its file, as age does."""
 ADDRESSES = ["127.0.0.1:24777", "127.0.0.1:24877"]
 PEER_ADDRESSES = ["127.0.0.1:24977", "127.0.0.1:24978"]

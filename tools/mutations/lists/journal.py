@@ -36,4 +36,6 @@ MUTATIONS: list[Mutation] = [
     ("a journal below its format level", DISK_WORK, [(" and self._fsm.level >= JOURNAL_LEVEL", "")]),
     ("no journal at all", DISK_WORK, [("totals=totals,", "totals=None,")]),
     ("the journal is merged in one commit", DISK_WORK, [("min(rows, journal.rows_left) if", "journal.rows_left if")]),
+    ("the merge catches up at once after a restart", DISK_WORK, [("MERGE_CATCH_UP = 2", "MERGE_CATCH_UP = 1000")]),
+    ("a requested flush is forgotten", DISK_WORK, [("self.is_flush_due |= self._is_flush_requested", "pass")]),
 ]
