@@ -125,9 +125,9 @@ class Peers:
 class StartupPort(Factory):
     """Listens on a machine's ports until its nodes exist.
 
-    It responds only to other starting machines. That is enough for the managers' leader, which considers a joining
-    machine reachable as long as its port accepts connections. The exception is a store that cannot bootstrap: no node
-    exists that could tell clients why, so this port does.
+    It responds only to other starting machines, and to the probe of the managers' leader. Up to version 0.10.0, that
+    leader takes a port that accepts a connection and stays silent for a joining machine. The exception is a store that
+    cannot bootstrap: no node exists that could tell clients why, so this port does.
     """
 
     noisy = False
@@ -140,7 +140,7 @@ class StartupPort(Factory):
         self.expected_by = ""
         """The cluster id of the last replica that connected here expecting to find a peer."""
         self.refusal = ""
-        """The reason with which Hello is refused. If it is empty, Hello gets no response."""
+        """The reason with which Hello is refused. If it is empty, only a manager's probe gets a response."""
         self.connections: dict[BoxProtocol, None] = {}
         self._ports: dict[int, Any] = {}
 
@@ -149,7 +149,7 @@ class StartupPort(Factory):
         self.empty_among = peers
 
     def refuse_clients(self, why: str) -> None:
-        """Set `refusal`. It must be empty during a join, because the managers' leader expects a silent port."""
+        """Set `refusal`. It must be empty during a join, because the managers' leader must find this port starting."""
         self.refusal = why
 
     def note_expected_by(self, cluster: str) -> None:
@@ -211,6 +211,8 @@ class _StartupProtocol(BoxProtocol):
             port.note_expected_by(box[b"cluster"].decode())
         elif box.get(COMMAND) == codec.HELLO and port.refusal:
             self.send(codec.answer_error(box.get(ASK, b""), Busy(port.refusal)))
+        elif box.get(COMMAND) == codec.HELLO and b"starting" in box:  # Otherwise the probe waits for its timeout.
+            self.send(codec.answer(box.get(ASK, b""), codec.fields(starting=True)))
         elif box.get(COMMAND) == codec.STATUS and b"starting" in box:
             status: Status = {"token": port.token, "empty_among": ",".join(map(show_address, port.empty_among))}
             self.send(codec.answer(box.get(ASK, b""), blob(b"status", json.dumps(status).encode())))

@@ -31,6 +31,7 @@ from madkv.rpc.client import CONNECTION_ERRORS, RPCClientProtocol, dial
 from madkv.rpc.keepalive import DeadPeerDetector
 from madkv.rpc.log_throttle import TransientFailureLog
 from madkv.rpc.protocol import Priority, why_lost
+from madkv.rpc.tcp_info import pace
 from madkv.wire import codec
 from madkv.wire.boxes import Box
 from madkv.wire.codec import take_answer_field, take_answer_integer
@@ -75,11 +76,15 @@ class OutgoingProtocol(RPCClientProtocol):
         self.disconnected: Deferred[str] = Deferred()
         """Fires with the reason when the connection closes."""
         self.detector: DeadPeerDetector | None = None
+        self._socket: Any = None
         self._furthest_chunk = 0, 0, 0
 
     def note_chunk(self, chunk: SnapshotChunk) -> bool:
         """Return whether a snapshot chunk is new to this connection, rather than a retransmission."""
         earlier = self._furthest_chunk
+        if not any(earlier) and self._socket is not None:
+            # A chunk in one burst would overflow the queue of a long link, and TCP needs seconds to recover from that.
+            pace(self._socket)
         self._furthest_chunk = max(earlier, (chunk.term, chunk.stream, chunk.offset))
         return self._furthest_chunk > earlier
 
@@ -93,10 +98,10 @@ class OutgoingProtocol(RPCClientProtocol):
         super().connectionMade()
         self.prioritise(Priority.PEER)  # A long Append takes several writes, and the heartbeats queue behind it.
         if ISystemHandle.providedBy(self.transport):
-            handle: Any = self.transport.getHandle()
+            self._socket = self.transport.getHandle()
             seconds = PEER_UNACKNOWLEDGED_SECONDS_MAX
             why = f"its host has acknowledged nothing for {seconds:g} seconds"
-            self.detector = DeadPeerDetector(self._clock, handle, seconds, partial(self.drop, why))
+            self.detector = DeadPeerDetector(self._clock, self._socket, seconds, partial(self.drop, why))
 
     def challenge(self, newcomer: Incarnation | None) -> None:
         """Ping the peer, to find out whether it is still running now that `newcomer` claims its disk id.

@@ -1,10 +1,12 @@
-"""Reads Linux's statistics of a TCP socket."""
+"""Linux's statistics and pacing of a TCP socket."""
 
 import socket
 import struct
 import sys
 from contextlib import suppress
 from typing import Any
+
+_SO_MAX_PACING_RATE = 47
 
 
 def tcp_info(handle: Any, fields: struct.Struct) -> tuple[int, ...]:
@@ -17,3 +19,10 @@ def tcp_info(handle: Any, fields: struct.Struct) -> tuple[int, ...]:
         with suppress(OSError):
             info = handle.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, fields.size)
     return fields.unpack(info.ljust(fields.size, b"\0"))
+
+
+def pace(handle: Any) -> None:
+    """Have the kernel spread each window over the round trip. Any limit on the rate does that, however high."""
+    if sys.platform == "linux":
+        with suppress(OSError):
+            handle.setsockopt(socket.SOL_SOCKET, _SO_MAX_PACING_RATE, 2**31 - 1)

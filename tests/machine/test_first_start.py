@@ -77,6 +77,15 @@ def test_a_starting_machine_answers_clients_only_to_say_why_it_waits(why: str) -
     assert why.encode() in transport.value() and bool(transport.value()) == bool(why)
 
 
+def test_a_joining_machine_answers_the_probe_of_the_managers() -> None:
+    clock, transport = Clock(), StringTransport()
+    protocol = StartupPort(clock, "token").buildProtocol(None)
+    protocol.makeConnection(transport)
+    protocol.box_received({COMMAND: codec.HELLO, ASK: b"1", b"starting": b"True"})
+    clock.advance(0)
+    assert b"starting" in transport.value()
+
+
 @pytest.mark.parametrize(("content", "times"), [(staging_of(Path(DIRECTORY)), 3), ("", 1), ("../elsewhere", 0)])
 def test_commands_that_cannot_ask_a_waiting_machine_state_the_rule(content, times, tmp_path, monkeypatch, capsys):
     root = tmp_path / "madkv-data"

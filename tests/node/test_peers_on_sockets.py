@@ -1,5 +1,7 @@
 """The Raft transport on real sockets, with and without TLS: ordering, restarts, and peers that do not read."""
 
+import socket
+import sys
 from pathlib import Path
 from typing import Any, Self
 
@@ -25,6 +27,7 @@ from madkv.raft.bounds import DEFAULT_BOUNDS
 from madkv.raft.messages import ENTRY_OVERHEAD_BYTES, Append, Entry, EntryKind, Heartbeat, Message
 from madkv.replica.snapshot_transfer import WINDOW_CHUNKS
 from madkv.rpc.protocol import Priority
+from madkv.rpc.tcp_info import _SO_MAX_PACING_RATE
 from madkv.rpc.tls import Credentials
 from tests.certified import Certificates
 from tests.waiting import wait_in_reactor
@@ -164,6 +167,15 @@ async def test_three_replicas_send_to_each_other() -> None:
                 assert [message.entries for message in from_there if isinstance(message, Append)] == 3 * [
                     longest.entries
                 ]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has this socket option")
+@pytest_twisted.ensureDeferred
+async def test_only_a_connection_that_carries_a_snapshot_is_paced() -> None:
+    async with Replicas(0, 1, 2) as replicas:
+        replicas.links[0].send([snapshot_piece(0, 1, b"data"), append(0, 2, [b"entry"])])
+        sockets = [replicas.outgoing(0, to).transport.getHandle() for to in (1, 2)]
+        assert [each.getsockopt(socket.SOL_SOCKET, _SO_MAX_PACING_RATE) > 0 for each in sockets] == [True, False]
 
 
 @pytest_twisted.ensureDeferred

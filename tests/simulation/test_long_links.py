@@ -2,6 +2,7 @@
 
 import pytest
 
+from madkv.raft.messages import SnapshotChunk
 from madkv.replica.interfaces import LONG_ROUND_TRIP_SECONDS
 from madkv.state.operations import RaiseLevel
 from madkv.wire.features import SNAPSHOT_WINDOW_LEVEL
@@ -88,6 +89,20 @@ def test_a_snapshot_takes_one_round_trip_for_several_chunks():
 def test_an_older_format_level_has_one_chunk_in_flight():
     seconds, streams = finish_snapshot(begin_snapshot(SNAPSHOT_WINDOW_LEVEL - 1))
     assert seconds > 0.15 * 90 and streams == 1
+
+
+def test_a_chunk_is_not_repeated_while_it_and_the_heartbeats_behind_it_are_in_transit():
+    scene = begin_snapshot()
+    send, began, offsets = scene.network.send, scene.world.now, []
+
+    def send_after_a_queue(sender, to, arrive, *arguments, **more):
+        offsets.extend(each.offset for each in arrive.args if isinstance(each, SnapshotChunk))
+        seconds = max(0, began + 0.5 - scene.world.now) if to == scene.follower.number else 0
+        scene.world.later(seconds, lambda: send(sender, to, arrive, *arguments, **more))
+
+    scene.network.send = send_after_a_queue
+    scene.run_for(2)
+    assert len(offsets) == len(set(offsets)) > 10
 
 
 def test_lost_chunks_do_not_restart_the_stream():
