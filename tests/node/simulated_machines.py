@@ -85,7 +85,6 @@ class Machine:
         internet.names[self.name] = self.ip
         internet.dark.discard(self.ip)
         self.reactor = Reactor(internet, self.ip, LocalClock(self.store.world, lambda: None), lambda: None)
-        self.snapshots = SnapshotQueue(self.reactor)
         moved_from = None if self.previous == self.address else self.previous
         self.previous, self.exit_message = self.address, ""
         setup = Setup(
@@ -101,6 +100,7 @@ class Machine:
     def host(self, nodes: list[Any]) -> None:
         """Start these nodes on fake stores."""
         assert self.reactor is not None
+        self.snapshots = SnapshotQueue(self.reactor)
         self.nodes = nodes
         self.store.retired += nodes
         for node in nodes:

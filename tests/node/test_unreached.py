@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tests.node.simulated_machines import Store
+from tests.node.simulated_machines import Machine, Store
 
 
 def test_both_ends_report_a_cut_until_the_link_is_back(tmp_path: Path) -> None:
@@ -12,16 +12,24 @@ def test_both_ends_report_a_cut_until_the_link_is_back(tmp_path: Path) -> None:
     def reports() -> list[list[dict[str, int]]]:
         return [[host.status()["unreached_seconds"] for host in machine.hosts] for machine in store.machines]
 
+    def run(seconds: float, machine: Machine) -> int:
+        """Return the whole seconds that have passed on a machine's clock, which drifts."""
+        began = machine.reactor.seconds()
+        store.run(seconds)
+        return int(machine.reactor.seconds() - began)
+
     assert reports() == 3 * [[{}, {}]]
+    second_began = second.reactor.seconds()
     store.internet.break_connections(third.ip)
     store.internet.cut.add(frozenset((second.ip, third.ip)))
-    store.run(6.5)
-    assert reports() == [[{}, {}], 2 * [{"2": 6}], 2 * [{"1": 6}]]
+    at_third = run(6.5, third)
+    assert reports() == [[{}, {}], 2 * [{"2": int(second.reactor.seconds() - second_began)}], 2 * [{"1": at_third}]]
 
     third.kill()
     third.start()
-    store.run(3.7)
-    assert reports() == [[{}, {}], 2 * [{"2": 10}], 2 * [{"1": 3}]], "also a link that has never worked"
+    at_third = run(3.7, third)
+    at_second = int(second.reactor.seconds() - second_began)
+    assert reports() == [[{}, {}], 2 * [{"2": at_second}], 2 * [{"1": at_third}]], "also a link that has never worked"
     assert [host.status()["awaited_peers"] for host in (*second.hosts, *third.hosts)] == [[], [], [1], [1]]
 
     store.internet.cut.clear()
