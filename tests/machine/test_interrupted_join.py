@@ -121,7 +121,7 @@ def test_prepare_gives_up_while_no_member_is_up(hosts: Hosts) -> None:
     began = hosts.world.now
     hosts.joiner.start(prepare=True)
     assert "no leader of its store responds. Start it without --prepare" in str(hosts.outcome(hosts.joiner))
-    assert hosts.world.now - began >= LEADERLESS_SECONDS_MAX
+    assert (hosts.world.now - began) * (1 + hosts.world.clock_error) >= LEADERLESS_SECONDS_MAX
 
 
 @pytest.mark.gate

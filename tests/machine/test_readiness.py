@@ -103,7 +103,7 @@ def test_a_standby_is_ready_if_the_other_one_is_down_for_good(tmp_path):
     readiness = Readiness(store.machines[2].nodes[1])
     store.run(CONNECT_SECONDS - 2)
     assert probe(store, readiness) == ["it is about to become a voter of s0, m"]
-    store.run(2)
+    store.run(CONNECT_SECONDS / (1 - store.world.clock_error) - (CONNECT_SECONDS - 2))
     assert probe(store, readiness) == []
 
 

@@ -105,8 +105,9 @@ class Machine:
         self.store.retired += nodes
         for node in nodes:
             self._wire(node)
+        reactor = self.reactor  # The first node may end the process.
         for node in nodes:
-            self.reactor.run(node.startService)
+            reactor.run(node.startService)
 
     def _wire(self, node: Any) -> None:
         directory = self.directories[node.setup.partition]

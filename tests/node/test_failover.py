@@ -137,7 +137,7 @@ def test_an_idle_client_finds_the_machines_that_joined_when_its_own_fails(tmp_pa
     store, client = grown_while_idle(tmp_path)
     power_off(store, store.machines[0]) if is_silent else store.machines[0].kill()
     added = start(client.add("n", 1))
-    store.until(lambda: leader_of(store) is not None)
+    store.until(lambda: leader_of(store) is not None and leader_of(store, 1) is not None)
     store.run(STALL_SECONDS)
     assert added == [2]
 
