@@ -26,7 +26,7 @@ class Progress:
     match_index: int = 0
     flow: Flow = Flow.PROBE
     is_waiting: bool = False
-    """In PROBE: whether a probe is outstanding, that is, neither answered nor presumed lost."""
+    """In PROBE: whether a probe has been sent and not answered."""
     heard_tick: int = 0
     """The leader's tick count when this peer last responded or was added."""
     acked_round: int = 0

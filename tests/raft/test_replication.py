@@ -308,6 +308,19 @@ class LeaderTest(SynchronousTestCase):
         group.run(2 * HEARTBEAT_TICKS)
         self.assertEqual(terms(group[2]), terms(leader))
 
+    def test_the_entries_of_a_probe_in_transit_are_not_sent_again(self) -> None:
+        """On a slow link, they take longer than a heartbeat interval, and each copy would delay the next entries."""
+        group = Group(3)
+        leader = group.elect(1, without(3))
+        sent = []
+        for _ in range(ELECTION):
+            group.tick()
+            sent += group.sent(Append, to=3)
+            group.settle(lambda message: not (isinstance(message, Append) and message.to == member(3)))
+        self.assertEqual({message.entries for message in sent}, {()})
+        group.run(2 * HEARTBEAT_TICKS)
+        self.assertEqual(terms(group[3]), terms(leader))
+
     def test_a_gap_is_found_by_the_next_append(self) -> None:
         group = Group(3)
         leader = group.elect(1)
@@ -347,7 +360,6 @@ class LeaderTest(SynchronousTestCase):
         self.assertEqual(group.network, [])
 
     def test_an_unresponsive_peer_receives_only_heartbeats(self) -> None:
-        """A probe may hold a megabyte of entries, so it is not resent with every heartbeat to a peer that is down."""
         group = Group(3)
         leader = group.elect(1, without(3))
         leader.core.propose(bytes(1000))
