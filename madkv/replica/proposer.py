@@ -12,8 +12,8 @@ from madkv.errors import Busy, Interrupted, NotLeader
 from madkv.limits import FIRST_ATTEMPT_SECONDS
 from madkv.raft.core import RaftCore
 from madkv.raft.messages import EntryKind
-from madkv.replica.backpressure import Backpressure
 from madkv.replica.disk_work import DiskWork
+from madkv.replica.full_disk import Backpressure
 from madkv.replica.group_time import CLOCK_TICKS_MAX, GroupTime
 from madkv.replica.interfaces import FSM, Storage
 from madkv.replica.proposals import Callback, Proposal, Proposals

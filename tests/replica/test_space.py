@@ -13,7 +13,7 @@ from madkv.limits import MIB
 from madkv.monitor.daemon import NodeInternals
 from madkv.monitor.metrics import Metrics
 from madkv.raft.configuration import Configuration
-from madkv.replica.backpressure import BATCH_BYTES_MAX, IDLE_MS, SESSIONS_MAX
+from madkv.replica.full_disk import BATCH_BYTES_MAX, IDLE_MS, SESSIONS_MAX
 from madkv.replica.space import (
     BOOKKEEPING_BYTES_MAX,
     FREED_BYTES_MAX,

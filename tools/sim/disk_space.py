@@ -14,7 +14,7 @@ from twisted.internet.defer import ensureDeferred, gatherResults
 
 from madkv.errors import OutcomeUnknown, OutOfSpace
 from madkv.raft.progress import Flow
-from madkv.replica import backpressure, disk_work
+from madkv.replica import disk_work, full_disk
 from madkv.replica.space import AMPLE_BYTES, REPORT_SECONDS_MAX
 from madkv.storage.room import RESERVE_BYTES_MIN
 from madkv.wire.transactions import encode_number
@@ -27,7 +27,7 @@ EXHAUSTED, FULL, LOW, AMPLE = 0, RESERVE_BYTES_MIN // 2, RESERVE_BYTES_MIN * 3 /
 """Amounts of free space."""
 FAULTS = 12
 PIPELINED_DELETES = 8
-SMALL_BUDGET = patch.object(backpressure, "PIPELINED_BYTES_MAX", 8192)
+SMALL_BUDGET = patch.object(full_disk, "PIPELINED_BYTES_MAX", 8192)
 """Run the workload in this context, in which so few deletes exceed a session's share of the records."""
 SMALL_FLUSHES = patch.object(disk_work, "TIGHT_FLUSH_ROWS", 3)
 """And in this one, in which so few rows must be flushed before more entries are applied."""
