@@ -38,9 +38,16 @@ CLIENTS = "from madkv import AsyncClient, BlockingClient, TwistedClient; from ma
         (f"{CLIENTS}; blob(b'value', bytes(60_000))", "returned"),
         (f"{CLIENTS}; blob(b'value', bytes(70_000))", "kept"),
         (f"{CLIENTS}; join_blob({{b'value': bytes(65_535), b'value.1': b'x'}}, b'value')", "kept"),
+        ("from tools.bench import pipelined; pipelined.main(['madkv', 'no address'])", "kept"),
         ("from madkv.node.reactor import installed_reactor; installed_reactor()", "kept"),
     ],
-    ids=["client with short values", "client that sends a long one", "client that receives a long one", "daemon"],
+    ids=[
+        "client with short values",
+        "client that sends a long one",
+        "client that receives a long one",
+        "benchmark's client, whichever the store",
+        "daemon",
+    ],
 )
 def test_freed_memory_is_kept_only_by_daemons_and_after_a_long_value(program, expected):
     assert subprocess.check_output([sys.executable, "-c", program + PROBE], cwd=ROOT, text=True).strip() == expected
