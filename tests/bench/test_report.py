@@ -208,7 +208,7 @@ def test_a_figure_warns_of_runs_that_are_misnamed_distorted_or_not_comparable(tm
     text = report_of(tmp_path, "p3", heads)
     assert "in bench-10-e-5, the number of replicas was 3, but the log's name says 5, so the figures omit it." in text
     assert "in bench-10-e-1, records of an earlier run may distort" in text and "a scan returned 254 pairs" in text
-    assert "mixes runs whose logs differ in: TLS." in text
+    assert "mixes runs whose logs differ in: TLS. To repeat them all alike, run `./justw p" in text
 
 
 def test_a_run_on_a_service_of_another_size_is_in_no_table_or_plot(tmp_path):

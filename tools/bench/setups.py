@@ -92,4 +92,7 @@ def mixture(configurations: Sequence[Configuration], results: Mapping[str, Resul
     """Return a paragraph if the runs of a figure are not comparable."""
     runs = [results[each.name] for each in configurations if each.name in results]
     differing = [fact for fact in COMPARABLE if len({run.facts.get(fact) for run in runs}) > 1]
-    return [f"{FIXME} this mixes runs whose logs differ in: {', '.join(differing)}."] if differing else []
+    if not differing:
+        return []
+    remedy = f"To repeat them all alike, run `./justw {configurations[0].module}::all again=yes`"
+    return [f"{FIXME} this mixes runs whose logs differ in: {', '.join(differing)}. {remedy}, or add `quick=yes` too."]
