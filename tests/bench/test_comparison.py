@@ -1,11 +1,12 @@
 """Comparison logic, tested without running any store: run order, medians, ratios and tables."""
 
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tools.bench import comparison
-from tools.bench.cells import CELLS_BY_NAME, Loading
+from tools.bench.cells import CELLS_BY_NAME, Loading, Settings, workload_of
 from tools.bench.compare import interleaved_runs
 from tools.bench.systems import BY_NAME
 from tools.bench.workload import CoreWorkload
@@ -104,3 +105,13 @@ def test_an_incomplete_load_counts_only_contiguous_records() -> None:
         loading.acknowledged(calls[number])
     assert loading.count == 3
     assert Loading(core).count == 0
+
+
+def test_each_round_of_single_puts_inserts_new_keys() -> None:
+    """For an overwrite, etcd would send the old value. The keys also stay out of the range that E scans."""
+    settings = Settings(0.01, 1, 20, 1, Path(), seed=1)
+    first, second = (
+        {call.key for call in workload_of(CELLS_BY_NAME["put-1"], settings, 20, seed).calls(0)} for seed in (0, 1)
+    )
+    assert first and not first & second
+    assert max(first | second) < min(call.key for call in workload_of(CELLS_BY_NAME["e"], settings, 0, 1).load())

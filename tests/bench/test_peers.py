@@ -114,6 +114,12 @@ def test_every_store_completes_a_short_cell(system: System, tmp_path: Path) -> N
     assert list(tmp_path.iterdir()) == [], "the data directory was not removed"
 
 
+def test_a_cell_fails_if_its_updates_shrink_the_records(tmp_path: Path) -> None:
+    cell = attrs.evolve(CELLS_BY_NAME["a"], properties={"writeallfields": "false"})
+    with pytest.raises(CellFailed, match="a record has 1070 bytes, but one of 107 was read or written"):
+        measure(BY_NAME["madkv-rf1"], cell, 0, settings_in(tmp_path))
+
+
 def test_the_benchmark_with_rights_runs_its_clients_as_a_restricted_program(tmp_path: Path) -> None:
     with BY_NAME["madkv-rf3-rights-tls"].start(tmp_path, True) as deployment:
         done = subprocess.run([*deployment.client, "-e"], input=b"GET other\n", capture_output=True, timeout=60)

@@ -309,3 +309,19 @@ def test_invalid_responses_are_rejected(call: Call, reply: bytes, why: str) -> N
     found = check_reply(call, reply, Tally())
     assert found is not None
     assert why in found
+
+
+@pytest.mark.parametrize(
+    ("call", "reply", "sizes"),
+    [
+        (Call("INSERT", b"PUT k 123", b"k", False, 0, []), b"PUT k not_found", {3}),
+        (Call("READ", b"GET k", b"k", True, -1, []), b"GET k 12", {2}),
+        (Call("UPDATE", b"SWAP k 123", b"k", True, -1, []), b"SWAP k 1", {1, 3}),
+        (Call("SCAN", b"SCAN a b", b"a", True, -1, [b"a", b"b"]), b"SCAN a b BEGIN\n  a 1\n  b 12\nSCAN END", {1, 2}),
+        (Call("SCAN", b"SCAN a b", b"a", True, -1, [b"a"]), b"SCAN a b BEGIN\n  a 1\n  b 12\nSCAN END", {1, 2}),
+    ],
+)
+def test_the_sizes_of_all_values_are_tallied(call, reply, sizes):
+    tally = Tally()
+    assert check_reply(call, reply, tally) is None
+    assert tally.value_sizes == sizes

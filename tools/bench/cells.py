@@ -20,7 +20,7 @@ from tools.bench.peers.launch import Deployment
 from tools.bench.percentiles import merge_all, summary_of
 from tools.bench.results import Phase
 from tools.bench.run import Bench, BenchError
-from tools.bench.systems import System
+from tools.bench.systems import YCSB_PREFIX, System
 from tools.bench.workload import Call, CoreWorkload, read_properties, workload_text
 from tools.harness.fleet import Fleet
 
@@ -89,6 +89,8 @@ PIPELINED = ("madkv-rf3", "etcd-thin")
 """Systems with comparable durability and a client that pipelines requests on one connection."""
 FAILING_OVER = ("madkv-rf3", "madkv-rf3-tls", "madkv-start3", "etcd-thin")
 """Systems with one replicated group, and a client that fails over."""
+RECORD_BYTES = 1070
+"""YCSB's record of 1 KB: ten fields of 100 bytes, and their names."""
 _ONLY_PUTS = {
     "readproportion": "0",
     "updateproportion": "0",
@@ -181,8 +183,12 @@ def workload_of(cell: Cell, settings: Settings, records: int, seed: int) -> Core
         **read_properties(workload_text(cell.workload)),
         "recordcount": str(settings.records),
         "operationcount": str(max(1, int(settings.seconds * rate_max / clients))),
+        "writeallfields": "true",  # An update replaces the value, so YCSB's default of one field would shrink it.
         **cell.properties,
     }
+    if cell.properties == _ONLY_PUTS:
+        # Each round inserts new keys. For an overwrite, etcd would send the old value, and MadKV would not.
+        properties["table"] = f"{YCSB_PREFIX}{seed}"
     if records:
         properties["recordcount"] = str(records)
     return CoreWorkload(properties, seed, clients)
@@ -219,12 +225,14 @@ def load_phase(fleet: Fleet, core: CoreWorkload, seconds: float) -> tuple[Phase,
 
 
 def run_phase(deployment: Deployment, fleet: Fleet, core: CoreWorkload, seconds: float) -> dict[str, Any]:
-    """Run the workload for `seconds` and return the results."""
+    """Run the workload for `seconds` and return the results. Raises CellFailed if a value has the wrong size."""
     bench = Bench(fleet, core, STALL_SECONDS)
     pids = [client.process.pid for client in fleet.clients]
     cpu_before = cpu_of(deployment.pids), cpu_of(pids)
     run = bench.phase("Run", [core.calls(client) for client in range(len(pids))], seconds=seconds)
     cpu_after = cpu_of(deployment.pids), cpu_of(pids)
+    if wrong := sorted(bench.tally.value_sizes - {RECORD_BYTES}):
+        raise CellFailed(f"a record has {RECORD_BYTES} bytes, but one of {wrong[0]} was read or written")
     servers_us, clients_us = (
         (after - before) / max(1, run.calls) * 1e6 for before, after in zip(cpu_before, cpu_after, strict=True)
     )

@@ -55,13 +55,16 @@ def redis_benchmark(server: Server, connections: int, calls: int, *words: str) -
     return float(row["rps"]), float(row["p50_latency_ms"])
 
 
-def print_throughput(gateway: Server, redis: Server, calls: int) -> None:
-    """Print a table of both servers' speed."""
+def print_throughput(gateway: Server, redis: Server, calls: int, runs: int) -> None:
+    """Print a table of both servers' speed, as medians of alternating runs."""
     print(f"{'':20}{'gateway':>26}{'Redis, appendfsync always':>28}")
     for words in (["SET", KEY, "value"], ["GET", KEY], ["INCR", f"counter:{KEY}"]):
         for connections in (1, CONNECTIONS):
             count = calls if connections > 1 else max(calls // 10, 1)
-            results = [redis_benchmark(server, connections, count, *words) for server in (gateway, redis)]
+            rounds = [
+                [redis_benchmark(each, connections, count, *words) for each in (gateway, redis)] for _ in range(runs)
+            ]
+            results = [map(statistics.median, zip(*own, strict=True)) for own in zip(*rounds, strict=True)]
             ours, theirs = (f"{speed:,.0f}/s, median {latency:.2f} ms" for speed, latency in results)
             print(f"{f'{words[0]}, {connections} conn.':20}{ours:>26}{theirs:>28}", flush=True)
 
@@ -159,7 +162,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             store = stack.enter_context(Machines(root, 1))
             gateway = stack.enter_context(running_gateway(store.address, root / "gateway.log", "--prefix", "web/"))
             redis = stack.enter_context(running_redis(root, "--appendonly", "yes", "--appendfsync", "always"))
-            print_throughput(gateway, redis, options.calls)
+            print_throughput(gateway, redis, options.calls, options.runs)
             reactor = installed_reactor()
             is_fast = _wait_for(reactor, Deferred.fromCoroutine(compare_cpu(reactor, store.address, gateway, options)))
             fits_memory = measure_memory(gateway, options.connections)

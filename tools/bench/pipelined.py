@@ -1,6 +1,6 @@
 """Run one pipelined measurement on one connection, in its own process, and print the results as JSON.
 
-`tools.bench.pipelined madkv MANAGERS` uses TwistedClient; `tools.bench.pipelined etcd HOST:PORT` uses an equivalent
+`tools.bench.pipelined madkv MANAGERS` uses TwistedClient; `tools.bench.pipelined etcd HOST:PORT` uses an
 etcd client on a minimal gRPC implementation (`peers/http2.py`). Both share the same load loop and Twisted's select()
 reactor. Its timeouts have microsecond resolution; the millisecond resolution of the other reactors is too coarse for an
 open loop.
@@ -17,6 +17,7 @@ from twisted.internet import selectreactor, task
 from twisted.internet.defer import Deferred, gatherResults
 
 from madkv.client.api import TwistedClient
+from madkv.host.malloc import expect_long_values
 from tools.bench.cpu import cpu_of
 from tools.bench.pipeline import Figures, Pipeline
 from tools.bench.workload import VALUE_CHARACTERS
@@ -122,6 +123,7 @@ async def measure(reactor: Any, options: argparse.Namespace) -> Figures:
     cpu_us = (time.process_time() - cpu_started) / max(1, figures["calls"]) * 1e6
     servers_cpu_us = (cpu_of(options.server) - servers_cpu_started) / max(1, figures["calls"]) * 1e6
     if not figures["unfinished"]:
+        await read()  # This checks what the writes have stored.
         await target.close()
     return {**figures, "keys": count, "client_cpu_us": cpu_us, "server_cpu_us": servers_cpu_us}
 
@@ -150,6 +152,7 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command and return its exit status."""
     options = parse_arguments(argv)
+    expect_long_values()  # MadKV's client would do this by itself, and etcd's would fault in each response's pages.
     selectreactor.install()
     from twisted.internet import reactor
 

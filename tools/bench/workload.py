@@ -78,8 +78,10 @@ class Call(NamedTuple):
 
 @attrs.define
 class Tally:
-    """What the responses show of records that the benchmark did not know of."""
+    """What the calls show of the values' sizes, and of records that the benchmark did not know of."""
 
+    value_sizes: set[int] = attrs.Factory(set)
+    """The sizes in bytes of all values that were read or written."""
     overwritten: int = 0
     """Inserts that found their key."""
     pairs_wanted: int = 0
@@ -305,6 +307,8 @@ def check_reply(call: Call, reply: bytes, tally: Tally) -> str | None:
     if not reply.startswith(verb + key + b" "):
         return "it does not echo the call"
     answer = reply[len(verb) + len(key) + 1 :]
+    if kind != "READ":
+        tally.value_sizes.add(len(call.line) - len(verb) - len(key) - 1)
     if kind == "INSERT":
         tally.overwritten += answer == b"found"
         return None if answer in (b"found", b"not_found") else "a PUT must return found or not_found"
@@ -312,15 +316,18 @@ def check_reply(call: Call, reply: bytes, tally: Tally) -> str | None:
         return "it is not a single value"
     if call.stored and answer == b"null":
         return "the key was stored before, but the response is null"
+    if call.stored:
+        tally.value_sizes.add(len(answer))
     return None
 
 
-def _is_exact_scan(call: Call, reply: bytes) -> bool:
+def _is_exact_scan(call: Call, reply: bytes, tally: Tally) -> bool:
     """Fast path: check, without a loop in Python, whether the reply contains exactly the known records."""
     lines = BytesIO(reply).readlines()  # much faster than `split` for long lines
     if not call.records or len(lines) != len(call.records) + 2:
         return False
     heads, _, values = zip(*map(bytes.rpartition, lines[1:-1], repeat(b" ")), strict=True)
+    tally.value_sizes.update(size - len(b"\n") for size in set(map(len, values)))
     return (
         (lines[0], lines[-1]) == (call.line + b" BEGIN\n", b"SCAN END")
         and b"\n".join(heads) == b"  " + b"\n  ".join(call.records)
@@ -329,7 +336,7 @@ def _is_exact_scan(call: Call, reply: bytes) -> bool:
 
 
 def _check_scan_reply(call: Call, reply: bytes, tally: Tally) -> str | None:
-    if _is_exact_scan(call, reply):
+    if _is_exact_scan(call, reply, tally):
         return None
     if b"\n" not in reply:
         return "it has only one line"
@@ -342,6 +349,7 @@ def _check_scan_reply(call: Call, reply: bytes, tally: Tally) -> str | None:
         if not line.startswith(b"  ") or space < 3 or space + 1 == len(line) or line.find(b" ", space + 1) >= 0:
             return f"a line is not a pair: {line[:60]!r}"
         keys.append(line[2:space])
+        tally.value_sizes.add(len(line) - space - 1)
     if keys == call.records:
         return None
     _, start, end = call.line.split(b" ")

@@ -3,6 +3,7 @@
 import hashlib
 import random
 from collections.abc import Iterator
+from itertools import cycle
 from typing import Any
 
 import attrs
@@ -37,6 +38,8 @@ class Calls:
     rate: float = 0
     """Calls per second, in an open loop. 0 means a closed loop."""
     in_flight: int = 1024
+    connections: int = 1
+    """The calls take these in turn."""
     reads: bool = False
     has_ttl: bool = False
     may_miss: bool = False
@@ -46,25 +49,31 @@ class Calls:
 
 
 class Load:
-    """One connection to a store. etcd gives up on a slow call, which then counts as failed; MadKV's client does not."""
+    """A client of a store. etcd gives up on a slow call, which then counts as failed; MadKV's client does not."""
 
     def __init__(self, reactor: Any, is_etcd: bool, address: str, calls: Calls, pairs: int) -> None:
         self._reactor, self._address, self._calls, self._pairs = reactor, address, calls, pairs
         self._client: Any = None if is_etcd else MadKV(reactor, address)
         self._random = random.Random()
         self._failed = 0
+        single = attrs.evolve(calls, connections=1)
+        self._others = [Load(reactor, is_etcd, address, single, pairs) for _ in range(calls.connections - 1)]
 
     async def run(self, seconds: float, until: Deferred[Any] | None = None) -> Figures:
         """Make calls for this long, or until a Deferred fires. Return the figures of `Pipeline`, and `failed`."""
-        await self._call()  # This connects, and opens a session.
-        pipeline = Pipeline(self._reactor, lambda: Deferred.fromCoroutine(self._call()), self._calls.in_flight)
+        loads = [self, *self._others]
+        for load in loads:
+            await load._call()  # This connects, and opens a session.
+        turns = cycle(loads)
+        pipeline = Pipeline(self._reactor, lambda: Deferred.fromCoroutine(next(turns)._call()), self._calls.in_flight)
         running = pipeline.open(self._calls.rate, seconds) if self._calls.rate else pipeline.closed(seconds)
         if until is not None:
             until.addBoth(pipeline.end_early)
         figures = await running
-        if self._client is not None:
-            await self._client.close()
-        return figures | {"failed": self._failed}
+        for load in loads:
+            if load._client is not None:
+                await load._client.close()
+        return figures | {"failed": sum(load._failed for load in loads)}
 
     async def _call(self) -> None:
         calls, key = self._calls, key_of(self._random.randrange(self._pairs))
@@ -75,7 +84,10 @@ class Load:
         exists: bool | None
         try:
             if calls.reads:
-                exists = await client.get(key) is not None
+                value = await client.get(key)
+                exists = value is not None
+                if exists and len(value) != VALUE_BYTES:
+                    raise IncorrectResponse(f"a value of {VALUE_BYTES} bytes was read as {len(value)} bytes")
             else:
                 size = VALUE_BYTES * (calls.value_bytes_max / VALUE_BYTES) ** self._random.random()
                 exists = await client.put(key, bytes(int(size)), *[TTL_SECONDS] * calls.has_ttl)

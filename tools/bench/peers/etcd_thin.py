@@ -1,4 +1,4 @@
-"""Line client for etcd that is as lean as MadKV's: minimal gRPC over one blocking socket.
+"""Line client for etcd, with minimal gRPC over one blocking socket.
 
 For TLS, the address is followed by the absolute path of a directory from `madkv certificates`: HOST:PORT/DIRECTORY.
 """

@@ -1,4 +1,4 @@
-"""Minimal unary gRPC over HTTP/2, for measuring etcd's servers with a client as lean as MadKV's.
+"""Minimal unary gRPC over HTTP/2, for measuring etcd's servers without the cost of grpcio.
 
 `Connection` does no I/O: `call` returns bytes to send, and `receive` consumes bytes and returns the completed calls.
 The peer's dynamic header table is disabled (RFC 7541, SETTINGS_HEADER_TABLE_SIZE = 0), so header blocks are
