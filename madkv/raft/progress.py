@@ -26,7 +26,9 @@ class Progress:
     match_index: int = 0
     flow: Flow = Flow.PROBE
     is_waiting: bool = False
-    """In PROBE: whether a probe has been sent and not answered."""
+    """In PROBE: whether a probe is outstanding, that is, neither answered nor presumed lost."""
+    probe_bytes: int = 0
+    """The size of the entries in the latest probe."""
     heard_tick: int = 0
     """The leader's tick count when this peer last responded or was added."""
     acked_round: int = 0
@@ -40,6 +42,7 @@ class Progress:
         """Record that entries up to `last_index` were sent."""
         if self.flow is Flow.PROBE:
             self.is_waiting = True
+            self.probe_bytes = size_bytes
             return
         self.next_index = last_index + 1
         self._in_flight.append((last_index, size_bytes))

@@ -6,6 +6,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.raft.bounds import ELECTION_TICKS, HEARTBEAT_TICKS, Bounds
 from madkv.raft.configuration import Configuration
+from madkv.raft.leadership import SHORT_PROBE_BYTES
 from madkv.raft.messages import Append, AppendRefusal, AppendReply, Entry, Heartbeat, HeartbeatReply, Message
 from madkv.raft.progress import Flow
 from tests.raft import group as group_module
@@ -308,16 +309,17 @@ class LeaderTest(SynchronousTestCase):
         group.run(2 * HEARTBEAT_TICKS)
         self.assertEqual(terms(group[2]), terms(leader))
 
-    def test_the_entries_of_a_probe_in_transit_are_not_sent_again(self) -> None:
+    def test_the_entries_of_a_long_probe_in_transit_are_not_sent_again(self) -> None:
         """On a slow link, they take longer than a heartbeat interval, and each copy would delay the next entries."""
         group = Group(3)
         leader = group.elect(1, without(3))
+        leader.core.propose(bytes(SHORT_PROBE_BYTES))
         sent = []
         for _ in range(ELECTION):
             group.tick()
             sent += group.sent(Append, to=3)
             group.settle(lambda message: not (isinstance(message, Append) and message.to == member(3)))
-        self.assertEqual({message.entries for message in sent}, {()})
+        self.assertEqual([len(message.entries) for message in sent[:3]], [2, 0, 0])
         group.run(2 * HEARTBEAT_TICKS)
         self.assertEqual(terms(group[3]), terms(leader))
 
