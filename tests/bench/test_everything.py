@@ -76,3 +76,15 @@ def test_p2_and_p3_configurations_match_the_specification() -> None:
         wanted |= {f"bench-{clients}-a-{size}" for clients in (1, 10, 20, 30) for size in (1, 5)}
         assert set(names) == wanted
         assert len(names) == len(wanted)
+
+
+@pytest.mark.parametrize(("again", "advice"), [("no", "run the same command"), ("yes", "run it without again=yes")])
+def test_an_interrupt_names_the_command_that_resumes(again, advice, tmp_path, monkeypatch, capsys):
+    def interrupted(*arguments):
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(everything, "run_all", interrupted)
+    monkeypatch.setattr(everything, "interrupt_on_terminate", lambda: None)
+    monkeypatch.setenv(everything.COMMAND_VARIABLE, "")
+    assert everything.main(["p1", f"again={again}", f"logs={tmp_path}"]) == 130
+    assert advice in capsys.readouterr().err

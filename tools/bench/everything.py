@@ -253,7 +253,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(f"madkv: {error}", file=sys.stderr)
         return 1
     except KeyboardInterrupt:
-        print("\ninterrupted; run the same command to resume", file=sys.stderr)
+        how = "it without again=yes" if arguments.again == "yes" else "the same command"
+        print(f"\ninterrupted; run {how} to resume", file=sys.stderr)
         return 130
 
 
