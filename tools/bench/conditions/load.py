@@ -73,7 +73,8 @@ class Load:
         for load in loads:
             if load._client is not None:
                 await load._client.close()
-        return figures | {"failed": sum(load._failed for load in loads)}
+        failed = sum(load._failed for load in loads)
+        return figures | {"failed": failed, "throughput": max(0, figures["calls"] - failed) / figures["seconds"]}
 
     async def _call(self) -> None:
         calls, key = self._calls, key_of(self._random.randrange(self._pairs))
