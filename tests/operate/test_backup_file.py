@@ -303,6 +303,29 @@ def test_a_backup_is_atomic_without_anonymous_files_too(
     assert verify(path) == written
 
 
+def test_a_backup_goes_to_the_disk_while_it_is_written(path, monkeypatch):
+    """Otherwise gigabytes would go at once, and the commits of a store on the same disk would wait for them."""
+    need_linux("a hint that starts writeback")
+    sizes_mib = []
+    advise = os.posix_fadvise
+
+    def record(descriptor, *arguments):
+        assert arguments == (0, 0, os.POSIX_FADV_DONTNEED)
+        sizes_mib.append(os.fstat(descriptor).st_size >> 20)
+        advise(descriptor, *arguments)
+
+    monkeypatch.setattr(os, "posix_fadvise", record)
+    with BackupWriter(path, force=False) as writer:
+        writer.begin("c0ffee", 4, "", "")
+        writer.begin_group(BackupPoint("s0", (KeyRange(),), 1, 1, ""))
+        for number in range(20):
+            writer.page([(b"%02d" % number, bytes(1 << 20), 0)])
+        writer.end_group()
+        writer.finish()
+    assert sizes_mib == [8, 16]
+    assert verify(path).pairs == 20
+
+
 def test_a_full_disk_on_close_leaves_no_file(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Even without anonymous files, nothing is left behind when the final flush on close fails."""
     need_linux("/dev/full")

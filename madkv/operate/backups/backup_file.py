@@ -39,7 +39,7 @@ import attrs
 
 from madkv.errors import MadKVError
 from madkv.host.sync import sync
-from madkv.limits import EXPIRY_SECONDS_MAX, KEY_BYTES_MAX, PAGE_BYTES_MAX, PARTITIONS_MAX
+from madkv.limits import EXPIRY_SECONDS_MAX, KEY_BYTES_MAX, MIB, PAGE_BYTES_MAX, PARTITIONS_MAX
 from madkv.model.arguments import check_key, check_value
 from madkv.model.ranges import KeyRange
 from madkv.storage.checksum import crc32
@@ -62,6 +62,7 @@ _DESCRIPTORS = "/proc/self/fd"
 """Where Linux exposes a path for an unnamed temporary file."""
 MODE = 0o600
 """Owner-only access, because a backup contains all the data."""
+WRITEBACK_BYTES = 8 * MIB
 
 Record = tuple[bytes, bytes, int]
 """A key, its value, and its remaining TTL in milliseconds, which is 0 if it has none."""
@@ -257,6 +258,7 @@ class BackupWriter(BackupEncoder):
         """Create the file. Raises OSError, such as FileExistsError if `path` exists and `force` is not set."""
         self._path = path
         self._force = force
+        self._dirty_bytes = 0
         self._check_absent()
         self._partial = path.with_name(f"madkv-{os.urandom(8).hex()}.partial")  # short enough for every file system
         descriptor = _open_unnamed(path.parent)
@@ -299,6 +301,15 @@ class BackupWriter(BackupEncoder):
         finally:
             os.close(directory)
         return summary
+
+    def _write(self, data: bytes) -> None:
+        super()._write(data)
+        self._dirty_bytes += len(data)
+        if self._dirty_bytes >= WRITEBACK_BYTES and sys.platform == "linux" and hasattr(os, "posix_fadvise"):
+            # Linux would collect gigabytes and write them at once, which stalls a store on the same disk. This hint
+            # starts the writeback now, and drops what has been written from the page cache.
+            os.posix_fadvise(self._file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+            self._dirty_bytes = 0
 
     def _check_absent(self) -> None:
         if self._path.is_dir():
