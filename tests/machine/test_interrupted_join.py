@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
+from twisted.internet.defer import Deferred
 
 from madkv.errors import Rejected, Removed
 from madkv.machine.data_directory import DataDirectory
@@ -112,6 +113,24 @@ def test_it_starts_and_waits_while_no_member_is_up(hosts: Hosts) -> None:
     assert len(hosts.joiner.replicas) == 1, hosts.exits
     hosts.founder.start()
     assert hosts.outcome(hosts.joiner) is None
+
+
+@pytest.mark.gate
+def test_it_votes_if_the_managers_have_no_quorum_without_it(hosts, monkeypatch):
+    """Its manager is a voter before its partitions have stores. Then kv1 loses its disk, and the others restart."""
+    with monkeypatch.context() as unregistered:
+        unregistered.setattr(Registration, "_register", lambda _: Deferred())
+        hosts.joiner.start()
+        hosts.until(lambda: len(hosts.founder.replicas[-1].replica.core.configuration.voters) == 3)
+        hosts.run(1)
+        hosts.joiner.kill()
+    assert DataDirectory(hosts.joiner.root).read().phase is Phase.JOINING
+    hosts.second.wipe()
+    hosts.founder.kill()
+    hosts.founder.start()
+    hosts.run(10)
+    assert hosts.founder.replicas[-1].replica.core.leader is None
+    hosts.serve(hosts.joiner)
 
 
 @pytest.mark.gate

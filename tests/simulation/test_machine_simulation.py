@@ -31,12 +31,6 @@ def test_a_seed_with_a_split_is_deterministic_too() -> None:
     assert second == first
 
 
-def test_a_machine_that_crashed_while_joining_still_votes() -> None:
-    """kv2's manager is a voter before its partitions have stores. Then kv1 loses its disk, and the others restart."""
-    trace = replay(MACHINES_FIRST + 11378, 0)
-    assert "wiped: kv1" in trace and "no violation" in trace
-
-
 def test_a_founder_that_admits_a_machine_just_after_moving_publishes_its_new_address() -> None:
     """kv1's request arrives before the founder's server has registered its new address."""
     trace = replay(MACHINES_FIRST + 769657950, 0)
