@@ -52,6 +52,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         with BlockingClient(managers=cluster.address) as client:
             for key, value in PAIRS.items():
                 client.put(key, value)
+        cluster.wait_until_caught_up(*cluster.shape.nodes())
         yield cluster
 
 
