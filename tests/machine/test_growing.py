@@ -139,7 +139,7 @@ def test_a_machine_replaces_the_original_daemons(tmp_path: Path) -> None:
     with Cluster.local(tmp_path / "cluster", 1, 3, 3) as cluster:
         nodes = [cluster.shape.node(name) for name in ("m.0", "s0.0")]
         cluster.kill(*nodes)
-        cluster.wait_until_caught_up(*set(cluster.shape.nodes()) - set(nodes))
+        cluster.wait_until(lambda: all(map(cluster.leader, ("m", "s0"))), "new leaders")
         for node in nodes:
             done = madkv("replace-disk", node, "--managers", cluster.address)
             assert done.returncode == 0, done.stderr

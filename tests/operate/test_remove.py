@@ -98,6 +98,33 @@ def test_a_removal_waits_until_a_restarted_machine_knows_the_leader(monkeypatch:
     assert polled
 
 
+def with_second_server(**fields: Any) -> dict[NodeId, Any]:
+    """Return the statuses of three running machines, with these fields in that of s0.1."""
+    whole = {node: status or grown(0)[NodeId(0, 1)] for node, status in grown(0).items()}
+    return whole | {NodeId(0, 1): whole[NodeId(0, 1)] | fields}
+
+
+@pytest.mark.parametrize("fields", [{"is_behind": True}, {"awaited_peers": [0]}], ids=["behind", "unconnected"])
+def test_a_removal_waits_until_a_restarted_machine_can_take_over(monkeypatch, fields):
+    polled = pretend(monkeypatch, with_second_server(**fields), with_second_server(**fields), with_second_server())
+    assert remove("kv2:3777", "kv0:3666", without_comparison=True) == 0
+    assert polled
+
+
+def test_a_removal_is_refused_if_a_needed_machine_stays_behind(monkeypatch, capsys):
+    monkeypatch.setattr(admin_client, "SETTLING_SECONDS_MAX", 0.1)
+    polled = pretend(monkeypatch, with_second_server(is_behind=True))
+    assert remove("kv2:3777", "kv0:3666", without_comparison=True) == 1
+    assert capsys.readouterr().err.endswith("without it no write could commit until s0.1 has caught up\n")
+    assert not polled
+
+
+def test_a_removal_does_not_wait_for_the_machine_that_it_removes(monkeypatch):
+    monkeypatch.setattr(admin_client.time, "sleep", lambda seconds: pytest.fail("it waits"))
+    pretend(monkeypatch, with_second_server(is_behind=True))
+    assert remove("kv1:3777", "kv0:3666", without_comparison=True) == 0
+
+
 def test_without_a_majority_the_advice_is_not_to_retry(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
