@@ -194,7 +194,9 @@ def delete(options: Namespace, client: BlockingClient, output: BinaryIO) -> int:
                 raise
             raise OutcomeUnknown(f"{error}; at least {sum(existed):,} of the keys were deleted") from None
         count = sum(existed)
-    elif prefix or options.all:
+    elif options.all:
+        count = delete_with_progress(client, start=b"")
+    elif prefix:
         count = delete_with_progress(client, prefix=prefix)
     else:  # most likely an unset shell variable
         raise InvalidArgument("--prefix is empty; to delete every key, use --all")
