@@ -96,7 +96,7 @@ def madkv_store(_madkv_server: str) -> "Iterator[BlockingClient]":
     from madkv.client.blocking import BlockingClient
 
     with _as_default(_madkv_server), BlockingClient(_madkv_server) as store:
-        store.delete_range(prefix=b"")
+        store.delete_range(start=b"")
         yield store
 
 

@@ -17,7 +17,7 @@ from datetime import timedelta
 from typing import Any, Literal, Self, TypeVar, overload
 
 from madkv.client.base import InFlightClient
-from madkv.client.bounds import Bound, deprecated, warns_of_lone_bound
+from madkv.client.bounds import Bound, refuses_lone_bound
 from madkv.client.certificates import default_tls_files
 from madkv.client.connector import connector
 from madkv.client.coordination.aio import AsyncioLease, AsyncioLock, AsyncioSemaphore, SuspendedLeases, release_at_exit
@@ -232,13 +232,12 @@ class AsyncClient(InFlightClient):
         return await self.__limited(self._current_calls().get_many(keys))
 
     @overload
-    @deprecated("one bound is not a prefix: write prefix= or start=")
-    async def scan(self, start: bytes | str, /) -> list[tuple[bytes, bytes]]: ...
+    async def scan(self, start: Bound, end: Bound, *, prefix: Bound = None) -> list[tuple[bytes, bytes]]: ...
     @overload
     async def scan(
-        self, start: Bound = None, end: Bound = None, *, prefix: Bound = None
+        self, *, start: Bound = None, end: Bound = None, prefix: Bound = None
     ) -> list[tuple[bytes, bytes]]: ...
-    @warns_of_lone_bound
+    @refuses_lone_bound
     async def scan(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> list[tuple[bytes, bytes]]:
         """Return a list of the pairs with start <= key <= end, or whose keys start with `prefix`, in key order.
 
@@ -251,15 +250,14 @@ class AsyncClient(InFlightClient):
         return await count(self._current_calls(), start, end, prefix)
 
     @overload
-    @deprecated("one bound is not a prefix: write prefix= or start=")
-    async def delete_range(self, start: bytes | str, /) -> int: ...
+    async def delete_range(self, start: bytes | str, end: bytes | str, *, prefix: Bound = None) -> int: ...
     @overload
-    async def delete_range(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> int: ...
-    @warns_of_lone_bound
+    async def delete_range(self, *, start: Bound = None, end: Bound = None, prefix: Bound = None) -> int: ...
+    @refuses_lone_bound
     async def delete_range(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> int:
         """Delete the pairs with start <= key <= end, or whose keys start with `prefix`, and return their number.
 
-        This is not atomic. At least one argument is required; `prefix=b""` deletes everything.
+        This is not atomic. Only `start=b""` deletes everything; see `BlockingClient.delete_range`.
         """
         return await self.__limited(delete_range(self._ops(), start, end, prefix))
 

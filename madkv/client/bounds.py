@@ -1,43 +1,36 @@
-"""The deprecation of a range that is given as one positional argument, as in `delete_range("jobs/")`.
+"""Refuses a range that is given as one positional argument, as in `delete_range("jobs/")`.
 
-That argument looks like a prefix, but it is `start`, so the range runs to the end of the store. Each method with such a
-parameter warns at run time, and has a deprecated overload for editors and type checkers. mypy needs the overload's
-message as a literal.
+That argument looks like a prefix, but it would be `start`, so the range would run to the end of the store. Each method
+with positional bounds also has two overloads, so that type checkers refuse the same calls.
 """
 
-import warnings
 from collections.abc import Callable
 from functools import wraps
 from inspect import iscoroutinefunction
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import Any, TypeVar, cast
+
+from madkv.errors import InvalidArgument
 
 Bound = bytes | str | None
 Method = TypeVar("Method", bound=Callable[..., Any])
 
-if TYPE_CHECKING:  # type checkers bring their own copy of this package
-    from typing_extensions import deprecated as deprecated
-else:
 
-    def deprecated(message: str) -> Callable[[Method], Method]:
-        """Stand in for `warnings.deprecated` of Python 3.13. An overload is never called, so this does nothing."""
-        return lambda overload: overload
-
-
-def warns_of_lone_bound(method: Method) -> Method:
-    """Make a method issue a FutureWarning, before it does anything, if its only bound is a positional `start`."""
+def refuses_lone_bound(method: Method) -> Method:
+    """Make a method raise InvalidArgument, before it does anything, if its only bound is a positional one."""
     name = method.__name__
     one_key = ", key= for one key" if name == "watch" else ""
     message = (
-        f"{name}() with one positional bound is deprecated, because it covers every key from there to the end of the "
-        f"store: write prefix= for the keys with that prefix{one_key}, or start= to keep this meaning"
+        f"{name}() got only one bound: write prefix= for the keys with that prefix{one_key}, or start= or end= for a "
+        "range that is open on the other side"
     )
 
     def check(bounds: tuple[object, ...], named: dict[str, object]) -> None:
-        ends = [*bounds[1:], named["end"]] if "end" in named else bounds[1:]
-        # An explicit end of None may be the default of a wrapper. That is worth a warning only if it deletes data.
-        is_lone = not ends or (name == "delete_range" and ends[0] is None)
-        if is_lone and bounds and bounds[0] is not None and named.get("prefix") is None:
-            warnings.warn(message, FutureWarning, stacklevel=3)
+        if not bounds or named.get("prefix") is not None:
+            return
+        both = [*bounds, named["end"]] if "end" in named else bounds
+        # An explicit None may be the default of a wrapper, or an unset variable. Only a read can take that risk.
+        if (len(both) == 1 and both[0] is not None) or (name == "delete_range" and None in both):
+            raise InvalidArgument(message)
 
     def call(self: object, *bounds: object, **named: object) -> Any:
         check(bounds, named)

@@ -41,5 +41,5 @@ class StoreTestCase(unittest.TestCase):
 
     def setUp(self) -> None:
         self.store = self.enterContext(BlockingClient(isolate()))
-        self.store.delete_range(prefix=b"")
+        self.store.delete_range(start=b"")
         super().setUp()

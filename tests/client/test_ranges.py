@@ -1,12 +1,12 @@
-"""Ranges in every client: the deprecated lone bound, one key, pagination, and keys without their values."""
+"""Ranges in every client: a lone bound, one key, pagination, and keys without their values."""
 
-import warnings
 from collections.abc import AsyncIterable
 from typing import Any
 
 import pytest
 import pytest_twisted  # type: ignore[import-untyped]
 
+from madkv import InvalidArgument
 from madkv.wire import codec
 from madkv.wire.boxes import COMMAND, Box
 from tests.client.any_client import first
@@ -31,37 +31,29 @@ async def listed(items: Any) -> list[Any]:
 
 @FACES
 @pytest_twisted.ensureDeferred
-async def test_a_lone_bound_warns_in_the_callers_line_and_keeps_its_meaning(face: str) -> None:
-    async def scan(txn: Any) -> Any:
-        return await txn.scan("jobs/") if face != "blocking" else txn.scan("jobs/")
+async def test_every_method_refuses_a_lone_bound(face: str) -> None:
+    async def refuses(owner: Any, *names: str) -> None:
+        for name in names:
+            with pytest.raises(InvalidArgument, match=f"{name}.. got only one bound: write prefix=.* start="):
+                await result_of(getattr(owner, name)("jobs/"))
 
     async def program(store: Any) -> None:
         await result_of(store.put_many(PAIRS))
-        with warnings.catch_warnings(record=True) as warned:
-            warnings.simplefilter("always")
-            assert await scan(store) == await transact(store, scan) == PAIRS[1:]
-            assert await listed(store.pairs("jobs/", limit=5)) == PAIRS[1:]
-            assert sorted((await first(4, store.watch("jobs/")))[1:]) == PAIRS[1:]
-            store.live_copy("jobs/")
-            assert (await store.delete_range("jobs/") if face != "blocking" else store.delete_range("jobs/")) == 3
-        names = [str(each.message).partition("(")[0] for each in warned]
-        assert names == ["scan", "scan", "pairs", "watch", "live_copy", "delete_range"]
-        for each in warned:
-            assert (each.category, each.filename) == (FutureWarning, __file__)
-            assert "prefix=" in str(each.message) and "start=" in str(each.message)
+        await refuses(store, "scan", "pairs", "watch", "live_copy", "delete_range")
+        await transact(store, lambda txn: refuses(txn, "scan", "keys"))
+        assert await result_of(store.scan()) == PAIRS
 
     async with Cluster(*THREE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         await run_program(store, program)
 
 
 @FACES
-@pytest.mark.filterwarnings("error::FutureWarning")
 @pytest_twisted.ensureDeferred
-async def test_only_a_lone_bound_warns_and_it_does_so_before_anything_is_deleted(face: str) -> None:
+async def test_a_positional_bound_of_none_opens_the_range_of_a_read_but_not_of_a_delete(face: str) -> None:
     async def program(store: Any) -> None:
         await result_of(store.put_many(PAIRS))
-        for bounds, named in (("jobs/",), {}), (("jobs/", None), {}), (("jobs/",), {"end": None}):
-            with pytest.raises(FutureWarning):
+        for bounds, named in (("jobs/", None), {}), (("jobs/",), {"end": None}), ((None, "jobs/"), {}):
+            with pytest.raises(InvalidArgument, match="only one bound"):
                 await result_of(store.delete_range(*bounds, **named))
         for bounds, named in ((), {"start": "a"}), (("a", None), {}), (("a",), {"end": "z"}), ((None,), {}):
             assert await result_of(store.scan(*bounds, **named)) == PAIRS

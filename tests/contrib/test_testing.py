@@ -83,7 +83,7 @@ def real(secure_server: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> Iter
     for name, value in secure_server.items():
         monkeypatch.setenv(name, value)
     with BlockingClient(os.environ["MADKV_ADDRESS"]) as store:
-        store.delete_range(prefix=b"")
+        store.delete_range(start=b"")
         store.put("orders/1", "paid")
         yield store
         assert store.scan() == [(b"orders/1", b"paid")]

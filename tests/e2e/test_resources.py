@@ -163,7 +163,7 @@ def check(store: Store, killer: Killer, run: Callable[[], object], reset: Callab
 def fill(store: Store) -> None:
     """Leave three pages of pairs, and a key with a TTL, for which a backup opens a second reader."""
     with BlockingClient(store.address) as client:
-        client.delete_range(prefix="")
+        client.delete_range(start="")
         client.put_many({f"page/{number}": bytes(1 << 18) for number in range(2)})
         client.put("session", "1", seconds=3600)
 
@@ -257,7 +257,7 @@ def test_commands_leave_nothing_behind(
 def test_restores_leave_nothing_behind(store: Store, killer: Killer, tmp_path: Path) -> None:
     def empty() -> None:
         with closing(BlockingClient(store.address)) as client:
-            client.delete_range(prefix="")
+            client.delete_range(start="")
 
     empty()
     command(killer, 0, "put", "a", "1", "--address", store.address)()

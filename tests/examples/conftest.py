@@ -30,5 +30,5 @@ def machine(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
     else:
         store = request.getfixturevalue("durable_store")
     with BlockingClient(store.address) as client:
-        client.delete_range(prefix=b"")
+        client.delete_range(start=b"")
     return store

@@ -44,16 +44,16 @@ MISTAKE = "import madkv\nmadkv.BlockingClient().get_many([])[1]\n"
 LONE_BOUNDS = "import madkv\n" + "".join(
     f"""
 def use_{kind}_{name}(it: madkv.{kind}) -> object:
-    lone = it.{name}("a")  # deprecated
+    lone = it.{name}("a")  # refused
     both = it.{name}("a", "b")
     named = it.{name}(start="a")
     return lone, both, named
 """
     for kind in madkv.__all__
-    for name in ("scan", "pairs", "watch", "live_copy", "delete_range")
+    for name in ("scan", "pairs", "watch", "live_copy", "delete_range", *["keys"] * kind.endswith("Transaction"))
     if hasattr(getattr(madkv, kind), name) and "LiveCopy" not in kind
 )
-"""Each method that takes a range, with a lone positional bound and with two forms that are not deprecated."""
+"""Each method that takes a range, with a lone positional bound and with two valid forms."""
 
 
 @pytest.fixture(scope="module")
@@ -74,23 +74,23 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def check(*command: str | Path) -> None:
-    """Run a type checker, and assert that it finds only the deliberate mistake and the deprecated calls."""
+    """Run a type checker, and assert that it finds only the deliberate mistake and the lone bounds."""
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert set(re.findall(r"(\w+)\.py:.* error:", done.stdout)) == {"mistake", "lone_bounds"}, done.stdout + done.stderr
     flagged = {int(line) for line in re.findall(r"lone_bounds\.py:(\d+).* error:", done.stdout)}
-    assert flagged == {number for number, line in enumerate(LONE_BOUNDS.splitlines(), 1) if "deprecated" in line}
+    assert flagged == {number for number, line in enumerate(LONE_BOUNDS.splitlines(), 1) if "refused" in line}
 
 
 def test_the_examples_pass_mypy(project: Path, mypy_cache: Path) -> None:
     ini = project / "mypy.ini"
     ini.write_text("[mypy]\n[mypy-celery]\nignore_missing_imports = True\n")  # Celery has no annotations.
     options = [f"--config-file={ini}", "--check-untyped-defs", "--follow-imports=silent", f"--cache-dir={mypy_cache}"]
-    check(sys.executable, "-m", "mypy", *options, "--enable-error-code=deprecated", *project.glob("*.py"))
+    check(sys.executable, "-m", "mypy", *options, *project.glob("*.py"))
 
 
 def test_the_examples_pass_pyright(project: Path) -> None:
     """The package's `pyright` command may look for updates, so this runs the bundled program directly."""
     need("node")
-    (project / "pyrightconfig.json").write_text(json.dumps({"extraPaths": [str(ROOT)], "reportDeprecated": "error"}))
+    (project / "pyrightconfig.json").write_text(json.dumps({"extraPaths": [str(ROOT)]}))
     program = Path(find_spec("pyright").origin).parent / "dist/index.js"
     check("node", program, "--project", project, "--pythonpath", sys.executable)

@@ -75,7 +75,7 @@ def store(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> It
     """A client of the empty store that $MADKV_ADDRESS names."""
     monkeypatch.setenv("MADKV_ADDRESS", request.getfixturevalue(getattr(request, "param", "own_server")).address)
     with BlockingClient() as client:
-        client.delete_range(prefix=b"")
+        client.delete_range(start=b"")
         yield client
 
 
@@ -274,7 +274,7 @@ def test_an_export_keeps_pairs_and_ttls_but_no_locks(madkv: Script, store: Block
     with store.lock("p-lock"):
         exported = madkv(*words, "p")
     assert (exported.status, exported.stderr) == (0, "")
-    store.delete_range(prefix=b"")
+    store.delete_range(start=b"")
     store.put("p-text", "old")
     assert madkv("import", stdin=exported.stdout)[:2] == (0, b"imported 4 pairs, of which 1 replaced a value\n")
     assert dict(store.pairs()) == {**pairs, b"p-ttl": b"1"}

@@ -141,11 +141,15 @@ async def delete_range(
 ) -> int:
     """Implement `BlockingClient.delete_range`.
 
-    Raises InvalidArgument if no bound is given, because a forgotten argument must not delete everything.
+    Raises InvalidArgument, because a forgotten argument or an unset variable must not widen the range.
     """
-    if start is None and end is None and prefix is None:
-        raise InvalidArgument("give a prefix, a start or an end; prefix=b'' stands for all keys")
     first, before = range_of(start, end, prefix)
+    given = {name: bound for name, bound in (("prefix", prefix), ("start", start), ("end", end)) if bound is not None}
+    if not given:
+        raise InvalidArgument("give a prefix, a start or an end; to delete every key, write start=b''")
+    for name, bound in given.items():
+        if not bound and list(given) != ["start"]:
+            raise InvalidArgument(f"the {name} is empty: give one or omit it; to delete every key, pass only start=b''")
     following: bytes | None = max(first, FIRST_KEY)
     deleted = 0
     while following is not None and (before is None or following < before):

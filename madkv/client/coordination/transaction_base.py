@@ -4,7 +4,7 @@ from abc import ABC, abstractmethod
 from datetime import timedelta
 from typing import Any, Protocol, overload, runtime_checkable
 
-from madkv.client.bounds import Bound, deprecated
+from madkv.client.bounds import Bound
 
 
 @runtime_checkable
@@ -28,10 +28,9 @@ class Transaction(ABC):
         """Return the value of a key, or None if it does not exist."""
 
     @overload
-    @deprecated("one bound is not a prefix: write prefix= or start=")
-    def scan(self, start: bytes | str, /) -> Any: ...
+    def scan(self, start: Bound, end: Bound, *, prefix: Bound = None) -> Any: ...
     @overload
-    def scan(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> Any: ...
+    def scan(self, *, start: Bound = None, end: Bound = None, prefix: Bound = None) -> Any: ...
     @abstractmethod
     def scan(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> Any:
         """Return all pairs with `start <= key <= end`, or whose keys start with `prefix`, in key order."""
@@ -40,6 +39,10 @@ class Transaction(ABC):
         """Return whether a key exists. Its value is not read, so a change of the value causes no conflict."""
         raise NotImplementedError
 
+    @overload
+    def keys(self, start: Bound, end: Bound, *, prefix: Bound = None) -> Any: ...
+    @overload
+    def keys(self, *, start: Bound = None, end: Bound = None, prefix: Bound = None) -> Any: ...
     def keys(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> Any:  # likewise
         """Return the keys that `scan` would. Their values are not read, and do not count towards the limit on reads."""
         raise NotImplementedError
