@@ -1,4 +1,4 @@
-"""The Python programs of every release's manual still work, with and without TLS.
+"""The Python programs of the newest release's manual still work, with and without TLS.
 
 tests/test_docs.py runs those of today's manual without TLS.
 """
@@ -10,22 +10,15 @@ import pytest
 
 from tests.examples.running import check_program, current_programs, released_programs
 from tests.processes import StoreProcess
+from tests.released.breaks import BREAKS
 from tools.harness import released
 
 pytestmark = pytest.mark.slow
 
 CURRENT = current_programs()
-RELEASED: dict[str, str] = {}
+RELEASED = released_programs()
+CHANGED = [name for name, code in RELEASED.items() if code not in CURRENT.values()]
 """The released programs that are not in today's manual."""
-for commit in released.COMMITS:
-    known = {*CURRENT.values(), *RELEASED.values()}
-    RELEASED |= {name: code for name, code in released_programs(commit).items() if code not in known}
-PRINTED = {
-    "e9d9a0f-clients.md-2": ["1000"],
-    "e9d9a0f-clients.md-3": ["1000", "b'v'"],
-    "e9d9a0f-wire.md-1": ["{'found': False}", "{'value': b'green'}"],
-}
-"""The output of the programs that do not state it in comments."""
 WRAP_IN_TLS = """
 import os, pathlib
 from twisted.internet import endpoints, ssl
@@ -39,29 +32,33 @@ def with_tls(endpoint):
 """What wire.md tells the reader to add to an AMP script. Other programs find their certificate by themselves."""
 
 
-def check(name: str, code: str, machine: StoreProcess) -> None:
+def check(code: str, machine: StoreProcess) -> None:
     if "MADKV_CERTIFICATES" in os.environ and "connectProtocol(TCP4" in code:
         code = WRAP_IN_TLS + re.sub(r"TCP4ClientEndpoint\(.*?\)", r"with_tls(\g<0>)", code)
-    check_program(code, machine.address, PRINTED.get(name))
+    check_program(code, machine.address)
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize("name", RELEASED)
+@pytest.mark.parametrize("name", CHANGED)
 def test_a_released_program_does_what_its_comments_say(name: str, machine: StoreProcess) -> None:
-    check(name, RELEASED[name], machine)
+    if f"programs: {name}" in BREAKS:
+        with pytest.raises(AssertionError):
+            check(RELEASED[name], machine)
+    else:
+        check(RELEASED[name], machine)
 
 
 @pytest.mark.parametrize("name", CURRENT)
 @pytest.mark.parametrize("machine", ["tls"], indirect=True)
 def test_a_program_does_the_same_with_tls(name: str, machine: StoreProcess) -> None:
-    check(name, CURRENT[name], machine)
+    check(CURRENT[name], machine)
 
 
 @pytest.mark.gate
 @pytest.mark.usefixtures("git_history")
-def test_the_programs_of_every_release_are_found() -> None:
+def test_the_programs_of_the_release_are_found() -> None:
     """Without the Git history there would silently be none. Then this test is skipped, or fails on CI."""
-    assert all(released_programs(commit) for commit in released.COMMITS)
-    examples = {path for commit in released.COMMITS for path in released.manual(commit) if path.startswith("examples/")}
+    assert RELEASED
+    examples = {path for path in released.manual(released.NEWEST) if path.startswith("examples/")}
     tested = "counter fencing job_queue rate_limiter scheduler web_service".split()
     assert examples == {f"examples/{name}.py" for name in tested}

@@ -1,1 +1,1 @@
-"""Backward compatibility: records of each release's interface and data, and tests that they still work."""
+"""Backward compatibility: each release's data, the newest one's interface, and tests that they still work."""

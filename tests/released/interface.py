@@ -1,9 +1,9 @@
-"""Record the public interface of the checkout that `madkv` is imported from.
+"""Record the interface of the checkout that `madkv` is imported from.
 
-    PYTHON_OF_A_RELEASE tests/released/interface.py >tests/released/COMMIT.json
+    PYTHON_OF_A_RELEASE tests/released/interface.py --documented >tests/released/COMMIT.json
 
-The recorder runs against old and new versions alike, so it imports only released module paths, and it ignores messages
-and help text. Never regenerate a release's record. That of 0.1.0's second release also covers the first.
+With --documented, it leaves out the names that the checkout's manual does not show. It ignores messages and help text.
+Only the newest release has a record. Never regenerate it.
 """
 
 import argparse
@@ -11,12 +11,11 @@ import importlib
 import inspect
 import json
 import re
-import runpy
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import NoReturn
+from typing import Any, NoReturn
 from unittest import mock
 
 import answers
@@ -28,32 +27,7 @@ from madkv.cli import main
 
 ROOT = Path(madkv.__file__).resolve().parents[1]
 JUST = Path(sys.executable).with_name("just")
-PYTHON = {
-    "madkv.client.blocking": ["BlockingClient"],
-    "madkv.client.api": ["Client"],
-    "madkv.client.aio": ["AsyncClient"],
-    "madkv.tls": ["TLSFiles"],
-}
-# The tools that take options, as arguments to `python -m`.
-TOOLS = (
-    *(f"madkv.bench.{name}" for name in "compare cpu everything growth load profile report run".split()),
-    *(f"madkv.testing.operate {name}" for name in "up down status kill-node start-node replace-disk".split()),
-    *(f"madkv.testing.{name}" for name in "catchup chaos crashfuzz flood killall leaderkills machine rolling".split()),
-    *(f"madkv.testing.{name}" for name in "check demo fuzz testcase".split()),
-    *(f"madkv.testing.certificates {project}" for project in ("p1", "p2", "p3")),
-    "madkv.testing.operate rolling-restart",
-    "madkv.testing.sim run",
-    "madkv.testing.sim replay",
-    *(f"tools.{name}" for name in "faults.coordinate faults.watched bench.watchers".split()),
-    *(f"tools.bench.{name}" for name in "across backup contention counting expiry idle partitions ratios".split()),
-    *(f"tools.bench.{name}" for name in "semaphores threads".split()),
-    *(f"tools.faults.{name}" for name in "full_disk growing partitions pods revoking".split()),
-    *(f"tools.{name}" for name in "lab exercises sim.elections mutations mutations.replay".split()),
-    *(f"tools.{name}" for name in "fuzzing.processes storage.measure".split()),
-    *(f"tools.{name}" for name in "bench.gateway_limiter faults.spreading".split()),
-    *(f"tools.{name}" for name in "bench.budget bench.queues".split()),
-    *(f"tools.faults.{name}" for name in "capacity celery_tasks damage".split()),
-)
+CLASSES = "BlockingClient", "TwistedClient", "AsyncClient", "TLSFiles"
 SIGNS = {"singular": "", "star": "*", "plus": "+"}
 DAEMONS = ("madkv.server.tap", "madkv.manager.tap")
 
@@ -100,16 +74,6 @@ def subcommands(parser: argparse.ArgumentParser) -> dict[str, argparse.ArgumentP
 def flags(parser: argparse.ArgumentParser) -> list[str]:
     """Return the long and short options, without dashes."""
     return [flag.lstrip("-") for action in parser._actions for flag in action.option_strings]
-
-
-def options_of_tool(command: str) -> list[str]:
-    """Return the options of `python -m COMMAND`."""
-    module, *words = command.split()
-    with mock.patch("sys.argv", [module, *words, "--help"]):
-        parser = parser_of(lambda: runpy.run_module(module, run_name="__main__", alter_sys=True))
-    for word in words:
-        parser = subcommands(parser).get(word, parser)
-    return flags(parser)
 
 
 def commands(parser: argparse.ArgumentParser, *words: str) -> dict[str, list[str]]:
@@ -168,12 +132,8 @@ def redis_commands() -> dict[str, list[int]]:
 
 def signatures() -> dict[str, list[str]]:
     """Return the public classes of the Python clients, with their method signatures."""
-    return {
-        f"{module}.{path}": objects.parameters(member)
-        for module, names in PYTHON.items()
-        for name in names
-        for path, member in public(name, getattr(importlib.import_module(module), name))
-    }
+    members = (each for name in CLASSES for each in public(name, getattr(madkv, name)))
+    return {path: objects.parameters(member) for path, member in members}
 
 
 def errors() -> dict[str, list[str]]:
@@ -204,27 +164,48 @@ def public(name: str, cls: type) -> Iterator[tuple[str, Callable[..., object]]]:
             yield f"{name}.{attribute}", member
 
 
-def interface() -> dict[str, dict[str, object]]:
+def interface() -> dict[str, dict[str, Any]]:
     """Return the complete interface record."""
     return {
         "recipes": recipes(),
-        "tools": {command: options_of_tool(command) for command in TOOLS},
         "commands": commands(parser_of(lambda: main(["--help"]))),
         "variables": variables(),
         "daemons": {module: options_of_daemon(module) for module in DAEMONS},
         "amp": amp_commands(),
         "redis": redis_commands(),
         "python": signatures(),
-        "exports": {"madkv": getattr(madkv, "__all__", [])},
+        "exports": {"madkv": madkv.__all__},
         "errors": errors(),
         "limits": limits(),
         **answers.record(ROOT),
     }
 
 
+def documented(record: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
+    """Return the record without the names that the manual does not show as code. It lists all Redis commands."""
+    manual = "\n".join(path.read_text() for path in (ROOT / "README.md", *ROOT.glob("docs/**/*.md")))
+    code = " ".join(re.findall(r"(?s:```.*?```)|`[^`]+`|(?m:^#+ .*)", manual))
+    words = {*re.findall(r"\w+", code), *re.findall(r"\w[\w-]*", code), *objects.PROTOCOLS}
+
+    def is_shown(name: str) -> bool:
+        """Look for the last part of a name such as `lock.token`, `p2::server`, `dir=madkv-data` or `.nodes[].lag`."""
+        last = re.split(r"[ .:/]", name.partition("=")[0])[-1]
+        if last.startswith("madkv_"):  # The manual gives rules for these variants of a metric's name.
+            last = re.sub(r"_(labelled|colocated)(?=_)|_(bucket|count|sum)$", "", last)
+        return not last or last in words
+
+    shown = dict(record)
+    for kind in "recipes", "commands", "variables", "amp", "python", "errors", "objects", "paths", "metrics":
+        shown[kind] = {name: what for name, what in shown[kind].items() if is_shown(name)}
+    for kind in "commands", "daemons", "exports", "types", "errors", "json":
+        shown[kind] = {name: list(filter(is_shown, members)) for name, members in shown[kind].items()}
+    return shown
+
+
 if __name__ == "__main__":
+    record = documented(interface()) if sys.argv[1:] == ["--documented"] else interface()
     kinds = []
-    for kind, those in interface().items():
+    for kind, those in record.items():
         lines = ",\n".join(f" {json.dumps(name)}: {json.dumps(what)}" for name, what in those.items())
         kinds.append(f"{json.dumps(kind)}: {{\n{lines}\n}}")
     print("{" + ",\n".join(kinds) + "}")

@@ -2,29 +2,18 @@
 
 import asyncio
 import inspect
-import json
-import pkgutil
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
-from twisted.internet import defer, task
+from twisted.internet import task
 
-from madkv.client.aio import AsyncClient
-from madkv.client.api import Client
-from madkv.client.blocking import BlockingClient
+import madkv
+from madkv import AsyncClient, BlockingClient, TwistedClient
 
 UNDOCUMENTED = {"count", "end", "index", "lost", "shown", "failures", "is_executed", "reads"}
 UNDOCUMENTED |= {"confirm", "number_for", "writes", "keys_read", "contended", "news", "heard_from_all", "ready"}
 """Members that lack a leading underscore but are internal to the client."""
 PROTOCOLS = {"__enter__", "__exit__", "__aenter__", "__aexit__", "__iter__", "__next__", "__aiter__", "__anext__"}
-RELEASED_PATHS = {
-    path
-    for record in Path(__file__).parent.glob("[0-9a-f]*.json")
-    for paths in json.loads(record.read_text() or "{}").get("types", {}).values()
-    for path in paths
-}
-"""The class import paths from all records. A record that is being generated is still empty."""
 
 
 def parameters(call: Callable[..., object]) -> list[str]:
@@ -41,17 +30,9 @@ def members(name: str, thing: object) -> dict[str, list[str]]:
     return {f"{name}.{each}": value for each, value in found.items()}
 
 
-def import_paths(thing: object) -> list[str]:
-    """Return the import paths of the object's classes, and every released path that resolves to one of them."""
-    paths = {f"{each.__module__}.{each.__name__}" for each in type(thing).__mro__}
-    for path in RELEASED_PATHS:
-        try:
-            released = pkgutil.resolve_name(":".join(path.rsplit(".", 1)))
-        except (ImportError, AttributeError):
-            continue  # the test reports the missing path
-        if isinstance(thing, released):
-            paths.add(path)
-    return sorted(path for path in paths if path.startswith("madkv.") and not path.endswith((".Adapted", "Adapter")))
+def public_classes(thing: object) -> list[str]:
+    """Return the names in `madkv` of the object's class and its base classes."""
+    return [name for name in madkv.__all__ if getattr(madkv, name) in type(thing).__mro__]
 
 
 def record(managers: str) -> dict[str, dict[str, Any]]:
@@ -62,7 +43,7 @@ def record(managers: str) -> dict[str, dict[str, Any]]:
         for label, thing in things.items():
             name = f"{kind} {label}".strip()
             found["objects"] |= members(name, thing)
-            found["types"][name] = import_paths(thing)
+            found["types"][name] = public_classes(thing)
 
     with BlockingClient(managers=managers) as store:
         store.put(b"key", b"")
@@ -101,7 +82,7 @@ def record(managers: str) -> dict[str, dict[str, Any]]:
 
     asyncio.run(use_asyncio())
     try:
-        task.react(lambda reactor: defer.Deferred.fromCoroutine(use("Deferred", Client(reactor, managers=managers))))
+        task.react(lambda reactor: use("Deferred", TwistedClient(reactor, managers=managers)))
     except SystemExit as end:
         assert not end.code
     return found

@@ -40,7 +40,15 @@ from tools.harness import forking, released
 
 ARCHIVES = {
     commit: archive_of(commit, "spread")
-    for commit in (released.SIXTH, released.EIGHTH, released.NINTH, released.TENTH, released.ELEVENTH, released.TWELFTH)
+    for commit in (
+        released.SIXTH,
+        released.EIGHTH,
+        released.NINTH,
+        released.TENTH,
+        released.ELEVENTH,
+        released.TWELFTH,
+        released.THIRTEENTH,
+    )
 }
 ADDRESSES = [f"127.0.0.1:{port}" for port in range(3777, 3781)]
 COPIES = 3

@@ -1,4 +1,4 @@
-"""Every released interface is still supported."""
+"""The interface that the newest release's manual shows is still supported, apart from the list in breaks.py."""
 
 import json
 import subprocess
@@ -7,95 +7,85 @@ from pathlib import Path
 
 import pytest
 
+from tests.processes import ROOT
+from tests.released.breaks import BREAKS, assert_only_listed_breaks
+from tests.released.stores import RELEASES
 from tools.harness import released
 
 pytestmark = pytest.mark.gate
 
 HERE = Path(__file__).resolve().parent
-RECORDS = {commit: json.loads((HERE / f"{commit}.json").read_text()) for commit in released.COMMITS[1:]}
-CHANGED_DEFAULTS = {"certificates": {"days=365"}}
-"""Programs' certificates now last ten years by default, as with an invitation. The others still last 365 days."""
-CHANGED_STATUSES = {"python -m madkv.cli shell --managers {managers}": 1}
-"""Deliberate changes: an invalid line of piped input used to count as success."""
-
-
-def recorded(*kinds):
-    """Parametrise a test over these sections of every record that contains them."""
-    cases = [(commit, kind) for commit, record in RECORDS.items() for kind in kinds if kind in record]
-    return pytest.mark.parametrize(("commit", "kind"), cases)
+RECORD = json.loads((HERE / f"{released.NEWEST}.json").read_text())
 
 
 @pytest.fixture(scope="module")
 def today():
-    """Record the current interface in a subprocess, because the tools change process-wide settings."""
+    """Record the current interface in a subprocess, because the commands change process-wide settings."""
     command = [sys.executable, HERE / "interface.py"]
     return json.loads(subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout)
+
+
+def check(today, kind, is_compatible):
+    """Compare each released entry of this kind with today's."""
+    now = today[kind]
+    broken = [name for name, then in RECORD[kind].items() if name not in now or not is_compatible(then, now[name])]
+    print(*(f"{name}: {RECORD[kind][name]} is now {now.get(name)}" for name in broken), sep="\n")
+    assert_only_listed_breaks(kind, broken)
 
 
 def is_by_name(parameter):
     return parameter.startswith("*, ")
 
 
-def as_template(parameter):
-    """Rewrite a recipe's default such as `"a" + b` as `"a<b>"`, the form that `just` 1.34 accepts."""
-
-    def flatten(expression):
-        if isinstance(expression, str):
-            return expression
-        operator, *operands = expression
-        return f"<{operands[0]}>" if operator == "variable" else "".join(map(flatten, operands))
-
-    name, _, default = parameter.partition("=")
-    return f'{name}="{flatten(json.loads(default))}"' if default.startswith('["concatenate"') else parameter
-
-
-@recorded("recipes", "python", "objects")
-def test_released_signatures_remain_compatible(today, commit, kind):
+def accepts_the_same_calls(then, now):
     """Existing parameters keep their positions and defaults. New ones come last and are optional."""
-    for name, listed in RECORDS[commit][kind].items():
-        parameters = list(map(as_template, listed))
-        # A required parameter may become optional.
-        now = [bare if (bare := each.partition("=")[0]) in parameters else each for each in today[kind][name]]
-        in_order = [each for each in parameters if not is_by_name(each)]
-        assert [each for each in now if not is_by_name(each)][: len(in_order)] == in_order, name
-        assert set(parameters) <= set(now), name
-        assert all("=" in each or each[0] == "*" for each in set(now) - set(parameters)), name
+    # A required parameter may become optional.
+    now = [bare if (bare := each.partition("=")[0]) in then else each for each in now]
+    in_order = [each for each in then if not is_by_name(each)]
+    return (
+        [each for each in now if not is_by_name(each)][: len(in_order)] == in_order
+        and set(then) <= set(now)
+        and all("=" in each or each[0] == "*" for each in set(now) - set(then))
+    )
 
 
-@recorded("tools", "commands", "variables", "daemons", "exports", "errors", "limits", "metrics", "json")
-def test_released_names_still_exist(today, commit, kind):
-    """Covers options and their defaults, variables, attributes, limits, labels and fields."""
-    for name, named in RECORDS[commit][kind].items():
-        assert set(named) - CHANGED_DEFAULTS.get(name, set()) <= set(today[kind][name]), name
+@pytest.mark.parametrize("kind", ["recipes", "python", "objects"])
+def test_released_signatures_remain_compatible(today, kind):
+    check(today, kind, accepts_the_same_calls)
 
 
-@recorded("exit statuses", "paths")
-def test_exit_statuses_and_http_statuses_are_unchanged(today, commit, kind):
-    expected = {name: CHANGED_STATUSES.get(name, status) for name, status in RECORDS[commit][kind].items()}
-    assert {name: today[kind].get(name) for name in expected} == expected
+@pytest.mark.parametrize(
+    "kind", ["commands", "variables", "daemons", "exports", "types", "errors", "limits", "metrics", "json"]
+)
+def test_released_names_still_exist(today, kind):
+    """Covers options and their defaults, variables, classes, attributes, limits, labels and fields."""
+    now, lost = today[kind], []
+    for name, members in RECORD[kind].items():
+        lost += [f"{name}: {each}" for each in members if each not in now[name]] if name in now else [name]
+    assert_only_listed_breaks(kind, lost)
 
 
-@recorded("types")
-def test_objects_are_instances_of_the_classes_at_the_released_import_paths(today, commit, kind):
-    """A module may be moved if it leaves a forwarder, and a class may be renamed if it leaves an alias."""
-    lost = {name: set(paths) - set(today[kind][name]) for name, paths in RECORDS[commit][kind].items()}
-    assert {name: paths for name, paths in lost.items() if paths} == {}
+@pytest.mark.parametrize("kind", ["exit statuses", "paths"])
+def test_exit_statuses_and_http_statuses_are_unchanged(today, kind):
+    check(today, kind, lambda then, now: now == then)
 
 
-@recorded("amp")
-def test_released_amp_commands_remain_compatible(today, commit, kind):
-    """New arguments must be optional, since old clients do not send them."""
-    for name, command in RECORDS[commit][kind].items():
-        now = today[kind][name]
-        assert set(command.get("errors", ())) <= set(now["errors"]), name
-        assert set(command["response"]) <= set(now["response"]), name
-        assert set(command["arguments"]) <= set(now["arguments"]), name
-        assert all(each.endswith("?") for each in set(now["arguments"]) - set(command["arguments"])), name
+def test_released_amp_commands_remain_compatible(today):
+    def is_compatible(then, now):
+        """New arguments must be optional, since old clients do not send them."""
+        added = set(now["arguments"]) - set(then["arguments"])
+        return all(set(then[part]) <= set(now[part]) for part in then) and all(each.endswith("?") for each in added)
+
+    check(today, "amp", is_compatible)
 
 
-@recorded("redis")
-def test_released_redis_commands_accept_the_same_numbers_of_arguments(today, commit, kind):
+def test_released_redis_commands_accept_the_same_numbers_of_arguments(today):
     """A negative arity is a minimum, so a command may gain optional arguments."""
-    for name, [arity] in RECORDS[commit][kind].items():
-        [now] = today[kind][name]
-        assert now == arity or 0 < -now <= abs(arity), name
+    check(today, "redis", lambda then, now: now == then or 0 < -now[0] <= abs(then[0]))
+
+
+def test_each_break_has_its_step_in_the_changelog():
+    unreleased, heading, _ = (ROOT / "CHANGELOG.md").read_text().partition(f"\n## {RELEASES[released.NEWEST]}\n")
+    assert heading
+    text = " ".join(unreleased.split())
+    assert [name for name, step in BREAKS.items() if not step or step not in text] == []

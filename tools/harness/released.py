@@ -37,7 +37,9 @@ ELEVENTH = "1e6486fd"
 """Version 0.9.0, whose long jobs end on a saturated store. It also supports levels up to 8."""
 TWELFTH = "ef5dceae"
 """Version 0.10.0, which reports cuts between machines. It also supports levels up to 8."""
-COMMITS = (RELEASED, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH, ELEVENTH, TWELFTH)
+THIRTEENTH = "32571830"
+"""Version 0.11.0, whose machines are ready only once they have caught up. It also supports levels up to 8."""
+COMMITS = (RELEASED, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH, ELEVENTH, TWELFTH, THIRTEENTH)
 NEWEST = COMMITS[-1]
 SHARED = ROOT / ".released"
 
@@ -87,7 +89,7 @@ def texts(commit: str, *paths: str) -> dict[str, str]:
 @cache
 def manual(commit: str) -> dict[str, str]:
     """Return a release's pages and example programs, by their path."""
-    return texts(commit, "*.md", *(() if commit == RELEASED else ("examples",)))
+    return texts(commit, "*.md", "examples")
 
 
 def python(installed: Path, code: str) -> list[str]:
