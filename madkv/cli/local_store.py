@@ -8,13 +8,11 @@ import os
 from pathlib import Path
 
 from madkv.client.certificates import PLACES, default_tls_files
-from madkv.errors import InvalidArgument, MadKVError
-from madkv.host.console import tell
+from madkv.errors import InvalidArgument, MadKVError, Rejected
 from madkv.model.addresses import (
     ADDRESS_VARIABLE,
     DEFAULT_ADDRESS,
     as_address_list,
-    parse_address,
     parse_store_addresses,
     show_address,
 )
@@ -24,9 +22,9 @@ from madkv.tls import TLSFiles
 def locate(directory: Path | None, given: str | None) -> tuple[str, TLSFiles | None]:
     """Return the store's addresses and TLS files. The files are None without TLS, or if the environment specifies them.
 
-    `directory` is the value of --dir, and `given` that of --address. If neither is set, the order is $MADKV_ADDRESS, a
-    store at the default address, and stores in the documented directories. Raises MadKVError if the variable is
-    malformed, if `directory` holds no readable store, or if another store has taken its address.
+    `directory` is the value of --dir, and `given` that of --address. If neither is set, the order is $MADKV_ADDRESS,
+    ./madkv-data, the other documented directories, and the default address. Raises MadKVError if the variable is
+    malformed, if the directory holds no readable store, or if the command might reach another store than that.
     """
     if given is not None:
         given = as_address_list(given)
@@ -35,7 +33,7 @@ def locate(directory: Path | None, given: str | None) -> tuple[str, TLSFiles | N
 
         record = record_in(directory)
         files = files_in(directory, record)
-        given = given or choose([record], files)
+        given = given or choose({directory: record}, files)
         return given, files or default_tls_files(given, None)
     if given is None and (variable := os.environ.get(ADDRESS_VARIABLE)):
         try:
@@ -49,19 +47,27 @@ def locate(directory: Path | None, given: str | None) -> tuple[str, TLSFiles | N
 
 
 def _address_from(places: list[Path]) -> str:
-    """Return the default address if a store listens there, and otherwise that of a store in these directories."""
-    from madkv.cli.store_record import accepts, choose, record_in
+    """Return the address of the store in these directories, or the default address if they have none."""
+    from madkv.cli.store_record import choose, cluster_at, record_in
+    from madkv.storage.directory import WrongDirectory
     from madkv.storage.machine_record import unfinished_start
 
-    records = []
+    records = {}
     for place in places:
+        is_own = not place.is_absolute()
         try:
-            records.append(record_in(place))
-        except MadKVError:  # there is no store here, or it belongs to another user
+            records[place] = record_in(place)
+        except MadKVError as error:  # there is no store here, or it belongs to another user
+            if is_own and isinstance(error, WrongDirectory):
+                raise Rejected(f"{error}. To call a store all the same, give its --address") from None
             if why := unfinished_start(place):
-                tell(f"warning: {why}")
-    is_default = all(
-        show_address(record.address) == DEFAULT_ADDRESS and not record.pending_address and not record.peers
-        for record in records
-    )
-    return DEFAULT_ADDRESS if is_default or accepts(parse_address(DEFAULT_ADDRESS)) else choose(records, None)
+                raise Rejected(why) from None
+        if is_own and records:
+            return choose(records, None)
+    if not records:
+        return DEFAULT_ADDRESS
+    if not (found := cluster_at(DEFAULT_ADDRESS, None)):
+        return choose(records, None)
+    if all(record.cluster != found for record in records.values()):
+        raise Rejected(f"{next(iter(records))} has one store, and {DEFAULT_ADDRESS} another: give --dir or --address")
+    return DEFAULT_ADDRESS

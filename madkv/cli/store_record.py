@@ -3,6 +3,7 @@
 import os
 import re
 import socket
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -17,7 +18,7 @@ from madkv.model.addresses import (
     show_address,
 )
 from madkv.model.advice import first_start
-from madkv.storage.directory import ADDRESSES_FILE, IDENTITY_FILE, read_identity
+from madkv.storage.directory import ADDRESSES_FILE, IDENTITY_FILE, WrongDirectory, locked_for_reading, read_identity
 from madkv.storage.machine_record import MachineRecord, TLSMode, read_record
 from madkv.tls import TLSFiles
 
@@ -74,23 +75,35 @@ def files_in(root: Path, record: MachineRecord) -> TLSFiles | None:
     return files
 
 
-def choose(records: list[MachineRecord], files: TLSFiles | None) -> str:
+def choose(records: dict[Path, MachineRecord], files: TLSFiles | None) -> str:
     """Return the address of the first running machine, falling back to a running peer and then to the first machine."""
-    own = [(record, address) for record in records for address in _own_addresses(record)]
+    own = [(root, record, address) for root, record in records.items() for address in _own_addresses(record)]
     taken = {}
-    for record, address in own:
-        if accepts(address):
-            found = _cluster_at(address, files) if record.cluster else ""
-            if found is None:  # This may be another store, with a different CA.
-                return _running_peer([record], files) or show_address(address)
-            if found == record.cluster:
-                return show_address(address)
-            taken[address] = record.cluster
-    if peer := _running_peer(records, files):
+    for root, record, address in own:
+        if _accepts(address):
+            where = show_address(address)
+            found = cluster_at(where, files) if record.cluster else ""
+            if found and found == record.cluster:
+                return where
+            if not found and _is_running(root):  # A machine that is starting does not name its cluster yet.
+                return _running_peer([record], files) or where
+            taken[where] = root
+    if peer := _running_peer(records.values(), files):
         return peer
-    for address, cluster in taken.items():
-        raise Rejected(f"cluster {cluster} is not running: {show_address(address)} now belongs to another store")
-    return show_address(_dialled(records[0].address))
+    for where, root in taken.items():
+        raise Rejected(
+            f"the store in {root} is not running, and {where} now belongs to another store. "
+            f"If you mean that one, give --address {where}"
+        )
+    return show_address(_dialled(next(iter(records.values())).address))
+
+
+def _is_running(root: Path) -> bool:
+    try:
+        with locked_for_reading(root):
+            return False
+    except WrongDirectory:
+        return True
 
 
 def _own_addresses(record: MachineRecord) -> list[Address]:
@@ -99,21 +112,20 @@ def _own_addresses(record: MachineRecord) -> list[Address]:
     return list(dict.fromkeys(_dialled(each) for each in addresses if each is not None))
 
 
-def _running_peer(records: list[MachineRecord], files: TLSFiles | None) -> str | None:
+def _running_peer(records: Iterable[MachineRecord], files: TLSFiles | None) -> str | None:
     for record in records:
-        for peer in record.peers.values():
-            if _cluster_at(peer, files) == record.cluster:  # the address may have been reused
-                return show_address(peer)
+        for peer in map(show_address, record.peers.values()):
+            if record.cluster and cluster_at(peer, files) == record.cluster:  # the address may have been reused
+                return peer
     return None
 
 
-def _cluster_at(address: Address, files: TLSFiles | None) -> str | None:
-    """Return the cluster id of the node at an address, or None if none responds."""
+def cluster_at(where: str, files: TLSFiles | None) -> str:
+    """Return the cluster id of the node at an address. It is empty if none responds, or if the node has none."""
     from madkv.status.query import ask_status
 
-    where = show_address(address)
     status = ask_status(where, files or default_tls_files(where, None))
-    return str(status.get("cluster", "")) if isinstance(status, dict) else None
+    return str(status.get("cluster", "")) if isinstance(status, dict) else ""
 
 
 def _dialled(address: Address) -> Address:
@@ -121,7 +133,7 @@ def _dialled(address: Address) -> Address:
     return ("127.0.0.1" if host in WILDCARDS else host), port
 
 
-def accepts(address: Address) -> bool:
+def _accepts(address: Address) -> bool:
     try:
         socket.create_connection(address, CONNECT_SECONDS_MAX).close()
     except (OSError, UnicodeError):

@@ -13,7 +13,7 @@ from madkv.cli import main
 from madkv.cli.local_store import locate
 from madkv.client.core.retry import RetryState
 from madkv.client.core.router import Router
-from madkv.errors import Busy, NotLeader
+from madkv.errors import Busy, NotLeader, Rejected
 from madkv.machine.answers import Answer, Peer
 from madkv.machine.decision import Local, Request, decide
 from madkv.machine.peer_queries import StartupPort
@@ -86,7 +86,7 @@ def test_a_joining_machine_answers_the_probe_of_the_managers() -> None:
     assert b"starting" in transport.value()
 
 
-@pytest.mark.parametrize(("content", "times"), [(staging_of(Path(DIRECTORY)), 3), ("", 1), ("../elsewhere", 0)])
+@pytest.mark.parametrize(("content", "times"), [(staging_of(Path(DIRECTORY)), 2), ("", 1), ("../elsewhere", 0)])
 def test_commands_that_cannot_ask_a_waiting_machine_state_the_rule(content, times, tmp_path, monkeypatch, capsys):
     root = tmp_path / "madkv-data"
     (root / content).resolve().mkdir(parents=True)
@@ -94,8 +94,13 @@ def test_commands_that_cannot_ask_a_waiting_machine_state_the_rule(content, time
     assert main(["invite"]) == 1
     with pytest.raises(SystemExit):
         main(["status", "--dir", str(root)])
-    locate(None, None)
     assert capsys.readouterr().err.count(RULE) == times
+    if times == 2:
+        with pytest.raises(Rejected, match="has not finished starting") as refusal:
+            locate(None, None)
+        assert RULE in str(refusal.value)
+    else:
+        assert locate(None, None) == ("127.0.0.1:3777", None)
 
 
 def test_a_client_reports_a_refusal_until_that_manager_is_silent_too() -> None:
