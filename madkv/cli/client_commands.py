@@ -17,8 +17,7 @@ def _shell(commands: Commands) -> None:
         "shell",
         "shell.prompt:run_shell server managers",
         "open an interactive prompt with history, help and completion",
-        "With piped input, it reports errors on stderr, and goes on with the next line. `help` at the prompt shows its "
-        "commands.",
+        "With piped input, it stops at the first line that fails. `help` at the prompt shows its commands.",
         "0 done; 1 a line of piped input failed; 2 the shell cannot run",
     )
     _add_positional_store(command)

@@ -2,7 +2,7 @@
 
 import argparse
 from pathlib import Path
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 from madkv.client.certificates import PLACES
 from madkv.errors import MadKVError
@@ -11,7 +11,7 @@ from madkv.tls import OPTIONS, VARIABLES
 
 _ADDRESS_DEFAULT = (
     f"a lone HOST means port {DEFAULT_PORT}; "
-    f"default: ${ADDRESS_VARIABLE}, else {DEFAULT_ADDRESS} or the store on this machine"
+    f"default: ${ADDRESS_VARIABLE}, else the store on this machine, else {DEFAULT_ADDRESS}"
 )
 
 
@@ -45,11 +45,20 @@ def add_command(
     return command
 
 
-class _StoreAddresses(argparse.Action):
+class StoreOnce(argparse.Action):
+    """Refuses an option that is repeated with another value, where argparse would let the last one count."""
+
+    def __call__(self, parser: Any, options: argparse.Namespace, values: Any, name: str | None = None) -> None:
+        if vars(options).setdefault("first_values", {}).setdefault(self.dest, values) != values:
+            raise argparse.ArgumentError(self, "is given with two values: give one, or run the command once for each")
+        setattr(options, self.dest, values)
+
+
+class _StoreAddresses(StoreOnce):
     """Also records the option's spelling: unlike `--address`, `--managers` refuses a server."""
 
-    def __call__(self, parser: object, options: argparse.Namespace, values: object, name: str | None = None) -> None:
-        options.managers = values
+    def __call__(self, parser: Any, options: argparse.Namespace, values: Any, name: str | None = None) -> None:
+        super().__call__(parser, options, values, name)
         options.may_be_server = name == "--address"
 
 

@@ -115,13 +115,13 @@ def stdin_chunks() -> Iterator[bytes]:
 def put(options: Namespace, client: BlockingClient, output: BinaryIO) -> int:
     """Implement `madkv put`."""
     key = check_key(options.key)
+    if options.value == b"-" and not options.has_double_dash:  # For `import` and `restore`, a dash means stdin.
+        raise InvalidArgument("to store stdin, omit VALUE; to store a dash, write -- before it")
     value = _read_value() if options.value is None else options.value
     if not options.if_absent:
         client.put(key, value, options.seconds)
     elif not client.compare_and_swap(key, None, value, options.seconds):
         return fail("put", f"the key {show(key)} exists already", UNMET)
-    if options.value == b"-" and not options.has_double_dash:  # For `import` and `restore`, a dash means stdin.
-        tell("madkv put: stored a dash. To store stdin, omit VALUE; if you mean a dash, write -- before it")
     return DONE
 
 
@@ -182,9 +182,6 @@ def increment(options: Namespace, client: BlockingClient, output: BinaryIO) -> i
 @command
 def delete(options: Namespace, client: BlockingClient, output: BinaryIO) -> int:
     """Implement `madkv delete`."""
-    *ignored, prefix = options.prefix or [b""]
-    if ignored:
-        tell("madkv delete: only the last --prefix counts; run the command once for each")
     if options.keys:
         keys, existed = list(map(check_key, options.keys)), list[bool]()
         try:
@@ -196,8 +193,8 @@ def delete(options: Namespace, client: BlockingClient, output: BinaryIO) -> int:
         count = sum(existed)
     elif options.all:
         count = delete_with_progress(client, start=b"")
-    elif prefix:
-        count = delete_with_progress(client, prefix=prefix)
+    elif options.prefix:
+        count = delete_with_progress(client, prefix=options.prefix)
     else:  # most likely an unset shell variable
         raise InvalidArgument("--prefix is empty; to delete every key, use --all")
     output.write(b"%d\n" % count)

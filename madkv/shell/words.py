@@ -5,7 +5,8 @@ import io
 import re
 from collections.abc import Callable, Iterator
 from itertools import islice
-from typing import NamedTuple
+
+from madkv.errors import InvalidArgument
 
 SEPARATORS = " \t\r\n"
 ESCAPED = "madkv.escaped"
@@ -20,33 +21,21 @@ _POSIX_PART = re.compile(rf"""'([^']*)'|{_DOUBLE_QUOTED}|\\(.)|([^{SEPARATORS}'"
 _ESCAPE = re.compile(r'\\([\\"])')
 _CONTROL = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029]")
 """Control characters, and the line and paragraph separators, at which some programs split lines."""
-_LITERAL = (
-    "backslashes and quotes in a word that does not start with a quote are now kept, and version 0.1.0 removed them; "
-    "put the word in single quotes"
-)
-_POSIX = (
-    "quotes and backslashes were removed as in a POSIX shell; to keep them, put the word in single quotes or, if it "
+_AMBIGUOUS = (
+    "its quotes or backslashes may be meant literally, or as in a POSIX shell: put the word in single quotes or, if it "
     "contains any, in double quotes"
 )
 
 
-class Arguments(NamedTuple):
-    """The words of a line."""
+def read_arguments(line: str, fits: Callable[[list[bytes]], bool], *, is_script: bool) -> list[bytes]:
+    """Split a line into words that `fits` accepts, if that is possible.
 
-    words: list[bytes]
-    warning: str = ""
-    """Set if the user may have meant something else."""
-    is_literal: bool = True
-    """False if the line made sense only by the rules of a POSIX shell."""
-
-
-def read_arguments(line: str, fits: Callable[[list[bytes]], bool]) -> Arguments:
-    """Split a line into words that `fits` accepts, if that is possible. Raises ValueError if the quotes are invalid.
-
-    Version 0.2.0 took a word that does not start with a quote literally, so that pasted JSON and Windows paths stay
-    intact. Version 0.1.0 followed the rules of a POSIX shell, as do scripts that use `shlex.quote` or `printf %q`. The
-    literal reading has priority, and the other one applies to the lines that it would refuse.
+    A word that does not start with a quote is literal, so that pasted JSON and Windows paths stay intact. If that
+    reading does not fit, the rules of a POSIX shell apply, as in scripts that use `shlex.quote` or `printf %q`.
+    Raises ValueError if the quotes are invalid, and InvalidArgument if the writer may have meant the other reading.
     """
+    if is_script and any(word[0].startswith("$'") for word in _WORD.finditer(line)):
+        raise InvalidArgument("Bash's $'...' is not understood: store such text with `madkv put` or `madkv import`")
     try:
         posix = _limited(_posix_words(line.rstrip()))
     except ValueError:
@@ -60,10 +49,14 @@ def read_arguments(line: str, fits: Callable[[list[bytes]], bool]) -> Arguments:
             raise
     else:
         if posix is None or posix == words:
-            return Arguments(words)
+            return words
         if fits(words):
-            return Arguments(words, _LITERAL)
-    return Arguments(posix, _POSIX if _may_be_pasted(line) else "", is_literal=False)
+            if is_script:
+                raise InvalidArgument(_AMBIGUOUS)
+            return words
+    if _may_be_pasted(line):
+        raise InvalidArgument(_AMBIGUOUS)
+    return posix
 
 
 def _may_be_pasted(line: str) -> bool:
@@ -75,22 +68,6 @@ def _may_be_pasted(line: str) -> bool:
         part[2] not in (None, "'") or (part[4] and line.startswith("'", part.end()))
         for part in _POSIX_PART.finditer(line)
     )
-
-
-def opened_quote(line: str) -> str:
-    """Return the quote that a line without a literal reading leaves open, as the first of several may; or else ""."""
-    try:
-        _limited(_literal_words(line))
-    except ValueError:
-        unclosed = (word[3][0] for word in _WORD.finditer(line) if word[3] and word[3][0] in "'\"")
-        return next(unclosed, "") or quote_at_end(line)
-    return ""
-
-
-def quote_at_end(line: str) -> str:
-    """Return the quote that a POSIX shell would still have open at the end of a line, or "" if there is none."""
-    incomplete = (part[0] for part in _POSIX_PART.finditer(line) if part.lastindex is None)
-    return next(incomplete, "").strip("\\")
 
 
 def _limited(words: Iterator[str]) -> list[bytes]:

@@ -141,11 +141,13 @@ def test_a_comparison_that_is_interrupted_changes_nothing(store, restarted, monk
     assert "2 machines are left" in madkv(*store.removal).stdout
 
 
-def test_machines_that_do_not_know_the_comparison_cause_only_a_warning(store, monkeypatch, capfd):
+def test_machines_that_do_not_know_the_comparison_are_removed_only_without_it(store, monkeypatch, capfd):
     monkeypatch.setattr(compare, "RETRY_SECONDS", 0)
     monkeypatch.setattr(codec, "COMPARE", codec.COMPARE.replace(b"Compare", b"Unknown"))
-    assert remove(store.machines[2].address, store.address) == 0
-    assert "too old" in capfd.readouterr().err
+    assert remove(store.machines[2].address, store.address) == 1
+    said = capfd.readouterr().err
+    assert "too old" in said and "--without-comparison" in said
+    assert remove(store.machines[2].address, store.address, without_comparison=True) == 0
 
 
 def test_a_second_lost_machine_does_not_prevent_the_removal(store):
@@ -154,4 +156,4 @@ def test_a_second_lost_machine_does_not_prevent_the_removal(store):
     store.machines[3].stop()
     store.lose_last()
     done = madkv(*store.removal)
-    assert done.returncode == 0 and "warning: s0.3 was not compared" in done.stderr, done
+    assert done.returncode == 0 and "warning" not in done.stderr, done

@@ -164,7 +164,8 @@ def test_list_escapes_pairs_and_delete_counts_the_keys_it_removes(madkv: Script,
         *('"a/\\n"\t', 'a/x y\t{"p": "C:\\t"}', 'b\t"\\"\\xff"', 'c\t"\\""')
     ]
     assert madkv("list", "b", "--json") == Done(0, b'{"key": "b"}\n')
-    assert "only the last --prefix counts" in madkv("delete", "--prefix", "a/", "--prefix", "none/").stderr
+    refused = madkv("delete", "--prefix", "none/", "--prefix", "a/")
+    assert refused.status == 2 and "run the command once for each" in refused.stderr
     assert madkv("delete", "--prefix", "a/") == Done(0, b"2\n")
     assert madkv("delete", "a/") == Done(0, b"0\n")
     assert madkv("delete", "--all") == Done(0, b"2\n")
@@ -455,7 +456,9 @@ def test_an_import_shows_progress_and_stops_at_ctrl_c(
 
 
 @pytest.mark.parametrize("words", [["k", "-"], ["k", "--if-absent", "-"]])
-def test_put_remarks_that_a_dash_is_not_stdin(madkv: Script, store: BlockingClient, words: list[str]) -> None:
+def test_put_refuses_a_dash_that_may_mean_stdin(madkv: Script, store: BlockingClient, words: list[str]) -> None:
     done = madkv("put", *words, stdin=b"unused")
-    assert done.status == 0 and "stored a dash. To store stdin, omit VALUE" in done.stderr
+    assert done.status == 2 and "to store stdin, omit VALUE" in done.stderr
+    assert store.get("k") is None
+    assert madkv("put", *words[:-1], "--", "-") == Done(0)
     assert store.get("k") == b"-"

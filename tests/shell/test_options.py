@@ -1,0 +1,54 @@
+"""Commands refuse options whose meaning is in doubt."""
+
+import pytest
+
+from madkv import cli
+
+
+@pytest.fixture(autouse=True)
+def nothing_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cli, "_run", lambda options: 0)
+
+
+def refusal(words: str, capsys: pytest.CaptureFixture[str]) -> str:
+    with pytest.raises(SystemExit, match="2"):
+        cli.main(words.split())
+    return capsys.readouterr().err.splitlines()[-1]
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "delete --prefix a --prefix b",
+        "delete --all --address a:1 --server b:1",
+        "put k v --seconds 60 --seconds 1",
+        "shell a:1 --address b:1",
+        "restore file --address a:1 --managers b:1",
+        "remove c:1 --dir a --dir b",
+        "access --prune a --prune",
+        "start --alone --dir a --dir b",
+        "cluster down --root a --root b",
+    ],
+)
+def test_an_option_with_two_values_is_refused(words: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert "is given with two values: give one" in refusal(words, capsys)
+
+
+@pytest.mark.parametrize("words", ["delete --all --address a:1 --address a:1", "start --tls-name a --tls-name b"])
+def test_an_option_may_repeat_its_value_or_add_to_a_list(words: str) -> None:
+    assert cli.main(words.split()) == 0
+
+
+@pytest.mark.parametrize(
+    ("words", "in_full"),
+    [
+        ("start --al", "--alone or --allow-partial-transactions"),
+        ("status --man=a:1", "--managers"),
+        ("delete k --time 1", "--timeout"),
+        ("cluster down --ke", "--keep"),
+    ],
+)
+def test_an_abbreviated_option_is_refused_with_its_full_name(
+    words: str, in_full: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert refusal(words, capsys).endswith(f"; write the option in full: {in_full}")
