@@ -52,7 +52,7 @@ import venv, ensurepip
 # Precompile the modules that daemons and clients import. Otherwise every daemon of a cluster compiles them
 # simultaneously, and at every start if PYTHONDONTWRITEBYTECODE is set.
 COMPILE = """
-import madkv.cli, madkv.client.line, madkv.manager.tap, madkv.monitor.metrics, madkv.server.tap
+import madkv.cli, madkv.client.line, madkv.tap.manager, madkv.monitor.metrics, madkv.tap.server
 import twisted.scripts.twistd
 from twisted.application.service import IServiceMaker
 from twisted.plugin import getPlugins

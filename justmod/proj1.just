@@ -34,7 +34,7 @@ kill:
 [no-exit-message]
 [positional-arguments]
 server listen="0.0.0.0:3777" *options="":
-    @fixed=1; {{ bind }}; exec {{ python }} -m tools.recipes.node run s0 madkv-server --listen {{ quote(listen) }} "$@" >&2
+    @fixed=1; {{ bind }}; exec {{ python }} -m tools.recipes.node run s0 madkv-server --in-memory --listen {{ quote(listen) }} "$@" >&2
 
 # run the line client: PUT, SWAP, GET, DELETE, SCAN or STOP on stdin, responses on stdout
 [no-exit-message]
@@ -71,7 +71,7 @@ _test num server="127.0.0.1:3777" *options="":
 [no-exit-message]
 [positional-arguments]
 service listen="0.0.0.0:3777" *options="":
-    @fixed=1; {{ bind }}; exec {{ python }} -m tools.recipes.node run s0 madkv-server --listen {{ quote(listen) }} "$@" >&2
+    @fixed=1; {{ bind }}; exec {{ python }} -m tools.recipes.node run s0 madkv-server --in-memory --listen {{ quote(listen) }} "$@" >&2
 
 # run testcase 1 to 5 against the running server, step by step
 [no-exit-message]

@@ -27,7 +27,7 @@ if __name__ == "__main__":
         "blocked signals": sorted(signal.pthread_sigmask(signal.SIG_BLOCK, [])),
         "streams": list(map(_stream, (sys.stdin, sys.stdout, sys.stderr))),
     }
-    own = {"is forked": "madkv.server.tap" in sys.modules, "random": random.random(), "hash": hash("text")}
+    own = {"is forked": "madkv.tap.server" in sys.modules, "random": random.random(), "hash": hash("text")}
     print(json.dumps({"given": given, **own}))
     atexit.register(print, "at exit", file=sys.stderr)
     sys.exit(3)

@@ -249,8 +249,8 @@ def wait_until_it_survives(address: str, machines: int = 1) -> None:
 
 
 def server_command(*options: str) -> list[str]:
-    """Return the command line of a foreground server for this interpreter."""
-    return [sys.executable, str(TWISTD), "-n", "--pidfile=", "madkv-server", *options]
+    """Return the command line of a foreground server in memory, for this interpreter."""
+    return [sys.executable, str(TWISTD), "-n", "--pidfile=", "madkv-server", "--in-memory", *options]
 
 
 def with_files(files: int, command: Sequence[str]) -> list[str]:

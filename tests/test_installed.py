@@ -135,8 +135,8 @@ def test_the_installed_command_issues_working_server_certificates(run: Run, prog
     assert run("certificates").returncode == 0
     server = [f"--tls-{name}={Path('tls', file).absolute()}" for name, file in
               (("ca", "ca.pem"), ("cert", "s0.pem"), ("key", "s0.key"))]  # fmt: skip
-    with Process([programs / "python", programs / "twistd", "-n", "--pidfile=", "madkv-server", "--listen",
-                  "127.0.0.1:0", *server]) as process:  # fmt: skip
+    with Process([programs / "python", programs / "twistd", "-n", "--pidfile=", "madkv-server", "--in-memory",
+                  "--listen", "127.0.0.1:0", *server]) as process:  # fmt: skip
         address = process.wait_for(r"serving clients on (\S+)")[1]
         files = "--tls-ca tls/ca.pem --tls-cert tls/client.pem --tls-key tls/client.key"
         assert calls(run, f"madkv shell {files} --server {address}")[1:] == ["GET colour green", "STOP"]
@@ -144,7 +144,7 @@ def test_the_installed_command_issues_working_server_certificates(run: Run, prog
 
 def test_the_daemons_are_installed_as_twistd_plugins(run: Run, programs: Path) -> None:
     shown = subprocess.run([programs / "python", programs / "twistd", "--help"], capture_output=True, text=True)
-    assert {"madkv-manager", "madkv-server"} <= set(shown.stdout.split())
+    assert {"madkv-manager", "madkv-server", "madkv-start"} <= set(shown.stdout.split())
 
 
 def test_the_source_distribution_has_the_manual_the_examples_and_the_units(tmp_path: Path) -> None:

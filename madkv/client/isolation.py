@@ -71,7 +71,7 @@ def running_server() -> Iterator[str]:
     require_posix("MadKV's test server")
     address, parent = f"127.0.0.1:{free_ports(1)[0]}", os.getpid()
     python = [sys.executable, "-P"]  # the project's modules must not shadow the standard library's
-    command = [*python, "-c", SERVER % parent, "-n", "--pidfile=", "madkv-server", "--listen", address]
+    command = [*python, "-c", SERVER % parent, "-n", "--pidfile=", "madkv-server", "--in-memory", "--listen", address]
     with _environment(_WITHOUT_TLS):
         server = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
     try:

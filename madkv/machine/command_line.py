@@ -155,7 +155,7 @@ def _bind(host: str, listen: Address | None, *, may_be_unpublished: bool) -> str
     is_ip = isIPAddress(host) or isIPv6Address(host)
     if may_be_unpublished and not is_ip and not is_loopback(host):
         return ""
-    found = resolve(host)
+    found = [ip for ip in resolve(host) if is_loopback(ip) or not is_loopback(host)]  # whatever localhost resolves to
     advice = ": check it, and that the network is up"
     if listen is None:
         advice += ". If it is only valid from outside, as behind NAT, add --listen"

@@ -113,5 +113,10 @@ def ascii_host(host: str) -> str:
 
 
 def is_loopback(host: str) -> bool:
-    """Return whether this host is reachable only from the same machine."""
-    return host in ("localhost", "::1") or host.startswith("127.")
+    """Return whether this host is reachable only from the same machine. The only such name is `localhost`."""
+    from ipaddress import ip_address  # Clients start faster without it.
+
+    try:
+        return host == "localhost" or ip_address(host).is_loopback
+    except ValueError:
+        return False

@@ -1,4 +1,4 @@
-"""Wiring for a single node that runs as its own twistd daemon."""
+"""A process under twistd, and the wiring for a single node that runs as its own daemon."""
 
 import os
 from collections.abc import Callable
@@ -12,7 +12,7 @@ from madkv.node.crash_note import CrashNote
 from madkv.node.launcher import Launcher, remove_pid_file
 from madkv.node.logs import last_line, observer_of, twistd_options
 from madkv.node.node import Node
-from madkv.node.options import NodeOptions, Setup
+from madkv.node.options import DaemonOptions, NodeOptions, Setup
 from madkv.node.process import Process
 from madkv.node.reactor import installed_reactor
 from madkv.storage.directory import IDENTITY_FILE
@@ -21,14 +21,14 @@ START_SECONDS = 1.0
 """How long a node of a cluster must run before `twistd` returns. Its managers or peers may reject it meanwhile."""
 
 
-class _Daemon(Process):
+class Daemon(Process):
     """A process under twistd. If it fails, it tells the launcher why, and removes its pid file."""
 
-    def __init__(self, options: NodeOptions, setup: Setup) -> None:
-        super().__init__(options.program, installed_reactor(), observer_of(options, setup.node))
+    def __init__(self, options: DaemonOptions, name: str) -> None:
+        """`name` stands for the process in a JSON log."""
+        super().__init__(options.program, installed_reactor(), observer_of(options, name))
         self.log = Process.log  # Its lines name the same source as those of `madkv start`.
         twistd = twistd_options(options)
-        self._start_seconds = 0 if setup.p2p_port is None else START_SECONDS
         self._pid_file = Path(twistd["pidfile"]) if twistd.get("pidfile") else None
         self._launcher = None
         if not twistd.get("nodaemon", True):
@@ -40,10 +40,10 @@ class _Daemon(Process):
             self._launcher.starting()
         super().privilegedStartService()
 
-    def startService(self) -> None:
-        super().startService()
+    def report_start(self, seconds: float) -> None:
+        """Let `twistd` return once the process has run for this much longer without a failure."""
         if self._launcher is not None:
-            self.reactor.callLater(self._start_seconds, self._launcher.started)
+            self.reactor.callWhenRunning(self.reactor.callLater, seconds, self._launcher.started)
 
     def refuse(self, why: str) -> NoReturn:
         remove_pid_file(self._pid_file, os.getpid())
@@ -77,7 +77,8 @@ class _CrashCheck(Service):
 
 def daemon(options: NodeOptions, setup: Setup, create: Callable[[Process], Node[Any]]) -> Process:
     """Return the process for a single node under twistd. `create` returns the node that `setup` describes."""
-    process = _Daemon(options, setup)
+    process = Daemon(options, setup.node)
+    process.report_start(0 if setup.p2p_port is None else START_SECONDS)
     node = create(process)
     if setup.p2p_port is not None:  # Otherwise the server is in memory.
         _CrashCheck(process, setup.backer).setServiceParent(process)

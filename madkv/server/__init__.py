@@ -7,7 +7,7 @@ Access checks fail closed, so that forgetting one refuses a request instead of a
 until `madkv.rpc.needs` says what it needs, and a read needs the right to its key unless its handler supplies another
 check. A node with TLS closes a connection without a certificate. Without TLS, the authoriser allows everything.
 
-`tap` starts either `clustered` or `in_memory`. A cluster server answers with `madkv.rpc.starting` until it has a store,
+The node is either `clustered` or `in_memory`. A cluster server answers with `madkv.rpc.starting` until it has a store,
 and then builds `serving`. `txn` has the leader's side of transactions, including their recovery. `expirer` proposes the
 entries that expire keys. `job_throttle` slows down the writers that outrun `splitter` or a learner (`catch_up`).
 """

@@ -10,11 +10,11 @@ from unittest import mock
 import pytest
 
 from madkv import BlockingClient
+from madkv.host.ports import free_ports
 from madkv.storage import files
-from madkv.storage.directory import DATA_FILE, Directory, new_disk_id
-from madkv.storage.files import file_system_warning
+from madkv.storage.directory import Directory, new_disk_id
 from tests.needs import find_program, need
-from tests.processes import ROOT, StoreProcess, madkv
+from tests.processes import ROOT, Process, StoreProcess, madkv
 from tools.harness import released
 
 NO_CHECKSUMS = "has no checksums, so Btrfs may read a stale copy of it"
@@ -79,6 +79,23 @@ def write(data: Path, value: bytes, *words: str) -> str:
         return machine.output
 
 
+def refusal(data: Path) -> str:
+    """Return why the machine does not start."""
+    done = madkv("start", "--dir", data, f"127.0.0.1:{free_ports(1)[0]}")
+    assert done.returncode == 1
+    return done.stderr
+
+
+def write_as_0_11_0(data: Path, value: bytes) -> None:
+    """That version also served from files without checksums."""
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    with Process(released.madkv(released.shared("32571830"), "start", address, "--dir", str(data))) as machine:
+        machine.wait_for("serving on")
+        with BlockingClient(address) as store:
+            store.put_many(dict.fromkeys(KEYS, value))
+        assert machine.stop() == 0
+
+
 def compact_as_0_10_0(data: Path) -> None:
     subprocess.run(released.madkv(released.shared(released.TWELFTH), "compact", str(data)), check=True)
 
@@ -100,6 +117,8 @@ def check_is_whole(root: Path) -> None:
 def absent_disk(root: Path) -> None:
     with mounted(root, "ab", profile="raid1") as disk:
         assert KEEP_SPACE in write(disk / "data", OLD)
+        locks = list(disk.glob("data/*/lock.mdb"))  # LMDB writes them through a map, which needs no space this way.
+        assert len(locks) == 2 and all(map(is_nocow, locks))
     with mounted(root, "a", "degraded") as disk:
         assert KEEP_SPACE in write(disk / "data", NEW)
     check_is_whole(root)
@@ -107,9 +126,9 @@ def absent_disk(root: Path) -> None:
 
 def remedy(root: Path) -> None:
     with mounted(root, "ab", profile="raid1") as disk:
-        write(disk / "data", OLD)
+        write(disk / "data", NEW)
         compact_as_0_10_0(disk / "data")
-        assert NO_CHECKSUMS in write(disk / "data", NEW)
+        assert NO_CHECKSUMS in refusal(disk / "data")
         assert madkv("compact", disk / "data").returncode == 0
     check_is_whole(root)
 
@@ -119,7 +138,8 @@ def remedy_after_an_absence(root: Path) -> None:
         write(disk / "data", OLD)
         compact_as_0_10_0(disk / "data")
     with mounted(root, "a", "degraded") as disk:
-        assert NO_CHECKSUMS in write(disk / "data", NEW)
+        assert NO_CHECKSUMS in refusal(disk / "data")
+        write_as_0_11_0(disk / "data", NEW)
     with mounted(root, "ab") as disk:
         run("btrfs", "scrub", "start", "-B", disk)
     with mounted(root, "a", "degraded") as disk:
@@ -148,7 +168,8 @@ def inherited_attribute(root: Path) -> None:
 def mount_options(root: Path) -> None:
     for option in "nodatacow", "nodatasum":
         with mounted(root, "ab", option, profile="raid1") as disk:
-            assert NO_CHECKSUMS in write(disk / "data", OLD)
+            assert NO_CHECKSUMS in refusal(disk / "refused")
+            write_as_0_11_0(disk / "data", OLD)
         with mounted(root, "ab") as disk:
             assert madkv("compact", disk / "data").returncode == 0
         with mounted(root, "a", "degraded") as disk:
@@ -163,7 +184,7 @@ def conversion(root: Path) -> None:
             run("btrfs", "balance", "start", "-dconvert=raid1", disk)
             directory.renew(new_disk_id())
         assert not is_nocow(directory.path)
-        assert NO_CHECKSUMS in file_system_warning(disk / "data" / "s0.0" / DATA_FILE)
+        assert NO_CHECKSUMS in refusal(disk / "data")
         assert madkv("compact", disk / "data").returncode == 0
     check_is_whole(root)
 

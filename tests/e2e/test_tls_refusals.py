@@ -205,7 +205,7 @@ def test_silent_connections_do_not_block_other_clients(server: ServerProcess, ce
 
 
 def server_words(tls: TLSFiles) -> list[str]:
-    return [*twistd(), "madkv-server", "--listen", "127.0.0.1:0", *options(tls)]
+    return [*twistd(), "madkv-server", "--in-memory", "--listen", "127.0.0.1:0", *options(tls)]
 
 
 @pytest.mark.gate
@@ -402,7 +402,7 @@ def test_a_plaintext_node_cannot_connect_to_a_tls_cluster_and_logs_why(cluster: 
     node = cluster.shape.node("s0.2")
     assert cluster.terminate(node)
     environment = {name: value for name, value in os.environ.items() if not name.startswith("MADKV_TLS")}
-    words = [*twistd(), *cluster.shape.command(node, str(cluster.directory(node)))]
+    words = [*twistd(), *cluster.shape.command(node, str(cluster.directory(node))), "--insecure"]
     try:
         with Process(words, environment) as plain:
             plain.wait_for("accepts connections from other machines without TLS")

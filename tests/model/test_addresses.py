@@ -13,8 +13,8 @@ from madkv.cli import main
 from madkv.cli.local_store import locate
 from madkv.errors import InvalidArgument
 from madkv.limits import AMP_VALUE_BYTES_MAX, HOST_CHARACTERS_MAX
-from madkv.model.addresses import parse_address, parse_addresses, show_address
-from madkv.server.tap import Options
+from madkv.model.addresses import is_loopback, parse_address, parse_addresses, show_address
+from madkv.tap.server import Options
 from tests.processes import free_address
 
 LONG_LABEL = "".join(chr(0x4E00 + number % 20_000) for number in range(AMP_VALUE_BYTES_MAX // 3))
@@ -98,7 +98,7 @@ def test_commands_clients_and_servers_share_one_syntax(text: str, monkeypatch: p
     with BlockingClient() as client:
         assert list(client._known_addresses.given) == parse_addresses(meant)
     options = Options()
-    options.parseOptions(["--managers", text, "--backer", "unused"])
+    options.parseOptions(["--managers", text, "--backer", "unused", "--insecure"])
     assert options["managers"] == parse_addresses(meant)
 
 
@@ -131,3 +131,8 @@ def test_a_lone_host_can_name_a_machine(words: str, tmp_path: Path) -> None:
 def test_a_refused_ipv6_address_gets_an_example_with_brackets() -> None:
     with pytest.raises(InvalidArgument, match=r"such as \[::1\]:3777"):
         parse_address("fd00::1:3777")
+
+
+def test_loopback_is_decided_by_the_address_and_not_by_its_spelling() -> None:
+    assert all(map(is_loopback, ("localhost", "127.0.0.1", "127.8.9.1", "::1", "0:0:0:0:0:0:0:1")))
+    assert not any(map(is_loopback, ("127.example.org", "127.0.0.1.example.org", "localhost.example.org", "::", "")))

@@ -236,7 +236,7 @@ class DaemonReactorTest(SynchronousTestCase):
 def test_a_daemon_without_tls_loads_no_openssl() -> None:
     """Twisted would import OpenSSL if it is installed, which costs a fifth of a daemon's start-up time."""
     script = (
-        "import sys, madkv.server.tap, madkv.manager.tap; print(*sys.modules);"
+        "import sys, madkv.tap.server, madkv.tap.manager; print(*sys.modules);"
         "from madkv.node.reactor import installed_reactor; installed_reactor();"
         "import madkv.rpc.tls; from twisted.internet import ssl; print(ssl.SSL.__name__)"
     )
@@ -268,7 +268,7 @@ setattr(sys.modules[package], module, other)
 import twisted
 twisted.version.major += {years}
 from twisted.scripts.twistd import run
-sys.argv = ["twistd", "-n", "--pidfile=", "madkv-server", "--listen", "127.0.0.1:0"]
+sys.argv = ["twistd", "-n", "--pidfile=", "madkv-server", "--in-memory", "--listen", "127.0.0.1:0"]
 run()
 """
 
@@ -299,13 +299,13 @@ def test_the_reactor_accepts_every_twisted_release_that_can_be_installed(monkeyp
 TAC = """
 {first_import}
 from twisted.application import internet, service
-from madkv.server import tap
+from madkv.tap import server as tap
 
 application = service.Application("shop")
 ticks = iter(range(10**9))
 internet.TimerService(0.05, lambda: print("tick", next(ticks))).setServiceParent(application)
 options = tap.Options()
-options.parseOptions(["--listen", "127.0.0.1:0"])
+options.parseOptions(["--in-memory", "--listen", "127.0.0.1:0"])
 tap.makeService(options).setServiceParent(application)
 """
 

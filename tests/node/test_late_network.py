@@ -60,7 +60,7 @@ def no_network(monkeypatch):
 def test_a_machine_a_daemon_and_a_gateway_wait_for_their_address(host, tmp_path):
     machine = madkv_command("start", "--dir", tmp_path / "machine")
     manager = [sys.executable, TWISTD, "-n", "--pidfile=", "madkv-manager", f"--bind={IP}", f"--servers={IP}:4000"]
-    manager.append(f"--backer={tmp_path / 'm'}")
+    manager += [f"--backer={tmp_path / 'm'}", "--insecure"]
     redis = madkv_command("gateway", f"--server={IP}:3777", "--prefix=a/", f"--http={IP}:9100")
     assert host.start(manager).wait(COMMAND_SECONDS_MAX) == 1, "a first start does not wait"
     host.address("add")

@@ -17,19 +17,19 @@ from twisted.python import usage
 
 from madkv.host.ports import free_ports
 from madkv.manager.manager import Manager
-from madkv.manager.tap import Options as ManagerOptions
 from madkv.model.addresses import show_address
 from madkv.model.partitions import MANAGERS
 from madkv.model.settings import Settings
 from madkv.node import node
 from madkv.node.options import Setup
-from madkv.server.tap import Options
 from madkv.status.query import ask_status
+from madkv.tap.manager import Options as ManagerOptions
+from madkv.tap.server import Options
 from tests.processes import TWISTD, Process
 from tools.fixtures.servers import FakeProcess
 
 reactor: Any = installed
-CLUSTER = ["--managers", "h:1", "--backer", "d"]
+CLUSTER = ["--managers", "localhost:1", "--backer", "d"]
 
 
 def listening_hosts(port: int) -> list[str]:
@@ -47,13 +47,17 @@ def listening_hosts(port: int) -> list[str]:
 @pytest.mark.gate
 @pytest.mark.parametrize(
     ("bind", "where", "hosts", "is_warned"),
-    [([], "", ["127.0.0.1", "::1"], True), (["--bind=[::1]"], " of ::1", ["::1"], False)],
+    [
+        ([], " of 127.0.0.1", ["127.0.0.1"], False),
+        (["--insecure"], "", ["127.0.0.1", "::1"], True),
+        (["--bind=[::1]"], " of ::1", ["::1"], False),
+    ],
 )
-def test_a_node_listens_everywhere_or_on_one_address(
+def test_a_node_listens_on_loopback_unless_told_otherwise(
     bind: list[str], where: str, hosts: list[str], is_warned: bool, tmp_path: Path
 ) -> None:
     man_port, p2p_port = free_ports(2)
-    words = [sys.executable, str(TWISTD), "-n", "--pidfile=", "madkv-manager", "--servers", "h:1"]
+    words = [sys.executable, str(TWISTD), "-n", "--pidfile=", "madkv-manager", "--servers", "localhost:1"]
     words += ["--backer", str(tmp_path / "m"), "--man-port", str(man_port), "--replica=0", "--p2p-port", str(p2p_port)]
     with Process([*words, *bind]) as manager:
         manager.wait_for(rf"m\.0 serves on port {man_port}{where}$")
@@ -134,23 +138,55 @@ async def test_a_port_in_use_on_ipv6_only_warns(tmp_path: Path, warnings: list[s
 @pytest.mark.parametrize(
     ("words", "line"),
     [
-        ([], ""),
-        (["--listen", "[::1]:1", "--peers", "none", "--partition", "0"], ""),
-        (
-            ["--listen", "h:1", "--api-port", "5", "--partition", "2"],
-            "ignored without --managers: --api-port, --partition; clients reach this server at --listen h:1",
-        ),
-        ([*CLUSTER, "--api-port", "5", "--partition", "2"], ""),
-        (
-            [*CLUSTER, "--listen", "h:1"],
-            "ignored with --managers: --listen; clients reach this server on --api-port 3777, see --bind",
-        ),
+        (["--api-port", "5"], "--api-port goes with --managers"),
+        (["--in-memory", "--partition", "2"], "--partition goes with --managers"),
+        (["--bind", "::1"], "--bind goes with --managers"),
+        (["--in-memory", "--backer", "d"], "--backer does not go with --in-memory"),
+        (["--listen", "127.0.0.1:0"], "--listen: a durable store needs a fixed port; port 0 goes with --in-memory"),
+        ([*CLUSTER, "--listen", "127.0.0.1:3777"], "--listen does not go with --managers: see --bind and --api-port"),
+        ([*CLUSTER, "--in-memory"], "--in-memory does not go with --managers: see --bind and --api-port"),
     ],
 )
-def test_ignored_options_are_reported(words: list[str], line: str) -> None:
+def test_an_option_without_effect_is_refused(words: list[str], line: str) -> None:
+    with pytest.raises(usage.UsageError) as caught:
+        Options().parseOptions(words)
+    assert str(caught.value) == line
+
+
+@pytest.mark.parametrize(
+    ("options", "words", "bind"),
+    [
+        (Options, ["--in-memory", "--listen", "0.0.0.0:1"], "0.0.0.0"),
+        (Options, ["--in-memory", "--listen", "127.example.org:1"], "127.example.org"),
+        (Options, [*CLUSTER, "--bind", "::"], "::"),
+        (Options, [*CLUSTER, "--managers", "kv0:1"], ""),
+        (Options, [*CLUSTER, "--replica", "0", "--peers", "localhost:2,kv2:2"], ""),
+        (ManagerOptions, ["--servers", "kv0:1", "--backer", "d"], ""),
+    ],
+)
+def test_serving_other_machines_needs_tls_or_insecure(options: Any, words: list[str], bind: str) -> None:
+    with pytest.raises(usage.UsageError, match=r"is not a loopback address: pass --tls-ca, .* or --insecure"):
+        options().parseOptions(words)
+    for more in ["--insecure"], ["--tls-ca=a", "--tls-cert=b", "--tls-key=c"]:
+        parsed = options()
+        parsed.parseOptions([*words, *more])
+        assert parsed["setup"].bind == bind
+
+
+@pytest.mark.parametrize(
+    ("words", "bind"),
+    [
+        (["--in-memory"], "127.0.0.1"),
+        (["--in-memory", "--insecure"], "127.0.0.1"),
+        (["--in-memory", "--listen", "localhost:1"], "127.0.0.1"),
+        (CLUSTER, "127.0.0.1"),
+        ([*CLUSTER, "--managers", "[::1]:1"], "::1"),
+    ],
+)
+def test_a_server_listens_on_loopback_by_default(words: list[str], bind: str) -> None:
     options = Options()
     options.parseOptions(words)
-    assert options["ignored"] == line
+    assert options["setup"].bind == bind
 
 
 @pytest.mark.parametrize(
@@ -164,8 +200,3 @@ def test_bind_requires_an_ip_address(options: Any, words: list[str]) -> None:
     parsed = options()
     parsed.parseOptions([*words, "--bind", "0:0::1"])
     assert parsed["setup"].bind == "::1"
-
-
-def test_an_in_memory_server_rejects_bind() -> None:
-    with pytest.raises(usage.UsageError, match="--bind goes with --managers"):
-        Options().parseOptions(["--bind", "::1"])

@@ -19,10 +19,10 @@ import pytest
 from twisted.logger import Logger, LogLevel
 from twisted.python.failure import Failure
 
-from madkv.manager.tap import Options as ManagerOptions
 from madkv.node.logs import LogFile, json_observer, line_of
-from madkv.server.tap import Options as ServerOptions
-from madkv.server.tap import makeService
+from madkv.tap.manager import Options as ManagerOptions
+from madkv.tap.server import Options as ServerOptions
+from madkv.tap.server import makeService
 from tests.needs import find_program, need
 from tests.processes import ROOT, Process, free_address, server_command
 from tests.waiting import wait_until
@@ -256,7 +256,8 @@ def test_level_warn_shows_warnings_but_not_info(tmp_path: Path) -> None:
         "--log-level",
         "warn",
     )
-    command = server_command(*words)
+    command = server_command(*words, "--insecure")
+    command.remove("--in-memory")
     at = command.index("--api-port") + 1
     command[at] = str(_free_port())
     with Process(command) as server:

@@ -17,7 +17,7 @@ TWISTD = (sys.executable, "-m", "tests.node.portable", "-n", "--pidfile=")
 
 @pytest.mark.gate
 def test_an_in_memory_server_runs_without_linux_apis() -> None:
-    with Process([*TWISTD, "madkv-server", "--listen", "127.0.0.1:0"]) as server:
+    with Process([*TWISTD, "madkv-server", "--in-memory", "--listen", "127.0.0.1:0"]) as server:
         server.wait_for("PollReactor")
         server.wait_for(f"{OPEN_FILES_MAX:,} open files allow 9,664 client connections")
         with BlockingClient(server.wait_for(r"serving clients on (\S+)")[1]) as client:

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from madkv.client.certificates import PLACES
-from madkv.manager.tap import Options as ManagerOptions
 from madkv.node.process import EXIT_REMOVED, STOP_SECONDS_MAX
-from madkv.server.tap import Options as ServerOptions
+from madkv.tap.manager import Options as ManagerOptions
+from madkv.tap.server import Options as ServerOptions
 from tests.needs import need
 from tests.processes import ROOT, TWISTD, StoreProcess
 

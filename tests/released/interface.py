@@ -29,7 +29,7 @@ ROOT = Path(madkv.__file__).resolve().parents[1]
 JUST = Path(sys.executable).with_name("just")
 CLASSES = "BlockingClient", "TwistedClient", "AsyncClient", "TLSFiles"
 SIGNS = {"singular": "", "star": "*", "plus": "+"}
-DAEMONS = ("madkv.server.tap", "madkv.manager.tap")
+DAEMONS = ("madkv-server", "madkv-manager")
 
 
 def recipes() -> dict[str, list[str]]:
@@ -96,9 +96,10 @@ def variables() -> dict[str, list[str]]:
     return {variable: [] for variable in sorted(re.findall(r"\bMADKV(?:_[A-Z]+)+\b", text))}
 
 
-def options_of_daemon(module: str) -> list[str]:
+def options_of_daemon(name: str) -> list[str]:
     """Return the options that `twistd madkv-server --help` lists."""
-    options = importlib.import_module(module).Options()
+    plugin = importlib.import_module("twisted.plugins.madkv_plugin")
+    options = getattr(plugin, name.replace("-", "_")).options()
     return sorted(option.rstrip("=") for option in options.longOpt)
 
 
@@ -170,7 +171,7 @@ def interface() -> dict[str, dict[str, Any]]:
         "recipes": recipes(),
         "commands": commands(parser_of(lambda: main(["--help"]))),
         "variables": variables(),
-        "daemons": {module: options_of_daemon(module) for module in DAEMONS},
+        "daemons": {name: options_of_daemon(name) for name in DAEMONS},
         "amp": amp_commands(),
         "redis": redis_commands(),
         "python": signatures(),

@@ -18,7 +18,7 @@ from tools.common.entry_point import run_tool
 GRACE_SECONDS = 5.0
 KILL_SECONDS = 5.0
 THIS_MODULE = "tools.recipes.kill"  # so that concurrent runs do not kill each other
-PLUGINS = ("madkv-manager", "madkv-server")
+PLUGINS = ("madkv-manager", "madkv-server", "madkv-start")
 PACKAGES = ("madkv", "tools")
 # Interpreter options that take a separate argument.
 OPTIONS_WITH_VALUE = ("-W", "-X", "--check-hash-based-pycs")
@@ -51,7 +51,7 @@ def node_name(words: Sequence[str]) -> str:
         name, equals, value = word.partition("=")
         if name in ("--partition", "--replica"):
             options[name] = value if equals else following
-    if plugin is None or (plugin == "madkv-server" and "--partition" not in options):
+    if plugin in (None, "madkv-start") or (plugin == "madkv-server" and "--partition" not in options):
         return ""
     group = "m" if plugin == "madkv-manager" else f"s{options['--partition']}"
     return f" {group}.{options['--replica']}" if "--replica" in options else f" {group}"

@@ -1,4 +1,4 @@
-"""`twistd madkv-server` and `twistd madkv-manager`, found by Twisted on the Python path.
+"""`twistd madkv-server`, `madkv-manager` and `madkv-start`, found by Twisted on the Python path.
 
 No `__init__.py` may stand beside this file.
 """
@@ -20,5 +20,6 @@ class _Daemon(ServiceMaker):
         return super().options
 
 
-madkv_server = _Daemon("MadKV server", "madkv.server.tap", "A MadKV server.", "madkv-server")
-madkv_manager = _Daemon("MadKV manager", "madkv.manager.tap", "A manager of a MadKV cluster.", "madkv-manager")
+madkv_server = _Daemon("MadKV server", "madkv.tap.server", "A MadKV server.", "madkv-server")
+madkv_manager = _Daemon("MadKV manager", "madkv.tap.manager", "A manager of a MadKV cluster.", "madkv-manager")
+madkv_start = _Daemon("MadKV machine", "madkv.tap.machine", "A machine of a MadKV store.", "madkv-start")

@@ -48,12 +48,12 @@ class Options(NodeOptions):
         rf = self.number("server-rf", 1, REPLICAS_MAX)
         with usage_errors("server-rf"):
             check_group_size(rf)
-        setup = self["setup"] = self.setup(MANAGERS, "man-port")
-        with usage_errors("peers"):
-            check_group_size(len(setup.peers) + 1)
         with usage_errors("servers"):
             servers = tuple(parse_addresses(self["servers"]))
             Settings(rf, servers)
+        setup = self["setup"] = self.setup(MANAGERS, "man-port", servers)
+        with usage_errors("peers"):
+            check_group_size(len(setup.peers) + 1)
         with usage_errors("splits"):
             splits = () if self["splits"] is None else self["splits"].encode(errors="surrogateescape").split(b",")
             self["settings"] = Settings(rf, servers, tuple(splits))

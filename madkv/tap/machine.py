@@ -1,0 +1,51 @@
+"""The options and entry point of `twistd madkv-start`."""
+
+import atexit
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from twisted.application.service import IService
+
+from madkv.cli import start_options
+from madkv.machine.command_line import why_wait
+from madkv.machine.start import MachineService
+from madkv.node.daemon import Daemon
+from madkv.node.logs import LEVEL, twistd_options
+from madkv.node.options import DaemonOptions
+
+
+class Options(DaemonOptions):
+    """The arguments of `madkv start`."""
+
+    program = "madkv-start"
+
+    def parseOptions(self, options: Sequence[str] | None = None) -> None:
+        """Leave all arguments to the parser of `madkv start`, which also answers --help."""
+        super().parseOptions(["--", *(sys.argv[1:] if options is None else options)])
+
+    def parseArgs(self, *words: str) -> None:
+        """Parse the arguments. Exit if they are invalid."""
+        machine = self["machine"] = start_options(f"twistd {self.program}", words)
+        machine.dir = Path(twistd_options(self).get("rundir", "."), machine.dir).absolute()
+        self["log-level"] = machine.log_level = machine.log_level or LEVEL
+        self["log-format"] = machine.log_format
+        if machine.prepare and self.parent is not None:
+            self.parent["nodaemon"] = True  # Its caller needs the exit, and the status.
+
+    def why_wait(self) -> str:
+        """Return what a restarting machine still lacks of its network."""
+        return why_wait(self["machine"])
+
+
+def makeService(options: Options) -> IService:
+    """Return the machine's process, without opening any file or port."""
+    process = Daemon(options, "machine")
+    MachineService(options["machine"], process, process.report_start).setServiceParent(process)
+
+    @atexit.register
+    def exit_with_status() -> None:  # twistd offers no other way to set it
+        if process.status:
+            process.exit_now(process.status)
+
+    return process

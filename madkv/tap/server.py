@@ -1,0 +1,100 @@
+"""The options and entry point of `twistd madkv-server`."""
+
+from functools import partial
+
+from twisted.application.service import IService
+from twisted.python import usage
+
+from madkv.host.local_addresses import LOOPBACK
+from madkv.limits import PARTITIONS_MAX
+from madkv.model.addresses import DEFAULT_ADDRESS, parse_address, parse_store_addresses, show_address
+from madkv.node.daemon import daemon
+from madkv.node.options import COMMON_OPTIONS, NodeOptions, Setup, usage_errors
+from madkv.server.clustered import ClusteredServer
+from madkv.server.in_memory import ServerInMemory
+
+
+class Options(NodeOptions):
+    """The server's command-line options."""
+
+    program = "madkv-server"
+
+    synopsis = "[options]"
+    longdesc = (
+        "A MadKV server. On its own, it runs a durable store of one machine in --backer, by default madkv-data; "
+        "`twistd madkv-start` has all options of such a machine. With --managers it is one server of a cluster: it "
+        "learns from them which keys its partition owns, and, with --replica, replicates them."
+    )
+    optFlags = [
+        ["in-memory", None, "Keep the pairs only in memory, and lose them at exit."],
+        ["new", None, "Confirm a new, empty store at a --listen address that other machines can reach."],
+    ]
+    optParameters = [
+        ["listen", "l", None, f"HOST:PORT for clients, without managers; by default {DEFAULT_ADDRESS}, or the store's "
+                              "previous address."],
+        ["managers", "m", None, "HOST:PORT of each manager, separated by commas: makes this server part of a cluster."],
+        ["partition", "p", "0", "Number of this server's partition, counted from 0."],
+        ["replica", "r", None, "Number of this replica, counted from 0; without it, partitions are not replicated."],
+        ["api-port", "a", "3777", "Port for clients, with --managers."],
+        ["p2p-port", None, None, "Port for the other replicas, if it is not --api-port; requires --peers."],
+        ["peers", None, "none", "HOST:P2P_PORT of the replicas in the order of their numbers, with or without this "
+                                "one; by default the managers supply them."],
+        *COMMON_OPTIONS,
+    ]  # fmt: skip
+
+    def postOptions(self) -> None:
+        """Validate all values, so that an invalid one produces a one-line error."""
+        super().postOptions()
+        if self["managers"] is not None:
+            self._refuse(("in-memory", "new", "listen"), "does not go with --managers: see --bind and --api-port")
+            if not self["backer"]:
+                raise usage.UsageError("--backer is needed with --managers: where to keep the data")
+            with usage_errors("managers"):
+                self["managers"] = parse_store_addresses(self["managers"])
+            self["setup"] = self.setup(self.number("partition", 0, PARTITIONS_MAX - 1), "api-port", self["managers"])
+            return
+        self._refuse(("partition", "replica", "api-port", "p2p-port", "peers", "bind"), "goes with --managers")
+        with usage_errors("listen"):
+            host, port = parse_address(DEFAULT_ADDRESS if self["listen"] is None else self["listen"], port_min=0)
+        if self["in-memory"]:
+            self._refuse(("backer", "new"), "does not go with --in-memory")
+            self.check_exposure([host])
+            self["setup"] = Setup(0, None, port, bind=LOOPBACK if host == "localhost" else host)
+        elif not port:
+            raise usage.UsageError("--listen: a durable store needs a fixed port; port 0 goes with --in-memory")
+
+    def _refuse(self, names: tuple[str, ...], why: str) -> None:
+        """Raise UsageError if one of these options, which would have no effect, is given."""
+        for name in names:
+            if self[name] != self.defaults[name]:
+                raise usage.UsageError(f"--{name} {why}")
+
+    def machine_arguments(self) -> list[str]:
+        """Return the arguments with which `twistd madkv-start` does the same as this server without managers."""
+        words = [f"--{name}" for name in ("new", "insecure") if self[name]]
+        words += [f"--{name}={self[name]}" for name in ("log-level", "log-format")]
+        if self["backer"] is not None:
+            words.append(f"--dir={self.path('backer')}")
+        if self["http"] is not None:
+            words.append(f"--http={show_address(self['http'])}")
+        if self["tls"] is not None:
+            words += [f"--tls-ca={self['tls'].ca}", f"--tls-cert={self['tls'].certificate}"]
+            words.append(f"--tls-key={self['tls'].key}")
+        if self["listen"] is not None:
+            words += ["--", self["listen"]]
+        return words
+
+
+def makeService(options: Options) -> IService:
+    """Return the service for the server that the options describe. No file or port is opened yet."""
+    if "setup" not in options:
+        from madkv.tap import machine  # The other servers start faster without it.
+
+        start = machine.Options()
+        start.program, start.parent = options.program, options.parent
+        start.parseOptions(options.machine_arguments())
+        return machine.makeService(start)
+    setup = options["setup"]
+    if options["in-memory"]:
+        return daemon(options, setup, partial(ServerInMemory, setup))
+    return daemon(options, setup, partial(ClusteredServer, setup, managers=options["managers"], may_begin_serving=None))
