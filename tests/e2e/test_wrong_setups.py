@@ -115,7 +115,7 @@ def port_of(address: str) -> int:
 
 def test_a_duplicate_node_on_the_same_ports_cannot_listen(cluster: Cluster, blank: Path) -> None:
     assert refusal(command(cluster, "s0.1", blank)).startswith("cannot listen on 127.0.0.1:")
-    assert refusal(command(cluster, "m.1", blank)).startswith("cannot listen on 0.0.0.0:")
+    assert refusal(command(cluster, "m.1", blank)).startswith("cannot listen on 127.0.0.1:")
 
 
 @pytest.mark.gate
