@@ -62,8 +62,7 @@ def queue(options: Namespace, client: BlockingClient, output: BinaryIO) -> int:
 
 def _facts(job: Job) -> dict[str, Any]:
     facts = job._asdict()
-    del facts["key"]
-    facts["value"] = job.value.decode(errors="backslashreplace")  # as in version 0.5.0, also beside `value_base64`
+    del facts["key"], facts["value"]
     return facts | bytes_field("value", job.value)
 
 
