@@ -1,7 +1,6 @@
 """Daemon logging: the minimum level, and the format, which is text or one JSON object per line.
 
-By default Twisted logs text at every level to stdout. This module's observer replaces it if `--log-level` or
-`--log-format` is given, or if twistd's `--logfile` names a file, which other programs may rotate.
+This module's observer replaces twistd's, unless `--syslog` or `--logger` is given. All lines go through a `LogQueue`.
 """
 
 import json
@@ -13,8 +12,9 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
+from functools import cache, partial
 from types import TracebackType
-from typing import IO, Any
+from typing import IO, Any, TextIO
 
 from twisted.logger import (
     FileLogObserver,
@@ -31,6 +31,7 @@ from twisted.logger import (
 from twisted.python import usage
 from twisted.python.failure import Failure
 
+from madkv.host.log_queue import LogQueue, start_log_queues
 from madkv.host.os_errors import reason
 
 LEVELS = tuple(level.name for level in LogLevel.iterconstants())
@@ -75,20 +76,42 @@ def check_log_options(options: usage.Options) -> None:
 
 
 def observer_of(options: usage.Options, node: str) -> ILogObserver | None:
-    """Return a node's log observer, or None if twistd's default observer satisfies the options."""
+    """Return a node's log observer, or None if the launcher has chosen its own."""
     global _json_node
     twistd = twistd_options(options)
     path = _file_of(twistd)
-    if _is_default(options) and (path is None or twistd.get("syslog") or twistd.get("logger")):
+    if _is_default(options) and (not twistd or twistd.get("syslog") or twistd.get("logger")):
         _json_node = None
         return None
-    out: Any = sys.stdout if path is None else _rotated_by_signal(LogFile(path))
+    out = standard_streams()[0] if path is None else _queued(_rotated_by_signal(LogFile(path)).write)
     observer = formatting_observer(out, options["log-format"], node)
     level = LogLevel.levelWithName(options["log-level"])
     return FilteringLogObserver(observer, [LogLevelFilterPredicate(defaultLogLevel=level)])
 
 
-def formatting_observer(out: IO[str], log_format: str, node: str) -> FileLogObserver:
+@cache
+def standard_streams() -> tuple[LogQueue, LogQueue]:
+    """Return queues for stdout and stderr. If both are the same file, they share one, which keeps lines in order."""
+    out, error = sys.__stdout__, sys.__stderr__
+    queue = _queued(partial(_write, error))
+    if out and error and os.path.sameopenfile(out.fileno(), error.fileno()):
+        return queue, queue
+    return _queued(partial(_write, out)), queue
+
+
+def _queued(write: Callable[[str], object]) -> LogQueue:
+    return LogQueue(write, partial(last_line, "madkv", level=LogLevel.warn))
+
+
+def _write(stream: TextIO | None, text: str) -> None:
+    """Bypass the stream's buffer. A thread that is blocked there holds a lock that Python needs to exit."""
+    if stream is not None:  # Otherwise the descriptor was closed at the start, and may now be any file.
+        data = text.encode(stream.encoding, "backslashreplace")
+        while data:
+            data = data[os.write(stream.fileno(), data) :]
+
+
+def formatting_observer(out: Any, log_format: str, node: str) -> FileLogObserver:
     """Return an observer that writes every event in one of the FORMATS, which then also applies to `last_line`."""
     global _json_node
     _json_node = node if log_format == "json" else None
@@ -96,10 +119,12 @@ def formatting_observer(out: IO[str], log_format: str, node: str) -> FileLogObse
 
 
 def log_to_stderr(level: str | None, log_format: str, node: str, logs_elections: Callable[[], bool]) -> None:
-    """Begin the log of a process of `madkv start`.
+    """Begin the log of a process of `madkv start`. From now on, printing does not block either.
 
     Without a `level`, it has warnings, progress, and elections while `logs_elections` returns true.
     """
+    sys.stdout, sys.stderr = standard_streams()
+    start_log_queues()
     output, least = formatting_observer(sys.stderr, log_format, node), LogLevel.levelWithName(level or "warn")
 
     def observer(event: LogEvent) -> None:
@@ -198,9 +223,6 @@ class LogFile:
             self._reopen_if_moved()
             self._file.write(text.encode(errors="backslashreplace"))
 
-    def flush(self) -> None:
-        """Do nothing: the file is unbuffered, but observers call this."""
-
     def rotate(self) -> None:
         """Start a new file. The current one gets the suffix `.1`, `.1` becomes `.2`, and so on."""
         with self._lock:
@@ -243,7 +265,7 @@ def _rotated_by_signal(file: LogFile) -> LogFile:
         from twisted.internet import reactor
 
         call: Any = reactor
-        call.callFromThread(file.rotate)
+        call.callFromThread(call.callInThread, file.rotate)  # A write that is blocked holds the file's lock.
 
     signal.signal(signal.SIGUSR1, rotate)
     return file
