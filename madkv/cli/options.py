@@ -49,8 +49,10 @@ class StoreOnce(argparse.Action):
     """Refuses an option that is repeated with another value, where argparse would let the last one count."""
 
     def __call__(self, parser: Any, options: argparse.Namespace, values: Any, name: str | None = None) -> None:
-        if vars(options).setdefault("first_values", {}).setdefault(self.dest, values) != values:
+        given = vars(options).setdefault("given_options", set())
+        if self.dest in given and getattr(options, self.dest) != values:
             raise argparse.ArgumentError(self, "is given with two values: give one, or run the command once for each")
+        given.add(self.dest)
         setattr(options, self.dest, values)
 
 
