@@ -37,9 +37,15 @@ class String(_Checked, amp.String):
 
 
 class Integer(_Checked, amp.Integer):
-    """An integer. AMP truncates other numbers."""
+    """An integer. A whole number of another type, such as 60.0, is accepted too."""
 
     types = int, SupportsInt, SupportsIndex
+
+    def _checked(self, name: str, objects: dict[str, Any]) -> Any:
+        value = super()._checked(name, objects)
+        if isinstance(value, SupportsInt) and value != int(value):  # AMP would cut off the fraction.
+            raise TypeError(f"{name} must be a whole number, not {value!r}: round it")
+        return value
 
 
 class Blob(_Checked):

@@ -1,8 +1,11 @@
 """Boxes and commands are byte-compatible with Twisted's AMP, and respect their limits."""
 
 import re
+import struct
 import sys
 from collections.abc import Callable
+from decimal import Decimal
+from fractions import Fraction
 from typing import Any
 
 import pytest
@@ -272,6 +275,19 @@ def test_an_argument_of_the_wrong_type_is_explained(wrong, message) -> None:
     assert commands.PutFor.makeArguments(right, None) == {b"key": b"k", b"value": b"v", b"seconds": b"5"}
     with pytest.raises(TypeError, match=message):
         commands.PutFor.makeArguments(right | wrong, None)
+
+
+@pytest.mark.parametrize("fraction", [0.5, Decimal("1.5"), Fraction(-1, 3)])
+def test_every_integer_field_refuses_a_fraction(fraction) -> None:
+    declared = [each for each in vars(commands).values() if isinstance(each, type) and issubclass(each, amp.Command)]
+    fields = [field for each in declared for field in (*each.arguments, *each.response)]
+    integers = [(name, kind) for name, kind in fields if isinstance(kind, amp.Integer)]
+    assert len(integers) > 50
+    for name, kind in integers:
+        with pytest.raises(TypeError, match=f"{name.decode()} must be a whole number"):
+            kind.toBox(name, {}, {name.decode(): fraction}, None)
+    with pytest.raises(struct.error):
+        commands.Changes().toBox(b"changes", {}, {"changes": [(fraction, [])]}, None)
 
 
 # --- Pairs ----------------------------------------------------------------------------------------------------------
