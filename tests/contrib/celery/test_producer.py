@@ -142,6 +142,18 @@ def test_a_chord_may_take_longer_than_results_are_kept(madkv_store: BlockingClie
     assert len(seconds) == 3 and min(seconds) > 29 * 86400
 
 
+@pytest.mark.parametrize(
+    ("setting", "seconds"),
+    [("3600", 3600), (timedelta(hours=1), 3600), ("0", None), (None, None), (1e-6, None), (timedelta(36500), None)],
+)
+def test_result_expires_takes_what_redis_takes(madkv_store: BlockingClient, setting: object, seconds: int) -> None:
+    backend = app_at(result_expires=setting).backend
+    backend.store_result("task", 42, "SUCCESS")
+    backend.set_chord_size("chord", 2)
+    (key,) = madkv_store.keys(prefix="celery/shop/results/")
+    assert madkv_store.seconds_left(key) == pytest.approx(seconds, abs=600)
+
+
 def test_the_start_of_a_job_names_its_task(madkv_store: BlockingClient) -> None:
     app_at().send_task("shop.tasks.resize")
     with madkv_store.queue(QUEUE) as queue:
