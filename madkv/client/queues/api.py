@@ -52,6 +52,12 @@ def check_take(count: int, wait: float | timedelta | None) -> float | None:
     return check_seconds("wait", wait, 0, EXPIRY_SECONDS_MAX)
 
 
+def check_purge(job_id: str | None, failed: bool, waiting: bool) -> None:
+    """Raise InvalidArgument unless the arguments of `purge` name one choice of jobs."""
+    if [job_id is not None, bool(failed), bool(waiting)].count(True) != 1:
+        raise InvalidArgument("say which jobs to purge: give either a failed job's id, failed=True or waiting=True")
+
+
 class AsyncQueue(Queue):
     """A queue of the asyncio or the Twisted client. Await its methods, which BlockingQueue describes."""
 
@@ -117,8 +123,9 @@ class AsyncQueue(Queue):
         """Make the failed job with this id ready again, or all failed jobs. Return their number."""
         return await self._stored.requeue(StoreOps(self._current_calls()), id)
 
-    async def purge(self, id: str | None = None, *, waiting: bool = False) -> int:
-        """Delete the failed job with this id, or all failed jobs, or with `waiting` those that wait."""
+    async def purge(self, id: str | None = None, *, failed: bool = False, waiting: bool = False) -> int:
+        """Delete the failed job with this id, or with `failed` all failed jobs, or with `waiting` those that wait."""
+        check_purge(id, failed, waiting)
         return await self._stored.purge(StoreOps(self._current_calls()), id, waiting)
 
     async def close(self) -> None:

@@ -13,7 +13,7 @@ from madkv.client.coordination.store_ops import StoreOps
 from madkv.client.coordination.watches import BatchedChanges, Change, Watch
 from madkv.client.core.groups import ignore_result
 from madkv.client.core.inflight import CallsInFlight
-from madkv.client.queues.stored import ALIVE, StoredQueue, commit, job_at, pages
+from madkv.client.queues.stored import ALIVE, StoredQueue, commit, job_at
 from madkv.errors import Abandoned, MadKVError, shown
 
 RETRY_SECONDS = 1.0
@@ -63,9 +63,9 @@ class Roster:
         for key, value in changes:
             if key is None:
                 self._marked, self._living = set(), set()
-                continue
-            workers = self._living if key.endswith(ALIVE) else self._marked
-            (workers.discard if value is None else workers.add)(key[len(self._queue.workers) :].removesuffix(ALIVE))
+            elif self._queue.owns(key):
+                workers = self._living if key.endswith(ALIVE) else self._marked
+                (workers.discard if value is None else workers.add)(key[len(self._queue.workers) :].removesuffix(ALIVE))
         if self.worker not in self._living and not self.is_lost:
             self.is_lost = True
             self._on_change()
@@ -102,14 +102,14 @@ class Roster:
         """Remove all traces of a worker whose lease has ended. Return how many of its jobs this has returned."""
         ops, queue = self._ops, self._queue
         count = await self._return_jobs(worker, is_crash)
-        places = [key async for page in pages(ops, queue.idle) for key, _ in page if key.endswith(worker)]
+        places = [key async for page in queue.pages(ops, queue.idle) for key, _ in page if key.endswith(worker)]
         await commit(ops, {}, dict.fromkeys([queue.workers + worker, *places]))
         return count
 
     async def _return_jobs(self, worker: bytes, is_crash: bool) -> int:
         ops, queue, count = self._ops, self._queue, 0
         move = partial(queue.fail, is_crash=True) if is_crash else queue.give_back
-        async for page in pages(ops, queue.taken + worker + b"/"):
+        async for page in queue.pages(ops, queue.taken + worker + b"/"):
             count += sum(await ops.driver.gather([move(ops, job_at(*pair)) for pair in page]))
         return count
 

@@ -191,7 +191,7 @@ def test_a_task_that_is_set_aside_fails_with_its_chord(store: BlockingClient) ->
     assert (result.state, store.get("runs/rejected")) == ("FAILURE", b"3")
     wait_until(queue.failed)
     assert [job.failures for job in queue.failed()] == [3]
-    assert queue.purge() == 1
+    assert queue.purge(failed=True) == 1
 
 
 @pytest.mark.gate
@@ -199,5 +199,5 @@ def test_a_job_that_is_no_message_is_set_aside(store: BlockingClient) -> None:
     queue = store.queue("celery/shop/queues/celery")
     queue.put(b"not a message")
     wait_until(queue.failed)
-    assert queue.purge() == 1
+    assert queue.purge(failed=True) == 1
     assert add.delay(1, 1).get(WAIT) == 2
