@@ -72,9 +72,9 @@ def _holder(commands: Commands) -> argparse.ArgumentParser:
         "holder",
         "operate.holder:holder managers key json",
         "show which program holds a lock, and at which address",
-        "It works for any key that is attached to a lease. The address is that of the last renewal, as the server sees "
+        "It also shows the lease of any other leased key. The address is that of the last renewal, as the server sees "
         "it. A new leader learns the holder at the next renewal.",
-        "0 it is held; 1 it is not held; 2 failed, with the reason on stderr",
+        "0 it is held; 1 it is free, or not a lock; 2 failed, with the reason on stderr",
     )
     command.add_argument("key", type=os.fsencode, metavar="KEY", help="the lock's name")
     return command

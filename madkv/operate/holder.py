@@ -33,7 +33,7 @@ def _facts(answer: Box) -> dict[str, Any]:
         return codec.take_answer_integer(answer, name) / 1000 if name in answer else None
 
     return {
-        "held": b"lease" in answer,
+        "held": b"lease" in answer and b"not_a_lock" not in answer,
         "program": shown(answer.get(b"program", b""), 100) or None,
         "address": shown(answer.get(b"address", b""), 100) or None,
         "renewed_seconds_ago": seconds(b"age_ms"),
@@ -43,10 +43,11 @@ def _facts(answer: Box) -> dict[str, Any]:
 
 
 def _text(facts: dict[str, Any]) -> str:
-    if not facts["held"]:
+    if facts["seconds_left"] is None:
         return "is not held: no such key is attached to a lease"
+    state = "is held" if facts["held"] else "is not a lock; its lease is held"
     left = f"it expires in {facts['seconds_left']:,.1f} s unless it is renewed"
     if facts["program"] is None:
-        return f"is held, but was not renewed since its leader was elected; {left}"
+        return f"{state}, but was not renewed since its leader was elected; {left}"
     who = f"{facts['program']} at {facts['address']}"
-    return f"is held by {who}, last renewed {facts['renewed_seconds_ago']:,.1f} s ago; {left}"
+    return f"{state} by {who}, last renewed {facts['renewed_seconds_ago']:,.1f} s ago; {left}"

@@ -258,6 +258,17 @@ class Leases:
         number = self.attached.get(key)
         return number is not None and not self._leases[number].ttl_ms
 
+    def is_lock(self, key: bytes, value: bytes) -> bool:
+        """Return whether a pair is a lock or a permit: a leased key whose value begins with its fencing token.
+
+        That token was issued after the lease's number, and at the latest when the key was last attached.
+        """
+        number = self.attached.get(key)
+        if number is None or len(value) < _TOKEN.size:
+            return False
+        lease = self._leases[number]
+        return lease.ttl_ms > 0 and bool(number < _TOKEN.unpack_from(value)[0] <= lease.keys[key][0])
+
     def deadline_of(self, key: bytes) -> int:
         """Return the expiry of a key's ownerless lease, LEASED if a client holds its lease, or else NO_TTL."""
         number = self.attached.get(key)

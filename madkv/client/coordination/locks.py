@@ -214,9 +214,7 @@ class AsyncLock(AsyncLease, Lock):
 async def lock_holder(ops: StoreOps, name: bytes | str) -> tuple[int, bytes] | None:
     """Return the fencing token and the value of a lock's current holder, or None if the lock is free."""
     name = check_key(name)
-    entry = await ops.get(name)
-    if entry is None:
-        return None
-    if len(entry) < NUMBER_BYTES:
-        raise InvalidArgument(f"the key {shown(name)} is not a lock")
-    return decode_number(entry[:NUMBER_BYTES]), entry[NUMBER_BYTES:]
+    entry, is_no_lock = await ops.get_lock(name)
+    if is_no_lock or (entry is not None and len(entry) < NUMBER_BYTES):  # An older server returns any value.
+        raise InvalidArgument(f"the key {shown(name)} is not a lock: read it with `get`")
+    return None if entry is None else (decode_number(entry[:NUMBER_BYTES]), entry[NUMBER_BYTES:])
