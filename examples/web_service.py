@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import sys
 
-from madkv import AsyncClient
+from madkv import AsyncClient, LockLost
 
 port = int(sys.argv[1])
 
@@ -16,10 +16,11 @@ port = int(sys.argv[1])
 async def lead(store):
     """Wait to become the leader, then do the work that only one process may do."""
     while True:
-        async with store.lock(b"web/leader", value=b"%d" % port) as lock:
-            while lock.is_held:
-                print(f"{port} leads, with token {lock.token}", flush=True)
-                await asyncio.sleep(5)
+        with contextlib.suppress(LockLost):
+            async with store.lock(b"web/leader", value=b"%d" % port) as lock:
+                while lock.is_held:
+                    print(f"{port} leads, with token {lock.token}", flush=True)
+                    await asyncio.sleep(5)
 
 
 async def main():

@@ -152,9 +152,42 @@ def test_a_holder_that_slept_learns_that_its_lock_is_lost(steps: Played) -> None
     renew(steps, 1)
     assert not lock.is_held
     assert steps.told == ["the lock lock was lost"]
-    leave(lock)
+    with pytest.raises(LockLost):
+        leave(lock)
     assert later.is_held
     assert steps.group.pairs[b"lock"] == later.entry
+
+
+@pytest.mark.parametrize("loss", ["expired", "revoked"])
+def test_a_block_raises_at_its_end_if_its_lease_was_lost(steps: Played, loss: str) -> None:
+    lease = enter(AsyncLease(lambda: steps, 10))
+    finished(lease.put(b"a", b""))
+    if loss == "expired":
+        steps.group.pass_time(11)
+    else:
+        steps.group.revoke(1)
+    with pytest.raises(LeaseLost, match="before its block ended"):
+        leave(lease)
+    leave(enter(lease))
+
+
+def test_a_block_ends_normally_if_the_store_has_confirmed_its_lock_again(steps: Played) -> None:
+    lock = enter(lock_of(steps))
+    steps.group.pass_time(9.995)
+    assert not lock.is_held
+    renew(steps, 1)
+    leave(lock)
+    assert steps.group.pairs == {}
+
+
+def test_a_lock_is_released_if_its_key_cannot_be_read_at_the_end_of_the_block(steps: Played) -> None:
+    async def time_out(key: bytes) -> None:
+        raise TimedOut
+
+    lock = enter(lock_of(steps))
+    steps.get = time_out  # type: ignore[method-assign]
+    leave(lock)
+    assert steps.group.pairs == steps.group.leases == {}
 
 
 def test_a_lock_is_held_when_its_block_begins(steps: Played) -> None:
@@ -196,7 +229,8 @@ def test_the_loss_of_a_lock_is_reported_once(steps: Played) -> None:
     steps.group.pass_time(11)
     renew(steps, 1)
     steps.run_timers()
-    leave(lock)
+    with pytest.raises(LockLost):
+        leave(lock)
     assert len(told) == 1
     assert steps.timers == []
 
@@ -403,4 +437,5 @@ def test_a_lock_outlives_a_broken_connection_but_not_the_only_server(steps: Play
     renew(steps, 4)
     assert not lock.is_held
     assert steps.told == []
-    leave(lock)
+    with pytest.raises(LockLost):
+        leave(lock)

@@ -11,7 +11,7 @@ from twisted.internet.defer import CancelledError, Deferred, gatherResults
 
 from madkv.client.aio import AsyncClient
 from madkv.client.blocking import BlockingClient
-from madkv.errors import InvalidArgument
+from madkv.errors import InvalidArgument, LockLost
 from madkv.limits import SESSION_CALLS_MAX
 from madkv.wire.boxes import Box, join_blob
 from tests.client.any_client import run
@@ -259,7 +259,7 @@ def test_a_holder_notices_that_the_only_server_has_ended(is_blocking: bool) -> N
         async with AsyncClient(server.address) as store, store.lock(b"lock", 1000) as lock:
             await asyncio.to_thread(wait, lock)
 
-    with ServerProcess() as server:
+    with ServerProcess() as server, pytest.raises(LockLost):
         if is_blocking:
             with BlockingClient(server.address) as store, store.lock(b"lock", 1000) as lock:
                 wait(lock)

@@ -12,7 +12,7 @@ import pytest_twisted  # type: ignore[import-untyped]
 from madkv.client.blocking import BlockingClient
 from madkv.client.coordination.store_ops import StoreOps
 from madkv.errors import InUse, InvalidArgument, LockLost
-from tests.client.any_client import of, play, run
+from tests.client.any_client import entered, of, play, run
 from tests.client.cluster_in_process import FACES, ClientOf, Cluster, network
 from tests.waiting import wait_in_reactor
 
@@ -86,6 +86,52 @@ async def test_the_loss_of_a_lock_is_reported(face: str) -> None:
     async with Cluster(*ONE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
         await play(face, store, use)
         await wait_in_reactor(network, told.is_set, seconds=20)
+
+
+@FACES
+@pytest.mark.parametrize("kind", ["lock", "semaphore"])
+@pytest_twisted.ensureDeferred
+async def test_a_block_raises_at_its_end_if_its_key_was_taken_over_since_the_last_renewal(face: str, kind: str) -> None:
+    async def use(store: Any) -> None:
+        def new() -> Any:
+            return store.lock(b"lock", 3600) if kind == "lock" else store.semaphore(b"lock", 1, 3600)
+
+        with pytest.raises(LockLost, match=f"the {kind} lock was lost"):
+            async with entered(new()) as lock:
+                await of(store.delete(lock.name))
+                successor = await of(new().acquire())
+                assert lock.is_held
+        assert await of(store.get(successor.name)) == successor.entry
+        await of(successor.release())
+        with pytest.raises(KeyError):
+            async with entered(new()) as lock:
+                await of(store.delete(lock.name))
+                raise KeyError
+        async with entered(new()) as lock:
+            await of(lock.release())
+
+    async with Cluster(*ONE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
+        await play(face, store, use)
+        assert not len(cluster.groups[0].fsm.leases)
+
+
+@FACES
+@pytest_twisted.ensureDeferred
+async def test_only_a_lock_has_a_holder(face: str) -> None:
+    async def use(store: Any) -> None:
+        async with entered(store.lock(b"lock", 3600)) as lock, entered(store.lease(3600)) as lease:
+            await of(store.put(b"plain", lock.entry))
+            await of(store.put(b"expiring", lock.entry, seconds=3600))
+            for key, value in (b"text", b"192.0.2.7:8000"), (b"short", b"v"), (b"copy", lock.entry):
+                await of(lease.put(key, value))
+            for key in "plain", "expiring", "text", "short", "copy":
+                with pytest.raises(InvalidArgument, match=f"the key {key} is not a lock"):
+                    await of(store.lock_holder(key))
+            await of(lock.set_value(b"new"))
+            assert await of(store.lock_holder(b"lock")) == (lock.token, b"new")
+
+    async with Cluster(*ONE) as cluster, ClientOf(face, managers=cluster.managers_text) as store:
+        await play(face, store, use)
 
 
 def test_a_release_wakes_other_threads(server: Any, monkeypatch: pytest.MonkeyPatch) -> None:

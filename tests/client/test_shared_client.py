@@ -26,7 +26,7 @@ from madkv.client.blocking.pool import Pool
 from madkv.client.core import groups
 from madkv.client.io import event_loop
 from madkv.client.io.connection import Connection
-from madkv.errors import Abandoned
+from madkv.errors import Abandoned, LockLost
 from madkv.limits import POOL_IDLE_MIN
 from madkv.model.addresses import show_address
 from tests.certified import Certificates
@@ -453,6 +453,7 @@ def test_callbacks_do_not_inherit_blocked_signals(server: ServerProcess, other: 
 
     with (
         BlockingClient(server.address, notice=partial(record, "notice")) as client,
+        pytest.raises(LockLost),
         client.lock(b"shared.mask", 1, on_lost=partial(record, "on_lost")),
     ):
         other.delete(b"shared.mask")

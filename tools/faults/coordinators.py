@@ -105,23 +105,22 @@ def run_holder(store: BlockingClient, number: int, path: Path, is_running: Calla
     rng = random.Random(number)
     taken = used = refused = lost = 0
     while is_running():
-        with store.lock(LOCK, seconds=LOCK_SECONDS, value=b"%d" % number) as lock:
-            taken += 1
-            for _ in range(rng.randrange(1, 5)):
-                if rng.random() < PAUSE_PROBABILITY:
-                    subprocess.Popen(["sh", "-c", f"sleep {PAUSE_SECONDS}; kill -CONT {os.getpid()}"])
-                    os.kill(os.getpid(), signal.SIGSTOP)
-                was_held = lock.is_held
-                if use_resource(path, lock.token, number):
-                    used += 1
-                else:
-                    refused += 1
-                    assert not was_held or not lock.is_held, "fenced off by a later holder while holding the lock"
-                time.sleep(rng.uniform(0, 0.02))  # simulated work under the lock
-            try:
-                lock.check()
-            except LockLost:
-                lost += 1
+        try:
+            with store.lock(LOCK, seconds=LOCK_SECONDS, value=b"%d" % number) as lock:
+                taken += 1
+                for _ in range(rng.randrange(1, 5)):
+                    if rng.random() < PAUSE_PROBABILITY:
+                        subprocess.Popen(["sh", "-c", f"sleep {PAUSE_SECONDS}; kill -CONT {os.getpid()}"])
+                        os.kill(os.getpid(), signal.SIGSTOP)
+                    was_held = lock.is_held
+                    if use_resource(path, lock.token, number):
+                        used += 1
+                    else:
+                        refused += 1
+                        assert not was_held or not lock.is_held, "fenced off by a later holder while holding the lock"
+                    time.sleep(rng.uniform(0, 0.02))  # simulated work under the lock
+        except LockLost:
+            lost += 1
     return {"taken": taken, "used": used, "refused": refused, "lost": lost}
 
 

@@ -52,8 +52,9 @@ class _Exit:
         return leaving
 
 
-def _leave(lease: "BlockingLease", *_: object) -> None:
-    lease.release()
+def _leave(lease: "BlockingLease", *raised: object) -> None:
+    with lease._ending_block(raised):
+        lease.release()
 
 
 class BlockingLease(Lease):

@@ -55,7 +55,7 @@ class AsyncioLease(AsyncLease):
         is_lost = False
         if task is not None and self._is_cancelled:  # same logic as asyncio.timeout
             is_lost = task.uncancel() <= self._requests and asyncio.CancelledError in raised
-        await self._release()
+        await super().__aexit__(*raised)
         if is_lost:
             raise self.lost(f"{self.shown} was lost") from raised[1]
 
