@@ -191,6 +191,7 @@ class Keeper:
         guard.join()
         self._shared.write(0, 0.0)
         if self._is_lost:
+            lock.release()  # Otherwise the end of its block would report the loss again.
             return EXIT_FAILED
         return 128 - process.returncode if process.returncode < 0 else process.returncode
 

@@ -171,6 +171,15 @@ def test_the_command_does_not_outlive_its_lock(server: ServerProcess, store: Blo
         assert process.lines["stderr"] == [lost, ending]
 
 
+def test_a_command_that_ends_before_the_loss_of_its_lock_is_noticed_fails(server: ServerProcess) -> None:
+    script = f"import madkv; madkv.BlockingClient({server.address!r}).delete({NAME!r})"
+    words = command(server, "--seconds", "3600", "--", sys.executable, "-c", script)
+    with Process([*IN_OWN_SESSION, *words]) as process:
+        assert process.wait() == 125
+        (line,) = process.lines["stderr"]
+        assert line.startswith(f"madkv: the lock {NAME} was lost")
+
+
 def test_ctrl_c_at_a_terminal_reaches_the_command_once(server: ServerProcess, tmp_path: Path) -> None:
     """The terminal delivers SIGINT itself. A duplicate from `madkv lock` would arrive before the next signal."""
     script = """
