@@ -67,6 +67,7 @@ def request_of(options: argparse.Namespace, record: MachineRecord | None) -> Req
         prepare=options.prepare,
         log_format=options.log_format,
         log_level=options.log_level,
+        log_file=options.log_file,
     )
     if not options.program:
         return request

@@ -134,7 +134,7 @@ class Machine:
         self.children: Children | None = None
         if record.port_per_partition:
             children = [self._child(each) for each in sorted(self._partitions)]
-            self.children = Children(children, [request.log_format, *filter(None, [request.log_level])])
+            self.children = Children(children, [request.log_format, request.log_level or "", request.log_file or ""])
 
     @property
     def nodes(self) -> list[Node[Any]]:

@@ -62,7 +62,7 @@ def check_log_options(options: usage.Options) -> None:
             if _is_default(options):
                 return
             raise usage.UsageError(f"--log-level and --log-format cannot be combined with twistd's --{name}")
-    if (path := _file_of(twistd)) is not None:
+    if (path := log_file_of(twistd)) is not None:
         if path == "-":
             raise usage.UsageError("a process in the background cannot log to stdout: see twistd's --logfile")
         try:
@@ -79,7 +79,7 @@ def observer_of(options: usage.Options, node: str) -> ILogObserver | None:
     """Return a node's log observer, or None if the launcher has chosen its own."""
     global _json_node
     twistd = twistd_options(options)
-    path = _file_of(twistd)
+    path = log_file_of(twistd)
     if _is_default(options) and (not twistd or twistd.get("syslog") or twistd.get("logger")):
         _json_node = None
         return None
@@ -118,14 +118,17 @@ def formatting_observer(out: Any, log_format: str, node: str) -> FileLogObserver
     return textFileLogObserver(out) if _json_node is None else json_observer(out, node)
 
 
-def log_to_stderr(level: str | None, log_format: str, node: str, logs_elections: Callable[[], bool]) -> None:
-    """Begin the log of a process of `madkv start`. From now on, printing does not block either.
+def begin_log(
+    level: str | None, log_format: str, node: str, logs_elections: Callable[[], bool], path: str | None = None
+) -> None:
+    """Begin the log of a machine's process, on stderr or in a file. From now on, printing does not block either.
 
     Without a `level`, it has warnings, progress, and elections while `logs_elections` returns true.
     """
     sys.stdout, sys.stderr = standard_streams()
+    out = sys.stderr if path is None else _queued(LogFile(path).write)
     start_log_queues()
-    output, least = formatting_observer(sys.stderr, log_format, node), LogLevel.levelWithName(level or "warn")
+    output, least = formatting_observer(out, log_format, node), LogLevel.levelWithName(level or "warn")
 
     def observer(event: LogEvent) -> None:
         is_election = level is None and {"leader", "term"} <= event.keys()
@@ -202,7 +205,7 @@ def twistd_options(options: usage.Options) -> Mapping[str, Any]:
     return {} if parent is None else parent
 
 
-def _file_of(twistd: Mapping[str, Any]) -> str | None:
+def log_file_of(twistd: Mapping[str, Any]) -> str | None:
     """Return the path of twistd's log file, or None for stdout."""
     path: str = twistd.get("logfile") or ""
     return None if not twistd or (twistd.get("nodaemon") and path in ("", "-")) else path or FILE

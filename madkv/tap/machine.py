@@ -11,7 +11,7 @@ from madkv.cli import start_options
 from madkv.machine.command_line import why_wait
 from madkv.machine.start import MachineService
 from madkv.node.daemon import Daemon
-from madkv.node.logs import LEVEL, twistd_options
+from madkv.node.logs import LEVEL, log_file_of, twistd_options
 from madkv.node.options import DaemonOptions
 
 
@@ -32,6 +32,8 @@ class Options(DaemonOptions):
         self["log-format"] = machine.log_format
         if machine.prepare and self.parent is not None:
             self.parent["nodaemon"] = True  # Its caller needs the exit, and the status.
+        if path := log_file_of(twistd_options(self)):
+            machine.log_file = str(Path(path).absolute())
 
     def why_wait(self) -> str:
         """Return what a restarting machine still lacks of its network."""

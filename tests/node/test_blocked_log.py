@@ -139,11 +139,11 @@ def test_the_reason_for_a_fatal_exit_gets_out_behind_a_full_queue(pipe: FullPipe
 from pathlib import Path
 from madkv.errors import MadKVError
 from madkv.host import log_queue
-from madkv.node.logs import log_to_stderr
+from madkv.node.logs import begin_log
 from madkv.node.process import Process
 
 log_queue.LINES_MAX, log_queue.DRAIN_SECONDS_MAX = 10, {SECONDS_MAX}
-log_to_stderr(None, "json", "machine", bool)
+begin_log(None, "json", "machine", bool)
 process = Process("madkv start", None)
 for number in range(1000):
     process.log.warn("a warning")

@@ -113,3 +113,8 @@ def test_one_script_starts_and_restarts_three_machines_in_turn(twistd, tmp_path)
         for number in range(3):
             end(tmp_path / f"{number}.pid", signal.SIGTERM)
     assert not list(tmp_path.glob("*.pid"))
+
+
+def test_the_processes_of_partitions_write_to_the_log_file(twistd, address, tmp_path):
+    assert twistd("madkv-start", address, "--partitions=2").returncode == 0
+    wait_until(lambda: "s1.0 serves on port" in (tmp_path / "twistd.log").read_text())
