@@ -6,6 +6,7 @@ import sys
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
+from madkv.host import log_queue
 from madkv.limits import HTTP_CONNECTIONS_MAX, METRICS_SECONDS
 from madkv.monitor.daemon import NodeInternals
 from madkv.monitor.metrics import Metrics
@@ -34,6 +35,14 @@ class MetricsTest(SynchronousTestCase):
                 self.assertIn(b"process_cpu_seconds_total", texts.pop())
             clock.advance(METRICS_SECONDS / 2)
         self.assertEqual(made, [0, METRICS_SECONDS, 2 * METRICS_SECONDS])
+
+    def test_dropped_log_lines_are_counted(self) -> None:
+        self.patch(log_queue, "_queues", [])
+        self.patch(log_queue, "LINES_MAX", 1)
+        log_queue.LogQueue(len, str).writelines(["a\n", "b\n", "c\n"])
+        service = server_factory(Clock(), None, b"s0", b"")
+        text = Metrics("s0", lambda: [NodeInternals(service)], float).text()
+        self.assertIn(b"madkv_log_lines_dropped_total 2.0", text)
 
     def test_each_reason_for_throttling_is_exported_and_explained(self) -> None:
         service = server_factory(Clock(), None, b"s0", b"")
