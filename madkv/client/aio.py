@@ -231,12 +231,6 @@ class AsyncClient(InFlightClient):
         """Return a dict of the values of `keys`, all as of one point in time. Missing keys map to None."""
         return await self.__limited(self._current_calls().get_many(keys))
 
-    @overload
-    async def scan(self, start: Bound, end: Bound, *, prefix: Bound = None) -> list[tuple[bytes, bytes]]: ...
-    @overload
-    async def scan(
-        self, *, start: Bound = None, end: Bound = None, prefix: Bound = None
-    ) -> list[tuple[bytes, bytes]]: ...
     @refuses_lone_bound
     async def scan(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> list[tuple[bytes, bytes]]:
         """Return a list of the pairs with start <= key <= end, or whose keys start with `prefix`, in key order.

@@ -1,7 +1,7 @@
 """Refuses a range that is given as one positional argument, as in `delete_range("jobs/")`.
 
-That argument looks like a prefix, but it would be `start`, so the range would run to the end of the store. Each method
-with positional bounds also has two overloads, so that type checkers refuse the same calls.
+That argument looks like a prefix, but it would be `start`, so the range would run to the end of the store.
+`delete_range` has two overloads, so that type checkers refuse such a call too.
 """
 
 from collections.abc import Callable

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-import madkv
 from tests.examples.running import DOCUMENTS, current_programs
 from tests.needs import need
 from tests.processes import ROOT
@@ -43,17 +42,16 @@ MISTAKE = "import madkv\nmadkv.BlockingClient().get_many([])[1]\n"
 """A program that both checkers must reject. They would accept it if they could not find MadKV's annotations."""
 LONE_BOUNDS = "import madkv\n" + "".join(
     f"""
-def use_{kind}_{name}(it: madkv.{kind}) -> object:
-    lone = it.{name}("a")  # refused
-    both = it.{name}("a", "b")
-    named = it.{name}(start="a")
-    return lone, both, named
+def use_{kind}(it: madkv.{kind}) -> object:
+    lone = it.delete_range("a")  # refused
+    unset = it.delete_range("a", None)  # refused
+    both = it.delete_range("a", "b")
+    named = it.delete_range(start="a")
+    return lone, unset, both, named
 """
-    for kind in madkv.__all__
-    for name in ("scan", "pairs", "watch", "live_copy", "delete_range", *["keys"] * kind.endswith("Transaction"))
-    if hasattr(getattr(madkv, kind), name) and "LiveCopy" not in kind
+    for kind in ("AsyncClient", "BlockingClient", "TwistedClient")
 )
-"""Each method that takes a range, with a lone positional bound and with two valid forms."""
+"""Each client's `delete_range`, with a lone positional bound and with two valid forms."""
 
 
 @pytest.fixture(scope="module")

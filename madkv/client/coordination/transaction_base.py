@@ -2,7 +2,7 @@
 
 from abc import ABC, abstractmethod
 from datetime import timedelta
-from typing import Any, Protocol, overload, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 from madkv.client.bounds import Bound
 
@@ -27,10 +27,6 @@ class Transaction(ABC):
     def get(self, key: bytes | str) -> Any:
         """Return the value of a key, or None if it does not exist."""
 
-    @overload
-    def scan(self, start: Bound, end: Bound, *, prefix: Bound = None) -> Any: ...
-    @overload
-    def scan(self, *, start: Bound = None, end: Bound = None, prefix: Bound = None) -> Any: ...
     @abstractmethod
     def scan(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> Any:
         """Return all pairs with `start <= key <= end`, or whose keys start with `prefix`, in key order."""
@@ -39,10 +35,6 @@ class Transaction(ABC):
         """Return whether a key exists. Its value is not read, so a change of the value causes no conflict."""
         raise NotImplementedError
 
-    @overload
-    def keys(self, start: Bound, end: Bound, *, prefix: Bound = None) -> Any: ...
-    @overload
-    def keys(self, *, start: Bound = None, end: Bound = None, prefix: Bound = None) -> Any: ...
     def keys(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> Any:  # likewise
         """Return the keys that `scan` would. Their values are not read, and do not count towards the limit on reads."""
         raise NotImplementedError
