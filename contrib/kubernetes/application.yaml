@@ -1,4 +1,4 @@
-# The example application is a Redis client. Each of its pods has its own gateway, on the pod's loopback address.
+# The example application is a Redis client. Each of its pods has its own gateway, which it reaches through a Unix socket.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -46,7 +46,7 @@ spec:
             - name: MADKV_ADDRESS
               value: madkv-0.madkv.$(NAMESPACE).svc:3777,madkv-1.madkv.$(NAMESPACE).svc:3777,madkv-2.madkv.$(NAMESPACE).svc:3777
             - {name: MADKV_CERTIFICATES, value: /certs/tls}
-          args: [gateway, --prefix=web/, --listen=127.0.0.1:6379, --http=0.0.0.0:9100]
+          args: [gateway, --prefix=web/, --listen=/sockets/redis.sock, "--http=[::]:9100"]
           ports:
             - {name: gateway-http, containerPort: 9100}
           startupProbe:
@@ -66,11 +66,12 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: certs, mountPath: /certs, readOnly: true}
+            - {name: sockets, mountPath: /sockets}
       containers:
         - name: web
           image: madkv-example:local
           env:
-            - {name: REDIS_URL, value: "redis://127.0.0.1:6379"}
+            - {name: REDIS_URL, value: "unix:///sockets/redis.sock"}
           ports:
             - {name: http, containerPort: 8000}
           readinessProbe:
@@ -82,10 +83,14 @@ spec:
             readOnlyRootFilesystem: true
             allowPrivilegeEscalation: false
             capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: sockets, mountPath: /sockets, readOnly: true}
       volumes:
         - name: secret
           secret: {secretName: madkv-web, defaultMode: 0440}
         - name: certs
+          emptyDir: {medium: Memory}
+        - name: sockets
           emptyDir: {medium: Memory}
 ---
 apiVersion: v1

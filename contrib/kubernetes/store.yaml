@@ -19,6 +19,10 @@ spec:
   serviceName: madkv
   replicas: 3 # MADKV_ADDRESS below lists them.
   podManagementPolicy: Parallel # The first pod cannot become ready alone.
+  # A rolling update would stop a pod while another is down. After each change, run contrib/containers/replace-pods.
+  updateStrategy:
+    type: OnDelete
+    rollingUpdate: null # Removes that field from an existing StatefulSet, where OnDelete forbids it.
   selector:
     matchLabels: {app: madkv}
   template:
@@ -63,7 +67,7 @@ spec:
             - --peers=$(MADKV_ADDRESS)
             - --zone=$(ZONE)
             - --dir=/data
-            - --http=0.0.0.0:9100
+            - "--http=[::]:9100" # All addresses, of both IPv4 and IPv6.
             - --secret-file=/secrets/store
             - --program=web,write=web/,secret-file=/secrets/web
             - --program=backup,read=,secret-file=/secrets/backup
@@ -79,7 +83,7 @@ spec:
             httpGet: {path: /healthz, port: http}
             periodSeconds: 10
             timeoutSeconds: 5
-          # A rolling update and the disruption budget wait for this probe before they stop the next pod.
+          # replace-pods and the disruption budget wait for this probe before they stop the next pod.
           readinessProbe:
             httpGet: {path: /readyz, port: http}
             periodSeconds: 2

@@ -6,6 +6,7 @@ from typing import Any
 from twisted.application.service import IService
 
 from madkv.errors import InvalidArgument
+from madkv.host.local_addresses import is_local
 from madkv.model.addresses import Address, parse_address
 from madkv.model.advice import missing_package
 
@@ -21,6 +22,9 @@ def parse_http(text: str) -> Address:
     address = parse_address(f"{LOOPBACK}:{text}" if text.isdigit() else text, port_min=0)
     if find_spec(NEEDED) is None:
         raise InvalidArgument(missing_package("prometheus-client", "http"))
+    host, port = address
+    if host == "::" and not is_local(host):  # It stands for all addresses, also on a kernel without IPv6.
+        return "0.0.0.0", port
     return address
 
 

@@ -66,6 +66,13 @@ def test_the_machines_can_find_each_other_before_they_are_ready() -> None:
     assert store["podManagementPolicy"] == "Parallel"
 
 
+@pytest.mark.parametrize("name", ["kubernetes", "kubernetes-trial"])
+def test_applying_a_manifest_stops_no_machine(name: str) -> None:
+    """Without the null, Kubernetes refuses to apply it to a StatefulSet that has had the default strategy."""
+    [store] = [each for each in yaml.safe_load_all(render(ROOT / "contrib" / name)) if each["kind"] == "StatefulSet"]
+    assert store["spec"]["updateStrategy"] == {"type": "OnDelete", "rollingUpdate": None}
+
+
 def test_each_selector_selects_only_its_own_pods() -> None:
     """The disruption budget would miscount if it also selected the pods of the backup."""
     for resource in resources():
@@ -111,11 +118,12 @@ def test_an_operator_can_delete_backups_from_a_full_volume() -> None:
 
 
 @pytest.mark.timeout(600)
-def test_the_pods_serve_through_an_update_a_lost_volume_and_a_restore(tmp_path: Path) -> None:
-    need("network namespaces")
+@pytest.mark.parametrize("family", ["IPv4", "IPv6"])
+def test_the_pods_serve_through_an_update_a_lost_volume_and_a_restore(family: str, tmp_path: Path) -> None:
+    need("kubectl", "network namespaces")
     # If this test is stopped, the end of the PID namespace ends every pod.
     unshare = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc"]
-    command = [*unshare, sys.executable, "-m", "tests.containers.pods", tmp_path]
+    command = [*unshare, sys.executable, "-m", "tests.containers.pods", tmp_path, family]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "was restored" in done.stdout

@@ -49,21 +49,28 @@ def enter() -> None:
 class Network:
     """A bridge with a veth pair to each node, in the namespace that `enter` created."""
 
-    def __init__(self, nodes: Iterable[NodeId]) -> None:
+    def __init__(self, nodes: Iterable[NodeId], *, is_ipv6: bool = False) -> None:
+        """With `is_ipv6`, only the nodes' loopback interfaces have an IPv4 address."""
         assert is_entered(), "enter() first"
+        prefix, self._hub = ("fd77::", "fd77::1") if is_ipv6 else ("10.77.0.", HUB)
+        self._is_ipv6 = is_ipv6
         self._numbers = {node: number for number, node in enumerate(nodes)}
-        self._pool = cycle(f"10.77.0.{number}" for number in range(10, 255))
+        self._pool = cycle(f"{prefix}{number}" for number in range(10, 255))
         self._hosts = {node: next(self._pool) for node in self._numbers}
         _ip("link", "add", BRIDGE, "type", "bridge")
-        _ip("addr", "add", f"{HUB}/24", "dev", BRIDGE)
+        _ip("addr", "add", *self._on(BRIDGE, self._hub))
         _ip("link", "set", BRIDGE, "up")
         for node, number in self._numbers.items():
             _ip("netns", "add", str(node))
             _ip("link", "add", f"n{number}", "type", "veth", "peer", "name", "eth0", "netns", str(node))
             _ip("link", "set", f"n{number}", "master", BRIDGE, "up")
-            _ip("-n", str(node), "addr", "add", f"{self.host(node)}/24", "dev", "eth0")
+            _ip("-n", str(node), "addr", "add", *self._on("eth0", self.host(node)))
             _ip("-n", str(node), "link", "set", "eth0", "up")
             _ip("-n", str(node), "link", "set", "lo", "up")
+
+    def _on(self, device: str, host: str) -> list[str]:
+        """Return the words for `ip addr`. Duplicate address detection would delay the use of an IPv6 address."""
+        return [f"{host}/64", "dev", device, "nodad"] if self._is_ipv6 else [f"{host}/24", "dev", device]
 
     def host(self, node: NodeId) -> str:
         """Return the address of a node."""
@@ -71,9 +78,9 @@ class Network:
 
     def change_address(self, node: NodeId) -> None:
         """Move a node to the next free address."""
-        _ip("-n", str(node), "addr", "del", f"{self.host(node)}/24", "dev", "eth0")
+        _ip("-n", str(node), "addr", "del", *self._on("eth0", self.host(node)))
         self._hosts[node] = next(host for host in self._pool if host not in self._hosts.values())
-        _ip("-n", str(node), "addr", "add", f"{self.host(node)}/24", "dev", "eth0")
+        _ip("-n", str(node), "addr", "add", *self._on("eth0", self.host(node)))
 
     def command(self, node: NodeId) -> list[str]:
         """Return a command prefix that runs a command in the namespace of a node."""
@@ -90,15 +97,15 @@ class Network:
     def drop_outbound(self, node: NodeId) -> None:
         """Drop all packets that a node sends. It still receives packets."""
         for other in self._others(node):
-            _ip("-n", str(node), "route", "add", "blackhole", f"{other}/32")
+            _ip("-n", str(node), "route", "add", "blackhole", other)
 
     def restore_outbound(self, node: NodeId) -> None:
         """Undo `drop_outbound`."""
         for other in self._others(node):
-            _ip("-n", str(node), "route", "del", "blackhole", f"{other}/32")
+            _ip("-n", str(node), "route", "del", "blackhole", other)
 
     def _others(self, node: NodeId) -> list[str]:
-        return [HUB, *(self.host(other) for other in self._numbers if other != node)]
+        return [self._hub, *(self.host(other) for other in self._numbers if other != node)]
 
 
 def on_hosts(shape: Topology, host: Callable[[NodeId], str]) -> Topology:

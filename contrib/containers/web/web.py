@@ -5,6 +5,7 @@ It is an ordinary Redis client, and finds the gateway in REDIS_URL.
 
 import os
 import signal
+import socket
 import sys
 import time
 from datetime import UTC, datetime
@@ -30,6 +31,11 @@ class Visit(BaseHTTPRequestHandler):
         self.wfile.write(f"{text}\n".encode())
 
 
+class Server(ThreadingHTTPServer):
+    # A pod may have only IPv6. On Linux, an IPv6 socket also accepts IPv4.
+    address_family = socket.AF_INET6 if socket.has_dualstack_ipv6() else socket.AF_INET
+
+
 # Process 1 of a container ignores a signal that it does not handle.
 signal.signal(signal.SIGTERM, lambda *_: sys.exit())
 # Unlike an increment, this write is safe to repeat.
@@ -41,4 +47,4 @@ while True:
         print(f"waiting for the store: {error}", flush=True)
         time.sleep(1)
 print("serving on port 8000", flush=True)
-ThreadingHTTPServer(("", 8000), Visit).serve_forever()
+Server(("", 8000), Visit).serve_forever()
