@@ -34,7 +34,8 @@ def add_commands(commands: Commands) -> None:
         "--password-file",
         type=Path,
         metavar="FILE",
-        help="the password that clients must send with AUTH; required at a non-loopback address",
+        help="the password that clients must send with AUTH; a port needs one unless it is on loopback and the store "
+        "has no TLS",
     )
     command.add_argument("--listen-cert", type=Path, metavar="FILE", help="PEM certificate for TLS with Redis clients")
     command.add_argument("--listen-key", type=Path, metavar="FILE", help="PEM file with that certificate's private key")

@@ -10,16 +10,18 @@ from pathlib import Path
 
 import attrs
 
+from madkv.client.certificates import default_tls_files
 from madkv.errors import InvalidArgument, shown
 from madkv.gateway.limits import TIMEOUT_SECONDS_MAX, TIMEOUT_SECONDS_MIN
 from madkv.gateway.resp import UNAUTHENTICATED_WORD_BYTES_MAX
 from madkv.host.local_addresses import resolve
 from madkv.host.small_files import refuse_zeroed
 from madkv.limits import KEY_BYTES_MAX
-from madkv.model.addresses import Address, parse_address
+from madkv.model.addresses import Address, parse_address, show_address
 from madkv.model.settings import about
 from madkv.monitor.option import LOOPBACK, parse_http
 from madkv.node.late_network import why_unavailable
+from madkv.tls import tls_files
 
 
 @attrs.frozen
@@ -63,6 +65,12 @@ def options_of(given: argparse.Namespace) -> Options:
                 f"other machines can reach {given.listen}, so it needs --listen-cert and --listen-key, or --insecure "
                 "to send the password and all data in the clear"
             )
+    has_certificate = tls_files(None, None, None, os.environ) or default_tls_files(given.server, given.managers)
+    if has_certificate and password is None and not isinstance(listen, Path):
+        raise InvalidArgument(
+            f"every user of this machine can reach {show_address(listen)}, and would get the rights of the gateway's "
+            "certificate: give --password-file, or the path of a Unix socket as --listen"
+        )
     files = None if given.listen_cert is None else (given.listen_cert, given.listen_key)
     return Options(prefixes, listen, password, files, http, given.timeout)
 

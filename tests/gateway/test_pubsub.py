@@ -149,11 +149,13 @@ def test_messages_need_the_rights_to_the_first_prefix(tmp_path):
     with StoreProcess(tmp_path / "store", "--secure") as store:
         invitation = madkv("invite", "web", "--write", "web/own/", "--dir", tmp_path / "store")
         assert madkv(*invitation.stdout.split()[1:], "--dir", tmp_path / "web").returncode == 0
-        given = "--prefix=web/", *words(files(tmp_path / "web", "client"))
+        (tmp_path / "password").write_text("open sesame")
+        given = "--prefix=web/", "--password-file", tmp_path / "password", *words(files(tmp_path / "web", "client"))
         with (
             running_gateway(store.address, tmp_path / "log", *given, program=patient()) as gateway,
             RespClient(gateway.port) as call,
         ):
+            assert call("auth", "open sesame") == "OK"
             for command in ["subscribe", "c"], ["publish", "c", 1], ["psubscribe", "*"], ["set", "k", 1]:
                 assert call(*command).text.startswith("NOPERM")
     log = (tmp_path / "log").read_text()

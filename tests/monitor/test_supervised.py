@@ -64,10 +64,12 @@ def test_expired_certificates_fail_readiness_until_their_files_are_renewed(tmp_p
     machine = "madkv://server/s0.0", "madkv://manager/m.0"
     issue("pod", 365, *machine)
     issue("listen", 365, "urn:gateway")
-    issue("client", 365, "madkv://client/client")
+    issue("client", 365, "madkv://operator/gateway")  # A program would need rights before the gateway starts.
+    (password := tmp_path / "password").write_text("open sesame")
     start = "start", address, "--dir", tmp_path / "data", "--http", http, *certificates.words("pod")
     gateway = "gateway", "--prefix=a/", "--listen=0", "--address", address, "--http", gateway_http
     listen = "--listen-cert", directory / "listen.pem", "--listen-key", directory / "listen.key"
+    listen += "--password-file", password
     with (
         Process([*madkv, *start]) as store,
         Process([*madkv, *gateway, *listen, *certificates.words("client")]) as proxy,
