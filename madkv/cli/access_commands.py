@@ -44,7 +44,7 @@ def _allow(commands: Commands) -> argparse.ArgumentParser:
         "allow",
         "operate.security.access:allow",
         "replace the rights of a program, also while it runs",
-        "A change closes its sessions, and its clients open new ones.",
+        "A change closes its sessions, and its clients open new ones. A declared program is refused.",
     )
     add_prefixes(command)
     command.add_argument(
@@ -110,7 +110,9 @@ def _access(commands: Commands) -> argparse.ArgumentParser:
         help="permanently refuse programs that are not in the rights table; every connected program must be in it, "
         "and its certificate is recorded",
     )
-    either.add_argument("--load", type=Path, metavar="FILE", help="restore the rights from a saved output of --json")
+    either.add_argument(
+        "--load", type=Path, metavar="FILE", help="restore the prefixes from an output of --json, but no certificates"
+    )
     either.add_argument(
         "--prune",
         nargs="*",

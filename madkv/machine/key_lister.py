@@ -17,7 +17,6 @@ from twisted.logger import Logger
 
 from madkv.errors import MadKVError, Rejected, Unauthorized
 from madkv.model.rights import Table
-from madkv.operate.security.access import describe
 from madkv.operate.security.declare import declare, difference
 from madkv.operate.security.rights import WAIT_SECONDS_MAX, admit
 from madkv.pki import unlisted_keys
@@ -76,26 +75,25 @@ class KeyLister(Service):
             for path in unlisted_keys.paths(self._root / DIRECTORY):
                 if self.running:
                     await deferToThreadPool(self._reactor, self._reactor.getThreadPool(), self._list, path)
-            while self.running and self._undeclared:
-                what = f"program {self._undeclared[0].name}"
-                await self._declare(self._undeclared[0])
-                del self._undeclared[0]
+            for program in list(self._undeclared):
+                what = f"program {program.name}"
+                if self.running and await self._declare(program):
+                    self._undeclared.remove(program)
             self._failures.recovered()
         except (MadKVError, OSError) as error:
             self._failures.emit(None, f"cannot list {what} yet: {error}")
         if self.running:
             self._next = self._reactor.callLater(POLL_SECONDS, lambda: Deferred.fromCoroutine(self.list_keys()))
 
-    async def _declare(self, program: Declaration) -> None:
+    async def _declare(self, program: Declaration) -> bool:
+        """Return False if the declaration still waits for the other machines."""
         pool = self._reactor.getThreadPool()
         try:
             row = await deferToThreadPool(self._reactor, pool, declare, self._root, program, WAIT_SECONDS_MAX)
         except Unauthorized as refusal:
             self.log.warn("--program {name} has no effect: {why}", name=program.name, why=str(refusal))
-            return
-        if (row.read, row.write) != (program.rights.read, program.rights.write):
-            line = "{rights}, unlike its --program: only `madkv allow` changes the rights of an existing program"
-            self.log.warn(line, rights=describe(program.name, row))
+            return True
+        return row.is_equivalent(program.rights)
 
     def _list(self, path: Path) -> None:
         try:

@@ -277,9 +277,9 @@ def options_of(directory: Path, name: str) -> list[str]:
     return words(files(directory, name))
 
 
-def environment(directory: Path) -> dict[str, str]:
-    """Return the environment variables that point recipes and clients to the certificates in a directory."""
-    these = files(directory.absolute(), DEFAULT_CLIENT)
+def environment(directory: Path, name: str = OPERATOR) -> dict[str, str]:
+    """Return the environment variables that point recipes to a directory, and clients to the certificate `name`."""
+    these = files(directory.absolute(), name)
     paths = (these.ca, these.certificate, these.key)
     return {VARIABLE: str(directory.absolute()), **dict(zip(VARIABLES, paths, strict=True))}
 

@@ -32,9 +32,9 @@ def client(address: str, directory: Path, name: str = "client") -> BlockingClien
     return BlockingClient(address, tls=files(directory, name))
 
 
-def assert_shut_out(address: str, directory: Path, why: str) -> None:
+def assert_shut_out(address: str, directory: Path, why: str, key: str = "web/a") -> None:
     with client(address, directory) as program, pytest.raises(Denied, match=why):
-        program.get("web/a")
+        program.get(key)
 
 
 def table_of(root: Path) -> Table:

@@ -73,28 +73,34 @@ def test_rights_change_on_an_open_connection(store: StoreProcess, root: Path, tm
 
 @pytest.mark.gate
 def test_certificates_from_the_ca_of_a_store(store: StoreProcess, root: Path, tmp_path: Path) -> None:
-    succeed("certificates", "--ca", root / "tls", "--clients", "job", "--dir", tmp_path / "listed")
-    with client(store.address, tmp_path / "listed", "job") as job:
+    succeed("allow", "job", "--write", "job", "--dir", root)
+    succeed("certificates", "--ca", root / "tls", "--program", "job", "--dir", tmp_path / "listed")
+    with client(store.address, tmp_path / "listed") as job:
         job.put("job", "1")
     shutil.copytree(root / "tls", tmp_path / "copy")
-    succeed("certificates", "--ca", tmp_path / "copy", "--dir", tmp_path / "other")
+    succeed("certificates", "--ca", tmp_path / "copy", "--program", "client", "--dir", tmp_path / "other")
+    succeed("certificates", "--ca", tmp_path / "copy", "--clients", "", "--dir", tmp_path / "ops")
     assert_shut_out(store.address, tmp_path / "other", "has no rights")
-    operator = "--address", store.address, *options_of(tmp_path / "other", "operator")
+    operator = "--address", store.address, *options_of(tmp_path / "ops", "operator")
     succeed("allow", "client", "--read", "job", "--cert", tmp_path / "other" / "client.pem", *operator)
     with client(store.address, tmp_path / "other") as program:
         assert program.get("job") == b"1"
 
 
-def test_a_restored_store_keeps_its_programs(store: StoreProcess, root: Path, tmp_path: Path) -> None:
+def test_a_store_restored_with_the_old_ca_admits_only_the_certificates_that_are_named(
+    store: StoreProcess, root: Path, tmp_path: Path
+) -> None:
     kept = enrol(root, tmp_path / "kept", "kept", "--write", "kept/")
-    gone = enrol(root, tmp_path / "gone", "gone")
+    gone = enrol(root, tmp_path / "gone", "gone", "--read=")
+    later = enrol(root, tmp_path / "later", "later", "--read=")
     with client(store.address, kept) as program:
         program.put("kept/a", "1")
     succeed("revoke", "gone", "--dir", root)
-    succeed("certificates", "--ca", root / "tls", "--dir", tmp_path / "former")
+    succeed("certificates", "--ca", root / "tls", "--clients", "", "--dir", tmp_path / "former")
     succeed("new-ca", "--dir", root)  # Programs now depend on the link from the first CA.
     succeed("backup", tmp_path / "backup", "--dir", root)
     (tmp_path / "rights.json").write_text(succeed("access", "--json", "--dir", root))
+    succeed("revoke", "later", "--dir", root)
     (new := tmp_path / "new" / "tls").mkdir(parents=True, mode=0o700)
     for name in ("ca.pem", "ca.key", "machines.json"):
         shutil.copy(root / "tls" / name, new)
@@ -103,8 +109,10 @@ def test_a_restored_store_keeps_its_programs(store: StoreProcess, root: Path, tm
         succeed("restore", tmp_path / "backup", "--dir", new.parent)
         assert_shut_out(restored.address, gone, "has no rights")
         done = madkv("access", "--load", tmp_path / "rights.json", "--dir", new.parent)
-        assert (done.returncode, done.stderr) == (0, "")
+        assert done.returncode == 0 and "`madkv allow kept --cert FILE`" in done.stderr
         assert_shut_out(restored.address, gone, "was revoked")
+        assert_shut_out(restored.address, later, "is not listed")
+        succeed("allow", "kept", "--cert", kept / "client.pem", "--dir", new.parent)
         assert_shut_out(restored.address, kept, "web/a")
         former = "--address", restored.address, *options_of(tmp_path / "former", "operator")
         assert madkv("access", *former).returncode == 2
@@ -112,7 +120,7 @@ def test_a_restored_store_keeps_its_programs(store: StoreProcess, root: Path, tm
             assert program.get("kept/a") == b"1"
 
 
-def test_a_store_that_has_lost_its_cas_says_so(tmp_path: Path) -> None:
+def test_a_store_that_has_lost_its_cas_shows_the_one_in_use(tmp_path: Path) -> None:
     root, saved = tmp_path / "store", tmp_path / "rights.json"
     with StoreProcess(root, "--secure"):
         succeed("new-ca", "--dir", root)
@@ -120,14 +128,14 @@ def test_a_store_that_has_lost_its_cas_says_so(tmp_path: Path) -> None:
     shutil.rmtree(root / "tls")
     with StoreProcess(root, "--secure"):
         done = madkv("access", "--load", saved, "--dir", root)
-    assert "lacks 2 of the saved store's 2 CAs" in done.stderr
     assert f"newest CA: {hash_of(Authority(root / 'tls').key).hex()}" in done.stdout
 
 
 def test_an_invitation_for_a_stopped_store_works_although_it_is_closed(tmp_path: Path) -> None:
     root = tmp_path / "store"
     with StoreProcess(root, "--secure"):
-        pass
+        succeed("allow", "web", "--read", "a", "--dir", root)
+    assert "new has no rights yet" in madkv_refusal(1, "invite", "new", "--dir", root)
     secret = invitation(root, "web")[-2:]
     with StoreProcess(root) as store:
         succeed("certificates", "--join", store.address, *secret, "--dir", tmp_path / "web")
@@ -185,7 +193,11 @@ def test_separate_nodes_know_programs_by_name(tmp_path: Path) -> None:
         cluster.wait_until_serving()
         operator = "--address", cluster.address, *options_of(cluster.certificates, "operator")
         with client(cluster.address, cluster.certificates) as program:
+            assert_shut_out(cluster.address, cluster.certificates, "has no rights in this store: `madkv allow`")
+            succeed("allow", "client", "--write", "", *operator)
+            (saved := tmp_path / "rights.json").write_text(succeed("access", "--json", *operator))
             succeed("revoke", "client", *operator)
+            assert "only by name" in madkv_refusal(1, "access", "--load", saved, *operator)
             assert_shut_out(cluster.address, cluster.certificates, "was revoked")
             succeed("allow", "client", "--read", "", *operator)
             assert list(program.pairs()) == []
@@ -204,7 +216,7 @@ def test_separate_nodes_know_programs_by_name(tmp_path: Path) -> None:
 def test_forcing_a_new_cluster_keeps_a_revocation_that_only_the_server_has(tmp_path: Path) -> None:
     root, manager, earlier = tmp_path / "store", tmp_path / "store" / "m.0", tmp_path / "earlier"
     with StoreProcess(root, "--secure"):
-        web = enrol(root, tmp_path / "web", "web")
+        web = enrol(root, tmp_path / "web", "web", "--read=")
     copy_directory(manager, earlier)
     with StoreProcess(root) as store:
         succeed("revoke", "web", "--dir", root)

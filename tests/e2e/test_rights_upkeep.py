@@ -86,11 +86,11 @@ def test_one_key_is_revoked_and_the_others_keep_working(store: StoreProcess, roo
 
 @pytest.mark.gate
 def test_a_deleted_row_revives_no_key_and_no_invitation(store: StoreProcess, root: Path, tmp_path: Path) -> None:
-    old, unused = enrol(root, tmp_path / "old", "preview"), invitation(root, "preview")
+    old, unused = enrol(root, tmp_path / "old", "preview", "--write=web/"), invitation(root, "preview")
     for name in ("preview", "kept"):
-        other = invitation(root, name)
+        other = invitation(root, name, "--write=web/")
         succeed("revoke", name, "--dir", root)
-    bystander = invitation(root, "bystander")
+    bystander = invitation(root, "bystander", "--read=")
     succeed("access", "--prune", "preview", "--dir", root)
     assert table_of(root).revoked == ["kept"]
     succeed("access", "--prune", "--dir", root)
@@ -103,19 +103,17 @@ def test_a_deleted_row_revives_no_key_and_no_invitation(store: StoreProcess, roo
 
 
 @pytest.mark.gate
-def test_an_invitation_warns_if_it_changes_rights(store: StoreProcess, root: Path) -> None:
+def test_an_invitation_does_not_change_the_rights_of_running_programs(store: StoreProcess, root: Path) -> None:
     for words in (("--write", "web/"), ("--write", "web/"), ()):
-        assert "warning" not in madkv("invite", "team", *words, "--dir", root).stderr
-    done = madkv("invite", "team", "--write", "shop/", "--dir", root)
-    assert done.returncode == 0 and done.stderr.startswith("warning")
-    assert "Before: team may write web/. Now: team may write shop/." in done.stderr
-    assert "`madkv allow team` and its former --read and --write" in done.stderr, "without them, it is refused"
+        assert "team may write web/" in madkv("invite", "team", *words, "--dir", root).stderr
+    assert "`madkv allow`" in madkv_refusal(1, "invite", "team", "--write", "shop/", "--dir", root)
+    assert table_of(root).programs["team"].write == (b"web/",)
 
 
 def test_a_programs_certificate_comes_without_operator_keys(store: StoreProcess, root: Path, tmp_path: Path) -> None:
     succeed("allow", "job", "--write", "job/", "--dir", root)
     issue = "certificates", "--ca", root / "tls", "--dir"
-    assert "also has the keys of an operator" in madkv(*issue, tmp_path / "all", "--clients", "job").stderr
+    assert "keys of an operator" in madkv_refusal(1, *issue, tmp_path / "all", "--clients", "job")
     done = madkv(*issue, tmp_path / "job", "--program", "job")
     assert (done.returncode, done.stderr) == (0, "job may write job/\n")
     assert {each.name for each in (tmp_path / "job").iterdir()} == {"ca.pem", "client.pem", "client.key"}
@@ -127,7 +125,7 @@ def test_a_programs_certificate_comes_without_operator_keys(store: StoreProcess,
 
 
 def test_other_tls_clients_work_after_a_new_ca(store: StoreProcess, root: Path, tmp_path: Path) -> None:
-    refreshed, early = enrol(root, tmp_path / "refreshed", "amp"), invitation(root, "amp")
+    refreshed, early = enrol(root, tmp_path / "refreshed", "amp", "--write="), invitation(root, "amp")
     succeed("new-ca", "--dir", root)
     enrol(root, tmp_path / "invited", "amp")
     succeed(*early, "--dir", tmp_path / "early")
@@ -149,11 +147,12 @@ def test_certificates_from_a_stopped_store_work_once_it_serves(tmp_path: Path) -
         for name in ("gone", "limited", "since"):
             succeed("allow", name, "--read", "", "--dir", root)
             succeed("revoke", name, "--dir", root)
-        for name in ("limited", "since"):
+        for name in ("new", "limited", "since"):
             succeed("allow", name, "--write", "job/", "--dir", root)
     for name in ("new", "limited", "since"):
         succeed(*issue, name, "--dir", tmp_path / name)
     assert "gone was revoked" in madkv_refusal(1, *issue, "gone", "--dir", tmp_path / "gone")
+    assert "unknown has no rights yet" in madkv_refusal(1, *issue, "unknown", "--dir", tmp_path / "gone")
     assert not (tmp_path / "gone").exists()
     # As if the other machines had revoked the program while this one was off.
     unlisted_keys.add(root / "tls", "since", identity_in(tmp_path / "since" / "client.pem").key, 0)
@@ -206,9 +205,9 @@ def test_revoked_rows_are_not_pruned_while_a_machine_cannot_void_its_invitations
             second.wait_for("serving on")  # The table lists a machine before it has set up its data directory.
             await_machines(root, 3)
             succeed("new-ca", "--dir", root)
-            done = madkv(*invitation(other, "late"), "--dir", tmp_path / "late")
+            done = madkv(*invitation(other, "late", "--read="), "--dir", tmp_path / "late")
             assert done.returncode == 0 and "gave no self-signed certificate" in done.stderr, done
-            unused = invitation(other, "web")
+            unused = invitation(other, "web", "--read=")
             succeed("revoke", "web", "--dir", root)
             assert "runs an older version" in madkv_refusal(1, "access", "--prune", "--dir", root)
             third.stop()
@@ -219,5 +218,5 @@ def test_revoked_rows_are_not_pruned_while_a_machine_cannot_void_its_invitations
             assert "web" in table_of(root).revoked
         with StoreProcess(other):
             succeed("access", "--prune", "--dir", root)
-            invitation(root, "web")
+            invitation(root, "web", "--read=")
             assert "is void" in madkv_refusal(1, *unused, "--dir", tmp_path / "web")

@@ -13,12 +13,15 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
+import attrs
 import pytest
 from cryptography import x509
 
 from madkv.client.blocking import BlockingClient
 from madkv.model.addresses import parse_address
 from madkv.model.roles import OPERATOR, name_of
+from madkv.operate.admin_client import AdminClient
+from madkv.operate.security import rights
 from madkv.pki import authority
 from madkv.pki.authority import Authority, CertificatesError
 from madkv.tls import VARIABLES
@@ -52,6 +55,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         with BlockingClient(managers=cluster.address) as client:
             for key, value in PAIRS.items():
                 client.put(key, value)
+        # As in a store that got TLS later, `client` may use all keys without a row.
+        rights.change(AdminClient(cluster.address), lambda table: attrs.evolve(table, is_closed=False))
         cluster.wait_until_caught_up(*cluster.shape.nodes())
         yield cluster
 
@@ -88,6 +93,7 @@ def test_a_backup_is_restored_into_another_tls_cluster(cluster: Cluster, file: P
     done = madkv(cluster, "restore", str(file))
     assert done.returncode == 2 and "the cluster is not empty" in done.stderr
     with Cluster.local(tmp_path / "other", 1, None, tls=True) as other:
+        assert madkv(other, "allow", "client", "--write", "").returncode == 0
         done = madkv(other, "restore", str(file), certified_as="client")
         assert (done.returncode, done.stdout.startswith("restored 200 pairs, ")) == (0, True), done
         with BlockingClient(managers=other.address) as client:

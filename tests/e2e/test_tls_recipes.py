@@ -54,7 +54,7 @@ def test_the_recipes_start_operate_and_remove_a_tls_cluster(tmp_path: Path) -> N
     try:
         assert up.returncode == 0, up.stderr
         address = json.loads((root / STATE).read_text())["shape"]["managers"][0]
-        files = " ".join(authority.options_of(root / "tls", "client"))
+        files = " ".join(authority.options_of(root / "tls", "operator"))
         assert f"clients: .venv/bin/madkv shell {files} --managers {address}\n" in up.stdout
         assert str(ask_status(address)).startswith(WITH_PLAIN_NODES), "it speaks with nobody without TLS"
         blind = operate("status", f"managers={address}")
@@ -64,7 +64,7 @@ def test_the_recipes_start_operate_and_remove_a_tls_cluster(tmp_path: Path) -> N
         assert (status.returncode, "unwell" in status.stdout) == (0, False)
         other = operate("up", f"root={root}", "tls=no")
         assert other.returncode == 1 and "managers=1 tls=yes, which cannot change to tls=no" in other.stderr
-        with line_client(tmp_path, "--managers", address, *authority.options_of(root / "tls", "client")) as client:
+        with line_client(tmp_path, "--managers", address, *authority.options_of(root / "tls", "operator")) as client:
             assert client.wait() == 0
             assert client.lines["stdout"] == ["GET key null"]
         for words in (["kill-node", "s0.0"], ["start-node", "s0.0"]):
@@ -78,7 +78,7 @@ def test_the_recipes_start_operate_and_remove_a_tls_cluster(tmp_path: Path) -> N
 @pytest.mark.gate
 def test_a_cluster_restores_the_tls_environment(tmp_path: Path) -> None:
     with Cluster.local(tmp_path / "cluster", 1, None, tls=True) as cluster:
-        assert os.environ["MADKV_TLS_CERT"] == str(cluster.certificates / "client.pem")
+        assert os.environ["MADKV_TLS_CERT"] == str(cluster.certificates / "operator.pem")
         assert all(cluster.statuses().values())
     assert not any(name.startswith("MADKV_TLS") for name in os.environ)
 

@@ -7,6 +7,7 @@ import socket
 import ssl
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,9 @@ from madkv.errors import MadKVError, Rejected, TLSError
 from madkv.limits import TLS_UNVERIFIED_MAX
 from madkv.local.cluster import twistd
 from madkv.model.addresses import Address, parse_address
+from madkv.model.rights import Row
+from madkv.operate.admin_client import AdminClient
+from madkv.operate.security import rights
 from madkv.tls import TLSFiles
 from madkv.wire import codec
 from madkv.wire.boxes import field
@@ -366,6 +370,7 @@ def test_a_manager_rejects_a_node_that_impersonates_another(cluster: Cluster) ->
         + codec.integer(b"rf", 3)
         + field(b"has_vote", b"False")
     )
+    rights.change(AdminClient(cluster.address, cluster.operator), partial(rights.allowed, "client", Row((b"",)), []))
     for name, shown in (("s0.1", "server s0.1"), ("client", "client client")):
         with (
             connected(theirs(cluster, name), cluster.shape.managers[0]) as connection,

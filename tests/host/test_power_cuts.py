@@ -57,7 +57,9 @@ def test_fetched_certificates_are_synced(unsynced, tmp_path):
     secret = tmp_path / "secret"
     secret.write_text(os.urandom(32).hex())
     with StoreProcess(tmp_path / "store", "--new", "--secure", f"--program=job,read=,secret-file={secret}") as store:
-        invitation = re.findall(r"--secret (\S+)", madkv("invite", "web", "--dir", tmp_path / "store").stdout)[0]
+        invitation = re.findall(
+            r"--secret (\S+)", madkv("invite", "web", "--write=", "--dir", tmp_path / "store").stdout
+        )[0]
         for name, option in ("web", f"--secret={invitation}"), ("job", f"--secret-file={secret}"):
             assert cli.main(["certificates", f"--dir={tmp_path / name}", f"--join={store.address}", option]) == 0
             assert unsynced(tmp_path / name) == []

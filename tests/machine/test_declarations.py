@@ -8,9 +8,11 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from madkv.errors import InvalidArgument, Rejected
+from madkv.model.node_id import parse_node
 from madkv.model.rights import Row, Table
-from madkv.operate.security import rights, rights_file
-from madkv.operate.security.declare import declared, refusal
+from madkv.model.status import Status
+from madkv.operate.security import declare, rights, rights_file
+from madkv.operate.security.declare import declared, difference, is_reported_by_all, refusal
 from madkv.operate.security.prune import pruned
 from madkv.pki.declarations import MACHINE, PROGRAM, ProgramSecret, read_declarations, read_secret
 
@@ -93,11 +95,44 @@ def test_a_wrong_declaration_is_refused(tmp_path: Path, monkeypatch: pytest.Monk
         read_declarations(options.split(), Path("store"))
 
 
-def test_a_declaration_creates_a_missing_row_and_keeps_the_rights_of_an_existing_one() -> None:
+def test_the_first_declaration_sets_the_rights_and_keeps_the_keys_of_an_invited_program() -> None:
     assert WITH_WEB.programs == {"web": Row(write=(b"web/",), keys=frozenset([KEY]))}
-    invited = declared("web", WIDER, KEY, rights.allowed("web", WEB, [OTHER_KEY], CLOSED))
+    invited = declared("web", WEB, KEY, rights.allowed("web", WIDER, [OTHER_KEY], CLOSED))
     assert invited.programs == {"web": Row(write=(b"web/",), keys=frozenset([KEY, OTHER_KEY]))}
     assert refusal("web", KEY, WITH_WEB) == refusal("web", KEY, invited) == ""
+
+
+@pytest.mark.parametrize("narrower", [Row(write=(b"web/a/",)), Row(read=(b"web/",))])
+def test_a_narrower_declaration_applies_at_once_and_the_old_one_does_not_undo_it(narrower: Row) -> None:
+    table = declared("web", narrower, KEY, WITH_WEB)
+    assert table.programs["web"] == Row(narrower.read, narrower.write, frozenset([KEY]))
+    assert declared("web", WEB, KEY, table) == table
+    assert declared("web", narrower, OTHER_KEY, WITH_WEB) == WITH_WEB
+
+
+@pytest.mark.parametrize("other", [WIDER, Row(write=(b"shop/",)), Row((b"config/",), (b"web/a/",))])
+def test_a_declaration_that_adds_rights_applies_once_all_machines_agree(other: Row) -> None:
+    assert declared("web", other, KEY, WITH_WEB) == WITH_WEB
+    agreed = declared("web", other, KEY, WITH_WEB, is_agreed=True)
+    assert agreed.programs["web"] == Row(other.read, other.write, frozenset([KEY]))
+    revoked = rights.revoked("web", WITH_WEB)
+    assert declared("web", other, KEY, revoked, is_agreed=True) == revoked
+
+
+def test_machines_agree_only_if_all_respond_and_declare_the_same(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    (tmp_path / "a").write_text(SECRET)
+    options = (f"web,write={prefix},secret-file={tmp_path}/a" for prefix in ("web/", "shop/", ""))
+    programs = [read_declarations([each], None)[0] for each in options]
+    table = declared("web", WEB, programs[0].secret.key_hash, CLOSED)
+    in_force, line, other = (difference(each, table) for each in programs)
+    assert in_force == "" and "shop/" not in line
+    monkeypatch.setattr(declare, "machines_in", lambda statuses: {"m.0": "", "m.1": ""})
+
+    def agrees_with(second: Status | None) -> bool:
+        return is_reported_by_all(line, {parse_node("m.0"): {"declarations": [line]}, parse_node("m.1"): second})
+
+    assert agrees_with({"declarations": [line]})
+    assert not any(map(agrees_with, (None, {}, {"declarations": [other]})))
 
 
 def test_no_declaration_undoes_a_revocation() -> None:
@@ -132,9 +167,13 @@ def test_declarations_are_encoded_as_ordinary_rows_without_rights() -> None:
 def test_loading_saved_rights_restores_revocations_and_keeps_later_declarations(tmp_path: Path) -> None:
     def loaded(saved: Table, table: Table) -> Table:
         (tmp_path / "rights.json").write_text(json.dumps(rights_file.to_json(saved, [])))
-        return rights_file.merged(rights_file.read(tmp_path / "rights.json")[0], table)
+        return rights_file.merged(rights_file.read(tmp_path / "rights.json"), table)
 
     revoked, earlier = rights.revoked("web", WITH_WEB), rights.allowed("web", WEB, [], CLOSED)
     assert loaded(revoked, WITH_WEB) == loaded(revoked, CLOSED) == loaded(WITH_WEB, revoked) == revoked
     assert loaded(earlier, WITH_WEB) == WITH_WEB
     assert loaded(earlier, revoked) == revoked
+    assert loaded(declared("web", WIDER, KEY, CLOSED), WITH_WEB) == WITH_WEB
+    assert declared("web", WEB, KEY, loaded(WITH_WEB, CLOSED)) == WITH_WEB
+    without_key = rights.without_keys("web", [KEY], WITH_WEB)
+    assert loaded(without_key, WITH_WEB) == loaded(without_key, CLOSED) == without_key

@@ -54,7 +54,7 @@ class Store(NumberedMachines):
         return words[words.index("--join") :]
 
     def enrol(self, at: int, name: str) -> TLSFiles:
-        assert madkv("certificates", *self.invitation(at, name), "--dir", self.root / name).returncode == 0
+        assert madkv("certificates", *self.invitation(at, name, "--write="), "--dir", self.root / name).returncode == 0
         return files(self.root / name, "client")
 
     def start_three(self, *words: str) -> None:
@@ -124,7 +124,7 @@ def test_a_removed_leader_that_ran_the_command_is_shut_out(store: Store) -> None
     web, first = store.enrol(0, "web"), store.addresses[0]
     assert not [output for output in map(store.output, range(3)) if "refused a connection" in output]
     assert all((store.tls_of(number) / SPARE_FILE).stat().st_size == SPARE_BYTES for number in range(3))
-    pending = store.invitation(1, "late")
+    pending = store.invitation(1, "late", "--write=")
     with load(store.client(web, 0, 1, 2)):
         said = store.run(0, "remove", first)
         assert f"{first} is removed" in said and "this command no longer counts" in said
@@ -238,7 +238,7 @@ def test_a_shared_secret_is_replaced_without_downtime(store: Store) -> None:
         store.serve(2, "--secret-file", str(new))
 
 
-def test_a_restored_store_keeps_its_programs_and_its_earlier_cas_stay_void(store: Store) -> None:
+def test_a_store_with_an_earlier_ones_ca_can_admit_its_programs_and_its_earlier_cas_stay_void(store: Store) -> None:
     store.serve(0, "--secure")
     web, stolen = store.enrol(0, "web"), copytree(store.tls_of(0), store.root / "stolen")
     store.run(0, "new-ca")
@@ -247,6 +247,7 @@ def test_a_restored_store_keeps_its_programs_and_its_earlier_cas_stay_void(store
     copytree(store.tls_of(0), store.tls_of(1), ignore=ignore_patterns("client.*", "invitations"))
     store.serve(1)
     store.run(1, "access", "--load", saved)
+    store.run(1, "allow", "web", "--cert", web.certificate)
     store.join(2, at=1)
     second = store.addresses[2]
     wait_until(lambda: responds(second, web))

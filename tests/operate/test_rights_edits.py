@@ -15,9 +15,11 @@ from madkv.cli import main
 from madkv.errors import InvalidArgument, Rejected
 from madkv.levels import LATEST
 from madkv.manager.placement import ClusterFSM
+from madkv.manager.rights_keeper import RightsKeeper
 from madkv.model.rights import OPEN, Row, Table
 from madkv.operate.security import access, invite, rights, rights_file
 from madkv.operate.security.access import _closed, _lines
+from madkv.operate.security.declare import declared
 from madkv.operate.security.prune import pruned
 from madkv.operate.security.rights import _redeemed, allowed, revoked, without_keys
 from madkv.pki import authority
@@ -58,14 +60,19 @@ def test_a_further_invitation_does_not_widen_the_rights():
     for revocations in (0, None):
         after = _redeemed("web", revocations, TWO, CLOSED, is_row_pending=revocations is None)
         assert after.programs["web"] == attrs.evolve(WEB, keys={ONE, TWO})
-    assert _redeemed("new", None, TWO, CLOSED, is_row_pending=True).rights_of_program("new", TWO).is_unlimited
+
+
+@pytest.mark.parametrize("table", [CLOSED, UPGRADED])
+def test_an_invitation_without_prefixes_gives_a_new_program_no_rights(table):
+    with pytest.raises(Rejected, match="new has no rights yet: give --read or --write"):
+        _redeemed("new", None, TWO, table, is_row_pending=True)
 
 
 @pytest.mark.parametrize("name", ["web", "new"])
 def test_closing_voids_invitations_that_predate_the_table(name):
     with pytest.raises(Rejected, match="is for an open store"):
         _redeemed(name, None, TWO, CLOSED)
-    closed_after_use = attrs.evolve(_redeemed(name, None, TWO, UPGRADED), is_closed=True)
+    closed_after_use = attrs.evolve(_redeemed(name, None, TWO, allowed(name, WEB, [], UPGRADED)), is_closed=True)
     assert _redeemed(name, None, TWO, closed_after_use) == closed_after_use, "the response may have been lost"
 
 
@@ -178,13 +185,28 @@ def saved(table: Table, tmp_path, **changes) -> Table:
     facts = rights_file.to_json(table, [])
     facts["programs"]["web"] |= changes
     (path := tmp_path / "rights.json").write_text(json.dumps(facts))
-    return rights_file.read(path)[0]
+    return rights_file.read(path)
 
 
-def test_a_new_store_takes_the_saved_rows(tmp_path):
-    for table in (CLOSED, UPGRADED):
-        table = revoked("old", allowed("old", WEB, [TWO], allowed("web", Row((b"\0\xc3\xa9", b"\xff")), [], table)))
-        assert rights_file.merged(saved(table, tmp_path), Table(1, is_closed=True, lists_keys=True)) == table
+@pytest.mark.parametrize("lost", [CLOSED, UPGRADED])
+def test_a_new_store_takes_the_saved_prefixes_and_revocations_but_admits_no_saved_key(lost, tmp_path):
+    """Any key may have been revoked after the file was saved."""
+    prefixes = Row((b"\0\xc3\xa9", b"\xff"))
+    lost = revoked("old", allowed("old", WEB, [TWO], allowed("web", prefixes, [], lost)))
+    restored = rights_file.merged(saved(lost, tmp_path), Table(1, is_closed=True, lists_keys=True))
+    assert restored.programs == {"web": prefixes, "old": Row(revocations=1)}
+    assert not counts(restored, ONE) and not counts(restored, ONE, "unknown")
+
+
+def test_loading_keeps_the_keys_that_the_store_has_listed_itself(tmp_path):
+    invited = allowed("web", Row((b"other/",)), [TWO], CLOSED.without(["web"]))
+    assert rights_file.merged(saved(CLOSED, tmp_path), invited).programs["web"] == attrs.evolve(WEB, keys={TWO})
+    assert rights_file.merged(saved(revoked("web", CLOSED), tmp_path), invited).programs["web"] == Row(revocations=1)
+
+
+def test_a_store_that_knows_programs_only_by_name_loads_no_file(tmp_path):
+    with pytest.raises(Rejected, match=r"only by name.*run `madkv allow`"):
+        rights_file.merged(saved(CLOSED, tmp_path), Table(1, is_closed=True))
 
 
 def test_an_old_file_undoes_no_revocation_and_opens_no_store_in_use(tmp_path):
@@ -235,36 +257,62 @@ def test_concurrent_edits_are_both_kept(manager):
     assert (manager.fsm.rights.version, set(manager.fsm.rights.programs)) == (2, {"old", "web"})
 
 
-@pytest.mark.parametrize("command", ["invite web --dir .", "certificates --ca tls --clients job,web --dir new"])
-def test_a_revoked_program_gets_no_rights_by_default(command, manager, monkeypatch, tmp_path, capsys):
+@pytest.fixture
+def machine(manager, monkeypatch, tmp_path):
+    """Commands run in the data directory of a running machine, whose store has the program `web`."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(rights, "admin_client_in", lambda root: WITHOUT_PARTITIONS)
+    monkeypatch.setattr(access, "AdminClient", lambda _: WITHOUT_PARTITIONS)
     monkeypatch.setattr(invite, "_is_running", lambda root: True)
     authority.make(tmp_path / "tls", {"solo": ["127.0.0.1"]}, [], 1, None)
     (tmp_path / ADDRESSES_FILE).write_text("127.0.0.1:1")
-    before, files = rights.commit(None, lambda _: revoked("web", CLOSED)), set(tmp_path.rglob("*"))
+    rights.commit(None, lambda _: CLOSED)
+
+
+@pytest.mark.parametrize(
+    ("command", "why"),
+    [
+        ("invite old --dir .", "old was revoked, and has no rights to keep"),
+        ("certificates --ca tls --program old --dir new", "old was revoked, and has no rights to keep"),
+        ("invite job --dir .", "job has no rights yet: give --read or --write"),
+        ("certificates --ca tls --program job --dir new", "job has no rights yet: give --read or --write"),
+        ("invite web --write shop/ --dir .", "web may write web/ and read config/ already"),
+        ("certificates --ca tls --dir new", "give --program NAME"),
+        ("certificates --ca tls --clients web --dir new", "give --program NAME"),
+        ("allow shop --write= --address 127.0.0.1:1", "shop is declared: change its --program"),
+    ],
+)
+def test_a_command_gives_no_rights_that_were_not_meant(command, why, manager, machine, tmp_path, capsys):
+    rights.commit(None, lambda table: revoked("old", allowed("old", WEB, [], table)))
+    before = rights.commit(None, partial(declared, "shop", Row(write=(b"shop/",)), TWO))
+    files = set(tmp_path.rglob("*"))
     assert main(command.split()) == 1
-    assert "web was revoked, and has no rights to keep" in capsys.readouterr().err
+    assert why in capsys.readouterr().err
     assert (manager.fsm.rights, set(tmp_path.rglob("*"))) == (before, files)
 
 
-def test_reissuing_certificates_widens_no_rights(manager, monkeypatch, tmp_path, capsys):
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(rights, "admin_client_in", lambda root: WITHOUT_PARTITIONS)
-    authority.make(tmp_path / "tls", {"solo": ["127.0.0.1"]}, [], 1, None)
-    (tmp_path / ADDRESSES_FILE).write_text("127.0.0.1:1")
-    before = rights.commit(None, lambda _: CLOSED)
+def test_a_declared_program_can_be_given_rights_once_its_secret_is_void(manager, machine):
+    rights.commit(None, lambda table: revoked("shop", declared("shop", WEB, TWO, table)))
+    assert main(["allow", "shop", "--write", "a/", "--address", "127.0.0.1:1"]) == 0
+    assert manager.fsm.rights.programs["shop"] == Row(write=(b"a/",), revocations=1)
+
+
+def test_reissuing_certificates_widens_no_rights(manager, machine, tmp_path):
+    before = manager.fsm.rights
     documented = re.search(
         "`madkv (certificates --ca .*?)`", (Path(__file__).parents[2] / "docs/operate/security.md").read_text()
     )
     assert main(shlex.split(documented[1].replace("DIR/tls", "tls"))) == 0
     assert manager.fsm.rights == before and len(list(tmp_path.glob("*/operator.pem"))) == 2
-    assert main(["certificates", "--ca", "tls", "--dir", "released"]) == 0
-    assert manager.fsm.rights.rights_of_program("client").is_unlimited
-    assert "--clients ''" in capsys.readouterr().err
-    rights.commit(None, partial(allowed, "client", WEB, []))
-    assert main(["certificates", "--ca", "tls", "--dir", "again"]) == 0
-    assert manager.fsm.rights.programs["client"].write == WEB.write
+    assert main(["certificates", "--ca", "tls", "--program", "web", "--dir", "again"]) == 0
+    assert main(["invite", "web", "--write", "web/", "--read", "config/", "--dir", "."]) == 0
+    assert attrs.evolve(manager.fsm.rights.programs["web"], keys=frozenset()) == WEB
+
+
+@pytest.mark.parametrize("has_own_ca", [True, False])
+def test_a_new_store_with_tls_begins_closed(has_own_ca, manager):
+    first = RightsKeeper(manager.replica, manager.fsm, manager.require_level, True, has_own_ca).initial()
+    assert first == SetRights(Table(1, is_closed=True, lists_keys=has_own_ca))
 
 
 def test_a_table_larger_than_an_amp_value_reaches_groups_and_snapshots(manager):

@@ -131,7 +131,7 @@ def test_clients_of_recipes_get_the_certificates_of_the_directory(checkout: Path
     python.write_text('#!/bin/sh\nprintf "%s|" "${MADKV_TLS_CA-none}" "$MADKV_TLS_CERT" "$MADKV_TLS_KEY"\n')
     shim = f"{checkout}/justmod/python"
     assert call(checkout, shim)[0] == ["none", "", ""]
-    assert call(checkout, shim, MADKV_TLS="/t")[0] == ["/t/ca.pem", "/t/client.pem", "/t/client.key"]
+    assert call(checkout, shim, MADKV_TLS="/t")[0] == ["/t/ca.pem", "/t/operator.pem", "/t/operator.key"]
     assert call(checkout, shim, MADKV_TLS="/t", MADKV_TLS_CA="/x", MADKV_TLS_CERT="/y")[0] == ["/x", "/y", ""]
 
 

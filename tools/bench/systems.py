@@ -66,7 +66,9 @@ def _madkv(
 
 @contextmanager
 def _madkv_with_rights(root: Path) -> Iterator[Deployment]:
-    with Cluster.local(root, partitions=1, rf=3, managers=3, tls=True) as cluster:
+    cluster = Cluster.local(root, partitions=1, rf=3, managers=3, tls=True)
+    cluster.client_certificate = authority.DEFAULT_CLIENT
+    with cluster:
         words = "allow", authority.DEFAULT_CLIENT, "--write", YCSB_PREFIX, "--read", READY.key.decode()
         options = "--managers", cluster.address, *authority.options_of(cluster.certificates, OPERATOR)
         done = subprocess.run([sys.executable, "-m", "madkv.cli", *words, *options], capture_output=True, text=True)

@@ -31,6 +31,8 @@ _ENTER = 'hostname "$0" && cd "$1" && mount --bind hosts /etc/hosts && shift && 
 class Pods(Cluster):
     """Machines are identified by manager ids: `m.1` is kv1. Call `network.enter` first."""
 
+    client_certificate = DEFAULT_CLIENT  # that of a machine
+
     def __init__(self, root: Path) -> None:
         """Create the network, the secret, and this process's certificate and hosts file."""
         addresses = tuple(f"{name}:{PORT}" for name in NAMES)

@@ -8,7 +8,7 @@ from typing import Any
 
 import attrs
 
-from madkv.errors import InvalidArgument
+from madkv.errors import InvalidArgument, Rejected
 from madkv.limits import MIB
 from madkv.model.rights import HASH_BYTES, Row, Table, checked_prefixes
 from madkv.operate.security.rights import check_name
@@ -71,8 +71,8 @@ def _row(fields: Any) -> Row:
     return Row(_prefixes(fields["read"]), _prefixes(fields["write"]), keys, revocations)
 
 
-def read(path: Path) -> tuple[Table, list[str]]:
-    """Return the rows in a file with whether its store was closed, and its CAs. Raises InvalidArgument and OSError."""
+def read(path: Path) -> Table:
+    """Return the rows and declarations in a file, and whether its store was closed. Raises InvalidArgument, OSError."""
     with path.open("rb") as file:
         text = file.read(FILE_BYTES_MAX + 1)
     try:
@@ -82,31 +82,35 @@ def read(path: Path) -> tuple[Table, list[str]]:
             raise ValueError(f"it has more than {VALUES_MAX:,} values")
         facts = _of_type(dict, json.loads(text))
         programs = {check_name(name): _row(row) for name, row in _of_type(dict, facts["programs"]).items()}
-        authorities = [_of_type(str, each) for each in _of_type(list, facts.get("cas", []))]
         declared = {check_name(name): _key(key) for name, key in _of_type(dict, facts.get("declared", {})).items()}
-        return Table(is_closed=_of_type(bool, facts["closed"]), programs=programs, declared=declared), authorities
+        return Table(is_closed=_of_type(bool, facts["closed"]), programs=programs, declared=declared)
     except (ValueError, TypeError, KeyError, RecursionError, InvalidArgument) as error:
         why = f"{error} is missing" if isinstance(error, KeyError) else error
         raise InvalidArgument(f"{path} is not the output of `madkv access --json`: {why}") from None
 
 
 def merged(saved: Table, table: Table) -> Table:
-    """Replace rows by the saved ones, except those that are revoked or have lost keys since. Other rows stay.
+    """Give programs their saved prefixes, and repeat the saved revocations. Raises Rejected.
 
-    A store without rows also takes over whether the saved one was closed. Otherwise that is left to `--close`.
+    No saved key is listed, because it may have been revoked after the copy was made. A program keeps its row if it is
+    revoked, has lost keys since, or follows a declaration. A store never opens, and closes only if it has no rows.
     """
-    programs, declared = dict(table.programs), {**saved.declared, **table.declared}
+    if not table.lists_keys:
+        raise Rejected(
+            "this store knows programs only by name, so the file would also admit those that were revoked after it was "
+            "saved: run `madkv allow` for each program in it that should still have access"
+        )
+    void = {name: key for name, key in saved.declared.items() if not saved.follows_declaration(name)}
+    programs = dict(table.programs)
     for name, row in saved.programs.items():
         current = programs.get(name, Row())
-        if current.is_revoked:
-            # After a recovery, the counts come from two stores, so the later revocation may have the lower count.
+        # After a recovery, the counts come from two stores, so the later revocation may have the lower count.
+        if current.is_revoked or row.revocations < current.revocations:
             continue
-        if row.revocations >= current.revocations:
+        if row.is_revoked:
             programs[name] = row
-            if name in saved.declared:
-                declared[name] = saved.declared[name]
-            elif row.revocations == current.revocations and not row.is_revoked and declared.get(name) in current.keys:
-                # The copy predates the declaration, which lists its key only once.
-                programs[name] = attrs.evolve(row, keys=row.keys | {declared[name]})
-    is_closed = table.is_closed if table.programs else saved.is_closed
-    return attrs.evolve(table, programs=programs, declared=declared, is_closed=is_closed)
+        else:
+            prefixes = current if table.follows_declaration(name) else row
+            programs[name] = Row(prefixes.read, prefixes.write, current.keys.difference(void.values()), row.revocations)
+    is_closed = table.is_closed or (saved.is_closed and not table.programs)
+    return attrs.evolve(table, programs=programs, declared={**void, **table.declared}, is_closed=is_closed)

@@ -9,12 +9,17 @@ MUTATIONS: list[Mutation] = [
     (
         "a revoked key listed again",
         "operate/security/declare.py",
-        [("if name in table.declared or key in table.declared.values():", "if False:")],
+        [
+            (
+                "if name not in table.declared and key not in table.declared.values():\n        table",
+                "if True:\n        table",
+            )
+        ],
     ),
     (
-        "a declaration that replaces rights",
+        "one machine widens a declared program",
         "operate/security/declare.py",
-        [("rights.allowed(name, row, [key], table)", "rights.allowed(name, given, [key], table)")],
+        [("if is_agreed or row.rights.includes(given.rights) else", "if True else")],
     ),
     (
         "a declared row deleted",

@@ -32,7 +32,7 @@ MUTATIONS: list[Mutation] = [
     (
         "an old file undoes a revocation",
         "operate/security/rights_file.py",
-        [("if row.revocations >= current.revocations:", "if True:")],
+        [(" or row.revocations < current.revocations:", ":")],
     ),
     (
         "closing lists a revoked key that is still connected",
@@ -47,7 +47,7 @@ MUTATIONS: list[Mutation] = [
     (
         "a further invitation gives all keys",
         "operate/security/rights.py",
-        [("table.programs.get(name, ALL_KEYS)", "ALL_KEYS")],
+        [("rights = row_to_keep(name, table)", 'rights = Row(write=(b"",))')],
     ),
     (
         "an edit overwrites a concurrent one",
