@@ -1,11 +1,13 @@
 """What a supervisor's probes see of real processes: a wait for peers, and certificates that expire and are renewed."""
 
 import sys
+from contextlib import ExitStack
 
 import pytest
 
 from madkv.pki.authority import Authority
 from tests.certified import LOOPBACK, Certificates
+from tests.e2e.access import succeed
 from tests.monitor.daemons import get, get_json
 from tests.processes import Process, StoreProcess, free_address, madkv_command
 from tests.waiting import wait_until
@@ -64,17 +66,16 @@ def test_expired_certificates_fail_readiness_until_their_files_are_renewed(tmp_p
     machine = "madkv://server/s0.0", "madkv://manager/m.0"
     issue("pod", 365, *machine)
     issue("listen", 365, "urn:gateway")
-    issue("client", 365, "madkv://operator/gateway")  # A program would need rights before the gateway starts.
+    issue("client", 365, "madkv://client/client")
     (password := tmp_path / "password").write_text("open sesame")
     start = "start", address, "--dir", tmp_path / "data", "--http", http, *certificates.words("pod")
     gateway = "gateway", "--prefix=a/", "--listen=0", "--address", address, "--http", gateway_http
     listen = "--listen-cert", directory / "listen.pem", "--listen-key", directory / "listen.key"
     listen += "--password-file", password
-    with (
-        Process([*madkv, *start]) as store,
-        Process([*madkv, *gateway, *listen, *certificates.words("client")]) as proxy,
-    ):
+    with Process([*madkv, *start]) as store, ExitStack() as stack:
         store.wait_for("serving on")
+        succeed("allow", "client", "--write=a/", "--address", address, *certificates.words("pod"))
+        proxy = stack.enter_context(Process([*madkv, *gateway, *listen, *certificates.words("client")]))
         proxy.wait_for("serving on")
         wait_until(lambda: not reasons(http) and not reasons(gateway_http))
         flag.touch()
