@@ -74,7 +74,7 @@ def test_expired_certificates_fail_readiness_until_their_files_are_renewed(tmp_p
     listen += "--password-file", password
     with Process([*madkv, *start]) as store, ExitStack() as stack:
         store.wait_for("serving on")
-        succeed("allow", "client", "--write=a/", "--address", address, *certificates.words("pod"))
+        succeed("allow", "client", "--write=a/", "--address", address, *certificates.words("operator"))
         proxy = stack.enter_context(Process([*madkv, *gateway, *listen, *certificates.words("client")]))
         proxy.wait_for("serving on")
         wait_until(lambda: not reasons(http) and not reasons(gateway_http))
