@@ -98,9 +98,11 @@ def test_operator_commands_work_at_the_address_that_clients_use(store: StoreProc
 def test_a_machine_serves_tls_with_the_certificates_made_for_a_single_server(tmp_path: Path) -> None:
     assert madkv("certificates", "--dir", tmp_path / "tls").returncode == 0
     with StoreProcess(tmp_path / "data", *options_of(tmp_path / "tls", "s0")) as store:
+        operator = "--managers", store.address, *options_of(tmp_path / "tls", "operator")
+        assert madkv("allow", "client", "--write=k", *operator).returncode == 0
         with BlockingClient(store.address, tls=files(tmp_path / "tls", "client")) as client:
             assert client.put(b"k", b"v") is False
-        assert madkv("status", "--managers", store.address, *options_of(tmp_path / "tls", "operator")).returncode == 0
+        assert madkv("status", *operator).returncode == 0
 
 
 @pytest.mark.gate

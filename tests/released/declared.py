@@ -55,10 +55,10 @@ VALUES = {
 def gateway(installed: Path | None, address: str, log: Path) -> Iterator[RespClient]:
     """Yield a connection to a gateway whose databases 0 and 1 are `web/0/` and `web/1/`."""
     program = patient() if installed is None else command(installed)
-    with (
-        running_gateway(address, log, "--prefix", "web/0/", "--prefix", "web/1/", program=program) as server,
-        RespClient(server.port) as call,
-    ):
+    (password := log.with_suffix(".password")).write_text("open sesame")
+    options = "--prefix", "web/0/", "--prefix", "web/1/", "--password-file", password
+    with running_gateway(address, log, *options, program=program) as server, RespClient(server.port) as call:
+        assert call("AUTH", "open sesame") == "OK"
         yield call
 
 

@@ -26,6 +26,7 @@ from madkv.status.query import status_in
 from madkv.wire.boxes import COMMAND, Box
 from tests.certified import Certificates
 from tests.client.proxy import Fate, Proxy
+from tests.e2e.access import succeed
 from tests.processes import ROOT, ServerProcess, StoreProcess, free_address, madkv_command
 from tests.shell.terminal import SECONDS_MAX, Terminal
 from tools.harness import forking
@@ -351,6 +352,7 @@ def test_a_command_for_keys_starts_without_attrs(store: BlockingClient) -> None:
 def test_an_export_needs_no_operator_certificate(madkv: Script, tmp_path: Path) -> None:
     certificates = Certificates(tmp_path, ["s0"])
     with StoreProcess(tmp_path / "store", *certificates.words("s0")) as store:
+        succeed("allow", "client", "--write=", "--address", store.address, *certificates.words("operator"))
         options = ["--address", store.address, *certificates.words("client")]
         assert madkv("import", *options, stdin=b'{"key": "k", "value": "v", "seconds": 900}').status == 0
         assert 600 < json.loads(madkv("export", *options).stdout)["seconds"] <= 900
