@@ -18,16 +18,20 @@ from madkv.model.addresses import (
 )
 from madkv.tls import TLSFiles
 
+RECORD_FILE = "MACHINE"  # the same as in madkv.storage.machine_record, which is slow to import
+
 
 def locate(directory: Path | None, given: str | None) -> tuple[str, TLSFiles | None]:
     """Return the store's addresses and TLS files. The files are None without TLS, or if the environment specifies them.
 
     `directory` is the value of --dir, and `given` that of --address. If neither is set, the order is $MADKV_ADDRESS,
-    ./madkv-data, the other documented directories, and the default address. Raises MadKVError if the variable is
-    malformed, if the directory holds no readable store, or if the command might reach another store than that.
+    the working directory, ./madkv-data, the other documented directories, and the default address. Raises MadKVError if
+    the variable is malformed, if the directory holds no readable store, or if the command might reach another store.
     """
     if given is not None:
         given = as_address_list(given)
+    if directory is None and given is None and not os.environ.get(ADDRESS_VARIABLE) and os.path.exists(RECORD_FILE):
+        directory = Path.cwd()
     if directory is not None:
         from madkv.cli.store_record import choose, files_in, record_in
 

@@ -1,6 +1,7 @@
 """The options and entry point of `twistd madkv-start`."""
 
 import atexit
+import os
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -43,6 +44,9 @@ class Options(DaemonOptions):
 def makeService(options: Options) -> IService:
     """Return the machine's process, without opening any file or port."""
     process = Daemon(options, "machine")
+    user, log_file = twistd_options(options).get("uid"), options["machine"].log_file
+    if user is not None and os.geteuid() == 0 and log_file is not None and os.path.isfile(log_file):
+        os.chown(log_file, user, -1, follow_symlinks=False)  # The processes of partitions open it as that user.
     MachineService(options["machine"], process, process.report_start).setServiceParent(process)
 
     @atexit.register

@@ -62,6 +62,8 @@ class Options(NodeOptions):
             self["setup"] = Setup(0, None, port, bind=LOOPBACK if host == "localhost" else host)
         elif not port:
             raise usage.UsageError("--listen: a durable store needs a fixed port; port 0 goes with --in-memory")
+        elif self["backer"] is not None:
+            self["directory"] = self.backer()
 
     def _refuse(self, names: tuple[str, ...], why: str) -> None:
         """Raise UsageError if one of these options, which would have no effect, is given."""
@@ -73,8 +75,8 @@ class Options(NodeOptions):
         """Return the arguments with which `twistd madkv-start` does the same as this server without managers."""
         words = [f"--{name}" for name in ("new", "insecure") if self[name]]
         words += [f"--{name}={self[name]}" for name in ("log-level", "log-format")]
-        if self["backer"] is not None:
-            words.append(f"--dir={self.path('backer')}")
+        if "directory" in self:
+            words.append(f"--dir={self['directory']}")
         if self["http"] is not None:
             words.append(f"--http={show_address(self['http'])}")
         if self["tls"] is not None:

@@ -118,3 +118,11 @@ def test_one_script_starts_and_restarts_three_machines_in_turn(twistd, tmp_path)
 def test_the_processes_of_partitions_write_to_the_log_file(twistd, address, tmp_path):
     assert twistd("madkv-start", address, "--partitions=2").returncode == 0
     wait_until(lambda: "s1.0 serves on port" in (tmp_path / "twistd.log").read_text())
+
+
+def test_a_run_directory_has_the_pid_file_and_makes_a_relative_backer_ambiguous(twistd, address, tmp_path):
+    (tmp_path / "run").mkdir()
+    assert "must be an absolute path" in twistd("--rundir=run", "madkv-server", "--backer=madkv-data").stderr
+    assert twistd("--rundir=run", "madkv-server", "--listen", address).returncode == 0
+    assert "Another twistd server is running" in twistd("--rundir=run", "madkv-server").stderr
+    assert [*tmp_path.rglob("*.pid")] == [tmp_path / "run" / "twistd.pid"]
