@@ -1,6 +1,6 @@
 """Daemon logging: the minimum level, and the format, which is text or one JSON object per line.
 
-This module's observer replaces twistd's, unless `--syslog` or `--logger` is given. All lines go through a `LogQueue`.
+This module's observer replaces twistd's, unless `--logger` is given. All lines go through a `LogQueue`.
 """
 
 import json
@@ -8,6 +8,7 @@ import os
 import signal
 import stat
 import sys
+import syslog
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -57,11 +58,10 @@ def check_log_options(options: usage.Options) -> None:
         if options[name] not in known:
             raise usage.UsageError(f"--{name}: {options[name]!r} is not one of {', '.join(known)}")
     twistd = twistd_options(options)
-    for name in ("syslog", "logger"):
-        if twistd.get(name):
-            if _is_default(options):
-                return
-            raise usage.UsageError(f"--log-level and --log-format cannot be combined with twistd's --{name}")
+    if twistd.get("logger") and not _is_default(options):
+        raise usage.UsageError("--log-level and --log-format cannot be combined with twistd's --logger")
+    if twistd.get("logger") or twistd.get("syslog"):
+        return
     if (path := log_file_of(twistd)) is not None:
         if path == "-":
             raise usage.UsageError("a process in the background cannot log to stdout: see twistd's --logfile")
@@ -80,10 +80,14 @@ def observer_of(options: usage.Options, node: str) -> ILogObserver | None:
     global _json_node
     twistd = twistd_options(options)
     path = log_file_of(twistd)
-    if _is_default(options) and (not twistd or twistd.get("syslog") or twistd.get("logger")):
+    if _is_default(options) and (not twistd or twistd.get("logger")):
         _json_node = None
         return None
-    out = standard_streams()[0] if path is None else _queued(_rotated_by_signal(LogFile(path)).write)
+    if twistd.get("syslog"):
+        syslog.openlog(twistd["prefix"])
+        out = _queued(_write_to_syslog)
+    else:
+        out = standard_streams()[0] if path is None else _queued(_rotated_by_signal(LogFile(path)).write)
     observer = formatting_observer(out, options["log-format"], node)
     level = LogLevel.levelWithName(options["log-level"])
     return FilteringLogObserver(observer, [LogLevelFilterPredicate(defaultLogLevel=level)])
@@ -109,6 +113,11 @@ def _write(stream: TextIO | None, text: str) -> None:
         data = text.encode(stream.encoding, "backslashreplace")
         while data:
             data = data[os.write(stream.fileno(), data) :]
+
+
+def _write_to_syslog(text: str) -> None:
+    for line in text.replace("\0", r"\0").encode(errors="backslashreplace").decode().splitlines():
+        syslog.syslog(line)
 
 
 def formatting_observer(out: Any, log_format: str, node: str) -> FileLogObserver:

@@ -113,6 +113,16 @@ def test_twistd_serves_and_exits_with_its_log_on_stdout(pipe: FullPipe, tmp_path
         assert daemon.wait(SECONDS_MAX) == 0
 
 
+def test_twistd_serves_while_syslog_is_blocked(pipe: FullPipe, tmp_path: Path) -> None:
+    """The pipe stands in for the host's /dev/log, which is not ours to block."""
+    code = "import os, syslog; syslog.syslog = lambda *words: os.write(1, f'syslog: {words[-1]}\\n'.encode()); "
+    code += "from twisted.scripts.twistd import run; run()"
+    _, *words = server(address := free_address(), tmp_path, "-n", "--pidfile=", "--syslog")
+    with running([sys.executable, "-c", code, *words], pipe):
+        assert_serves(address)
+        pipe.wait_for("syslog: ")
+
+
 def test_twistd_serves_in_the_background_and_its_log_file_gets_each_line_later(pipe: FullPipe, tmp_path: Path) -> None:
     pid_file = tmp_path / "pid"
     command = server(address := free_address(), tmp_path, "--pidfile", pid_file, "--logfile", pipe.path)

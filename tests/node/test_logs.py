@@ -281,14 +281,14 @@ def _free_port() -> int:
     [
         (("--log-level", "loud"), "--log-level: 'loud' is not one of debug, info, warn, error, critical"),
         (("--log-format", "xml"), "--log-format: 'xml' is not one of text, json"),
-        (("--log-format", "json"), "--log-level and --log-format cannot be combined with twistd's --syslog"),
+        (("--log-format", "json"), "--log-level and --log-format cannot be combined with twistd's --logger"),
     ],
 )
 def test_invalid_log_options_are_rejected(
     options: Any, needed: tuple[str, ...], words: tuple[str, ...], why: str
 ) -> None:
     daemon = options()
-    daemon.parent = {"syslog": True}  # as after `twistd --syslog`
+    daemon.parent = {"logger": print}  # as after `twistd --logger`
     with pytest.raises(SystemExit) as ended:
         daemon.parseOptions([*needed, *words])
     assert ended.value.code == f"{daemon.program}: {why} (see --help)"

@@ -2,7 +2,10 @@
 
 from collections.abc import Iterable
 
-BREAKS: dict[str, str] = {}
+BREAKS: dict[str, str] = {
+    "exit statuses: invite web --dir {root}/machine": "A new program needs `--read` or `--write`",
+    "exit statuses: certificates --ca {tls} --program job --dir {root}/job": "`madkv allow` before `madkv certificates",
+}
 """Each break, as the failing test names it, with some words of its upgrade step in CHANGELOG.md.
 
 For example: `"commands: put: if-absent": "Replace --if-absent by"`.
