@@ -410,7 +410,6 @@ def test_a_plaintext_node_cannot_connect_to_a_tls_cluster_and_logs_why(cluster: 
     words = [*twistd(), *cluster.shape.command(node, str(cluster.directory(node))), "--insecure"]
     try:
         with Process(words, environment) as plain:
-            plain.wait_for("accepts connections from other machines without TLS")
             for peer in (0, 1):
                 where = re.escape(f"s0.{peer} ({cluster.shape.server_p2ps[peer]})")
                 plain.wait_for(f"no connection to {where}: it requires TLS, and this side")

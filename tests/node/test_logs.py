@@ -24,7 +24,7 @@ from madkv.tap.manager import Options as ManagerOptions
 from madkv.tap.server import Options as ServerOptions
 from madkv.tap.server import makeService
 from tests.needs import find_program, need
-from tests.processes import ROOT, Process, free_address, server_command
+from tests.processes import ROOT, Process, free_address, server_command, with_files
 from tests.waiting import wait_until
 from tools.harness.cluster import Cluster
 
@@ -245,30 +245,10 @@ def test_a_healthy_cluster_logs_no_warnings(tmp_path: Path) -> None:
 
 
 @pytest.mark.gate
-def test_level_warn_shows_warnings_but_not_info(tmp_path: Path) -> None:
-    words = (
-        "--managers",
-        "127.0.0.1:1",
-        "--backer",
-        str(tmp_path / "backer"),
-        "--api-port",
-        "19",
-        "--log-level",
-        "warn",
-    )
-    command = server_command(*words, "--insecure")
-    command.remove("--in-memory")
-    at = command.index("--api-port") + 1
-    command[at] = str(_free_port())
-    with Process(command) as server:
-        server.wait_for(r"ClusteredServer#warn\] s0 accepts connections from other machines without TLS")
+def test_level_warn_shows_warnings_but_not_info() -> None:
+    with Process(with_files(700, server_command("--listen", "127.0.0.1:0", "--log-level", "warn"))) as server:
+        server.wait_for(r"Process#warn\] 700 open files allow")
         assert not any("#info]" in line for line in server.lines["stdout"])
-
-
-def _free_port() -> int:
-    from madkv.host.ports import free_ports
-
-    return free_ports(1)[0]
 
 
 @pytest.mark.parametrize(
