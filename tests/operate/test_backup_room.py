@@ -35,14 +35,16 @@ SCENARIO = f"""
 
 @pytest.fixture(scope="module")
 def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
-    """Yield the variables that lead to a store of 4 MiB. STORE has its address, like a data directory."""
+    """Yield the variables that lead to a store of 4 MiB. STORE has its record, like a data directory."""
     need_linux("mount namespaces")
     pointer = tmp_path_factory.mktemp("pointer")
-    with StoreProcess(tmp_path_factory.mktemp("store") / "madkv-data") as process:
+    data = tmp_path_factory.mktemp("store") / "madkv-data"
+    with StoreProcess(data) as process:
         with BlockingClient(process.address) as client:
             for number in range(4):
                 client.put(str(number), bytes(MIB))
-        (pointer / "ADDRESSES").write_text(process.address)
+        for name in "ADDRESSES", "MACHINE":
+            (pointer / name).write_bytes((data / name).read_bytes())
         yield {"STORE": str(pointer), "MADKV_ADDRESS": process.address}
 
 

@@ -88,6 +88,8 @@ class ShutdownTest(MachinesTestCase):
             term = core.term
             old.stop()
             self.wait(lambda group=group, old=old: group.leader not in (None, old), TRANSFER_SECONDS_MAX)
+            # The third replica's vote may elect the successor before its request reaches the old leader.
+            self.wait(lambda core=core, term=term: core.term > term, TRANSFER_SECONDS_MAX)
             self.assertEqual(core.term, term + 1, "the successor campaigns before the leader exits")
 
 
