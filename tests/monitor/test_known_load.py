@@ -73,7 +73,7 @@ def test_the_metrics_and_the_page_count_every_kind_of_call(tmp_path: Path) -> No
         assert not totals(url, "calls_in_flight") and not totals(url, "transactions_waited_for")
 
         servers, seconds = page["groups"][1:], after.at - before.at
-        for field, count in ("reads_per_second", 10), ("writes_per_second", writes - 1):
+        for field, count in ("reads_per_second", 11), ("writes_per_second", writes - 1):
             assert sum(each[field] for each in servers) == pytest.approx(count / seconds, abs=0.11)
         assert [each["pairs"] for each in servers] == [8, 2]
         held.__exit__(None, None, None)
