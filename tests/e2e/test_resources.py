@@ -266,7 +266,7 @@ def test_restores_leave_nothing_behind(store: Store, killer: Killer, tmp_path: P
     check(store, killer, command(killer, 0, "restore", tmp_path / "backup", "--address", store.address), empty)
 
 
-@pytest.mark.parametrize("line", ["allow web --write web/", "revoke web", "access", "invite shop"])
+@pytest.mark.parametrize("line", ["allow web --write web/", "revoke web", "access", "invite shop --read shop/"])
 def test_commands_for_rights_leave_nothing_behind(tls_store: Store, killer: Killer, line: str) -> None:
     command(killer, 0, "allow", "web", "--read", "web/", "--dir", tls_store.root / "data")()
     check(tls_store, killer, command(killer, 0, *line.split(), "--dir", tls_store.root / "data"))

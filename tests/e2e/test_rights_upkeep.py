@@ -213,7 +213,8 @@ def test_revoked_rows_are_not_pruned_while_a_machine_cannot_void_its_invitations
             third.stop()
             assert "Start or remove it" in madkv_refusal(1, "access", "--prune", "--dir", root)
             fill(root, Row(revocations=1))
-            done = madkv("remove", third.address, "--dir", root)  # A full table does not block the removal itself.
+            # A full table does not block the removal itself. The old machine cannot compare its copy.
+            done = madkv("remove", third.address, "--dir", root, "--without-comparison")
             assert done.returncode == 0 and "no room for a new CA" in done.stderr, done
             assert "web" in table_of(root).revoked
         with StoreProcess(other):
