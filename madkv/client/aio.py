@@ -461,7 +461,3 @@ class AsyncioDriver(Driver):
             if not limit.expired():  # a transaction's function has raised it
                 raise
         raise error_of()
-
-
-LoopDriver = AsyncioDriver
-"""A compatibility alias, needed to unpickle clients that were pickled by version 0.1.0."""

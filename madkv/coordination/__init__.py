@@ -1,1 +1,1 @@
-"""The released import paths of the types that client methods return. The code is in `madkv.client.coordination`."""
+"""Holds only a module that stored pickles name."""

@@ -1,5 +1,5 @@
-"""The released import path of `madkv.client.coordination.watches`."""
+"""A module that stored pickles name: version 0.1.0 had the class of a watch's changes here."""
 
-from madkv.client.coordination.watches import START, Change, Watch
+from madkv.client.coordination.watches import Change
 
-__all__ = ["START", "Change", "Watch"]
+__all__ = ["Change"]

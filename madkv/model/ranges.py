@@ -80,8 +80,6 @@ class Ownership:
         """Return the upper bound `before`, or `end` if that is lower. None is unbounded."""
         return min((each for each in (before, self.end) if each is not None), default=None)
 
-    stretch_of = contiguous_range_of  # its name in 0.1.0
-
     def encode(self) -> bytes:
         """Encode the epoch, the number of ranges, and the bounds of each range."""
         parts = [_HEAD.pack(self.epoch, len(self.ranges))]

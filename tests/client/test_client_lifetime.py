@@ -1,6 +1,5 @@
 """The blocking client's lifetime: threads under gevent and across forks, `with` blocks, subclassing and pickling."""
 
-import pickle
 import signal
 import sys
 import threading
@@ -10,9 +9,8 @@ from typing import Any
 
 import pytest
 
-from madkv.client.blocking import BlockingClient, plain
+from madkv.client.blocking import BlockingClient
 from madkv.client.io.interrupts import is_in_signal_handler
-from madkv.client.io.tls import secure
 from madkv.errors import Abandoned
 from tests.client.programs import run_bare, run_program
 from tests.needs import need
@@ -280,12 +278,6 @@ def test_a_subclass_keeps_its_close_and_its_attributes(server: ServerProcess, ot
             pass
         assert lock.is_held
     assert other.get(b"shared.flushes") == b"2"
-
-
-def test_the_names_in_pickles_of_released_clients_resolve() -> None:
-    assert pickle.loads(b"cmadkv.client.connection\nBlockingConnection\n.") is plain
-    assert pickle.loads(b"cmadkv.client.secure\nSecureConnection\n.") is secure
-    assert pickle.loads(b"cmadkv.client.secure\nsecure\n.") is secure
 
 
 @pytest.mark.slow

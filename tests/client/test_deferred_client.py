@@ -641,8 +641,8 @@ from twisted.internet import asyncioreactor
 loop = asyncio.new_event_loop()
 asyncioreactor.install(loop)
 from twisted.internet import reactor
-from madkv.client.api import Client
-store = Client(reactor, "{server.address}")
+from madkv.client.api import TwistedClient
+store = TwistedClient(reactor, "{server.address}")
 assert loop.run_until_complete(store.put(b"without.run", b"1").addTimeout(20, reactor).asFuture(loop)) is False
 """
     run([sys.executable, "-c", program], check=True, timeout=60)

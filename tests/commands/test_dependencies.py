@@ -45,7 +45,7 @@ OPTIONAL = {
 """Modules that need a larger package set or another extra. Any callers check that it is installed, and import them
 lazily.
 """
-PYTEST_PLUGIN = {"madkv.pytest_plugin", "madkv.local.testing"}
+PYTEST_PLUGIN = {"madkv.pytest_plugin"}
 INSTALLED_BY_HAND = {"oxidedb"}
 NOT_INSTALLED_FOR_TESTS = {"google": "protobuf", "grpc": "grpcio"}
 """Distributions whose import name differs and cannot be looked up in the `dev` set."""

@@ -14,9 +14,9 @@ import attrs
 
 from madkv.errors import InvalidArgument, OutOfSpace, Rejected
 from madkv.manager.placement import ClusterFSM
+from madkv.model.ranges import KeyRange, Ownership
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.messages import Append, Entry, EntryKind, HardState, SnapshotChunk, SpaceReport
-from madkv.ranges import KeyRange, Ownership
 from madkv.state import operations, session_rows
 from madkv.state.operations import CloseSession, FillManager, OpenSession, Register
 from madkv.state.state_machine import StateMachine
@@ -128,7 +128,7 @@ def formats() -> dict[str, str]:
 
 def formats_of_level_5() -> dict[str, str]:
     """Return samples of what level 5 adds, including what a store holds too briefly or too rarely for an archive."""
-    owner, checks, transaction = b"client/web", transactions.Checks(), two_phase.TransactionId(1, 2, 3)
+    owner, checks, transaction = b"client/web", transactions.ReadSet(), two_phase.TransactionId(1, 2, 3)
     rows = {"web": Row((b"r/",), (b"w/",), frozenset([b"k" * 16]), 1)}
     table = Table(2, True, True, rows, {b"m" * 16: "m.0"}, (b"x" * 16,), (b"first", b"second"), b"c" * 16)
     checks.deadline_check(b"ttl", 64_000)

@@ -32,8 +32,8 @@ def test_pickled_results_and_errors_have_the_same_contents(commit: str) -> None:
 
 @pytest.mark.gate
 @pytest.mark.usefixtures("git_history")
-@pytest.mark.parametrize("commit", released.COMMITS[1:])
-def test_pickled_clients_can_be_used(commit: str, server) -> None:
+def test_pickled_clients_of_the_newest_release_can_be_used(server) -> None:
+    commit = released.NEWEST
     pickled = subprocess.check_output([*released.python(released.shared(commit), DUMP), server.address])
     store, async_store = pickle.loads(pickled)
     assert isinstance(store, BlockingClient) and isinstance(async_store, AsyncClient)
@@ -50,8 +50,8 @@ def test_pickled_clients_can_be_used(commit: str, server) -> None:
 
 @pytest.mark.gate
 @pytest.mark.usefixtures("git_history")
-@pytest.mark.parametrize("commit", released.COMMITS[3:])
-def test_pickled_backends_can_be_used(commit: str, server) -> None:
+def test_pickled_backends_of_the_newest_release_can_be_used(server) -> None:
+    commit = released.NEWEST
     command = released.python(released.shared(commit), DUMP_BACKENDS)
     cache, storage = pickle.loads(subprocess.check_output([*command, server.address]))
     with cache.store, storage.store:

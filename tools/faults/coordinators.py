@@ -21,7 +21,7 @@ from pathlib import Path
 from madkv.client.blocking import BlockingClient
 from madkv.client.blocking.transactions import BlockingTransaction
 from madkv.errors import LockLost, OutcomeUnknown
-from madkv.operate.backup_file import BackupReader  # Released versions, which also run this file, have only this path.
+from madkv.operate.backups.backup_file import BackupReader
 
 ACCOUNTS = [b"%d/account" % number for number in range(10, 60)]
 """In a new cluster, these keys span all partitions."""

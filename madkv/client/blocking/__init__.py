@@ -9,7 +9,6 @@ wrap the objects of `madkv.client.coordination`. loop.py adapts the event loop o
 gevent (green.py) or that fork (inherited.py). backend_calls.py serves the backends in `madkv.contrib`.
 """
 
-from madkv.client.blocking.client import BlockingClient, _log
-from madkv.client.connector import plain
+from madkv.client.blocking.client import BlockingClient
 
-__all__ = ["BlockingClient", "_log", "plain"]  # clients pickled by earlier releases refer to the last two
+__all__ = ["BlockingClient"]

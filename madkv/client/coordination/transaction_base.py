@@ -31,13 +31,13 @@ class Transaction(ABC):
     def scan(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> Any:
         """Return all pairs with `start <= key <= end`, or whose keys start with `prefix`, in key order."""
 
-    def exists(self, key: bytes | str) -> Any:  # not abstract, because subclasses written for 0.4.0 lack it
+    @abstractmethod
+    def exists(self, key: bytes | str) -> Any:
         """Return whether a key exists. Its value is not read, so a change of the value causes no conflict."""
-        raise NotImplementedError
 
-    def keys(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> Any:  # likewise
+    @abstractmethod
+    def keys(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> Any:
         """Return the keys that `scan` would. Their values are not read, and do not count towards the limit on reads."""
-        raise NotImplementedError
 
     @abstractmethod
     def put(
@@ -68,12 +68,12 @@ class Transaction(ABC):
         The transaction is retried if the TTL is changed or expires before the commit.
         """
 
-    def key_info(self, key: bytes | str) -> Any:  # not abstract, because subclasses written for 0.2.0 lack it
+    @abstractmethod
+    def key_info(self, key: bytes | str) -> Any:
         """Return a KeyInfo: whether a key exists, its remaining time, its deadline, and whether it is leased.
 
         The transaction is retried if the result no longer holds at the commit, apart from the passing of time.
         """
-        raise NotImplementedError
 
     @abstractmethod
     def expire(self, key: bytes | str, seconds: float | timedelta | None) -> Any:

@@ -24,9 +24,6 @@ if TYPE_CHECKING:  # importing `typing` would double the line client's start-up 
 class KnownAddresses:
     """The addresses that a client was given or has discovered. They survive `close`, forks and copies."""
 
-    given: tuple[Address, ...] = ()
-    """The addresses that the user gave. The default is for the pickles of earlier versions."""
-
     def __init__(self, server: str | Address | None, managers: str | Iterable[str | Address] | None) -> None:
         """Take the address of a server or the managers' addresses (a list or a comma-separated string).
 
@@ -43,6 +40,7 @@ class KnownAddresses:
         self.managers: list[Address] = [] if managers is None else parse_addresses(managers)
         """The managers' addresses. The list is append-only, because routers refer to a manager by its index."""
         self.given = tuple(self.managers) if self.server is None else (self.server,)
+        """The addresses that the user gave."""
         self.sole_address: Address | None = None
         """The address at which the client reached a cluster server. Overrides the map if that is the only server."""
 
