@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
-from tools.mutations.catalogue import LISTS, REQUIRED, entries
+from tools.mutations.__main__ import choose
+from tools.mutations.catalogue import LISTS, entries
 from tools.mutations.mutation import ROOT, CheckError, Mutation, MutationSuite, Step, Verdict, mutated, search, tests
 
 BASES = {
@@ -22,8 +23,10 @@ INTRODUCED = r"def (\w+)|self\.(\w+)(?:: [^=\n]+)? = |hasattr\(self, \"(\w+)\"\)
 
 
 class CatalogueTest(SynchronousTestCase):
-    def test_every_mutation_belongs_to_a_required_class(self) -> None:
-        self.assertEqual(set(entries()), {name for names in REQUIRED.values() for name in names})
+    def test_a_mutation_is_chosen_by_its_name_or_its_title(self) -> None:
+        self.assertEqual(choose(["no-op at election"]), ["raft: no no-op at election"])
+        self.assertEqual(choose(["the term not persisted"]), ["raft: term not persisted"])
+        self.assertEqual(choose([]), list(entries()))
 
     def test_the_suites_name_existing_tests(self) -> None:
         for path in re.findall(r'"(tests/[^"]+)"', (ROOT / "tools/mutations/catalogue.py").read_text()):
@@ -83,7 +86,7 @@ class VerdictTest(SynchronousTestCase):
 
     def judge(self, old: str, new: str, *steps: Step, seeds: Step | None = None) -> Verdict:
         mutation: Mutation = ("a mutation", "adder.py", [(old, new)])
-        verdict = MutationSuite("adder", ".", [mutation], steps, seeds).judge(self.copy, mutation)
+        verdict = MutationSuite("adder", ".", {"a wrong sum": [mutation]}, steps, seeds).judge(self.copy, mutation)
         self.assertIn("return a + b", (self.copy / "adder.py").read_text(), "the mutation is reverted")
         return verdict
 

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from tests.needs import need, need_linux
-from tools.mutations.catalogue import REQUIRED
+from tools.mutations.catalogue import entries
 from tools.mutations.lessons import LESSONS, SANDBOX_SCRIPTS
 from tools.mutations.mutation import ROOT
 from tools.mutations.replay import SCENES, attempt, choose, main
@@ -22,8 +22,7 @@ def replay(*arguments):
 
 
 def test_each_raft_simulation_and_storage_mutation_has_a_lesson():
-    required = {name for names in REQUIRED.values() for name in names}
-    assert set(LESSONS) == {name for name in required if name.startswith(("raft: ", "simulation: ", "storage: "))}
+    assert set(LESSONS) == {name for name in entries() if name.startswith(("raft: ", "simulation: ", "storage: "))}
 
 
 def test_a_mutation_is_found_by_name_or_substring():

@@ -2,15 +2,14 @@
 
     ./justw sim::mutations [--list] [SUBSTRING ...]          also: python -m tools.mutations ...
 
-The mutations are in tools/mutations/lists. Substrings such as `raft:` select them by name. The exit status is 1 if a
-mutation survives or no longer applies.
+The mutations are in tools/mutations/lists. Substrings such as `raft:` select them by name or title. The exit status is
+1 if a mutation survives or no longer applies.
 """
 
 import os
 import queue
 import tempfile
 import time
-from argparse import SUPPRESS
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -19,13 +18,13 @@ from madkv.local.interrupts import interrupt_on_terminate
 from tools.common.entry_point import run_tool
 from tools.common.options import Parser
 from tools.common.transcript import Progress, duration
-from tools.mutations.catalogue import REQUIRED, Entry, entries
+from tools.mutations.catalogue import Entry, entries
 from tools.mutations.mutation import CheckError, Verdict, cancel_checks, copy_project
 
 
 def choose(parts: Sequence[str]) -> list[str]:
-    """Return the mutations whose names contain one of these substrings. Raises LookupError if one matches nothing."""
-    titles = {name: title for title, names in REQUIRED.items() for name in names}
+    """Return the mutations whose name or title contains one of `parts`. Raises LookupError if one matches nothing."""
+    titles = {name: suite.title_of(mutation) for name, (suite, mutation) in entries().items()}
     chosen: set[str] = set()
     for part in parts:
         found = {name for name, title in titles.items() if part in name or part in title}
@@ -77,7 +76,6 @@ def verdicts(chosen: Sequence[Entry], progress: Progress) -> Iterator[Verdict]:
 def main() -> int:
     """Run the command and return its exit status."""
     parser = Parser(prog="./justw sim::mutations", description=__doc__.splitlines()[0])
-    parser.add_argument("--all", action="store_true", help=SUPPRESS)  # accepted for compatibility
     parser.add_argument("--list", action="store_true", help="only print the names")
     parser.add_argument("part", nargs="*", help="run only mutations whose names contain one of these")
     options = parser.parse_args()
@@ -90,17 +88,16 @@ def main() -> int:
         return 0
     interrupt_on_terminate()
     by_name = entries()
-    titles = {name: title for title, names in REQUIRED.items() for name in names}
     started = time.monotonic()
     progress = Progress()
     missed = 0
     title = None
     for name, verdict in zip(chosen, verdicts([by_name[name] for name in chosen], progress), strict=True):
         progress.clear()
-        if titles.get(name) != title:
-            title = titles.get(name)
-            if title is not None:
-                print(title)
+        suite, mutation = by_name[name]
+        if suite.title_of(mutation) != title:
+            title = suite.title_of(mutation)
+            print(title)
         print(f"    {name:<62} | {verdict}", flush=True)
         missed += not verdict.caught_by
     seconds = time.monotonic() - started

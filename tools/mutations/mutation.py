@@ -27,6 +27,8 @@ Mutation = tuple[str, str, list[tuple[str, str]]]
 """A name, a file relative to the suite's package, and (old, new) replacements. Each old text must occur exactly
 once.
 """
+ByTitle = dict[str, list[Mutation]]
+"""Mutations under their titles. A title names the class of bug that its mutations introduce."""
 
 
 @attrs.frozen
@@ -53,9 +55,18 @@ class MutationSuite:
 
     name: str
     package: str
-    mutations: list[Mutation]
+    by_title: ByTitle
     tests: tuple[Step, ...]
     search: Step | None = None
+
+    @property
+    def mutations(self) -> list[Mutation]:
+        """The mutations of all titles."""
+        return [mutation for group in self.by_title.values() for mutation in group]
+
+    def title_of(self, mutation: Mutation) -> str:
+        """Return the title of one of this suite's mutations."""
+        return next(title for title, group in self.by_title.items() if mutation in group)
 
     def judge(self, copy: Path, mutation: Mutation) -> Verdict:
         """Apply a mutation to a copy of the project, run the checks, and revert it."""

@@ -1,71 +1,85 @@
 """Mutations of counters, keys with a TTL, locks and semaphores."""
 
-from tools.mutations.mutation import Mutation
+from tools.mutations.mutation import ByTitle
 
-MUTATIONS: list[Mutation] = [
-    (
-        "a counter that begins again after an overflow",
-        "state/executor.py",
-        [("            decode_integer(new)\n", "            new = new if len(new) < 19 else b'0'\n")],
-    ),
-    (
-        "a key that a put has replaced expires all the same",
-        "state/state_machine.py",
-        [("if self.leases.attached:", "if self.leases.attached and not self.leases.has_ttl(key):")],
-    ),
-    (
-        "each addition begins the time of a counter again",
-        "state/executor.py",
-        [("        if old is None and ttl_ms and (", "        if ttl_ms and (")],
-    ),
-    (
-        "a client can renew the lease of keys that expire",
-        "state/leases.py",
-        [("lease is not None and lease.ttl_ms > 0 and ", "lease is not None and ")],
-    ),
-    (
-        "keys that expire take up the leases of locks",
-        "state/leases.py",
-        [("        return len(self._leases) - len(self._ownerless)\n", "        return len(self._leases)\n")],
-    ),
-    (
-        "a lock that the program has dropped is renewed for ever",
-        "client/coordination/leases.py",
-        [
-            (
-                "partial(_keep_alive, ref(self), self.seconds, grant)",
-                "partial(_keep_alive, lambda: self, self.seconds, grant)",
-            )
-        ],
-    ),
-    (
-        "the loss of a lock told again after it was confirmed",
-        "client/coordination/leases.py",
-        [("        self._must_notify = False\n        self._waiters.", "        self._waiters.")],
-    ),
-    (
-        "a place in a semaphore while earlier clients wait",
-        "client/coordination/semaphores.py",
-        [("if len(earlier) >= self._count:", "if len(earlier) > self._count:")],
-    ),
-    (
-        "a client that waits for a semaphore does not renew its lease",
-        "client/coordination/semaphores.py",
-        [("        self._renew(grant)  # even while waiting\n", "")],
-    ),
-    (
-        "a semaphore's waiter watches only its nearest predecessor",
-        "client/coordination/semaphores.py",
-        [("earlier[-self._count :]", "earlier[-1:]")],
-    ),
-    (
-        "a semaphore's release wakes all waiters",
-        "client/coordination/semaphores.py",
-        [("earlier[-self._count :]", "earlier")],
-    ),
-    (
-        "a semaphore counts a key whose token is not above its lease number",
-        "client/coordination/semaphores.py",
-        [(" and int(suffix[1], 16) < decode_number(entry[:NUMBER_BYTES]):", ":")],
-    ),
-]
+MUTATIONS: ByTitle = {
+    "a counter that gives wrong numbers": [
+        (
+            "a counter that begins again after an overflow",
+            "state/executor.py",
+            [("            decode_integer(new)\n", "            new = new if len(new) < 19 else b'0'\n")],
+        ),
+    ],
+    "a key that expires at a wrong time": [
+        (
+            "a key that a put has replaced expires all the same",
+            "state/state_machine.py",
+            [("if self.leases.attached:", "if self.leases.attached and not self.leases.has_ttl(key):")],
+        ),
+        (
+            "each addition begins the time of a counter again",
+            "state/executor.py",
+            [("        if old is None and ttl_ms and (", "        if ttl_ms and (")],
+        ),
+        (
+            "a client can renew the lease of keys that expire",
+            "state/leases.py",
+            [("lease is not None and lease.ttl_ms > 0 and ", "lease is not None and ")],
+        ),
+    ],
+    "a cache that keeps clients from their locks": [
+        (
+            "keys that expire take up the leases of locks",
+            "state/leases.py",
+            [("        return len(self._leases) - len(self._ownerless)\n", "        return len(self._leases)\n")],
+        ),
+    ],
+    "a lock without an owner": [
+        (
+            "a lock that the program has dropped is renewed for ever",
+            "client/coordination/leases.py",
+            [
+                (
+                    "partial(_keep_alive, ref(self), self.seconds, grant)",
+                    "partial(_keep_alive, lambda: self, self.seconds, grant)",
+                )
+            ],
+        ),
+    ],
+    "a loss that is told twice": [
+        (
+            "the loss of a lock told again after it was confirmed",
+            "client/coordination/leases.py",
+            [("        self._must_notify = False\n        self._waiters.", "        self._waiters.")],
+        ),
+    ],
+    "a semaphore that is not fair": [
+        (
+            "a place in a semaphore while earlier clients wait",
+            "client/coordination/semaphores.py",
+            [("if len(earlier) >= self._count:", "if len(earlier) > self._count:")],
+        ),
+        (
+            "a client that waits for a semaphore does not renew its lease",
+            "client/coordination/semaphores.py",
+            [("        self._renew(grant)  # even while waiting\n", "")],
+        ),
+    ],
+    "a semaphore that counts or wakes the wrong clients": [
+        (
+            "a semaphore's waiter watches only its nearest predecessor",
+            "client/coordination/semaphores.py",
+            [("earlier[-self._count :]", "earlier[-1:]")],
+        ),
+        (
+            "a semaphore's release wakes all waiters",
+            "client/coordination/semaphores.py",
+            [("earlier[-self._count :]", "earlier")],
+        ),
+        (
+            "a semaphore counts a key whose token is not above its lease number",
+            "client/coordination/semaphores.py",
+            [(" and int(suffix[1], 16) < decode_number(entry[:NUMBER_BYTES]):", ":")],
+        ),
+    ],
+}

@@ -1,32 +1,34 @@
 """Mutations of the read cycle, which starts and finishes ReadIndex rounds without a Ready."""
 
-from tools.mutations.mutation import Mutation
+from tools.mutations.mutation import ByTitle
 
-MUTATIONS: list[Mutation] = [
-    (
-        "a read joins the round in flight",
-        "replica.py",
-        [
-            (
-                "                self._cycles.wake_for_reads()\n\n    def peek",
-                "                self._cycles.wake_for_reads()\n            else:\n"
-                "                leading.reads.rounds[-1][2].append(leading.reads.waiting.pop())\n\n    def peek",
-            )
-        ],
-    ),
-    (
-        "a read is served before its index is applied",
-        "replica.py",
-        [
-            (
-                "self._reads.released += released",
-                "self._reads.released += [type(read)(read.request, 0) for read in released]",
-            )
-        ],
-    ),
-    (
-        "reads that arrived during a round wait for a tick",
-        "replica.py",
-        [("            elif leading.reads.waiting:", "            elif False:")],
-    ),
-]
+MUTATIONS: ByTitle = {
+    "a read cycle that serves a read too early or too late": [
+        (
+            "a read joins the round in flight",
+            "replica.py",
+            [
+                (
+                    "                self._cycles.wake_for_reads()\n\n    def peek",
+                    "                self._cycles.wake_for_reads()\n            else:\n"
+                    "                leading.reads.rounds[-1][2].append(leading.reads.waiting.pop())\n\n    def peek",
+                )
+            ],
+        ),
+        (
+            "a read is served before its index is applied",
+            "replica.py",
+            [
+                (
+                    "self._reads.released += released",
+                    "self._reads.released += [type(read)(read.request, 0) for read in released]",
+                )
+            ],
+        ),
+        (
+            "reads that arrived during a round wait for a tick",
+            "replica.py",
+            [("            elif leading.reads.waiting:", "            elif False:")],
+        ),
+    ],
+}

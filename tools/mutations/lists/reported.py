@@ -1,51 +1,53 @@
 """Bugs of kinds that other Raft stores have reported. The random seeds alone must catch each."""
 
-from tools.mutations.mutation import Mutation
+from tools.mutations.mutation import ByTitle
 
-MUTATIONS: list[Mutation] = [
-    (
-        "a truncated configuration stays in force",
-        "raft/state.py",
-        [("while self.configurations[-1][0] >= first:", "while False:")],
-    ),
-    (
-        "a membership change begins before the leader's first entry is committed",
-        "raft/leadership.py",
-        [("            or state.commit_index < self._term_start_index\n", "")],
-    ),
-    (
-        "a write that is in the log is answered with NotLeader",
-        "replica/proposals.py",
-        [("self.notify(callback, unknown)", "self.notify(callback, not_logged)")],
-    ),
-    (
-        "the read quorum of an even group is one short",
-        "raft/read_index.py",
-        [("quorum_value(acked))", "sorted(acked)[len(acked) // 2])")],
-    ),
-    (
-        "the history of watches survives a snapshot",
-        "state/state_machine.py",
-        [("self.history.clear(last_applied)", "self.history.count or self.history.clear(last_applied)")],
-    ),
-    (
-        "a lease's keys expire in the order of their hashes",
-        "state/leases.py",
-        [("for key in list(reversed(lease.keys)):", "for key in set(lease.keys):")],
-    ),
-    (
-        "a held acknowledgement of an old term goes to the new leader",
-        "raft/following.py",
-        [(" and held.to == leader and held.term == state.term", "")],
-    ),
-    (
-        "a follower refuses entries that begin before its own snapshot",
-        "raft/following.py",
-        [("if previous < state.commit_index:", "if log.first_index - 1 <= previous < state.commit_index:")],
-    ),
-    (
-        "a configuration survives the snapshot that discards its entry",
-        "raft/following.py",
-        [(" if at > last_index] if self._keeps_suffix else []", " if at > last_index]")],
-    ),
-]
+MUTATIONS: ByTitle = {
+    "a bug that another store has had": [
+        (
+            "a truncated configuration stays in force",
+            "raft/state.py",
+            [("while self.configurations[-1][0] >= first:", "while False:")],
+        ),
+        (
+            "a membership change begins before the leader's first entry is committed",
+            "raft/leadership.py",
+            [("            or state.commit_index < self._term_start_index\n", "")],
+        ),
+        (
+            "a write that is in the log is answered with NotLeader",
+            "replica/proposals.py",
+            [("self.notify(callback, unknown)", "self.notify(callback, not_logged)")],
+        ),
+        (
+            "the read quorum of an even group is one short",
+            "raft/read_index.py",
+            [("quorum_value(acked))", "sorted(acked)[len(acked) // 2])")],
+        ),
+        (
+            "the history of watches survives a snapshot",
+            "state/state_machine.py",
+            [("self.history.clear(last_applied)", "self.history.count or self.history.clear(last_applied)")],
+        ),
+        (
+            "a lease's keys expire in the order of their hashes",
+            "state/leases.py",
+            [("for key in list(reversed(lease.keys)):", "for key in set(lease.keys):")],
+        ),
+        (
+            "a held acknowledgement of an old term goes to the new leader",
+            "raft/following.py",
+            [(" and held.to == leader and held.term == state.term", "")],
+        ),
+        (
+            "a follower refuses entries that begin before its own snapshot",
+            "raft/following.py",
+            [("if previous < state.commit_index:", "if log.first_index - 1 <= previous < state.commit_index:")],
+        ),
+        (
+            "a configuration survives the snapshot that discards its entry",
+            "raft/following.py",
+            [(" if at > last_index] if self._keeps_suffix else []", " if at > last_index]")],
+        ),
+    ],
+}
