@@ -14,8 +14,8 @@ from madkv.errors import MadKVError
 from madkv.model.node_id import parse_node
 from madkv.model.status import Transfer
 from madkv.model.wording import size
-from madkv.node.address_cache import AddressCache
 from madkv.node.dialling import Dialler, connect_to
+from madkv.node.transport.address_cache import AddressCache
 from madkv.raft.messages import SnapshotChunk
 from madkv.rpc.client import CONNECTION_ERRORS
 from madkv.status.query import status_in

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from madkv.node.clones import CloneGuard
+from madkv.node.transport.clones import CloneGuard
 from madkv.raft.succession import Reason
 from madkv.storage.directory import Identity
 from tests.node.simulated_machines import Machine, Store

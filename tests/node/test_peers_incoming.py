@@ -21,7 +21,7 @@ from madkv.limits import (
     UNIDENTIFIED_SECONDS_MAX,
 )
 from madkv.model.addresses import Address
-from madkv.node.peer_port import SENDING_SECONDS, PeerFactory, PeerProtocol
+from madkv.node.transport.peer_port import SENDING_SECONDS, PeerFactory, PeerProtocol
 from madkv.raft.messages import Message
 from madkv.wire import codec
 from madkv.wire.boxes import COMMAND, ERROR_CODE, ERROR_DESCRIPTION, Box, field, parse_boxes

@@ -21,8 +21,8 @@ from madkv.limits import (
     VALUE_BYTES_MAX,
 )
 from madkv.model.roles import SERVER
-from madkv.node.peer_port import PeerFactory
-from madkv.node.peers import PeerLinks
+from madkv.node.transport.peer_port import PeerFactory
+from madkv.node.transport.peers import PeerLinks
 from madkv.raft.bounds import DEFAULT_BOUNDS
 from madkv.raft.messages import ENTRY_OVERHEAD_BYTES, Append, Entry, EntryKind, Heartbeat, Message
 from madkv.replica.snapshot_transfer import WINDOW_CHUNKS

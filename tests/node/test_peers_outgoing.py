@@ -15,9 +15,9 @@ from madkv.errors import MadKVError
 from madkv.levels import LATEST
 from madkv.limits import PEER_CONNECT_SECONDS_MAX, PEER_HELLO_SECONDS_MAX, RETRY_SECONDS_MAX, RETRY_SECONDS_MIN
 from madkv.model.addresses import Address
-from madkv.node.address_cache import AddressCache
-from madkv.node.peer_link import HINTS_MAX
-from madkv.node.peer_port import PeerFactory, PeerProtocol
+from madkv.node.transport.address_cache import AddressCache
+from madkv.node.transport.peer_link import HINTS_MAX
+from madkv.node.transport.peer_port import PeerFactory, PeerProtocol
 from madkv.raft.messages import Message
 from madkv.wire import codec
 from madkv.wire.boxes import COMMAND, Box, field

@@ -18,7 +18,7 @@ from madkv.errors import WIRE_ERRORS, InvalidArgument, ProtocolError, WrongParti
 from madkv.limits import AMP_NAME_BYTES_MAX, AMP_VALUE_BYTES_MAX, BOX_BYTES_MAX, BOX_FIELDS_MAX, KEY_BYTES_MAX, MIB
 from madkv.manager.bootstrap import IntroduceRequest, IntroduceResponse
 from madkv.model.settings import Settings
-from madkv.node.clones import Incarnation
+from madkv.node.transport.clones import Incarnation
 from madkv.raft.configuration import Configuration, Member
 from madkv.server.registration import Claim
 from madkv.wire import codec, commands

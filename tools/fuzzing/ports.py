@@ -18,7 +18,7 @@ from madkv.limits import BOX_SECONDS_MAX, UNIDENTIFIED_SECONDS_MAX
 from madkv.manager.bootstrap import Bootstrap, IntroduceRequest
 from madkv.model.ranges import KeyRange, Ownership
 from madkv.model.status import Status
-from madkv.node.peer_port import PeerFactory
+from madkv.node.transport.peer_port import PeerFactory
 from madkv.raft.configuration import Member
 from madkv.raft.messages import Heartbeat, Message
 from madkv.replica.replica import Replica

@@ -6,12 +6,12 @@ MUTATIONS: ByTitle = {
     "host names that are replaced by IP addresses": [
         (
             "an IP address erases a host name",
-            "node/address_cache.py",
+            "node/transport/address_cache.py",
             [("self._names[name] = self[name]", "pass")],
         ),
         (
             "the source address is cached instead of the advertised one",
-            "node/peer_link.py",
+            "node/transport/peer_link.py",
             [("advertised_in(response, address[0]) or address", "address")],
         ),
     ],
@@ -21,7 +21,7 @@ MUTATIONS: ByTitle = {
             "manager/address_handlers.py",
             [("swap = {one: other, other: one}", "swap = {one: other}")],
         ),
-        ("the seeds are not probed", "node/discovery.py", [("*setup.seeds, ", "")]),
+        ("the seeds are not probed", "node/transport/discovery.py", [("*setup.seeds, ", "")]),
     ],
     "a clone that displaces its original": [
         (
@@ -31,17 +31,17 @@ MUTATIONS: ByTitle = {
         ),
         (
             "the previous address is not checked",
-            "node/discovery.py",
+            "node/transport/discovery.py",
             [("if previous is None or not links.replicas:", "if True:")],
         ),
         (
             "peers accept a second process of a member",
-            "node/peer_port.py",
+            "node/transport/peer_port.py",
             [("        if rival:", "        if False:")],
         ),
         (
             "a half-open connection counts as a rival",
-            "node/peer_link.py",
+            "node/transport/peer_link.py",
             [("if protocol.outlived == newcomer:", "if True:")],
         ),
         (

@@ -25,7 +25,7 @@ MUTATIONS: ByTitle = {
         ),
         (
             "reconnections do not reach Raft",
-            "node/peers.py",
+            "node/transport/peers.py",
             [("        self.events.incoming_changed(member, True)\n", "")],
         ),
     ],
@@ -39,7 +39,7 @@ MUTATIONS: ByTitle = {
         ("a candidate gives up on outstanding votes", _SUSPICION, [(" and votes.keys() >= set(rivals)", "")]),
         (
             "closed connections do not reach Raft",
-            "node/peers.py",
+            "node/transport/peers.py",
             [("        self.events.incoming_changed(member, False)\n", "")],
         ),
     ],

@@ -12,7 +12,7 @@ MUTATIONS: ByTitle = {
     "a machine that poses as another one": [
         (
             "a replica accepted with the certificate of another one",
-            "node/peer_port.py",
+            "node/transport/peer_port.py",
             [("    check_claim(certified, other)\n", "")],
         ),
         (

@@ -91,7 +91,7 @@ MUTATIONS: ByTitle = {
     "silent damage after a forced new cluster": [
         (
             "a former majority keeps running",
-            "node/peer_link.py",
+            "node/transport/peer_link.py",
             [("self._links.events.removed(why)", "pass")],
         ),
         (

@@ -54,7 +54,7 @@ MUTATIONS: ByTitle = {
     "an address that is trusted without asking who answers": [
         (
             "an address noted before its node has answered",
-            "node/peer_link.py",
+            "node/transport/peer_link.py",
             [
                 ("links.address_cache.record({self._name: advertised_in(response, address[0]) or address})", "pass"),
                 (

@@ -23,8 +23,8 @@ from madkv.limits import (
 )
 from madkv.model.addresses import Address, is_loopback, parse_address, show_address
 from madkv.model.backoff import Backoff
-from madkv.node.address_cache import AddressCache
-from madkv.node.clones import Incarnation
+from madkv.node.transport.address_cache import AddressCache
+from madkv.node.transport.clones import Incarnation
 from madkv.raft.configuration import Member
 from madkv.raft.messages import Message, SnapshotChunk
 from madkv.rpc.client import CONNECTION_ERRORS, RPCClientProtocol, dial

@@ -51,9 +51,9 @@ from madkv.limits import (
     VALUE_BYTES_MAX,
 )
 from madkv.model.addresses import Address, is_loopback, parse_address, show_address
-from madkv.node.address_cache import AddressCache
-from madkv.node.clones import Incarnation
-from madkv.node.peer_link import HINTS_MAX, Link, OutgoingProtocol, PeerEvents
+from madkv.node.transport.address_cache import AddressCache
+from madkv.node.transport.clones import Incarnation
+from madkv.node.transport.peer_link import HINTS_MAX, Link, OutgoingProtocol, PeerEvents
 from madkv.raft.bounds import DEFAULT_BOUNDS
 from madkv.raft.configuration import Member
 from madkv.raft.messages import Message, SnapshotChunk

@@ -36,8 +36,8 @@ from madkv.limits import (
 )
 from madkv.model.addresses import Address, show_address
 from madkv.model.advice import REJOIN
-from madkv.node.peer_link import advertised_in
-from madkv.node.peers import PeerLinks
+from madkv.node.transport.peer_link import advertised_in
+from madkv.node.transport.peers import PeerLinks
 from madkv.raft.configuration import DISK_ID_BYTES, Member
 from madkv.rpc.log_throttle import DeduplicatedLog, ThrottledLog
 from madkv.rpc.protocol import BoxProtocol, Priority
