@@ -21,7 +21,7 @@ def pytest_collection_modifyitems(items):
 @pytest.fixture(name="store")
 def simulated_store(monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
     store = Store()
-    monkeypatch.setattr("madkv.server.split_copy.BATCH_RECORDS", 2)
+    monkeypatch.setattr("madkv.server.split.split_copy.BATCH_RECORDS", 2)
     monkeypatch.setattr("madkv.machine.data_directory.free_bytes", lambda root: 1000 * MIB)
     with store.site.opened():
         yield store

@@ -71,7 +71,7 @@ class SpreadSimulation(MachineSimulation):
             drop(directory, node)
 
         with ExitStack() as patches:
-            patches.enter_context(patch("madkv.server.split_copy.BATCH_RECORDS", rng.choice((2, 3, 5, 1000))))
+            patches.enter_context(patch("madkv.server.split.split_copy.BATCH_RECORDS", rng.choice((2, 3, 5, 1000))))
             patches.enter_context(patch("madkv.machine.data_directory.free_bytes", self._free_bytes))
             patches.enter_context(patch.object(DataDirectory, "drop", checked_drop))
             self._set_up()

@@ -32,10 +32,10 @@ from madkv.replica.proposals import result_of
 from madkv.replica.space import TIGHT_FLUSH_ROWS
 from madkv.rpc.client import CONNECTION_ERRORS, RPCClientProtocol
 from madkv.rpc.protocol import Priority
-from madkv.server import split_copy
 from madkv.server.job_throttle import JobThrottle
 from madkv.server.registration import Assignment, Registration
-from madkv.server.split_copy import Copy, work_in
+from madkv.server.split import split_copy
+from madkv.server.split.split_copy import Copy, work_in
 from madkv.server.txn.footprints import NO_END
 from madkv.server.txn.turns import TurnQueue
 from madkv.state.operations import Fence, Purge
