@@ -18,7 +18,7 @@ from madkv.model.addresses import (
 )
 from madkv.tls import TLSFiles
 
-RECORD_FILE = "MACHINE"  # the same as in madkv.storage.machine_record, which is slow to import
+RECORD_FILE = "MACHINE"  # the same as in madkv.storage.directory.machine_record, which is slow to import
 
 
 def locate(directory: Path | None, given: str | None) -> tuple[str, TLSFiles | None]:
@@ -53,8 +53,8 @@ def locate(directory: Path | None, given: str | None) -> tuple[str, TLSFiles | N
 def _address_from(places: list[Path]) -> str:
     """Return the address of the store in these directories, or the default address if they have none."""
     from madkv.cli.store_record import choose, cluster_at, record_in
-    from madkv.storage.directory import WrongDirectory
-    from madkv.storage.machine_record import unfinished_start
+    from madkv.storage.directory.directory import WrongDirectory
+    from madkv.storage.directory.machine_record import unfinished_start
 
     records = {}
     for place in places:

@@ -18,8 +18,14 @@ from madkv.model.addresses import (
     show_address,
 )
 from madkv.model.advice import first_start
-from madkv.storage.directory import ADDRESSES_FILE, IDENTITY_FILE, WrongDirectory, locked_for_reading, read_identity
-from madkv.storage.machine_record import MachineRecord, TLSMode, read_record
+from madkv.storage.directory.directory import (
+    ADDRESSES_FILE,
+    IDENTITY_FILE,
+    WrongDirectory,
+    locked_for_reading,
+    read_identity,
+)
+from madkv.storage.directory.machine_record import MachineRecord, TLSMode, read_record
 from madkv.tls import TLSFiles
 
 CONNECT_SECONDS_MAX = 1.0

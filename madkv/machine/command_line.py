@@ -19,7 +19,7 @@ from madkv.model.settings import Settings, about
 from madkv.model.zones import check_zone
 from madkv.monitor.option import parse_http
 from madkv.node.late_network import why_unavailable
-from madkv.storage.machine_record import MachineRecord, read_record
+from madkv.storage.directory.machine_record import MachineRecord, read_record
 from madkv.tls import tls_files
 
 

@@ -19,7 +19,7 @@ from madkv.pki.authority import CA, DEFAULT_CLIENT, EPOCH, FOREVER, files, suits
 from madkv.pki.invitations import Secret, fingerprint
 from madkv.pki.machine_certificates import own_key
 from madkv.pki.refresh import ask_machine, fetch_chain, refresh
-from madkv.storage.directory import write_durably
+from madkv.storage.directory.directory import write_durably
 from madkv.wire import codec
 
 POLL_SECONDS = 0.2

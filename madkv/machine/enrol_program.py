@@ -32,8 +32,8 @@ from madkv.pki.identity import identity_in
 from madkv.pki.invitations import ALREADY_USED, Secret
 from madkv.pki.machine_certificates import begin, own_key
 from madkv.rpc.unverified import UnverifiedConnection
-from madkv.storage.directory import make_directory, sync_directory, write_durably
-from madkv.storage.mount_points import names_in
+from madkv.storage.directory.directory import make_directory, sync_directory, write_durably
+from madkv.storage.directory.mount_points import names_in
 from madkv.wire import codec
 
 WAIT_SECONDS_MAX = 300.0

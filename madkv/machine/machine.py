@@ -38,8 +38,8 @@ from madkv.node.options import Setup
 from madkv.node.process import Issuer, Process
 from madkv.raft.configuration import Configuration
 from madkv.server.clustered import ClusteredServer
+from madkv.storage.directory.machine_record import RecordFile
 from madkv.storage.files import is_disk_full
-from madkv.storage.machine_record import RecordFile
 from madkv.tls import TLSFiles
 
 if TYPE_CHECKING:  # at run time, the HTTP code is imported only with --http

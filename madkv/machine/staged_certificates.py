@@ -33,9 +33,9 @@ from madkv.pki.machine_certificates import (
     staging_of,
 )
 from madkv.pki.rotation import forget_store
+from madkv.storage.directory.machine_record import RecordFile
+from madkv.storage.directory.mount_points import is_vacant, make_private, move_files
 from madkv.storage.files import is_disk_full
-from madkv.storage.machine_record import RecordFile
-from madkv.storage.mount_points import is_vacant, make_private, move_files
 from madkv.storage.spare import create_spare
 from madkv.tls import DAY_SECONDS, TLSFiles
 

@@ -17,7 +17,7 @@ from madkv.node.replica_host import ReplicaHost
 from madkv.raft.configuration import Configuration
 from madkv.raft.messages import Entry, EntryKind
 from madkv.state.operations import decode
-from madkv.storage.directory import has_crashed, read_damage
+from madkv.storage.directory.directory import has_crashed, read_damage
 from madkv.storage.read_only import read_stopped_manager
 from madkv.storage.records import Damaged
 

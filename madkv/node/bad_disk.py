@@ -5,8 +5,8 @@ from pathlib import Path
 
 from madkv.limits import REBUILD_SECONDS
 from madkv.node.crash_note import CrashNote
-from madkv.storage.directory import DAMAGED_FILE
-from madkv.storage.rebuild_record import RebuildRecord, read_rebuild
+from madkv.storage.directory.directory import DAMAGED_FILE
+from madkv.storage.directory.rebuild_record import RebuildRecord, read_rebuild
 
 START_SECONDS = 60
 """Damage that is found this soon counts as found at the start."""

@@ -22,7 +22,7 @@ from twisted.logger import Logger
 
 from madkv.host.small_files import read_text
 from madkv.replica.damage import CHECKED
-from madkv.storage.directory import CRASH_FILE, CRASHED_FILE, has_crashed, record_damage
+from madkv.storage.directory.directory import CRASH_FILE, CRASHED_FILE, has_crashed, record_damage
 
 POLL_SECONDS = 0.05
 _BLANK = b"\n" * 64

@@ -15,7 +15,7 @@ from madkv.node.node import Node
 from madkv.node.options import DaemonOptions, NodeOptions, Setup
 from madkv.node.process import Process
 from madkv.node.reactor import installed_reactor
-from madkv.storage.directory import IDENTITY_FILE
+from madkv.storage.directory.directory import IDENTITY_FILE
 
 START_SECONDS = 1.0
 """How long a node of a cluster must run before `twistd` returns. Its managers or peers may reject it meanwhile."""

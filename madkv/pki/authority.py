@@ -33,9 +33,9 @@ from madkv.host.sync import sync
 from madkv.model.addresses import ascii_host, parse_address
 from madkv.model.roles import CLIENT, OPERATOR, SCHEME, name_of
 from madkv.model.topology import Topology, addresses
-from madkv.storage.directory import make_directory, sync_directory, write_durably
+from madkv.storage.directory.directory import make_directory, sync_directory, write_durably
+from madkv.storage.directory.mount_points import is_vacant, move_files, names_in
 from madkv.storage.files import keep_checksums
-from madkv.storage.mount_points import is_vacant, move_files, names_in
 from madkv.tls import CA_DAYS, DAYS, PROGRAM_DAYS, VARIABLES, TLSFiles
 
 DIRECTORY = "tls"

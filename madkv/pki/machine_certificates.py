@@ -46,7 +46,7 @@ from madkv.pki.authority import (
 )
 from madkv.pki.invitations import fingerprint
 from madkv.pki.rotation import hash_of, links_in, read_table, settle
-from madkv.storage.directory import make_directory, write_durably
+from madkv.storage.directory.directory import make_directory, write_durably
 from madkv.tls import TLSFiles
 
 SECRET_CHARACTERS = range(32, 4097)

@@ -33,7 +33,7 @@ from madkv.pki.authority import (
     authority_certificate,
     private_pem,
 )
-from madkv.storage.directory import write_durably
+from madkv.storage.directory.directory import write_durably
 from madkv.tls import DAY_SECONDS
 
 SECRET_NEEDED = "this store derives its CA from a secret: run `madkv new-ca --secret-file FILE` with a new one"

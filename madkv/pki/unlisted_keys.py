@@ -12,7 +12,7 @@ import attrs
 
 from madkv.errors import Rejected
 from madkv.host.small_files import read_text
-from madkv.storage.directory import write_durably
+from madkv.storage.directory.directory import write_durably
 
 
 @attrs.frozen

@@ -15,7 +15,7 @@ from twisted.internet.defer import Deferred, DeferredLock
 from madkv.errors import Rejected
 from madkv.host.os_errors import explain
 from madkv.host.small_files import read_text
-from madkv.storage.directory import LAST_BACKUP_FILE
+from madkv.storage.directory.directory import LAST_BACKUP_FILE
 
 
 class LastBackup:

@@ -17,7 +17,7 @@ import lmdb
 from madkv.errors import MadKVError
 from madkv.host.sync import sync
 from madkv.limits import KIB, MIB
-from madkv.storage.directory import COMPACTING_FILE, DATA_FILE, sync_directory
+from madkv.storage.directory.directory import COMPACTING_FILE, DATA_FILE, sync_directory
 from madkv.storage.durable import DurableStorage
 from madkv.storage.records import DiskFull
 

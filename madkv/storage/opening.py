@@ -9,7 +9,7 @@ from madkv.host.os_errors import reason
 from madkv.raft.configuration import Configuration
 from madkv.raft.messages import HardState
 from madkv.storage.data_file import DataFile, room
-from madkv.storage.directory import DATA_FILE, Directory
+from madkv.storage.directory.directory import DATA_FILE, Directory
 from madkv.storage.environment import Unavailable, is_system_error
 from madkv.storage.log_repair import check_log_pages
 from madkv.storage.log_scan import discard_long_log

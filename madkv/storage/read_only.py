@@ -6,7 +6,7 @@ from pathlib import Path
 import lmdb
 
 from madkv.raft.messages import Entry
-from madkv.storage.directory import DATA_FILE
+from madkv.storage.directory.directory import DATA_FILE
 from madkv.storage.environment import MANAGER_MAP_BYTES, open_environment
 from madkv.storage.files import length
 from madkv.storage.journal import JOURNAL_PREFIX, decode_journal

@@ -12,7 +12,7 @@ import pytest
 from madkv import BlockingClient
 from madkv.host.ports import free_ports
 from madkv.storage import files
-from madkv.storage.directory import Directory, new_disk_id
+from madkv.storage.directory.directory import Directory, new_disk_id
 from tests.needs import find_program, need
 from tests.processes import ROOT, Process, StoreProcess, madkv
 from tools.harness import released

@@ -16,7 +16,7 @@ from madkv.limits import KIB, NODE_MEMORY_BYTES
 from madkv.operate.admin_client import AdminClient
 from madkv.operate.backups.consistent_read import read_all
 from madkv.storage.data_file import READERS_MAX
-from madkv.storage.directory import DATA_FILE
+from madkv.storage.directory.directory import DATA_FILE
 from madkv.storage.environment import LIBRARY
 from tests.needs import need
 from tests.processes import ROOT, free_address

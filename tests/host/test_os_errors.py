@@ -14,7 +14,7 @@ from madkv.errors import MadKVError
 from madkv.host.os_errors import explain
 from madkv.node.logs import check_log_options
 from madkv.operate.backups.backup_file import BackupWriter
-from madkv.storage.directory import CREATING_FILE, DATA_FILE, IDENTITY_FILE, READERS_FILE
+from madkv.storage.directory.directory import CREATING_FILE, DATA_FILE, IDENTITY_FILE, READERS_FILE
 from madkv.tap.server import Options
 from madkv.tls import read_pem
 from tests.needs import need, need_linux

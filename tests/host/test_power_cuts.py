@@ -15,7 +15,7 @@ from madkv.node.crash_note import CrashNote
 from madkv.pki import authority, invitations
 from madkv.pki.declarations import read_secret
 from madkv.pki.machine_certificates import read_shared_secret
-from madkv.storage.directory import CRASH_FILE
+from madkv.storage.directory.directory import CRASH_FILE
 from tests.needs import need_linux
 from tests.processes import COMMAND_SECONDS_MAX, StoreProcess, madkv
 

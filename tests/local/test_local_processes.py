@@ -18,7 +18,7 @@ from madkv.host.processes import FoundProcess, find_nodes
 from madkv.local import cluster, commands
 from madkv.local.cluster import Cluster
 from madkv.model.topology import Topology
-from madkv.storage.directory import Directory, WrongDirectory
+from madkv.storage.directory.directory import Directory, WrongDirectory
 from tests.needs import need_linux
 from tests.waiting import wait_until
 
@@ -135,7 +135,7 @@ def test_a_failed_cluster_creation_leaves_no_files(tmp_path: Path, monkeypatch: 
         path.touch()
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr("madkv.storage.directory._write", full)
+    monkeypatch.setattr("madkv.storage.directory.directory._write", full)
     none = dict.fromkeys(("managers", "tls", "http"))
     with pytest.raises(OSError, match="No space left"):
         commands.up(Namespace(root=tmp_path / "root", partitions=1, rf=0, **none))

@@ -14,9 +14,9 @@ from madkv.machine.data_directory import JOINING, DataDirectory
 from madkv.machine.decision import Action, Phase, Request, Source, decide, plan
 from madkv.raft.configuration import Configuration, Member
 from madkv.state.operations import Join, Remove
-from madkv.storage.directory import DATA_FILE, Directory
-from madkv.storage.machine_record import RECORD_FILE, MachineRecord, TLSMode, read_record
-from madkv.storage.rebuild_record import RebuildRecord
+from madkv.storage.directory.directory import DATA_FILE, Directory
+from madkv.storage.directory.machine_record import RECORD_FILE, MachineRecord, TLSMode, read_record
+from madkv.storage.directory.rebuild_record import RebuildRecord
 from tests.machine.joiners import ADMITTED, FOUNDER, JOIN, Log, write_joiner
 
 RECORD = MachineRecord(

@@ -24,7 +24,7 @@ from madkv.machine.decision import (
     plan,
 )
 from madkv.model.addresses import Address
-from madkv.storage.machine_record import MachineRecord, TLSMode
+from madkv.storage.directory.machine_record import MachineRecord, TLSMode
 from madkv.tls import TLSFiles
 
 Case = dict[str, str]

@@ -17,7 +17,7 @@ from madkv.model.partitions import MANAGERS
 from madkv.node.process import EXIT_REMOVED
 from madkv.raft.configuration import Configuration, Member
 from madkv.storage import durable
-from madkv.storage.directory import Directory
+from madkv.storage.directory.directory import Directory
 from madkv.storage.durable import DurableStorage
 from tests.files import contents, unpack
 from tests.machine.joiners import ADMITTED, FIRST, JOIN, REMOVE, Log, write_joiner

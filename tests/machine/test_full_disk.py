@@ -13,7 +13,7 @@ from madkv.model.partitions import MANAGERS
 from madkv.operate.security.invite import invite
 from madkv.pki.machine_certificates import make_authority
 from madkv.storage import spare
-from madkv.storage.machine_record import MachineRecord, RecordFile, TLSMode, read_record
+from madkv.storage.directory.machine_record import MachineRecord, RecordFile, TLSMode, read_record
 
 
 def test_a_full_machine_survives_a_join_and_records_it_later(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -26,7 +26,7 @@ def test_a_full_machine_survives_a_join_and_records_it_later(tmp_path: Path, mon
     addresses = {(MANAGERS, number): (f"kv{number}", 1) for number in (0, 1)}
     state: Any = SimpleNamespace(addresses=addresses, settings=SimpleNamespace(partitions=1), spread=None)
     with monkeypatch.context() as patch:
-        patch.setattr("madkv.storage.machine_record.write_durably", no_room)
+        patch.setattr("madkv.storage.directory.machine_record.write_durably", no_room)
         Machine._state_observed(machine, state)
         file.update(address=("kv0", 1))  # as every start does
     assert not failures

@@ -10,7 +10,7 @@ from madkv.errors import ClusterUnreachable
 from madkv.machine.answers import Answer, Peer
 from madkv.machine.decision import Local, Request, decide
 from madkv.machine.enrol import wait_for
-from madkv.storage.directory import ADDRESSES_FILE
+from madkv.storage.directory.directory import ADDRESSES_FILE
 
 
 @pytest.mark.parametrize(("host", "is_advised"), [("127.0.0.1", True), ("kv0", False)])

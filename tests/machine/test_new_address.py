@@ -8,7 +8,7 @@ from madkv.client import certificates
 from madkv.model.addresses import parse_address
 from madkv.operate.security.rights import admin_client_in
 from madkv.status.query import ask_status
-from madkv.storage.machine_record import read_record
+from madkv.storage.directory.machine_record import read_record
 from tests.processes import Process, free_address, madkv, madkv_command
 from tests.waiting import wait_until
 from tools.harness.ports import free_port_range

@@ -20,7 +20,7 @@ from madkv.client.blocking import BlockingClient
 from madkv.errors import Denied, InvalidArgument
 from madkv.machine.command_line import request_of
 from madkv.model.addresses import parse_address
-from madkv.storage.machine_record import RECORD_FILE
+from madkv.storage.directory.machine_record import RECORD_FILE
 from tests.processes import Process, madkv, madkv_command, madkv_refusal, wait_until_it_survives
 from tests.waiting import wait_until
 from tools.harness.ports import free_port_range

@@ -11,7 +11,7 @@ from madkv.machine.command_line import request_of
 from madkv.machine.data_directory import DataDirectory
 from madkv.machine.decision import Local, Phase, Request, Secret, Source, decide, plan
 from madkv.machine.startup import Startup
-from madkv.storage.machine_record import MachineRecord, TLSMode
+from madkv.storage.directory.machine_record import MachineRecord, TLSMode
 
 OWN, LOOPBACK, FIRST, MOVED = ("kv1", 1), ("127.0.0.1", 1), ("kv0", 1), ("kv9", 1)
 JOINED = MachineRecord(OWN, TLSMode.OFF, "ours", 1, peers={0: FIRST}, is_founder=False)

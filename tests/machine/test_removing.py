@@ -10,7 +10,7 @@ import pytest
 from madkv.client.blocking import BlockingClient
 from madkv.machine.data_directory import JOINING
 from madkv.node.process import EXIT_REMOVED
-from madkv.storage.directory import IDENTITY_FILE
+from madkv.storage.directory.directory import IDENTITY_FILE
 from tests.processes import StoreProcess, madkv, madkv_refusal, status, wait_until_it_survives
 
 pytestmark = pytest.mark.slow

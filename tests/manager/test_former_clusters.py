@@ -15,7 +15,7 @@ from madkv.raft.messages import Entry, EntryKind, HardState
 from madkv.state.operations import BootstrapCluster, ForceNewCluster, Join, RaiseLevel, Register, Tick, encode
 from madkv.status.health import ailments
 from madkv.storage.batch import Batch
-from madkv.storage.directory import ADDRESSES_FILE
+from madkv.storage.directory.directory import ADDRESSES_FILE
 from tests.node.simulated_machines import Machine, Store
 from tools.sim.fake_storage import FakeStorage
 

@@ -9,7 +9,7 @@ import pytest
 
 from madkv.client.blocking import BlockingClient
 from madkv.errors import TimedOut
-from madkv.storage.machine_record import read_record
+from madkv.storage.directory.machine_record import read_record
 from tests.monitor.daemons import RULES, get_json, samples, value
 from tests.processes import Process, StoreProcess, free_address, madkv, madkv_command, status, wait_until_it_survives
 from tests.waiting import wait_until

@@ -26,7 +26,7 @@ from madkv.replica.interfaces import Tuning
 from madkv.rpc.admission import Admission
 from madkv.server.clustered import ClusteredServer
 from madkv.state.operations import Join
-from madkv.storage.directory import Identity
+from madkv.storage.directory.directory import Identity
 from madkv.storage.overlay import OverlaidPairs
 from tools.sim.fake_storage import FakeDisk, FakeStorage
 from tools.sim.reactor import Internet, ProcessExited, Reactor

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from madkv.node.transport.address_cache import AddressCache
-from madkv.storage.directory import ADDRESSES_FILE
+from madkv.storage.directory.directory import ADDRESSES_FILE
 
 FOUND = {"m.1": ("kv1", 3666), "s0.1": ("192.0.2.7", 3707), "s0.2": ("::1", 3707)}
 

@@ -6,7 +6,7 @@ import pytest
 
 from madkv.node.transport.clones import CloneGuard
 from madkv.raft.succession import Reason
-from madkv.storage.directory import Identity
+from madkv.storage.directory.directory import Identity
 from tests.node.simulated_machines import Machine, Store
 
 COPY = "this directory is a copy of another machine's: "

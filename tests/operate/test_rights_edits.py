@@ -24,7 +24,7 @@ from madkv.operate.security.prune import pruned
 from madkv.operate.security.rights import _redeemed, allowed, revoked, without_keys
 from madkv.pki import authority
 from madkv.state.operations import RaiseLevel, SetRights
-from madkv.storage.directory import ADDRESSES_FILE
+from madkv.storage.directory.directory import ADDRESSES_FILE
 from madkv.wire import codec
 from madkv.wire.boxes import join_blob
 from tests.processes import free_address

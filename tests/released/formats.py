@@ -22,7 +22,7 @@ from madkv.state.operations import CloseSession, FillManager, OpenSession, Regis
 from madkv.state.state_machine import StateMachine
 from madkv.storage import records
 from madkv.storage.batch import Batch
-from madkv.storage.directory import Identity
+from madkv.storage.directory.directory import Identity
 from madkv.storage.memory import MemoryStore
 from madkv.wire import peer, transactions, two_phase, writes
 from madkv.wire.peer import Encoder

@@ -3,7 +3,7 @@
 import pytest
 
 from madkv.replica.damage import Finding, Kind
-from madkv.storage.directory import read_damage
+from madkv.storage.directory.directory import read_damage
 
 
 @pytest.mark.parametrize(

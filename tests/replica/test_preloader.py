@@ -13,7 +13,7 @@ from madkv.replica.preloader import HOLD_SECONDS_MAX, IDLE_SECONDS, Preloader
 from madkv.state.read_plans import Span
 from madkv.storage import preload
 from madkv.storage.batch import Batch
-from madkv.storage.directory import CRASH_FILE
+from madkv.storage.directory.directory import CRASH_FILE
 from madkv.storage.preload import Preload, preload_stopped
 from tests.replica.stepped import SteppedReaders
 from tools.fixtures.stores import commit, entries, opened

@@ -16,7 +16,7 @@ from madkv.raft.messages import Entry, EntryKind
 from madkv.replica.events import EVENTS_KEPT, Events
 from madkv.server.context import CALLS
 from madkv.storage.batch import Batch
-from madkv.storage.directory import Directory
+from madkv.storage.directory.directory import Directory
 from madkv.storage.durable import DurableStorage
 from madkv.wire import codec
 from madkv.wire.boxes import field

@@ -14,7 +14,7 @@ from madkv.replica.disk import outcome_of
 from madkv.replica.verifier import Verifier
 from madkv.server.backups import Backups
 from madkv.state.operations import AssignRanges, Fence, RaiseLevel
-from madkv.storage.directory import Directory
+from madkv.storage.directory.directory import Directory
 from madkv.storage.durable import DurableStorage
 from madkv.storage.records import SUM_DIFFERS, seal
 from madkv.wire import codec

@@ -14,7 +14,7 @@ from madkv.raft.succession import Reason
 from madkv.replica.proposals import result_of
 from madkv.server.balancer import STEADY_SECONDS
 from madkv.state.operations import Rebuild
-from madkv.storage.directory import DATA_FILE, new_disk_id
+from madkv.storage.directory.directory import DATA_FILE, new_disk_id
 from tests.simulation.scenes import PAIRS, Store
 from tools.sim.machines.damage import NOTICED, REBUILD_SYNCS_MAX, WATCH_SECONDS, SpreadDamageSimulation
 from tools.sim.machines.damage_checks import Case

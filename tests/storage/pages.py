@@ -5,7 +5,7 @@ import os
 import struct
 from pathlib import Path
 
-from madkv.storage.directory import DATA_FILE
+from madkv.storage.directory.directory import DATA_FILE
 from madkv.storage.trees import used_bytes
 
 PAGE_BYTES = mmap.PAGESIZE

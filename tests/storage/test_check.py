@@ -19,7 +19,7 @@ from madkv.state.session_rows import TIME_KEY, encode_record, encode_session, en
 from madkv.storage import data_file
 from madkv.storage.batch import Batch
 from madkv.storage.check import PAGES_DAMAGED, Report, RowChecker, check_data, check_pages, identify
-from madkv.storage.directory import (
+from madkv.storage.directory.directory import (
     CREATING_FILE,
     DATA_FILE,
     IDENTITY_FILE,

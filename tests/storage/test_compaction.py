@@ -16,7 +16,7 @@ from madkv.raft.messages import HardState
 from madkv.storage import compaction
 from madkv.storage.batch import Batch
 from madkv.storage.data_file import SMALL_FILES_BYTES
-from madkv.storage.directory import (
+from madkv.storage.directory.directory import (
     COMPACTING_FILE,
     DATA_FILE,
     READERS_FILE,

@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 
 from madkv.storage.batch import Batch
-from madkv.storage.directory import DATA_FILE
+from madkv.storage.directory.directory import DATA_FILE
 from tests.needs import need, need_linux
 from tools.sim.fake_storage import FakeDisk, FakeStorage
 from tools.storage import crash, kill

@@ -10,7 +10,7 @@ import pytest
 
 from madkv.storage import data_file
 from madkv.storage.batch import Batch
-from madkv.storage.directory import DATA_FILE
+from madkv.storage.directory.directory import DATA_FILE
 from madkv.storage.records import Damaged, encode_entry, index_key
 from tests.needs import unmet
 from tests.processes import ROOT

@@ -6,7 +6,7 @@ import lmdb
 import pytest
 
 from madkv.storage.batch import Batch
-from madkv.storage.directory import CRASHED_FILE, record_damage
+from madkv.storage.directory.directory import CRASHED_FILE, record_damage
 from madkv.storage.records import Damaged, index_key
 from madkv.storage.trees import PageFile
 from tests.storage.pages import spoil

@@ -13,9 +13,16 @@ import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from madkv.levels import LATEST
-from madkv.storage import directory as directory_module
 from madkv.storage.batch import Batch
-from madkv.storage.directory import CREATING_FILE, DATA_FILE, IDENTITY_FILE, Directory, Identity, WrongDirectory
+from madkv.storage.directory import directory as directory_module
+from madkv.storage.directory.directory import (
+    CREATING_FILE,
+    DATA_FILE,
+    IDENTITY_FILE,
+    Directory,
+    Identity,
+    WrongDirectory,
+)
 from madkv.storage.records import Damaged
 from tests.needs import need_linux
 from tools.fixtures.stores import DISK, commit, entries, fresh_path, opened
@@ -251,7 +258,7 @@ class CreationTest(DirectoryCase):
 HOLDER = """
 import sys
 from pathlib import Path
-from madkv.storage.directory import Directory
+from madkv.storage.directory.directory import Directory
 Directory(Path(sys.argv[1]), "c", "n", bytes(16))
 print("held", flush=True)
 sys.stdin.read()

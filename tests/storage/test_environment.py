@@ -16,7 +16,7 @@ from madkv.raft.messages import HardState
 from madkv.storage import check, environment
 from madkv.storage.batch import Batch
 from madkv.storage.check import Report, check_data
-from madkv.storage.directory import DATA_FILE
+from madkv.storage.directory.directory import DATA_FILE
 from madkv.storage.environment import KEPT_BYTES, MAP_BYTES, MAP_STEP_BYTES, Unavailable, largest_map
 from tests.processes import COMMAND_SECONDS_MAX, ROOT, free_address, madkv_command
 from tools.fixtures.stores import commit, entries, opened

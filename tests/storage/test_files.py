@@ -13,8 +13,9 @@ from typing import Any
 import pytest
 
 from madkv.host.sync import sync
-from madkv.storage import directory, files
-from madkv.storage.directory import WrongDirectory, locked_for_reading
+from madkv.storage import files
+from madkv.storage.directory import directory
+from madkv.storage.directory.directory import WrongDirectory, locked_for_reading
 from madkv.storage.files import file_system, file_system_warning, free_bytes, reserve
 from tests.needs import need_linux
 from tools.fixtures.stores import opened

@@ -11,10 +11,10 @@ from twisted.trial.unittest import SynchronousTestCase
 from madkv.levels import LEVEL_KEY, encode_level
 from madkv.raft.messages import Entry, EntryKind
 from madkv.state.operations import RaiseLevel, encode
-from madkv.storage import directory as directories
 from madkv.storage.batch import Batch
 from madkv.storage.data_file import DataFile
-from madkv.storage.directory import IDENTITY_FILE
+from madkv.storage.directory import directory as directories
+from madkv.storage.directory.directory import IDENTITY_FILE
 from madkv.storage.records import DiskFull, StoreFailed
 from tools.fixtures.stores import commit, entries, fresh_path, install, log_of, opened, pieces_of
 

@@ -9,7 +9,7 @@ from madkv.operate.check import examine
 from madkv.raft.messages import HardState
 from madkv.storage import log_repair
 from madkv.storage.batch import Batch
-from madkv.storage.directory import COMPACTING_FILE
+from madkv.storage.directory.directory import COMPACTING_FILE
 from madkv.storage.records import Damaged, index_key
 from tests.storage.pages import OVERFLOW, pages_with, read_pages, spoil, write_page
 from tools.fixtures.stores import change, commit, configuration, entries, entry, log_of, opened

@@ -41,7 +41,7 @@ from madkv.replica.disk import Done, Work, outcome_of
 from madkv.replica.interfaces import Tuning
 from madkv.replica.replica import Replica
 from madkv.state.operations import AssignRanges, RaiseLevel
-from madkv.storage.directory import Directory
+from madkv.storage.directory.directory import Directory
 from madkv.storage.durable import DurableStorage
 from madkv.storage.overlay import OverlaidPairs
 from madkv.wire import codec

@@ -12,7 +12,7 @@ from madkv.raft.messages import Entry, EntryKind, HardState
 from madkv.storage import records
 from madkv.storage.batch import Batch
 from madkv.storage.check import Report, check_pages
-from madkv.storage.directory import DATA_FILE, Identity, WrongDirectory, parse_disk_id
+from madkv.storage.directory.directory import DATA_FILE, Identity, WrongDirectory, parse_disk_id
 from madkv.storage.index import LogIndex
 from madkv.storage.records import Damaged
 from madkv.storage.trees import used_bytes

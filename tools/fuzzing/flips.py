@@ -27,7 +27,7 @@ from madkv.raft.configuration import Configuration
 from madkv.state.operations import RaiseLevel
 from madkv.state.state_machine import StateMachine
 from madkv.storage import data_file
-from madkv.storage.directory import DATA_FILE, Directory
+from madkv.storage.directory.directory import DATA_FILE, Directory
 from madkv.storage.durable import DurableStorage
 from madkv.storage.records import CHECKSUM_BYTES, Damaged, seal
 from madkv.wire.transactions import encode_addition, encode_expiring

@@ -16,7 +16,7 @@ from madkv.pki.authority import DEFAULT_CLIENT, environment, files
 from madkv.pki.machine_certificates import MachineCertificates, make_authority
 from madkv.status.machines import spare_machines
 from madkv.status.survey import survey_cluster
-from madkv.storage.directory import IDENTITY_FILE, read_identity
+from madkv.storage.directory.directory import IDENTITY_FILE, read_identity
 from madkv.tls import TLSFiles
 from tools.harness.cluster import Cluster
 from tools.harness.network import Network

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from madkv.errors import MadKVError
 from madkv.model.addresses import Address, parse_addresses
-from madkv.storage.directory import DATA_FILE
+from madkv.storage.directory.directory import DATA_FILE
 
 
 def manager_directory(given: str, port: str, servers: str) -> str:

@@ -11,7 +11,7 @@ from madkv.model.settings import Settings
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.replacement import next_step
 from madkv.state.operations import BootstrapCluster, Join, Operation, RaiseLevel, Register, Remove
-from madkv.storage.directory import IDENTITY_FILE, Identity
+from madkv.storage.directory.directory import IDENTITY_FILE, Identity
 from tools.common.checkout import ROOT
 from tools.scenes.sandbox import GuaranteeViolated, Sandbox
 

@@ -21,7 +21,7 @@ from madkv.raft.log import RaftLog
 from madkv.raft.messages import Entry, EntryKind
 from madkv.state.operations import RaiseLevel, encode
 from madkv.storage.batch import Batch, Table
-from madkv.storage.directory import DATA_FILE, IDENTITY_FILE
+from madkv.storage.directory.directory import DATA_FILE, IDENTITY_FILE
 from madkv.storage.durable import DurableStorage
 from madkv.storage.snapshot import PAIRS, records_of
 from tools.common.entry_point import need_linux

@@ -28,7 +28,7 @@ from madkv.local.interrupts import interrupt_on_terminate
 from madkv.operate.rows import rows_of
 from madkv.storage.batch import Batch
 from madkv.storage.check import check_data, identify
-from madkv.storage.directory import DATA_FILE, IDENTITY_FILE
+from madkv.storage.directory.directory import DATA_FILE, IDENTITY_FILE
 from tools.common.checkout import ROOT
 from tools.common.entry_point import complain, need_linux, run_tool
 from tools.common.options import Parser, whole

@@ -28,7 +28,7 @@ from random import Random
 from madkv.errors import MadKVError
 from madkv.operate.check import examine
 from madkv.storage import data_file
-from madkv.storage.directory import DATA_FILE, IDENTITY_FILE
+from madkv.storage.directory.directory import DATA_FILE, IDENTITY_FILE
 from madkv.storage.records import StoreFailed
 from tools.storage.recording import PAGE_BYTES, write_image
 from tools.storage.workload import Facts, Workload, facts, take

@@ -20,7 +20,7 @@ import lmdb
 
 from madkv.raft.messages import Entry, EntryKind, HardState
 from madkv.storage.batch import Batch
-from madkv.storage.directory import DATA_FILE
+from madkv.storage.directory.directory import DATA_FILE
 from madkv.storage.durable import DurableStorage
 from madkv.storage.snapshot import SnapshotHead
 from tools.storage.workload import FIRST_CONFIGURATION, configuration

@@ -20,7 +20,7 @@ import lmdb
 from madkv.errors import MadKVError
 from madkv.levels import LATEST
 from madkv.storage import data_file, durable
-from madkv.storage.directory import Directory
+from madkv.storage.directory.directory import Directory
 from madkv.storage.durable import DurableStorage
 from tools.storage.recording import RECORDING_VARIABLE, acknowledgement
 from tools.storage.workload import FIRST_CONFIGURATION, Workload, take

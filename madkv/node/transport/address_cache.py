@@ -27,7 +27,7 @@ from twisted.logger import Logger
 from madkv.errors import InvalidArgument
 from madkv.host.small_files import read_text
 from madkv.model.addresses import Address, parse_address, show_address
-from madkv.storage.directory import ADDRESSES_FILE, write_durably
+from madkv.storage.directory.directory import ADDRESSES_FILE, write_durably
 
 
 class AddressCache(dict[str, Address]):

@@ -8,7 +8,7 @@ MUTATIONS: ByTitle = {
         ("a store is discarded before its group has removed it", REBUILDS, [("first if has_left else None", "first")]),
         (
             "the new store has the old disk id",
-            "storage/rebuild_record.py",
+            "storage/directory/rebuild_record.py",
             [("directory.renew(record.new)", "directory.renew(record.old)")],
         ),
         (

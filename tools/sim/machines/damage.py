@@ -16,8 +16,15 @@ from madkv.limits import MIB, REBUILD_SECONDS
 from madkv.model.status import Status
 from madkv.node.replica_host import ReplicaHost
 from madkv.replica.damage import CHECKED, SCRUBBED
-from madkv.storage.directory import CRASHED_FILE, DAMAGED_FILE, IDENTITY_FILE, Directory, read_damage, read_identity
-from madkv.storage.rebuild_record import REBUILD_FILE, RebuildRecord, read_rebuild, set_aside
+from madkv.storage.directory.directory import (
+    CRASHED_FILE,
+    DAMAGED_FILE,
+    IDENTITY_FILE,
+    Directory,
+    read_damage,
+    read_identity,
+)
+from madkv.storage.directory.rebuild_record import REBUILD_FILE, RebuildRecord, read_rebuild, set_aside
 from madkv.storage.snapshot import PAIRS
 from tools.sim.machines.damage_checks import Case, DamageChecks
 from tools.sim.machines.hosts import Host

@@ -19,8 +19,8 @@ from madkv.node.membership import NO_MEMBERS
 from madkv.node.replica_host import ReplicaHost
 from madkv.raft.configuration import Configuration, Member
 from madkv.raft.messages import DamageReport, Message, TimeoutNow
-from madkv.storage.directory import DATA_FILE
-from madkv.storage.rebuild_record import read_rebuild
+from madkv.storage.directory.directory import DATA_FILE
+from madkv.storage.directory.rebuild_record import read_rebuild
 from tools.sim.machines.hosts import Host
 from tools.sim.machines.storage import Flaw
 

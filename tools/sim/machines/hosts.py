@@ -36,7 +36,7 @@ from madkv.node.snapshot_queue import SnapshotQueue
 from madkv.raft.configuration import Configuration, Member
 from madkv.replica.interfaces import Tuning
 from madkv.rpc.admission import Admission
-from madkv.storage.directory import IDENTITY_FILE, Directory, Identity, read_identity
+from madkv.storage.directory.directory import IDENTITY_FILE, Directory, Identity, read_identity
 from madkv.storage.overlay import OverlaidPairs
 from madkv.storage.records import StoreFailed
 from tools.sim.disk_space import AMPLE
@@ -88,7 +88,7 @@ class Site:
         with (
             TemporaryDirectory(prefix="madkv-sim-", dir=MEMORY if MEMORY.is_dir() else None) as root,
             patch("os.urandom", self.world.rng.randbytes),
-            patch("madkv.storage.directory.sync", lambda descriptor: self._process.sync()),
+            patch("madkv.storage.directory.directory.sync", lambda descriptor: self._process.sync()),
             patch("madkv.machine.children.spawn", ChildProcess),
             patch("madkv.machine.force_new_cluster.DurableStorage", self._open_store),
         ):

@@ -18,7 +18,7 @@ from madkv.model.spread import REPAIR_SECONDS_MIN
 from madkv.node.replica_host import ReplicaHost
 from madkv.raft.configuration import Member
 from madkv.state.operations import Fence, Ingest, Operation, Purge, SetReplicas, SetSpread
-from madkv.storage.directory import IDENTITY_FILE, read_identity
+from madkv.storage.directory.directory import IDENTITY_FILE, read_identity
 from madkv.wire import codec
 from madkv.wire.handover import CLOCK
 from tools.sim import coordination

@@ -11,7 +11,7 @@ from madkv.raft.configuration import Configuration
 from madkv.raft.messages import Entry
 from madkv.replica.disk import Done, Work
 from madkv.storage.batch import Batch
-from madkv.storage.directory import (
+from madkv.storage.directory.directory import (
     DAMAGED_FILE,
     DATA_FILE,
     IDENTITY_FILE,

@@ -21,7 +21,7 @@ from madkv.host.small_files import read_text
 from madkv.model.addresses import Address, parse_address, show_address
 from madkv.model.advice import first_start
 from madkv.model.zones import check_zone
-from madkv.storage.directory import UNUSABLE, WrongDirectory, write_durably
+from madkv.storage.directory.directory import UNUSABLE, WrongDirectory, write_durably
 
 RECORD_FILE = "MACHINE"
 

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from madkv.host.sync import sync
-from madkv.storage.directory import LOST_AND_FOUND, sync_directory
+from madkv.storage.directory.directory import LOST_AND_FOUND, sync_directory
 
 
 def names_in(directory: Path) -> list[str]:

@@ -13,7 +13,7 @@ from shutil import rmtree
 import attrs
 
 from madkv.host.small_files import read_text
-from madkv.storage.directory import (
+from madkv.storage.directory.directory import (
     CRASHED_FILE,
     DAMAGED_FILE,
     DATA_FILE,
